@@ -112,11 +112,11 @@ class OldMaster:
         return self.host.command("setsid", *setsid, *salt_run)
 
     @contextmanager
-    def expanding(self, name: str) -> Iterator[Expansion]:
+    def expanding(self, name: str, as_job: bool = False) -> Iterator[Expansion]:
         """Start to add a worker, and hold its deployment until ``release`` or the block's end."""
         self.declare(name)
         self.host.path(f"{WORK}/hold-{name}").touch()
-        with self.start("metalk8s_expand.expand") as expansion:
+        with self.start("metalk8s_expand.expand", as_job=as_job) as expansion:
             try:
                 eventually(
                     "the deployment starts", lambda: self.deployments(name) or expansion.has_ended()
@@ -127,9 +127,13 @@ class OldMaster:
                 self.release(name)
 
     @contextmanager
-    def start(self, *arguments: str) -> Iterator[Expansion]:
-        """Start ``salt-run`` in a process group of its own, as a shell does."""
-        expansion = Expansion(self.command(*arguments), self.host.path(WORK))
+    def start(self, *arguments: str, as_job: bool = False) -> Iterator[Expansion]:
+        """Start ``salt-run`` in the background, in a session of its own.
+
+        With ``as_job``, it is a process group in this session instead, like the job of a shell.
+        """
+        job = self.host.command(*self.host.in_container("salt-run", "--out=json", *arguments))
+        expansion = Expansion(job if as_job else self.command(*arguments), self.host.path(WORK))
         try:
             yield expansion
         finally:
@@ -162,6 +166,7 @@ class Expansion:
             self._process = subprocess.Popen(
                 command, stdin=subprocess.DEVNULL, stdout=stdout, stderr=stderr,
                 env=ENVIRONMENT,
+                preexec_fn=os.setpgrp,  # noqa: PLW1509 - process_group needs Python 3.11
             )  # fmt: skip
 
     def salt_run(self) -> psutil.Process:
@@ -189,14 +194,16 @@ class Expansion:
         except ValueError:
             raise AssertionError(f"{code}: {self._stdout.read_text()}{self.progress()}") from None
 
-    def interrupt(self) -> None:
-        """Send SIGINT to the process group, as Ctrl-C does."""
-        os.killpg(self.salt_run().pid, signal.SIGINT)
+    def send_signal(self, number: signal.Signals) -> None:
+        """Send a signal to the process group of ``salt-run``, as a terminal or a shell does."""
+        os.killpg(os.getpgid(self.salt_run().pid), number)
 
     def kill(self) -> None:
         """Kill ``salt-run`` alone, if it still runs, as the kernel does when memory runs out."""
         if not self.has_ended():
             self.salt_run().kill()
+            # nsenter stops whenever its child does.
+            self._process.send_signal(signal.SIGCONT)
             self._process.wait(GENEROUS_S)
 
 

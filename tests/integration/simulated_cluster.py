@@ -23,7 +23,7 @@ from tests.integration.pki import Authority
 from tests.timing import GENEROUS_S
 
 BOOTSTRAP = "boot"
-WORKERS = {f"w-{number}": f"192.0.2.{20 + number}" for number in range(1, 10)}
+WORKERS = {f"w-{number}": f"192.0.2.{20 + number}" for number in range(1, 13)}
 ADDRESSES = {BOOTSTRAP: ADVERTISED["IPv4"], **WORKERS}
 DEPLOYMENTS = "/apis/apps/v1/namespaces/kube-system/deployments"
 HEARTBEAT_S = 0.5

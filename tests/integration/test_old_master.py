@@ -97,6 +97,10 @@ def has_exited(process: psutil.Process) -> bool:
         return True
 
 
+def is_stopped(process: psutil.Process) -> bool:
+    return bool(process.status() == psutil.STATUS_STOPPED)
+
+
 def test_master_runs_salt_3002_on_python_3_6(master: OldMaster) -> None:
     _, versions = master.run("salt.cmd", "test.versions_information")
     assert versions["Salt Version"]["Salt"] == "3002.9"
@@ -268,7 +272,7 @@ def test_other_answer_changes_nothing(master: OldMaster, answer: bytes) -> None:
 def test_ctrl_c_finishes_the_deployment_and_exits_with_10(master: OldMaster) -> None:
     with master.expanding("w-5") as expansion:
         before = expansion.progress()
-        expansion.interrupt()
+        expansion.send_signal(signal.SIGINT)
         eventually(
             "the run says that it stops",
             lambda: "stop" in expansion.progress().removeprefix(before),
@@ -278,6 +282,43 @@ def test_ctrl_c_finishes_the_deployment_and_exits_with_10(master: OldMaster) -> 
     assert (code, report["retcode"]) == (10, 10), report
     assert "w-5" in before, "the progress is shown while the run lasts"
     assert master.host.path(f"{old_master.WORK}/deployed/w-5").exists()
+
+
+def test_ctrl_z_suspends_the_interpreter_until_the_shell_continues_the_run(
+    master: OldMaster,
+) -> None:
+    with master.expanding("w-10", as_job=True) as expansion:
+        processes = [expansion.salt_run(), expansion.interpreters()[0]]
+        # Twice, because the shim removes its handler in order to stop.
+        for _ in range(2):
+            expansion.send_signal(signal.SIGTSTP)
+            eventually("both processes stop", lambda: all(map(is_stopped, processes)))
+            expansion.send_signal(signal.SIGCONT)
+            eventually("both processes continue", lambda: not any(map(is_stopped, processes)))
+        master.release("w-10")
+        code, report = expansion.finish()
+    assert (code, report.get("ok")) == (0, True), report
+    assert master.is_in_service("w-10")
+
+
+@pytest.mark.parametrize(
+    ("number", "worker"),
+    [
+        pytest.param(signal.SIGHUP, "w-11", id="lost terminal"),
+        # The kernel discards this signal if no shell could continue the process.
+        pytest.param(signal.SIGTSTP, "w-12", id="Ctrl-Z without a shell"),
+    ],
+)
+def test_signal_does_not_disturb_the_run(
+    master: OldMaster, number: signal.Signals, worker: str
+) -> None:
+    with master.expanding(worker) as expansion:
+        expansion.send_signal(number)
+        master.release(worker)
+        code, report = expansion.finish()
+    assert (code, report.get("ok")) == (0, True), report
+    assert master.is_in_service(worker)
+    assert master.deployments(worker) == 1
 
 
 def test_killed_run_leaves_no_interpreter_and_is_resumed(master: OldMaster) -> None:

@@ -102,8 +102,14 @@ def _forward_signals(child: "subprocess.Popen[bytes]") -> Iterator[List[int]]:
 
 
 def _suspend_with(child: "subprocess.Popen[bytes]") -> None:
-    """Stop both processes for Ctrl-Z, and wake the child when this one is continued."""
+    """Stop both processes for Ctrl-Z, and wake the child when this one is continued.
+
+    This one stops by SIGTSTP, which the kernel discards if there is no shell to continue it, as
+    under ``kubectl exec``. SIGSTOP would suspend it for good there.
+    """
     with suppress(ProcessLookupError):
         child.send_signal(signal.SIGSTOP)
-        os.kill(os.getpid(), signal.SIGSTOP)
+        handler = signal.signal(signal.SIGTSTP, signal.SIG_DFL)
+        os.kill(os.getpid(), signal.SIGTSTP)
+        signal.signal(signal.SIGTSTP, handler)
         child.send_signal(signal.SIGCONT)
