@@ -9,6 +9,7 @@ import json
 import os
 import pty
 import select
+import shutil
 import signal
 import subprocess
 from collections.abc import Iterator
@@ -105,6 +106,27 @@ def test_master_runs_salt_3002_on_python_3_6(master: OldMaster) -> None:
     _, versions = master.run("salt.cmd", "test.versions_information")
     assert versions["Salt Version"]["Salt"] == "3002.9"
     assert versions["Dependency Versions"]["Python"].startswith("3.6.")
+
+
+def test_kubeconfig_without_ca_uses_the_trust_store_of_the_master(master: OldMaster) -> None:
+    code = "import ssl; print(ssl.get_default_verify_paths().openssl_cafile)"
+    path = master.host.run(*master.host.in_container("python3.6", "-c", code)).stdout.strip()
+    store = master.host.path(path)
+    store.parent.mkdir(parents=True, exist_ok=True)
+    pki = master.host.path("/etc/kubernetes/pki")
+    original = (pki / "admin.conf").read_text()
+    kubeconfig = yaml.safe_load(original)
+    del kubeconfig["clusters"][0]["cluster"]["certificate-authority"]
+    (pki / "admin.conf").write_text(json.dumps(kubeconfig))
+    try:
+        _, untrusted = master.run("metalk8s_expand.plan")
+        shutil.copy(pki / "ca.crt", store)
+        _, trusted = master.run("metalk8s_expand.plan")
+    finally:
+        (pki / "admin.conf").write_text(original)
+        store.unlink(missing_ok=True)
+    assert "CERTIFICATE_VERIFY_FAILED" in untrusted["error"]["text"]
+    assert trusted["retcode"] == 0, trusted
 
 
 def test_minion_loads_synced_modules_without_errors(master: OldMaster) -> None:

@@ -195,6 +195,7 @@ def main(control_fd: int, parent_pid: int) -> None:
     call = Proxy(process, wire.PLUGIN_CALL_ID)
     try:
         description = call.describe()
+        os.environ.update(description["environment"])
         install_salt_modules(description["salt_version"])
         set_up_logging(call, description["terminal_log_level"], description["file_log_level"])
         call.finish(call_function(call, description))

@@ -3,6 +3,7 @@
 import importlib
 import itertools
 import logging
+import ssl
 import sys
 from multiprocessing.connection import Connection
 from typing import Any, Dict, List, Mapping, Optional, Tuple
@@ -45,6 +46,7 @@ class PluginCall:
             "opts": opts,
             "pillar": self._dunders.get("__pillar__") or {},
             "salt_version": salt.version.__version_info__[:2],
+            "environment": _describe_trust_store(),
             "terminal_log_level": _find_lowest_level(_list_log_handlers(to_terminal=True)),
             "file_log_level": _find_lowest_level(_list_log_handlers(to_terminal=False)),
         }
@@ -65,6 +67,16 @@ class PluginCall:
 
     def finish(self, outcome: Dict[str, Any]) -> None:
         self.outcome = outcome
+
+
+def _describe_trust_store() -> Dict[str, str]:
+    """Return the environment variables that make OpenSSL trust the same CAs as this process.
+
+    The child's OpenSSL would look for them in a directory of the machine on which it was built.
+    """
+    paths = ssl.get_default_verify_paths()
+    variables = {"SSL_CERT_FILE": paths.cafile, "SSL_CERT_DIR": paths.capath}
+    return {name: path for name, path in variables.items() if path}
 
 
 def _list_log_handlers(to_terminal: bool) -> List[logging.Handler]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 import logging
+import ssl
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, TypeVar
@@ -115,6 +116,11 @@ class KubeApi:
                     " kubernetes.kubeconfig or metalk8s_expand:kubeconfig"
                 ),
             ) from exc
+        # If the kubeconfig names no CA, trust the system's, as kubectl does. Some versions of the
+        # official client would use the list of the package certifi instead.
+        configuration.ssl_ca_cert = (
+            configuration.ssl_ca_cert or ssl.get_default_verify_paths().cafile
+        )
         api = client.ApiClient(configuration)
         headers = {
             setting["key"]: setting["value"]
