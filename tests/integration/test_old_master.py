@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import os
 import pty
+import re
 import select
 import shutil
 import signal
@@ -23,6 +24,7 @@ import yaml
 
 from bundle import build_3002
 from metalk8s_expand.commands.context import CONFIRMATION_PROMPT
+from tests.documented import DOCS
 from tests.functional.bootstrap_host import ENVIRONMENT, OLD_VERSION
 from tests.integration import old_master
 from tests.integration.old_master import DECLARATION, SALTENV, OldMaster
@@ -102,10 +104,47 @@ def is_stopped(process: psutil.Process) -> bool:
     return bool(process.status() == psutil.STATUS_STOPPED)
 
 
+def read_documented_arguments(section: str) -> dict[str, list[str]]:
+    """Return the named arguments of each function in a section of the reference."""
+    text = (DOCS / "reference.md").read_text().partition(f"\n## {section}\n")[2]
+    signature = re.compile(r"^(?:\* )?`(?:metalk8s_expand\.)?([\w.]+)\((.*?)\)`", re.MULTILINE)
+    return {
+        name if "." in name else f"metalk8s_expand.{name}": re.findall(r"(?:^|, )(\w+)", arguments)
+        for name, arguments in signature.findall(text.partition("\n## ")[0])
+    }
+
+
 def test_master_runs_salt_3002_on_python_3_6(master: OldMaster) -> None:
     _, versions = master.run("salt.cmd", "test.versions_information")
     assert versions["Salt Version"]["Salt"] == "3002.9"
     assert versions["Dependency Versions"]["Python"].startswith("3.6.")
+
+
+@pytest.mark.parametrize(
+    ("section", "lister"),
+    [
+        ("Functions", "sys.runner_argspec"),
+        ("States", "sys.state_argspec"),
+        ("Execution module", "sys.argspec"),
+    ],
+)
+def test_documented_functions_exist_with_their_arguments(
+    master: OldMaster, section: str, lister: str
+) -> None:
+    documented = read_documented_arguments(section)
+    _, loaded = master.run("salt.cmd", lister, "metalk8s_expand*")
+    arguments = {name: signature["args"] or [] for name, signature in loaded.items()}
+    assert documented
+    assert {name: arguments.get(name) for name in documented} == documented
+
+
+def test_documented_sls_and_reactor_files_are_served(master: OldMaster) -> None:
+    text = (DOCS / "automate.md").read_text()
+    orchestrations = re.findall(r"state\.orchestrate ([\w.]+)", text)
+    reactors = re.findall(r"salt://([\w./]+)", text)
+    _, served = master.run("fileserver.file_list", f"saltenv={SALTENV}")
+    assert orchestrations and reactors
+    assert {*(sls.replace(".", "/") + ".sls" for sls in orchestrations), *reactors} <= set(served)
 
 
 def test_kubeconfig_without_ca_uses_the_trust_store_of_the_master(master: OldMaster) -> None:
