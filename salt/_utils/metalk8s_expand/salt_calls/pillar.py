@@ -41,10 +41,15 @@ def _render(opts: Dict[str, Any], master_id: str) -> Tuple[Dict[str, Any], Dict[
     class RecordingPillar(salt.pillar.Pillar):  # type: ignore[misc]
         """Records each rendered file, and reports malformed files instead of crashing."""
 
+        rend: Any
+
         def render_pstate(self, sls: str, saltenv: str, mods: Any, *args: Any) -> Any:
             grains.is_rendering = True
-            if not isinstance(self.rend, _RecordingRenderers):  # type: ignore[has-type]
-                self.rend = _RecordingRenderers(self.rend)  # type: ignore[has-type]
+            # In Salt 3002, ``mods`` is a set of names and does not keep each file's data.
+            salt_keeps_data = isinstance(mods, Mapping)
+            wrapper: Any = isolation.BoundedRenderers if salt_keeps_data else _RecordingRenderers
+            if not isinstance(self.rend, wrapper):
+                self.rend = wrapper(self.rend)
             try:
                 merged, mods, errors = super().render_pstate(sls, saltenv, mods, *args)
             except (AttributeError, StopIteration):
@@ -53,8 +58,7 @@ def _render(opts: Dict[str, Any], master_id: str) -> Tuple[Dict[str, Any], Dict[
                 errors = [f"Include Declaration in SLS '{sls}' is not formed as a list of names"]
             path = self.client.get_state(sls, saltenv).get("dest")
             if path:
-                # In Salt 3002, ``mods`` is a set of names and does not keep each file's data.
-                contents = mods if isinstance(mods, Mapping) else self.rend.contents
+                contents = mods if salt_keeps_data else self.rend.contents
                 files[path] = (sls, contents.get(sls), merged)
             return merged, mods, errors
 
@@ -70,7 +74,7 @@ def _render(opts: Dict[str, Any], master_id: str) -> Tuple[Dict[str, Any], Dict[
 
 
 class _RecordingRenderers(isolation.BoundedRenderers):
-    """Wraps Salt's renderers, and stores the data of each rendered SLS in ``contents``."""
+    """Wraps the renderers of Salt 3002, and stores the data of each SLS in ``contents``."""
 
     def __init__(self, renderers: Any) -> None:
         super().__init__(renderers)
