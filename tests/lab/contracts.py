@@ -28,10 +28,13 @@ KEYED_BY_NAME = {
 }
 
 
-def load_calls() -> Iterator[Any]:
-    for commit in releases.RELEASES:
-        for recorded_call in json.loads((releases.CONTRACTS / commit / "results.json").read_text()):
-            yield pytest.param(recorded_call, id=f"{commit}: {' '.join(recorded_call['call'])}")
+def load_calls() -> list[Any]:
+    """Return each recorded call of each release, as a parameter of a test."""
+    return [
+        pytest.param(recorded_call, id=f"{commit}: {' '.join(recorded_call['call'])}")
+        for commit in releases.RELEASES
+        for recorded_call in json.loads((releases.CONTRACTS / commit / "results.json").read_text())
+    ]
 
 
 def find_missing_keys(released: Any, current: Any, path: str = "") -> Iterator[str]:

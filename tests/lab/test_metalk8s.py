@@ -193,9 +193,16 @@ def planned(name: str) -> list[str]:
 def test_restarting_controller_drains_no_node() -> None:
     """A manual deployment kills the controller managers; the kubelets restart them later."""
     pod = ("pod", "kube-controller-manager-cp-1", "--namespace=kube-system")
-    for _ in range(2):
+
+    def kill_controller_manager():
         on("bootstrap", "salt", "cp-1", "ps.pkill", "kube-controller-manager")
         until("it has ended", lambda: not is_true(get(*pod), "Ready"))
+
+    # The first restart has no back-off, so it may be over before ``plan`` has looked.
+    kill_controller_manager()
+    until("it has restarted", lambda: is_true(get(*pod), "Ready"))
+    for _ in range(2):
+        kill_controller_manager()
         assert planned("cp-1") == ["verify"]
         code, report, _ = runner("expand", "nodes=cp-1")
         [node_report] = report["nodes"]
@@ -282,10 +289,16 @@ def test_deployment_started_from_the_ui_is_reported_and_then_finished(imitation)
             assert (job in json.dumps(result["error"])) == imitation.is_134, result
     finally:
         signal_orchestrations(imitation, "KILL")
-    _, plan, _ = runner("plan", f"nodes={','.join(ADDED)}")
-    assert [node_plan["node"] for node_plan in plan["workers"]] == ["infra-1"], plan
-    code, report, process = runner("expand", f"nodes={','.join(ADDED)}", timeout=900)
-    assert code == 0, json.dumps(report, indent=1)[-5000:] + process.stderr[-3000:]
+    plan = run_successfully("plan", f"nodes={','.join(ADDED)}")
+    if imitation.is_134:
+        assert [node_plan["node"] for node_plan in plan["workers"]] == ["infra-1"], plan
+        run_successfully("expand", f"nodes={','.join(ADDED)}")
+    else:
+        # Without the annotation only the cordon is left, which is no reason to drain a node.
+        assert plan["workers"] == []
+        [warning] = [entry for entry in plan["warning_details"] if entry["code"] == "node-cordoned"]
+        assert "metalk8s_expand.expand infra-1 redeploy=True" in warning["message"]
+        run_successfully("expand", "infra-1", "redeploy=True")
     assert not is_marked("infra-1")
     assert not get("node", "infra-1")["spec"].get("unschedulable")
 

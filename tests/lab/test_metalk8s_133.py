@@ -175,7 +175,7 @@ def test_upgrade_to_134_keeps_declaration_reports_and_interrupted_run(tmp_path) 
     assert "salt-run 3006" in inside("salt-run", "--version").stdout
     assert on("bootstrap", "cat", PILLAR).stdout == declaration
     assert run_successfully("report", str(removal["id"]))["nodes"] == removal["nodes"]
-    assert running()["id"] == interrupted["id"]
+    assert running()["run"] == interrupted["run"]
     assert running()["nodes"]["infra-1"]["job"] == interrupted["nodes"]["infra-1"]["job"]
 
     run_successfully("expand", "infra-1", "wait_s=120")
