@@ -33,6 +33,22 @@ _ONLY_IN_134 = ("metalk8s/addons/node-problem-detector", "metalk8s/image-cache")
 # The indented lines that follow a top-level key of a YAML file.
 _BODY = r"(?: .*\n)+"
 _FEATURES = rf"^features:\n{_BODY}"
+
+
+def _format_pillar_check(phase: str, next_state: str) -> str:
+    """Return a state that makes the minion refresh and check its pillar before ``next_state``."""
+    return (
+        f"Check pillar before {phase}:\n"
+        "  salt.function:\n"
+        "    - name: metalk8s.check_pillar_keys\n"
+        "    - tgt: {{ node }}\n"
+        "    - kwarg: {keys: [networks.service], raise_error: False}\n"
+        "    - retry: {attempts: 5, interval: 3}\n"
+        "    - require: [{salt: Wait minion available}]\n"
+        f"    - require_in: [{{salt: {next_state}}}]\n\n"
+    )
+
+
 # Regular expressions and their replacements, by file of the served tree.
 _TREE_PATCHES = {
     _DEPLOY_NODE: (
@@ -40,6 +56,11 @@ _TREE_PATCHES = {
         (rf"^Mark the deployment as begun:\n{_BODY}", ""),
         (rf"^Update NPD workload plane peers:\n{_BODY}", ""),
         (rf"^\{{#- This is skipped after a failure.*\nMark the deployment as ended:\n{_BODY}", ""),
+        (r"^    - timeout: 300$", "    - timeout: 200"),
+        # The inner orchestration inherits the saltenv of the outer one.
+        (r"(register_etcd\]\n)    - saltenv: .*\n", r"\1"),
+        (r"^(?=Install etcd node:)", _format_pillar_check("etcd deployment", "Install etcd node")),
+        (r"^(?=Run the highstate:)", _format_pillar_check("highstate", "Run the highstate")),
     ),
     "metalk8s/roles/node/init.sls": ((r"^  - metalk8s\.image-cache\n", ""),),
     "metalk8s/roles/node/files/minion.j2": ((_FEATURES, _NEW_MODULE_RUN),),
