@@ -198,9 +198,11 @@ def test_restarting_controller_drains_no_node() -> None:
         on("bootstrap", "salt", "cp-1", "ps.pkill", "kube-controller-manager")
         until("it has ended", lambda: not is_true(get(*pod), "Ready"))
 
-    # The first restart has no back-off, so it may be over before ``plan`` has looked.
-    kill_controller_manager()
-    until("it has restarted", lambda: is_true(get(*pod), "Ready"))
+    # The kubelet's back-off doubles with each restart. From the fourth it is at least 40 seconds,
+    # which leaves time for both ``plan`` and ``expand`` to see the stopped container.
+    for _ in range(3):
+        kill_controller_manager()
+        until("it has restarted", lambda: is_true(get(*pod), "Ready"))
     for _ in range(2):
         kill_controller_manager()
         assert planned("cp-1") == ["verify"]
