@@ -159,6 +159,9 @@ def upgrade_metalk8s_to_134() -> None:
     for path, text in contents.items():
         on("bootstrap", "tee", path, stdin=text)
     archive.restart_and_sync()
+    # MetalK8s 134 replaces a host's Python 3.6 through its salt-ssh pre-flight script, which the
+    # imitation does not have. Without this link, ``python3`` is the newer one of the system.
+    on("infra-1", "rm", "--force", "/usr/local/bin/python3")
 
 
 @pytest.mark.full
