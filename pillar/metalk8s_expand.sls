@@ -1,13 +1,13 @@
-# An example declaration that shows every key, with its default if it has one. On MetalK8s, you only need each node's
-# name, profile and address.
+# An example declaration with every key. Values are the defaults, except in `profiles`, in `nodes`, and where a comment
+# says otherwise. On MetalK8s, you only need each node's name, profile, address and SSH host key.
 #
-# Assign it only to the master's runner, in the pillar's top.sls:
+# The installer assigns the declaration to the Salt master only. Without it, add this to the pillar's top.sls:
 #
 #   base:
 #     '<master id>_master':
 #       - metalk8s_expand
 #
-# Do not declare the bootstrap node, which already exists. `salt-run metalk8s_expand.plan` shows what this would do.
+# Do not declare the bootstrap node, which already exists. To preview the changes, run `salt-run metalk8s_expand.plan`.
 metalk8s_expand:
 
   # Values for nodes that do not set their own.
@@ -15,26 +15,26 @@ metalk8s_expand:
     # The MetalK8s version (label metalk8s.scality.com/version, saltenv metalk8s-<version>). Always quote it.
     # Default: the cluster's own version.
     version: '134.0.0'
-    # A profile for nodes that have neither a profile nor roles. No default.
+    # The profile of nodes that set neither a profile nor roles. No default.
     profile: worker
     ssh:
       port: 22
       user: root
       # A private key inside key_directory. Default: <key_directory>/salt-bootstrap
       key_path: /etc/metalk8s/pki/salt-bootstrap
-      # Whether commands need sudo: true, false, yes, no.
+      # Whether to run commands with sudo, which must not ask for a password.
       sudo: false
 
-  # The directory of the SSH keys. A key path outside it is rejected.
+  # The directory that holds the SSH private keys. Key paths outside it are rejected.
   key_directory: /etc/metalk8s/pki
 
-  # Built in: control-plane, infra, worker, worker-infra, control-plane-infra, control-plane-worker,
-  # control-plane-worker-infra. Define custom profiles here:
+  # Custom profiles. The built-in ones are control-plane, infra, worker, worker-infra, control-plane-infra,
+  # control-plane-worker and control-plane-worker-infra.
   profiles:
     monitoring:
-      # Any of master, etcd, infra, node.
+      # Any of master, etcd, infra, node and registry. master requires etcd.
       roles: [infra]
-      # A role's name (its NoSchedule taint), or a taint spelled out. A Pod must tolerate every taint of its node.
+      # Each is a role name (for that role's NoSchedule taint) or a full taint. A Pod must tolerate all of them.
       taints:
         - infra
         - key: example.com/monitoring
@@ -44,10 +44,10 @@ metalk8s_expand:
         example.com/monitoring: 'true'
 
   nodes:
-    # Two more control-plane nodes with etcd: with the bootstrap node, that makes three members.
+    # Together with the bootstrap node, these two control-plane nodes give etcd three members.
     cp-1:
       profile: control-plane
-      # The control-plane IP of the host, required.
+      # The host's control plane IP address. Required.
       address: 10.200.0.11
     cp-2:
       profile: control-plane
@@ -58,39 +58,40 @@ metalk8s_expand:
       address: 10.200.0.13
       labels:
         topology.kubernetes.io/zone: rack-2
-    # A simple worker, with everything spelled out.
+    # A worker with every per-node key.
     worker-1:
-      # Instead of a profile.
+      # Set roles and taints instead of a profile.
       roles: [node]
       taints: []
       address: 10.200.0.14
       version: '134.0.0'
       labels: {}
       ssh:
-        # Default: the address.
+        # The IP address or DNS name to connect to. Default: the node's address.
         host: 10.200.0.14
         port: 22
         user: root
         key_path: /etc/metalk8s/pki/salt-bootstrap
         sudo: 'false'
-        # The line in the host's /etc/ssh/ssh_host_ed25519_key.pub. No other key is accepted. No default.
+        # The content of the host's /etc/ssh/ssh_host_ed25519_key.pub. If set, no other key is accepted. No default.
         host_key: ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIPJ0dRLQyBC2Jp2OJ6gSZOOwRZqdW9UzoTzjfjJUk0hH
       preflight:
         # Checks to skip on this node, in addition to those skipped on all nodes.
         skip: []
 
-  # How many hosts are prepared, or workers deployed, at a time.
+  # The maximum number of hosts to prepare, or workers to deploy, at a time.
   max_parallel: 10
   # Timeout in seconds for deploying one node.
   deploy_timeout: 1800
-  # false runs MetalK8s's deploy_node unchanged: it then kills the controller managers after each node, restarts
-  # CoreDNS after each infra node, and adds each etcd member as a voter.
+  # Set to false to run MetalK8s's deploy_node unchanged. It then kills the controller managers after each node,
+  # restarts CoreDNS after each infra node, and adds each etcd member as a voter.
   adjust_deployment: true
-  # Whether one node joins first, and has to reach the existing Pods, if the new nodes outnumber the existing ones.
+  # If the new nodes outnumber the existing ones, add one node first to test the Pod network. This applies only where
+  # MetalK8s monitors that network.
   canary: true
   # Timeout in seconds for one SSH connection.
   ssh_timeout: 10
-  # How many hosts are contacted over SSH at a time.
+  # The maximum number of hosts to contact over SSH at a time.
   ssh_parallel: 32
   # For hosts without a host_key: 'known' requires the key to be in known_hosts; 'accept-new' adds it on first contact.
   host_keys: known
@@ -129,9 +130,9 @@ metalk8s_expand:
 
   # An etcd snapshot is taken before a run first adds or removes a member.
   etcd_snapshot:
-    # While enabled, no member is changed without a snapshot: true, false, yes, no.
+    # If enabled, a run that cannot take the snapshot stops before changing any member.
     enabled: true
-    # On the master, outside etcd's data directory. If the master runs in a container, use a volume.
+    # A directory on the Salt master, outside etcd's data directory. In a container, it must be on a host volume.
     directory: /var/cache/salt/metalk8s-expand/snapshots
     # How many snapshots of this cluster to keep, here and in copy_to.
     keep: 5
