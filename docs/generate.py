@@ -51,11 +51,11 @@ WIDTH = 120
 HEAD = """\
 # Reference
 
-`python docs/generate.py` writes this page from the code.
+This page is generated from the code by `python3 docs/generate.py`.
 
 [Functions](#functions) · [Pillar](#pillar) · [Profiles](#profiles) ·
 [Preflight checks](#preflight-checks) · [SSH failures](#ssh-failures) · [Errors](#errors) ·
-[States](#states) · [Steps](#steps) · [Events](#events) ·
+[States](#states) · [Execution module](#execution-module) · [Steps](#steps) · [Events](#events) ·
 [Paths that a removal wipes](#paths-that-a-removal-wipes)
 """
 Schema = Mapping[str, Any]
@@ -124,7 +124,7 @@ def reference() -> str:
 
 def _functions() -> str:
     lines = ["## Functions", ""]
-    lines += ["Each is called with `salt-run metalk8s_expand.NAME`.", ""]
+    lines += ["Call these with `salt-run metalk8s_expand.NAME`.", ""]
     for function in _public(SALT / "_runners" / "metalk8s_expand.py"):
         if function.name != "runner_boundary":
             lines += [
@@ -138,7 +138,7 @@ def _functions() -> str:
 
 
 def _states() -> str:
-    lines = ["## States", "", "For orchestrations on the master.", ""]
+    lines = ["## States", "", "Use these in orchestrations on the master.", ""]
     for function in _public(SALT / "_states" / "metalk8s_expand.py"):
         signature = f"metalk8s_expand.{function.name}({ast.unparse(function.args)})"
         lines += [f"`{signature}`", "", _described(ast.get_docstring(function) or ""), ""]
@@ -146,7 +146,7 @@ def _states() -> str:
 
 
 def _execution_module() -> str:
-    introduction = "For Jinja in orchestrations, and for `salt-run salt.cmd`, on the master."
+    introduction = "Call these on the master, from Jinja or with `salt-run salt.cmd`."
     lines = ["## Execution module", "", introduction, ""]
     for function in _public(SALT / "_modules" / "metalk8s_expand.py"):
         signature = f"metalk8s_expand.{function.name}({ast.unparse(function.args)})"
@@ -158,6 +158,7 @@ def _execution_module() -> str:
 def _described(text: str) -> str:
     """Return a docstring as Markdown: its arguments as a list, and its example as a block."""
     text, _, example = text.partition("CLI Example:")
+    text, _, sls = text.partition(".. code-block:: yaml")
     lines: list[str] = []
     for line in text.strip().splitlines():
         if re.fullmatch(r"[a-z_]+", line):
@@ -166,6 +167,8 @@ def _described(text: str) -> str:
             lines.append(("  " if line.startswith("    ") else "") + line.strip())
     commands = [line.strip() for line in example.splitlines() if line.strip().startswith("salt")]
     shown = re.sub(r"``([^`]+)``", r"`\1`", "\n".join(lines))
+    if sls:
+        shown = "\n".join([shown, "", "```yaml", textwrap.dedent(sls).strip(), "```"])
     return "\n".join([shown, "", "```text", *commands, "```"]) if commands else shown
 
 
@@ -180,7 +183,7 @@ def _pillar() -> str:
                 (f"`{':'.join(path)}`", "; ".join(facts), str(entry.get("description", "")))
             )
     return (
-        f"## Pillar\n\nKeys below `metalk8s_expand`.\n\n{_table(('Key', 'Value', 'Meaning'), rows)}"
+        f"## Pillar\n\nKeys under `metalk8s_expand`.\n\n{_table(('Key', 'Value', 'Meaning'), rows)}"
     )
 
 
@@ -215,7 +218,11 @@ def _kind(entry: Schema) -> str:
         return " or ".join(dict.fromkeys(str(value).lower() for value in entry["enum"]))
     if entry.get("type") == "integer":
         return f"{entry['minimum']} to {entry['maximum']}"
-    return {"object": "mapping", "array": "list"}.get(str(entry.get("type")), "text")
+    kind = entry.get("type")
+    if isinstance(kind, list):
+        # A mapping or list also accepts null, which is what an empty key means in YAML.
+        [kind] = [name for name in kind if name != "null"]
+    return {"object": "mapping", "array": "list", "boolean": "true or false"}.get(str(kind), "text")
 
 
 def _profiles() -> str:
@@ -240,6 +247,7 @@ def _checks() -> str:
     rows = []
     for name, check in findings.CHECKS.items():
         text = " ".join((check.__doc__ or "").split("\n\n")[0].split()).removeprefix("Check that ")
+        text = text.replace(", and that ", ", and ")
         severities, remedies = _failures(functions[name])
         read = {
             item.attr
@@ -260,10 +268,10 @@ def _checks() -> str:
     lines = [
         "## Preflight checks",
         "",
-        "`preflight:skip` of the pillar leaves checks out by name, for all nodes or for one.",
+        "To skip a check, list its name in `preflight:skip`, either for all nodes or for one.",
         "",
     ]
-    lines.append(_table(("Check", "Severity", "What it checks", "Remedy", "Thresholds"), rows))
+    lines.append(_table(("Check", "Severity", "What it checks", "Fix", "Thresholds"), rows))
     limited = []
     for key, (least, most) in RANGES.items():
         value = getattr(Thresholds(), key)
@@ -274,7 +282,7 @@ def _checks() -> str:
         )
         limited.append((f"`{key}`", shown, f"{least} to {most}", DESCRIPTIONS[key]))
     lines += [
-        "Thresholds are keys of `preflight:thresholds`.",
+        "Set these thresholds under `preflight:thresholds`.",
         "",
         _table(("Threshold", "Default", "Range", "Meaning"), limited),
     ]
@@ -339,8 +347,8 @@ def _ssh() -> str:
         (f"`{cause}`", re.sub(r"\{(\w+)\}", lambda name: name[1].upper(), remedy))
         for cause, remedy in HINTS.items()
     ]
-    text = "The key `cause` of an error has the name."
-    return f"## SSH failures\n\n{text}\n\n{_table(('Cause', 'Remedy'), rows)}"
+    text = "In the JSON output, the `cause` of an SSH error is one of these."
+    return f"## SSH failures\n\n{text}\n\n{_table(('Cause', 'Fix'), rows)}"
 
 
 def _errors() -> str:
@@ -409,20 +417,20 @@ def _assigned(item: ast.ClassDef) -> Iterator[tuple[str, str]]:
 
 def _steps() -> str:
     text = (
-        "Each node has the steps that it needs, in this order. `check_ssh` and `preflight` check"
-        " all hosts before the first change to any."
+        "A node goes through only the steps that it needs, in this order. `check_ssh` and"
+        " `preflight` run on all hosts before any host is changed."
     )
     parts = [f"## Steps\n\n{text}\n"]
     for command, steps in (("expand", EXPANSION_STEPS), ("remove_node", REMOVAL_STEPS)):
         rows = [(f"`{step.name}`", step.purpose) for step in steps]
-        parts.append(_table((f"Step of `{command}`", "After it"), rows))
+        parts.append(_table((f"Step of `{command}`", "Result"), rows))
     return "\n".join(parts)
 
 
 def _events() -> str:
     made = {
-        "a run holds the lock": events.build_start_event("RUN", "", ""),
-        "a step begins, is done or has failed": events.build_step_event(
+        "a run has acquired the lock": events.build_start_event("RUN", "", ""),
+        "a step starts, finishes or fails": events.build_step_event(
             "RUN", "NODE", "STEP", StepState.STARTED
         ),
         "a run releases the lock": events.build_end_event("RUN", "", "", 0.0, 0, None),

@@ -111,3 +111,28 @@ def test_shown_output_is_compared_in_its_order(
     shown: list[str], printed: str, is_same: bool
 ) -> None:
     assert (problems(shown, printed) == []) is is_same
+
+
+@pytest.mark.parametrize(
+    ("key", "kind"),
+    [
+        ("nodes", "mapping"),
+        ("preflight:skip", "list"),
+        ("canary", "true or false; default true"),
+        ("defaults:profile", "text"),
+    ],
+)
+def test_reference_gives_the_type_of_a_pillar_key(reference: str, key: str, kind: str) -> None:
+    assert f"| `{key}` | {kind} |" in reference
+
+
+def test_reference_shows_the_example_of_a_state_as_yaml(reference: str) -> None:
+    assert (
+        "```yaml\nAdd worker-1:\n  metalk8s_expand.added:\n    - name: worker-1\n```" in reference
+    )
+    assert "code-block" not in reference
+
+
+@pytest.fixture(scope="module", name="reference")
+def generate_reference() -> str:
+    return generate.reference()
