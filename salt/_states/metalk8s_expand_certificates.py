@@ -52,7 +52,7 @@ def signed(name, certificates, contents, ca_server=None, days_remaining=30):
             )
         else:
             responses = {signer: __salt__[signing.SIGN_FUNCTION](public_keys, __pub_id=signer)}
-        return signing.extract_signed_certificates(signer, responses)
+        return signing.extract_signed_certificates(signer, responses, __opts__.get("saltenv"))
 
     return signing.renew(certificates, reasons, sign)
 

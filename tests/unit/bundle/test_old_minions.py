@@ -98,7 +98,7 @@ def new_module() -> Any:
 
 def collect(responses: dict[str, Any]) -> dict[str, Any]:
     """Return what the master makes of these job returns."""
-    return collect_certificates(FakeMinions(sanitize_json(responses)), list(responses))  # type: ignore[arg-type]
+    return collect_certificates(FakeMinions(sanitize_json(responses)), list(responses), {})  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("name", FILES)

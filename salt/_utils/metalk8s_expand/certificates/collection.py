@@ -7,7 +7,12 @@ from collections.abc import Mapping, Sequence
 
 from metalk8s_expand.certificates import expiry, material
 from metalk8s_expand.certificates.entries import find_format_error
-from metalk8s_expand.certificates.expiry import CertificatesByNode, ExpirySummary, NodeCertificates
+from metalk8s_expand.certificates.expiry import (
+    CertificatesByNode,
+    ExpirySummary,
+    NodeCertificates,
+    SaltenvsByNode,
+)
 from metalk8s_expand.clients.salt import orchestration_result
 from metalk8s_expand.clients.salt.minions import BATCH_SIZE, NO_KEY, NO_RESPONSE, Minions
 from metalk8s_expand.errors import UnreachableError
@@ -19,7 +24,7 @@ FUNCTION = "metalk8s_expand_host.certificates"
 
 
 def collect_certificates(
-    minions: Minions, names: Sequence[str]
+    minions: Minions, names: Sequence[str], saltenvs: SaltenvsByNode
 ) -> dict[str, NodeCertificates | str]:
     """Return the certificates of each node, or the reason why they are unknown.
 
@@ -38,30 +43,36 @@ def collect_certificates(
             break
         accepted = minions.accepted(batch)
         for name in batch:
-            results[name] = _parse_response(name, responses.get(name), name in accepted)
+            results[name] = _parse_response(name, responses.get(name), name in accepted, saltenvs)
     return results
 
 
-def summarize_expiry(certificates_by_node: CertificatesByNode) -> dict[str, ExpirySummary]:
+def summarize_expiry(
+    certificates_by_node: CertificatesByNode, saltenvs: SaltenvsByNode
+) -> dict[str, ExpirySummary]:
     """Return, for each node, the certificate that expires first, or why that is not known."""
     return {
-        name: _summarize_node(name, certificates)
+        name: _summarize_node(name, certificates, saltenvs)
         for name, certificates in certificates_by_node.items()
     }
 
 
-def _summarize_node(name: str, certificates: NodeCertificates | str) -> ExpirySummary:
+def _summarize_node(
+    name: str, certificates: NodeCertificates | str, saltenvs: SaltenvsByNode
+) -> ExpirySummary:
     if isinstance(certificates, str):
         return {"unknown": certificates}
     summary = expiry.find_first_to_expire(certificates)
     if summary is None:
         return {"unknown": "it has no readable certificate"}
-    if reasons := expiry.describe_unreadable(name, certificates):
+    if reasons := expiry.describe_unreadable(name, certificates, saltenvs):
         summary["unknown"] = "; ".join(reasons)
     return summary
 
 
-def _parse_response(name: str, response: object, has_accepted_key: bool) -> NodeCertificates | str:
+def _parse_response(
+    name: str, response: object, has_accepted_key: bool, saltenvs: SaltenvsByNode
+) -> NodeCertificates | str:
     """Return the certificates in a minion's response, or why it contains none."""
     if response is None or response is False:
         return NO_RESPONSE if has_accepted_key else NO_KEY
@@ -80,8 +91,6 @@ def _parse_response(name: str, response: object, has_accepted_key: bool) -> Node
         return response
     summary = orchestration_result.summarize_return(response) or "nothing"
     if "is not available" in summary:
-        return (
-            f"its minion has an older library: salt {name} saltutil.sync_all"
-            " saltenv=metalk8s-VERSION"
-        )
+        command = expiry.format_sync_command(name, saltenvs.get(name))
+        return f"its minion has an older library; update it: {command}"
     return f"its minion returned: {summary}"

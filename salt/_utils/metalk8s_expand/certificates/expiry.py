@@ -14,6 +14,7 @@ from typing import TypedDict
 from metalk8s_expand.certificates import files, signing_policies
 from metalk8s_expand.certificates.entries import CertificateEntry, KeyStatus
 from metalk8s_expand.clients.salt.saltenv import METALK8S_RENEWAL, RENEWAL
+from metalk8s_expand.console.formatting import format_count
 from metalk8s_expand.parsing import scalars
 from metalk8s_expand.parsing.reader import Reader
 from metalk8s_expand.problems import Problem
@@ -22,6 +23,8 @@ from metalk8s_expand.problems import Problem
 NodeCertificates = Mapping[str, CertificateEntry]
 # The certificates of each node. A string is the reason why they could not be retrieved.
 CertificatesByNode = Mapping[str, "NodeCertificates | str"]
+# The saltenv of each node whose version is known.
+SaltenvsByNode = Mapping[str, str]
 
 # The Salt master's kubeconfig is reported under this node name and purpose, unless a node reports
 # the same certificate. The name is not a valid node name, so it cannot collide with one.
@@ -67,8 +70,8 @@ class ExpirySummary(TypedDict, total=False):
 class Renewal:
     """The facts about a cluster that are needed to tell an operator how to renew a certificate."""
 
-    # The saltenv of the cluster's version.
-    saltenv: str = "metalk8s-VERSION"
+    # The saltenv of the cluster's version, or None if the cluster does not record its version.
+    saltenv: str | None = None
     # Whether MetalK8s's states renew the certificates, rather than this project's.
     uses_metalk8s: bool = False
     # The node that runs the Salt master.
@@ -76,8 +79,11 @@ class Renewal:
     # Returns where a documentation file, such as ``docs/security.md``, is installed.
     locate_document: Callable[[str], str] = lambda name: name
 
-    def format_hint(self, node: str, purpose: str, path: str) -> str:
-        """Return the command that renews a certificate, or a pointer to the documentation."""
+    def format_hint(self, node: str, purpose: str, path: str) -> str | None:
+        """Return the command that renews a certificate, or a pointer to the documentation.
+
+        Without a saltenv, it is unknown whose states renew certificates, so there is no command.
+        """
         if purpose in _CA_PURPOSES:
             if self.uses_metalk8s:
                 return "see MetalK8s's documentation"
@@ -87,6 +93,8 @@ class Renewal:
         if purpose in _KUBECONFIG_PURPOSES and not is_renewed_by_metalk8s:
             return f"see {self.locate_document('docs/security.md')}"
 
+        if self.saltenv is None:
+            return None
         if not self.uses_metalk8s:
             return f"renew it: salt-run state.orchestrate {RENEWAL} saltenv={self.saltenv}"
         target = self.master if node == MASTER else node
@@ -142,7 +150,15 @@ def find_first_to_expire(certificates: NodeCertificates) -> ExpirySummary | None
     }
 
 
-def describe_unreadable(node: str, certificates: NodeCertificates) -> list[str]:
+def format_sync_command(node: str, saltenv: str | None) -> str:
+    """Return the command that updates this project's modules on a node's minion."""
+    saltenv = saltenv or "metalk8s-VERSION"
+    return shlex.join(["salt", node, "saltutil.sync_all", f"saltenv={saltenv}"])
+
+
+def describe_unreadable(
+    node: str, certificates: NodeCertificates, saltenvs: SaltenvsByNode
+) -> list[str]:
     """Return a message for each unreadable certificate of a node.
 
     There is also a message if the node did not report its kubelet's client certificate.
@@ -152,7 +168,7 @@ def describe_unreadable(node: str, certificates: NodeCertificates) -> list[str]:
         for entry in _select_known(certificates).values()
         if "error" in entry
     ]
-    if message := _describe_missing_kubelet(node, certificates, Renewal.saltenv):
+    if message := _describe_missing_kubelet(node, certificates, saltenvs):
         messages.append(message)
     return messages
 
@@ -195,14 +211,14 @@ def find_warnings(
 
 
 def find_missing_certificates(
-    certificates_by_node: CertificatesByNode, renewal: Renewal
+    certificates_by_node: CertificatesByNode, saltenvs: SaltenvsByNode
 ) -> list[str]:
     """Return a message for each node that did not report its kubelet's client certificate."""
     problems = []
     for node, certificates in certificates_by_node.items():
         if isinstance(certificates, str):
             continue
-        if reason := _describe_missing_kubelet(node, certificates, renewal.saltenv):
+        if reason := _describe_missing_kubelet(node, certificates, saltenvs):
             problems.append(f"some certificates of {node} are unknown: {reason}")
     return problems
 
@@ -221,15 +237,14 @@ def _select_known(certificates: NodeCertificates) -> NodeCertificates:
 
 
 def _describe_missing_kubelet(
-    node: str, certificates: NodeCertificates, saltenv: str
+    node: str, certificates: NodeCertificates, saltenvs: SaltenvsByNode
 ) -> str | None:
     if node == MASTER or any(purpose in certificates for purpose in _KUBELET_CLIENT_PURPOSES):
         return None
     # The minion may have an earlier release of this library, which does not read kubeconfigs.
     return (
         "its minion reports no client certificate of the kubelet; if /etc/kubernetes/kubelet.conf"
-        f" exists, update the minion's library: salt {node} saltutil.sync_all"
-        f" saltenv={saltenv}"
+        f" exists, update the minion's library: {format_sync_command(node, saltenvs.get(node))}"
     )
 
 
@@ -285,11 +300,12 @@ def _has_key_problem(purpose: str, entry: CertificateEntry) -> bool:
 def _describe_expiry(node: str, purpose: str, entry: CertificateEntry, renewal: Renewal) -> str:
     label = f"certificate {purpose} of {node}"
     hint = renewal.format_hint(node, purpose, entry["path"])
+    advice = f"; {hint}" if hint else ""
     if entry["seconds_left"] <= 0:
-        message = f"{label} expired on {entry['not_after']}: {hint}"
+        message = f"{label} expired on {entry['not_after']}{advice}"
         return Problem("certificate-expired", message, node)
     time_left = _format_time_left(int(entry["seconds_left"]))
-    message = f"{label} expires on {entry['not_after']}, in {time_left}: {hint}"
+    message = f"{label} expires on {entry['not_after']}, in {time_left}{advice}"
     return Problem("certificate-expiring", message, node)
 
 
@@ -298,7 +314,7 @@ def _format_time_left(seconds: int) -> str:
     for unit, unit_s in (("days", DAY_S), ("hours", 3_600), ("minutes", 60)):
         if seconds >= 2 * unit_s:
             return f"{seconds // unit_s} {unit}"
-    return f"{seconds} seconds"
+    return format_count(seconds, "second")
 
 
 def _find_port_problem(purpose: str, entry: CertificateEntry) -> str | None:

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import TypedDict
 
 from metalk8s_expand.certificates import signing_policies, x509
-from metalk8s_expand.certificates.expiry import DAY_S
+from metalk8s_expand.certificates.expiry import DAY_S, format_sync_command
 from metalk8s_expand.certificates.signing_policies import CertificateContents
 from metalk8s_expand.certificates.x509 import Certificate
 from metalk8s_expand.clients.files import replace_file
@@ -132,12 +132,12 @@ def renew(paths: Mapping[str, str], reasons: Mapping[str, str], sign: Sign) -> d
 
 
 def extract_signed_certificates(
-    ca_server: str, responses: Mapping[str, object] | None
+    ca_server: str, responses: Mapping[str, object] | None, saltenv: str | None = None
 ) -> Mapping[str, str]:
     """Return the certificates from the result of ``publish.publish``, which is keyed by minion ID.
 
     Raise UnreachableError if the CA minion did not respond, and DeployError if it returned an error
-    or rejected a certificate.
+    or rejected a certificate. ``saltenv`` is the one that has the CA's modules, if known.
     """
     if not responses:
         raise UnreachableError(
@@ -151,13 +151,15 @@ def extract_signed_certificates(
         )
     response = responses.get(ca_server)
     if not isinstance(response, Mapping) or "signed" not in response:
+        hint = None
+        # Salt reports a missing function only in these words.
+        if isinstance(response, str) and "is not available" in response:
+            command = format_sync_command(ca_server, saltenv)
+            hint = f"update the modules of the CA minion; on the Salt master, run: {command}"
         raise DeployError(
             f"the CA minion {ca_server} returned an unexpected response: {sanitize(response)}",
             code="ca-invalid-response",
-            hint=(
-                "if the function is not available there, sync this version's modules: salt"
-                f" {ca_server} saltutil.sync_all, with the saltenv of the cluster's version"
-            ),
+            hint=hint,
             log=_LOG_LOCATION,
         )
     if rejections := response.get("refused"):

@@ -23,7 +23,7 @@ from metalk8s_expand.commands.arguments import Names
 from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.commands.request import ExpandRequest
 from metalk8s_expand.config.settings import Settings
-from metalk8s_expand.console.names import format_first_names
+from metalk8s_expand.console.names import MAX_FIRST_NAMES, format_first_names
 from metalk8s_expand.documentation import locate_document
 from metalk8s_expand.errors import DeployError
 from metalk8s_expand.etcd.members import Member
@@ -42,6 +42,7 @@ from metalk8s_expand.preflight import cluster_checks
 from metalk8s_expand.problems import Problem, describe_node, serialize_details, serialize_texts
 from metalk8s_expand.salt_calls.terminal_logs import hide_logs_from_terminal
 from metalk8s_expand.status.inspection import (
+    get_saltenvs,
     list_deployed_nodes,
     read_certificates,
     read_nodes,
@@ -88,10 +89,11 @@ def health(ctx: CommandContext, nodes: Names = None, profiles: Names = None) -> 
     problems += _check_deployed_nodes(access, settings, deployed_names, observed)
     problems += _check_other_api_servers(overview, selected_names)
 
-    certificates = read_certificates(ctx, deployed_names)
+    saltenvs = get_saltenvs(observed)
+    certificates = read_certificates(ctx, deployed_names, saltenvs)
     renewal = _read_renewal_method(ctx)
     problems += expiry.find_problems(certificates, settings.certificates, renewal)
-    problems += expiry.find_missing_certificates(certificates, renewal)
+    problems += expiry.find_missing_certificates(certificates, saltenvs)
 
     # The API reports a dead host as Ready for a while, so wait for a heartbeat from each Ready
     # node. This comes last because most kubelets will have renewed their Leases by now.
@@ -110,16 +112,18 @@ def health(ctx: CommandContext, nodes: Names = None, profiles: Names = None) -> 
             *_describe_unchecked_nodes(settings, observed, names),
         ],
         "overview": overview.as_dict(),
-        "certificates": summarize_expiry(certificates),
+        "certificates": summarize_expiry(certificates, saltenvs),
         "history": list_recent_runs(cache.index_reports(ctx.opts), MAX_HISTORY_ENTRIES),
     }
     if problems:
+        # Remove duplicates: an unhealthy etcd member is reported for etcd and for its node.
+        problems = list(dict.fromkeys(problems))
+        unregistered = [node.name for node in selected if node.name not in observed]
         error = DeployError(
             "the cluster is unhealthy or does not match its declaration",
             code="cluster-unhealthy",
-            # Remove duplicates: an unhealthy etcd member is reported for etcd and for its node.
-            problems=list(dict.fromkeys(problems)),
-            hint=_build_hint(settings, certificates, selected_names <= observed.keys()),
+            problems=problems,
+            hint=_build_hint(settings, certificates, unregistered, len(problems)),
             log=verification.LOG_LOCATION,
         )
         with hide_logs_from_terminal(ctx.opts):
@@ -267,15 +271,27 @@ def _read_renewal_method(ctx: CommandContext) -> expiry.Renewal:
     )
 
 
-def _build_hint(settings: Settings, certificates: CertificatesByNode, all_registered: bool) -> str:
-    """Return the advice that ``health`` prints below its list of problems.
+def _build_hint(
+    settings: Settings,
+    certificates: CertificatesByNode,
+    unregistered: Sequence[str],
+    problem_count: int,
+) -> str | None:
+    """Return the advice that ``health`` prints below its list of problems, if there is any.
 
-    It includes commands for nodes that have no Node object (if ``all_registered`` is False), and
-    for minions that did not respond when ``certificates`` were read.
+    It includes commands for the ``unregistered`` nodes, which have no Node object, and for minions
+    that did not respond when ``certificates`` were read.
     """
-    hints = ["the first problem often causes the others"]
-    if not all_registered:
-        hints.append(f"add the unregistered nodes: {format_command('expand')}")
+    hints = []
+    # An unregistered node causes no other problem.
+    if problem_count - len(unregistered) > 1:
+        hints.append("start with the first problem, which often causes the others")
+    if len(unregistered) > MAX_FIRST_NAMES:
+        hints.append(f"add all unregistered nodes: {format_command('expand')}")
+    elif unregistered:
+        subject = "node" if len(unregistered) == 1 else "nodes"
+        command = format_command("expand", ",".join(unregistered))
+        hints.append(f"add the unregistered {subject}: {command}")
     unreachable = [name for name, result in certificates.items() if result in UNREACHABLE_REASONS]
     hints += cluster_checks.format_minion_hints(settings.nodes, unreachable)
-    return "; ".join(hints)
+    return "; ".join(hints) or None

@@ -5,12 +5,15 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from metalk8s_expand.certificates.collection import collect_certificates
-from metalk8s_expand.certificates.expiry import CertificatesByNode
+from metalk8s_expand.certificates.expiry import CertificatesByNode, SaltenvsByNode
 from metalk8s_expand.certificates.inspection import inspect_master_certificate
 from metalk8s_expand.clients.kubernetes.kubeconfig import find_kubeconfig
+from metalk8s_expand.clients.kubernetes.metadata import get_labels
 from metalk8s_expand.clients.kubernetes.types import NodeObject
+from metalk8s_expand.clients.salt.saltenv import format_saltenv
 from metalk8s_expand.commands.context import CommandContext
 from metalk8s_expand.nodes.health import is_deployed
+from metalk8s_expand.nodes.manifest import VERSION_LABEL
 from metalk8s_expand.nodes.termination import is_terminating
 
 
@@ -35,10 +38,21 @@ def list_deployed_nodes(
     ]
 
 
-def read_certificates(ctx: CommandContext, names: Sequence[str]) -> CertificatesByNode:
+def get_saltenvs(observed: Mapping[str, NodeObject]) -> SaltenvsByNode:
+    """Return the saltenv of each Node that has a version label."""
+    saltenvs = {}
+    for name, node_obj in observed.items():
+        if version := get_labels(node_obj).get(VERSION_LABEL):
+            saltenvs[name] = format_saltenv(version)
+    return saltenvs
+
+
+def read_certificates(
+    ctx: CommandContext, names: Sequence[str], saltenvs: SaltenvsByNode
+) -> CertificatesByNode:
     """Read the certificates of the named nodes, and the Salt master's API client certificate."""
     kubeconfig = find_kubeconfig(ctx.opts)
     return {
-        **collect_certificates(ctx.minions, names),
+        **collect_certificates(ctx.minions, names, saltenvs),
         **inspect_master_certificate(kubeconfig.path, kubeconfig.context, ctx.clock),
     }

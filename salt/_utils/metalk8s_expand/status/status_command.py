@@ -52,6 +52,7 @@ from metalk8s_expand.runs.journal_reader import (
 from metalk8s_expand.runs.lock_holder import describe_this_process
 from metalk8s_expand.runs.stop import render_stop, request_stop
 from metalk8s_expand.status.inspection import (
+    get_saltenvs,
     list_deployed_nodes,
     read_certificates,
     read_nodes,
@@ -105,7 +106,9 @@ def status(ctx: CommandContext, follow: bool = False, with_certificates: bool = 
     current_run = describe_current_run(kube, leases, ctx.clock.now())
     certificates = {}
     if with_certificates:
-        certificates = summarize_expiry(read_certificates(ctx, list_deployed_nodes(observed)))
+        saltenvs = get_saltenvs(observed)
+        by_node = read_certificates(ctx, list_deployed_nodes(observed), saltenvs)
+        certificates = summarize_expiry(by_node, saltenvs)
 
     data: StatusResult = {
         "overview": overview.as_dict(),

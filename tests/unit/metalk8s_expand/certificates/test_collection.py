@@ -25,7 +25,7 @@ ANSWER = {
 
 def observed(minions: FakeMinions, names: list[str]) -> dict[str, Any]:
     """Collect the certificates of these nodes, and check that only one function is called."""
-    by_node = collect_certificates(minions, names)  # type: ignore[arg-type]
+    by_node = collect_certificates(minions, names, {"a": "metalk8s-2.0"})  # type: ignore[arg-type]
     for _, function, arguments in minions.asked:
         assert (function, arguments) == ("metalk8s_expand_host.certificates", [])
     return by_node
@@ -36,7 +36,10 @@ def observed(minions: FakeMinions, names: list[str]) -> dict[str, Any]:
     [
         (None, "its minion does not answer the master"),
         (False, "its minion does not answer the master"),
-        ("'metalk8s_expand_host.certificates' is not available.", "salt a saltutil.sync_all"),
+        (
+            "'metalk8s_expand_host.certificates' is not available.",
+            "salt a saltutil.sync_all saltenv=metalk8s-2.0",
+        ),
         (
             "The minion function caused an exception: Traceback (most recent call last):\n"
             "  File x\nOSError: it broke\nin two lines",
@@ -52,11 +55,11 @@ def observed(minions: FakeMinions, names: list[str]) -> dict[str, Any]:
 def test_summary_of_unresponsive_node_gives_reason(answer: Any, wanted: str) -> None:
     by_node = observed(FakeMinions({"a": answer}), ["a"])
     assert wanted in str(by_node["a"])
-    assert set(summarize_expiry(by_node)["a"]) == {"unknown"}
+    assert set(summarize_expiry(by_node, {})["a"]) == {"unknown"}
 
 
 def test_overview_lists_first_certificate_to_expire() -> None:
-    rows = summarize_expiry(observed(FakeMinions({"a": ANSWER, "b": {}}), ["a", "b"]))
+    rows = summarize_expiry(observed(FakeMinions({"a": ANSWER, "b": {}}), ["a", "b"]), {})
     assert rows["a"] == {
         "first": "kubelet-client",
         "not_after": "2027-01-01T00:00:00Z",
@@ -105,6 +108,6 @@ def test_malformed_response_affects_only_its_node(answer: Any) -> None:
     assert [
         text for text in messages if " of b " in text and "kubelet-client of b" not in text
     ] == []
-    assert json.dumps(summarize_expiry(by_node)["b"]) == json.dumps(
-        summarize_expiry({"b": ANSWER})["b"]
+    assert json.dumps(summarize_expiry(by_node, {})["b"]) == json.dumps(
+        summarize_expiry({"b": ANSWER}, {})["b"]
     )

@@ -54,7 +54,8 @@ def test_expired_or_nearly_expired_certificate_is_a_problem(days: float, expecte
     [problem] = problems({"apiserver": entry(days)})
     assert problem.startswith("certificate apiserver of cp-1 ")
     assert expected in problem
-    assert "metalk8s.orchestrate.renew_certificates" in problem
+    # Without the cluster's version, no command is known to be right.
+    assert "salt-run" not in problem
     assert warnings({"apiserver": entry(days)}) == []
 
 

@@ -281,9 +281,12 @@ class TestInvalidResponses:
         with pytest.raises(
             DeployError, match="the CA minion boot returned an unexpected response: "
         ) as error:
-            signing.extract_signed_certificates("boot", {"boot": answer})
+            signing.extract_signed_certificates("boot", {"boot": answer}, "metalk8s-2.0")
         assert str(answer)[:20] in error.value.message
-        assert "saltutil.sync_all" in str(error.value.hint)
+        if isinstance(answer, str):
+            assert error.value.hint.endswith(": salt boot saltutil.sync_all saltenv=metalk8s-2.0")
+        else:
+            assert error.value.hint is None
 
     def test_response_of_another_minion_is_ignored(self) -> None:
         with pytest.raises(DeployError, match="boot returned an unexpected response: None"):

@@ -107,6 +107,22 @@ class TestHealth:
         renewal_pillar = yaml.safe_load(pillar.removeprefix("pillar="))
         assert renewal_pillar == {"orchestrate": {"target": "w-1", "certificates": [path]}}
 
+    def test_sync_advice_has_the_saltenv_of_the_node(self, make_runner: MakeRunner) -> None:
+        runner = make_runner(*everyone())
+        runner.minions.answers = {"w-1": "'metalk8s_expand_host.certificates' is not available."}
+        command = "salt w-1 saltutil.sync_all saltenv=metalk8s-2.0"
+
+        error = runner.health("w-1")["error"]
+
+        assert error["problems"][0].endswith(f": {command}")
+        assert error["hint"] is None
+        assert command in json.dumps(runner.status())
+
+    def test_advice_adds_only_the_selected_nodes(self, make_runner: MakeRunner) -> None:
+        hint = make_runner().health("w-2")["error"]["hint"]
+
+        assert hint.endswith("add the unregistered node: salt-run metalk8s_expand.expand w-2")
+
     def test_unresponsive_minion_is_not_healthy(self, make_runner: MakeRunner) -> None:
         runner = make_runner(*everyone())
         runner.minions.answers = {"w-2": False}
