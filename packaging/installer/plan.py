@@ -116,7 +116,8 @@ def describe_changes(plan: Plan, archive: Archive) -> List[str]:
         lines.append("would restart salt-api")
         lines.append("would sync the minions")
     if plan.obsolete_files:
-        lines.append(f"would remove {len(plan.obsolete_files)} files of an earlier version")
+        noun = "file" if len(plan.obsolete_files) == 1 else "files"
+        lines.append(f"would remove {len(plan.obsolete_files)} {noun} of an earlier version")
     if plan.needs_record_update and not lines:
         lines.append(f"would write {paths.RECORD_FILE}")
     return lines

@@ -33,6 +33,10 @@ class ClearError(Exception):
     """The leftover etcd on this host cannot be stopped safely, so its data is not touched."""
 
 
+class OtherMemberError(ClearError):
+    """The etcd on this host has another peer URL, so it may be a live member of a cluster."""
+
+
 def is_etcd_running(peer_url: str) -> bool:
     """Return whether a process on this host advertises this etcd peer URL on its command line."""
     flag = PEER_URL_FLAG + peer_url
@@ -49,13 +53,13 @@ def is_etcd_running(peer_url: str) -> bool:
 def remove_manifest(peer_url: str) -> bool:
     """Remove etcd's static Pod manifest, and return whether there was one.
 
-    Raises ClearError if the manifest has a different peer URL.
+    Raises OtherMemberError if the manifest has a different peer URL.
     """
     if not os.path.exists(MANIFEST):
         return False
     with open(MANIFEST, encoding="utf-8", errors="replace") as stream:
         if PEER_URL_FLAG + peer_url not in stream.read():
-            raise ClearError(MANIFEST + " belongs to a member with another peer URL")
+            raise OtherMemberError(MANIFEST + " belongs to a member with another peer URL")
     os.unlink(MANIFEST)
     return True
 
@@ -72,17 +76,17 @@ def wait_for_exit(peer_url: str) -> None:
             raise ClearError("etcd is still running without its Pod; is the kubelet running?")
 
 
-def clear(peer_url: str) -> "list[str]":
+def clear(peer_url: str, changes: "list[str]") -> None:
     """Stop this host's etcd Pod, move its data to a backup directory, and restart the kubelet.
 
-    Return a description of each change. Nothing is done if there is neither a manifest nor data.
+    A description of each change is appended to ``changes``, so that it survives a later failure.
+    Nothing is done if there is neither a manifest nor data.
     """
-    changes = []
     if remove_manifest(peer_url):
         changes.append("removed " + MANIFEST)
     member_directory = os.path.join(DATA_DIRECTORY, "member")
     if not changes and not os.path.exists(member_directory):
-        return []
+        return
     wait_for_exit(peer_url)
     if os.path.exists(member_directory):
         backup = os.path.join(DATA_DIRECTORY, "stale-" + str(int(time.time())))
@@ -92,14 +96,16 @@ def clear(peer_url: str) -> "list[str]":
     # Restart the kubelet to reset its back-off. It tracks that by Pod UID, and the same manifest
     # gets the same UID.
     subprocess.run(RESTART_KUBELET, check=True, timeout=COMMAND_TIMEOUT_S, stdout=sys.stderr)
-    return changes
 
 
 def main(peer_url: str) -> None:
+    changes = []  # type: list[str]
+    response = {"changes": changes, "error": ""}  # type: dict[str, object]
     try:
-        response = {"changes": clear(peer_url), "error": ""}
+        clear(peer_url, changes)
     except (ClearError, OSError, subprocess.SubprocessError) as error:
-        response = {"changes": [], "error": str(error)}
+        response["error"] = str(error)
+        response["is_other_member"] = isinstance(error, OtherMemberError)
     print(MARK + json.dumps(response))
 
 

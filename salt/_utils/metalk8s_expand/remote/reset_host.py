@@ -373,6 +373,12 @@ def unescape_mount_path(path):
     return re.sub(r"\\([0-7]{3})", lambda match: chr(int(match.group(1), 8)), path)
 
 
+def format_count(count, singular, plural=""):
+    """Format a number with its noun: ``1 route``, ``2 routes``."""
+    noun = singular if count == 1 else plural or singular + "s"
+    return f"{count} {noun}"
+
+
 def truncate_output(output):
     """Return the end of a program's output, for an error message."""
     return output[-MAX_OUTPUT_LENGTH:]
@@ -701,7 +707,7 @@ def stop_containers(host, *filters):
         host.run(*CTR, "tasks", "delete", "--force", container)
         host.run(*CTR, "containers", "delete", container)
     if containers:
-        host.changes.append(f"removed {len(containers)} containers")
+        host.changes.append("removed " + format_count(len(containers), "container"))
 
 
 def list_running_containers(host):
@@ -800,7 +806,7 @@ def kill_cluster_processes(host):
         return not host.find_processes(is_cluster_process)
 
     if host.wait_until(kill_remaining, KILL_TIMEOUT_S):
-        host.changes.append(f"killed {len(pids)} processes")
+        host.changes.append("killed " + format_count(len(pids), "process", "processes"))
     else:
         survivors = host.find_processes(is_cluster_process)
         host.failed.append(f"these processes did not exit after SIGKILL: {survivors}")
@@ -841,7 +847,7 @@ def unmount_pod_mounts(host):
             with contextlib.suppress(OSError):
                 os.unlink(host.add_root(point))
     if points:
-        host.changes.append(f"unmounted {len(points)} file systems")
+        host.changes.append("unmounted " + format_count(len(points), "file system"))
 
 
 def read_network_namespace(host, pid):
@@ -906,9 +912,12 @@ def remove_routes(host, network):
     _, output = host.run("ip", f"-{network.version}", "-force", "-batch", "-", stdin=batch)
     remaining = list_routes(host, network)
     if remaining:
-        host.failed.append(f"{len(remaining)} routes to Pods stay: {truncate_output(output)}")
+        count = format_count(len(remaining), "route")
+        host.failed.append(f"cannot remove {count} to Pods: {truncate_output(output)}")
     if len(remaining) < len(routes):
-        host.changes.append(f"removed {len(routes) - len(remaining)} routes to Pods")
+        host.changes.append(
+            f"removed {format_count(len(routes) - len(remaining), 'route')} to Pods"
+        )
 
 
 def list_routes(host, network):
@@ -954,11 +963,10 @@ def remove_host_port_rules(host, family, networks):
             removed_count += 1
 
     table = f"{family} {NFT_PORTMAP_TABLE}"
-    if not has_other_rules:
-        host.run("nft", "delete", "table", family, NFT_PORTMAP_TABLE)
+    if not has_other_rules and host.try_run("nft", "delete", "table", family, NFT_PORTMAP_TABLE):
         host.changes.append(f"removed the table {table}")
     elif removed_count:
-        host.changes.append(f"removed {removed_count} rules of the table {table}")
+        host.changes.append(f"removed {format_count(removed_count, 'rule')} of the table {table}")
 
 
 def has_address_in(line, networks):
@@ -998,7 +1006,7 @@ def remove_iptables_rules(host):
         if code:
             host.failed.append(f"{program} keeps rules of the cluster: {truncate_output(output)}")
         else:
-            host.changes.append(f"removed {count} rules of {program}")
+            host.changes.append(f"removed {format_count(count, 'rule')} of {program}")
     for name in IPSET_PATTERN.findall(host.read_output("ipset", "list", "-name")):
         if host.try_run("ipset", "destroy", name):
             host.changes.append("removed the set " + name)
@@ -1115,7 +1123,8 @@ def restart_pod_network(host, network):
     pod_pids = host.find_processes(is_pod_process)
     pids = [pid for pid in pod_pids if read_network_namespace(host, pid) in pod_namespaces]
     kill_all(pids)
-    host.changes.append(f"ended {len(pids)} processes of Pods with addresses of that network")
+    count = format_count(len(pids), "process", "processes")
+    host.changes.append(f"killed {count} of Pods with addresses in that network")
 
 
 # Removing the cluster's version locks, grains and files

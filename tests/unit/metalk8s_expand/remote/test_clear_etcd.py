@@ -51,8 +51,10 @@ def test_clean_host_keeps_its_kubelet(host, capfd):
 
 
 def test_pod_of_another_peer_url_is_left_alone(host, capfd):
-    assert run(capfd, "https://192.0.2.9:2380")["error"]
+    response = run(capfd, "https://192.0.2.9:2380")
 
+    assert response["error"]
+    assert response["is_other_member"]
     assert (host / "etcd.yaml").exists()
     assert (host / "data" / "member").exists()
 
@@ -65,4 +67,6 @@ def test_data_stays_while_etcd_is_running(host, capfd):
         etcd.communicate(b"\n")
 
     assert response["error"]
+    assert response["changes"] == [f"removed {host / 'etcd.yaml'}"]
+    assert not response["is_other_member"]
     assert (host / "data" / "member").exists()

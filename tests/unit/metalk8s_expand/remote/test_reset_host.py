@@ -274,7 +274,23 @@ def test_network_objects_of_the_cluster_are_removed_and_others_stay(node: HostFi
         "route delete blackhole 10.233.9.0/26 proto bird",
         "route delete 10.233.2.0/24 proto bird",
     ]
-    assert "removed 1 rules of the table ip cni_hostport" in changes
+    assert "removed 1 rule of the table ip cni_hostport" in changes
+
+
+@pytest.mark.parametrize("exit_code", [0, 1])
+def test_host_port_table_is_reported_as_removed_only_if_it_was(
+    node: HostFiles, exit_code: int
+) -> None:
+    node.write({"/run/flannel/subnet.env": "FLANNEL_NETWORK=10.233.0.0/16\n"})
+    outputs = {
+        "nft list tables": (0, "table ip cni_hostport"),
+        "nft --handle list table ip cni_hostport": (0, PORTS.replace("10.88.", "10.233.")),
+        "nft delete rule": (0, ""),
+        "nft delete table": (exit_code, ""),
+    }
+    changes = reset_host.handle_request(node.host(outputs))["changes"]
+    assert ("removed the table ip cni_hostport" in changes) == (exit_code == 0)
+    assert ("removed 2 rules of the table ip cni_hostport" in changes) == (exit_code == 1)
 
 
 def test_addresses_of_podman_stay(node: HostFiles) -> None:

@@ -73,8 +73,22 @@ def clear(run: RunContext, settings: Settings, node: NodeSpec) -> None:
         raise DeployError(
             f"cannot clear the etcd Pod of an earlier deployment, so no member was added: {error}",
             code="stale-etcd-not-cleared",
-            hint=f"fix that, or reset the host first: {format_command('remove_node', node.name)}",
+            problems=[f"already done on the host: {changes}"] if changes else (),
+            hint=_advise(node, bool(response.get("is_other_member"))),
             log=etcd_learner.LOG_LOCATION,
         )
     if changes:
         run.progress(node.name, "etcd", f"cleared the stale Pod: {sanitize(changes)}")
+
+
+def _advise(node: NodeSpec, is_other_member: bool) -> str:
+    if is_other_member:
+        # Do not suggest a reset: that etcd may be a voter that some cluster needs.
+        return (
+            f"check that {node.address} is the right host and its control-plane address; to see"
+            f" which member runs there, on the host: grep initial- {clear_etcd.MANIFEST}"
+        )
+    return (
+        "fix that and run the same command again, or reset the host first:"
+        f" {format_command('remove_node', node.name)}"
+    )
