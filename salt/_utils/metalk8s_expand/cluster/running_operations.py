@@ -29,11 +29,10 @@ UNKNOWN_SLS_DESCRIPTION = (
 )
 
 DEFAULT_CONSEQUENCE = "nothing was started"
+# On the host of a container, the same process ID belongs to an unrelated process.
+KILL_ADVICE = "kill that process ID where salt-master runs (inside its container, on MetalK8s)"
 # Before Salt 3008, no runner lists orchestrations. jobs.active shows their jobs on the minions.
-HINT = (
-    "wait until it ends: salt-run jobs.active shows what it does; to stop it, end its process where"
-    " salt-master runs: kill PROCESS"
-)
+HINT = f"wait until it finishes; to follow it: salt-run jobs.active; if it is stuck, {KILL_ADVICE}"
 
 
 def list_operations(cluster: ClusterContext, ignored_jobs: Collection[str] = ()) -> list[str]:

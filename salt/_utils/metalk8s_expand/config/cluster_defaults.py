@@ -104,5 +104,5 @@ def find_contradictions(
         actual = cluster.values.get(key)
         if declared_cidr and actual and declared_cidr not in actual.items:
             message = f"is not the {label} network of the cluster, which is {actual}"
-            hint = "remove the key, or correct it; salt-run metalk8s_expand.status shows both"
+            hint = "remove the key, or correct it"
             yield InvalidField(f"{PILLAR}:networks:{name}", declared_cidr, message, hint)

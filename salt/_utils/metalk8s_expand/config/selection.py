@@ -223,7 +223,7 @@ def _build_no_match_error(problems: Sequence[InvalidField]) -> SettingsError:
         code = "node-not-declared"
         message = "the pillar does not declare this node"
         command = format_command("add_node", patterns[0], profile="PROFILE", address="ADDRESS")
-        hint = f"if the name is right, declare the node in the pillar, or by arguments: {command}"
+        hint = f"if the name is right, declare the node in the pillar, or run: {command}"
     if any(str(problem.value).endswith((".yaml", ".yml")) for problem in problems):
         hint = "put the glob into quotes, otherwise the shell expands it to file names"
     node = join_names(patterns) if patterns else None

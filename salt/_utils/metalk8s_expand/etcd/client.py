@@ -11,7 +11,7 @@ import json
 import logging
 import ssl
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence, Set
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -27,6 +27,10 @@ from metalk8s_expand.etcd.responses import MemberList, Response, quote
 __all__ = ["Credentials", "Etcd", "MemberList"]
 
 log = logging.getLogger(__name__)
+
+# Why a request has failed although etcd may be running.
+_BAD_CREDENTIALS = "credentials-unreadable"
+_TLS_FAILURE = "tls-failed"
 
 T = TypeVar("T")
 RequestBody = Mapping[str, object]
@@ -221,6 +225,7 @@ class Etcd:
         """
         rejections: list[str] = []
         failures: list[str] = []
+        causes: set[str | None] = set()
         for url in self.urls:
             try:
                 if path != MEMBER_LIST_PATH:
@@ -230,13 +235,14 @@ class Etcd:
                 rejections.append(exc.message)
             except UnreachableError as exc:
                 failures.append(exc.message)
+                causes.add(exc.cause)
         if rejections:
             raise ConflictError("; ".join(rejections + failures), code="etcd-request-rejected")
         reasons = "; ".join(failures) or "no endpoint is known"
         raise UnreachableError(
             f"no etcd member answers {path}: {reasons}",
             code="etcd-unreachable",
-            hint="check the etcd Pods on the control-plane nodes",
+            hint=self._advise(causes),
             log="/var/log/pods/kube-system_etcd-*/etcd/*.log on the control-plane nodes",
         )
 
@@ -265,6 +271,25 @@ class Etcd:
                 code="etcd-invalid-response",
             ) from exc
 
+    def _advise(self, causes: Set[str | None]) -> str | None:
+        """Return what to check after every endpoint has failed for one of these causes."""
+        credentials = self._credentials
+        if causes == {_BAD_CREDENTIALS}:
+            return (
+                f"check that the Salt master can read {credentials.ca}, {credentials.cert} and"
+                f" {credentials.key}"
+            )
+        if causes == {_TLS_FAILURE}:
+            return (
+                f"check that {credentials.ca} is the CA of this etcd, and that neither"
+                f" {credentials.cert} nor etcd's server certificates have expired"
+            )
+        if not causes:
+            return None
+        return (
+            "check the etcd containers; on a control-plane node, run: crictl ps --all --name etcd"
+        )
+
     def _post(self, url: str, path: str, body: RequestBody) -> Response:
         """Send a request to one endpoint and decode the JSON response.
 
@@ -277,7 +302,9 @@ class Etcd:
             elapsed = time.monotonic() - started
             log.debug("etcd: POST %s%s failed in %.3f s: %s", quote(url), path, elapsed, quote(exc))
             raise UnreachableError(
-                f"etcd at {url} does not answer: {exc}", code="etcd-unreachable"
+                f"etcd at {url} does not answer: {exc}",
+                code="etcd-unreachable",
+                cause=self._find_cause(exc),
             ) from exc
         elapsed = time.monotonic() - started
         log.debug("etcd: POST %s%s returned %s in %.3f s", quote(url), path, status, elapsed)
@@ -298,6 +325,16 @@ class Etcd:
                 f"etcd at {url} cannot serve {path}: {reason}", code="etcd-unreachable"
             )
         raise ConflictError(f"etcd at {url} refuses {path}: {reason}", code="etcd-request-rejected")
+
+    def _find_cause(self, error: Exception) -> str | None:
+        """Return the cause of a failed request, if it is not that etcd is down."""
+        # A malformed URL raises ValueError before the credentials are loaded.
+        if self._context is None and isinstance(error, OSError):
+            return _BAD_CREDENTIALS
+        # A member that stops during the handshake causes an SSLError too.
+        if isinstance(error, ssl.SSLError) and not isinstance(error, ssl.SSLEOFError):
+            return _TLS_FAILURE
+        return None
 
     def _send(self, url: str, path: str, body: RequestBody) -> tuple[int, str]:
         """Return the HTTP status and the body of the response.

@@ -22,7 +22,8 @@ from metalk8s_expand.etcd.client import Etcd
 from metalk8s_expand.etcd.members import Member, find_by_peer_url
 
 LOG_LOCATION = "/var/log/pods/kube-system_etcd-*/etcd/*.log on the node"
-GUARD_HINT = "make every etcd member healthy, then run the same command again"
+# The problems name their own fixes: an alarm or a leftover learner is not a matter of health.
+GUARD_HINT = "fix these problems with etcd, then run the same command again"
 
 
 def try_add(

@@ -13,28 +13,33 @@ Each ``find_*_problems`` function returns messages for the operator, and none if
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterable, Sequence
 from typing import TypedDict
 
-from metalk8s_expand.etcd.members import Alarm, Member
+from metalk8s_expand.console.formatting import format_count
+from metalk8s_expand.etcd.members import CLIENT_PORT, Alarm, Member
 from metalk8s_expand.hints import format_command
 
 # The number of Raft log entries by which a learner may trail when it is promoted. etcd itself
 # requires only 90% of the leader's index, which is far behind if the log is long.
 MAX_LAG = 1000
 
-# What each alarm means and how to fix it. etcd keeps an alarm until an operator disarms it.
+# What each alarm means and how to fix it. etcd keeps an alarm until an operator disarms it. The
+# commands are left to the manual: they take several steps, and hosts of MetalK8s have no etcdctl.
 ALARM_HINTS = {
     "NOSPACE": (
-        "a store has reached its quota, so etcd accepts no write; run etcdctl compact REVISION,"
-        " etcdctl defrag --cluster and etcdctl alarm disarm"
+        "a database has reached its quota, so etcd accepts no write; compact and defragment etcd,"
+        " then disarm the alarm"
     ),
+    # remove_node cannot come first, because it is rejected while an alarm is active.
     "CORRUPT": (
         "the data of this member differs from that of the others, so etcd serves no request;"
-        " replace the member, then run etcdctl alarm disarm"
+        " remove the member with etcdctl, disarm the alarm, and only then replace its node"
     ),
 }
-UNKNOWN_ALARM_HINT = "read etcd's documentation of this alarm, then run etcdctl alarm disarm"
+UNKNOWN_ALARM_HINT = "look up this alarm in etcd's documentation before you disarm it"
+_PKI_DIRECTORY = "/etc/kubernetes/pki/etcd"
 
 
 class FaultTolerance(TypedDict):
@@ -57,7 +62,24 @@ def format_replace_commands(name: str, add_command: str | None = None) -> str:
     command line that adds it as ``add_command``.
     """
     add_command = add_command or format_command("expand", name)
-    return f"{format_command('remove_node', name)}, then {add_command}"
+    return f"{format_command('remove_node', name)} && {add_command}"
+
+
+def format_member_removal(members: Sequence[Member], member: Member) -> str | None:
+    """Return the kubectl command that removes a member, or None if that would be unsafe.
+
+    Neither the Salt master's container nor the hosts of MetalK8s have etcdctl, so the command runs
+    it in the Pod of another healthy voter.
+    """
+    others = [voter for voter in list_healthy_voters(members) if voter.id != member.id]
+    if not others or find_remove_problems(members, member.id):
+        return None
+    pod = shlex.quote(f"etcd-{others[0].name}")
+    return (
+        f"kubectl -n kube-system exec {pod} -- etcdctl --endpoints=https://127.0.0.1:{CLIENT_PORT}"
+        f" --cacert={_PKI_DIRECTORY}/ca.crt --cert={_PKI_DIRECTORY}/healthcheck-client.crt"
+        f" --key={_PKI_DIRECTORY}/healthcheck-client.key member remove {member.id:x}"
+    )
 
 
 def list_voters(members: Iterable[Member]) -> tuple[Member, ...]:
@@ -157,8 +179,9 @@ def find_restart_problems(members: Sequence[Member], member: Member) -> list[str
     if member not in healthy_voters or remaining >= needed:
         return []
     return [
-        f"etcd needs {needed} of its {voters} voters, and only {remaining} would be left while"
-        f" {member.display_name} restarts ({_summarize_unhealthy_voters(members)})"
+        f"etcd needs {needed} of its {format_count(voters, 'voter')}, and only {remaining} would"
+        f" be left while {member.display_name} restarts"
+        f" ({_summarize_unhealthy_voters(members)})"
     ]
 
 
@@ -190,9 +213,7 @@ def find_alarm_problems(members: Sequence[Member]) -> list[str]:
 def find_identity_problems(members: Sequence[Member]) -> list[str]:
     """Check that the members include a voter and all report the same cluster ID."""
     if not list_voters(members):
-        return [
-            "no voting etcd member is known: read the member list of the existing members first"
-        ]
+        return ["no voting etcd member is known"]
     cluster_ids = {member.cluster_id for member in members if member.cluster_id is not None}
     if len(cluster_ids) < 2:
         return []
@@ -202,7 +223,7 @@ def find_identity_problems(members: Sequence[Member]) -> list[str]:
         if member.cluster_id is not None
     )
     return [
-        f"etcd members answer with different cluster IDs ({reported_ids}): they belong to"
+        f"etcd members report different cluster IDs ({reported_ids}): they belong to"
         " different clusters"
     ]
 
@@ -241,7 +262,9 @@ def find_steady_state_problems(members: Sequence[Member]) -> list[str]:
             for member in list_voters(members)
             if not member.healthy
         )
-        problems.append(f"etcd has no quorum: {healthy} of {voters} voters are healthy ({errors})")
+        problems.append(
+            f"etcd has no quorum: {healthy} of {format_count(voters, 'voter')} healthy ({errors})"
+        )
     return problems
 
 
@@ -274,7 +297,7 @@ def _find_growth_problems(members: Sequence[Member], new_member: str) -> list[st
         return []
     return [
         f"etcd would have {voters + 1} voters with {new_member} and need {needed} of the current"
-        f" {voters} healthy: {healthy} are ({_summarize_unhealthy_voters(members)}); repair the"
+        f" {voters} healthy, but has {healthy} ({_summarize_unhealthy_voters(members)}); repair the"
         " other members first"
     ]
 
@@ -287,14 +310,20 @@ def _find_shrink_problems(
     before = compute_tolerance(members)
     if before["healthy"] < before["needed"]:
         problems.append(
-            f"etcd has no quorum: {before['healthy']} of {before['voters']} voters healthy"
+            f"etcd has no quorum: {before['healthy']} of"
+            f" {format_count(before['voters'], 'voter')} healthy"
             f" ({_summarize_unhealthy_voters(members)}); repair a member first"
         )
     after = compute_tolerance(remaining)
-    if not leaving.learner and (not after["voters"] or after["healthy"] < after["needed"]):
+    if leaving.learner:
+        return problems
+    if not after["voters"]:
+        problems.append(f"{leaving.display_name} is the last voter of etcd")
+    elif after["healthy"] < after["needed"]:
         problems.append(
-            f"without {leaving.display_name} etcd would have {after['voters']} voters and need"
-            f" {after['needed']} healthy: {after['healthy']} are"
+            f"without {leaving.display_name} etcd would have"
+            f" {format_count(after['voters'], 'voter')} and need"
+            f" {after['needed']} healthy, but has {after['healthy']}"
             f" ({_summarize_unhealthy_voters(remaining)})"
         )
     return problems
@@ -339,7 +368,7 @@ def _is_joining(member: Member) -> bool:
 def _format_alarm_hint(alarm: Alarm) -> str:
     if alarm.kind not in ALARM_HINTS:
         return UNKNOWN_ALARM_HINT
-    return f"{ALARM_HINTS[alarm.kind]}, see {alarm.guide}"
+    return f"{ALARM_HINTS[alarm.kind]}; the commands are in {alarm.guide}"
 
 
 def _describe_unhealthy(member: Member) -> str:

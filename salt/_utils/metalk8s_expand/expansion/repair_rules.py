@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from metalk8s_expand.clients.kubernetes.metadata import get_annotations
 from metalk8s_expand.clients.kubernetes.types import NodeObject
 from metalk8s_expand.etcd import members as etcd_members
+from metalk8s_expand.etcd import quorum
 from metalk8s_expand.etcd.members import Member, find_by_peer_url
 from metalk8s_expand.hints import format_command
 from metalk8s_expand.nodes import health, manifest
@@ -141,15 +142,21 @@ def _explain_lost_member(member: Member | None, host: HostState, uses_metalk8s: 
 def format_repair_hint(node: NodeSpec, host: HostState, members: Sequence[Member] | None) -> str:
     """Return what the operator should do if the node does not recover by itself."""
     if host.connection_error:
-        return (
-            f"power on its host, or make it reachable ({host.hint or host.connection_error}); if it"
-            f" is gone for good: {format_command('remove_node', node.name, force=True)}"
-        )
+        # Only the SSH client's hint knows whether the host is off or rejects the login.
+        reconnect = host.hint or "make its host reachable over SSH"
+        remove = format_command("remove_node", node.name, force=True)
+        return f"{reconnect}; if the host is permanently off, remove the node: {remove}"
+    find_cause = f"find the cause: {format_command('logs', node.name)}"
     if node.is_etcd and members:
         member = find_by_peer_url(members, etcd_members.format_peer_url(node.address))
-        if member is None or not member.healthy:
+        if member is None:
             return f"replace its etcd member: {node.replace_commands()}"
-    return (
-        f"find the cause: {format_command('logs', node.name)}; to deploy it again, which may drain"
-        f" it: {node.command(redeploy=True)}"
-    )
+        if not member.healthy:
+            if quorum.find_remove_problems(members, member.id):
+                # remove_node would be rejected, so the member has to be repaired in place.
+                return find_cause
+            return (
+                f"{find_cause}; if its data is lost or damaged, replace its etcd member:"
+                f" {node.replace_commands()}"
+            )
+    return f"{find_cause}; to deploy it again, which may drain it: {node.command(redeploy=True)}"

@@ -22,6 +22,7 @@ from metalk8s_expand.expansion.plan import NodePlan
 from metalk8s_expand.problems import label_with_node
 
 INITIAL_CLUSTER_FLAG = "--initial-cluster="
+MIN_VOTERS_FOR_RESTART = 3
 
 
 def find_error(cluster: ClusterContext, node_plans: Iterable[NodePlan]) -> QuorumError | None:
@@ -33,12 +34,22 @@ def find_error(cluster: ClusterContext, node_plans: Iterable[NodePlan]) -> Quoru
         "a deployment may restart an etcd voter that the quorum needs, so nothing was started",
         code="voter-restart-unsafe",
         problems=problems,
-        hint=(
-            "repair the other etcd members first. A cluster of two needs a third member; or remove"
-            " the node and add it again"
-        ),
+        hint=_advise(list_members(cluster.access()) or []),
         log=verification.LOG_LOCATION,
     )
+
+
+def _advise(members: Sequence[Member]) -> str | None:
+    """Return how to give etcd a voter to spare."""
+    voters = quorum.list_voters(members)
+    if unhealthy := [voter.display_name for voter in voters if not voter.healthy]:
+        return f"first repair the unhealthy etcd members: {', '.join(unhealthy)}"
+    if 0 < len(voters) < MIN_VOTERS_FOR_RESTART:
+        return (
+            f"etcd needs {MIN_VOTERS_FOR_RESTART} voters to restart one: first add a node with the"
+            " etcd role, or remove this node and add it again"
+        )
+    return None
 
 
 def find_problems(cluster: ClusterContext, node_plans: Iterable[NodePlan]) -> list[str]:

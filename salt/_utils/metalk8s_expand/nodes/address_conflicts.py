@@ -80,15 +80,15 @@ def advise_rename(node: NodeSpec, existing: ConflictingNode, has_moved: bool = F
     if has_moved:
         # remove_node would look for the host at its old address, and leave it unwiped.
         return (
-            f"a node cannot be renamed in place, so declare this host as {existing.name} again, run"
-            f" {format_command('remove_node', existing.name)}, declare it as {node.name}, and run"
-            f" {node.command()}"
+            f"a node cannot be renamed in place, so declare this host as {existing.name} again and"
+            f" remove it: {format_command('remove_node', existing.name)}; then declare it as"
+            f" {node.name} and add it: {node.command()}"
         )
     if existing.termination:
-        return f"{existing.termination}; then run {node.command()}"
+        return f"{existing.termination}; then run: {node.command()}"
     return (
-        f"a node cannot be renamed in place, so remove {existing.name} first with"
-        f" {format_command('remove_node', existing.name)} and then run {node.command()}; if"
+        f"a node cannot be renamed in place, so remove {existing.name} first:"
+        f" {format_command('remove_node', existing.name)} && {node.command()}; if"
         f" {node.name} is meant to be another host, correct its address"
     )
 
@@ -96,10 +96,10 @@ def advise_rename(node: NodeSpec, existing: ConflictingNode, has_moved: bool = F
 def advise_replacement(node: NodeSpec, existing: ConflictingNode) -> str:
     """Tell the operator how to remove the dead Node ``existing``, whose address ``node`` reuses."""
     if existing.termination:
-        return f"{existing.termination}; then run {node.command()}"
+        return f"{existing.termination}; then run: {node.command()}"
     return (
         f"if the host of {existing.name} was reinstalled or is gone for good, remove that node"
-        f" first with {format_command('remove_node', existing.name, force=True)} and then run"
+        f" first: {format_command('remove_node', existing.name, force=True)} &&"
         f" {node.command()}"
     )
 
@@ -114,7 +114,7 @@ def explain_conflict(node: NodeSpec, existing: ConflictingNode, is_blank: bool |
     if existing.declared and not existing.termination:
         return (
             f"{conflict}, which is declared at another address: correct the addresses; if"
-            f" {existing.name} has moved, run {format_command('expand', existing.name)} first"
+            f" {existing.name} has moved, first run: {format_command('expand', existing.name)}"
         )
     if not existing.may_be_replaced or is_blank is False:
         return f"{conflict}, so this host is node {existing.name}: {advise_rename(node, existing)}"

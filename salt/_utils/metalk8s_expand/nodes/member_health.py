@@ -19,7 +19,7 @@ def describe_address_change(member: Member, node: NodeSpec) -> str:
     """Explain that a node's etcd member is not at the node's address in the pillar, and the fix."""
     return (
         f"the etcd member of {node.name}, {member.display_name}, is not at {node.address}, the"
-        " declared address: if the host has got this address, replace the member:"
+        " declared address: if the host has moved to that address, replace the member:"
         f" {node.replace_commands()}"
     )
 

@@ -91,7 +91,10 @@ def parse_annotations(
             return default
 
     if HOST not in values:
-        hint = f"kubectl annotate node {name} {HOST}=ADDRESS, or declare the node in the pillar"
+        hint = (
+            "declare the node in the pillar, or run on the bootstrap node:"
+            f" kubectl annotate node {name} {HOST}=ADDRESS"
+        )
         actual = sorted(map(str, values)) if isinstance(annotations, Mapping) else annotations
         problems.append(InvalidField(f"{name}:{HOST}", actual, "is missing", hint))
     ssh = SshSpec(

@@ -52,16 +52,16 @@ def advise(node_obj: NodeObject, declared: NodeSpec | None = None) -> str:
     if roles.format_label_key(roles.BOOTSTRAP) in get_labels(node_obj):
         # remove_node rejects this node, and the cluster needs its labels and annotations.
         return (
-            "it is the bootstrap node, so save it and create it again once it is gone:"
-            f" kubectl get node {name} --output yaml"
+            "it is the bootstrap node, so create it again once it is gone; save it now, on its"
+            f" host: kubectl get node {name} --output yaml"
         )
     hint = (
-        f"finish its removal with {format_command('remove_node', name)}; if the Node remains, check"
-        " the finalizer's controller or, if that no longer exists, run"
+        f"finish its removal: {format_command('remove_node', name)}; if the Node remains, check"
+        " the finalizer's controller; if that no longer exists, on the bootstrap node:"
         f" kubectl patch node {name} {CLEAR_FINALIZERS}"
     )
     if declared:
-        hint += f"; then add the node again with {declared.command()}"
+        hint += f"; then add the node again: {declared.command()}"
     return hint
 
 

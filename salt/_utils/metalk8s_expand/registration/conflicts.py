@@ -34,7 +34,7 @@ def retry_on_conflict(attempt: Callable[[], T], name: str) -> T:
         code="too-many-conflicts",
         node=name,
         hint=(
-            f"find out which client writes this Node: kubectl get node {name}"
-            " --show-managed-fields -o yaml"
+            "find out which client writes this Node, on the bootstrap node:"
+            f" kubectl get node {name} --show-managed-fields -o yaml"
         ),
     ) from conflict

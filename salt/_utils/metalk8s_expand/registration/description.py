@@ -161,8 +161,8 @@ def _build_entry(
     version = str(labels.get(manifest.VERSION_LABEL) or "")
     if not version:
         raise _NotDescribableError(
-            f"it has no label {manifest.VERSION_LABEL}: kubectl label node {name}"
-            f" {manifest.VERSION_LABEL}=VERSION"
+            f"it has no label {manifest.VERSION_LABEL}; set it on the bootstrap node:"
+            f" kubectl label node {name} {manifest.VERSION_LABEL}=VERSION"
         )
     annotations = (node_obj.get("metadata") or {}).get("annotations")
     try:

@@ -125,8 +125,9 @@ def parse(name: str, line: str, shared: bool = False) -> OwnedFields:
             code="ownership-record-corrupt",
             node=name,
             hint=(
-                f"delete the entry (kubectl -n {namespace} {verb} configmap {config_map}); the"
-                " labels and taints of the Node then stay"
+                "delete the entry, on the bootstrap node:"
+                f" kubectl -n {namespace} {verb} configmap {config_map}; the Node keeps its labels"
+                " and taints"
             ),
         ) from error
 

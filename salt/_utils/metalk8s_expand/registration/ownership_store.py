@@ -102,7 +102,8 @@ def write_record(kube: Kube, name: str, old: OwnedFields, new: OwnedFields) -> N
         f"ConfigMap {NAMESPACE}/{name} could not be changed in {MAX_WRITE_ATTEMPTS} attempts",
         code="too-many-conflicts",
         hint=(
-            f"find out which client writes it: kubectl -n {NAMESPACE} get configmap {name}"
+            "find out which client writes it, on the bootstrap node:"
+            f" kubectl -n {NAMESPACE} get configmap {name}"
             " --show-managed-fields -o yaml"
         ),
     )
@@ -182,7 +183,7 @@ def _write_config_map(kube: Kube, name: str, line: str, config_map: JsonObject |
             f"the API server does not find the namespace {NAMESPACE}, which was just created",
             code="namespace-missing",
             node=name,
-            hint=f"run the same command again after: kubectl get namespace {NAMESPACE}",
+            hint="run the same command again",
         )
 
 

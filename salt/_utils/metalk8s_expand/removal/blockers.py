@@ -22,6 +22,7 @@ from metalk8s_expand.errors import (
     UnreachableError,
 )
 from metalk8s_expand.etcd import quorum
+from metalk8s_expand.etcd.members import Member
 from metalk8s_expand.nodes import roles, ssh_annotations
 from metalk8s_expand.nodes.node_addresses import get_internal_ip
 from metalk8s_expand.nodes.termination import CLEAR_FINALIZERS
@@ -117,13 +118,20 @@ def _find_etcd_problems(inventory: NodeInventory) -> list[str]:
     problems = quorum.find_alarm_problems(inventory.members)
     if roles.ETCD in inventory.roles and not inventory.is_blank:
         for member in inventory.unclaimed_members:
-            problems.append(
-                f"etcd has no member at the address of {inventory.name}, and the member"
-                f" {member.display_name} is at the address of no known node: if it is the one of"
-                f" {inventory.name}, etcd would count it after the removal. Declare that address"
-                f" for its node, or remove the member: etcdctl member remove {member.id:x}"
-            )
+            problems.append(_describe_unclaimed_member(inventory, member))
     return problems
+
+
+def _describe_unclaimed_member(inventory: NodeInventory, member: Member) -> str:
+    message = (
+        f"etcd has no member at the address of {inventory.name}, and the member"
+        f" {member.display_name} is at the address of no known node: if it belongs to"
+        f" {inventory.name}, etcd would still count it after the removal. Declare that address"
+        " for its node"
+    )
+    if command := quorum.format_member_removal(inventory.members, member):
+        message += f"; to remove the member instead, run on the bootstrap node: {command}"
+    return message
 
 
 def _find_host_blockers(inventory: NodeInventory, force: bool) -> Iterator[Blocker]:
@@ -173,13 +181,14 @@ def _describe_failed_login(inventory: NodeInventory) -> str:
     if inventory.declared:
         actions.append("delete the node from the declaration")
     if inventory.node:
-        actions.append(f"run kubectl annotate node {inventory.name} {ssh_annotations.HOST}-")
-    if inventory.contact_file:
-        actions.append(f"run rm {shlex.quote(inventory.contact_file)}")
-    if actions:
-        message += (
-            f". If it is an unrelated machine, {' and '.join(actions)}, and then use force=True"
+        actions.append(
+            "on the bootstrap node, run:"
+            f" kubectl annotate node {inventory.name} {ssh_annotations.HOST}-"
         )
+    if inventory.contact_file:
+        actions.append(f"on the Salt master, run: rm {shlex.quote(inventory.contact_file)}")
+    if actions:
+        message += f". If it is an unrelated machine, {'; '.join(actions)}; then use force=True"
     return message
 
 
@@ -244,9 +253,10 @@ def _find_volume_blockers(inventory: NodeInventory, allowed: AllowedLosses) -> I
         yield Blocker(
             BlockerCode.OPERATOR_VOLUMES,
             f"the storage operator has the Volumes {format_first_names(inventory.volumes)} on"
-            f" its disks: move their data and delete them with kubectl delete {VOLUME_RESOURCE}"
-            f" {' '.join(inventory.volumes)}, or use volumes=True, which keeps the Volumes and"
-            f" their disks as they are. {describe_orphaned_volumes(inventory.volumes)}",
+            f" its disks: move their data, then delete them on the bootstrap node:"
+            f" kubectl delete {VOLUME_RESOURCE} {' '.join(inventory.volumes)}; or use volumes=True,"
+            " which keeps the Volumes and their disks as they are."
+            f" {describe_orphaned_volumes(inventory.volumes)}",
             overridden_by={"volumes": True},
         )
 
@@ -256,7 +266,7 @@ def describe_orphaned_volumes(volumes: Sequence[str]) -> str:
     names = " ".join(volumes)
     return (
         "The storage operator cannot delete a Volume without its Node. After the removal, delete"
-        " the claims, and then run:"
-        f" kubectl delete --wait=false {VOLUME_RESOURCE},persistentvolumes {names};"
-        f" kubectl patch {VOLUME_RESOURCE},persistentvolumes {names} {CLEAR_FINALIZERS}"
+        " the claims, and then run on the bootstrap node:"
+        f" kubectl delete --wait=false --ignore-not-found {VOLUME_RESOURCE},persistentvolumes"
+        f" {names} && kubectl patch {VOLUME_RESOURCE},persistentvolumes {names} {CLEAR_FINALIZERS}"
     )

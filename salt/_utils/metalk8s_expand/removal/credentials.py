@@ -60,10 +60,10 @@ def list_credentials(node_roles: Sequence[str]) -> Iterator[str]:
 
 def advise_on_credentials(name: str, node_roles: Sequence[str]) -> list[str]:
     """Return the report's notes about the credentials on a host that could not be wiped."""
+    etcd_note = " etcd rejects its member, but" if roles.ETCD in node_roles else ""
     restart_note = (
-        f"if the host of {name} starts again, the other etcd members refuse its member, but its"
-        " kubelet may register the Node again: then run"
-        f" {format_command('remove_node', name)} again, without force, to wipe the host"
+        f"if the host of {name} starts again,{etcd_note} its kubelet may register the Node again;"
+        f" in that case, wipe the host: {format_command('remove_node', name)}"
     )
     notes = [
         f"the host of {name} still holds {credential}"

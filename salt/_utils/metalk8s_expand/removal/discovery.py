@@ -108,7 +108,8 @@ def discover_node(
     if inventory.member:
         error = predict_failure(settings.etcd_snapshot, inventory.members)
         if error:
-            inventory = replace(inventory, snapshot_problem=f"{error.message}: {error.hint}")
+            problem = "; ".join(filter(None, (error.message, error.hint)))
+            inventory = replace(inventory, snapshot_problem=problem)
     # Waiting for a Lease renewal takes time, so skip it if SSH has confirmed that the machine is
     # this node. Such a host is wiped whether or not its kubelet is alive.
     if not inventory.is_host_confirmed:
@@ -192,7 +193,8 @@ def _add_pinned_volumes(
         # The RBAC role of an earlier release lacks this permission, and removals must keep working.
         if error.cause != FORBIDDEN:
             raise
-        warning = f"only volumes in use by its Pods were checked: {error.message}; {error.hint}"
+        reason = "; ".join(filter(None, (error.message, error.hint)))
+        warning = f"only volumes in use by its Pods were checked: {reason}"
         return replace(inventory, warnings=(warning,))
     return replace(inventory, pinned_volumes=tuple(_find_pinned(volumes, inventory.name, nodes)))
 
@@ -213,7 +215,8 @@ def _add_registry(
     if archives is None and inventory.has_registry_label:
         warnings.append(
             f"whether {name} leaves registry archives behind is unknown, because the master may not"
-            f" list them; to allow it: kubectl apply -f {locate_document('expand-rbac.yaml.j2')}"
+            f" list them; to allow it, on the bootstrap node:"
+            f" kubectl apply -f {locate_document('expand-rbac.yaml.j2')}"
         )
     return replace(
         inventory,

@@ -126,7 +126,7 @@ def find_ingress_address_warnings(cluster: ClusterContext, node: NodeInventory) 
         f"{external_ips[0]}, the address of {name}, is the address of the control-plane ingress:"
         " the MetalK8s UI, Grafana and OIDC logins do not work without this node. To move it,"
         " follow 'Changing the Control Plane Ingress IP' in the MetalK8s documentation: change"
-        " spec.controlPlane.ingress of the ClusterConfig main, and finish with"
+        " spec.controlPlane.ingress of the ClusterConfig main, and then run:"
         f" {_format_command(saltenv.CHANGE_INGRESS_ADDRESS, version)}"
     ]
 
@@ -182,17 +182,17 @@ def _update_list(
     except ExpandError as error:
         return [
             f"{node_list.description} may still list removed nodes: {error.as_problem}. To update"
-            f" it, run {command}"
+            f" it, run: {command}"
         ]
     if remaining:
         reason = "; ".join(problems) or f"{node_list.sls} succeeded but did not change that"
         return [
             f"{node_list.description} still lists {format_first_names(remaining)}: {reason}."
-            f" To update it, fix the cause and run {command}"
+            f" To update it, fix the cause and run: {command}"
         ]
     notes = [f"{node_list.description} no longer lists {format_first_names(stale)}"]
     if problems:
-        notes.append(f"{node_list.sls} failed: {'; '.join(problems)}. To repeat it, run {command}")
+        notes.append(f"{node_list.sls} failed: {'; '.join(problems)}. To repeat it, run: {command}")
     return notes
 
 
@@ -260,7 +260,7 @@ def _describe_stale_etcd_endpoints(
     return [
         f"the API servers of {format_first_names(nodes)} still list {name} in --etcd-servers."
         " They use the other members, and updating the flag restarts them one after another."
-        f" To update it, run {_format_command(saltenv.API_SERVERS, version)}"
+        f" To update it, run: {_format_command(saltenv.API_SERVERS, version)}"
     ]
 
 

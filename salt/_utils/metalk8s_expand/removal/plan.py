@@ -161,7 +161,10 @@ class RemovalPlan:
         problems = [blocker.message for blocker in self.blockers]
         error = build_rejection(self.preview_command, most_serious.error_class, self.name, problems)
         if self.next_command:
-            error.hint = f"fix these problems, or accept the consequences: {self.next_command}"
+            if all(blocker.code == BlockerCode.HOST_IS_ON for blocker in self.blockers):
+                error.hint = f"remove the node without force: {self.next_command}"
+            else:
+                error.hint = f"fix these problems, or accept the consequences: {self.next_command}"
         return error
 
     def differences(self, before: Mapping[str, Any]) -> list[str]:

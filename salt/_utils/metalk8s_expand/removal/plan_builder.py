@@ -75,7 +75,7 @@ def _collect_warnings(inventory: NodeInventory) -> Iterator[str]:
                 " host, declare it under the name that it has"
             )
         elif inventory.contact and inventory.host.report is None:
-            reason = f"{inventory.host.failure}; {inventory.host.hint or ''}"
+            reason = "; ".join(filter(None, (inventory.host.failure, inventory.host.hint)))
             yield f"the host of {name} could not be checked, and may not be wiped: {reason}"
         return
     if inventory.finalizers:

@@ -30,7 +30,7 @@ def ensure_cluster_works_without_node(removal: Removal) -> str:
         "the rest of the cluster to work without it",
         CHECK_TIMEOUT_S,
         node=removal.name,
-        hint="repair the other nodes first",
+        hint="fix these problems, then run the same command again",
         error=QuorumError,
     )
 

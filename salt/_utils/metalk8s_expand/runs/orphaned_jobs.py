@@ -11,6 +11,7 @@ A run is one execution of a command that adds or removes nodes.
 from __future__ import annotations
 
 import logging
+import shlex
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -20,6 +21,7 @@ from metalk8s_expand.clients.kubernetes.metadata import get_name
 from metalk8s_expand.clients.salt import running_jobs
 from metalk8s_expand.cluster import running_operations
 from metalk8s_expand.errors import LockedError
+from metalk8s_expand.hints import format_command
 from metalk8s_expand.nodes import roles
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.sanitize import sanitize
@@ -38,6 +40,7 @@ KILL_TIMEOUT_S = 30.0
 # A minion's response is untrusted, so its size is limited.
 MAX_DESCRIPTION_LENGTH = 200
 MAX_JOBS_PER_NODE = 10
+_WAIT_HINT = "wait for them to finish, then run the same command again"
 
 # Descriptions of running jobs, by node.
 JobsByNode = Mapping[str, Sequence[str]]
@@ -59,6 +62,8 @@ class JobWatch:
         self._last_response_at: dict[str, float] = {}
         # The minions that did not respond to the last query.
         self.unresponsive: set[str] = set()
+        # The result of the last query.
+        self.jobs: dict[str, dict[str, str]] = {}
 
     def query(self, nodes: Collection[str]) -> dict[str, dict[str, str]]:
         """Return descriptions of the state jobs running on these nodes, by node and job ID.
@@ -80,6 +85,7 @@ class JobWatch:
             jobs = _parse_state_jobs(node, responses[node])
             if jobs:
                 jobs_by_node[node] = jobs
+        self.jobs = jobs_by_node
         return jobs_by_node
 
     def list_possibly_busy(self) -> list[str]:
@@ -118,6 +124,7 @@ def wait_for_jobs(
     busy = _wait_until_idle(
         run,
         lambda: _list_orchestrations(run, nodes_by_job, nodes),
+        _advise_on_orchestrations,
         ORCHESTRATION_POLL_INTERVAL_S,
         deadline,
         skip_busy_nodes,
@@ -130,6 +137,7 @@ def wait_for_jobs(
         busy |= _wait_until_idle(
             run,
             lambda: _list_state_jobs(watch, remaining_nodes),
+            lambda: _advise_on_state_jobs(watch),
             MINION_POLL_INTERVAL_S,
             deadline,
             skip_busy_nodes,
@@ -165,9 +173,10 @@ def find_membership_conflict(run: RunContext, node: str) -> LockedError | None:
         code="membership-change-in-progress",
         node=node,
         problems=[run.busy[name] for name in other_nodes],
+        # Killing the job could leave etcd with a voter that never starts. A removal handles that.
         hint=(
-            "wait for the job to finish and run the same command again. To stop it: kill PROCESS"
-            f" on the master, or salt {other_nodes[0]} saltutil.kill_job JOB"
+            f"wait for the job to finish, then run the same command again; if it is stuck, remove"
+            f" its node: {format_command('remove_node', other_nodes[0])}"
         ),
     )
 
@@ -181,7 +190,7 @@ def kill_jobs(run: RunContext, node: str) -> None:
     """
     step = run.journal.record.nodes.get(node)
     run.lock.check()
-    run.progress(node, "resume", f"stopping what an interrupted run left: {run.busy[node]}")
+    run.progress(node, "resume", f"stopping the jobs of an interrupted run: {run.busy[node]}")
     if step and step.job:
         _kill_orchestration(run, node, step.job)
     for job_id in JobWatch(run).query([node]).get(node, ()):
@@ -206,7 +215,7 @@ def _kill_orchestration(run: RunContext, node: str, job_id: str) -> None:
         f"job {job_id} to stop",
         KILL_TIMEOUT_S,
         node=node,
-        hint="kill the process on the master, and run the same command again",
+        hint="wait for the killed process to exit, then run the same command again",
         error=LockedError,
         code="earlier-job-running",
     )
@@ -247,14 +256,16 @@ def _list_state_jobs(watch: JobWatch, nodes: Collection[str]) -> JobsByNode:
 def _wait_until_idle(
     run: RunContext,
     list_jobs: Callable[[], JobsByNode],
+    advise: Callable[[], str],
     interval: float,
     deadline: float,
     skip_busy_nodes: bool,
 ) -> dict[str, str]:
     """Poll ``list_jobs`` until it reports no running Salt jobs, and then return an empty dict.
 
-    If jobs remain at ``deadline``, raise LockedError. With ``skip_busy_nodes``, return their
-    descriptions by node instead, provided that the node of every job is known.
+    If jobs remain at ``deadline``, raise LockedError with the hint from ``advise``. With
+    ``skip_busy_nodes``, return their descriptions by node instead, provided that the node of every
+    job is known.
     """
     announced_jobs: JobsByNode = {}
 
@@ -278,11 +289,7 @@ def _wait_until_idle(
             "jobs of an interrupted run are still active, so nothing was started",
             code="earlier-job-running",
             problems=descriptions,
-            hint=(
-                "wait for them to finish and run the same command again. To kill a job: salt NODE"
-                " saltutil.kill_job JOB; to remove its node instead: salt-run"
-                " metalk8s_expand.remove_node NODE"
-            ),
+            hint=advise(),
             log="/var/log/salt/master; /var/log/salt/minion on the node",
         )
         return Pending((), error)
@@ -290,6 +297,20 @@ def _wait_until_idle(
     timeout = max(0.0, deadline - run.clock.monotonic())
     wait = Wait("jobs of an earlier run", timeout, interval=interval)
     return poll_until(wait, check_jobs, run.clock)
+
+
+def _advise_on_orchestrations() -> str:
+    return f"{_WAIT_HINT}; if an orchestration is stuck, {running_operations.KILL_ADVICE}"
+
+
+def _advise_on_state_jobs(watch: JobWatch) -> str:
+    """Return what to do about state jobs that outlast the wait, with a command for the first."""
+    for node, jobs in watch.jobs.items():
+        job_id = sanitize(next(iter(jobs)), MAX_DESCRIPTION_LENGTH)
+        command = shlex.join(["salt", node, "saltutil.kill_job", job_id])
+        return f"{_WAIT_HINT}; to kill a job that is stuck: {command}"
+    # A minion that does not respond would not receive the command.
+    return _WAIT_HINT
 
 
 def _parse_state_jobs(node: str, response: object) -> dict[str, str]:

@@ -107,7 +107,7 @@ def _wait_for_release(leases: LeaseClient, lease: Lease, timeout_s: float, clock
         timeout_s,
         hint=(
             "it stops after its current steps, and a deployment may take minutes. Follow it:"
-            f" {FOLLOW_HINT}. If it is dead, run its command again: that resumes it"
+            f" {FOLLOW_HINT}"
         ),
         log=f"/var/log/salt/master on {lease.host}",
         error=DeadlineError,

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from metalk8s_expand.clients.salt import orchestration_result
 from metalk8s_expand.clients.salt.minions import Minions
-from metalk8s_expand.clients.ssh.command import build_no_output_error, format_check_hint, run_script
+from metalk8s_expand.clients.ssh.command import build_no_output_error, run_script
 from metalk8s_expand.clients.ssh.target import Target
 from metalk8s_expand.cluster import roster
 from metalk8s_expand.commands import arguments
@@ -68,7 +68,11 @@ def _build_ssh_target(ctx: CommandContext, settings: Settings, name: str) -> Tar
     if node is None:
         node_obj = ctx.cluster.kube.node(name)
         if node_obj is None:
-            raise ExpandError("neither the pillar nor a Node has its address", node=name)
+            raise ExpandError(
+                "neither the pillar nor a Node has its address",
+                node=name,
+                hint="start salt-minion on its host, or declare the node in the pillar",
+            )
         node = infer_spec(node_obj)
     return roster.build_ssh_targets([node], roster.build_settings(ctx.opts, settings))[0]
 
@@ -103,7 +107,7 @@ def fetch_node_logs(
             code="logs-unavailable",
             node=node,
             problems=[f"Salt: {salt_failure}", f"SSH: {error.summary}"],
-            hint=error.hint or format_check_hint(node),
+            hint=error.hint,
             log=error.log,
             cause=error.cause,
         ) from error

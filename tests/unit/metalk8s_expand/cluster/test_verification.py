@@ -240,7 +240,7 @@ class TestCluster:
     def test_alarm_prevents_every_run(self) -> None:
         verification.ensure_no_alarm(access(FakeKube(), voter(1, name="a")))
         verification.ensure_no_alarm(dead(FakeKube()))
-        with pytest.raises(QuorumError, match="etcdctl alarm disarm") as error:
+        with pytest.raises(QuorumError, match="disarm the alarm") as error:
             verification.ensure_no_alarm(access(FakeKube(), voter(1, name="a", alarms=(NOSPACE,))))
         assert error.value.code == "etcd-alarm"
 
@@ -403,7 +403,7 @@ class TestBrokenMember:
         unhealthy = voter(2, healthy=None, name="any")
         problems = self.find_broken(unhealthy, restartCount=3, state=state, lastState=last)
         assert bool(problems) is broken
-        command = "remove_node e-1, then salt-run metalk8s_expand.expand e-1"
+        command = "remove_node e-1 && salt-run metalk8s_expand.expand e-1"
         assert not broken or command in problems["e-1"]
         healthy = self.find_broken(voter(2), restartCount=3, state=state, lastState=last)
         assert healthy == {}
@@ -411,7 +411,7 @@ class TestBrokenMember:
     def test_member_with_an_old_disk_is_replaced_by_command(self) -> None:
         problems = self.find_broken(voter(2, healthy=False, responder_id=9))
         assert "has the data of another etcd member (9)" in problems["e-1"]
-        assert "remove_node e-1, then salt-run metalk8s_expand.expand e-1" in problems["e-1"]
+        assert "remove_node e-1 && salt-run metalk8s_expand.expand e-1" in problems["e-1"]
 
     def test_member_at_former_address_is_replaced_by_command(self) -> None:
         problems = self.find_broken(voter(2, healthy=None, name="e-1"), "192.0.2.99")

@@ -93,7 +93,7 @@ def test_contradiction_names_key_both_values_and_sources() -> None:
     networks = {"pod_cidr": "10.1.0.0/16", "service_cidr": "10.2.0.0/16"}
     with pytest.raises(SettingsError) as error:
         complete_settings(declared(networks=networks), KNOWN, not_asked)
-    remedy = "remove the key, or correct it; salt-run metalk8s_expand.status shows both"
+    remedy = "remove the key, or correct it"
     assert [str(problem) for problem in error.value.problems] == [
         "metalk8s_expand:networks:pod_cidr: is not the Pod network of the cluster, which is"
         f" 10.233.0.0/16, from {FILE} (found '10.1.0.0/16'); {remedy}",

@@ -259,7 +259,7 @@ def test_unresponsive_endpoints_are_unreachable(client: Any) -> None:
         client(f"https://127.0.0.1:{first}", f"https://127.0.0.1:{second}").members()
     assert f":{first}" in error.value.message
     assert f":{second}" in error.value.message
-    assert error.value.hint
+    assert "crictl ps" in str(error.value.hint)
     assert error.value.log
 
 
@@ -284,13 +284,16 @@ def test_a_server_of_another_authority_is_not_trusted(
     credentials = Credentials(
         str(tmp_path / "ca.crt"), str(pki / "client.crt"), str(pki / "client.key")
     )
-    with pytest.raises(UnreachableError, match="CERTIFICATE_VERIFY_FAILED"):
+    with pytest.raises(UnreachableError, match="CERTIFICATE_VERIFY_FAILED") as error:
         Etcd([one.url], credentials).members()
+    assert f"{credentials.ca} is the CA of this etcd" in str(error.value.hint)
     assert one.requests == []
 
 
 def test_missing_certificates_are_reported(tmp_path: Path) -> None:
-    with pytest.raises(UnreachableError, match="No such file"):
+    with pytest.raises(
+        UnreachableError, match=r"(?s)No such file.*check that the Salt master can read"
+    ):
         Etcd(
             ["https://127.0.0.1:1"],
             Credentials(str(tmp_path / "a"), str(tmp_path / "b"), str(tmp_path / "c")),
@@ -389,7 +392,7 @@ def test_alarm_points_to_the_installed_guide(member: Any, client: Any, tmp_path:
         members = client(server.url).members()
 
     [problem] = quorum.find_alarm_problems(members)
-    assert problem.endswith(f"see {guide}")
+    assert problem.endswith(f"the commands are in {guide}")
 
 
 def test_membership_change_is_logged_without_the_response_body(

@@ -171,8 +171,7 @@ def test_alarm_blocks_every_change_and_is_reported_once() -> None:
     learner = member(9, name="new", learner=True)
     [problem] = quorum.find_alarm_problems(members)
     assert problem.startswith("etcd has the alarm NOSPACE of member m2 (2): ")
-    for command in ("etcdctl compact", "etcdctl defrag", "etcdctl alarm disarm"):
-        assert command in problem
+    assert problem.endswith("then disarm the alarm; the commands are in docs/troubleshooting.md")
     for refused in (
         quorum.find_add_problems(members, *NEW),
         quorum.find_promote_problems([*members, learner], 9),
@@ -187,7 +186,7 @@ def test_alarm_blocks_every_change_and_is_reported_once() -> None:
     ("alarm", "words"),
     [
         (Alarm(2, "CORRUPT"), "CORRUPT of member m2 (2): the data of this member differs"),
-        (Alarm(255, "NEW"), "NEW of member unnamed (ff): read etcd's documentation"),
+        (Alarm(255, "NEW"), "NEW of member unnamed (ff): look up this alarm"),
     ],
 )
 def test_alarm_is_named_with_its_member(alarm: Alarm, words: str) -> None:

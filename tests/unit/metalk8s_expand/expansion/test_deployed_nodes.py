@@ -170,7 +170,23 @@ class TestRecovery:
         for each in (voter(1, name="boot"), voter(2, name="cp-1"), voter(8, None, name="e-1")):
             runner.cluster.etcd.put(each)
         [problem] = runner.plan("e-1")["refusal"]["problems"]
-        assert "remove_node e-1, then salt-run metalk8s_expand.expand e-1" in problem
+        assert "remove_node e-1 && salt-run metalk8s_expand.expand e-1" in problem
+
+    @pytest.mark.parametrize("is_removal_safe", [True, False])
+    def test_replacement_is_suggested_only_if_etcd_keeps_its_quorum(
+        self, make_runner: MakeRunner, is_removal_safe: bool
+    ) -> None:
+        member = manifest.build_manifest(config_settings.parse(CONTROL_PLANE).node("e-1"))
+        member["status"] = node("w-1")["status"]
+        runner = make_runner(*everyone(), member, pillar=CONTROL_PLANE)
+        other = voter(2, is_removal_safe, name="cp-1")
+        for each in (voter(1, name="boot"), other, voter(9, None, name="e-1")):
+            runner.cluster.etcd.put(each)
+
+        [item] = runner.plan("e-1")["control_plane"]
+
+        assert item["remedy"].startswith("find the cause: salt-run metalk8s_expand.logs e-1")
+        assert ("remove_node" in item["remedy"]) == is_removal_safe
 
     def test_wait_ends_when_etcd_panics_at_each_start(
         self, make_runner: MakeRunner, clock: FakeClock
@@ -197,7 +213,7 @@ class TestRecovery:
         [found] = runner.expand()["nodes"]
         [problem] = found["error"]["problems"]
         assert "panics at each start" in problem
-        assert "remove_node e-1, then salt-run metalk8s_expand.expand e-1" in problem
+        assert "remove_node e-1 && salt-run metalk8s_expand.expand e-1" in problem
         assert 15 < clock.now() - begun < 60
 
     @pytest.mark.parametrize("silent", [True, False])

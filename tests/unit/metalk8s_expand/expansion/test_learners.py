@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import json
 from dataclasses import replace
 
 import mock
 import pytest
 
+from metalk8s_expand.clients.ssh.command import CommandResult
 from metalk8s_expand.errors import QuorumError, UnreachableError
 from metalk8s_expand.expansion.adjustments import inspection as adjustments_inspection
+from metalk8s_expand.expansion.adjustments import stale_etcd
 from metalk8s_expand.nodes import manifest
+from metalk8s_expand.remote import clear_etcd
 from tests.fakes.metalk8s_cluster import VERSION, read_deployment
 
 
@@ -125,6 +129,19 @@ def test_stale_etcd_pod_is_cleared_before_the_member_is_added(metalk8s, adjusts)
     assert metalk8s.nodes_with("etcd cleared") == ["cp-1"]
     [job] = metalk8s.jobs.values()
     assert job.ended - job.started < 60
+
+
+@pytest.mark.parametrize("is_other_member", [True, False])
+def test_reset_is_suggested_only_for_the_nodes_own_stale_etcd(metalk8s, is_other_member):
+    metalk8s.declare("cp-1", has_stale_etcd=True)
+    response = {"changes": ["removed x"], "error": "failed", "is_other_member": is_other_member}
+    result = CommandResult(0, clear_etcd.MARK + json.dumps(response), "", 0.1)
+
+    with mock.patch.object(stale_etcd, "run_script", return_value=result):
+        [node] = metalk8s.expand()["nodes"]
+
+    assert "already done on the host: removed x" in node["error"]["problems"]
+    assert ("remove_node cp-1" in node["error"]["hint"]) != is_other_member
 
 
 def test_learner_is_removed_before_metalk8s_adds_a_voter_at_another_address(metalk8s):
@@ -249,11 +266,17 @@ class TestRedeployment:
 
         assert result["retcode"] == QuorumError.retcode
         assert metalk8s.jobs == {}
+        assert "first add a node" not in json.dumps(result)
 
     def test_one_of_two_voters_is_not_redeployed(self, metalk8s):
         metalk8s.add("cp-1")
 
-        assert metalk8s.expand("cp-1", redeploy=True)["retcode"] == QuorumError.retcode
+        result = metalk8s.expand("cp-1", redeploy=True)
+
+        assert result["retcode"] == QuorumError.retcode
+        assert "first add a node with the etcd role" in result["error"]["hint"]
+        metalk8s.add("cp-2")
+        assert metalk8s.expand("cp-1", redeploy=True)["retcode"] == 0
 
     def test_voters_of_a_healthy_cluster_are_redeployed(self, metalk8s):
         metalk8s.add("cp-1", "cp-2")

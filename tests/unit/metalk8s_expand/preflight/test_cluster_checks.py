@@ -164,7 +164,7 @@ class TestHealth:
         assert error
         assert error.hint == (
             "make the control plane healthy first; start etcd on e-6, or replace its member:"
-            " salt-run metalk8s_expand.remove_node e-6, then salt-run metalk8s_expand.expand e-6"
+            " salt-run metalk8s_expand.remove_node e-6 && salt-run metalk8s_expand.expand e-6"
         )
 
     def test_unresponsive_api_is_an_error(self) -> None:
@@ -194,7 +194,7 @@ class TestOperations:
         assert error.problems == (
             "metalk8s.orchestrate.upgrade runs on this master, process 77, job 20260101",
         )
-        assert "kill PROCESS" in str(error.hint)
+        assert "kill that process ID where salt-master runs" in str(error.hint)
 
     def test_orchestration_of_user_interface_is_rejected(
         self, running: list[RunnerProcess]

@@ -399,7 +399,8 @@ def test_credentials_of_lost_host_depend_on_its_roles() -> None:
     assert any("kubelet-client" in credential for credential in worker_credentials)
     for word in ("sa.key", "encryption.conf", "apiserver-etcd-client", "etcd-peer", "minion"):
         assert any(word in credential for credential in master_credentials), word
-    assert "without force" in advise_on_credentials("cp-1", MASTER)[-1]
+    assert advise_on_credentials("cp-1", MASTER)[-1].endswith("remove_node cp-1")
+    assert "etcd" not in advise_on_credentials("w-1", ("node",))[-1]
 
 
 def test_roles_are_union_of_declaration_and_member() -> None:

@@ -266,7 +266,7 @@ class TestForce:
 
         notes = cluster.remove("0012", force=True)["notes"]
 
-        assert any("metalk8s_expand.remove_node \"'0012'\" again" in note for note in notes)
+        assert any(note.endswith("metalk8s_expand.remove_node \"'0012'\"") for note in notes)
 
     @pytest.mark.parametrize("declared", [True, False])
     def test_host_that_returns_is_wiped_by_the_next_removal(self, cluster, declared):

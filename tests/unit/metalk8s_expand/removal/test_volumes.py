@@ -181,7 +181,7 @@ class TestStorageOperator:
 
         refusal = cluster.remove("w-1")
         [problem] = error_of(refusal)["problems"]
-        assert "kubectl delete volumes.storage.metalk8s.scality.com logs metrics," in problem
+        assert "kubectl delete volumes.storage.metalk8s.scality.com logs metrics;" in problem
         assert cluster.changes == []
 
         report = cluster.remove("w-1", volumes=True)
@@ -199,6 +199,15 @@ class TestStorageOperator:
                 "kubectl patch volumes.storage.metalk8s.scality.com,persistentvolumes logs " in text
             )
         assert warning in cluster.remove("w-1", volumes=True)["notes"]
+
+    def test_outage_is_not_blamed_on_permissions(self, cluster):
+        def fail(request):
+            if request == f"GET {STORAGE_VOLUMES}":
+                raise UnreachableError("connection refused", hint="check the API server")
+
+        cluster.kube.fail = fail
+
+        assert error_of(cluster.remove("w-1"))["hint"] == "check the API server"
 
     def test_missing_permission_stops_the_removal(self, cluster):
         forbid(cluster, f"GET {STORAGE_VOLUMES}")

@@ -5,6 +5,7 @@ An operator runs each suggested command literally, and does what the error asks 
 
 import itertools
 import re
+import shlex
 from dataclasses import replace
 from pathlib import Path
 
@@ -13,6 +14,7 @@ import pytest
 from metalk8s_expand.cluster import former_hosts
 from metalk8s_expand.config import settings
 from metalk8s_expand.nodes import ssh_annotations
+from tests.fakes.etcd_members import voter
 from tests.fakes.pods import pod
 from tests.fakes.removal_cluster import ADDRESSES, FakeHost, error_of, ready_node
 
@@ -271,7 +273,7 @@ def test_unrelated_machine_that_rejects_the_login_can_be_ignored(cluster, cause)
 
     del cluster.pillar["nodes"]["w-1"]
     del cluster.node("w-1")["metadata"]["annotations"][ssh_annotations.HOST]
-    [saved_settings] = re.findall(r"run rm (\S+),", error_of(refusal)["text"])
+    [saved_settings] = re.findall(r": rm (\S+);", error_of(refusal)["text"])
     Path(saved_settings).unlink()
     assert cluster.remove("w-1", force=True)["retcode"] == 0
 
@@ -309,3 +311,53 @@ def test_unstarted_member_of_an_undeclared_node_is_found_by_its_ssh_address(clus
 
     assert cluster.remove("cp-1")["retcode"] == 0
     assert list(cluster.etcd.listed) == [2, 3]
+
+
+def move_member_of_cp_1(cluster):
+    """Leave the etcd member of cp-1 at an address and under a name that no node has."""
+    del cluster.etcd.listed[1]
+    cluster.etcd.led_by = 2
+    cluster.etcd.put(voter(26, None, name="lost"))
+
+
+def test_unknown_member_is_removed_through_the_pod_of_a_healthy_voter(cluster):
+    move_member_of_cp_1(cluster)
+
+    [problem] = cluster.remove("cp-1", dry_run=True)["refused"]
+
+    words = shlex.split(problem.rpartition("bootstrap node: ")[2])
+    assert words[:7] == ["kubectl", "-n", "kube-system", "exec", "etcd-boot", "--", "etcdctl"]
+    assert words[-3:-1] == ["member", "remove"]
+    del cluster.etcd.listed[int(words[-1], 16)]
+    assert cluster.remove("cp-1")["retcode"] == 0
+
+
+def test_removal_of_a_member_that_the_quorum_needs_is_not_suggested(cluster):
+    move_member_of_cp_1(cluster)
+    cluster.etcd.put(voter(26, name="lost"))
+    cluster.stop_etcd("cp-2")
+
+    [problem] = cluster.remove("cp-1", dry_run=True)["refused"]
+
+    assert "no known node" in problem
+    assert "etcdctl" not in problem
+
+
+def test_dropping_force_is_not_called_a_loss(cluster):
+    hint = error_of(cluster.remove("w-1", force=True))["hint"]
+
+    advice, _, command = hint.partition(": ")
+    assert advice == "remove the node without force"
+    assert cluster.run(command)["retcode"] == 0
+
+
+def test_deleting_a_slow_pod_is_not_suggested_before_its_eviction(cluster):
+    """A deletion would bypass the Pod's disruption budget."""
+    slow_pod = pod("slow")
+    slow_pod.setdefault("spec", {})["terminationGracePeriodSeconds"] = 7200
+    cluster.kube.put_pod(slow_pod, "w-1")
+
+    [blocked] = cluster.remove("w-1", dry_run=True)["blocked_pods"]
+
+    assert blocked["hint"] == "increase drain_timeout_s to more than 7200"
+    assert cluster.remove("w-1", dry_run=True, drain_timeout_s=7201)["blocked_pods"] == []

@@ -162,6 +162,7 @@ def test_wait_is_bounded(site: Site) -> None:
     with pytest.raises(LockedError, match="still active") as error:
         site.wait(BEFORE, 60.0)
     assert error.value.code == "earlier-job-running"
+    assert "kill that process ID where salt-master runs" in str(error.value.hint)
     assert site.clock.time < 1000 + 70
 
 
@@ -172,7 +173,7 @@ def test_node_whose_job_never_finishes_can_be_skipped(site: Site) -> None:
     busy = site.wait(record, 60.0, ["w-1", "w-2", "w-3"], skip_busy_nodes=True)
     assert busy == {"w-1": "job 44 (state.sls) on w-1"}
     assert site.clock.time < 1000 + 70
-    with pytest.raises(LockedError, match="remove_node"):
+    with pytest.raises(LockedError, match=r": salt w-1 saltutil\.kill_job 44"):
         site.responses = iter([BUSY] * 500)
         site.wait(record, 60.0, ["w-1"])
 

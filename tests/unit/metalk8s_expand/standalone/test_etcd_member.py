@@ -302,7 +302,7 @@ def log_of(member: int, cluster: int) -> bytes:
     return first + head + record + bytes(padding) + b"\x30"
 
 
-REPLACE = "salt-run metalk8s_expand.remove_node cp-1, then salt-run metalk8s_expand.expand cp-1"
+REPLACE = "salt-run metalk8s_expand.remove_node cp-1 && salt-run metalk8s_expand.expand cp-1"
 
 
 @pytest.mark.parametrize(

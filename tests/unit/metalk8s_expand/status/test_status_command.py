@@ -92,7 +92,7 @@ class TestStatus:
         text = runner.status()["text"]
         assert text.startswith("cluster      state\nnodes        3 of 3 ready")
         assert "alarm: NOSPACE" in text.split("\n\n")[0]
-        assert "- etcd has the alarm NOSPACE of member boot (1): a store has" in text
+        assert "- etcd has the alarm NOSPACE of member boot (1): a database" in text
 
     def test_status_shows_what_cannot_be_read_as_unknown(self, make_runner: MakeRunner) -> None:
         def reject(request: str) -> None:

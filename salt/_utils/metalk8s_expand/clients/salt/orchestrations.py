@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import errno
 import logging
+import shlex
 import tempfile
 import time
 from collections.abc import Mapping, Sequence
@@ -47,11 +49,18 @@ def ensure_job_cache_has_space(opts: Mapping[str, Any]) -> None:
         with tempfile.TemporaryFile(dir=directory) as file:
             file.write(bytes(MAX_RESULT_BYTES))
     except OSError as error:
+        quoted = shlex.quote(str(directory))
+        if error.errno in (errno.ENOSPC, errno.EDQUOT):
+            hint = (
+                f"free space or inodes; on the Salt master, see: df -h {quoted} && df -i {quoted}"
+            )
+        else:
+            hint = f"make {directory} a directory that the user of the Salt master can write to"
         raise SettingsError(
             f"the master cannot store results of jobs in {directory}: {error.strerror}, so nothing"
             " was started",
             code="job-cache-unwritable",
-            hint=f"free space and inodes there (df -h {directory}; df -i {directory})",
+            hint=hint,
         ) from error
 
 

@@ -53,7 +53,10 @@ def _wait_for_restart(kube: Kube, master: str, restart_count: int, clock: Clock)
         has_restarted = _count_restarts_if_ready(kube, master) not in (None, restart_count)
         return [] if has_restarted else [f"Pod {pod} is not Ready after its restart"]
 
-    hint = f"kubectl --namespace {SYSTEM_NAMESPACE} describe pod {pod}"
+    hint = (
+        "find the cause on the bootstrap node:"
+        f" kubectl --namespace {SYSTEM_NAMESPACE} describe pod {pod}"
+    )
     wait = Wait(
         f"{pod} to restart",
         RESTART_TIMEOUT_S,

@@ -15,6 +15,7 @@ from metalk8s_expand.console.names import format_first_names
 from metalk8s_expand.documentation import locate_document
 from metalk8s_expand.errors import UnreachableError
 from metalk8s_expand.expansion.queue.store import read_requests
+from metalk8s_expand.hints import format_command
 
 REACTOR_FILE_SUFFIX = "/metalk8s_expand_add.sls"
 # An older request that was never attempted means that the worker is not running. The documented
@@ -47,8 +48,8 @@ def find_queue_problems(opts: Mapping[str, Any], kube: Kube, now: float) -> list
     ]
     if overdue:
         problems.append(
-            f"{format_first_names(overdue)} wait in the queue, and metalk8s_expand.work has not"
-            " run: run it with salt-run, and add it to the master's schedule as"
+            f"nothing processes the queued requests for {format_first_names(overdue)}; process them"
+            f" now: {format_command('work')}; then add that function to the master's schedule, as"
             f" {locate_document('docs/automate.md')} shows"
         )
     return problems

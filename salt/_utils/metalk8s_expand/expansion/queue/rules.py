@@ -172,7 +172,7 @@ def serialize_requests(requests: Mapping[str, Request]) -> dict[str, str]:
         raise SettingsError(
             f"ConfigMap {NAMESPACE}/{CONFIG_MAP_NAME} is full: {len(entries)} requests",
             code="queue-full",
-            hint="fix the failed requests; salt-run metalk8s_expand.status shows their errors",
+            hint=f"fix the failed requests; to see their errors: {format_command('status')}",
         )
     return entries
 

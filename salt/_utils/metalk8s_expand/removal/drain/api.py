@@ -8,7 +8,7 @@ from concurrent import futures
 from dataclasses import dataclass
 from typing import cast
 
-from metalk8s_expand.clients.kubernetes.api import JsonObject
+from metalk8s_expand.clients.kubernetes.api import FORBIDDEN, JsonObject
 from metalk8s_expand.clients.kubernetes.client import Kube, drop_managed_fields, explain_forbidden
 from metalk8s_expand.clients.kubernetes.timestamps import parse_timestamp
 from metalk8s_expand.clients.kubernetes.types import PodObject
@@ -137,10 +137,12 @@ def list_storage_volumes(kube: Kube, node: str) -> list[str]:
     try:
         volumes = kube.list_all(STORAGE_VOLUMES)
     except UnreachableError as error:
-        error.hint = (
-            "allow the user of the master's kubeconfig to list"
-            f" volumes.storage.metalk8s.scality.com; {error.hint}"
-        )
+        if error.cause == FORBIDDEN:
+            permission = (
+                "allow the user of the master's kubeconfig to list"
+                " volumes.storage.metalk8s.scality.com"
+            )
+            error.hint = "; ".join(filter(None, (permission, error.hint)))
         raise
     names = []
     for volume in volumes:

@@ -12,6 +12,7 @@ from metalk8s_expand.removal.drain.rules import format_pod_name, has_finished
 from metalk8s_expand.sanitize import sanitize
 
 DEFAULT_GRACE_PERIOD_S = 30
+_FORBIDDEN_STATUS = 403
 # The Job controller removes this finalizer as soon as the Pod has terminated.
 _JOB_TRACKING_FINALIZER = "batch.kubernetes.io/job-tracking"
 
@@ -70,18 +71,28 @@ def explain_rejection(pod: PodObject, status: int | None, message: str) -> Block
     for overlapping budgets, an unreachable webhook and an etcd election alike.
     """
     cause = _classify_rejection(message)
-    budgets_command = f"kubectl --namespace {_get_namespace(pod)} get poddisruptionbudgets"
-    webhooks_command = "kubectl get validatingwebhookconfigurations,mutatingwebhookconfigurations"
+    list_budgets = (
+        "list the budgets on the bootstrap node:"
+        f" kubectl --namespace {_get_namespace(pod)} get poddisruptionbudgets"
+    )
+    list_webhooks = (
+        "list the webhooks on the bootstrap node:"
+        " kubectl get validatingwebhookconfigurations,mutatingwebhookconfigurations"
+    )
     hints = {
-        Cause.DISRUPTION_BUDGET: f"add healthy replicas or relax the budget: {budgets_command}",
-        Cause.OVERLAPPING_BUDGETS: f"let only one budget select the Pod: {budgets_command}",
-        Cause.WEBHOOK_UNAVAILABLE: f"repair the webhook or delete it: {webhooks_command}",
+        Cause.DISRUPTION_BUDGET: f"add healthy replicas or relax the budget; {list_budgets}",
+        Cause.OVERLAPPING_BUDGETS: f"let only one budget select the Pod; {list_budgets}",
+        Cause.WEBHOOK_UNAVAILABLE: f"repair the webhook or delete it; {list_webhooks}",
         Cause.ADMISSION_DENIED: "ask the owner of that admission webhook or policy",
         Cause.NAMESPACE_TERMINATING: (
-            "find out what delays the deletion of its namespace:"
+            "find out what delays the deletion of its namespace, on the bootstrap node:"
             f" kubectl describe namespace {_get_namespace(pod)}"
         ),
-        Cause.API_ERROR: "check the API server's log and the permissions of the Salt master",
+        Cause.API_ERROR: (
+            "allow the user of the master's kubeconfig to create pods/eviction"
+            if status == _FORBIDDEN_STATUS
+            else "check the API server's log"
+        ),
     }
     detail = message.rstrip(".")
     if status is not None:
@@ -118,14 +129,19 @@ def explain_termination(pod: PodObject, grace_left_s: float) -> BlockedPod:
         return _explain_finalizers(pod, metadata["finalizers"])
     if grace_left_s > 0:
         detail = f"it is shutting down, and {grace_left_s:.0f} s of its grace period are left"
-        return _explain_grace_period(pod, detail)
+        hint = (
+            "increase drain_timeout_s; to stop it now, on the bootstrap node:"
+            f" {_format_kubectl('delete', pod)} --grace-period=1"
+        )
+        return BlockedPod(format_pod_name(pod), Cause.GRACE_PERIOD, detail, hint)
     spec = pod.get("spec") or {}
     node = sanitize(spec.get("nodeName", ""))
     return BlockedPod(
         format_pod_name(pod),
         Cause.NOT_TERMINATED,
         "its grace period is over, but the kubelet has not terminated it",
-        f"read journalctl --unit kubelet on {node}; to leave the Pod to the reset of the host:"
+        f"find the cause on {node}: journalctl --unit kubelet; to continue without waiting for the"
+        " Pod, on the bootstrap node:"
         f" {_format_kubectl('delete', pod)} --force",
     )
 
@@ -139,7 +155,10 @@ def predict_slow_termination(pod: PodObject, timeout_s: float) -> BlockedPod | N
     spec = pod.get("spec") or {}
     grace_s = spec.get("terminationGracePeriodSeconds", DEFAULT_GRACE_PERIOD_S)
     if grace_s > timeout_s and not has_finished(pod):
-        return _explain_grace_period(pod, f"it may take {grace_s} s to shut down")
+        # The Pod has not been evicted yet, so deleting it would bypass its disruption budget.
+        hint = f"increase drain_timeout_s to more than {grace_s}"
+        detail = f"it may take {grace_s} s to shut down"
+        return BlockedPod(format_pod_name(pod), Cause.GRACE_PERIOD, detail, hint)
     return None
 
 
@@ -148,15 +167,9 @@ def _explain_finalizers(pod: PodObject, finalizers: list[str]) -> BlockedPod:
         format_pod_name(pod),
         Cause.FINALIZER,
         f"its deletion waits for the finalizers {sanitize(', '.join(finalizers))}",
-        "check the controller that owns them; if it no longer exists:"
+        "check the controller that owns them; if it no longer exists, on the bootstrap node:"
         f" {_format_kubectl('patch', pod)} {CLEAR_FINALIZERS}",
     )
-
-
-def _explain_grace_period(pod: PodObject, detail: str) -> BlockedPod:
-    delete_command = _format_kubectl("delete", pod)
-    hint = f"increase drain_timeout_s, or stop it now: {delete_command} --grace-period=1"
-    return BlockedPod(format_pod_name(pod), Cause.GRACE_PERIOD, detail, hint)
 
 
 def _format_kubectl(verb: str, pod: PodObject) -> str:

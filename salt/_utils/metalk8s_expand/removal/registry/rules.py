@@ -28,8 +28,8 @@ def format_cleanup_commands(archives: Sequence[str]) -> str:
     """Return kubectl commands that delete these NodeSolutionArchives and clear their finalizers."""
     objects = shlex.join(["nodesolutionarchives", *map(sanitize, archives)])
     return (
-        f"kubectl delete {objects} --wait=false;"
-        f" kubectl patch {objects} {termination.CLEAR_FINALIZERS}"
+        f"kubectl delete {objects} --wait=false --ignore-not-found"
+        f" && kubectl patch {objects} {termination.CLEAR_FINALIZERS}"
     )
 
 
@@ -38,7 +38,8 @@ def describe_orphaned_archives(node: str, archives: Sequence[str]) -> str:
     commands = format_cleanup_commands(archives)
     return (
         f"the registry agent of {node} cannot release its archives, and the registry operator"
-        f" waits for them forever. Delete them after the removal: {commands}"
+        f" waits for them forever. After the removal, delete them on the bootstrap node:"
+        f" {commands}"
     )
 
 

@@ -78,7 +78,7 @@ def _wait_for_agent(removal: Removal) -> None:
     hint = "check the registry operator and the node's agent, then run the same command again"
     if removal.inventory.archives:
         cleanup = format_cleanup_commands(removal.inventory.archives)
-        hint += f". To do without the agent: {cleanup}"
+        hint += f"; to delete the archives without the agent, on the bootstrap node: {cleanup}"
     wait = Wait(
         "the registry agent to release the node's archives",
         removal.options.drain_timeout_s,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import os
 import subprocess
@@ -9,6 +10,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
+import mock
 import pytest
 
 from metalk8s_expand.clients.salt.orchestrations import ensure_job_cache_has_space
@@ -159,7 +161,18 @@ def test_unwritable_job_cache_is_reported(tmp_path: Path) -> None:
     (tmp_path / "jobs").symlink_to("/dev/full")
     with pytest.raises(SettingsError, match=f"results of jobs in {tmp_path}/jobs") as error:
         ensure_job_cache_has_space(opts)
-    assert f"df -i {tmp_path}/jobs" in str(error.value.hint)
+    assert "can write to" in str(error.value.hint)
+
+
+def test_full_job_cache_is_reported(tmp_path: Path) -> None:
+    opts = {"master_job_cache": "local_cache", "cachedir": str(tmp_path)}
+    disk_full = OSError(errno.ENOSPC, "No space left on device")
+    with (
+        mock.patch("tempfile.TemporaryFile", side_effect=disk_full),
+        pytest.raises(SettingsError) as error,
+    ):
+        ensure_job_cache_has_space(opts)
+    assert str(error.value.hint).endswith(f"&& df -i {tmp_path}/jobs")
 
 
 def test_missing_roster_file_is_created_empty(tmp_path: Path) -> None:

@@ -206,7 +206,7 @@ class TestRequests:
         assert runner.status()["configuration"]["problems"] == []
         runner.clock.sleep(3600)
         [problem] = runner.status()["configuration"]["problems"]
-        assert problem.startswith("w-1 wait in the queue, and metalk8s_expand.work has not run")
+        assert problem.startswith("nothing processes the queued requests for w-1; ")
 
     def test_status_names_reaction_that_salt_does_not_find(
         self, make_runner: MakeRunner, tmp_path: Path
