@@ -358,7 +358,7 @@ def test_stale_api_proxy_is_updated_by_next_expand() -> None:
         lambda: on("bootstrap", *ping, check=False).returncode == 0,
     )
     report = succeeded("expand")
-    expected_note = "infra-1, worker-1 list every API server again"
+    expected_note = "updated the list of API servers in the API proxy on infra-1, worker-1"
     assert any(expected_note in note for note in report["notes"]), report["notes"]
     assert behind() == []
     proxy = on("worker-1", "cat", "/etc/metalk8s/apiserver-proxy.cfg").stdout

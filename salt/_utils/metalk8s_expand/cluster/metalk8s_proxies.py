@@ -71,11 +71,11 @@ def update_stale(
     try:
         result = update(cluster, clock, may_restart, failed)
     except ExpandError as error:
-        return [f"MetalK8s's API proxies may lack the list of API servers: {error.as_problem}"]
+        return [f"cannot update MetalK8s's API proxies: {error.as_problem}"]
     notes = []
     if result.updated:
         names = format_first_names(result.updated)
-        notes.append(f"the API proxies of {names} have the current list of API servers now")
+        notes.append(f"updated the list of API servers in the API proxy on {names}")
     if result.stale:
         notes.append(standalone_proxies.describe_stale(result.stale))
     failures = list(orchestration_result.find_minion_failures(result.job_returns))

@@ -190,7 +190,7 @@ def update_stale(cluster: ClusterContext, excluded: Container[str] = ()) -> list
     notes = []
     if result.updated:
         names = format_first_names(result.updated)
-        notes.append(f"the API proxies of {names} list every API server again")
+        notes.append(f"updated the list of API servers in the API proxy on {names}")
     if result.stale:
         notes.append(describe_stale(result.stale))
     return notes
@@ -199,8 +199,9 @@ def update_stale(cluster: ClusterContext, excluded: Container[str] = ()) -> list
 def describe_stale(names: Sequence[str]) -> str:
     """Return a message that says that these nodes' proxies have an outdated list of API servers."""
     return (
-        f"the API proxies of {format_first_names(names)} lack the current list of API servers:"
-        " they use the reachable ones; the next expand updates the proxies whose minions respond"
+        f"the API proxy on {format_first_names(names)} has an outdated list of API servers, and"
+        " uses those that it can reach; the next expand updates it if the node is Ready and its"
+        " minion responds"
     )
 
 

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from metalk8s_expand.clients.clock import Wait, wait_until
 from metalk8s_expand.clients.kubernetes.metadata import get_name
 from metalk8s_expand.cluster import verification
+from metalk8s_expand.console.names import format_first_names
 from metalk8s_expand.errors import DeadlineError, ExpandError, LockedError, StoppedError
 from metalk8s_expand.expansion import smoke_test
 from metalk8s_expand.expansion.node_verification import VERIFY_TIMEOUT_S
@@ -56,7 +57,7 @@ def run_final_checks(
 def wait_for_addons(run: RunContext) -> list[str]:
     """Wait for CoreDNS to have its replicas. Return the problems that remain after the timeout."""
     access = run.cluster.access()
-    wait = Wait("the addons to be available", VERIFY_TIMEOUT_S)
+    wait = Wait("CoreDNS to be available", VERIFY_TIMEOUT_S)
     try:
         wait_until(wait, lambda: verification.find_addon_problems(access), run.stoppable_clock)
     except DeadlineError as error:
@@ -91,8 +92,8 @@ def run_smoke_test(expansion: Expansion, plan: Plan, names: Sequence[str] | None
     if not workers:
         return
 
-    worker_names = ", ".join(node.name for node in workers)
-    run.progress("", "probe", f"a Pod on each of {worker_names}, reached through a Service")
+    worker_names = format_first_names([node.name for node in workers])
+    run.progress("", "probe", f"starting a test Pod on {worker_names}")
     run.lock.check()
     failures = smoke_test.probe_workers(
         run.cluster.kube,

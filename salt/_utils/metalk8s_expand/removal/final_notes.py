@@ -41,8 +41,7 @@ def update_proxies_and_build_notes(removal: Removal, result: NodeReport) -> list
         notes += advise_on_credentials(name, plan.roles)
     if name in removal.settings.nodes:
         notes.append(
-            f"the pillar still declares {name}: the next expand adds it again; to prevent that,"
-            " remove it from the pillar"
+            f"the pillar still declares {name}; remove it there, or the next expand adds it again"
         )
     if roles.MASTER in plan.roles:
         notes += _update_standalone_proxies(removal)
@@ -55,12 +54,12 @@ def _describe_failed_removal(removal: Removal, result: NodeReport) -> str:
     name = removal.name
     started_steps = {step.name for step in result.steps}
     if started_steps <= {StepName.GUARD}:
-        return f"this run has not changed {name}: run the same command again"
+        return f"this run has not changed {name}"
 
     if started_steps <= {StepName.GUARD, StepName.LEAVE_REGISTRY}:
-        note = "is partly removed: run the same command again"
+        note = "is partly removed; run the same command again to finish"
     else:
-        note = "is partly removed and stays cordoned: run the same command again"
+        note = "is partly removed and stays cordoned; run the same command again to finish"
     # The deletion of a Node cannot be undone once it has started.
     was_terminating = termination.is_terminating(removal.inventory.node)
     may_be_deleted = was_terminating or StepName.NODE in started_steps
@@ -90,6 +89,6 @@ def _update_standalone_proxies(removal: Removal) -> list[str]:
         return []
     stale_nodes = format_first_names(result.stale)
     return [
-        f"these API proxies may still list {name}: {stale_nodes}; {reassurance}; start their"
-        " minions, and the next expand updates them"
+        f"these API proxies may still list {name}: {stale_nodes}; {reassurance}; the next"
+        " expand updates those on nodes that are Ready and whose minions respond"
     ]

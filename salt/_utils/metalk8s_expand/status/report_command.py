@@ -82,6 +82,12 @@ def _read_report(ctx: CommandContext, run: str | None) -> tuple[str, Result]:
     report_paths = cache.index_reports(ctx.opts)
     # Salt's command line turns a run ID into an integer.
     run_id = str(run) if run else next(reversed(report_paths), "")
+    if not report_paths and not run:
+        raise SettingsError(
+            "there is no report yet",
+            code="report-not-found",
+            hint="expand, add_node and remove_node each save a report on the master that runs them",
+        )
     if run_id not in report_paths:
         raise SettingsError(
             f"there is no report {run_id!r}", code="report-not-found", hint=LIST_RUNS_HINT

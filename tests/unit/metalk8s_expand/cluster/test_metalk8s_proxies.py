@@ -151,7 +151,7 @@ def test_every_proxy_learns_new_api_server_and_right_ones_are_left_alone(site: A
     cluster.files["w-1"] = cluster.conf("192.0.2.1", "192.0.2.2")
     # The master's node follows another control-plane node; w-2 would lose the API with boot.
     assert cluster.catch_up() == [
-        "the API proxies of cp-1, boot, w-2, w-1 have the current list of API servers now"
+        "updated the list of API servers in the API proxy on cp-1, boot, w-2, w-1"
     ]
     assert cluster.restarted == ["cp-1", "boot", "w-2", "w-1"]
     assert cluster.catch_up() == []
@@ -180,11 +180,11 @@ def test_unresponsive_node_is_marked_and_updated_by_next_run(site: Any) -> None:
     cluster = site(BOOT, CP_1, node("w-1", 4, "node"), node("w-2", 5, "node", ready=False))
     del cluster.files["w-1"]
     [updated, behind] = cluster.catch_up()
-    assert "cp-1, boot have the" in updated
-    assert behind.startswith("the API proxies of w-1, w-2 lack the current list")
+    assert updated.endswith("API proxy on cp-1, boot")
+    assert behind.startswith("the API proxy on w-1, w-2 has an outdated list")
     assert cluster.marked == ["w-1", "w-2"]
     cluster.files["w-1"] = cluster.conf("192.0.2.1")
-    assert "of w-1 have the" in cluster.catch_up()[0]
+    assert cluster.catch_up()[0].endswith("API proxy on w-1")
     assert cluster.marked == ["w-2"]
 
 
@@ -226,7 +226,7 @@ def test_node_that_applies_other_states_is_updated_later(site: Any) -> None:
 
 def test_stop_and_lost_lock_end_restarts(site: Any) -> None:
     cluster = site(BOOT, CP_1)
-    assert "cp-1, boot lack" in cluster.catch_up(lambda name: False)[0]
+    assert "cp-1, boot has an outdated" in cluster.catch_up(lambda name: False)[0]
 
     def lost(name: str) -> bool:
         raise LockLostError("this run has lost the lock")
@@ -248,4 +248,4 @@ def test_error_is_note(site: Any) -> None:
         raise UnreachableError("down")
 
     cluster.kube.fail = fail
-    assert "may lack the list of API servers: down" in cluster.catch_up()[0]
+    assert "cannot update MetalK8s's API proxies: down" in cluster.catch_up()[0]

@@ -126,7 +126,7 @@ def test_proxies_of_metalk8s_are_left_out(minions: FakeMinions) -> None:
     """MetalK8s's proxies need a restart instead. See test_metalk8s_proxies."""
     kube = FakeKube(node("a", "134.0", behind=True), node("b", behind=True))
     assert standalone_proxies.update_stale(ClusterContext({}, kube)) == [
-        "the API proxies of b list every API server again"
+        "updated the list of API servers in the API proxy on b"
     ]
     assert marked(kube) == ["a"]
 
@@ -137,8 +137,8 @@ def test_next_run_updates_marked_nodes_only_and_removes_the_mark(minions: FakeMi
     notes = standalone_proxies.update_stale(ClusterContext({}, kube))
     assert [names for names, *_ in minions.asked] == [["b", "c"]]
     assert marked(kube) == ["c"]
-    assert notes[0] == "the API proxies of b list every API server again"
-    assert notes[1].startswith("the API proxies of c lack the current list of API servers")
+    assert notes[0] == "updated the list of API servers in the API proxy on b"
+    assert notes[1].startswith("the API proxy on c has an outdated list")
     minions.answers = {}
     assert len(standalone_proxies.update_stale(ClusterContext({}, kube))) == 1
     assert marked(kube) == []
@@ -184,4 +184,4 @@ def test_marking_fails_if_the_api_is_unreachable() -> None:
 
 def test_note_names_few_of_many_nodes() -> None:
     names = [f"w-{number}" for number in range(12)]
-    assert "w-0, w-1, w-2, w-3, w-4 and 7 more lack the" in standalone_proxies.describe_stale(names)
+    assert "w-0, w-1, w-2, w-3, w-4 and 7 more has an" in standalone_proxies.describe_stale(names)

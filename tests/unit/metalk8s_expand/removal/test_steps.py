@@ -500,7 +500,7 @@ class TestApiProxies:
             (["boot", "cp-2", "w-1"], "file.grep"), (["cp-2"], "state.sls"), (["w-1"], "state.sls"),
         ]  # fmt: skip
         assert (["boot"], "state.sls") not in asked
-        assert [note for note in report["notes"] if "lack the current list of API servers" in note]
+        assert [note for note in report["notes"] if "has an outdated list of API servers" in note]
         assert not [note for note in report["notes"] if "as long as the pillar does" in note]
 
 
