@@ -42,6 +42,7 @@ def hostile() -> dict[str, Any]:
 
 REPORTS = {
     "four": run_reports.expansion,
+    "phases": run_reports.with_phases,
     "failed": run_reports.failed,
     "stopped": run_reports.stopped,
     "removal": run_reports.removal,

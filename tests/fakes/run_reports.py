@@ -19,6 +19,7 @@ PREPARATION = (
 )
 DEPLOYMENT = (("Let {} join the cluster", 4.3), ("Verify {}", 3.5))
 PROXIES = ("Let every API proxy know {}", 0.6)
+PLANNED = ("check_ssh", "preflight", "register", "prepare", "deploy", "verify", "uncordon")
 CP, INFRA, WORKER = ("master", "etcd"), ("infra",), ("node",)
 
 
@@ -83,7 +84,12 @@ def end_of(steps: Steps) -> float:
 def reported(name: str, steps: Steps, **changes: Any) -> dict[str, Any]:
     """Return the report of one node."""
     defaults = {"ok": True, "skipped": None, "error": None, "undone": [], "state": None}
-    return {"name": name, "steps": steps, **defaults, **changes}
+    return {"name": name, "steps": steps, "planned_steps": list(PLANNED), **defaults, **changes}
+
+
+def phase(name: str, at: float, elapsed: float) -> dict[str, Any]:
+    """Return a cluster-wide phase that starts at a number of seconds after the run."""
+    return {"name": name, "started": STARTED + at, "elapsed": elapsed}
 
 
 def failure(
@@ -161,6 +167,29 @@ def expansion() -> Report:
     }  # fmt: skip
 
 
+def with_phases() -> Report:
+    """Return the report of an expansion with cluster-wide phases and follow-up work."""
+    report = expansion()
+    for node in report["nodes"]:
+        host_checks, *later_steps = node["steps"]
+        host_checks["started"] += 3.0
+        for later_step in later_steps:
+            later_step["started"] += 15.0
+    end = end_of(report["nodes"][1]["steps"])
+    report["elapsed"] = end + 18.5
+    report["phases"] = [
+        phase("planning", 0.0, 3.0),
+        phase("snapshot", 4.2, 12.0),
+        phase("coredns", end + 0.1, 0.1),
+        phase("proxies", end + 0.2, 14.0),
+        phase("final_checks", end + 14.2, 4.0),
+    ]
+    report["follow_up"] = [
+        {"code": "bootstrap-backup", "nodes": ["cp-1", "cp-2"], "message": "create a backup"}
+    ]
+    return report
+
+
 def failed() -> Report:
     """Return the report of an expansion whose second control-plane node failed."""
     report = expansion()
@@ -218,7 +247,7 @@ def removal() -> Report:
     tolerances = {"before": {"voters": 3, "failures": 1}, "after": {"voters": 2, "failures": 0}}
     return {
         "id": "20261130010000", "ok": True, "retcode": 0, "started": STARTED, "elapsed": at + 1,
-        "nodes": [reported("cp-2", steps)], "notes": ["the pillar still declares cp-2"],
+        "nodes": [reported("cp-2", steps, planned_steps=list(names))], "notes": ["the pillar still declares cp-2"],
         "command": "salt-run metalk8s_expand.remove_node cp-2", "removed": "cp-2",
         "unchanged": False, "snapshot": None,
         "plan": {

@@ -121,7 +121,7 @@ class TestOurs:
         )
 
     def test_progress_is_printed_outside_of_document(self, outcomes: Any) -> None:
-        assert "checking it" in outcomes("done")[0].stderr
+        assert "checking the cluster" in outcomes("done")[0].stderr
 
 
 @pytest.mark.slow

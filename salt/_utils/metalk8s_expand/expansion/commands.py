@@ -20,6 +20,7 @@ from metalk8s_expand.expansion import canary, workflow
 from metalk8s_expand.expansion.adjustments.learners import InheritedLearners
 from metalk8s_expand.expansion.completion import clean_up_learners, finish_run, read_final_state
 from metalk8s_expand.expansion.final_checks import run_final_checks
+from metalk8s_expand.expansion.follow_up import find_follow_up
 from metalk8s_expand.expansion.operation import Expansion
 from metalk8s_expand.expansion.options import ExpandOptions, format_resume_command
 from metalk8s_expand.expansion.plan import SelectPlan
@@ -29,6 +30,7 @@ from metalk8s_expand.expansion.recovery import find_unready_pods
 from metalk8s_expand.expansion.render_plan import render_confirmation, render_plan
 from metalk8s_expand.expansion.scheduler import schedule
 from metalk8s_expand.nodes.health import UNTESTED_NOTE
+from metalk8s_expand.runs.reports.phases import PhaseName
 from metalk8s_expand.runs.reports.render import render_report
 from metalk8s_expand.runs.reports.storage import read_cluster_state, save_report
 
@@ -97,11 +99,12 @@ def expand(
         while_waiting=InheritedLearners().promote_if_ready,
     ) as run:
         # Phase 1: check the cluster, plan, and check the hosts. Nothing is changed yet.
+        planning_started = run.clock.now()
         with run.interruptible(workflow.PLANNING_TIMEOUT_S), run.cluster.cache_reads():
             if run.waited:
                 # The operator may have edited the declaration while this run was waiting.
                 settings, names = ctx.resolve(request)
-            run.progress("", "cluster", "checking it")
+            run.progress("", "plan", "checking the cluster")
             plan, warnings = plan_and_check(
                 ctx, request, options, settings, names, raise_if_error, run, select_plan
             )
@@ -114,6 +117,7 @@ def expand(
             expansion = Expansion.create(run, settings)
             workflow.record_plan_notes(expansion, plan, warnings)
             available = workflow.exclude_busy_nodes(expansion, plan)
+            expansion.phases.record_planning(run.progress.started, planning_started)
             hosts = workflow.check_hosts(expansion, available)
             usable = workflow.exclude_or_reject_failed_hosts(available, hosts, options.skip_failed)
             expansion.notes += workflow.format_host_warnings(hosts)
@@ -126,7 +130,8 @@ def expand(
         clean_up_learners(expansion)
         expansion.monitors_pod_network = plan.pod_network is not None
         with workflow.take_snapshot_if_needed(expansion, changing):
-            workflow.prepare_salt_ssh(run, changing)
+            with expansion.phases.measure(PhaseName.SALT_SSH):
+                workflow.prepare_salt_ssh(run, changing)
             run.progress.set_node_count(len(changing.nodes))
             already_unready = find_unready_pods(run, changing)
             # Deploy last, after minions have been reconnected: each of MetalK8s's deployments waits
@@ -139,6 +144,12 @@ def expand(
         problems = finish_run(expansion, usable, already_unready, check_cluster)
         is_stopped = bool(run.stop_requested())
         state_after = state_before if plan.is_empty else read_final_state(expansion)
+        follow_up = run.call_or_note_failure(
+            "the check for follow-up work",
+            partial(find_follow_up, expansion, plan),
+            default=[],
+            notes=expansion.notes,
+        )
         report = expansion.build_report(expansion.build_node_reports(plan), problems, is_stopped)
         return save_report(
             run,
@@ -147,6 +158,8 @@ def expand(
                 "unchanged": plan.is_empty,
                 "command": format_resume_command(request, options),
                 "cluster": {"before": state_before, "after": state_after},
+                "phases": expansion.phases.as_list(),
+                "follow_up": follow_up,
                 "untested": [] if options.probe or plan.is_empty else [UNTESTED_NOTE],
                 **plan.summarize(),
             },

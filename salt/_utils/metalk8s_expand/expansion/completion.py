@@ -25,6 +25,7 @@ from metalk8s_expand.expansion.recovery import wait_for_recovery
 from metalk8s_expand.expansion.scheduler import run_task, skip_if_stopped
 from metalk8s_expand.problems import label_with_node
 from metalk8s_expand.runs.operation import build_node_error
+from metalk8s_expand.runs.reports.phases import PhaseName
 from metalk8s_expand.runs.reports.schema import ClusterStateData
 from metalk8s_expand.runs.reports.storage import read_cluster_state
 
@@ -49,25 +50,40 @@ def finish_run(
     clean_up_learners(expansion)
     for name in run.journal.record.learners:
         message = (
-            "its etcd member may still be a learner. Run the same command again before"
-            " anything else, such as MetalK8s's UI, adds a member"
+            "its etcd member may still be a learner; run the same command again before you add"
+            " another etcd node, also from MetalK8s's UI"
         )
         notes.append(label_with_node("learner-remains", name, message))
 
     deferred_work_problems = run.call_or_note_failure(
-        "the deferred work",
+        "the DaemonSet check or the CoreDNS restart",
         partial(do_deferred_work, expansion),
-        default=["the deferred work is not done; run the same command again"],
+        default=["the expansion is not complete; run the same command again to finish it"],
         notes=notes,
     )
-    notes += run.call_or_note_failure(
-        "the update of API proxies",
-        partial(update_stale_proxies, expansion),
-        default=[],
-        notes=notes,
-    )
+    with expansion.phases.measure(PhaseName.PROXIES):
+        notes += run.call_or_note_failure(
+            "the update of the API proxies",
+            partial(update_stale_proxies, expansion),
+            default=[],
+            notes=notes,
+        )
+    with expansion.phases.measure(PhaseName.FINAL_CHECKS):
+        problems = _verify_result(expansion, plan, already_unready, check_cluster)
+    return [*deferred_work_problems, *problems]
+
+
+def _verify_result(
+    expansion: Expansion,
+    plan: Plan,
+    already_unready: Collection[str],
+    check_cluster: Callable[[], list[str]],
+) -> list[str]:
+    """Wait for unhealthy nodes and Pods, check the cluster, and return cluster-wide problems."""
+    run = expansion.run
+    notes = expansion.notes
     pod_problems = run.call_or_note_failure(
-        "the wait for the recovery of nodes",
+        "the wait for the nodes to recover",
         partial(wait_for_recovery, expansion, plan, already_unready),
         default=None,
         notes=notes,
@@ -83,7 +99,7 @@ def finish_run(
         default=None,
         notes=notes,
     )
-    return [*deferred_work_problems, *(pod_problems or ()), *(cluster_problems or ())]
+    return [*(pod_problems or ()), *(cluster_problems or ())]
 
 
 def _fail_unverified_nodes(expansion: Expansion, plan: Plan) -> None:
@@ -195,7 +211,7 @@ def read_final_state(expansion: Expansion) -> ClusterStateData | None:
     """Return the state of the cluster after the changes, or None if it cannot be read."""
     run = expansion.run
     return run.call_or_note_failure(
-        "the report of the cluster's state",
+        "the collection of the cluster's final state",
         partial(read_cluster_state, run.cluster),
         default=None,
         notes=expansion.notes,

@@ -5,7 +5,7 @@ An expansion, or run, is one execution of the ``expand`` command, which adds nod
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 
 from metalk8s_expand.clients.kubernetes.metadata import get_name
@@ -24,6 +24,7 @@ from metalk8s_expand.preflight.findings import PreflightResult
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.events import StepState
 from metalk8s_expand.runs.operation import Operation, build_node_error
+from metalk8s_expand.runs.reports.phases import PhaseLog
 from metalk8s_expand.runs.reports.report import NodeReport, StepResult
 from metalk8s_expand.runs.steps import HOST_CHECKS, StepName
 
@@ -76,17 +77,25 @@ class Expansion(Operation):
         )
 
     @cached_property
+    def phases(self) -> PhaseLog:
+        return PhaseLog(self.run.clock.now)
+
+    @cached_property
     def deferred_work(self) -> DeferredWorkRunner:
-        return DeferredWorkRunner(self.run, self.notes)
+        return DeferredWorkRunner(self.run, self.notes, self.phases)
 
     def build_node_reports(self, plan: Plan) -> list[NodeReport]:
         """Return a report for each node of the plan, and for any other node that has failed.
 
         The smoke test can fail on a node that the plan left unchanged.
         """
-        planned_names = [node_plan.name for node_plan in plan.nodes]
-        names = dict.fromkeys([*planned_names, *self.errors])
-        return [self.build_node_report(name) for name in names]
+        planned_steps = {
+            node_plan.name: tuple(step.name for step in node_plan.steps) for node_plan in plan.nodes
+        }
+        return [
+            replace(self.build_node_report(name), planned_steps=planned_steps.get(name, ()))
+            for name in dict.fromkeys([*planned_steps, *self.errors])
+        ]
 
     def fail_deleted_nodes(self, plan: Plan) -> None:
         """Record an error for each successful node whose Node was deleted after its last step."""
@@ -110,15 +119,16 @@ class Expansion(Operation):
             self.errors[node.name] = build_node_error(node.name, error)
             self.run.journal.node_finished(node.name, error.message)
 
-    def record_host_checks(self, plan: Plan, hosts: PreflightResult) -> None:
+    def record_host_checks(
+        self, plan: Plan, hosts: PreflightResult, started: float, elapsed: float
+    ) -> None:
         """Add each host's SSH and preflight results to the report, and send them as Salt events.
 
-        Durations count from the start of the run. An unreachable host gets no preflight event. This
-        also sets ``skipped`` to the hosts that failed, and saves the facts that were collected from
-        etcd hosts in ``etcd_host_facts``.
+        All hosts are checked together, so they share ``started`` and ``elapsed``. An unreachable
+        host gets no preflight event. This also sets ``skipped`` to the hosts that failed, and saves
+        the facts that were collected from etcd hosts in ``etcd_host_facts``.
         """
         progress = self.run.progress
-        elapsed = progress.elapsed()
 
         def publish(name: str, step: StepName, error: ExpandError | None) -> None:
             state = StepState.FAILED if error else StepState.DONE
@@ -127,7 +137,7 @@ class Expansion(Operation):
         for node in plan.hosts_to_check:
             name = node.name
             has_passed = name not in hosts.failed
-            self.record(name, StepResult(HOST_CHECKS, progress.started, elapsed, has_passed))
+            self.record(name, StepResult(HOST_CHECKS, started, elapsed, has_passed))
             publish(name, StepName.CHECK_SSH, hosts.unreachable.get(name))
             if name not in hosts.unreachable:
                 error = None if has_passed else PreflightError(hosts.reasons[name])

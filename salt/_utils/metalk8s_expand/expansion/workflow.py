@@ -26,6 +26,7 @@ from metalk8s_expand.runs import orphaned_jobs
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.events import StepState
 from metalk8s_expand.runs.operation import build_node_error
+from metalk8s_expand.runs.reports.phases import PhaseName
 from metalk8s_expand.runs.reports.schema import UNCHANGED_CODE
 from metalk8s_expand.runs.steps import StepName
 
@@ -68,8 +69,8 @@ def exclude_busy_nodes(expansion: Expansion, plan: Plan) -> Plan:
             node=name,
             problems=[run.busy[name]],
             hint=(
-                "wait for the job to finish and run the same command again. To kill the job: salt"
-                f" {name} saltutil.kill_job JOB; to abandon the node:"
+                "wait for the job to finish and run the same command again; to kill the job: salt"
+                f" {name} saltutil.kill_job JOB; to remove the node instead:"
                 f" {format_command('remove_node', name)}"
             ),
             log=MINION_LOG,
@@ -93,13 +94,15 @@ def check_hosts(expansion: Expansion, plan: Plan) -> PreflightResult:
     if plan.is_empty:
         return PreflightResult()
     run = expansion.run
+    started = run.clock.now()
+    started_monotonic = run.clock.monotonic()
     with run.lock.renewing(HOST_CHECKS_LOCK_RENEWAL_S):
         for node in plan.hosts_to_check:
             run.progress.step(node.name, StepName.CHECK_SSH, StepState.STARTED)
         hosts = preflight_hosts.run_host_preflight(
             run.cluster, plan.hosts_to_check, expansion.settings, run.clock, run.progress
         )
-    expansion.record_host_checks(plan, hosts)
+    expansion.record_host_checks(plan, hosts, started, run.clock.monotonic() - started_monotonic)
     run.ensure_not_stopped()
     run.journal.try_save()
     return hosts
@@ -137,7 +140,9 @@ def select_nodes_to_change(expansion: Expansion, plan: Plan) -> Plan:
     """
     for node_plan in plan.rejected:
         error = ConflictError(
-            node_plan.blocker or "", code="node-rejected", hint="see: salt-run metalk8s_expand.plan"
+            node_plan.blocker or "",
+            code="node-rejected",
+            hint=f"fix this, then check the plan: {format_command('plan', node_plan.name)}",
         )
         expansion.errors[node_plan.name] = build_node_error(node_plan.name, error)
     return plan.only([node_plan.name for node_plan in plan.nodes if node_plan.changes_node])
@@ -165,7 +170,10 @@ def take_snapshot_if_needed(expansion: Expansion, plan: Plan) -> Iterator[None]:
         run.lock.check()
         expansion.background_snapshot = background_snapshot.start(run, expansion.settings, plan)
         if expansion.background_snapshot is None:
+            started = run.clock.now()
             expansion.snapshot = run.take_etcd_snapshot(expansion.settings)
+            if expansion.snapshot is not None:
+                expansion.phases.record(PhaseName.SNAPSHOT, started)
             run.lock.check()
     try:
         yield

@@ -15,6 +15,7 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Iterator
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -24,7 +25,7 @@ from metalk8s_expand.commands import arguments
 from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.commands.exclusive_run import exclusive_run
 from metalk8s_expand.commands.request import parse_node_name
-from metalk8s_expand.config.settings import Settings
+from metalk8s_expand.config.settings import INVALID_ARGUMENTS_MESSAGE, Settings
 from metalk8s_expand.errors import SettingsError, raise_if_error
 from metalk8s_expand.nodes import roles
 from metalk8s_expand.removal import discovery, metalk8s_references, planner
@@ -37,6 +38,7 @@ from metalk8s_expand.removal.step_table import REMOVAL_STEPS
 from metalk8s_expand.runs import orphaned_jobs
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.plans import find_plan_change
+from metalk8s_expand.runs.reports.phases import PhaseName
 from metalk8s_expand.runs.reports.render import render_report
 from metalk8s_expand.runs.reports.report import NodeReport
 from metalk8s_expand.runs.reports.storage import read_cluster_state, save_report
@@ -93,7 +95,7 @@ def confirm_removal(ctx: CommandContext, node: str, options: RemovalOptions) -> 
     """
     preview_command = options.format_command(node, dry_run=True)
     ctx.ensure_can_prompt(
-        f"show the removal with {preview_command}, then run it without confirm=True"
+        f"review the plan: {preview_command}; then remove the node without confirm=True"
     )
     plan = planner.preview(ctx.cluster, ctx.settings(), node, options, ctx.clock)
     raise_if_error(plan.rejection)
@@ -129,6 +131,7 @@ def remove_node(
         changes_members=has_etcd_role,
     ) as run:
         # Plan. Nothing is changed yet.
+        planning_started = run.clock.now()
         with run.interruptible(PLANNING_TIMEOUT_S):
             if run.waited:
                 # The operator may have edited the pillar while we waited for the lock.
@@ -141,6 +144,7 @@ def remove_node(
             orphaned_jobs.kill_jobs(run, node)
             removal = _prepare_removal(run, settings, node, options, confirmed_plan)
             removal.notes.append(f"the removal stopped a job of an earlier run: {run.busy[node]}")
+        removal.phases.record_planning(run.progress.started, planning_started)
         plan = removal.plan
         for warning in plan.warnings:
             run.progress(node, "warning", warning)
@@ -156,17 +160,19 @@ def remove_node(
             update_node_lists = partial(
                 metalk8s_references.update_node_lists, run, settings, removal.inventory
             )
-            notes += run.call_or_note_failure(
-                "the update of MetalK8s's add-ons", update_node_lists, default=[], notes=notes
-            )
+            with removal.phases.measure(PhaseName.REFERENCES):
+                notes += run.call_or_note_failure(
+                    "the update of MetalK8s's add-ons", update_node_lists, default=[], notes=notes
+                )
         with run.lock.renewing(CLEANUP_TIMEOUT_S):
             finish = partial(update_proxies_and_build_notes, removal, result)
-            notes += run.call_or_note_failure(
-                "the update of other nodes", finish, default=[], notes=notes
-            )
+            with removal.phases.measure(PhaseName.PROXIES):
+                notes += run.call_or_note_failure(
+                    "the update of the API proxies", finish, default=[], notes=notes
+                )
             read_state = partial(read_cluster_state, run.cluster)
             state_after = run.call_or_note_failure(
-                "the report of the cluster's state", read_state, default=None, notes=notes
+                "the collection of the cluster's final state", read_state, default=None, notes=notes
             )
 
         report = removal.build_report(() if plan.is_empty else (result,))
@@ -175,6 +181,7 @@ def remove_node(
             "plan": plan.as_dict(),
             "unchanged": plan.is_empty,
             "command": options.format_command(node, wait_s=wait_s),
+            "phases": removal.phases.as_list(),
             "blocked_pods": [pod.as_dict() for pod in removal.blocked_pods],
             "cluster": {"before": state_before, "after": state_after},
         }
@@ -202,7 +209,7 @@ def _prepare_removal(
     """Plan the removal without changing anything. Raise an error if it must not go ahead."""
     with run.interruptible(PLANNING_TIMEOUT_S):
         running_operations.ensure_none_running(run.cluster, run.earlier_jobs)
-        run.progress(node, "look", "at the cluster and the host")
+        run.progress(node, "plan", "inspecting the cluster and the host")
         inventory, plan = planner.discover_and_plan(run.cluster, settings, node, options, run.clock)
         if roles.ETCD in plan.roles and not plan.is_empty:
             raise_if_error(orphaned_jobs.find_membership_conflict(run, node))
@@ -224,7 +231,8 @@ def _run_steps(removal: Removal) -> NodeReport:
     # run_steps yields so that an expansion can interleave nodes. A removal has only one node.
     for _ in removal.run_steps(name, _select_steps_to_run(removal), removal):
         pass
-    report = removal.build_node_report(name)
+    planned_steps = tuple(step.name for step in removal.plan.steps)
+    report = replace(removal.build_node_report(name), planned_steps=planned_steps)
     if report.ok:
         removal.run.journal.clear_unfinished(name)
         if removal.inventory.host_report:
@@ -272,11 +280,11 @@ def parse_options(
     is_number = isinstance(drain_timeout_s, (int, float)) and not isinstance(drain_timeout_s, bool)
     if not is_number or not 0 < drain_timeout_s < math.inf:
         problems.append(
-            f"drain_timeout_s is {drain_timeout_s!r}: write a number of seconds, more than 0"
+            f"drain_timeout_s is {drain_timeout_s!r}: use a number of seconds greater than 0"
         )
     if problems:
         raise SettingsError(
-            "the arguments are wrong, so nothing was changed",
+            INVALID_ARGUMENTS_MESSAGE,
             code="invalid-argument",
             problems=problems,
         )

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 
 from metalk8s_expand.errors import QuorumError
 from metalk8s_expand.etcd.client import Etcd
@@ -16,6 +17,7 @@ from metalk8s_expand.removal.drain.blocked_pods import BlockedPod
 from metalk8s_expand.removal.inventory import NodeInventory
 from metalk8s_expand.removal.plan import RemovalOptions, RemovalPlan
 from metalk8s_expand.runs.operation import Operation
+from metalk8s_expand.runs.reports.phases import PhaseLog
 
 # The result of a step that found nothing to change.
 NOTHING_TO_DO = "already done"
@@ -37,6 +39,10 @@ class Removal(Operation):
     @property
     def name(self) -> str:
         return self.plan.name
+
+    @cached_property
+    def phases(self) -> PhaseLog:
+        return PhaseLog(self.run.clock.now)
 
     def connect_to_etcd(self) -> Etcd:
         """Return an etcd client for the remaining nodes. Raises QuorumError without an endpoint."""

@@ -258,7 +258,7 @@ class TestExpand:
         make_runner(*everyone(), __cli="salt-run", output="json").expand(None)
         seen = capsys.readouterr()
         assert seen.out == ""
-        assert "checking it" in seen.err
+        assert "checking the cluster" in seen.err
 
     def test_job_on_master_prints_nothing(
         self, make_runner: MakeRunner, capsys: pytest.CaptureFixture[str]

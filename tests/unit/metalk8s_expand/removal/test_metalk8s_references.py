@@ -97,6 +97,22 @@ def test_both_lists_are_updated_once(cluster: Metalk8s) -> None:
     assert max(cluster.threads_at_start) <= threads, "Salt forks, which is unsafe with threads"
 
 
+def test_report_has_the_time_of_the_updates(cluster: Metalk8s) -> None:
+    def update_slowly(*arguments: Any) -> list[str]:
+        cluster.clock.sleep(4)
+        return []
+
+    with (
+        mock.patch.object(metalk8s_references, "update_node_lists", update_slowly),
+        mock.patch.object(metalk8s_proxies, "update_stale", update_slowly),
+    ):
+        report = cluster.remove("cp-1")
+
+    seconds = {phase["name"]: phase["elapsed"] for phase in report["phases"]}
+    assert (seconds["planning"], seconds["references"], seconds["proxies"]) == (0, 4, 4)
+    assert report["nodes"][0]["planned_steps"] == [step["name"] for step in report["plan"]["steps"]]
+
+
 def test_removal_of_a_worker_leaves_the_ingress_alone(cluster: Metalk8s) -> None:
     cluster.remove("w-1")
     assert cluster.started == [(PEERS, SALTENV)]

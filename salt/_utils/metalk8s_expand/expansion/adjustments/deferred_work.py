@@ -30,6 +30,7 @@ from metalk8s_expand.nodes.cordon import is_cordoned
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.journal_record import JournalRecord
 from metalk8s_expand.runs.operation import Task
+from metalk8s_expand.runs.reports.phases import PhaseLog, PhaseName
 from metalk8s_expand.runs.steps import StepName
 
 # A working controller creates the Pods within a second. This also covers a leader election.
@@ -75,6 +76,7 @@ class DeferredWorkRunner:
     run: RunContext
     # The notes of the run's report, which this class appends to.
     notes: list[str]
+    phases: PhaseLog
     # The controller managers are restarted at most once per run, for all nodes together.
     _has_started_restart: bool = False
     _is_restarting: bool = False
@@ -108,16 +110,17 @@ class DeferredWorkRunner:
         run.progress("", "coredns", "restarting CoreDNS, so that it can use the new infra nodes")
         # Retries reuse the timestamp, so that they do not start a second rollout.
         now = run.clock.now()
-        retry_on_conflict(
-            lambda: coredns.restart(run.cluster.kube, now),
-            API_TIMEOUT_S,
-            lambda: POLL_INTERVAL_S,
-            run.clock,
-        )
+        with self.phases.measure(PhaseName.COREDNS):
+            retry_on_conflict(
+                lambda: coredns.restart(run.cluster.kube, now),
+                API_TIMEOUT_S,
+                lambda: POLL_INTERVAL_S,
+                run.clock,
+            )
         run.journal.clear_deferred_work(RESTART_COREDNS, names)
 
     def forget_deleted_nodes(self) -> None:
-        """Drop the pending follow-up work of deleted Nodes from the ConfigMap that records it."""
+        """Drop the deferred work of deleted Nodes from the ConfigMap that records it."""
         journal = self.run.journal
         for name, kinds in journal.record.deferred.items():
             if self.run.cluster.kube.node(name) is None:
@@ -125,7 +128,10 @@ class DeferredWorkRunner:
                     journal.clear_deferred_work(kind, [name])
 
     def _wait_for_pods(self, name: str, error: type[ExpandError]) -> Task:
-        hint = f"kubectl --namespace {SYSTEM_NAMESPACE} describe daemonsets"
+        hint = (
+            "see why the Pods are not created:"
+            f" kubectl --namespace {SYSTEM_NAMESPACE} describe daemonsets"
+        )
         wait = Wait(
             "the Pods of the DaemonSets",
             CREATION_TIMEOUT_S,
@@ -149,7 +155,7 @@ class DeferredWorkRunner:
                 raise
             self._note_once(
                 "cannot verify that the new nodes have their DaemonSet Pods, because the master"
-                " may not list DaemonSets:"
+                " is not allowed to list DaemonSets; to allow it:"
                 f" kubectl apply -f {locate_document('expand-rbac.yaml.j2')}"
             )
             return []

@@ -21,8 +21,11 @@ from markupsafe import Markup
 from metalk8s_expand.console.formatting import format_count, format_duration
 from metalk8s_expand.console.grouping import format_group_label, group_by_cause, group_messages
 from metalk8s_expand.console.names import format_names
+from metalk8s_expand.etcd.snapshots.snapshot_policy import format_size
+from metalk8s_expand.problems import Problem
 from metalk8s_expand.runs.reports import html_cluster, html_timeline
 from metalk8s_expand.runs.reports.cluster_state import READY
+from metalk8s_expand.runs.reports.current_notes import list_current_notes
 from metalk8s_expand.runs.reports.html_style import STYLESHEET
 from metalk8s_expand.runs.reports.html_template import TEMPLATE
 from metalk8s_expand.runs.reports.node_outcomes import NodeOutcome, classify_nodes
@@ -35,10 +38,14 @@ from metalk8s_expand.runs.reports.schema import (
     ClusterStateData,
     LoadedReport,
     NodeData,
-    list_notes,
     load_report,
 )
-from metalk8s_expand.runs.reports.timeline import Span, build_spans, select_step_spans
+from metalk8s_expand.runs.reports.timeline import (
+    Span,
+    build_phase_spans,
+    build_spans,
+    select_step_spans,
+)
 from metalk8s_expand.sanitize import escape_control_chars
 
 # Every outcome has a symbol, so that the report does not rely on color alone.
@@ -94,6 +101,8 @@ def render_html(data: Mapping[str, Any]) -> str:
     run_outcome = classify_run(report["ok"], report["retcode"])
     outcomes = classify_nodes(report)
     spans = build_spans(report)
+    phases = build_phase_spans(report)
+    notes = list_current_notes(report)
     return _load_template().render(
         report=report,
         run_outcome=run_outcome,
@@ -104,10 +113,10 @@ def render_html(data: Mapping[str, Any]) -> str:
         tiles=_build_tiles(report, spans),
         failures=_group_failures(report["nodes"]),
         skipped=_group_skipped_nodes(report["nodes"]),
-        problems=[] if report["ok"] else report["notes"],
-        notes=_select_notes(report),
+        problems=[] if report["ok"] else notes,
+        notes=_select_notes(report, notes),
         cluster=html_cluster.build_cluster_section(report["cluster"], outcomes),
-        timeline=html_timeline.build_timeline_section(spans, report["elapsed"], outcomes),
+        timeline=html_timeline.build_timeline_section(spans, phases, report["elapsed"], outcomes),
         differences=_group_differences(report["changes"], outcomes),
         plan=report["plan"],
     )
@@ -126,7 +135,7 @@ def _load_template() -> jinja2.Template:
         format_label=functools.partial(format_group_label, longest=MAX_LABEL_LENGTH),
         format_names=format_names,
         format_offset=html_timeline.format_offset,
-        format_size=_format_size,
+        format_size=format_size,
     )
     # Indentation would be repeated for every node, which adds up in a report of thousands.
     source = "\n".join(line.lstrip() for line in TEMPLATE.splitlines())
@@ -163,7 +172,7 @@ def _summarize(
     if not parts:
         return "There was nothing to do: every node matches its declaration."
     if run_outcome is RunOutcome.FAILED and not counts[NodeOutcome.FAILED]:
-        parts.append("a check of the whole cluster failed")
+        parts.append("a cluster-wide check failed")
     return f"{', '.join(parts)}, in {format_duration(float(report['elapsed']))}."
 
 
@@ -217,15 +226,15 @@ def _group_skipped_nodes(nodes: Sequence[NodeData]) -> list[list[NodeData]]:
     return [group for _, group in groups]
 
 
-def _select_notes(report: LoadedReport) -> list[str]:
+def _select_notes(report: LoadedReport, notes: Sequence[Problem]) -> list[str]:
     """Return the messages for the "Notes" section, merging those that several nodes share.
 
     Notes about unchanged and skipped nodes are omitted, because those nodes are shown elsewhere.
     """
     redundant = {(UNCHANGED_CODE, name) for name in report["unchanged_nodes"]}
     redundant.update((SKIPPED_CODE, node["name"]) for node in report["nodes"] if node["skipped"])
-    notes = [note for note in list_notes(report) if (note.code, note.node) not in redundant]
-    return group_messages(notes, {node["name"] for node in report["nodes"]})
+    selected = [note for note in notes if (note.code, note.node) not in redundant]
+    return group_messages(selected, {node["name"] for node in report["nodes"]})
 
 
 def _group_differences(
@@ -266,12 +275,3 @@ def _format_start_time(run_id: str) -> str:
     except ValueError:
         return run_id
     return f"{started} UTC"
-
-
-def _format_size(byte_count: object) -> str:
-    size = float(byte_count) if isinstance(byte_count, (int, float)) else 0.0
-    for unit in ("B", "KiB", "MiB"):
-        if size < 1024:
-            return f"{size:.0f} {unit}"
-        size /= 1024
-    return f"{size:.1f} GiB"

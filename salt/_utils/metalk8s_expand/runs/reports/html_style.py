@@ -560,6 +560,11 @@ section.failed {
     visibility: hidden;
   }
 }
+.bar.phase, .s.phase {
+  background: var(--card);
+  border: 1px solid var(--node);
+  color: var(--ink);
+}
 .bar.critical {
   box-shadow: inset 0 -3px 0 var(--ink);
 }

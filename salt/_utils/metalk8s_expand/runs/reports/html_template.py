@@ -103,6 +103,17 @@ _FAILURES = """\
 """
 
 _NOTES = """\
+{% macro follow_up_section() %}
+  <section id="follow-up">
+    <h2>Follow-up work</h2>
+    <ul class="plain">
+      {% for task in report.follow_up %}
+        <li><b>{{ format_names(task.nodes) }}:</b> {{ task.message }}</li>
+      {% endfor %}
+    </ul>
+  </section>
+{% endmacro %}
+
 {% macro notes_section() %}
   {% set snapshot = report.snapshot %}
   <section id="notes">
@@ -114,7 +125,7 @@ _NOTES = """\
     {% if snapshot %}
       <p>
         etcd snapshot taken before the membership change: <code>{{ snapshot.path }}</code>
-        ({{ format_size(snapshot.bytes) }}{{ ", of " ~ snapshot.member if snapshot.member }})
+        ({{ format_size(snapshot.bytes or 0) }}{{ ", from " ~ snapshot.member if snapshot.member }})
         {%- if snapshot.copied_to %}, copied to <code>{{ snapshot.copied_to }}</code>{% endif %}
       </p>
       {% if snapshot.warning %}
@@ -132,7 +143,7 @@ _CLUSTER = """\
       {{- member.name }}: {{ description }}{{ "; " if not loop.last -}}
     {% endfor %}
   {% endset %}
-  <div class="members" role="img" aria-label="Members of etcd: {{ label }}">
+  <div class="members" role="img" aria-label="etcd members: {{ label }}">
     {% for member, description in members %}
       <i class="{{ "unhealthy " if member.healthy is not true }}{{ "learner" if member.learner }}"
          title="{{ member.name }}: {{ description }}">
@@ -178,7 +189,7 @@ _CLUSTER = """\
 
 {% macro cluster_table() %}
   {% call table(
-    "Nodes, roles, taints and members of etcd",
+    "Nodes, roles, taints and etcd members",
     ("Node", "Result", "Roles", "Taints", "etcd", "Before", "After"),
   ) %}
     {% for row in cluster.rows %}
@@ -223,7 +234,7 @@ _CLUSTER = """\
           {{ symbols[outcome] }} {{ outcome }}
         </li>
       {% endfor %}
-      <li>★ leader of etcd</li>
+      <li>★ etcd leader</li>
       <li>● voter</li>
       <li>◌ learner</li>
     </ul>
@@ -277,7 +288,8 @@ _TIMELINE = """\
   {% if span.parent_step %}
     <i class="sub{{ " failed" if not span.ok }}" style="{{ position }}" title="{{ tooltip }}"></i>
   {% else %}
-    {% set color = "c-" ~ timeline.colors[span.name] if span.ok else "failed" %}
+    {% set color = "c-" ~ timeline.colors[span.name] if span.node else "phase" %}
+    {% set color = color if span.ok else "failed" %}
     <div class="bar {{ color }}{{ " critical" if span in timeline.critical_path }}"
          style="{{ position }}" title="{{ tooltip }}">
       <span>{{ "✕ " if not span.ok }}{{ span.name }}</span>
@@ -302,24 +314,74 @@ _TIMELINE = """\
   </li>
 {% endmacro %}
 
+{% macro cluster_lane() %}
+  {% set label %}
+    {% for phase in timeline.phases %}
+      {{- phase.name }} {{ format_duration(phase.elapsed) }}{{ ", " if not loop.last -}}
+    {% endfor %}
+  {% endset %}
+  <li class="lane">
+    <div class="who">cluster</div>
+    <div class="track" role="img" aria-label="cluster: {{ label }}">
+      {% for phase in timeline.phases %}{{ span_bar(phase) }}{% endfor %}
+    </div>
+    <div></div>
+  </li>
+{% endmacro %}
+
+{# A short phase has no space for a label in its bar. #}
+{% macro phase_table() %}
+  <h3>Cluster-wide phases</h3>
+  {% call table(
+    "Work that belongs to no single node", ("Phase", "Start", "Duration"), numeric_columns=(1, 2)
+  ) %}
+    {% for phase in timeline.phases %}
+      <tr>
+        <th scope="row">{{ phase.name }}</th>
+        <td class="n">{{ format_offset(phase.start) }}</td>
+        <td class="n">{{ format_duration(phase.elapsed) }}</td>
+      </tr>
+    {% endfor %}
+  {% endcall %}
+{% endmacro %}
+
+{% macro state_table() %}
+  {# A long table is not printed. #}
+  <div{% if timeline.states | length > 60 %} class="long"{% endif %}>
+    <details>
+      <summary>Show the Salt states</summary>
+      {% call table(
+        "Salt states of the nodes above, in the order in which they ran",
+        ("Node", "Step", "State", "Duration"),
+        numeric_columns=(3,),
+      ) %}
+        {% for state in timeline.states %}
+          <tr>
+            <th scope="row">{{ state.node }}</th>
+            <td>{{ state.parent_step }}</td>
+            <td>{{ "✕ " if not state.ok }}{{ state.name }}</td>
+            <td class="n">{{ format_duration(state.elapsed) }}</td>
+          </tr>
+        {% endfor %}
+      {% endcall %}
+    </details>
+  </div>
+{% endmacro %}
+
 {% macro critical_path() %}
   <h3>Critical path</h3>
   <p class="soft">
-    The duration of the run was determined by
-    {{ format_count(timeline.critical_path | length, "step") }}:
+    This chain of work determined the duration of the run. It accounts for
     {{ format_duration(timeline.critical_path_seconds) }} of {{ format_duration(timeline.duration) }}.
-    {% if timeline.final_checks_seconds >= 0.1 %}
-      The final checks took {{ format_duration(timeline.final_checks_seconds) }}.
-    {% endif %}
   </p>
   {% call table(
-    "Steps in the order in which they ran",
-    ("Node", "Step", "Start", "Duration", "Share of the run"),
+    "Steps and phases in the order in which they ran",
+    ("Node", "Step or phase", "Start", "Duration", "Share of the run"),
     numeric_columns=(2, 3),
   ) %}
     {% for span in timeline.critical_path[-20:] %}
       <tr>
-        <th scope="row">{{ span.node }}</th>
+        <th scope="row">{{ span.node or "cluster" }}</th>
         <td>{{ "✕ " if not span.ok }}{{ span.name }}</td>
         <td class="n">{{ format_offset(span.start) }}</td>
         <td class="n">{{ format_duration(span.elapsed) }}</td>
@@ -341,6 +403,9 @@ _TIMELINE = """\
       {% for step, color in timeline.colors.items() %}
         <li><span class="s c-{{ color }}" aria-hidden="true"></span>{{ step }}</li>
       {% endfor %}
+      {% if timeline.phases %}
+        <li><span class="s phase" aria-hidden="true"></span>cluster-wide phase</li>
+      {% endif %}
       {% if timeline.has_failures %}
         <li><span class="s failed" aria-hidden="true"></span>✕ failed</li>
       {% endif %}
@@ -348,9 +413,12 @@ _TIMELINE = """\
     </ul>
     {% if timeline.chart %}{{ activity_chart(timeline.chart) }}{% endif %}
     <ul class="lanes">
+      {% if timeline.phases %}{{ cluster_lane() }}{% endif %}
       {% for lane in timeline.lanes %}{{ timeline_lane(lane) }}{% endfor %}
     </ul>
     {{ time_axis() }}
+    {% if timeline.states %}{{ state_table() }}{% endif %}
+    {% if timeline.phases %}{{ phase_table() }}{% endif %}
     {{ critical_path() }}
   </section>
 {% endmacro %}
@@ -444,6 +512,7 @@ _DOCUMENT = """\
 {% set has_notes = (notes and not notes_are_failures) or report.snapshot or report.unchanged_nodes %}
 {% set sections = [
   ("failures", "Failures" if run_outcome == "failed" else "Not done", has_failures),
+  ("follow-up", "Follow-up work", report.follow_up),
   ("notes", "Notes", has_notes),
   ("cluster", "Cluster", cluster),
   ("timeline", "Timeline", timeline),
@@ -500,6 +569,7 @@ _DOCUMENT = """\
         </dl>
       </section>
       {% if has_failures %}{{ failures_section() }}{% endif %}
+      {% if report.follow_up %}{{ follow_up_section() }}{% endif %}
       {% if has_notes %}{{ notes_section() }}{% endif %}
       {% if cluster %}{{ cluster_section() }}{% endif %}
       {% if timeline %}{{ timeline_section() }}{% endif %}

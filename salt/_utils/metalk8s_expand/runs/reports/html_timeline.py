@@ -66,6 +66,8 @@ class TimelineSection:
     duration: float
     node_count: int
     lanes: list[Lane]
+    # The cluster-wide phases, which share one row. Reports of earlier releases have none.
+    phases: list[Span]
     # None if every node has a lane.
     chart: ActivityChart | None
     # The color of each step, by name.
@@ -79,9 +81,9 @@ class TimelineSection:
         return sum(span.elapsed for span in self.critical_path)
 
     @property
-    def final_checks_seconds(self) -> float:
-        """The time from the end of the last step to the end of the run."""
-        return max(0.0, self.duration - self.critical_path[-1].end)
+    def states(self) -> list[Span]:
+        """The Salt states of the nodes that have a lane."""
+        return [span for lane in self.lanes for span in lane.spans if span.parent_step]
 
     def format_percent(self, seconds: float) -> str:
         """Format a time as a percentage of the run's duration, for use in CSS."""
@@ -90,7 +92,10 @@ class TimelineSection:
 
 
 def build_timeline_section(
-    spans: Sequence[Span], elapsed: float, outcomes: Mapping[str, NodeOutcome]
+    spans: Sequence[Span],
+    phases: Sequence[Span],
+    elapsed: float,
+    outcomes: Mapping[str, NodeOutcome],
 ) -> TimelineSection | None:
     """Build the template data for the Gantt chart of a run that took ``elapsed`` seconds.
 
@@ -100,7 +105,7 @@ def build_timeline_section(
     if not steps:
         return None
     duration = max(elapsed, *(step.end for step in steps)) or 1.0
-    critical_path = find_critical_path(spans)
+    critical_path = find_critical_path([*spans, *phases])
 
     colors: dict[str, str] = {}
     for step in steps:
@@ -124,6 +129,7 @@ def build_timeline_section(
         duration=duration,
         node_count=len(spans_by_node),
         lanes=lanes,
+        phases=list(phases),
         chart=_build_chart(steps, colors, duration) if has_hidden_nodes else None,
         colors=colors,
         ticks=_choose_ticks(duration),

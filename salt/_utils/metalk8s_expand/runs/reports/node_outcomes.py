@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from metalk8s_expand.enums import StrEnum
 from metalk8s_expand.errors import StoppedError
-from metalk8s_expand.runs.reports.schema import LoadedReport
+from metalk8s_expand.runs.reports.schema import LoadedReport, NodeData
 
 
 class NodeOutcome(StrEnum):
@@ -22,16 +22,21 @@ class NodeOutcome(StrEnum):
     UNCHANGED = "unchanged"
 
 
+def is_stopped(node: NodeData) -> bool:
+    """Return whether a stop request, and not a failure, interrupted the node's steps."""
+    error = node["error"]
+    return error is not None and error.get("retcode") == StoppedError.retcode
+
+
 def classify_nodes(report: LoadedReport) -> dict[str, NodeOutcome]:
     """Return the outcome of each node in the run, by name."""
     before = report["cluster"]["before"]
     existing_names = {node["name"] for node in before["nodes"]} if before else set()
     outcomes = {}
     for node in report["nodes"]:
-        error = node["error"]
-        if error and error.get("retcode") == StoppedError.retcode:
+        if is_stopped(node):
             outcome = NodeOutcome.STOPPED
-        elif error:
+        elif node["error"]:
             outcome = NodeOutcome.FAILED
         elif node["skipped"]:
             outcome = NodeOutcome.SKIPPED

@@ -12,13 +12,14 @@ from enum import IntEnum
 from typing import Any
 
 from metalk8s_expand.console.error_text import get_error_message, list_problems, render_next_steps
-from metalk8s_expand.console.formatting import format_count, format_duration, format_seconds_range
+from metalk8s_expand.console.formatting import format_count, format_duration
 from metalk8s_expand.console.grouping import (
     group_by_cause,
     group_messages,
     group_rows,
     render_warnings,
 )
+from metalk8s_expand.console.names import format_names
 from metalk8s_expand.console.text import (
     WARNING,
     Block,
@@ -30,18 +31,22 @@ from metalk8s_expand.console.text import (
     build_text_block,
 )
 from metalk8s_expand.errors import ErrorData
+from metalk8s_expand.etcd.snapshots.snapshot_policy import format_size
+from metalk8s_expand.problems import Problem
+from metalk8s_expand.runs.reports.current_notes import list_current_notes
+from metalk8s_expand.runs.reports.node_outcomes import is_stopped
+from metalk8s_expand.runs.reports.node_steps import format_step_count, list_steps
 from metalk8s_expand.runs.reports.report import RunOutcome, classify_run
 from metalk8s_expand.runs.reports.schema import (
+    FollowUpData,
     LoadedReport,
     NodeData,
     SnapshotData,
     StepData,
-    list_notes,
     load_report,
 )
 
-# With more steps than this, the table lists nodes instead of steps.
-MAX_STEP_ROWS = 36
+TABLE_HEADER = ("node", "result", "steps", "duration", "longest step")
 OUTCOME_LABELS = {
     RunOutcome.SUCCEEDED: Segment("succeeded", "good"),
     RunOutcome.STOPPED: Segment("was STOPPED", "warn"),
@@ -53,8 +58,9 @@ class _NodeRank(IntEnum):
     """The order in which a report lists nodes, by their result."""
 
     FAILED = 0
-    SKIPPED = 1
-    DONE = 2
+    STOPPED = 1
+    SKIPPED = 2
+    DONE = 3
 
 
 @dataclass(frozen=True)
@@ -77,7 +83,7 @@ class FailureGroup:
 
 
 def render_report(data: Mapping[str, Any]) -> list[Block]:
-    """Render a report: the outcome, failures with their hints, a table of steps, and notes."""
+    """Render a report: the outcome, failures with their hints, a row per node, and what is left."""
     report = load_report(data)
     nodes = sorted(report["nodes"], key=_rank_node)
     blocks = [_render_headline(report)]
@@ -92,8 +98,10 @@ def render_report(data: Mapping[str, Any]) -> list[Block]:
         blocks.append(_render_table(nodes))
     if report["snapshot"]:
         blocks += _render_snapshot(report["snapshot"])
-    if report["notes"]:
-        blocks.append(_render_notes(report))
+    if notes := list_current_notes(report):
+        blocks.append(_render_notes(report, notes))
+    if report["follow_up"]:
+        blocks.append(_render_follow_up(report["follow_up"]))
     if report["ok"]:
         blocks += render_warnings(report["untested"], Segment("Not tested: ", "warn"))
     if report["page"]:
@@ -126,7 +134,7 @@ def _describe_failure(failure: tuple[NodeData, ErrorData]) -> tuple[str, str]:
 
 def _rank_node(node: NodeData) -> _NodeRank:
     if node["error"]:
-        return _NodeRank.FAILED
+        return _NodeRank.STOPPED if is_stopped(node) else _NodeRank.FAILED
     if node["skipped"]:
         return _NodeRank.SKIPPED
     return _NodeRank.DONE if node["ok"] else _NodeRank.FAILED
@@ -158,47 +166,31 @@ def _render_failure(group: FailureGroup) -> Entry:
 
 
 def _render_table(nodes: Sequence[NodeData]) -> Block:
-    """Render a report's results with one row per step or, if there are too many, per node."""
-    step_rows = []
-    for node in nodes:
-        step_rows += _build_step_rows(node)
-    if len(step_rows) > MAX_STEP_ROWS:
-        return _render_node_table(nodes)
-    return Block(header=("node", "step", "result", "seconds"), rows=tuple(step_rows), noun="steps")
-
-
-def _build_step_rows(node: NodeData) -> list[Row]:
-    rows: list[Row] = []
-    for step in node["steps"]:
-        rows.append(("", step["name"], _format_result(step["ok"]), f"{step['elapsed']:.1f}"))
-    if node["skipped"] or not rows:
-        rows.append(("", "-", _format_result(node["ok"], node["skipped"]), ""))
-    # Only the first row names the node.
-    rows[0] = (node["name"], *rows[0][1:])
-    return rows
-
-
-def _render_node_table(nodes: Sequence[NodeData]) -> Block:
     """Render one row per node or, for many nodes, one row per group with the same result."""
 
     def describe(node: NodeData) -> tuple[str, Hashable]:
-        return node["name"], (_rank_node(node), node["skipped"], len(node["steps"]))
+        return node["name"], (_format_result(node), format_step_count(node))
 
-    rows: list[Row] = []
-    for label, group in group_rows(nodes, describe):
-        first = group[0]
-        result = _format_result(first["ok"], first["skipped"])
-        seconds = format_seconds_range([_measure_duration(node["steps"]) for node in group])
-        rows.append((label, result, str(len(first["steps"])), seconds))
-    return Block(header=("node", "result", "steps", "seconds"), rows=tuple(rows), noun="rows")
+    rows = tuple(_build_row(label, group) for label, group in group_rows(nodes, describe))
+    return Block(header=TABLE_HEADER, rows=rows, noun="rows")
+
+
+def _build_row(label: str, nodes: Sequence[NodeData]) -> Row:
+    """Build the row of nodes that have the same result. It shows the slowest node's times."""
+    slowest = max(nodes, key=lambda node: _measure_duration(list_steps(node)))
+    cells = (label, _format_result(slowest), format_step_count(slowest))
+    steps = list_steps(slowest)
+    if not steps:
+        return (*cells, "", "")
+    duration = format_duration(_measure_duration(steps))
+    if len(nodes) > 1:
+        duration = f"up to {duration}"
+    longest = max(steps, key=lambda step: step["elapsed"])
+    return (*cells, duration, f"{longest['name']} ({format_duration(longest['elapsed'])})")
 
 
 def _measure_duration(steps: Sequence[StepData]) -> float:
-    """Return the seconds from the start of the first step to the end of the last.
-
-    Adding up the durations would count some time twice, because ``steps`` lists both the steps that
-    ran an orchestration and the individual Salt states of those orchestrations.
-    """
+    """Return the seconds from the start of the first step to the end of the last."""
     if not steps:
         return 0.0
     start = min(step["started"] for step in steps)
@@ -206,15 +198,21 @@ def _measure_duration(steps: Sequence[StepData]) -> float:
     return end - start
 
 
-def _format_result(ok: bool, skip_reason: str | None = None) -> Segment:
-    if skip_reason:
-        return Segment(f"skipped: {skip_reason}", "warn")
-    return Segment("ok", "good") if ok else Segment("FAILED", "bad")
+def _format_result(node: NodeData) -> Segment:
+    if node["skipped"]:
+        return Segment(f"skipped: {node['skipped']}", "warn")
+    if node["ok"]:
+        return Segment("ok", "good")
+    failed_steps = [step["name"] for step in list_steps(node) if not step["ok"]]
+    where = f" in {failed_steps[-1]}" if failed_steps else ""
+    if is_stopped(node):
+        return Segment(f"stopped{where}", "warn")
+    return Segment(f"FAILED{where}", "bad")
 
 
 def _render_snapshot(snapshot: SnapshotData) -> list[Block]:
-    source = f", of {snapshot['member']}" if snapshot.get("member") else ""
-    text = f"{snapshot['path']} ({snapshot['bytes']} bytes{source})"
+    source = f", from {snapshot['member']}" if snapshot.get("member") else ""
+    text = f"{snapshot['path']} ({format_size(snapshot['bytes'])}{source})"
     if snapshot.get("copied_to"):
         text += f", copied to {snapshot['copied_to']}"
     blocks = [build_text_block(Segment("etcd snapshot: ", "title"), text)]
@@ -223,8 +221,13 @@ def _render_snapshot(snapshot: SnapshotData) -> list[Block]:
     return blocks
 
 
-def _render_notes(report: LoadedReport) -> Block:
+def _render_follow_up(tasks: Sequence[FollowUpData]) -> Block:
+    items = [f"{format_names(task['nodes'])}: {task['message']}" for task in tasks]
+    return build_list_block(build_paragraph(Segment("Follow-up work:", "title")), items, "tasks")
+
+
+def _render_notes(report: LoadedReport, notes: Sequence[Problem]) -> Block:
     node_names = {node["name"] for node in report["nodes"]}
     node_names.update(report["unchanged_nodes"])
-    notes = group_messages(list_notes(report), node_names)
-    return build_list_block(build_paragraph(Segment("Notes:", "title")), notes, "notes")
+    lines = group_messages(notes, node_names)
+    return build_list_block(build_paragraph(Segment("Notes:", "title")), lines, "notes")

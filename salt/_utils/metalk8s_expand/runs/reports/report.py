@@ -79,6 +79,8 @@ class NodeReport:
     undone: tuple[str, ...] = ()
     # The state in which a failed node was left.
     state: str | None = None
+    # The names of the node's steps in the plan.
+    planned_steps: tuple[str, ...] = ()
 
     def as_dict(self) -> NodeData:
         return {
@@ -86,6 +88,7 @@ class NodeReport:
             "ok": self.ok,
             "skipped": self.skipped,
             "steps": [step.as_dict() for step in self.steps],
+            "planned_steps": list(self.planned_steps),
             "error": None if self.error is None else self.error.copy(),
             "undone": list(self.undone),
             "state": self.state,

@@ -53,13 +53,36 @@ class NodeData(TypedDict):
     ok: bool
     # Why the node was skipped.
     skipped: str | None
+    # The finished steps, each after its Salt states.
     steps: list[StepData]
+    # The names of the node's steps in the plan. Reports of earlier releases do not have this key.
+    planned_steps: list[str]
     # Errors stored by earlier releases lack some keys.
     error: ErrorData | None
     # The changes that were rolled back after a failure.
     undone: list[str]
     # The state in which a failed node was left.
     state: str | None
+
+
+class PhaseData(TypedDict):
+    """Work on the cluster as a whole, such as planning, as opposed to a step of one node."""
+
+    # A value of ``PhaseName``. The same name may occur more than once.
+    name: str
+    # In seconds since the epoch.
+    started: float
+    # In seconds.
+    elapsed: float
+
+
+class FollowUpData(TypedDict):
+    """Work that is left to the operator after nodes were added."""
+
+    code: str
+    nodes: list[str]
+    # The text without the names of the nodes.
+    message: str
 
 
 class SnapshotData(TypedDict, total=False):
@@ -154,6 +177,10 @@ class LoadedReport(ReportData):
     # The command line that repeats or resumes the run.
     command: str | None
     cluster: ClusterChangeData
+    # In the order in which they started.
+    phases: list[PhaseData]
+    # When adding nodes: what the operator should do next.
+    follow_up: list[FollowUpData]
     # When adding nodes: the nodes that already matched their entry in the pillar.
     unchanged_nodes: list[str]
     # When adding nodes: how the other nodes differed from their entry in the pillar.
@@ -191,6 +218,8 @@ def load_report(stored: Mapping[str, Any]) -> LoadedReport:
             "before": _load_cluster_state(cluster.get("before")),
             "after": _load_cluster_state(cluster.get("after")),
         },
+        "phases": list(stored.get("phases") or ()),
+        "follow_up": list(stored.get("follow_up") or ()),
         "unchanged_nodes": _load_unchanged_nodes(stored, notes),
         "changes": list(stored.get("changes") or ()),
         "untested": list(stored.get("untested") or ()),
@@ -226,6 +255,7 @@ def _load_node(stored: Mapping[str, Any]) -> NodeData:
         "ok": bool(stored.get("ok")),
         "skipped": stored.get("skipped"),
         "steps": [_load_step(step) for step in stored.get("steps") or ()],
+        "planned_steps": [str(name) for name in stored.get("planned_steps") or ()],
         "error": _load_error(stored.get("error")),
         "undone": list(stored.get("undone") or ()),
         "state": stored.get("state"),

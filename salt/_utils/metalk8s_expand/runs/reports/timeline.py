@@ -12,15 +12,15 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from metalk8s_expand.runs.reports.schema import NodeData, ReportData, load_report
+from metalk8s_expand.runs.reports.node_steps import STATE_SEPARATOR
+from metalk8s_expand.runs.reports.phases import PHASE_LABELS
+from metalk8s_expand.runs.reports.schema import LoadedReport, NodeData, ReportData, load_report
 
 # The scheduler polls nodes, so there is a short gap even between consecutive steps. A longer gap
 # than this means that the node was waiting for another one.
 MAX_SCHEDULING_DELAY_S = 1.0
 # Reports round durations, so a step may seem to start just before the previous one ends.
 ROUNDING_ERROR_S = 0.001
-# Reports name a Salt state "STEP: STATE".
-STATE_SEPARATOR = ": "
 
 TRACE_PID = 1
 # The trace thread for the run as a whole. Nodes get the following numbers.
@@ -32,8 +32,9 @@ MICROSECONDS_PER_SECOND = 1_000_000
 
 @dataclass(frozen=True)
 class Span:
-    """The time taken by one step of a node, or by one Salt state of a step's orchestration."""
+    """The time taken by a step of a node, by one of its Salt states, or by a cluster-wide phase."""
 
+    # Empty for a phase.
     node: str
     name: str
     # In seconds since the start of the run.
@@ -61,6 +62,16 @@ def build_spans(report: ReportData) -> list[Span]:
     return spans
 
 
+def build_phase_spans(report: LoadedReport) -> list[Span]:
+    """Return the start and duration of each cluster-wide phase, named as it is displayed."""
+    spans = []
+    for phase in report["phases"]:
+        label = PHASE_LABELS.get(phase["name"], phase["name"])
+        start = max(0.0, phase["started"] - (report["started"] or 0.0))
+        spans.append(Span("", label, start, phase["elapsed"], ok=True))
+    return spans
+
+
 def select_step_spans(spans: Iterable[Span]) -> list[Span]:
     """Return the spans of whole steps, omitting those of the Salt states within a step."""
     return [span for span in spans if not span.parent_step]
@@ -71,6 +82,7 @@ def find_critical_path(spans: Iterable[Span]) -> list[Span]:
 
     The chain is traced backwards from the step that ended last. A step's predecessor is the node's
     own previous step or, if the node had to wait, the step of any node that ended most recently.
+    Cluster-wide phases count as the steps of one more node.
     """
     steps = sorted(select_step_spans(spans), key=lambda span: span.end)
     steps_by_node: dict[str, list[Span]] = {}
@@ -161,7 +173,8 @@ def _align_states(states: Sequence[Span], step: Span) -> list[Span]:
 def build_trace(data: Mapping[str, Any]) -> dict[str, Any]:
     """Convert a run's report to Chrome's Trace Event Format, which Perfetto can display.
 
-    The trace has one thread per node, and one event per step or Salt state.
+    The trace has one thread per node, and one event per step or Salt state. The cluster-wide phases
+    are in the thread of the run.
     """
     report = load_report(data)
     events = [
@@ -179,7 +192,11 @@ def build_trace(data: Mapping[str, Any]) -> dict[str, Any]:
         events.append(_build_metadata_event("thread_sort_index", thread, {"sort_index": thread}))
 
     spans = build_spans(report)
-    critical_spans = set(find_critical_path(spans))
+    phases = build_phase_spans(report)
+    critical_spans = set(find_critical_path([*spans, *phases]))
+    for phase in phases:
+        is_critical = phase in critical_spans
+        events.append(_build_complete_event(phase, "phase", RUN_THREAD, {"critical": is_critical}))
     for span in spans:
         category = f"{span.parent_step} state" if span.parent_step else "step"
         args = {

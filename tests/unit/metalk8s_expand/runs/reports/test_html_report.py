@@ -60,6 +60,9 @@ class Page(HTMLParser):
     [
         (run_reports.expansion(), ["notes", "cluster", "timeline", "differences"],
          ["Succeeded", "4 nodes added, 1 unchanged", "1 → 3", "survives 1 failure", "4 of 4"]),
+        (run_reports.with_phases(), ["follow-up", "notes", "cluster", "timeline", "differences"],
+         ["cp-1, cp-2: create a backup", "etcd snapshot 4.2 s 12.0 s", "API proxy updates",
+          "40.0 MiB, from bootstrap", "cp-1 prepare Run the minion of cp-1"]),
         (run_reports.failed(), ["failures", "notes", "cluster", "timeline", "differences"],
          ["3 nodes added, 1 failed, 1 skipped", "the learner cp-2 has not started",
           "its etcd learner cp-2 was removed", "NodeStatusUnknown", "cp-3",
@@ -73,7 +76,7 @@ class Page(HTMLParser):
         (Report("r", (), 0.0, 1.0, False, 8, ("CoreDNS: 0 of 2 replicas",)).as_dict(),
          ["failures"], ["CoreDNS: 0 of 2 replicas"]),
     ],
-    ids=["success", "failure", "stop", "removal", "empty", "cluster problem"],
+    ids=["success", "phases", "failure", "stop", "removal", "empty", "cluster problem"],
 )  # fmt: skip
 def test_html_report_has_parts_and_facts(
     report: Any, sections: list[str], words: list[str]

@@ -8,6 +8,7 @@ from metalk8s_expand.console.text import render_text
 from metalk8s_expand.errors import DeployError
 from metalk8s_expand.runs.reports.render import render_report
 from metalk8s_expand.runs.reports.report import NodeReport, Report, StepResult
+from tests.fakes import run_reports
 
 ERROR = DeployError(
     "state etcd failed", node="cp-1", hint="mend it", job="2024", log="/var/log/salt/master"
@@ -30,11 +31,16 @@ FULL = Report(
     False,
     8,
     ("etcd has two members",),
-    {"path": "/s/etcd-1-r1.db", "bytes": 4096, "member": "cp-2", "copied_to": "/mnt/etcd-1-r1.db"},
+    {
+        "path": "/s/etcd-1-r1.db",
+        "bytes": 3039264,
+        "member": "cp-2",
+        "copied_to": "/mnt/etcd-1-r1.db",
+    },
 )
 
 
-def test_report_text_has_failures_steps_and_notes() -> None:
+def test_report_text_has_failures_nodes_and_notes() -> None:
     data = json.loads(json.dumps({**FULL.as_dict(), "command": "salt-run metalk8s_expand.expand"}))
     assert render_text(render_report(data)).splitlines() == [
         "run r1 FAILED after 1 min 02 s: 4 nodes, 2 failed, 1 skipped, 1 done",
@@ -48,19 +54,49 @@ def test_report_text_has_failures_steps_and_notes() -> None:
         "",
         "Continue with: salt-run metalk8s_expand.expand",
         "",
-        "node      step      result                seconds",
-        "cp-1      register  ok                    0.2",
-        "          deploy    FAILED                61.0",
-        "worker-3  -         FAILED",
-        "worker-1  -         skipped: cp-1 failed",
-        "worker-2  -         ok",
+        "node      result                steps  duration    longest step",
+        "cp-1      FAILED in deploy      1      1 min 01 s  deploy (1 min 01 s)",
+        "worker-3  FAILED                0",
+        "worker-1  skipped: cp-1 failed  0",
+        "worker-2  ok                    0",
         "",
-        "etcd snapshot: /s/etcd-1-r1.db (4096 bytes, of cp-2), copied to",
-        "  /mnt/etcd-1-r1.db",
+        "etcd snapshot: /s/etcd-1-r1.db (2.9 MiB, from cp-2), copied to /mnt/etcd-1-r1.db",
         "",
         "Notes:",
         "- etcd has two members",
     ]
+
+
+def render_rows(report) -> list[str]:
+    return [" ".join(line.split()) for line in render_text(render_report(report), 200).splitlines()]
+
+
+def test_steps_are_counted_as_in_the_plan_and_states_are_omitted() -> None:
+    rows = render_rows(run_reports.failed())
+
+    assert "cp-1 ok 7 of 7 30.7 s prepare (18.8 s)" in rows
+    assert any(row.startswith("cp-2 FAILED in deploy 4 of 7 ") for row in rows)
+    assert not any("Run the minion" in row for row in rows)
+
+
+def test_steps_of_an_earlier_release_are_counted_without_its_plan() -> None:
+    report = run_reports.expansion()
+    del report["nodes"][0]["planned_steps"]
+
+    assert "cp-1 ok 7 30.7 s prepare (18.8 s)" in render_rows(report)
+
+
+def test_stopped_node_has_not_failed() -> None:
+    rows = render_rows(run_reports.stopped())
+
+    assert rows[0].endswith("4 nodes, 1 stopped, 1 skipped, 2 done")
+    assert any(row.startswith("worker-1 stopped 5 of 7 ") for row in rows)
+
+
+def test_fleet_has_a_row_for_each_result() -> None:
+    rows = [row for row in render_rows(run_reports.fleet(90)) if " of 7 up to " in row]
+
+    assert len(rows) == 2
 
 
 def test_report_text_of_success_is_one_line() -> None:

@@ -2,13 +2,21 @@
 
 from __future__ import annotations
 
+import json
+from pathlib import Path
+
+import pytest
+
 from metalk8s_expand.console.text import render_text
 from metalk8s_expand.runs.reports.html_report import render_html
 from metalk8s_expand.runs.reports.node_outcomes import NodeOutcome, classify_nodes
 from metalk8s_expand.runs.reports.render import render_report
 from metalk8s_expand.runs.reports.schema import load_report
 from metalk8s_expand.runs.reports.timeline import build_trace
+from tests.extension import ROOT
 from tests.fakes import run_reports
+
+STORED_REPORTS = sorted(ROOT.glob("tests/contract/*/stored/report-*.json"))
 
 
 def test_minimal_report_renders_in_every_format() -> None:
@@ -44,3 +52,13 @@ def test_removal_without_a_plan_is_identified_by_its_command() -> None:
     del stored["plan"]
 
     assert classify_nodes(load_report(stored)) == {"cp-2": NodeOutcome.REMOVED}
+
+
+@pytest.mark.parametrize("path", STORED_REPORTS, ids=lambda path: path.name)
+def test_report_of_an_earlier_release_renders_in_every_format(path: Path) -> None:
+    report = json.loads(path.read_text())
+
+    outputs = [render_text(render_report(report)), render_html(report), str(build_trace(report))]
+
+    names = [report["id"], *(node["name"] for node in report["nodes"])]
+    assert all(name in output for name in names for output in outputs)

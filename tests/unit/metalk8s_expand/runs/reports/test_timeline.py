@@ -43,6 +43,14 @@ def test_critical_path_follows_control_plane_nodes() -> None:
     ]  # fmt: skip
 
 
+def test_phases_fill_the_gaps_in_the_critical_path() -> None:
+    events = build_trace(run_reports.with_phases())["traceEvents"]
+    critical = [event for event in events if event["args"].get("critical")]
+    names = [event["name"] for event in sorted(critical, key=lambda event: event["ts"])]
+    assert names[:4] == ["planning", "check_ssh, preflight", "etcd snapshot", "register"]
+    assert names[-4:] == ["uncordon", "CoreDNS restart", "API proxy updates", "final checks"]
+
+
 def test_critical_path_of_a_fleet_has_no_loop() -> None:
     spans = timeline.build_spans(load_report(run_reports.fleet(200)))
     path = timeline.find_critical_path(spans)

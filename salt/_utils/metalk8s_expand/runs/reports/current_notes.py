@@ -1,0 +1,56 @@
+"""Bring the plan's warnings up to date for a report that is read after the run.
+
+The JSON report keeps the warnings as the plan worded them. Some are predictions, which a rendered
+report omits or restates as facts. They are recognized by their codes.
+
+A run is one execution of a command that adds or removes nodes.
+"""
+
+from __future__ import annotations
+
+from metalk8s_expand.console.formatting import format_count
+from metalk8s_expand.problems import Problem
+from metalk8s_expand.runs.reports.schema import LoadedReport, list_notes
+
+EVEN_MEMBERS_CODE = "etcd-even-members"
+FINALIZERS_CODE = "node-has-finalizers"
+LAST_REGISTRY_CODE = "last-registry-node"
+# These announce what the run itself is about to do, so they are over however it ends.
+ANNOUNCEMENT_CODES = ("deployment-drains-nodes", "api-proxies-restart")
+
+
+def list_current_notes(report: LoadedReport) -> list[Problem]:
+    """Return the notes of a report that apply now that the run has finished."""
+    updated = (_update_note(note, report) for note in list_notes(report))
+    return [note for note in updated if note is not None]
+
+
+def _update_note(note: Problem, report: LoadedReport) -> Problem | None:
+    """Return the note as it applies after the run, or None if it no longer does."""
+    if note.code in ANNOUNCEMENT_CODES:
+        return None
+    if note.code == EVEN_MEMBERS_CODE:
+        return _restate_even_members(note, report)
+    if note.code == FINALIZERS_CODE and report["removed"]:
+        return None
+    if note.code == LAST_REGISTRY_CODE and report["removed"]:
+        message = (
+            "no node has the registry role any more, so the registry serves no images;"
+            " give the role to another node"
+        )
+        return Problem(note.code, message)
+    return note
+
+
+def _restate_even_members(warning: Problem, report: LoadedReport) -> Problem:
+    after = report["cluster"]["after"]
+    members = after["etcd"] if after else None
+    count = sum(not member["learner"] for member in members or ())
+    if count == 0 or count % 2:
+        # The count is unknown, or not all declared members have joined, so the prediction stands.
+        return warning
+    message = (
+        f"etcd has {count} members, which tolerate no more failures than"
+        f" {format_count(count - 1, 'member')}; add another etcd node to reach {count + 1}"
+    )
+    return Problem(warning.code, message)
