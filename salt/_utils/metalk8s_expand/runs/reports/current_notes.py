@@ -12,11 +12,13 @@ from metalk8s_expand.console.formatting import format_count
 from metalk8s_expand.problems import Problem
 from metalk8s_expand.runs.reports.schema import LoadedReport, list_notes
 
+DRAIN_CODE = "deployment-drains-nodes"
+PROXY_RESTART_CODE = "api-proxies-restart"
 EVEN_MEMBERS_CODE = "etcd-even-members"
 FINALIZERS_CODE = "node-has-finalizers"
 LAST_REGISTRY_CODE = "last-registry-node"
 # These announce what the run itself is about to do, so they are over however it ends.
-ANNOUNCEMENT_CODES = ("deployment-drains-nodes", "api-proxies-restart")
+ANNOUNCEMENT_CODES = (DRAIN_CODE, PROXY_RESTART_CODE)
 
 
 def list_current_notes(report: LoadedReport) -> list[Problem]:
