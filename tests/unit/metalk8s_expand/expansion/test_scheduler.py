@@ -458,6 +458,7 @@ def test_report_of_skipped_node_has_no_steps(setting: Any) -> None:
         "ok": False,
         "skipped": "unreachable",
         "steps": [],
+        "planned_steps": [],
         "error": None,
         "undone": [],
         "state": None,
