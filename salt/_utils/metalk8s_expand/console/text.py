@@ -9,12 +9,13 @@ colors.
 from __future__ import annotations
 
 import itertools
+import math
 import re
-import textwrap
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
+from metalk8s_expand.console.wrapping import measure_longest_unit, wrap
 from metalk8s_expand.sanitize import escape_control_chars
 
 # The width of output that does not go to a terminal.
@@ -28,7 +29,7 @@ MAX_CELL_LENGTH = 120
 COLUMN_GAP = "  "
 # The extra indentation of a paragraph's continuation lines.
 HANGING_INDENT = 2
-# Words up to this length, such as paths and IDs, are split only if no other column can shrink.
+# A column becomes narrower than a word of up to this length only if no other column can shrink.
 MAX_UNBROKEN_WORD_LENGTH = 40
 # When a document is shortened, each entry is cut to this many lines.
 MAX_ENTRY_LINES = 12
@@ -53,7 +54,7 @@ Row = Sequence[Part]
 
 @dataclass(frozen=True)
 class Paragraph:
-    """Text to be wrapped at spaces."""
+    """Text to be wrapped at spaces, except inside a command."""
 
     segments: Line
     # The left margin, in columns.
@@ -136,19 +137,21 @@ def lay_out(
 ) -> list[Line]:
     """Convert sections of output (``document``) to terminal lines of at most ``width`` columns.
 
+    Only a path or a command can make a line longer, because those are never split.
+
     If there are more than ``height`` lines, the last rows or list entries of the longest sections
     are replaced with "and N more". Titles and the first entry of each section always remain, even
     if they exceed ``height``. With ``height=None``, nothing is omitted.
     """
     width = max(width, MIN_WIDTH)
     blocks = [_wrap_block(block, width) for block in document]
-    lines = _join_blocks(blocks, None)
+    lines = _join_blocks(blocks, None, width)
     if height is None:
         return lines
     for max_block_lines in range(height, 0, -1):
-        if len(lines) <= height:
+        if _count_screen_lines(lines, width) <= height:
             break
-        lines = _join_blocks(blocks, max_block_lines)
+        lines = _join_blocks(blocks, max_block_lines, width)
     return lines
 
 
@@ -209,7 +212,9 @@ def _wrap_block(block: Block, width: int) -> _WrappedBlock:
     return _WrappedBlock(block, heading, entries)
 
 
-def _join_blocks(blocks: Iterable[_WrappedBlock], max_block_lines: int | None) -> list[Line]:
+def _join_blocks(
+    blocks: Iterable[_WrappedBlock], max_block_lines: int | None, width: int
+) -> list[Line]:
     """Concatenate the lines of several sections of output, normally with blank lines between.
 
     Unless ``max_block_lines`` is None, each section's table or list is cut to about that many
@@ -223,21 +228,21 @@ def _join_blocks(blocks: Iterable[_WrappedBlock], max_block_lines: int | None) -
         if max_block_lines is None:
             lines += itertools.chain.from_iterable(wrapped.entries)
         else:
-            lines += _shorten_entries(wrapped, max_block_lines)
+            lines += _shorten_entries(wrapped, max_block_lines, width)
     return lines
 
 
-def _shorten_entries(wrapped: _WrappedBlock, max_lines: int) -> list[Line]:
+def _shorten_entries(wrapped: _WrappedBlock, max_lines: int, width: int) -> list[Line]:
     """Return the lines of as many of a section's rows or list entries as fit in ``max_lines``.
 
     The first is always included. If any are omitted, a last line says how many.
     """
     lines: list[Line] = []
+    used = 0
     for index, entry in enumerate(wrapped.entries):
-        entry_lines = entry
-        if len(entry) > MAX_ENTRY_LINES:
-            entry_lines = [*entry[: MAX_ENTRY_LINES - 1], (Segment("    …"),)]
-        if index > 0 and len(lines) + len(entry_lines) > max_lines:
+        entry_lines = _shorten_entry(entry, width)
+        used += _count_screen_lines(entry_lines, width)
+        if index > 0 and used > max_lines:
             omitted = len(wrapped.entries) - index
             lines.append((Segment(f"  … and {omitted} more {wrapped.block.noun}: see --out=json"),))
             break
@@ -245,25 +250,37 @@ def _shorten_entries(wrapped: _WrappedBlock, max_lines: int) -> list[Line]:
     return lines
 
 
-def _wrap_paragraph(paragraph: Paragraph, width: int) -> list[Line]:
-    """Wrap a paragraph at spaces, preserving the style of each character."""
-    characters = _split_characters(paragraph.segments)
-    text = _join_text(characters)
-    wrapper = textwrap.TextWrapper(
-        width,
-        initial_indent=" " * paragraph.indent,
-        subsequent_indent=" " * (paragraph.indent + HANGING_INDENT),
-        break_on_hyphens=False,
-    )
-    # textwrap handles only plain text, so locate each line in the text to recover its styles.
+def _shorten_entry(entry: list[Line], width: int) -> list[Line]:
+    """Cut a row or list entry to ``MAX_ENTRY_LINES`` lines on the screen."""
+    if _count_screen_lines(entry, width) <= MAX_ENTRY_LINES:
+        return entry
+    room = MAX_ENTRY_LINES - 1
     lines = []
-    end = 0
-    for line in wrapper.wrap(text) or [""]:
-        content = line.lstrip()
-        start = text.index(content, end)
-        end = start + len(content)
-        margin = Segment(" " * (len(line) - len(content)))
-        lines.append(_merge_segments([margin, *characters[start:end]]))
+    for line in entry:
+        room -= _count_screen_lines([line], width)
+        if room < 0:
+            break
+        lines.append(line)
+    if not lines:
+        # A host can send any amount of text that looks like one path or command.
+        lines.append((Segment(_join_text(entry[0])[:width]),))
+    return [*lines, (Segment("    …"),)]
+
+
+def _count_screen_lines(lines: Iterable[Line], width: int) -> int:
+    """Count lines as a terminal shows them: it continues a long line on the next one."""
+    return sum(math.ceil(len(_join_text(line)) / width) or 1 for line in lines)
+
+
+def _wrap_paragraph(paragraph: Paragraph, width: int) -> list[Line]:
+    """Wrap a paragraph, preserving the style of each character."""
+    characters = _split_characters(paragraph.segments)
+    text = _join_text(characters).rstrip()
+    indent = paragraph.indent
+    lines = []
+    for start, end in wrap(text, width - indent, width - indent - HANGING_INDENT):
+        lines.append(_merge_segments([Segment(" " * indent), *characters[start:end]]))
+        indent = paragraph.indent + HANGING_INDENT
     return lines
 
 
@@ -320,8 +337,7 @@ def _fit_columns(columns: Sequence[Sequence[Segment]], available_width: int) -> 
     word_widths = []
     for column in columns:
         widths.append(max(len(cell.text) for cell in column))
-        words = " ".join(cell.text for cell in column).split()
-        longest_word = max(map(len, words), default=1)
+        longest_word = max(1, *(measure_longest_unit(cell.text) for cell in column))
         word_widths.append(min(longest_word, MAX_UNBROKEN_WORD_LENGTH))
 
     for min_widths in (word_widths, [1] * len(widths)):
@@ -337,7 +353,7 @@ def _fit_columns(columns: Sequence[Sequence[Segment]], available_width: int) -> 
 def _wrap_row(row: Sequence[Segment], widths: Sequence[int]) -> list[Line]:
     wrapped_cells = []
     for cell, width in zip(row, widths, strict=True):
-        wrapped_cells.append(textwrap.wrap(cell.text, width, break_on_hyphens=False) or [""])
+        wrapped_cells.append([cell.text[start:end] for start, end in wrap(cell.text, width)])
 
     lines = []
     for texts in itertools.zip_longest(*wrapped_cells, fillvalue=""):

@@ -22,7 +22,8 @@ from metalk8s_expand.console.text import (
     strip_styles,
 )
 
-ALPHABET = "abcdefghij     -./:é\x1b\u202e\n\t漢"
+# These cannot form a path or a command, which may exceed the width: see test_wrapping.py.
+ALPHABET = "abceghij     _.,:é\x1b\u202e\n\t漢"
 STYLES = ("", "good", "bad", "title")
 SEEDS = pytest.mark.parametrize("seed", range(60))
 
