@@ -1,5 +1,5 @@
 """
-Add nodes to a MetalK8s cluster, from one declaration in the pillar.
+Add nodes to a MetalK8s cluster from a list in the pillar, and remove them.
 
 Declare the nodes under ``metalk8s_expand`` in the pillar of ``<master id>_master``. Every function
 is idempotent: a second run changes nothing and says so. All functions accept ``--out=json``. Quote
@@ -15,9 +15,9 @@ Exit codes: 0 success, 2 invalid declaration or argument, 3 a host does not meet
 a host or the API is unreachable, 5 conflict, 6 etcd quorum at risk, 7 timeout, 8 deployment failed,
 9 another run holds the lock, 10 stopped on request, 1 any other error.
 
-The ``problems`` of an error, the ``notes`` of a report and ``warnings`` are lists of sentences. For
+The ``problems`` of an error, the ``notes`` of a report and ``warnings`` are lists of messages. For
 programs, ``problem_details``, ``note_details`` and ``warning_details`` have one entry for each
-sentence, in the same order: a stable ``code`` (``general`` if there is no specific one), the
+message, in the same order: a stable ``code`` (``general`` if there is no specific one), the
 ``node`` (or None), and the ``message`` without the words that introduce the node. Reports that
 release 0.1.0 stored have no details.
 """
@@ -91,9 +91,17 @@ def _context():
 
 
 @runner_boundary(lambda: __context__, lambda: __opts__)
-def plan(nodes=None, preflight=False, profiles=None, max_parallel=None, redeploy=False, **kwargs):
+def plan(
+    nodes=None,
+    preflight=False,
+    profiles=None,
+    max_parallel=None,
+    redeploy=False,
+    verbose=False,
+    **kwargs,
+):
     """
-    Show what ``expand`` would do and why, without changing anything.
+    Show what ``expand`` would do, in which order and with which risks, without changing anything.
 
     Returns ``waves`` (which nodes are deployed, and how many at a time), ``control_plane`` and
     ``workers`` (for each node: its steps and their reasons, its current state, how it differs from
@@ -113,6 +121,9 @@ def plan(nodes=None, preflight=False, profiles=None, max_parallel=None, redeploy
     redeploy
         Deploy the selected nodes again even if they already match their declaration. Requires
         ``nodes`` or ``profiles``.
+    verbose
+        Also print the reason for every step and every field of each new Node, and shorten no list.
+        The JSON always has all of this.
     kwargs
         The declaration of a single node that is not in the pillar: ``profile``, ``address``,
         ``ssh``, … Do not confuse ``profile`` with ``profiles``, which selects declared nodes.
@@ -122,12 +133,13 @@ def plan(nodes=None, preflight=False, profiles=None, max_parallel=None, redeploy
     .. code-block:: bash
 
         salt-run metalk8s_expand.plan
+        salt-run metalk8s_expand.plan verbose=True
         salt-run metalk8s_expand.plan 'worker-*,infra-1' max_parallel=3
         salt-run metalk8s_expand.plan profiles=worker
         salt-run metalk8s_expand.plan worker-9 profile=worker address=10.200.0.19
     """
     request = ExpandRequest.parse(nodes, profiles, kwargs, max_parallel)
-    return expansion_commands.plan(_context(), request.with_redeploy(redeploy), preflight)
+    return expansion_commands.plan(_context(), request.with_redeploy(redeploy), preflight, verbose)
 
 
 @runner_boundary(lambda: __context__, lambda: __opts__)
@@ -257,9 +269,8 @@ def preflight(nodes=None, profiles=None):
 
     Returns ``hosts`` (by node: passed, failed or unreachable), ``findings`` (each with ``node``,
     ``check``, ``code``, ``found``, ``wanted``, ``remedy`` and a ``severity`` of error, warning or
-    unknown)
-    and ``unreachable``. Exits with 3 if a check failed, or 4 if a host was unreachable. Warnings
-    and unknown results do not fail the command.
+    unknown) and ``unreachable``. Exits with 3 if a check failed, or 4 if a host was unreachable.
+    Warnings and unknown results do not fail the command.
 
     nodes
         Node names or globs, as a list or comma-separated. Defaults to all declared nodes.
@@ -285,6 +296,7 @@ def add_node(
     dry_run=False,
     redeploy=False,
     confirm=False,
+    verbose=False,
     **kwargs,
 ):
     """
@@ -304,6 +316,8 @@ def add_node(
         Deploy the node again even if it already matches its declaration.
     confirm
         Show the plan and ask for confirmation first. See ``expand``.
+    verbose
+        With ``dry_run`` or ``confirm``, print every detail of the plan. See ``plan``.
     kwargs
         The node's declaration, if it is not in the pillar: ``profile``, ``address``, ``ssh``, …
 
@@ -316,7 +330,11 @@ def add_node(
     """
     expand_request, options = arguments.parse_all(
         lambda: build_single_node_request(node, kwargs).with_redeploy(redeploy),
-        lambda: ExpandOptions.parse(False, probe, plan, wait_s, dry_run).with_confirm(confirm),
+        lambda: (
+            ExpandOptions.parse(False, probe, plan, wait_s, dry_run)
+            .with_confirm(confirm)
+            .with_verbose(verbose)
+        ),
     )
     return expand_or_preview(_context(), expand_request, options)
 
@@ -333,6 +351,7 @@ def expand(
     dry_run=False,
     redeploy=False,
     confirm=False,
+    verbose=False,
 ):
     """
     Add and verify every declared node that is not in the cluster yet, or only the selected ones.
@@ -367,6 +386,8 @@ def expand(
         the command exits with 5. Any other reply, Ctrl-C or end of input changes nothing and exits
         with 10. Without a terminal, or in an orchestration, the command exits with 2. There is no
         prompt with ``dry_run`` or when there is nothing to do.
+    verbose
+        With ``dry_run`` or ``confirm``, print every detail of the plan. See ``plan``.
 
     CLI Example:
 
@@ -381,8 +402,10 @@ def expand(
     """
     expand_request, options = arguments.parse_all(
         lambda: ExpandRequest.parse(nodes, profiles, None, max_parallel).with_redeploy(redeploy),
-        lambda: ExpandOptions.parse(skip_failed, probe, plan, wait_s, dry_run).with_confirm(
-            confirm
+        lambda: (
+            ExpandOptions.parse(skip_failed, probe, plan, wait_s, dry_run)
+            .with_confirm(confirm)
+            .with_verbose(verbose)
         ),
     )
     return expand_or_preview(_context(), expand_request, options)
@@ -415,8 +438,8 @@ def remove_node(
         deleted along with the Node, and the report lists the credentials that remain on it. This is
         rejected while the node shows any sign of life, and it never puts etcd's quorum at risk.
     dry_run
-        Show the steps and their reasons, anything that blocks the removal, and the Pods that would
-        block the drain, without changing anything.
+        Show the steps, anything that blocks the removal, and the Pods that would block the drain,
+        without changing anything.
     delete_emptydir_data
         Also evict Pods that have emptyDir volumes. Their data is lost.
     delete_bare_pods

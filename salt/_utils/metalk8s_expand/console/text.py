@@ -82,6 +82,8 @@ class Block:
     noun: str = "entries"
     # Whether to omit the blank line before the block.
     joined: bool = False
+    # Whether to keep all rows and entries, however long the output is.
+    complete: bool = False
 
 
 Document = Sequence[Block]
@@ -146,7 +148,7 @@ def lay_out(
     width = max(width, MIN_WIDTH)
     blocks = [_wrap_block(block, width) for block in document]
     lines = _join_blocks(blocks, None, width)
-    if height is None:
+    if height is None or all(block.complete for block in document):
         return lines
     for max_block_lines in range(height, 0, -1):
         if _count_screen_lines(lines, width) <= height:
@@ -225,7 +227,7 @@ def _join_blocks(
         if lines and not wrapped.block.joined:
             lines.append(())
         lines += wrapped.heading
-        if max_block_lines is None:
+        if max_block_lines is None or wrapped.block.complete:
             lines += itertools.chain.from_iterable(wrapped.entries)
         else:
             lines += _shorten_entries(wrapped, max_block_lines, width)

@@ -35,19 +35,21 @@ from metalk8s_expand.runs.reports.render import render_report
 from metalk8s_expand.runs.reports.storage import read_cluster_state, save_report
 
 NO_TERMINAL_HINT = (
-    "show the plan with salt-run metalk8s_expand.plan, then run exactly this plan: plan=DIGEST"
-    " instead of confirm=True"
+    "replace confirm=True with plan=DIGEST, after reviewing the plan: salt-run metalk8s_expand.plan"
 )
 
 
-def plan(ctx: CommandContext, request: ExpandRequest, preflight: bool = False) -> Result:
+def plan(
+    ctx: CommandContext, request: ExpandRequest, preflight: bool = False, verbose: bool = False
+) -> Result:
     """Return what ``expand`` would do, and the first error that would stop it from starting.
 
     The cluster is not changed. With ``preflight``, the hosts are also checked over SSH.
     """
-    arguments.validate_flags(preflight=preflight)
-    preview = preview_expansion(ctx, request, ExpandOptions(), preflight)
-    return _render_preview(ctx, preview.data)
+    arguments.validate_flags(preflight=preflight, verbose=verbose)
+    options = ExpandOptions(verbose=verbose)
+    preview = preview_expansion(ctx, request, options, preflight)
+    return _render_preview(ctx, preview.data, options)
 
 
 def expand_or_preview(
@@ -62,13 +64,14 @@ def expand_or_preview(
     """
     if options.dry_run:
         preview = preview_expansion(ctx, request, options, preflight=True)
-        return _render_preview(ctx, {**preview.data, "dry_run": True})
+        return _render_preview(ctx, {**preview.data, "dry_run": True}, options)
     if options.confirm:
         ctx.ensure_can_prompt(NO_TERMINAL_HINT)
         preview = preview_expansion(ctx, request, options, preflight=False)
         raise_if_error(preview.error)
         if not preview.plan.is_empty:
-            ctx.confirm_plan(f"expand {request.selection}", render_confirmation(preview.data))
+            blocks = render_confirmation(preview.data, options.verbose)
+            ctx.confirm_plan(f"expand {request.selection}", blocks)
         # Run only the plan that the operator has seen.
         options = replace(options, digest=preview.plan.digest)
     return ctx.render(render_report, expand(ctx, request, options))
@@ -166,5 +169,5 @@ def expand(
         )
 
 
-def _render_preview(ctx: CommandContext, data: PreviewData) -> Result:
-    return ctx.render(render_plan, data)
+def _render_preview(ctx: CommandContext, data: PreviewData, options: ExpandOptions) -> Result:
+    return ctx.render(partial(render_plan, options=options), data)

@@ -13,6 +13,7 @@ from metalk8s_expand.commands.request import ExpandRequest
 from metalk8s_expand.config.settings import INVALID_ARGUMENTS_MESSAGE
 from metalk8s_expand.errors import InvalidField, SettingsError
 from metalk8s_expand.hints import format_command
+from metalk8s_expand.runs.plans import SHORT_DIGEST_LENGTH
 
 # A full digest (the hash that identifies a plan) has 64 characters. A shorter prefix than this
 # could easily match another plan.
@@ -36,6 +37,8 @@ class ExpandOptions:
     dry_run: bool = False
     # Show the plan and prompt the operator before starting.
     confirm: bool = False
+    # Show every detail of the plan, in a preview or at the prompt.
+    verbose: bool = False
 
     @classmethod
     def parse(
@@ -59,6 +62,11 @@ class ExpandOptions:
         validate_flags(confirm=confirm)
         return replace(self, confirm=bool(confirm))
 
+    def with_verbose(self, verbose: object) -> ExpandOptions:
+        """Return a copy with ``verbose`` set. Raises SettingsError if it is not a boolean."""
+        validate_flags(verbose=verbose)
+        return replace(self, verbose=bool(verbose))
+
 
 def parse_digest(value: object) -> str | None:
     """Validate and return the ``plan=`` argument: the hash of a reviewed plan, or a prefix of it.
@@ -71,14 +79,28 @@ def parse_digest(value: object) -> str | None:
     digest = str(value)
     if isinstance(value, bool) or not _DIGEST_PATTERN.fullmatch(digest):
         hint = (
-            f"write at least the first {MIN_DIGEST_LENGTH} characters of the digest that plan"
-            " returns, in quotes"
+            f"copy at least the first {MIN_DIGEST_LENGTH} characters of the digest, in quotes, from"
+            f" the last line of the plan: {format_command('plan')}"
         )
         raise SettingsError(
             INVALID_ARGUMENTS_MESSAGE,
             problems=[InvalidField("plan", value, "is not the digest of a plan", hint)],
         )
     return digest
+
+
+def format_apply_command(digest: str, options: ExpandOptions) -> str:
+    """Return the command line that runs a previewed plan.
+
+    The saved plan has the selection of nodes, but none of these options.
+    """
+    return format_command(
+        "expand",
+        plan=digest[:SHORT_DIGEST_LENGTH],
+        skip_failed=options.skip_failed or None,
+        probe=options.probe or None,
+        wait_s=options.wait_s or None,
+    )
 
 
 def format_resume_command(request: ExpandRequest, options: ExpandOptions) -> str:

@@ -11,6 +11,7 @@ from metalk8s_expand.clients.salt import capacity
 from metalk8s_expand.cluster import roster
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.config.settings import Settings, describe_even_member_count
+from metalk8s_expand.console.names import format_names
 from metalk8s_expand.expansion.minion_checks import list_metalk8s_deployments
 from metalk8s_expand.expansion.plan import Plan
 from metalk8s_expand.nodes import health, roles, termination
@@ -77,7 +78,7 @@ def _describe_late_failures(settings: Settings, plan: Plan) -> list[str]:
     warnings: list[str] = []
     for name, job in plan.late_failures.items():
         message = (
-            "its last deployment failed after uncordoning it. See what is missing with"
+            "its last deployment failed after uncordoning it; to see what is missing:"
             f" salt-run jobs.lookup_jid {job}; to repeat the deployment, which drains the node:"
             f" {settings.nodes[name].command(redeploy=True)}"
         )
@@ -98,12 +99,11 @@ def _describe_disruptions(cluster: ClusterContext, plan: Plan) -> list[str]:
     warnings = []
     if drained:
         warnings.append(
-            f"MetalK8s's deployment drains these nodes, which run Pods now: {', '.join(drained)}"
+            f"MetalK8s's deployment drains these nodes, which run Pods now: {format_names(drained)}"
         )
     if new_masters:
         warnings.append(
-            "at the end, MetalK8s's API proxy restarts on every other node, one at a time, to add"
-            f" {', '.join(new_masters)}. Each node loses API access for a few seconds, so the"
-            " controllers on a master may restart and elect a new leader"
+            f"to add {format_names(new_masters)}, the API proxy of each other node restarts at the"
+            " end. Each briefly loses API access, so controllers may elect a new leader"
         )
     return warnings

@@ -1,13 +1,13 @@
 """Render the plan of an expansion for the terminal.
 
-An expansion, or run, is one execution of the ``expand`` command, which adds nodes to the cluster.
-Its plan lists the steps for each node. The renderers return ``Block`` objects: sections of terminal
-output, such as a table or a titled list.
+By default, a plan says on one screen what will happen, in which order, and what is risky. With
+``verbose``, it also has the reason for every step and every field of each new Node.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from typing import NamedTuple
 
 from metalk8s_expand.console.error_text import render_error
@@ -39,13 +39,20 @@ from metalk8s_expand.console.text import (
     strip_styles,
 )
 from metalk8s_expand.expansion.adjustments.render import render_adjustments
-from metalk8s_expand.expansion.plan_data import ChangeData, NodePlanData, PlanData, PreviewData
+from metalk8s_expand.expansion.options import ExpandOptions, format_apply_command
+from metalk8s_expand.expansion.plan_data import (
+    CONTROL_PLANE_WAVE,
+    DELAYED_WORKER_WAVE,
+    ChangeData,
+    NodePlanData,
+    PlanData,
+    PreviewData,
+    WaveData,
+)
 from metalk8s_expand.expansion.step_reasons import NEVER_DEPLOYED, NO_NODE
-from metalk8s_expand.hints import format_command
 from metalk8s_expand.nodes.spec import SshSpec
 from metalk8s_expand.preflight.render import render_preflight
 from metalk8s_expand.problems import load_problems
-from metalk8s_expand.runs.plans import SHORT_DIGEST_LENGTH
 from metalk8s_expand.runs.steps import StepName
 
 # Nodes are sorted by action, so that those which need attention come first.
@@ -59,6 +66,9 @@ SUMMARY_LABELS = {
 }
 TABLE_HEADER = ("node", "profile", "address", "action", "steps")
 MAX_ADDRESS_COLUMN_WIDTH = 60
+# The other steps only accompany these two, or are explained by the differences of the Node.
+STEPS_WITH_OWN_REASON = (StepName.RECONNECT, StepName.DEPLOY)
+VERBOSE_NOTE = "For every detail, run plan with verbose=True."
 
 
 class _RowValues(NamedTuple):
@@ -78,28 +88,33 @@ class _NodeDetails(NamedTuple):
     lines: list[Paragraph]
 
 
-def render_plan(plan: PreviewData) -> list[Block]:
-    """Render the result of ``plan``, or of a dry run of ``expand``.
+def render_plan(plan: PreviewData, options: ExpandOptions | None = None) -> list[Block]:
+    """Render the result of ``plan``, or of a dry run of ``expand`` with these ``options``.
 
-    An error that would stop the run comes first, because it may explain the nodes' problems.
+    An error that would stop the run comes first, because it may explain the nodes' problems. The
+    command that applies the plan comes last.
     """
+    options = options or ExpandOptions()
     blocks: list[Block] = []
     error = plan.get("refusal")
     if error:
-        blocks += render_error(error, f"expand would be refused (exit code {error['retcode']})")
-    blocks += render_confirmation(plan)
+        blocks += render_error(error, f"expand would fail (exit code {error['retcode']})")
+    blocks += render_confirmation(plan, options.verbose)
+
+    notes = []
     if plan.get("dry_run"):
-        outcome = "would be refused, as above" if error else "would start"
-        blocks.append(
-            build_text_block(f"Nothing was changed: this was a dry run. The run itself {outcome}.")
-        )
-    elif plan["waves"] and not error:
-        command = format_command("expand", plan=plan["digest"][:SHORT_DIGEST_LENGTH])
-        blocks.append(Block(build_paragraph("To run exactly this plan: ", command), joined=True))
-    return blocks
+        notes.append("Dry run: nothing was changed.")
+    if plan["waves"] and not options.verbose:
+        notes.append(VERBOSE_NOTE)
+    if notes:
+        blocks.append(build_text_block(" ".join(notes), joined=True))
+    if (plan["waves"] or plan.get("pending_work")) and not error:
+        command = format_apply_command(plan["digest"], options)
+        blocks.append(build_text_block(Segment("To apply it: ", "title"), command, joined=True))
+    return _keep_all_entries(blocks) if options.verbose else blocks
 
 
-def render_confirmation(plan: PreviewData) -> list[Block]:
+def render_confirmation(plan: PreviewData, verbose: bool = False) -> list[Block]:
     """Render a plan's nodes, steps and warnings, as shown before the operator confirms a run.
 
     Unlike ``render_plan``, this omits the command that runs the plan, and any error that blocks it.
@@ -107,17 +122,28 @@ def render_confirmation(plan: PreviewData) -> list[Block]:
     nodes = [*plan["control_plane"], *plan["workers"]]
     nodes.sort(key=lambda node: ACTION_ORDER.index(get_action(node)))
     blocks = [_render_table(plan, nodes)]
-    if plan["waves"]:
-        blocks.append(_render_order(plan))
-    blocks += _render_section("Steps, with their reasons:", nodes, _render_steps)
-    blocks += _render_section("Differences:", nodes, _render_changes)
-    blocks += render_adjustments(nodes, plan.get("pending_work") or {})
-    if "preflight" in plan:
-        blocks += render_preflight(plan["preflight"])
+    if verbose:
+        blocks += _render_order(plan)
+        blocks += _render_section("Steps, with their reasons:", nodes, _render_steps)
+        blocks += _render_section("Differences:", nodes, _render_changes)
+    else:
+        blocks += _render_section("Why:", nodes, _render_causes)
+        blocks += _render_order(plan)
+        blocks += _render_step_names(nodes)
+    blocks += render_adjustments(nodes, plan.get("pending_work") or {}, verbose)
     warnings = load_problems(plan.get("warnings") or (), plan.get("warning_details"))
     blocks += render_warnings(warnings)
-    blocks.append(_render_summary(plan))
-    return blocks
+    summary = _render_summary(plan)
+    if "preflight" in plan:
+        preflight = render_preflight(plan["preflight"])
+        blocks += preflight
+        summary = replace(summary, joined=len(preflight) == 1)
+    blocks.append(summary)
+    return _keep_all_entries(blocks) if verbose else blocks
+
+
+def _keep_all_entries(blocks: Sequence[Block]) -> list[Block]:
+    return [replace(block, complete=True) for block in blocks]
 
 
 def get_action(node: NodePlanData) -> str:
@@ -166,15 +192,47 @@ def _format_address(node: NodePlanData) -> str:
     return f"{node['address']} port {port}"
 
 
-def _render_order(plan: PlanData) -> Block:
-    """Render the "Order:" line: which nodes are deployed when, and how many at a time."""
+def _render_order(plan: PlanData) -> list[Block]:
+    """Render which nodes are changed when, and how many at a time."""
+    if not plan["waves"]:
+        return []
     phases = []
     if plan.get("canary"):
-        phases.append(f"first {plan['canary']} alone, until it reaches the existing Pods")
-    for wave in plan["waves"]:
-        pace = "one after another" if wave["at_once"] == 1 else f"{wave['at_once']} at a time"
-        phases.append(f"{wave['title']} {pace}: {format_names(wave['nodes'])}")
-    return build_text_block(Segment("Order: ", "title"), "; ".join(phases))
+        phases.append(f"first {plan['canary']} alone, to test that it reaches the existing Pods")
+    for index, wave in enumerate(plan["waves"]):
+        names = format_names(wave["nodes"], MAX_CELL_LENGTH)
+        phases.append(f"{_describe_wave(wave, is_first=index == 0)}: {names}")
+    entries = tuple((build_paragraph(phase, indent=2),) for phase in phases)
+    return [Block(build_paragraph(Segment("Order:", "title")), entries=entries, complete=True)]
+
+
+def _describe_wave(wave: WaveData, is_first: bool) -> str:
+    pace = "one at a time" if wave["at_once"] == 1 else f"up to {wave['at_once']} at a time"
+    if wave["title"] == CONTROL_PLANE_WAVE:
+        return f"control plane, {pace}"
+    if is_first:
+        return f"workers, {pace}"
+    if wave["title"] != DELAYED_WORKER_WAVE:
+        return f"meanwhile workers, {pace}"
+    if wave["at_once"] == 1:
+        return f"then workers, {pace}"
+    return f"workers, {pace}, after the first control-plane node"
+
+
+def _render_step_names(nodes: Sequence[NodePlanData]) -> list[Block]:
+    """Render one line for each sequence of steps that changes nodes."""
+    names_by_steps: dict[str, list[str]] = {}
+    for node in nodes:
+        if get_action(node) in (ADDED, CHANGED):
+            steps = ", ".join(step["name"] for step in node["steps"])
+            names_by_steps.setdefault(steps, []).append(node["node"])
+    blocks = []
+    for steps, names in names_by_steps.items():
+        title = "Steps: "
+        if len(names) < len(nodes):
+            title = f"Steps for {format_names(names, MAX_CELL_LENGTH)}: "
+        blocks.append(build_text_block(Segment(title, "title"), steps, joined=True))
+    return blocks
 
 
 def _render_section(
@@ -206,6 +264,22 @@ def _render_section(
     return [Block(heading, entries=tuple(entries), noun="groups of nodes")]
 
 
+def _render_causes(node: NodePlanData) -> list[Paragraph]:
+    """Render why an existing node is in the plan. A new node needs no explanation."""
+    if get_action(node) == WAITING:
+        return _render_steps(node)
+    steps = [
+        step
+        for step in node["steps"]
+        if step["name"] in STEPS_WITH_OWN_REASON and step["reason"] != NEVER_DEPLOYED
+    ]
+    lines = _render_steps({**node, "steps": steps})
+    is_unregistered = any(step["reason"] == NO_NODE for step in node["steps"])
+    if node["refused"] or is_unregistered:
+        return lines
+    return lines + _render_changes(node)
+
+
 def _render_steps(node: NodePlanData) -> list[Paragraph]:
     """Render a node's steps, grouped by reason, followed by its health problems."""
     lines = []
@@ -217,9 +291,9 @@ def _render_steps(node: NodePlanData) -> list[Paragraph]:
     for reason, step_names in steps_by_reason.items():
         lines.append(build_paragraph(f"{', '.join(step_names)}: {reason}", indent=4))
     for problem in node["problems"]:
-        lines.append(build_paragraph(Segment("found: ", "warn"), problem, indent=6))
+        lines.append(build_paragraph(Segment("problem: ", "warn"), problem, indent=4))
     if node.get("remedy"):
-        lines.append(build_paragraph("if this persists: ", node["remedy"], indent=6))
+        lines.append(build_paragraph("if this persists: ", node["remedy"], indent=4))
     return lines
 
 

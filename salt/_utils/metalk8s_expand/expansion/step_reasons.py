@@ -19,9 +19,7 @@ from metalk8s_expand.nodes.cordon import is_cordoned_by_us
 # ``render_plan.py`` recognizes a new node by these two reasons.
 NO_NODE = "no Node of this name exists"
 NEVER_DEPLOYED = "it was never deployed"
-AWAITS_RECOVERY = (
-    "it is deployed and not healthy: expand waits until it recovers, and does not deploy it"
-)
+AWAITS_RECOVERY = "it is deployed but unhealthy, so expand only waits for it to recover"
 
 
 @dataclass(frozen=True)
@@ -63,7 +61,7 @@ def reason_to_register(node: DeclaredNode) -> str | None:
         return NO_NODE
     if not node.change_count:
         return None
-    noun = "place" if node.change_count == 1 else "places"
+    noun = "field" if node.change_count == 1 else "fields"
     return f"the Node differs from the declaration in {node.change_count} {noun}"
 
 
@@ -106,5 +104,7 @@ def reason_to_uncordon(node: DeclaredNode) -> str | None:
     This extension creates each new Node cordoned, and only removes a cordon that it has set itself.
     """
     if node.node_obj is None:
-        return "its registration cordons it"
-    return "its registration left it cordoned" if is_cordoned_by_us(node.node_obj) else None
+        return "a new Node is cordoned until it is verified"
+    return (
+        "it is still cordoned from its registration" if is_cordoned_by_us(node.node_obj) else None
+    )

@@ -80,7 +80,7 @@ def remove_or_preview(
         retcode = plan.rejection.retcode if plan.rejection else 0
         plan_data = plan.as_dict()
         data = {**plan_data, "dry_run": True, "retcode": retcode}
-        return ctx.render(lambda _: render_removal_plan(plan_data), data)
+        return ctx.render(lambda _: render_removal_plan(plan_data, plan.format_command()), data)
     confirmed_plan = confirm_removal(ctx, name, removal_options) if confirm else None
     report = remove_node(ctx, name, removal_options, lock_wait_s, confirmed_plan)
     return ctx.render(render_report, report)

@@ -17,18 +17,33 @@ from metalk8s_expand.console.text import (
 )
 from metalk8s_expand.removal.drain.blocked_pods import BlockedPodData
 from metalk8s_expand.removal.plan import GuardData, RemovalPlanData
-from metalk8s_expand.runs.plans import SHORT_DIGEST_LENGTH
+from metalk8s_expand.removal.step_reasons import ONE_POD_MUST_MOVE
 from metalk8s_expand.runs.reports.cluster_state import format_tolerance
+from metalk8s_expand.runs.steps import StepName
+
+# What each step does. Only some reasons add anything to that; the JSON has them all.
+STEP_ACTIONS: dict[str, str] = {
+    StepName.GUARD: "check that the cluster keeps working without the node",
+    StepName.LEAVE_REGISTRY: "take the node out of the image registry",
+    StepName.CORDON: "stop scheduling Pods on the node",
+    StepName.DRAIN: "evict its Pods ({reason})",
+    StepName.LEADERSHIP: "make another etcd member the leader",
+    StepName.API_SERVER: "stop its API server",
+    StepName.MEMBER: "remove its etcd member",
+    StepName.RETIRE: "stop the cluster's services on the host, and wipe their data",
+    StepName.KEY: "delete its minion key",
+    StepName.NODE: "delete its Node and this extension's records of it",
+}
 
 
-def render_removal_plan(plan: RemovalPlanData) -> list[Block]:
+def render_removal_plan(plan: RemovalPlanData, command: str | None = None) -> list[Block]:
     """Render the plan of a node's removal as blocks of text for the terminal.
 
     The output shows any reasons why the removal is refused, whether the cluster keeps working
     without the node, the steps, the Pods that would hold up the drain, the warnings and a summary.
+    It ends with ``command``, if given, which performs the removal.
     """
-    digest = plan["digest"][:SHORT_DIGEST_LENGTH]
-    blocks = [build_text_block(Segment(f"Removal of {plan['node']}", "title"), f", plan {digest}")]
+    blocks = [build_text_block(Segment(f"Removal of {plan['node']}", "title"))]
     if not plan["steps"] and not plan["refused"]:
         blocks.append(build_text_block("Nothing to do: the node does not exist.", joined=True))
     if plan["refused"]:
@@ -39,8 +54,10 @@ def render_removal_plan(plan: RemovalPlanData) -> list[Block]:
     if plan["guard"]:
         blocks.append(_render_guard(plan["guard"]))
     if plan["steps"]:
-        rows = tuple((step["name"], step["reason"]) for step in plan["steps"])
-        blocks.append(Block(header=("step", "reason"), rows=rows, noun="steps"))
+        rows = tuple(
+            (step["name"], _describe_step(step["name"], step["reason"])) for step in plan["steps"]
+        )
+        blocks.append(Block(header=("step", "action"), rows=rows, complete=True))
     blocked_pods = plan.get("blocked_pods") or []
     if blocked_pods:
         blocks.append(_render_blocked_pods(blocked_pods))
@@ -48,9 +65,19 @@ def render_removal_plan(plan: RemovalPlanData) -> list[Block]:
     if plan["steps"]:
         summary = "1 node to remove"
         if blocked_pods:
-            summary += f", unless {format_count(len(blocked_pods), 'Pod')} cannot leave in time"
+            summary += (
+                f", unless {format_count(len(blocked_pods), 'Pod')} cannot be evicted in time"
+            )
         blocks.append(build_text_block(Segment("Plan: ", "title"), summary))
+        if command:
+            blocks.append(build_text_block(Segment("To apply it: ", "title"), command, joined=True))
     return blocks
+
+
+def _describe_step(name: str, reason: str) -> str:
+    if reason == ONE_POD_MUST_MOVE:
+        reason = "1 Pod must move"
+    return STEP_ACTIONS.get(name, "{reason}").format(reason=reason)
 
 
 def _render_blockers(messages: list[str]) -> Block:
@@ -65,7 +92,7 @@ def _render_guard(guard: GuardData) -> Block:
     The problems that this check found are omitted, because the plan already lists them among the
     reasons to refuse the removal.
     """
-    result = Segment("agrees", "good") if guard["agrees"] else Segment("refuses", "bad")
+    result = Segment("passed", "good") if guard["agrees"] else Segment("failed", "bad")
     tolerance = guard["etcd"]
     if tolerance:
         lines = [
@@ -73,9 +100,11 @@ def _render_guard(guard: GuardData) -> Block:
             f"etcd after: {format_tolerance(tolerance['after'])}",
         ]
     else:
-        lines = ["etcd: the node has no member, so its tolerance does not change"]
+        lines = ["etcd: the node has no member, so fault tolerance does not change"]
     entries = tuple((build_paragraph(line, indent=2),) for line in lines)
-    return Block(build_paragraph("The guard ", result, "."), entries=entries)
+    return Block(
+        build_paragraph("Check of etcd's quorum and the API servers: ", result), entries=entries
+    )
 
 
 def _render_blocked_pods(pods: list[BlockedPodData]) -> Block:

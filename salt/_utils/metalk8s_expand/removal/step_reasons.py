@@ -14,6 +14,9 @@ from metalk8s_expand.nodes import health
 from metalk8s_expand.removal.drain.rules import select_pods_to_evict
 from metalk8s_expand.removal.inventory import NodeInventory
 
+# The digest fixes this wording, so the renderer corrects it.
+ONE_POD_MUST_MOVE = "1 Pods must move"
+
 
 def reason_to_leave_registry(inventory: NodeInventory) -> str | None:
     """Return why the node must be taken out of MetalK8s's image registry, or None."""

@@ -62,9 +62,40 @@ def test_plan_shows_what_is_skipped_and_deferred(metalk8s):
     assert read_deployment(plan, "w-1")["adjustments"]["deferred"] == []
     assert metalk8s.kube.writes == []
     metalk8s.opts["__cli"] = "salt-run"
-    text = metalk8s.plan()["text"]
+    text = metalk8s.plan(verbose=True)["text"]
     assert KILL_CONTROLLER_MANAGER_STATE in text
     assert RESTART_COREDNS_STATE in text
+
+
+def test_plan_of_four_nodes_fits_on_one_screen(metalk8s):
+    metalk8s.declare("cp-1", "cp-2", "infra-1", "w-1")
+    data = metalk8s.plan()
+    assert metalk8s.plan(verbose=True) == data
+    metalk8s.opts["__cli"] = "salt-run"
+
+    text = metalk8s.plan()["text"]
+
+    lines = text.splitlines()
+    assert len(lines) <= 24
+    assert max(map(len, lines)) <= 80
+    assert "  restart CoreDNS only once, at the end: infra-1" in lines
+    assert lines[-1].startswith("To apply it: salt-run metalk8s_expand.expand ")
+    assert data["digest"][:12] in lines[-1]
+    assert "every change is verified" not in text
+
+
+def test_verbose_plan_omits_nothing(metalk8s):
+    metalk8s.declare("cp-1", "cp-2", "infra-1", "w-1")
+    data = metalk8s.plan()
+    metalk8s.opts["__cli"] = "salt-run"
+
+    text = metalk8s.plan(verbose=True)["text"]
+
+    for node in (*data["control_plane"], *data["workers"]):
+        assert all(step["reason"] in text for step in node["steps"])
+        assert all(change["path"] in text for change in node["changes"])
+    assert "see --out=json" not in text
+    assert metalk8s.plan(verbose="no")["retcode"] == 2
 
 
 def test_setting_runs_the_deployment_unchanged(metalk8s):

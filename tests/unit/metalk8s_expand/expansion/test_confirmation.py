@@ -36,16 +36,13 @@ node          profile  address    action     steps
 w-1           worker   192.0.2.3  ~ change   2
 w-2, i-1 (2)                      unchanged  0
 
-Order: workers 10 at a time: w-1
-
-Steps, with their reasons:
-  w-1:
-    register: the Node differs from the declaration in 1 place
-    verify: every change is verified
-
-Differences:
+Why:
   w-1:
     + metadata.labels[metalk8s.scality.com/version] = '2.0'
+
+Order:
+  workers, up to 10 at a time: w-1
+Steps: register, verify
 
 Plan: 0 to add, 1 worker to change, 2 unchanged"""
 
@@ -66,6 +63,19 @@ class TestConfirmation:
         [shown] = operator.asked
         assert shown == SHOWN
         assert "confirm" not in report["command"]
+
+    def test_verbose_prompt_has_the_reasons(self, make_runner: MakeRunner) -> None:
+        operator = FakeOperator("yes")
+        self.drifted(make_runner).asking(operator).expand(confirm=True, verbose=True)
+        assert "register: the Node differs from the declaration in 1 field" in operator.asked[0]
+
+    def test_dry_run_ends_with_a_command_that_keeps_its_options(
+        self, make_runner: MakeRunner
+    ) -> None:
+        runner = make_runner(drifted("w-1"), *everyone()[1:], __cli="salt-run")
+        last_line = runner.expand(dry_run=True, skip_failed=True)["text"].splitlines()[-1]
+        assert "salt-run metalk8s_expand.expand " in last_line
+        assert last_line.endswith(" skip_failed=True")
 
     def test_time_of_the_question_is_not_part_of_the_run(
         self, make_runner: MakeRunner, clock: FakeClock
@@ -242,11 +252,11 @@ class TestDryRun:
         self, make_runner: MakeRunner, declared: dict[str, Any]
     ) -> None:
         well = make_runner(*everyone(), __cli="salt-run").expand(dry_run=True)
-        assert "this was a dry run. The run itself would start" in well["text"]
+        assert "Dry run: nothing was changed." in well["text"]
         ill = make_runner(pillar=declared, __cli="salt-run").expand(dry_run=True)
         assert (
             ill["retcode"],
-            "would be refused (exit code 4): not every host can be reached" in ill["text"],
+            "would fail (exit code 4): not every host can be reached" in ill["text"],
         ) == (4, True)
 
     def test_approved_plan_stores_undeclared_node(self, make_runner: MakeRunner) -> None:

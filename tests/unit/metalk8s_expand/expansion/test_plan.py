@@ -198,7 +198,7 @@ def test_problems_of_a_node_are_shown_and_do_not_change_the_digest() -> None:
     other = NodeDiagnosis(("the API server at 192.0.2.1:6443 does not answer: timed out",))
     second = build_plan(declared(), observed, ["w-1"], {"w-1": other})
     assert first.workers[0].problems == ILL.problems
-    assert f"found: {ILL.problems[0]}" in shown(first.as_dict())
+    assert f"problem: {ILL.problems[0]}" in shown(first.as_dict())
     assert first.digest == second.digest
     assert second.differences(first.as_dict()) == []
 
@@ -308,13 +308,23 @@ def test_plan_text_has_digest_refusals_and_changes() -> None:
     assert found["unchanged"] == ["w-2"]
     for expected in (
         "REFUSED: w-1 is deployed",
-        "check_ssh, preflight: the expansion will change the host",
-        "+ metadata.labels",
-        "Order: control plane one after another: cp-2, cp-1",
+        "Steps for cp-2, cp-1: check_ssh, preflight, register, deploy, verify, uncordon",
+        "Order:\n  control plane, one at a time: cp-2, cp-1",
         f"expand plan={found['digest'][:12]}",
         "2 control-plane nodes to add, 0 to change, 1 unchanged, 1 worker refused",
     ):
         assert expected in text
+
+
+def test_text_of_plan_for_5000_nodes_fits_on_one_screen() -> None:
+    nodes = {
+        f"w-{number}": {"profile": "worker", "address": f"2001:db8::{number}"}
+        for number in range(1, 5001)
+    }
+    plan = build_plan(settings.parse({"defaults": {"version": "2"}, "nodes": nodes}), {})
+    lines = render_text(render_plan({**plan.as_dict(), "refusal": None})).splitlines()
+    assert len(lines) <= 24
+    assert "  workers, up to 10 at a time: w-[1-5000]" in lines
 
 
 def test_text_of_empty_plan_has_no_steps() -> None:

@@ -186,7 +186,7 @@ class TestAlarm:
     def test_refusal_is_the_first_part_of_the_text(self, make_runner: MakeRunner) -> None:
         plan = self.with_alarm(make_runner, __cli="salt-run").plan()
         assert plan["retcode"] == 6
-        assert plan["text"].startswith("expand would be refused (exit code 6): ")
+        assert plan["text"].startswith("expand would fail (exit code 6): ")
 
     def test_health_reports_alarm_and_members_once(self, runner: RunnerCalls) -> None:
         runner.cluster.etcd.put(voter(9, False, name="e-1", alarms=(Alarm(9, "NOSPACE"),)))
@@ -314,7 +314,7 @@ def test_plan_of_api_server_warns_of_restarts_of_proxies(make_runner: MakeRunner
     members = {"cp-1": {"profile": "control-plane", "address": "192.0.2.1"}}
     runner = make_runner(*everyone(), pillar={**PILLAR, "nodes": {**PILLAR["nodes"], **members}})
     [warning] = [text for text in runner.plan("cp-1")["warnings"] if "API proxy" in text]
-    assert "restarts on every other node, one at a time, to add cp-1" in warning
+    assert "to add cp-1, the API proxy of each other node restarts" in warning
     assert not [
         text for text in runner.plan("w-1", redeploy=True)["warnings"] if "API proxy" in text
     ]

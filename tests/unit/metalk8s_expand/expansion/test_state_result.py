@@ -58,7 +58,8 @@ def test_dry_run_with_steps_has_no_result_and_lists_changes() -> None:
         }
     )
     assert (result, changes) == (None, {"w-2": ["register", "deploy", "uncordon"]})
-    assert "would start" in comment
+    assert "Dry run: nothing was changed." in comment
+    assert "would fail" not in comment
 
 
 def test_dry_run_without_steps_succeeds() -> None:
@@ -70,10 +71,9 @@ def test_dry_run_with_refusal_fails() -> None:
     answer = {**PLAN, "workers": [planned("w-2", "register")], "refusal": refusal, "retcode": 4}
     result, changes, comment = state(answer)
     assert (result, changes) == (False, {})
-    assert comment.startswith(
-        "expand would be refused (exit code 4): not every host can be reached"
-    )
-    assert " ".join(comment.split()).endswith("The run itself would be refused, as above.")
+    assert comment.startswith("expand would fail (exit code 4): not every host can be reached")
+    assert "Dry run: nothing was changed." in comment
+    assert "To apply it" not in comment
 
 
 @pytest.mark.parametrize("error", [{"text": "locked", "message": "m"}, "locked"])

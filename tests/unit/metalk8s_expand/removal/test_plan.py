@@ -304,7 +304,7 @@ def test_plan_shows_tolerance_before_and_after() -> None:
         "api_servers": ["boot", "cp-2"],
     }
     assert render_text(render_removal_plan(plan)).splitlines()[2:5] == [
-        "The guard agrees.",
+        "Check of etcd's quorum and the API servers: passed",
         "  etcd before: 5 voters, 4 healthy, 3 needed: tolerates 1 further failure",
         "  etcd after: 4 voters, 3 healthy, 3 needed: tolerates no further failure",
     ]
@@ -316,9 +316,17 @@ def test_plan_shows_refusal_of_guard_with_tolerance() -> None:
     text = render_text(render_removal_plan(plan))
     assert plan["guard"]["agrees"] is False
     assert plan["guard"]["problems"] == plan["refused"]
-    assert "The guard refuses." in text.splitlines()
+    assert "Check of etcd's quorum and the API servers: failed" in text.splitlines()
     assert "  etcd after: 2 voters, 1 healthy, 2 needed: has no quorum" in text.splitlines()
     assert text.count("without cp-1") == 1
+
+
+def test_plan_of_control_plane_node_fits_on_one_screen_and_ends_with_its_command() -> None:
+    plan = build_plan(control_plane(members=FIVE_VOTERS))
+    lines = render_text(render_removal_plan(plan.as_dict(), plan.format_command())).splitlines()
+    assert len(lines) <= 24
+    assert "member remove its etcd member" in [" ".join(line.split()) for line in lines]
+    assert lines[-1] == "To apply it: salt-run metalk8s_expand.remove_node cp-1"
 
 
 def test_last_member_leaves_no_voter() -> None:

@@ -321,7 +321,7 @@ class TestConfirmation:
         assert cluster.confirm("w-1", operator)["ok"] is True
         assert cluster.is_removed("w-1")
         [prompt] = operator.asked
-        assert prompt.startswith("Removal of w-1, plan ")
+        assert prompt.startswith("Removal of w-1\n")
         assert prompt.endswith("Plan: 1 node to remove")
 
     def test_caller_without_a_terminal_is_not_asked(self, cluster):

@@ -9,12 +9,20 @@ of terminal output, such as a table or a titled list.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 
 from metalk8s_expand.console.names import format_names
-from metalk8s_expand.console.text import Block, Segment, build_list_block, build_paragraph
+from metalk8s_expand.console.text import (
+    MAX_CELL_LENGTH,
+    Block,
+    Segment,
+    build_paragraph,
+)
 from metalk8s_expand.expansion.adjustments.rules import (
     CLEAN_UP_LEARNER,
+    KILL_CONTROLLER_MANAGER_STATE,
     RESTART_COREDNS,
+    RESTART_COREDNS_STATE,
     VERIFY_DAEMON_SETS,
     EtcdJoin,
 )
@@ -25,10 +33,13 @@ DEFERRED_WORK_DESCRIPTIONS = {
     VERIFY_DAEMON_SETS: "verify the DaemonSet Pods",
     RESTART_COREDNS: "restart CoreDNS once",
 }
+# What it means to skip or to postpone each state. With ``verbose``, the states' IDs are shown.
+SKIPPED_STATE_EFFECTS = {KILL_CONTROLLER_MANAGER_STATE: "do not kill the controller managers"}
+DEFERRED_STATE_EFFECTS = {RESTART_COREDNS_STATE: "restart CoreDNS only once, at the end"}
 
 
 def render_adjustments(
-    nodes: Sequence[NodePlanData], deferred_work: Mapping[str, Sequence[str]]
+    nodes: Sequence[NodePlanData], deferred_work: Mapping[str, Sequence[str]], verbose: bool
 ) -> list[Block]:
     """Render two plan sections: changes to MetalK8s's deployment, and work left by earlier runs.
 
@@ -39,7 +50,7 @@ def render_adjustments(
     for node in nodes:
         # Plans from release 0.1.0 do not have this key.
         if adjustments := node.get("adjustments"):
-            for description in _describe_adjustments(adjustments):
+            for description in _describe_adjustments(adjustments, verbose):
                 nodes_by_adjustment.setdefault(description, []).append(node["node"])
     nodes_by_work = {
         DEFERRED_WORK_DESCRIPTIONS.get(kind, kind): list(names)
@@ -47,23 +58,29 @@ def render_adjustments(
     }
     blocks = []
     if nodes_by_adjustment:
-        blocks.append(_render_section("Changes to MetalK8s's deployment:", nodes_by_adjustment))
+        section = _render_section("Changes to MetalK8s's deployment:", nodes_by_adjustment)
+        blocks.append(replace(section, joined=not verbose))
     if nodes_by_work:
         blocks.append(_render_section("Left over from an earlier run:", nodes_by_work))
     return blocks
 
 
 def _render_section(title: str, nodes_by_description: Mapping[str, list[str]]) -> Block:
-    lines = [
-        f"{description}: {format_names(names)}"
+    entries = tuple(
+        (build_paragraph(f"{description}: {format_names(names, MAX_CELL_LENGTH)}", indent=2),)
         for description, names in nodes_by_description.items()
-    ]
-    return build_list_block(build_paragraph(Segment(title, "title")), lines, "changes")
+    )
+    return Block(build_paragraph(Segment(title, "title")), entries=entries, noun="changes")
 
 
-def _describe_adjustments(adjustments: AdjustmentsData) -> list[str]:
-    lines = [f'skip "{state}"' for state in adjustments["skipped"]]
-    lines += [f'run "{state}" once, at the end' for state in adjustments["deferred"]]
+def _describe_adjustments(adjustments: AdjustmentsData, verbose: bool) -> list[str]:
+    lines = []
+    for state in adjustments["skipped"]:
+        effect = None if verbose else SKIPPED_STATE_EFFECTS.get(state)
+        lines.append(effect or f'skip the state "{state}"')
+    for state in adjustments["deferred"]:
+        effect = None if verbose else DEFERRED_STATE_EFFECTS.get(state)
+        lines.append(effect or f'run the state "{state}" once, at the end')
     if adjustments["etcd_join"] == EtcdJoin.LEARNER:
-        lines.append("join etcd as a learner, and vote only after catching up")
+        lines.append("join etcd as a learner, which votes once it has caught up")
     return lines
