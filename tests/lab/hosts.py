@@ -132,11 +132,6 @@ def restart_master(*minions: str) -> None:
     until("the minions to be back", lambda: not on("bootstrap", *ping, check=False).returncode)
 
 
-def others(warnings: Sequence[str]) -> list[str]:
-    """Return all warnings except the one about ``no_host_keys``, which MetalK8s sets."""
-    return [warning for warning in warnings if not warning.startswith("no_host_keys is set")]
-
-
 def names(items: Sequence[Any] | dict[str, Any]) -> list[str]:
     """Return the sorted names of Kubernetes objects."""
     objects = items["items"] if isinstance(items, dict) else items

@@ -17,7 +17,7 @@ import yaml
 from metalk8s_expand.config.check_names import CheckName
 from tests.lab import faults, inventory
 from tests.lab.faults import Fault
-from tests.lab.hosts import get, lab, names, on, others, runner
+from tests.lab.hosts import get, lab, names, on, runner
 
 HOSTS = ("cp-1", "cp-2", "infra-1", "worker-1")
 # The hosts share a disk that is too slow for etcd, and processors that may be busy.
@@ -324,7 +324,7 @@ def test_blank_hosts_have_no_findings_and_stay_unchanged(untouched: dict[str, An
     """
     code, result, _ = runner("check_ssh")
     assert (code, sorted(result["reached"]), result["unreachable"]) == (0, list(HOSTS), {})
-    assert (len(result["warnings"]), others(result["warnings"])) == (1, [])
+    assert result["warnings"] == []
     code, result = preflight(HOSTS)
     assert get_findings(result) == []
     assert (code, result["retcode"], result["hosts"], result["unreachable"]) == (

@@ -79,8 +79,12 @@ def resolve_entries(
     opts: Mapping[str, Any], tgt: str | Iterable[str], tgt_type: str = "glob"
 ) -> dict[str, RosterEntry]:
     """Return the roster entries for a Salt target, using the master's pillar and kubeconfig."""
-    for warning in find_host_key_warnings(opts):
-        log.warning("%s", warning)
+    if option := find_option_that_skips_host_keys(opts):
+        log.warning(
+            "%s is set for the master, so salt-ssh verifies no host key; expand verifies them"
+            " first, and so does: salt-run metalk8s_expand.check_ssh",
+            option,
+        )
     declared, problems = settings.parse_valid_nodes(read_declared_pillar(opts))
     for problem in problems:
         log.warning("%s", problem)
@@ -255,19 +259,9 @@ def _build_host_key_options(name: str, ssh: SshSpec, access: RosterSettings) -> 
     ]
 
 
-def find_host_key_warnings(opts: Mapping[str, Any], nodes: Iterable[NodeSpec] = ()) -> list[str]:
-    """Return a warning for each master option that stops salt-ssh from verifying host keys.
+def find_option_that_skips_host_keys(opts: Mapping[str, Any]) -> str | None:
+    """Return the master option that stops salt-ssh from verifying host keys, if one is set.
 
-    These options override the roster. There is no warning if the pillar gives a host key for each
-    of ``nodes``, because this project's preflight checks verify those keys before salt-ssh
-    connects.
+    Salt puts its StrictHostKeyChecking=no before the roster's options, and the first value wins.
     """
-    declared = list(nodes)
-    if declared and all(node.ssh.host_key for node in declared):
-        return []
-    return [
-        f"{option} is set for the master, so salt-ssh verifies no host key: declare ssh:host_key,"
-        " which the preflight verifies"
-        for option in ("no_host_keys", "ignore_host_keys", "ssh_no_host_keys")
-        if opts.get(option)
-    ]
+    return next((name for name in ("no_host_keys", "ignore_host_keys") if opts.get(name)), None)

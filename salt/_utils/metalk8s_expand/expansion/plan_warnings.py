@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from metalk8s_expand.clients.kubernetes.metadata import get_name
 from metalk8s_expand.clients.salt import capacity
-from metalk8s_expand.cluster import roster
+from metalk8s_expand.cluster import unverified_hosts
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.config.settings import Settings, describe_even_member_count
 from metalk8s_expand.console.names import format_names
@@ -29,7 +29,7 @@ def find_warnings(cluster: ClusterContext, settings: Settings, plan: Plan) -> li
     warnings += _describe_external_cordons(cluster, settings, plan)
     warnings += _describe_late_failures(settings, plan)
     warnings += _describe_disruptions(cluster, plan)
-    warnings += roster.find_host_key_warnings(cluster.opts, settings.nodes.values())
+    warnings += unverified_hosts.find_warnings(cluster.opts, settings, plan.hosts_to_check)
     warnings += plan.warnings
     if plan.capacity_warning:
         warnings.append(plan.capacity_warning)

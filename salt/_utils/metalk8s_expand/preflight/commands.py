@@ -13,7 +13,7 @@ from typing import Any, Literal
 from metalk8s_expand.clients.ssh import key_scan
 from metalk8s_expand.clients.ssh.process import run_on_all
 from metalk8s_expand.clients.ssh.target import Target
-from metalk8s_expand.cluster import roster
+from metalk8s_expand.cluster import roster, unverified_hosts
 from metalk8s_expand.commands.arguments import Names
 from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.commands.request import ExpandRequest
@@ -37,6 +37,8 @@ def check_ssh(ctx: CommandContext, nodes: Names = None, profiles: Names = None) 
     targets = roster.build_ssh_targets(
         settings.select_nodes(names), roster.build_settings(ctx.opts, settings)
     )
+    # The logins may add keys to known_hosts, so look at it first.
+    warnings = unverified_hosts.find_warnings(ctx.opts, settings, settings.select_nodes(names))
     reached = {}
     unreachable = {}
     results = ssh.check_ssh(targets, settings.ssh_timeout, settings.ssh_parallel)
@@ -45,7 +47,6 @@ def check_ssh(ctx: CommandContext, nodes: Names = None, profiles: Names = None) 
             unreachable[name] = result.as_dict()
         else:
             reached[name] = result.as_dict()
-    warnings = roster.find_host_key_warnings(ctx.opts, settings.nodes.values())
     data: CheckSshData = {
         "reached": reached,
         "unreachable": unreachable,

@@ -22,7 +22,7 @@ from metalk8s_expand.clients.kubernetes.metadata import get_labels
 from metalk8s_expand.clients.kubernetes.types import NodeObject
 from metalk8s_expand.clients.salt import cache
 from metalk8s_expand.clients.salt.pillar import PILLAR_KEY, read_master_pillar
-from metalk8s_expand.cluster import roster
+from metalk8s_expand.cluster import unverified_hosts
 from metalk8s_expand.commands import arguments
 from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.config.cluster_defaults import (
@@ -151,7 +151,7 @@ def _read_configuration(
 
     problems = list(cluster_values.problems)
     problems += map(str, find_contradictions(declared, cluster_values))
-    problems += roster.find_host_key_warnings(ctx.opts, declared.nodes.values())
+    problems += unverified_hosts.find_warnings(ctx.opts, declared, declared.nodes.values())
     vulnerability = supported.describe_vulnerability()
     if vulnerability:
         problems.append(vulnerability)

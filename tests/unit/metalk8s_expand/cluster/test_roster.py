@@ -220,14 +220,3 @@ def test_options_of_the_master(kube: FakeKube, caplog: pytest.LogCaptureFixture)
     )
     assert resolved["w-2"]["ssh_options"][1] == "UserKnownHostsFile=/kh"
     assert "no_host_keys" in caplog.text
-
-
-def test_host_keys_of_all_nodes_need_no_warning() -> None:
-    opts = {"no_host_keys": True}
-    keyed = NodeSpec("w-1", "worker", (), (), ssh=SshSpec("192.0.2.1", host_key="ssh-ed25519 A"))
-    bare = NodeSpec("w-2", "worker", (), (), ssh=SshSpec("192.0.2.2"))
-    [warning] = roster.find_host_key_warnings(opts, [keyed, bare])
-    assert warning.startswith("no_host_keys is set")
-    assert roster.find_host_key_warnings(opts, [keyed]) == []
-    assert roster.find_host_key_warnings(opts) == [warning]
-    assert roster.find_host_key_warnings({}, [bare]) == []

@@ -1,0 +1,61 @@
+"""Only a host whose key nothing verifies is worth a warning."""
+
+from __future__ import annotations
+
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from metalk8s_expand.cluster.unverified_hosts import find_warnings
+from metalk8s_expand.config import settings
+
+KEY = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIOMqqnkVzrm0SdG6UOoqKLsabgH5C9okWi0dh2l9GKJl"
+NODES = {
+    "w-1": {"profile": "worker", "address": "192.0.2.1", "ssh": {"host_key": KEY}},
+    "w-2": {"profile": "worker", "address": "192.0.2.2"},
+    "w-3": {"profile": "worker", "address": "192.0.2.3", "ssh": {"port": 2222}},
+}
+
+
+def warn(known_hosts: Path, policy: str = "accept-new", no_host_keys: bool = True) -> list[str]:
+    opts = {
+        "cachedir": str(known_hosts.parent),
+        "known_hosts_file": str(known_hosts),
+        "no_host_keys": no_host_keys,
+    }
+    declared = settings.parse({"defaults": {"version": "2"}, "host_keys": policy, "nodes": NODES})
+    return find_warnings(opts, declared, declared.nodes.values())
+
+
+@pytest.fixture
+def known_hosts(tmp_path: Path) -> Path:
+    return tmp_path / "known_hosts"
+
+
+def test_no_warning_if_unknown_keys_are_rejected(known_hosts: Path) -> None:
+    assert warn(known_hosts, policy=settings.HOST_KEYS_KNOWN) == []
+
+
+def test_no_warning_if_salt_ssh_follows_the_roster(known_hosts: Path) -> None:
+    assert warn(known_hosts, no_host_keys=False) == []
+
+
+def test_warning_names_the_nodes_without_any_key(known_hosts: Path) -> None:
+    [warning] = warn(known_hosts)
+    assert warning.startswith("nothing verifies the SSH host key of w-2, w-3:")
+    assert warning.endswith(": salt-run metalk8s_expand.host_keys w-2,w-3")
+
+
+@pytest.mark.parametrize("is_hashed", [False, True])
+def test_key_in_known_hosts_counts_only_for_its_port(known_hosts: Path, is_hashed: bool) -> None:
+    known_hosts.write_text(f"192.0.2.2,192.0.2.3 {KEY}\n@revoked [192.0.2.3]:2222 {KEY}\n")
+    if is_hashed:
+        subprocess.run(["ssh-keygen", "-H", "-f", known_hosts], check=True, capture_output=True)
+    [warning] = warn(known_hosts)
+    assert "host key of w-3:" in warning
+
+
+def test_no_warning_if_every_key_is_known(known_hosts: Path) -> None:
+    known_hosts.write_text(f"192.0.2.2 {KEY}\n@cert-authority [192.0.2.*]:2222 {KEY}\n|1|x {KEY}\n")
+    assert warn(known_hosts) == []
