@@ -34,10 +34,10 @@ from metalk8s_expand.problems import label_with_node
 MAX_NODES_PER_LINE = 5
 STYLE_BY_SEVERITY: Mapping[str, Style] = {Severity.ERROR: "bad", Severity.WARNING: "warn"}
 NOT_VERIFIED = (
-    "NOT VERIFIED: the hosts show these keys over the network, and nothing proves that they are\n"
-    "theirs. Before you put a key into the pillar, compare its fingerprint with the one on the\n"
-    "host's own console: ssh-keygen -lf /etc/ssh/ssh_host_ed25519_key.pub\n"
-    "Then put each line in the place of its node's entry in the declaration."
+    "NOT VERIFIED: these keys were read over the network, so they could be forged.\n"
+    "Compare each fingerprint with the one that the host's console shows for:\n"
+    "  ssh-keygen -lf /etc/ssh/ssh_host_ed25519_key.pub\n"
+    "Then replace each node's entry in the pillar with its line below."
 )
 
 
@@ -51,7 +51,7 @@ def render_preflight(data: PreflightData) -> list[Block]:
         blocks.append(Block(entries=tuple(entries), noun="findings"))
     unknown = tuple((build_paragraph(f"- {line}"),) for line in format_unknown_checks(findings))
     if unknown:
-        heading = build_paragraph(Segment("Unknown, neither passed nor failed:", "title"))
+        heading = build_paragraph(Segment("Could not be checked:", "title"))
         blocks.append(Block(heading, entries=unknown, noun="checks"))
     return blocks
 
@@ -72,7 +72,7 @@ def _render_summary(data: PreflightData) -> Block:
     if warnings:
         counts.append(Segment(format_count(warnings, "warning"), "warn"))
     if unknown:
-        counts.append(Segment(f"{unknown} unknown"))
+        counts.append(Segment(format_count(unknown, "inconclusive check")))
     if not counts:
         counts.append(Segment("all hosts meet the requirements", "good"))
     title = Segment(f"Preflight of {format_count(len(data['hosts']), 'host')}: ", "title")
@@ -136,7 +136,7 @@ def _render_findings(findings: Iterable[FindingData], severity: Severity) -> lis
         if first["found"]:
             details.append(f"found {first['found']}")
         if first["wanted"]:
-            details.append(f"wanted {first['wanted']}")
+            details.append(f"expected {first['wanted']}")
         headline = build_paragraph(
             Segment(f"{severity} ", STYLE_BY_SEVERITY[severity]),
             Segment(f"{label} {first['check']}", "title"),
@@ -152,8 +152,8 @@ def render_ssh(data: CheckSshData) -> list[Block]:
     reached = data["reached"]
     unreachable = data["unreachable"]
     title = Segment(f"SSH to {format_count(len(reached) + len(unreachable), 'host')}: ", "title")
-    usable = Segment(f"{len(reached)} can be used", "good" if reached else "")
-    failed = Segment(f"{len(unreachable)} cannot", "bad" if unreachable else "")
+    usable = Segment(f"{len(reached)} ok", "good" if reached else "")
+    failed = Segment(f"{len(unreachable)} failed", "bad" if unreachable else "")
     blocks = [build_text_block(title, usable, ", ", failed), *render_unreachable(unreachable)]
     if reached:
         rows = []
@@ -176,10 +176,10 @@ def render_host_keys(data: HostKeysData) -> str:
     notes: list[str] = []
     for name, host in data["hosts"].items():
         if host["declared"] == "same":
-            notes.append(label_with_node("host-key-matches", name, "shows its declared key"))
+            notes.append(label_with_node("host-key-matches", name, "presents its declared key"))
             continue
         if host["declared"] == "other":
-            message = "does NOT show its declared key; was it reinstalled?"
+            message = "does NOT present its declared key; was it reinstalled?"
             notes.append(label_with_node("host-key-differs", name, message))
         fingerprint = host["keys"][0]["fingerprint"]
         pillar_lines += [

@@ -5,6 +5,7 @@ A run is one execution of a command that adds or removes nodes.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple, TypeVar
 
@@ -106,7 +107,7 @@ def render_health(data: HealthData) -> list[Block]:
     scope = format_count(data["nodes"], "declared node")
     if data["checked"] < data["nodes"]:
         scope = f"checked {data['checked']} of {scope}"
-    outcome = build_text_block(Segment("Healthy: ", "good"), f"no check found a problem; {scope}")
+    outcome = build_text_block(Segment("Healthy: ", "good"), f"all checks passed; {scope}")
     return [*blocks, outcome]
 
 
@@ -132,10 +133,10 @@ def _describe_section(section: AnySection, describe: Callable[[AnySection], Segm
 def _describe_node_counts(nodes: NodesSummary) -> Segment:
     text = f"{nodes['ready']} of {nodes['total']} ready"
     role_counts = [
-        f"{role} {count['ready']} of {count['total']}" for role, count in nodes["roles"].items()
+        f"{role} {count['ready']}/{count['total']}" for role, count in nodes["roles"].items()
     ]
     if role_counts:
-        text += f": {', '.join(role_counts)}"
+        text += f" ({', '.join(role_counts)})"
     return Segment(text, "good" if nodes["ready"] == nodes["total"] else "bad")
 
 
@@ -148,7 +149,7 @@ def _describe_etcd(etcd: EtcdSummary) -> Segment:
         clauses.append(f"alarm: {', '.join(etcd['alarms'])}")
     unhealthy = [member["name"] for member in etcd["members"] if not member["healthy"]]
     if unhealthy:
-        clauses.append(f"not healthy: {', '.join(unhealthy)}")
+        clauses.append(f"unhealthy: {', '.join(unhealthy)}")
     learners = [member["name"] for member in etcd["members"] if member["learner"]]
     if learners:
         clauses.append(f"learner: {', '.join(learners)}")
@@ -177,8 +178,8 @@ def _describe_dns(dns: DnsSummary) -> Segment:
 
 def _describe_proxies(outdated: Sequence[str]) -> Segment:
     if outdated:
-        return Segment(f"outdated on {_format_node_list(outdated)}", "warn")
-    return Segment("none known to be outdated", "good")
+        return Segment(f"update pending on {_format_node_list(outdated)}", "warn")
+    return Segment("no update pending", "good")
 
 
 def _format_node_list(names: Sequence[str]) -> str:
@@ -190,12 +191,12 @@ def _describe_lock(lock: LockSummary) -> Segment:
         return Segment("free")
     holder = (
         f"run {lock['run'] or '?'} ({lock['command'] or '?'})"
-        f" of {lock['user'] or '?'} on {lock['host'] or '?'}"
+        f", started by {lock['user'] or '?'} on {lock['host'] or '?'}"
     )
     if lock["alive"]:
         text = f"held by {holder}, since {lock['since']},"
     else:
-        text = f"left by {holder}, which was killed; the next run takes it over;"
+        text = f"stale: {holder}, is gone, so the next run takes it over;"
     return Segment(f"{text} last renewed {lock['renewed']}", "warn")
 
 
@@ -228,7 +229,8 @@ def _render_certificates(summaries: Mapping[str, ExpirySummary]) -> Block:
     rows: list[Row] = []
     for name in readable[:MAX_CERTIFICATE_ROWS]:
         summary = summaries[name]
-        rows.append((name, summary["first"], summary["not_after"], str(summary["days_left"])))
+        days_left = math.floor(summary["days_left"])
+        rows.append((name, summary["first"], summary["not_after"], str(days_left)))
 
     failures = [
         label_with_node("certificates-unknown", name, summary["unknown"])
@@ -262,7 +264,8 @@ def _render_configuration(configuration: ConfigurationData) -> Block:
 def render_logs(data: LogsData) -> str:
     """Render the result of ``logs``."""
     transport = TRANSPORT_LABELS[Transport(data["over"])]
-    sections = [f"Logs of {data['node']}, over {transport}, at most {data['lines']} lines each"]
+    limit = format_count(data["lines"], "line")
+    sections = [f"Logs of {data['node']}, over {transport}, at most {limit} each"]
     sections += [f"- {note}" for note in data["notes"]]
     # Units that are not running come first, because they usually explain a failed run.
     parts = sorted(data["parts"], key=lambda part: not part["state"])
@@ -280,5 +283,5 @@ def _format_log(part: LogPart) -> str:
     if part["problem"]:
         lines.append(f"({part['problem']})")
     if part["left_out"]:
-        lines.append(f"({part['left_out']} informational lines omitted)")
+        lines.append(f"({format_count(part['left_out'], 'informational line')} omitted)")
     return "\n".join(lines)

@@ -57,14 +57,14 @@ def test_keys_are_lines_for_the_pillar(sshd: Sshd) -> None:
 
 def test_declared_key_needs_no_line(sshd: Sshd) -> None:
     text = render_host_keys(run_host_keys(port=sshd.port, host_key=public(sshd)))
-    assert text == "w-1: shows its declared key"
+    assert text == "w-1: presents its declared key"
 
 
 def test_undeclared_key_of_host_is_named(sshd: Sshd) -> None:
     other = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIPJ0dRLQyBC2Jp2OJ6gSZOOwRZqdW9UzoTzjfjJUk0hH"
     data = run_host_keys(port=sshd.port, host_key=other)
     assert data["hosts"]["w-1"]["declared"] == "other"
-    assert "w-1: does NOT show its declared key" in render_host_keys(data)
+    assert "w-1: does NOT present its declared key" in render_host_keys(data)
 
 
 def test_host_without_ssh_server_is_reported() -> None:

@@ -41,12 +41,10 @@ class TestHealth:
         healthy = make_runner(*everyone(), __cli="salt-run")
         healthy.expand()
         text = healthy.health()["text"]
-        assert text.startswith(
-            "cluster      state\nnodes        3 of 3 ready: infra 1 of 1, node 2"
-        )
-        assert "w-1   kubelet-client  2027-01-01T00:00:00Z  300.0" in text
+        assert text.startswith("cluster      state\nnodes        3 of 3 ready (infra 1/1, node 2")
+        assert "w-1   kubelet-client  2027-01-01T00:00:00Z  300" in text
         assert "expand succeeded none" in " ".join(text.split())
-        assert text.endswith("Healthy: no check found a problem; 3 declared nodes")
+        assert text.endswith("Healthy: all checks passed; 3 declared nodes")
         assert "Not tested: whether the nodes start new Pods" in text
         unhealthy = make_runner(node("w-1"), __cli="salt-run").health()
         assert unhealthy["retcode"] == 8

@@ -61,11 +61,11 @@ def test_healthy_cluster_is_one_row_per_component() -> None:
     dns = Dns({"spec": {"replicas": 2}}, [coredns("i-1"), coredns("i-2")])
     addresses = endpoints("192.0.2.1", "192.0.2.2", "192.0.2.3")
     assert render_states(Overview(build_nodes()[:4], members, addresses, dns, None)) == [
-        "4 of 4 ready: master 3 of 3, etcd 3 of 3, node 1 of 1",
+        "4 of 4 ready (master 3/3, etcd 3/3, node 1/1)",
         "3 voters, 3 healthy, 2 needed: tolerates 1 further failure; leader cp-2; database 3.0 MiB",
         "3 of 3 serving: cp-1, cp-2, cp-3",
         "2 of 2 CoreDNS Pods ready, on 2 nodes: i-1, i-2",
-        "none known to be outdated",
+        "no update pending",
         "free",
     ]
 
@@ -83,13 +83,13 @@ def test_overview_names_what_is_wrong() -> None:
         nodes, members, endpoints("192.0.2.1", "192.0.2.3"), dns, build_held_lease()
     )
     assert render_states(overview) == [
-        "4 of 5 ready: master 3 of 3, etcd 3 of 3, node 1 of 2",
-        "2 voters, 1 healthy, 2 needed: has no quorum; leader cp-1; alarm: NOSPACE; not healthy: cp-2;"
+        "4 of 5 ready (master 3/3, etcd 3/3, node 1/2)",
+        "2 voters, 1 healthy, 2 needed: has no quorum; leader cp-1; alarm: NOSPACE; unhealthy: cp-2;"
         " learner: cp-3",
         "2 of 3 serving; not in the endpoints: cp-2",
         "1 of 2 CoreDNS Pods ready, on 1 node: i-1",
-        "outdated on 1 node: w-1",
-        "held by run 20261122195023 (expand w-1) of root on boot, since 2026-11-22T19:50:23.000000Z,"
+        "update pending on 1 node: w-1",
+        "held by run 20261122195023 (expand w-1), started by root on boot, since 2026-11-22T19:50:23.000000Z,"
         " last renewed 2026-11-22T19:50:23.000000Z",
     ]
     assert len(overview.as_dict()["etcd"]["problems"]) == 3

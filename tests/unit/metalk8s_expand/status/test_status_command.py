@@ -124,7 +124,7 @@ class TestStatus:
         assert "not registered" in text
         assert "Earlier runs: none" in text
         assert "Kubeconfig: /etc/kubernetes/admin.conf, from the default" in text
-        assert "w-1 kubelet-client 2027-01-01T00:00:00Z 300.0" in " ".join(text.split())
+        assert "w-1 kubelet-client 2027-01-01T00:00:00Z 300" in " ".join(text.split())
 
     def test_status_shows_configuration_of_cluster_with_sources(
         self, make_runner: MakeRunner, tmp_path: Path
