@@ -20,7 +20,7 @@ _PROGRAMS = (
     r"|subscription-manager|firewall-cmd|ip6?tables(?:-save)?|nft|ufw|ip|ss|nmcli|ethtool|getent"
     r"|curl|openssl|chronyc|modprobe|swapoff|umount|findmnt|restorecon|setenforce|semanage|grubby"
     r"|rm|mv|cp|ln|ls|df|du|mkdir|chmod|chown|chage|usermod|visudo|passwd"
-    r"|cat|echo|printf|sed|grep|tee|\S+\.sh"
+    r"|tracepath|xfs_[a-z]+|dmesg|fuser|lsof|lsblk|bash|sh|cat|echo|printf|sed|grep|tee|\S+\.sh"
 )
 # These are also English words, so they start a command only before something like an argument.
 _AMBIGUOUS_PROGRAMS = r"find|kill|mount|ping|touch"
@@ -28,7 +28,10 @@ _COMMAND_START = re.compile(
     rf"""(?<![^ (`])(?:
         (?:{_PROGRAMS})(?=\ )
         | (?:{_AMBIGUOUS_PROGRAMS})(?=\ [-/'"$A-Z0-9])
-        # Any other program, if it follows a colon and soon has an option.
+        # Any other program, after the words with which hints say where to run it,
+        | (?:(?<=\ run:\ )|(?<=\ there:\ )|(?<=on\ the\ host:\ )|(?<=bootstrap\ node:\ ))
+          (?!(?:the|an?|it|its|no|not)\ )[a-z/][\w./-]*(?=\ )
+        # or if it follows a colon and soon has an option.
         | (?<=:\ )[a-z/][\w./-]*(?=(?:\ [\w./=-]+){{0,2}}\ --?[a-zA-Z])
     )""",
     re.VERBOSE,
@@ -39,7 +42,8 @@ _ARGUMENT = re.compile(r""" ((?:(?<!\w)'[^']*'|"[^"]*"|\$\([^()]*\)|\S)+)""")
 _ENGLISH = re.compile(
     r" (?:\(|(?:(?:as|at|by|for|from|in|of|on|to|with) )?(?:the|an?|this|that|its|each|every) "
     r"|(?:and|or|then|again|which|because|but|so|is|are|was|has|does|did|can|cannot|may|must|will"
-    r"|would|shows|needs|requires|refuses|reports|verifies|failed|exited|timed)[,;:.]?(?: |$))"
+    r"|would|shows|needs|requires|refuses|reports|verifies|rejects|drops|sends|offers|finds|uses"
+    r"|failed|exited|timed)[,;:.]?(?: |$))"
 )
 # The end of a clause. "chown root: /path" and "cp FILE . && …" continue.
 _CLAUSE_END = re.compile(r"[;,] |: (?![-/])|(?<! )\. ")

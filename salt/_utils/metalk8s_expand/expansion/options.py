@@ -80,7 +80,7 @@ def parse_digest(value: object) -> str | None:
     if isinstance(value, bool) or not _DIGEST_PATTERN.fullmatch(digest):
         hint = (
             f"copy at least the first {MIN_DIGEST_LENGTH} characters of the digest, in quotes, from"
-            f" the last line of the plan: {format_command('plan')}"
+            f" the last line that this prints: {format_command('plan')}"
         )
         raise SettingsError(
             INVALID_ARGUMENTS_MESSAGE,

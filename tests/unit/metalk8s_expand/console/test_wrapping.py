@@ -41,7 +41,7 @@ SUGGESTED_COMMAND = re.compile(
 )
 PROSE = re.compile(
     r" \(| (the|an?|and|or|then|is|are|was|has|on|again|first|shows|needs|requires|refuses|verifies"
-    r"|can|cannot|may|does|did|failed|timed|exited)\b"
+    r"|finds|uses|can|cannot|may|does|did|failed|timed|exited)\b"
 )
 
 
@@ -86,6 +86,12 @@ def format_example(part: ast.expr) -> str:
 def test_path_or_command_stays_on_one_line(copied: str, ending: str) -> None:
     for lines in wrap_everywhere(f"the host's state is unknown, so use this: {copied}{ending}"):
         assert any(copied in line for line in lines), lines
+
+
+def test_any_program_is_recognized_after_the_place_to_run_it() -> None:
+    command = "tuned-adm profile throughput-performance network-latency virtual-guest"
+    for lines in wrap_everywhere(f"run as root on the host: {command}; then reboot it"):
+        assert any(command in line for line in lines), lines
 
 
 def test_no_command_in_the_source_is_split() -> None:
