@@ -154,16 +154,16 @@ def pillar(nodes: tuple[str, ...]) -> dict[str, Any]:
 def boundaries(node: str) -> dict[str, Trigger]:
     """Return a trigger for each step boundary of a control-plane node, in chronological order.
 
-    The runner's progress output shows its own steps. Jobs on the master's event bus show the steps
+    The runner's trace shows its own steps. Jobs on the master's event bus show the steps
     of the deployment, and etcd's member list shows the steps of the etcd role.
     """
     published, returned = moments.published, moments.returned
     runner = {
-        "looking": moments.progress(node, "check_ssh, preflight", "asking"),
+        "looking": moments.step(node, "check_ssh", "started"),
         "snapshot": Trigger(moments.RUNNER, r"\] cluster +.*: saving a snapshot of etcd "),
-        "register": moments.progress(node, "register", "started"),
-        "registered": moments.progress(node, "register", "done"),
-        "prepare": moments.progress(node, "prepare", "job"),
+        "register": moments.step(node, "register", "started"),
+        "registered": moments.step(node, "register", "done"),
+        "prepare": moments.step(node, "prepare", "job"),
     }
     preparation = {
         "key-accepted": moments.authenticated(node),
@@ -171,11 +171,11 @@ def boundaries(node: str) -> dict[str, Trigger]:
         "ca-told": published("saltutil.refresh_pillar", "bootstrap"),
         "role-prepared": published("state.sls", node, "metalk8s.roles.prepared"),
         "role-prepared-done": returned("state.sls", node, "metalk8s.roles.prepared"),
-        "prepared": moments.progress(node, "prepare", "done"),
+        "prepared": moments.step(node, "prepare", "done"),
     }
     deployment = {
-        "health": moments.progress(node, "health", "started"),
-        "deploy": moments.progress(node, "deploy", "job"),
+        "health": moments.step(node, "health", "started"),
+        "deploy": moments.step(node, "deploy", "job"),
         "role-etcd": published("state.sls", node, "metalk8s.roles.etcd"),
         "learner-added": moments.member(node, "learner"),
         "learner-started": moments.member(node, "started"),
@@ -187,10 +187,10 @@ def boundaries(node: str) -> dict[str, Trigger]:
         "proxies-done": returned("metalk8s_expand_host.apiserver_proxy", "bootstrap"),
     }
     completion = {
-        "deployed": moments.progress(node, "deploy", "done"),
-        "verify": moments.progress(node, "verify", "started"),
-        "verified": moments.progress(node, "verify", "done"),
-        "uncordoned": moments.progress(node, "uncordon", "done"),
+        "deployed": moments.step(node, "deploy", "done"),
+        "verify": moments.step(node, "verify", "started"),
+        "verified": moments.step(node, "verify", "done"),
+        "uncordoned": moments.step(node, "uncordon", "done"),
     }
     return {**runner, **preparation, **deployment, **completion}
 

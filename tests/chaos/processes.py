@@ -20,7 +20,7 @@ from typing import Any
 from tests.chaos import lab_hosts
 from tests.chaos.event_log import Board
 from tests.chaos.invariants import reason
-from tests.chaos.trigger import EVENT, event_line
+from tests.chaos.trigger import EVENT, TRACE, event_line
 
 # The runner leads its own session, so that the harness can kill or stop its process group. It is
 # not the child of nsenter, because nsenter would stop with it and not wake.
@@ -118,7 +118,7 @@ class Runner:
         self._board = board
         self._evidence = evidence
         command = ["salt-run", "--out=json", "metalk8s_expand.expand", *arguments]
-        wrapped_command = [*SESSION, "sh", "-c", START, "sh", self.mark, *command]
+        wrapped_command = [*SESSION, "sh", "-c", START, "sh", self.mark, "env", TRACE, *command]
         self.process = Process(
             lab_hosts.argv(lab_hosts.BOOTSTRAP, wrapped_command), self._out.append, self._told
         )

@@ -14,6 +14,9 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 RUNNER, EVENT, MEMBER, CLOCK = "runner", "event", "member", "clock"
+# With this in its environment, the runner prints the debug lines that ``step`` matches. ``-l debug``
+# would print them too, but Salt's own debug output would change the timing of the run.
+TRACE = "METALK8S_EXPAND_TRACE=1"
 
 
 @dataclass(frozen=True)
@@ -37,9 +40,12 @@ class Trigger:
         )
 
 
-def progress(node: str, step: str, what: str) -> Trigger:
-    """The runner prints a line: ``[  12.3 s] cp-1             register: started``."""
-    return Trigger(RUNNER, rf"\] {re.escape(node)} +{re.escape(step)}: {what}")
+def step(node: str, name: str, event: str) -> Trigger:
+    """The runner traces a step: ``step node=cp-1 name=register event=started``.
+
+    ``event`` is ``started``, ``done``, or ``job`` just before the step starts its orchestration.
+    """
+    return Trigger(RUNNER, rf"^step node={re.escape(node)} name={name} event={event}\b")
 
 
 def member(name: str, state: str) -> Trigger:

@@ -10,12 +10,22 @@ class FakeProgress:
 
     def __init__(self) -> None:
         self.lines: list[tuple[str, str, str]] = []
+        self.details: list[tuple[str, str, str]] = []
         self.events: list[tuple[Any, ...]] = []
 
     def __call__(
         self, node: str, step: str, message: str, *, is_step_boundary: bool = False
     ) -> None:
         self.lines.append((node, step, message))
+
+    def set_detail(self, node: str, step: str, detail: str) -> None:
+        self.details.append((node, step, detail))
+
+    def report_wait(self, node: str, step: str, reason: str, waited_s: float) -> None:
+        self.lines.append((node, step, f"{reason} ({waited_s:.0f} s so far)"))
+
+    def log_job(self, node: str, step: str, job: str) -> None:
+        """The step's event has the job ID too."""
 
     def step(
         self,

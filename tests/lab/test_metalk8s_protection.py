@@ -177,7 +177,7 @@ def test_retry_clears_the_stale_pod_and_survives_the_race_with_the_learner(imita
         code, report, process = retry.result()
 
     assert code == 0, json.dumps(report, indent=1)[-5000:] + process.stderr[-3000:]
-    assert process.stderr.count("deploy: job ") == 2, process.stderr
+    assert process.stderr.count("deploy: retrying, because the etcd member") == 1, process.stderr
     assert sorted(member["name"] for member in members()) == ["a-cp", "bootstrap"]
     assert list_learners() == []
     assert on("cp-1", "sh", "-c", "ls -d /var/lib/etcd/stale-*/member").stdout

@@ -19,9 +19,9 @@ from tests.chaos.trigger import RUNNER
 KIND = cases.NEWCOMER_CRASHED
 CASES = list(cases.named([f"{name}+{KIND}" for name in ("looking", "register", "deployed")]))
 SAID = {
-    "looking": "check_ssh, preflight: asking",
-    "register": "register: started",
-    "deployed": "deploy: done",
+    "looking": "name=check_ssh event=started",
+    "register": "name=register event=started",
+    "deployed": "name=deploy event=done seconds=4.0",
 }
 
 
@@ -35,7 +35,7 @@ class Expansion:
 
     def __init__(self, scene: Scene, source: str, boundaries: tuple[str, ...]) -> None:
         self.scene, self.source, self.killed, self.process = scene, source, False, self
-        self.lines = [f"[   0.1 s] cp-2             {SAID[name]}" for name in boundaries]
+        self.lines = [f"step node=cp-2 {SAID[name]}" for name in boundaries]
         self.told = 0
 
     def ended(self) -> bool:

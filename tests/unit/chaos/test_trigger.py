@@ -41,11 +41,11 @@ def sls(what: str, *mods: str, node: str = "cp-2") -> str | None:
 
 
 LINES = {
-    "looking": "[   1.2 s] cp-2             check_ssh, preflight: asking 10.200.0.12",
-    "snapshot": "[   1.9 s] cluster          snapshot: saving a snapshot of etcd member bootstrap to /var/lib/x",
-    "register": "[   3.4 s] cp-2             register: started",
-    "registered": "[   3.9 s] cp-2             register: done in 0.5 s",
-    "prepare": "[   4.2 s] cp-2             prepare: job 20261123010203",
+    "looking": "step node=cp-2 name=check_ssh event=started",
+    "snapshot": "[00:02] cluster  snapshot: saving a snapshot of etcd member bootstrap",
+    "register": "step node=cp-2 name=register event=started",
+    "registered": "step node=cp-2 name=register event=done seconds=0.5",
+    "prepare": "step node=cp-2 name=prepare event=job job=20261123010203",
     "key-accepted": event("salt/auth", act="accept", id="cp-2", result=True),
     "minion-started": event("salt/minion/cp-2/start", id="cp-2", data="Minion cp-2 started"),
     "ca-told": event(
@@ -53,9 +53,9 @@ LINES = {
     ),
     "role-prepared": sls("new", PREPARED),
     "role-prepared-done": sls("ret", PREPARED),
-    "prepared": "[  24.2 s] cp-2             prepare: done in 20.0 s",
-    "health": "[  24.3 s] cp-2             health: started",
-    "deploy": "[  24.4 s] cp-2             deploy: job 20261123010203",
+    "prepared": "step node=cp-2 name=prepare event=done seconds=20.0",
+    "health": "step node=cp-2 name=health event=started",
+    "deploy": "step node=cp-2 name=deploy event=job job=20261123010203",
     "role-etcd": sls("new", NODE, ETCD, "metalk8s.roles.master"),
     "learner-added": "cp-2 learner",
     "learner-started": "cp-2 started",
@@ -63,10 +63,10 @@ LINES = {
     "role-etcd-done": sls("ret", NODE, ETCD, "metalk8s.roles.master"),
     "proxies": event("salt/job/2026/new", fun=PROXY, minions=["bootstrap", "cp-1"], arg=[]),
     "proxies-done": event("salt/job/2026/ret/bootstrap", fun=PROXY, id="bootstrap", fun_args=[]),
-    "deployed": "[  44.2 s] cp-2             deploy: done in 40.0 s",
-    "verify": "[  44.2 s] cp-2             verify: started",
-    "verified": "[  45.2 s] cp-2             verify: done in 1.0 s",
-    "uncordoned": "[  45.9 s] cp-2             uncordon: done in 0.1 s",
+    "deployed": "step node=cp-2 name=deploy event=done seconds=40.0",
+    "verify": "step node=cp-2 name=verify event=started",
+    "verified": "step node=cp-2 name=verify event=done seconds=1.0",
+    "uncordoned": "step node=cp-2 name=uncordon event=done seconds=0.1",
 }
 
 

@@ -29,6 +29,7 @@ from metalk8s_expand.console.terminal import OperatorTerminal
 from metalk8s_expand.console.text import Block
 from metalk8s_expand.errors import SettingsError, StoppedError
 from metalk8s_expand.runs.progress import Progress
+from metalk8s_expand.salt_calls.terminal_logs import hide_routine_logs
 from metalk8s_expand.sanitize import escape_lines
 
 # What a runner function returns to Salt. The keys depend on the command.
@@ -59,6 +60,8 @@ class CommandContext:
 
     @classmethod
     def from_opts(cls, opts: Mapping[str, Any]) -> CommandContext:
+        if is_called_by_operator(opts):
+            hide_routine_logs()
         progress = Progress(opts, Clock())
         return cls(
             opts,

@@ -27,6 +27,7 @@ from metalk8s_expand.runs.journal_record import JournalRecord
 from metalk8s_expand.runs.lock import FOLLOW_HINT, Lock, acquire
 from metalk8s_expand.runs.lock_holder import describe_this_process
 from metalk8s_expand.runs.progress import Progress
+from metalk8s_expand.runs.wait_notice import WaitNotice
 
 log = logging.getLogger(__name__)
 
@@ -35,6 +36,8 @@ log = logging.getLogger(__name__)
 MAX_DECLARATION_AGE_S = 0.2
 # How long a job left by an earlier run may hold up the other nodes, counted from the job's start.
 BUSY_NODE_TIMEOUT_S = 600.0
+# The wait for the lock is announced at once, so its first reminder can come late.
+LOCK_REMINDER_S = 60.0
 
 
 @contextmanager
@@ -65,6 +68,7 @@ def exclusive_run(
     """
     verification.ensure_no_alarm(ctx.cluster.access())
     progress = ctx.progress
+    progress.align_names(nodes)
     started_at = ctx.clock.monotonic()
     stop_notice = _StopNotice(progress)
     with (
@@ -80,10 +84,15 @@ def exclusive_run(
         stop_notice.list_active_steps = lambda: [
             f"{step.step} of {name}" for name, step in journal.record.current_steps.items()
         ]
+
+        def tick() -> None:
+            # Any wait may outlast the Lease, and other processes should see what it is waiting for.
+            lock.tick()
+            journal.flush_if_due()
+
         run = RunContext(
             ctx.cluster,
-            # Renew the lock during every wait, since any of them may outlast the Lease.
-            TickingClock(ctx.clock, lock.tick),
+            TickingClock(ctx.clock, tick),
             progress,
             lock,
             journal,
@@ -203,8 +212,17 @@ def _acquire_lock(ctx: CommandContext, command: str, wait_s: float, signal: Sign
 
     Raises StoppedError if a signal arrives during the wait.
     """
+    notice = WaitNotice(ctx.progress, ctx.clock, "", "lock", LOCK_REMINDER_S)
+    reason = ""
 
-    def ensure_no_signal() -> None:
+    def announce_holder(holder: str) -> None:
+        nonlocal reason
+        reason = f"waiting for {holder}"
+        ctx.progress("", "lock", reason)
+
+    def tick() -> None:
+        if reason:
+            notice.update(reason)
         if signal.name:
             raise StoppedError(
                 f"the run was stopped while it waited for the lock ({signal.name}), so nothing was"
@@ -217,6 +235,6 @@ def _acquire_lock(ctx: CommandContext, command: str, wait_s: float, signal: Sign
         ctx.cluster.leases(),
         describe_this_process("", command),
         wait_s,
-        clock=TickingClock(ctx.clock, ensure_no_signal),
-        waiting=lambda holder: ctx.progress("", "lock", f"waiting for {holder}"),
+        clock=TickingClock(ctx.clock, tick),
+        waiting=announce_holder,
     )

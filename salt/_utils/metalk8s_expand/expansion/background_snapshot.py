@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Generator
+from contextlib import suppress
+from multiprocessing.connection import Connection, Pipe
 
 from metalk8s_expand.clients.child_process import ChildCall
 from metalk8s_expand.clients.clock import Clock
@@ -29,10 +31,24 @@ MIN_DATABASE_BYTES = 100 * 2**20
 class BackgroundSnapshot:
     """An etcd snapshot that a child process is taking while the run continues."""
 
-    def __init__(self, run: RunContext, child: ChildCall[SnapshotReport], timeout_s: float) -> None:
+    def __init__(
+        self,
+        run: RunContext,
+        child: ChildCall[SnapshotReport],
+        messages: Connection,
+        timeout_s: float,
+    ) -> None:
         self._run = run
         self._child = child
+        self._messages = messages
         self._deadline = run.clock.monotonic() + timeout_s
+
+    def report_progress(self) -> None:
+        """Print the progress messages that the child has sent since the last call."""
+        # The child closes the pipe when it exits.
+        with suppress(EOFError):
+            while self._messages.poll():
+                self._run.progress("", backup.STEP, self._messages.recv())
 
     def wait(self) -> Generator[None, None, SnapshotReport]:
         """Yield until the snapshot is saved, and return its details for the report.
@@ -48,10 +64,12 @@ class BackgroundSnapshot:
                     hint=f"check its file systems, or raise {backup.PILLAR_PATH}:timeout_s",
                 )
             yield None
+        self.report_progress()
         return self._child.result()
 
     def cancel(self) -> None:
         self._child.cancel()
+        self._messages.close()
 
 
 def start(run: RunContext, settings: Settings, plan: Plan) -> BackgroundSnapshot | None:
@@ -75,9 +93,18 @@ def start(run: RunContext, settings: Settings, plan: Plan) -> BackgroundSnapshot
     raise_if_error(backup.predict_failure(policy, members))
     size_text = snapshot_policy.format_size(size)
     run.progress("", backup.STEP, f"saving a snapshot of etcd ({size_text}) in the background")
+    # Only the parent process may write to the terminal and the journal.
+    receiver, sender = Pipe(duplex=False)
+
+    def send_progress(node: str, step: str, message: str) -> None:
+        sender.send(message)
+
     # Use a plain clock: the run's clock renews the lock, which only the parent process may do.
-    child = ChildCall(lambda: backup.take_snapshot(etcd, policy, run.progress.run, Clock()))
-    return BackgroundSnapshot(run, child, policy.timeout_s + backup.COPY_TIMEOUT_S)
+    with sender:
+        child = ChildCall(
+            lambda: backup.take_snapshot(etcd, policy, run.progress.run, Clock(), send_progress)
+        )
+    return BackgroundSnapshot(run, child, receiver, policy.timeout_s + backup.COPY_TIMEOUT_S)
 
 
 def _has_independent_work(plan: Plan) -> bool:

@@ -15,6 +15,7 @@ from metalk8s_expand.nodes.spec import NodeSpec
 from metalk8s_expand.problems import label_with_node
 from metalk8s_expand.runs.operation import Task
 from metalk8s_expand.runs.steps import StepName
+from metalk8s_expand.runs.wait_notice import WaitNotice
 
 # The kubelet waits up to five minutes before it restarts a crash-looping Pod.
 VERIFY_TIMEOUT_S = 420.0
@@ -33,12 +34,16 @@ def verify_node(expansion: Expansion, node: NodeSpec) -> Task:
     The controller manager is not checked, because MetalK8s's deployment may just have killed it.
     The run waits for it once, at the end, so that it does not hold up the next node.
     """
+    run = expansion.run
     node_plan = expansion.plans[node.name]
+    notice = WaitNotice(run.progress, run.clock, node.name, StepName.VERIFY)
     if VERIFY_DAEMON_SETS in node_plan.adjustments.deferred_work:
-        yield from expansion.deferred_work.verify_daemon_sets(node.name)
+        for pause in expansion.deferred_work.verify_daemon_sets(node.name):
+            notice.update("waiting for the node's DaemonSet Pods")
+            yield pause
     checks_pod_network = expansion.monitors_pod_network and node_plan.has_step(StepName.DEPLOY)
     if checks_pod_network:
-        yield from _wait_for_pod_network(expansion, node)
+        yield from _wait_for_pod_network(expansion, node, notice)
 
     def find_problems() -> list[str]:
         access = expansion.run.cluster.access()
@@ -55,7 +60,7 @@ def verify_node(expansion: Expansion, node: NodeSpec) -> Task:
         error=DeployError,
         code="node-unhealthy",
     )
-    yield from poll_problems(wait, find_problems, expansion.run.clock)
+    yield from poll_problems(wait, notice.watch(find_problems), run.clock)
     if checks_pod_network and not _has_pod_network_report(expansion, node):
         message = (
             "cannot verify that it reaches the Pods of the other nodes, because"
@@ -64,7 +69,7 @@ def verify_node(expansion: Expansion, node: NodeSpec) -> Task:
         expansion.notes.append(label_with_node("pod-network-unverified", node.name, message))
 
 
-def _wait_for_pod_network(expansion: Expansion, node: NodeSpec) -> Task:
+def _wait_for_pod_network(expansion: Expansion, node: NodeSpec, notice: WaitNotice) -> Task:
     """Wait until the node reports a working Pod network. Raise DeployError if it stays broken."""
 
     def find_problems() -> list[str]:
@@ -83,7 +88,7 @@ def _wait_for_pod_network(expansion: Expansion, node: NodeSpec) -> Task:
         code="pod-network-unavailable",
     )
     try:
-        yield from poll_problems(wait, find_problems, expansion.run.clock)
+        yield from poll_problems(wait, notice.watch(find_problems), expansion.run.clock)
     except DeployError:
         # If the node has not reported at all, continue: the other checks may reveal why.
         if _has_pod_network_report(expansion, node):

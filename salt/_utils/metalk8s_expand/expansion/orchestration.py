@@ -22,6 +22,7 @@ from metalk8s_expand.errors import (
 )
 from metalk8s_expand.expansion.adjustments.learners import REGISTRATION_TIMEOUT_S
 from metalk8s_expand.expansion.adjustments.rules import REGISTER_ETCD_STATE
+from metalk8s_expand.expansion.job_activity import JobActivity
 from metalk8s_expand.expansion.operation import MINION_LOG, Expansion, ensure_not_terminating
 from metalk8s_expand.nodes import termination
 from metalk8s_expand.nodes.spec import NodeSpec
@@ -43,8 +44,6 @@ CONFLICTING_JOB_PATTERN = re.compile(
     r'on (?P<minion>\S+): The function "(?P<function>state\.\w+)" is running as PID \d+ and was'
     r" started at .*? with jid (?P<job>\d+)"
 )
-# How long a state runs before the first reminder that it is still running.
-FIRST_REMINDER_S = 60.0
 
 
 @dataclass(frozen=True)
@@ -81,7 +80,7 @@ def run_orchestration(
         ):
             has_retried_for_learner = True
             run.ensure_step_can_start(step)
-            run.progress(node.name, step, "MetalK8s ran into the etcd learner, so it runs again")
+            run.progress(node.name, step, "retrying, because the etcd member was still a learner")
             continue
         problems = orchestration_result.find_problems(result)
         log.debug("node %s: job %s returned with %d problems", node.name, job, len(problems))
@@ -117,7 +116,7 @@ def _start_job(
     run = expansion.run
     start_time = run.clock.monotonic()
     job = expansion.orchestrations.generate_job_id()
-    run.progress(node.name, step, f"job {job}")
+    run.progress.log_job(node.name, step, job)
     # Record the job first, because it may be running even if starting it raises an error.
     run.journal.job_started(node.name, job)
     expansion.jobs[node.name, step] = job
@@ -132,28 +131,13 @@ def _start_job(
 def _wait_for_result(
     expansion: Expansion, node: NodeSpec, step: str, sls: str, deadline: float
 ) -> Generator[object, None, object]:
-    """Wait for the step's job to return, and print each state as it starts.
-
-    A highstate takes minutes on a slow host, so a long-running state is printed again at doubling
-    intervals.
-    """
-    run = expansion.run
+    """Wait for the step's job to return, and report what it is doing meanwhile."""
     job = expansion.jobs[node.name, step]
-    current_state = None
-    state_start_time = run.clock.monotonic()
-    next_reminder_s = FIRST_REMINDER_S
+    activity = JobActivity(expansion.run, node, step)
     try:
         while (result := expansion.orchestrations.result(job)) is None:
             _ensure_job_is_running(expansion, node, sls, job, deadline)
-            for state in expansion.orchestrations.pop_started_states(job):
-                current_state = state
-                state_start_time = run.clock.monotonic()
-                next_reminder_s = FIRST_REMINDER_S
-                run.progress(node.name, step, f"runs {state}")
-            elapsed = run.clock.monotonic() - state_start_time
-            if current_state and elapsed > next_reminder_s:
-                next_reminder_s *= 2
-                run.progress(node.name, step, f"runs {current_state} for {elapsed / 60:.0f} min")
+            activity.update(expansion.orchestrations.pop_started_states(job))
             yield None
     finally:
         expansion.orchestrations.forget_states(job)
@@ -236,7 +220,7 @@ def _wait_for_conflicting_job(
         description = running_jobs.get(conflict.job, description)
         if description != printed_description:
             printed_description = description
-            run.progress(node.name, step, f"waits for {description}; this run did not start it")
+            run.progress(node.name, step, f"waiting for {description}; this run did not start it")
         run.ensure_step_can_start(step)
         if run.clock.monotonic() > deadline:
             raise LockedError(

@@ -95,6 +95,8 @@ def schedule(
             # out, its Salt job keeps running and still waits for the promotion.
             for learner in expansion.learners.values():
                 learner.promote_if_ready()
+            if expansion.background_snapshot:
+                expansion.background_snapshot.report_progress()
             expansion.run.journal.flush_if_due()
             # Once repeated failures have stopped the deployments, the queued nodes are only marked
             # as skipped, which needs no pause.
@@ -212,8 +214,8 @@ def prepare_control_plane_node(
     try:
         yield from run_node(expansion, node_plan.node, early_steps, is_final=False)
         if name not in expansion.errors:
-            expansion.run.progress(
-                name, StepName.PREPARE, "the host is prepared and waits for its turn"
+            expansion.run.progress.set_detail(
+                name, StepName.PREPARE, "prepared; waiting for its turn to join"
             )
     finally:
         # ``run_control_plane`` waits for this without a timeout.
@@ -261,6 +263,7 @@ def run_node(
     if name not in expansion.errors:
         if is_final:
             expansion.finished.add(name)
+            expansion.announce_success(name, "ready")
             expansion.run.journal.node_finished(name)
         return
     try:

@@ -25,6 +25,7 @@ from metalk8s_expand.preflight import cluster_checks
 from metalk8s_expand.registration import node_registration
 from metalk8s_expand.runs.operation import Task
 from metalk8s_expand.runs.steps import StepName
+from metalk8s_expand.runs.wait_notice import WaitNotice
 
 # How long to wait for the control plane to become healthy.
 HEALTH_TIMEOUT_S = 120.0
@@ -39,10 +40,12 @@ def wait_for_control_plane(expansion: Expansion, node: NodeSpec) -> Task:
     healthy, and etcd must be able to add or restart the node's member without losing its quorum.
     """
     ensure_not_terminating(expansion, node, "add")
-    cluster = expansion.run.cluster
+    run = expansion.run
+    cluster = run.cluster
     node_plan = expansion.plans[node.name]
     needs_snapshot = expansion.snapshot is None and node_plan.has_step(StepName.DEPLOY)
     if expansion.background_snapshot and needs_snapshot:
+        run.progress.set_detail(node.name, StepName.HEALTH, "waiting for the etcd snapshot")
         expansion.snapshot = yield from expansion.background_snapshot.wait()
 
     def find_problems() -> list[str]:
@@ -57,7 +60,8 @@ def wait_for_control_plane(expansion: Expansion, node: NodeSpec) -> Task:
         error=QuorumError,
         code="control-plane-unhealthy",
     )
-    yield from poll_problems(wait, find_problems, expansion.run.clock)
+    notice = WaitNotice(run.progress, run.clock, node.name, StepName.HEALTH)
+    yield from poll_problems(wait, notice.watch(find_problems), run.clock)
 
 
 def register_node(expansion: Expansion, node: NodeSpec) -> None:
@@ -80,11 +84,13 @@ def reconnect_minion(expansion: Expansion, node: NodeSpec) -> Task:
     access = roster.build_settings(cluster.opts, expansion.settings)
     [target] = roster.build_ssh_targets([node], access)
     attempts = minion_key.reconnect(cluster.keys(), cluster.minions(), target, run.clock)
+    notice = WaitNotice(run.progress, run.clock, node.name, StepName.RECONNECT)
     while True:
         # An attempt blocks for half a minute if the host accepts the connection but then hangs.
         with run.lock.renewing(SSH_CALL_TIMEOUT_S):
             if next(attempts, None) is None:
                 return
+        notice.update("waiting for the minion to respond")
         yield None
 
 

@@ -23,7 +23,7 @@ from metalk8s_expand.cluster import roster
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.config.check_names import CheckName
 from metalk8s_expand.config.settings import Settings
-from metalk8s_expand.console.grouping import MAX_UNGROUPED
+from metalk8s_expand.console.formatting import format_count
 from metalk8s_expand.console.names import format_names
 from metalk8s_expand.errors import UnreachableError
 from metalk8s_expand.nodes.spec import NodeSpec
@@ -36,7 +36,7 @@ from metalk8s_expand.preflight.facts_request import FactsRequest, HostReadOverri
 from metalk8s_expand.preflight.findings import PreflightResult
 from metalk8s_expand.preflight.peer_ports import PeerConnectivity, probe_peer_ports
 from metalk8s_expand.remote import host_facts
-from metalk8s_expand.runs.steps import HOST_CHECKS
+from metalk8s_expand.runs.steps import StepName
 
 log = logging.getLogger(__name__)
 
@@ -54,13 +54,12 @@ class _FactsResponse:
 
 
 def announce_hosts(progress: ProgressCallback, nodes: Sequence[NodeSpec]) -> None:
-    """Tell the operator which hosts are about to be checked: one per line, or as a summary."""
-    if len(nodes) > MAX_UNGROUPED:
-        names = format_names([node.name for node in nodes])
-        progress("", HOST_CHECKS, f"asking {len(nodes)} hosts: {names}")
+    """Tell the operator, in one line, which hosts are about to be checked."""
+    if not nodes:
         return
-    for node in nodes:
-        progress(node.name, HOST_CHECKS, f"asking {node.ssh.host}")
+    names = format_names([node.name for node in nodes])
+    hosts = format_count(len(nodes), "host")
+    progress("", StepName.PREFLIGHT, f"checking {hosts} over SSH: {names}")
 
 
 def run_host_preflight(

@@ -124,8 +124,14 @@ class RunContext:
         """
         with self.interruptible(settings.etcd_snapshot.timeout_s + COPY_TIMEOUT_S):
             return etcd_snapshot.take_etcd_snapshot(
-                self.cluster, settings, self.progress.run, self.clock, self.progress
+                self.cluster, settings, self.progress.run, self.clock, self._report_snapshot
             )
+
+    def _report_snapshot(self, node: str, step: str, message: str) -> None:
+        self.progress(node, step, message)
+        # A download never sleeps, so the clock neither redraws the display nor writes the journal.
+        self.progress.tick()
+        self.journal.flush_if_due()
 
     def update_metalk8s_proxies(self, failed: Collection[str] = ()) -> list[str]:
         """Update the API proxy on each MetalK8s node so that it lists every API server.

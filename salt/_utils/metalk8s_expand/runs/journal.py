@@ -86,11 +86,11 @@ class JournalWriter:
 
         A failure is only logged, and a later call tries again.
         """
-        if self._has_pending_changes and self._is_write_due():
+        if self._has_pending_changes and self._has_interval_passed():
             try:
                 self._write()
             except ExpandError as error:
-                log.info("cannot update the journal, will retry: %s", error.message)
+                log.debug("cannot update the journal, will retry: %s", error.message)
 
     def reset(self, busy: Collection[str] = ()) -> None:
         """Delete from the journal the steps that earlier runs left in progress.
@@ -169,8 +169,9 @@ class JournalWriter:
         self._write_or_batch(self.try_save)
 
     def log_line(self, line: LogLine) -> None:
-        """Add a line of progress output to the journal, in memory until the next write."""
+        """Add a line of progress output to the journal. ``flush_if_due`` writes it."""
         self.record = self.record.log_line(line)
+        self._has_pending_changes = True
 
     def close(self, outcome: str) -> None:
         """Record that the run has ended, and how."""
@@ -201,8 +202,9 @@ class JournalWriter:
             write()
 
     def _is_write_due(self) -> bool:
-        if not self._is_batching:
-            return True
+        return not self._is_batching or self._has_interval_passed()
+
+    def _has_interval_passed(self) -> bool:
         return self._clock.monotonic() - self._last_write_at >= UPDATE_INTERVAL_S
 
     def _write(self) -> None:

@@ -30,15 +30,18 @@ from metalk8s_expand.sanitize import escape_control_chars
 REDRAW_INTERVAL_S = 0.2
 # The text to show next to a step until the step reports a progress message.
 DEFAULT_DETAILS: Mapping[str, str] = {
-    StepName.CHECK_SSH: "waiting for the SSH connection",
+    StepName.CHECK_SSH: "checking the host over SSH",
     StepName.PREFLIGHT: "collecting host facts",
     StepName.RECONNECT: "waiting for the minion to respond",
-    StepName.PREPARE: "waiting for the orchestration",
+    StepName.PREPARE: "starting the orchestration",
     StepName.HEALTH: "waiting for a healthy control plane",
-    StepName.DEPLOY: "waiting for the orchestration",
-    StepName.VERIFY: "waiting for the node to match its declaration",
+    StepName.DEPLOY: "starting the orchestration",
+    StepName.VERIFY: "checking the node's health",
     StepName.LEAVE_REGISTRY: "waiting for the registry agent to release its archives",
-    StepName.DRAIN: "waiting for Pods to be evicted",
+    StepName.DRAIN: "evicting Pods",
+    StepName.API_SERVER: "stopping the API server",
+    StepName.MEMBER: "removing the etcd member",
+    StepName.RETIRE: "stopping services and wiping the host",
 }
 
 
@@ -88,6 +91,9 @@ class LiveDisplay:
         """
         self._details.pop(node, None)
         self._announced_steps[node] = StepInProgress(step, now)
+        if len(self._announced_steps) == 1:
+            # The step may block for minutes, so the frame before it must not be skipped.
+            self._last_draw_at = -math.inf
 
     def end_step(self, node: str) -> None:
         """Forget the step that was passed to ``start_step`` for this node.
@@ -143,11 +149,8 @@ class LiveDisplay:
             self._finished[name] = FinishedNode(name, 0.0, escape_control_chars(reason))
 
     def _build_view(self, record: JournalRecord, now: float) -> LiveView:
-        steps = dict(record.current_steps)
-        for name, step in self._announced_steps.items():
-            if name not in record.nodes:
-                steps[name] = step
-
+        # A step is announced before the journal records it.
+        steps = {**record.current_steps, **self._announced_steps}
         active = []
         for name, step in steps.items():
             detail = self._details.get(name) or DEFAULT_DETAILS.get(step.step, "")

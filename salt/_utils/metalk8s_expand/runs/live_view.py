@@ -8,16 +8,23 @@ A run is one execution of a command that adds or removes nodes.
 
 from __future__ import annotations
 
+import textwrap
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from metalk8s_expand.console.formatting import format_count, format_duration
+from metalk8s_expand.console.formatting import format_count
+from metalk8s_expand.runs.log_lines import format_timer
 
 # Nobody can read more lines than this while they keep changing.
 MAX_LINES = 60
 # Smaller terminals get plain progress lines instead.
 MIN_WIDTH = 40
 MIN_HEIGHT = 6
+# A message that does not fit beside its step gets up to this many lines below it, if there is room.
+MAX_DETAIL_LINES = 3
+DETAIL_INDENT = "  "
+DONE = "done"
+FAILED = "FAILED"
 
 GREEN = "\x1b[32m"
 RED = "\x1b[31m"
@@ -75,36 +82,87 @@ def render_live_view(view: LiveView, width: int, height: int, color: bool) -> li
     # Two lines are reserved for the counts of hidden nodes.
     finished = _select_finished_nodes(view.ended, node_line_count - len(active) - 2)
 
-    names = [node.name for node in active] + [node.name for node in finished]
-    name_width = min(max(map(len, names), default=0), width // 3)
-    lines = []
-
-    def add_line(text: str, style: str = "") -> None:
-        # Leave the last column empty, so that no terminal wraps the line.
-        text = _truncate(text, width - 1)
-        if color and style:
-            text = f"{style}{text}{RESET}"
-        lines.append(text)
-
-    def add_node_line(name: str, text: str, style: str = "") -> None:
-        add_line(f"{_truncate(name, name_width).ljust(name_width)}  {text}", style)
-
+    rows = [*map(_build_finished_row, finished), *map(_build_active_row, active)]
+    # Leave the last column empty, so that no terminal wraps a line.
+    width -= 1
+    header = []
     hidden_count = view.finished - len(finished)
     if finished and hidden_count > 0:
-        add_line(f"{format_count(hidden_count, 'more node is', 'more nodes are')} finished")
-    for finished_node in finished:
-        if finished_node.failure:
-            add_node_line(finished_node.name, f"FAILED: {finished_node.failure}", RED)
-        else:
-            duration = format_duration(round(finished_node.seconds))
-            add_node_line(finished_node.name, f"done in {duration}", GREEN)
-    for node in active:
-        detail = f": {node.detail}" if node.detail else ""
-        add_node_line(node.name, f"{node.step} {format_duration(round(node.seconds))}{detail}")
+        header.append(f"{format_count(hidden_count, 'more node is', 'more nodes are')} finished")
+    footer = []
     if len(view.active) > len(active):
-        add_line(f"{len(view.active) - len(active)} more nodes are in progress")
-    add_line(_format_total(view), BOLD)
+        footer.append(f"{len(view.active) - len(active)} more nodes are in progress")
+    spare_line_count = node_line_count - len(header) - len(rows) - len(footer)
+
+    lines = [(text, "") for text in header]
+    lines += _format_rows(rows, width, spare_line_count)
+    lines += [(text, "") for text in footer]
+    lines.append((_format_total(view, width), BOLD))
+    return [
+        f"{style}{_truncate(text, width)}{RESET}" if color and style else _truncate(text, width)
+        for text, style in lines
+    ]
+
+
+@dataclass(frozen=True)
+class _Row:
+    """The columns of one node, and its color."""
+
+    name: str
+    status: str
+    timer: str
+    detail: str
+    style: str = ""
+
+
+def _build_finished_row(node: FinishedNode) -> _Row:
+    if node.failure:
+        return _Row(node.name, FAILED, "", node.failure, RED)
+    return _Row(node.name, DONE, format_timer(node.seconds), "", GREEN)
+
+
+def _build_active_row(node: ActiveNode) -> _Row:
+    return _Row(node.name, node.step, format_timer(node.seconds), node.detail)
+
+
+def _format_rows(rows: Sequence[_Row], width: int, spare_line_count: int) -> list[tuple[str, str]]:
+    """Align the rows in columns, and return each line with its color."""
+    status_width = max((len(row.status) for row in rows), default=0)
+    timer_width = max((len(row.timer) for row in rows), default=0)
+    name_width = max((len(row.name) for row in rows), default=0)
+    name_width = min(name_width, width // 2, width - status_width - timer_width - 4)
+    lines = []
+    for row in rows:
+        name = _shorten_name(row.name, name_width)
+        columns = f"{name:<{name_width}}  {row.status:<{status_width}}  {row.timer:>{timer_width}}"
+        text = f"{columns}  {row.detail}".rstrip()
+        below = _wrap_detail(row.detail, width) if len(text) > width else []
+        if below and len(below) <= spare_line_count:
+            spare_line_count -= len(below)
+            lines += [(line, row.style) for line in (columns.rstrip(), *below)]
+        else:
+            lines.append((text, row.style))
     return lines
+
+
+def _wrap_detail(detail: str, width: int) -> list[str]:
+    return textwrap.wrap(
+        detail,
+        width,
+        initial_indent=DETAIL_INDENT,
+        subsequent_indent=DETAIL_INDENT,
+        break_on_hyphens=False,
+        max_lines=MAX_DETAIL_LINES,
+        placeholder="…",
+    )
+
+
+def _shorten_name(name: str, width: int) -> str:
+    """Cut out the middle of a long name, because names tend to differ at one of their ends."""
+    if len(name) <= width:
+        return name
+    tail_length = width // 2
+    return f"{name[: width - tail_length - 1]}…{name[len(name) - tail_length :]}"
 
 
 def _select_finished_nodes(nodes: Sequence[FinishedNode], limit: int) -> list[FinishedNode]:
@@ -116,17 +174,21 @@ def _select_finished_nodes(nodes: Sequence[FinishedNode], limit: int) -> list[Fi
     return [node for node in nodes if node.name in selected_names]
 
 
-def _format_total(view: LiveView) -> str:
-    of_total = f" of {view.total}" if view.total else ""
-    parts = [f"{view.finished}{of_total} nodes finished"]
+def _format_total(view: LiveView, width: int) -> str:
+    """Format the last line, leaving out the least important counts if they do not fit."""
+    finished = format_count(view.finished, "node")
+    if view.total:
+        finished = f"{view.finished}/{view.total}"
+    parts = [f"[{format_timer(view.elapsed)}] {finished} finished"]
     if view.failed:
-        parts.append(f"{view.failed} FAILED")
+        parts.append(f"{view.failed} {FAILED}")
     if view.active:
         parts.append(f"{len(view.active)} in progress")
     waiting = view.total - view.finished - len(view.active)
     if view.total and waiting > 0:
         parts.append(f"{waiting} waiting")
-    parts.append(format_duration(round(view.elapsed)))
+    while len(parts) > 1 and len(", ".join(parts)) > width:
+        parts.pop()
     return ", ".join(parts)
 
 

@@ -167,6 +167,8 @@ class Lock:
         self._renewed_at = renewed_at
         self._last_attempt_at = renewed_at
         self._renewal_error: ExpandError | None = None
+        # Whether the operator has been warned since the last successful renewal.
+        self._has_warned = False
         # Why the lock was lost. Once set, it is never cleared.
         self._lost_reason: str | None = None
         self._mutex = threading.Lock()
@@ -274,14 +276,28 @@ class Lock:
                 self._mark_lost(error.message)
             except ExpandError as error:
                 # API servers and their proxy restart while nodes are added, so try again later.
-                is_late = age_s > self._lease.duration / 2
-                level = logging.WARNING if is_late else logging.INFO
-                log.log(level, "the lock was not renewed: %s", error.message)
+                self._log_failed_renewal(error, age_s)
                 self._renewal_error = error
             else:
+                if self._has_warned:
+                    log.info("the lock is renewed again")
+                self._has_warned = False
                 self._renewed_at = now
                 self._renewal_error = None
             self._mark_lost_if_expired()
+
+    def _log_failed_renewal(self, error: ExpandError, age_s: float) -> None:
+        """Warn once per outage, when half of the Lease's duration has passed."""
+        if self._has_warned or age_s <= self._lease.duration / 2:
+            log.debug("the lock was not renewed: %s", error.message)
+            return
+        self._has_warned = True
+        log.warning(
+            "the lock was not renewed for %.0f s, and the run stops if that reaches %.0f s: %s",
+            age_s,
+            self._lease.duration * lock_rules.SAFE_DURATION_FRACTION,
+            error.message,
+        )
 
     def _mark_lost_if_expired(self) -> None:
         """Mark the lock as lost if, by this process's clock, the Lease was not renewed in time.

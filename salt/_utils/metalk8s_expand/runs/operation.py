@@ -16,6 +16,7 @@ from metalk8s_expand.config.settings import Settings
 from metalk8s_expand.errors import INTERNAL_HINT, DeployError, ExpandError, StoppedError
 from metalk8s_expand.hints import format_command
 from metalk8s_expand.problems import Problem
+from metalk8s_expand.runs import step_messages
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.events import StepState
 from metalk8s_expand.runs.reports.report import NodeReport, Report, StepResult, build_skip_note
@@ -67,6 +68,8 @@ class Operation:
     notes: list[str] = field(default_factory=list)
     # The report's entry for the etcd snapshot taken before the first membership change.
     snapshot: Mapping[str, Any] | None = None
+    # When each node started its first step, by the monotonic clock.
+    _start_times: dict[str, float] = field(default_factory=dict, init=False)
 
     def run_steps(self, node: str, steps: Iterable[Step], *args: object) -> Task:
         """Run a node's steps in order. If one fails, record the error and skip the rest.
@@ -85,15 +88,17 @@ class Operation:
         """Run one step of a node by calling ``work``, and add its result to ``self.steps``.
 
         Its start is recorded in the journal (the ConfigMap that tracks the run's progress). Its
-        start and end are also printed and sent on Salt's event bus. An exception from ``work`` is
-        re-raised.
+        start and end are sent on Salt's event bus, and printed if ``step_messages`` has a line for
+        them. An exception from ``work`` is re-raised.
         """
         step = definition.name.value
         clock = self.run.clock
         progress = self.run.progress
         started_at = clock.now()
         started_monotonic = clock.monotonic()
-        progress(node, step, "started", is_step_boundary=True)
+        self._start_times.setdefault(node, started_monotonic)
+        if message := step_messages.START_MESSAGES.get(step):
+            progress(node, step, message, is_step_boundary=True)
         progress.step(node, step, StepState.STARTED)
         try:
             self.run.journal.step_started(node, step, disables_node=definition.disables_node)
@@ -105,18 +110,24 @@ class Operation:
         except Exception as error:
             elapsed = clock.monotonic() - started_monotonic
             self.record(node, StepResult(step, started_at, elapsed, ok=False))
-            verb = "stopped" if isinstance(error, StoppedError) else "FAILED"
-            progress(node, step, f"{verb} after {elapsed:.1f} s", is_step_boundary=True)
+            progress(node, step, step_messages.describe_failure(error, elapsed))
             progress.step(node, step, StepState.FAILED, elapsed, self.jobs.get((node, step)), error)
             raise
 
         elapsed = clock.monotonic() - started_monotonic
         self.record(node, StepResult(step, started_at, elapsed, ok=True, detail=detail or ""))
-        message = f"done in {elapsed:.1f} s"
         if detail:
-            message += f": {detail}"
-        progress(node, step, message, is_step_boundary=True)
+            log.debug("node %s: result of %s: %r", node, step, detail)
+        if message := step_messages.describe_success(step, detail or "", elapsed):
+            progress(node, step, message)
         progress.step(node, step, StepState.DONE, elapsed, self.jobs.get((node, step)))
+
+    def announce_success(self, node: str, message: str) -> None:
+        """Print the last line about a node, with the time since its first step."""
+        now = self.run.clock.monotonic()
+        elapsed = now - self._start_times.pop(node, now)
+        message = step_messages.append_duration(message, elapsed)
+        self.run.progress(node, "", message, is_step_boundary=True)
 
     def record(self, node: str, step: StepResult) -> None:
         """Add a finished step to a node's results."""

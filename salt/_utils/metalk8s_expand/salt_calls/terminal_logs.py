@@ -5,6 +5,15 @@ import sys
 from contextlib import contextmanager
 from typing import Any, Iterator, Mapping, TextIO
 
+from metalk8s_expand.salt_calls.dispatch import runs_in_salt
+
+# What Salt logs at the info level, MetalK8s's default, in the normal course of our commands.
+ROUTINE_MESSAGES = (
+    ("salt.client.mixins", "Runner completed: %s"),
+    ("salt.crypt", "Rotating AES key"),
+    ("salt.crypt", "AES key rotation already requested"),
+)
+
 
 def is_salt_run(opts: Mapping[str, Any]) -> bool:
     """Return whether Salt's process is the ``salt-run`` command, rather than a daemon or a job."""
@@ -33,6 +42,22 @@ def hide_logs_from_terminal(opts: Mapping[str, Any]) -> Iterator[None]:
     finally:
         for handler in terminal_handlers:
             handler.removeFilter(_reject_all)
+
+
+@runs_in_salt
+def hide_routine_logs() -> None:
+    """Keep Salt's routine messages off the terminal, unless it shows debug messages.
+
+    This lasts until the process exits, because Salt logs one of them after the runner has returned.
+    """
+    for handler in logging.getLogger().handlers:
+        if logs_to_terminal(handler) and handler.level > logging.DEBUG:
+            # Adding the same filter twice has no effect.
+            handler.addFilter(_reject_routine)
+
+
+def _reject_routine(record: logging.LogRecord) -> bool:
+    return (record.name, record.msg) not in ROUTINE_MESSAGES
 
 
 def _reject_all(record: logging.LogRecord) -> bool:

@@ -10,7 +10,7 @@ import mock
 import pytest
 
 from metalk8s_expand.console.salt_output import RESOURCE_WARNINGS, hide_resource_warnings
-from metalk8s_expand.salt_calls.terminal_logs import hide_logs_from_terminal
+from metalk8s_expand.salt_calls.terminal_logs import hide_logs_from_terminal, hide_routine_logs
 
 SALT_RUN = {"__cli": "salt-run"}
 log = logging.getLogger("metalk8s_expand.test")
@@ -36,6 +36,27 @@ def test_result_is_printed_on_terminal_once(
         assert printed == ([] if opts else ["no quorum"]) + ["another line"]
         logged = [record.message for record in caplog.records if record.name == log.name]
         assert logged == ["no quorum", "another line"]
+
+
+@pytest.mark.parametrize(("level", "hidden"), [(logging.INFO, True), (logging.DEBUG, False)])
+def test_routine_messages_of_salt_need_the_debug_level(
+    caplog: pytest.LogCaptureFixture, level: int, hidden: bool
+) -> None:
+    caplog.set_level(logging.INFO)
+    terminal = io.StringIO()
+    handler = logging.StreamHandler(terminal)
+    handler.setLevel(level)
+    logging.getLogger().addHandler(handler)
+    try:
+        with mock.patch.object(sys, "stderr", terminal):
+            hide_routine_logs()
+        logging.getLogger("salt.client.mixins").info("Runner completed: %s", 42)
+        logging.getLogger("salt.crypt").info("another line")
+    finally:
+        logging.getLogger().removeHandler(handler)
+    assert ("Runner completed" not in terminal.getvalue()) is hidden
+    assert "another line" in terminal.getvalue()
+    assert "Runner completed: 42" in caplog.messages, "the log file keeps it"
 
 
 def test_only_resource_warnings_of_salt_run_are_hidden(

@@ -21,6 +21,8 @@ from metalk8s_expand.etcd.snapshots import backup as snapshots_backup
 from metalk8s_expand.etcd.snapshots.snapshot_policy import SnapshotSettings
 from metalk8s_expand.expansion.plan import adds_etcd_member
 from metalk8s_expand.expansion.plan_builder import build_plan
+from metalk8s_expand.runs.progress import Progress
+from tests.chaos import cases, trigger
 from tests.fakes.clock import FakeClock
 
 NODES = {
@@ -149,6 +151,40 @@ def test_every_failed_voter_is_named_with_a_hint(tmp_path: Any) -> None:
                 )
             assert [str(item).split(" ")[0] for item in caught.value.problems] == ["cp-1", "cp-2"]
             assert "metalk8s_expand:etcd_snapshot:enabled" in (caught.value.hint or "")
+
+
+def test_slow_download_reports_its_progress(tmp_path: Any, capsys: Any) -> None:
+    clock = FakeClock()
+    size = 4 * 2**20
+
+    def download(*arguments: Any) -> Iterator[bytes]:
+        for _ in range(8):
+            clock.sleep(5)
+            yield bytes(size // 8)
+
+    with (
+        mock.patch.object(snapshots_backup.snapshot_policy, "SPARE_BYTES", 0),
+        mock.patch.object(Etcd, "wait_until_caught_up"),
+        mock.patch.object(snapshots_backup.grpc_download, "download", download),
+        mock.patch.object(snapshots_backup, "verify_snapshot", return_value=mock.Mock(size=size)),
+    ):
+        report = snapshots_backup.take_snapshot(
+            StaticEtcd(voter(1, db_size=size)),
+            SnapshotSettings(directory=str(tmp_path / "s")),
+            "r1",
+            clock,
+            Progress({"__cli": "salt-run"}, clock),
+        )
+    lines = capsys.readouterr().err.splitlines()
+    assert lines == [
+        "[00:00] cluster  snapshot: saving a snapshot of etcd member cp-1",
+        "[00:15] cluster  snapshot: downloaded 37% (1.5 MiB of 4.0 MiB)",
+        "[00:30] cluster  snapshot: downloaded 75% (3.0 MiB of 4.0 MiB)",
+        "[00:40] cluster  snapshot: downloaded; verifying the file",
+        f"[00:40] cluster  snapshot: saved 4.0 MiB to {report['path']}",
+    ]
+    boundary = cases.boundaries("cp-2")["snapshot"]
+    assert [line for line in lines if boundary.matches(trigger.RUNNER, line)] == lines[:1]
 
 
 def test_snapshot_of_unknown_size_is_rejected(tmp_path: Any) -> None:

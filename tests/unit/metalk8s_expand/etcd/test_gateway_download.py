@@ -132,7 +132,7 @@ def test_an_early_end(received: Callable[..., bytes]) -> None:
         handler.chunk(line(b"first", 5))
         handler.chunk(b"")
 
-    with pytest.raises(UnreachableError, match="5 bytes are missing"):
+    with pytest.raises(UnreachableError, match="before it was complete"):
         received(answer)
 
 

@@ -40,6 +40,8 @@ def expand_with(metalk8s, tmp_path):
             deadline = time.monotonic() + GENEROUS_S
             while not worker_is_done.exists() and time.monotonic() < deadline:
                 time.sleep(0.01)
+            report_progress = arguments[-1]
+            report_progress("", "snapshot", "downloaded 50%")
             return finish()
 
         metalk8s.on_tick = watch
@@ -62,6 +64,14 @@ def test_worker_is_deployed_during_the_snapshot(metalk8s, expand_with):
 
     assert (report["retcode"], report["snapshot"]) == (0, SNAPSHOT)
     assert metalk8s.jobs_of("cp-1")[0].started >= metalk8s.jobs_of("w-1")[0].ended
+
+
+def test_progress_of_the_child_is_printed_by_the_run(metalk8s, expand_with, capsys):
+    metalk8s.opts.update({"__cli": "salt-run", "output": "json"})
+
+    expand_with(lambda: SNAPSHOT)
+
+    assert capsys.readouterr().err.count("cluster  snapshot: downloaded 50%\n") == 1
 
 
 @pytest.mark.parametrize(("finish", "error"), [(fail, "UnreachableError"), (die, "ExpandError")])

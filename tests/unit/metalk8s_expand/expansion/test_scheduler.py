@@ -376,8 +376,7 @@ def test_long_state_is_shown_again_and_again(setting: Any) -> None:
     shown = [
         what for _, step, what in scenario.progress.lines if step == "deploy" and "Install" in what
     ]
-    assert shown == ["runs Install", "runs Install for 1 min", "runs Install for 2 min", "runs Install for 4 min",
-                     "runs Install for 8 min"]  # fmt: skip
+    assert shown == [f'running "Install" ({seconds} s so far)' for seconds in (60, 120, 240, 480)]
 
 
 def test_deployment_that_never_returns_times_out(setting: Any) -> None:
@@ -684,7 +683,7 @@ class TestRunningJob:
         scenario.execute()
         assert scenario.expansion.build_node_report("w-1").ok
         assert ("deploy: Prepare w-1", False) not in scenario.steps("w-1")
-        waits = [line for line in scenario.progress.lines if "waits for" in line[2]]
+        waits = [line for line in scenario.progress.lines if "waiting for" in line[2]]
         assert len(waits) == 1
         assert "(state.highstate) on w-1, started on the node with salt-call" in waits[0][2]
         assert scenario.expansion.build_node_report("w-2").steps[-1].started < 1050

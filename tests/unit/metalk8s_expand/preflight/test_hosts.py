@@ -498,11 +498,11 @@ def test_probe_sources_come_from_the_master_configuration(sshd: Sshd, tmp_path: 
         assert [finding.check for finding in result.findings] == ["clock"]
 
 
-@pytest.mark.parametrize(("count", "lines"), [(1, 1), (10, 10), (300, 1)])
+@pytest.mark.parametrize(("count", "lines"), [(1, 1), (10, 1), (300, 1), (0, 0)])
 def test_progress_shows_many_hosts_in_one_line(count: int, lines: int) -> None:
     progress: list[tuple[str, str, str]] = []
     nodes = [NodeSpec(f"w-{number}", "1", (), ()) for number in range(count)]
     announce_hosts(lambda *line: progress.append(line), nodes)
     assert len(progress) == lines
     if count == 300:
-        assert progress == [("", "check_ssh, preflight", "asking 300 hosts: w-[0-299]")]
+        assert progress == [("", "preflight", "checking 300 hosts over SSH: w-[0-299]")]

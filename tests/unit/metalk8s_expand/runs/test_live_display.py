@@ -75,24 +75,24 @@ def test_active_nodes_and_finished_nodes(stderr: Terminal) -> None:
     run.progress("w-1", "deploy", "job 42")
     run.after(10)
     assert read_last_frame(stderr) == [
-        "w-1  deploy 10 s: job 42",
-        "w-2  deploy 10 s: waiting for the orchestration",
-        "0 of 2 nodes finished, 2 in progress, 10 s",
+        "w-1  deploy  00:10  job 42",
+        "w-2  deploy  00:10  starting the orchestration",
+        "[00:10] 0/2 finished, 2 in progress",
     ]
     run.record = run.record.node_finished("w-1", "")
     run.record = run.record.node_finished("w-2", "it broke")
     run.after(5)
     assert read_last_frame(stderr) == [
-        "w-1  done in 15 s",
-        "w-2  FAILED: it broke",
-        "2 of 2 nodes finished, 1 FAILED, 15 s",
+        "w-1  done    00:15",
+        "w-2  FAILED         it broke",
+        "[00:15] 2/2 finished, 1 FAILED",
     ]
     assert [line.update for line in run.lines] == [
         NodeUpdate("w-1"),
         NodeUpdate("w-2"),
         NodeUpdate("w-1", "job 42"),
     ]
-    assert run.lines[-1].text == "[   0.0 s] w-1              deploy: job 42"
+    assert run.lines[-1].text == "[00:00] w-1      deploy: job 42"
 
 
 def test_host_checks_are_shown_before_journal_has_nodes(stderr: Terminal) -> None:
@@ -101,10 +101,10 @@ def test_host_checks_are_shown_before_journal_has_nodes(stderr: Terminal) -> Non
     run.progress.step("w-1", "check_ssh", StepState.STARTED)
     run.progress("w-1", "preflight", "asking 192.0.2.1")
     run.after(1)
-    assert read_last_frame(stderr)[0] == "w-1  check_ssh 1 s: asking 192.0.2.1"
+    assert read_last_frame(stderr)[0] == "w-1  check_ssh  00:01  asking 192.0.2.1"
     run.progress.step("w-1", "check_ssh", StepState.DONE)
     run.after(1)
-    assert read_last_frame(stderr) == ["0 nodes finished, 2 s"]
+    assert read_last_frame(stderr) == ["[00:02] 0 nodes finished"]
 
 
 def test_line_of_cluster_stays(stderr: Terminal) -> None:
@@ -113,7 +113,35 @@ def test_line_of_cluster_stays(stderr: Terminal) -> None:
     run.starts("w-1", "verify")
     run.after(1)
     run.progress("", "resume", "waiting\x1b[2J")
-    assert stderr.getvalue().endswith("cluster          resume: waiting\\x1b[2J\n")
+    assert stderr.getvalue().endswith("cluster  resume: waiting\\x1b[2J\n")
+
+
+def test_warning_about_a_node_stays(stderr: Terminal) -> None:
+    run = Run()
+    run.show()
+    run.progress("w-1", "warning", "its volumes are lost")
+    assert stderr.getvalue().endswith("w-1      warning: its volumes are lost\n")
+
+
+def test_step_is_drawn_before_it_blocks(stderr: Terminal) -> None:
+    run = Run()
+    run.show()
+    run.starts("cp-1", "member")
+    run.starts("cp-1", "retire")
+    assert read_last_frame(stderr)[0].startswith("cp-1  retire  00:00  stopping services")
+
+
+def test_follower_forgets_the_detail_of_the_previous_step(stderr: Terminal) -> None:
+    run = Run("master")
+    run.progress.set_detail("w-1", "deploy", "running a state")
+    run.progress.step("w-1", "verify", StepState.STARTED)
+    follower = Run()
+    follower.show()
+    follower.record = follower.record.step_started("w-1", "verify", follower.clock.now())
+    for line in run.lines:
+        follower.progress.follow_line(line)
+    follower.after(1)
+    assert read_last_frame(stderr)[0] == "w-1  verify  00:01  checking the node's health"
 
 
 @pytest.mark.parametrize("end", ["close", "error"])
@@ -125,7 +153,7 @@ def test_last_frame_stays(stderr: Terminal, end: str) -> None:
     run.record = run.record.node_finished("w-1", "x" if end == "error" else "")
     run.progress.close()
     size = len(stderr.getvalue())
-    assert read_last_frame(stderr)[-1].startswith("1 nodes finished")
+    assert read_last_frame(stderr)[-1].startswith("[00:01] 1 node finished")
     run.after(5)
     assert len(stderr.getvalue()) == size
     run.progress("w-1", "verify", "a line again")
@@ -140,7 +168,7 @@ def test_followed_run_is_shown_from_its_lines(stderr: Terminal) -> None:
     run.progress.follow_line(LogLine("[   1.0 s] cluster          resume: waiting"))
     run.progress.follow_line(LogLine("the run has ended"))
     run.after(1)
-    assert read_last_frame(stderr)[0] == "w-1  deploy 1 s: job 42"
+    assert read_last_frame(stderr)[0] == "w-1  deploy  00:01  job 42"
     assert "resume: waiting\n" in stderr.getvalue()
     assert "the run has ended\n" in stderr.getvalue()
 
@@ -159,7 +187,7 @@ def test_dumb_terminal_and_job_have_lines(
     run.starts("w-1", "deploy")
     run.after(1)
     run.progress.close()
-    expected = "[   0.0 s] w-1              deploy: started\n" if cli == "salt-run" else ""
+    expected = "[00:00] w-1      deploy: started\n" if cli == "salt-run" else ""
     assert stderr.getvalue() == expected
 
 

@@ -38,7 +38,7 @@ def test_lines_fit_terminal(
     lines = render_live_view(view, width, height, color=False)
     assert len(lines) <= min(height - 1, MAX_LINES)
     assert max(map(len, lines)) < width
-    assert f"{len(ended)} of 200 nodes finished"[: width - 2] in lines[-1]
+    assert f"{len(ended)}/200 finished" in lines[-1]
 
 
 def test_view_of_run() -> None:
@@ -54,11 +54,20 @@ def test_view_of_run() -> None:
         elapsed=80,
     )
     assert render_live_view(view, 100, 24, color=False) == [
-        "w-1   done in 1 min 00 s",
-        "w-2   FAILED: it broke",
-        "cp-1  deploy 1 min 15 s: state 3 of 7 done in 4.8 s: Sync modules to cp-1",
-        "w-10  verify 3 s: waiting for the node",
-        "2 of 6 nodes finished, 1 FAILED, 2 in progress, 2 waiting, 1 min 20 s",
+        "w-1   done    01:00",
+        "w-2   FAILED         it broke",
+        "cp-1  deploy  01:15  state 3 of 7 done in 4.8 s: Sync modules to cp-1",
+        "w-10  verify  00:03  waiting for the node",
+        "[01:20] 2/6 finished, 1 FAILED, 2 in progress, 2 waiting",
+    ]
+
+
+def test_narrow_terminal_keeps_messages_and_the_ends_of_names() -> None:
+    node = ActiveNode("storage-rack-12-worker-007", "deploy", 75, 'running "Run the highstate"')
+    assert render_live_view(LiveView([node], total=6, elapsed=80), 40, 24, color=False) == [
+        "storage-r…orker-007  deploy  01:15",
+        '  running "Run the highstate"',
+        "[01:20] 0/6 finished, 1 in progress",
     ]
 
 
@@ -73,7 +82,7 @@ def test_failed_nodes_are_shown_in_preference_to_others() -> None:
     ended = [FinishedNode("bad", 1, "x"), *(FinishedNode(f"w-{n}", 1) for n in range(50))]
     lines = render_live_view(LiveView([], ended, 51, 1), 80, 10, color=False)
     assert lines[0] == "45 more nodes are finished"
-    assert "FAILED: x" in lines[1]
+    assert lines[1].split() == ["bad", "FAILED", "x"]
     assert lines[-2].startswith("w-49")
 
 

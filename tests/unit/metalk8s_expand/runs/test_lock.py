@@ -310,11 +310,11 @@ def test_short_outage_of_api_logs_no_warning(
         raise DOWN
 
     leases.before = refuse
-    for seconds, warned in ((25, False), (15, True)):
+    for seconds, warnings in ((25, 0), (15, 1), (5, 1)):
         clock.sleep(seconds)
         held.tick()
-        found = [record for record in caplog.records if record.levelname == "WARNING"]
-        assert bool(found) is warned
+        levels = [record.levelname for record in caplog.records if record.levelname != "DEBUG"]
+        assert levels == ["WARNING"] * warnings
 
 
 @pytest.mark.parametrize("act", ["note", "lost reply"])

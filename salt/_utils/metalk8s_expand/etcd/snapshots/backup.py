@@ -11,7 +11,7 @@ and leave no threads running.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TypedDict
@@ -33,6 +33,8 @@ log = logging.getLogger(__name__)
 STEP = "snapshot"
 # The time allowed for verifying and copying a snapshot, in addition to the download timeout.
 COPY_TIMEOUT_S = 300.0
+# The time between two messages about a running download.
+PROGRESS_INTERVAL_S = 15.0
 # The pillar path of the snapshot settings.
 PILLAR_PATH = "metalk8s_expand:etcd_snapshot"
 LOG_LOCATION = "/var/log/pods/kube-system_etcd-*/etcd/*.log on the control-plane nodes"
@@ -175,14 +177,15 @@ class _Download:
                     f"{member.display_name}: skipped because the time limit was reached"
                 )
                 continue
-            self.progress("", STEP, f"saving a snapshot of etcd member {member.name} to {path}")
+            self.progress("", STEP, f"saving a snapshot of etcd member {member.name}")
             try:
-                snapshot = self._save_from(member.client_url)
+                snapshot = self._save_from(member)
             except (UnreachableError, ConflictError) as exc:
                 log.debug("etcd snapshot: member %x failed with %s", member.id, exc.code)
                 problems.append(f"{member.display_name}: {exc.message}")
             else:
                 log.debug("etcd snapshot: saved %s bytes from member %x", snapshot.size, member.id)
+                self.progress("", STEP, f"saved {format_size(snapshot.size)} to {path}")
                 return snapshot, member.name
         raise UnreachableError(
             "no etcd member delivers a valid snapshot, so no member is added or removed",
@@ -195,15 +198,16 @@ class _Download:
             log=LOG_LOCATION,
         )
 
-    def _save_from(self, url: str) -> VerifiedSnapshot:
+    def _save_from(self, member: Member) -> VerifiedSnapshot:
         """Save and verify one member's snapshot. Use gRPC, and fall back to the JSON gateway.
 
         The gateway is slower, but it needs only HTTP/1.1 and reports etcd's errors as text.
         """
+        url = member.client_url
         self.etcd.wait_until_caught_up(url)
         try:
             chunks = grpc_download.download(self.etcd, url, self._compute_time_left(), self.clock)
-            return self.storage.save(self.file_name, chunks, verify_snapshot)
+            return self._save(chunks, member)
         except (UnreachableError, ConflictError) as exc:
             if self._compute_time_left() <= 0:
                 raise
@@ -211,10 +215,37 @@ class _Download:
         # If the member hangs, this fails within seconds, which leaves time for the other members.
         self.etcd.wait_until_caught_up(url)
         chunks = gateway_download.download(self.etcd, url, self._compute_time_left(), self.clock)
-        return self.storage.save(self.file_name, chunks, verify_snapshot)
+        return self._save(chunks, member)
+
+    def _save(self, chunks: Iterable[bytes], member: Member) -> VerifiedSnapshot:
+        reported_chunks = self._report_download(chunks, member.db_size or 0)
+        return self.storage.save(self.file_name, reported_chunks, verify_snapshot)
+
+    def _report_download(self, chunks: Iterable[bytes], total: int) -> Iterator[bytes]:
+        """Pass the chunks on, and report regularly how much of ``total`` bytes has arrived."""
+        received = 0
+        is_slow = False
+        reported_at = self.clock.monotonic()
+        for chunk in chunks:
+            yield chunk
+            received += len(chunk)
+            if self.clock.monotonic() - reported_at >= PROGRESS_INTERVAL_S:
+                is_slow = True
+                self.progress("", STEP, _describe_download(received, total))
+                reported_at = self.clock.monotonic()
+        if is_slow:
+            self.progress("", STEP, "downloaded; verifying the file")
 
     def _compute_time_left(self) -> float:
         return self.deadline - self.clock.monotonic()
+
+
+def _describe_download(received: int, total: int) -> str:
+    # The database may have grown since the member reported its size.
+    if received > total:
+        return f"downloaded {format_size(received)}"
+    percent = 100 * received // max(total, 1)
+    return f"downloaded {percent}% ({format_size(received)} of {format_size(total)})"
 
 
 def _build_no_source_error(members: Sequence[Member]) -> UnreachableError:

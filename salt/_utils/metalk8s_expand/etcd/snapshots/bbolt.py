@@ -78,8 +78,7 @@ def _verify_hash(stream: BinaryIO, size: int) -> str:
     """Compare the database's SHA-256 with the file's trailer, and return it in hexadecimal."""
     if size <= HASH_BYTES or size % SECTOR_BYTES != HASH_BYTES:
         raise _InvalidSnapshotError(
-            f"its length of {size} bytes is not a number of pages plus the hash at the end: the"
-            " file is truncated"
+            "its length is not a number of pages plus the hash at the end: the file is truncated"
         )
     stream.seek(0)
     digest = hashlib.sha256()
@@ -130,8 +129,8 @@ class _Database:
         self._meta = max(first, second, key=lambda meta: meta.transaction_id)
         if self._meta.page_count * self._meta.page_size > size:
             raise _InvalidSnapshotError(
-                f"it has {size} bytes, but should have {self._meta.page_count} pages of"
-                f" {self._meta.page_size}"
+                f"it has {size // self._meta.page_size} pages, but should have"
+                f" {self._meta.page_count}"
             )
 
     def read_revision(self) -> int:

@@ -59,7 +59,7 @@ def download(etcd: Etcd, url: str, timeout: float, clock: Clock) -> Iterator[byt
         connection.close()
     if remaining_bytes:
         raise UnreachableError(
-            f"etcd at {url} ended the snapshot early: {remaining_bytes} bytes are missing",
+            f"etcd at {url} ended the snapshot before it was complete",
             code="snapshot-interrupted",
         )
 

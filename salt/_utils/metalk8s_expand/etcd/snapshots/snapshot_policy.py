@@ -125,7 +125,11 @@ def estimate_size(members: Iterable[Member]) -> int | None:
 
 
 def format_size(size_bytes: float) -> str:
-    return f"{size_bytes / MIB:.1f} MiB"
+    """Format a size in MiB or GiB."""
+    mebibytes = size_bytes / MIB
+    if mebibytes >= 1024:
+        return f"{mebibytes / 1024:.2f} GiB"
+    return f"{mebibytes:.1f} MiB"
 
 
 def _is_inside(path: str, directory: str) -> bool:

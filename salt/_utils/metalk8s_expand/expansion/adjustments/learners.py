@@ -31,6 +31,7 @@ from metalk8s_expand.etcd.learner import GUARD_HINT, try_add, try_promote
 from metalk8s_expand.etcd.members import Member, find_by_peer_url
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.operation import Task
+from metalk8s_expand.runs.wait_notice import WaitNotice
 
 log = logging.getLogger(__name__)
 
@@ -79,7 +80,9 @@ class Learner:
         def find_problems() -> list[str]:
             return quorum.find_add_problems(self._etcd.members(), self._name, self._peer_url)
 
-        yield from poll_problems(self._build_add_wait(), find_problems, self._run.clock)
+        run = self._run
+        notice = WaitNotice(run.progress, run.clock, self._name, PROGRESS_LABEL)
+        yield from poll_problems(self._build_add_wait(), notice.watch(find_problems), run.clock)
 
     def add(self) -> Task:
         """Add the node to etcd as a learner, and retry while that is unsafe or etcd rejects it.

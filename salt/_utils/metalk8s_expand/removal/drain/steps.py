@@ -16,6 +16,7 @@ from metalk8s_expand.clients.clock import (
 from metalk8s_expand.clients.kubernetes.client import Kube
 from metalk8s_expand.clients.kubernetes.metadata import get_uid
 from metalk8s_expand.clients.kubernetes.types import PodObject
+from metalk8s_expand.console.formatting import format_count
 from metalk8s_expand.console.names import format_first_names
 from metalk8s_expand.errors import ConflictError, DeadlineError, DeployError
 from metalk8s_expand.nodes import health
@@ -42,6 +43,7 @@ from metalk8s_expand.removal.inventory import NodeInventory
 from metalk8s_expand.removal.kubelet_monitor import KubeletMonitor
 from metalk8s_expand.removal.operation import NOTHING_TO_DO, Removal
 from metalk8s_expand.runs.steps import StepName
+from metalk8s_expand.runs.wait_notice import WaitNotice
 
 log = logging.getLogger(__name__)
 
@@ -103,7 +105,7 @@ def drain_node(removal: Removal) -> str:
     if not drain.abandoned:
         _wait_for_volumes(removal)
     evicted_count = len(drain.selected) - len(drain.abandoned)
-    return f"{evicted_count} Pods have left"
+    return f"{format_count(evicted_count, 'Pod')} evicted"
 
 
 def predict_blocked_pods(
@@ -176,6 +178,9 @@ class _Drain:
         self.abandoned: set[str] = set()
         # The selected Pods that were still on the node at the last poll, with the cause.
         self.blocked: list[BlockedPod] = []
+        self._notice = WaitNotice(removal.run.progress, self._clock, removal.name, StepName.DRAIN)
+        # The causes of delay that have been printed as soon as they appeared.
+        self._announced_causes: set[Cause] = set()
 
     def advance(self) -> bool | Pending:
         """List the node's Pods once, and request or retry their evictions as needed.
@@ -323,12 +328,16 @@ class _Drain:
         return blocked_pods.explain_termination(pod, grace_left_s)
 
     def _report_progress(self, pending_count: int) -> None:
-        message = f"{pending_count} of {len(self.selected)} Pods are left"
+        message = f"waiting for {pending_count} of {format_count(len(self.selected), 'Pod')}"
         # A Pod within its grace period is normal, and its countdown would flood the log.
         unusual = [blocked for blocked in self.blocked if blocked.cause is not Cause.GRACE_PERIOD]
         if unusual:
             message += f": {unusual[0]}"
-        self._removal.report_wait(StepName.DRAIN, message)
+            if unusual[0].cause not in self._announced_causes:
+                self._announced_causes.add(unusual[0].cause)
+                self._removal.run.progress(self._removal.name, StepName.DRAIN, message)
+        self._notice.update(message)
+        self._removal.run.ensure_not_stopped()
 
 
 def _ensure_evictable(removal: Removal, pods: Sequence[PodObject]) -> None:

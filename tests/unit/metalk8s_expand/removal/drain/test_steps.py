@@ -65,7 +65,7 @@ def test_every_pod_is_evicted_once_and_awaited(cluster):
     report = cluster.remove("w-1")
 
     assert sorted(cluster.kube.eviction_requests) == ["done", "web"]
-    assert (drain_step(report)["elapsed"], drain_step(report)["detail"]) == (12, "2 Pods have left")
+    assert (drain_step(report)["elapsed"], drain_step(report)["detail"]) == (12, "2 Pods evicted")
     assert report["blocked_pods"] == []
     assert len(report["notes"]) == 1, "only that the node is still declared"
 
@@ -146,10 +146,11 @@ def test_progress_names_a_blocked_pod_but_not_one_that_is_shutting_down(cluster)
 
     cluster.remove("w-1")
 
-    lines = [line.text for line in read_journal(cluster.kube).lines if "Pods are left" in line.text]
+    lines = [
+        line.text for line in read_journal(cluster.kube).lines if "drain: waiting for" in line.text
+    ]
     assert [("ns/strict" in line, "ns/web" in line) for line in lines] == [
         (True, False),
-        (False, False),
         (False, False),
     ]
 
@@ -305,7 +306,7 @@ class TestBrokenNode:
         report = cluster.remove("w-1")
 
         assert (report["retcode"], drain_step(report)["elapsed"]) == (0, seconds)
-        assert drain_step(report)["detail"] == "0 Pods have left"
+        assert drain_step(report)["detail"] == "0 Pods evicted"
         assert any("ns/web" in note for note in report["notes"])
         assert not any("ReplicaSet" in note for note in report["notes"]), "no Pod came back"
         assert cluster.kube.evicted == ["web"]

@@ -1,0 +1,80 @@
+"""Describe what a node's orchestration is doing, for the progress output."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping, Sequence
+
+from metalk8s_expand.cluster import verification
+from metalk8s_expand.errors import ExpandError
+from metalk8s_expand.nodes import health
+from metalk8s_expand.nodes.spec import NodeSpec
+from metalk8s_expand.runs.context import RunContext
+from metalk8s_expand.runs.wait_notice import WaitNotice, describe_problems
+
+log = logging.getLogger(__name__)
+
+# An orchestration normally takes a while, so its first progress line comes later than usual.
+FIRST_LINE_S = 60.0
+# The ID of the state in ``orchestrate/deploy_node.sls`` that starts the kubelet. The states after
+# it send no events, so it seems to be running for as long as they wait for the node.
+JOIN_STATE_ID = "Join {node} to the cluster"
+# How often a node that is slow to join is checked for the reason.
+CHECK_INTERVAL_S = 30.0
+# For a state that calls a function or a runner, Salt's event has that name instead of the state ID.
+FUNCTION_ACTIVITIES: Mapping[str, str] = {
+    "metalk8s.check_pillar_keys": "waiting for the node's pillar data",
+    "metalk8s_saltutil.accept_minion": "accepting the minion's key",
+    "metalk8s_saltutil.wait_minions": "waiting for the minion to respond",
+    "mine.update": "updating the Salt mine",
+    "ps.pkill": "restarting the controller managers",
+    "saltutil.refresh_pillar": "refreshing pillar data",
+    "saltutil.sync_all": "syncing Salt modules to the node",
+    "state.orchestrate": "running a nested orchestration",
+}
+
+
+class JobActivity:
+    """Reports the running state of one orchestration job, or why its node has not joined yet."""
+
+    def __init__(self, run: RunContext, node: NodeSpec, step: str) -> None:
+        self._run = run
+        self._node = node
+        self._notice = WaitNotice(run.progress, run.clock, node.name, step, FIRST_LINE_S)
+        self._state = ""
+        self._activity = "starting the orchestration"
+        self._checked_at = run.clock.monotonic()
+
+    def update(self, started_states: Sequence[str]) -> None:
+        """Take the states that have started since the last call. Call this on every poll."""
+        now = self._run.clock.monotonic()
+        for state in started_states:
+            log.debug("node %s: state started: %s", self._node.name, state)
+            self._state = state
+            self._activity = _describe_state(state)
+            self._checked_at = now
+        is_joining = self._state == JOIN_STATE_ID.format(node=self._node.name)
+        if is_joining and now - self._checked_at >= CHECK_INTERVAL_S:
+            problems = self._find_join_problems()
+            self._activity = (
+                describe_problems(problems) if problems else _describe_state(self._state)
+            )
+            self._checked_at = self._run.clock.monotonic()
+        self._notice.update(self._activity)
+
+    def _find_join_problems(self) -> list[str]:
+        """Return what the node still lacks, using only requests about this one node."""
+        cluster = self._run.cluster
+        try:
+            node_obj = cluster.kube.node(self._node.name)
+            if node_obj is None or not health.is_deployed(node_obj):
+                return ["the kubelet has not registered with the API server yet"]
+            problems = health.find_ready_problems(node_obj)
+            return problems or verification.find_node_problems(cluster.access(), self._node)
+        except ExpandError as error:
+            # Only the job decides whether the step fails.
+            return [error.summary]
+
+
+def _describe_state(name: str) -> str:
+    return FUNCTION_ACTIVITIES.get(name) or f'running "{name}"'
