@@ -9,12 +9,14 @@ import mock
 import pytest
 
 from metalk8s_expand.cluster import etcd_snapshot, verification
-from metalk8s_expand.errors import UnreachableError
+from metalk8s_expand.errors import LockedError, UnreachableError
 from metalk8s_expand.expansion.job_activity import JOIN_STATE_ID
 from metalk8s_expand.runs.journal_reader import read_journal
+from metalk8s_expand.runs.lock import acquire
 from metalk8s_expand.runs.progress import Progress
 from tests.chaos import cases, trigger
 from tests.extension import ROOT
+from tests.fakes.leases import who
 from tests.fakes.orchestrations import FAILURE
 from tests.fakes.runner import PILLAR
 
@@ -154,6 +156,23 @@ def test_slow_verification_names_the_failing_check(standalone, capsys):
         assert runner.expand("w-1")["retcode"] == 0
     [message] = [text for text in read_messages(capsys, "w-1") if text.startswith("verify: ")]
     assert "192.0.2.3:10250" in message
+
+
+def test_long_wait_for_the_lock_names_its_holder_again(standalone, capsys):
+    runner, _ = standalone()
+    holder = acquire(runner.cluster.leases(), who("a"), clock=runner.clock)
+    sleep = runner.clock.sleep
+
+    def sleep_and_renew(seconds):
+        sleep(seconds)
+        holder.tick()
+
+    runner.clock.sleep = sleep_and_renew
+    with pytest.raises(LockedError):
+        runner.expand(wait_s=150)
+    first, *reminders = read_messages(capsys, "cluster")
+    assert first.startswith("lock: waiting for ")
+    assert [text.rpartition(" (")[0] for text in reminders] == [first, first]
 
 
 def test_states_of_metalk8s_add_only_reminders(metalk8s, capsys):
