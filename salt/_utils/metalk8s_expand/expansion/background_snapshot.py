@@ -42,9 +42,14 @@ class BackgroundSnapshot:
         self._child = child
         self._messages = messages
         self._deadline = run.clock.monotonic() + timeout_s
+        # In seconds since the epoch. ``finished`` is None while the child is running.
+        self.started = run.clock.now()
+        self.finished: float | None = None
 
     def report_progress(self) -> None:
-        """Print the progress messages that the child has sent since the last call."""
+        """Print the progress messages that the child has sent, and note when it finishes."""
+        if self.finished is None and self._child.is_done():
+            self.finished = self._run.clock.now()
         # The child closes the pipe when it exits.
         with suppress(EOFError):
             while self._messages.poll():

@@ -20,6 +20,7 @@ from metalk8s_expand.expansion.plan import Plan
 from metalk8s_expand.expansion.scheduler import ControlPlaneProgress, schedule
 from metalk8s_expand.nodes import health
 from metalk8s_expand.runs.operation import build_node_error
+from metalk8s_expand.runs.reports.phases import PhaseName
 
 log = logging.getLogger(__name__)
 
@@ -46,7 +47,8 @@ def deploy_nodes(expansion: Expansion, plan: Plan) -> None:
     streak = FailureStreak()
     has_canary_joined = False
     while remaining and not streak.should_skip_remaining:
-        error = _confirm_pod_network(expansion)
+        with expansion.phases.measure(PhaseName.CANARY):
+            error = _confirm_pod_network(expansion)
         if error is not None:
             _fail_first_and_skip_rest(expansion, remaining, error)
             return

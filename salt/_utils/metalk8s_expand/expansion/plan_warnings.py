@@ -17,7 +17,8 @@ from metalk8s_expand.expansion.plan import Plan
 from metalk8s_expand.nodes import health, roles, termination
 from metalk8s_expand.nodes.cordon import describe_external_cordon
 from metalk8s_expand.nodes.node_addresses import get_internal_ip
-from metalk8s_expand.problems import label_with_node, to_problem
+from metalk8s_expand.problems import Problem, label_with_node, to_problem
+from metalk8s_expand.runs.reports import current_notes
 
 
 def find_warnings(cluster: ClusterContext, settings: Settings, plan: Plan) -> list[str]:
@@ -25,7 +26,7 @@ def find_warnings(cluster: ClusterContext, settings: Settings, plan: Plan) -> li
     warnings = []
     undeclared_count = _count_undeclared_etcd_nodes(cluster, settings)
     if even_members_warning := describe_even_member_count(undeclared_count, settings):
-        warnings.append(even_members_warning)
+        warnings.append(Problem(current_notes.EVEN_MEMBERS_CODE, even_members_warning))
     warnings += _describe_external_cordons(cluster, settings, plan)
     warnings += _describe_late_failures(settings, plan)
     warnings += _describe_disruptions(cluster, plan)
@@ -98,12 +99,14 @@ def _describe_disruptions(cluster: ClusterContext, plan: Plan) -> list[str]:
 
     warnings = []
     if drained:
-        warnings.append(
+        message = (
             f"MetalK8s's deployment drains these nodes, which run Pods now: {format_names(drained)}"
         )
+        warnings.append(Problem(current_notes.DRAIN_CODE, message))
     if new_masters:
-        warnings.append(
+        message = (
             f"to add {format_names(new_masters)}, the API proxy of each other node restarts at the"
             " end. Each briefly loses API access, so controllers may elect a new leader"
         )
+        warnings.append(Problem(current_notes.PROXY_RESTART_CODE, message))
     return warnings

@@ -178,8 +178,9 @@ def take_snapshot_if_needed(expansion: Expansion, plan: Plan) -> Iterator[None]:
     try:
         yield
     finally:
-        if expansion.background_snapshot:
-            expansion.background_snapshot.cancel()
+        if snapshot := expansion.background_snapshot:
+            snapshot.cancel()
+            expansion.phases.record(PhaseName.SNAPSHOT, snapshot.started, snapshot.finished)
 
 
 def prepare_salt_ssh(run: RunContext, plan: Plan) -> None:

@@ -10,6 +10,7 @@ import logging
 from contextlib import suppress
 
 from metalk8s_expand.clients.clock import Pending, Wait, retry_until
+from metalk8s_expand.console.formatting import format_count
 from metalk8s_expand.errors import DeployError, ExpandError, PreflightError, QuorumError
 from metalk8s_expand.etcd import quorum
 from metalk8s_expand.etcd.members import Member
@@ -17,6 +18,7 @@ from metalk8s_expand.nodes import roles
 from metalk8s_expand.removal import discovery
 from metalk8s_expand.removal.operation import NOTHING_TO_DO, Removal
 from metalk8s_expand.removal.safety_checks import CHECK_TIMEOUT_S, ensure_safe_to_continue
+from metalk8s_expand.runs.reports.phases import PhaseName
 
 log = logging.getLogger(__name__)
 
@@ -108,7 +110,8 @@ def remove_member(removal: Removal) -> str:
     with suppress(ExpandError):
         voter_count = len(quorum.list_voters(etcd.members()))
         quorum_size = quorum.compute_quorum(voter_count)
-        removal.notes.append(f"etcd has {voter_count} voters now, and needs {quorum_size} of them")
+        voters = format_count(voter_count, "voter")
+        removal.notes.append(f"etcd now has {voters}, and needs {quorum_size} for a quorum")
     return "removed"
 
 
@@ -153,6 +156,7 @@ def save_snapshot(removal: Removal) -> None:
     """Save an etcd snapshot as a backup, unless an earlier step of this removal has done so."""
     if removal.snapshot is not None:
         return
+    started = removal.run.clock.now()
     try:
         removal.snapshot = removal.run.take_etcd_snapshot(removal.settings)
     except PreflightError as error:
@@ -160,6 +164,8 @@ def save_snapshot(removal: Removal) -> None:
         raise DeployError(
             error.message, code="snapshot-failed", node=removal.name, hint=error.hint
         ) from error
+    if removal.snapshot is not None:
+        removal.phases.record(PhaseName.SNAPSHOT, started)
 
 
 def _build_wait(removal: Removal, description: str, timeout_s: float, code: str) -> Wait:

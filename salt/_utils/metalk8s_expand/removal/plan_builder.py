@@ -7,6 +7,7 @@ from dataclasses import replace
 
 from metalk8s_expand.console.names import format_first_names
 from metalk8s_expand.etcd import quorum
+from metalk8s_expand.problems import Problem
 from metalk8s_expand.removal.blockers import (
     describe_orphaned_volumes,
     find_blockers,
@@ -16,6 +17,7 @@ from metalk8s_expand.removal.inventory import NodeInventory
 from metalk8s_expand.removal.plan import GuardData, RemovalOptions, RemovalPlan, ToleranceChangeData
 from metalk8s_expand.removal.registry.rules import find_registry_warnings
 from metalk8s_expand.removal.step_table import REMOVAL_STEPS
+from metalk8s_expand.runs.reports import current_notes
 from metalk8s_expand.runs.steps import PlannedStep, select_steps
 from metalk8s_expand.sanitize import sanitize
 
@@ -80,7 +82,10 @@ def _collect_warnings(inventory: NodeInventory) -> Iterator[str]:
         return
     if inventory.finalizers:
         finalizers = sanitize(", ".join(inventory.finalizers))
-        yield f"the deletion of Node {name} waits for its finalizers: {finalizers}"
+        yield Problem(
+            current_notes.FINALIZERS_CODE,
+            f"the deletion of Node {name} waits for its finalizers: {finalizers}",
+        )
     if inventory.pinned_volumes:
         claims = format_first_names(["/".join(volume.claim) for volume in inventory.pinned_volumes])
         yield (

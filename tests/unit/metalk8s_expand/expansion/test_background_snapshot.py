@@ -64,6 +64,11 @@ def test_worker_is_deployed_during_the_snapshot(metalk8s, expand_with):
 
     assert (report["retcode"], report["snapshot"]) == (0, SNAPSHOT)
     assert metalk8s.jobs_of("cp-1")[0].started >= metalk8s.jobs_of("w-1")[0].ended
+    [phase] = [phase for phase in report["phases"] if phase["name"] == "snapshot"]
+    [worker], [member] = metalk8s.jobs_of("w-1"), metalk8s.jobs_of("cp-1")
+    assert phase["started"] <= worker.started
+    # Durations are rounded to milliseconds.
+    assert worker.ended - 0.001 <= phase["started"] + phase["elapsed"] <= member.started + 0.001
 
 
 def test_progress_of_the_child_is_printed_by_the_run(metalk8s, expand_with, capsys):

@@ -70,6 +70,25 @@ def test_phases_are_recorded_in_order(metalk8s, slow_down):
     assert (seconds["snapshot"], seconds["proxies"]) == (5, 9)
 
 
+def test_canary_check_is_a_phase_before_and_after_the_first_node(metalk8s):
+    metalk8s.monitor_pod_network()
+    metalk8s.declare("w-1", "w-2")
+
+    assert [phase["name"] for phase in metalk8s.expand()["phases"]].count("canary") == 2
+
+
+def test_predictions_stay_in_the_json_and_are_not_rendered(metalk8s):
+    metalk8s.declare("cp-1")
+
+    report = metalk8s.expand()
+
+    text = render_text(render_report(report), 1000)
+    notes = {note["code"]: note["message"] for note in report["note_details"]}
+    assert notes["etcd-even-members"] not in text
+    assert notes["api-proxies-restart"] not in text
+    assert "etcd has 2 members" in text
+
+
 class TestFollowUp:
     def test_new_masters_need_a_backup_and_infra_nodes_volumes(self, metalk8s):
         metalk8s.declare("cp-1", "cp-2", "infra-1", "w-1")

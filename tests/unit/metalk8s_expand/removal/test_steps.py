@@ -42,7 +42,8 @@ def test_control_plane_node_is_removed_in_order(cluster):
     assert cluster.host("cp-1").modes == ["withdraw", "retire"]
     assert cluster.snapshots == [(3, True)], "one snapshot, before the API server stopped"
     assert report["snapshot"]["path"] == "/snapshot.db"
-    assert "etcd has 2 voters now, and needs 2 of them" in report["notes"]
+    assert "etcd now has 2 voters, and needs 2 for a quorum" in report["notes"]
+    assert [phase["name"] for phase in report["phases"]].count("snapshot") == 1
     assert any("still declares cp-1" in note for note in report["notes"])
 
 

@@ -11,7 +11,9 @@ from collections.abc import Iterator, Sequence
 
 from metalk8s_expand.clients.kubernetes.types import NodeObject
 from metalk8s_expand.nodes import health, termination
+from metalk8s_expand.problems import Problem
 from metalk8s_expand.removal.inventory import NodeInventory
+from metalk8s_expand.runs.reports import current_notes
 from metalk8s_expand.sanitize import sanitize
 
 
@@ -51,10 +53,11 @@ def find_registry_warnings(inventory: NodeInventory) -> Iterator[str]:
     """
     name = inventory.name
     if inventory.is_last_registry:
-        yield (
+        message = (
             f"{name} is the last node with the role registry: without it, the registry has no copy"
             " of its archives and serves no image. Give the role to another node first"
         )
+        yield Problem(current_notes.LAST_REGISTRY_CODE, message)
     host_is_gone = inventory.host_abandoned or inventory.is_blank
     if inventory.archives and not can_agent_run(inventory.node, host_is_gone):
         yield describe_orphaned_archives(name, inventory.archives)
