@@ -23,12 +23,13 @@ from metalk8s_expand.nodes.spec import NodeSpec
 from metalk8s_expand.registration import node_registration, ownership_record
 from metalk8s_expand.registration.ownership_store import has_record
 from metalk8s_expand.removal import commands as removal_commands
-from metalk8s_expand.removal import discovery, etcd_steps, host_reset, operation
+from metalk8s_expand.removal import discovery, etcd_steps, host_reset
 from metalk8s_expand.removal.commands import remove_node
 from metalk8s_expand.removal.plan import RemovalOptions
 from metalk8s_expand.runs import context
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.progress import Progress
+from metalk8s_expand.runs.step_messages import NOTHING_TO_DO
 from tests.fakes.journal import FakeJournal
 from tests.fakes.keys import FakeKeys
 from tests.fakes.lock import FakeLock
@@ -49,12 +50,12 @@ def test_leader_transfers_leadership_before_removal(trio: list[Host]) -> None:
     etcd = second.etcd([third], own=True)
     second.put("before", "kept")
     removal = removal_of(etcd, leader.name)
-    assert etcd_steps.transfer_leadership(removal) != operation.NOTHING_TO_DO
+    assert etcd_steps.transfer_leadership(removal) != NOTHING_TO_DO
     assert not leader.leads()
-    assert etcd_steps.transfer_leadership(removal) == operation.NOTHING_TO_DO
-    assert etcd_steps.remove_member(removal) != operation.NOTHING_TO_DO
+    assert etcd_steps.transfer_leadership(removal) == NOTHING_TO_DO
+    assert etcd_steps.remove_member(removal) != NOTHING_TO_DO
     eventually("two voters", lambda: voters(second) == sorted([second.name, third.name]))
-    assert etcd_steps.remove_member(removal) == operation.NOTHING_TO_DO
+    assert etcd_steps.remove_member(removal) == NOTHING_TO_DO
     assert third.get("before") == "kept"
 
 
@@ -64,7 +65,7 @@ def test_dead_member_is_removed_and_second_removal_is_rejected(trio: list[Host])
     etcd = leader.etcd([second], own=True)
     with pytest.raises(QuorumError, match="would have 2 voters and need 2 healthy"):
         wait_until(Wait("the guard", 1.0, error=QuorumError), lambda: guard(etcd, second), Clock())
-    assert etcd_steps.remove_member(removal_of(etcd, third.name)) != operation.NOTHING_TO_DO
+    assert etcd_steps.remove_member(removal_of(etcd, third.name)) != NOTHING_TO_DO
     eventually("two healthy voters", is_up(leader, [leader, second]))
 
 

@@ -32,6 +32,7 @@ from metalk8s_expand.expansion.scheduler import schedule
 from metalk8s_expand.nodes.health import UNTESTED_NOTE
 from metalk8s_expand.runs.reports.phases import PhaseName
 from metalk8s_expand.runs.reports.render import render_report
+from metalk8s_expand.runs.reports.schema import FollowUpData
 from metalk8s_expand.runs.reports.storage import read_cluster_state, save_report
 
 NO_TERMINAL_HINT = (
@@ -147,7 +148,7 @@ def expand(
         problems = finish_run(expansion, usable, already_unready, check_cluster)
         is_stopped = bool(run.stop_requested())
         state_after = state_before if plan.is_empty else read_final_state(expansion)
-        follow_up = run.call_or_note_failure(
+        follow_up: list[FollowUpData] = run.call_or_note_failure(
             "the check for follow-up work",
             partial(find_follow_up, expansion, plan),
             default=[],

@@ -153,7 +153,10 @@ def _ensure_job_is_running(
             f"{sls} has not returned after {expansion.settings.deploy_timeout:.0f} s",
             code="orchestration-timeout",
             node=node.name,
-            hint=f"it may still be running: salt-run jobs.active, salt-run jobs.lookup_jid {job}",
+            hint=(
+                "check whether it is still running: salt-run jobs.active; if not, read its result:"
+                f" salt-run jobs.lookup_jid {job}"
+            ),
             job=job,
         )
     if expansion.orchestrations.is_dead(job):

@@ -23,7 +23,7 @@ from metalk8s_expand.runs.reports import current_notes
 
 def find_warnings(cluster: ClusterContext, settings: Settings, plan: Plan) -> list[str]:
     """Return all warnings about the plan and the cluster, in the order in which they are shown."""
-    warnings = []
+    warnings: list[str] = []
     undeclared_count = _count_undeclared_etcd_nodes(cluster, settings)
     if even_members_warning := describe_even_member_count(undeclared_count, settings):
         warnings.append(Problem(current_notes.EVEN_MEMBERS_CODE, even_members_warning))
@@ -97,7 +97,7 @@ def _describe_disruptions(cluster: ClusterContext, plan: Plan) -> list[str]:
         elif roles.MASTER in node_plan.node.roles:
             new_masters.append(node_plan.name)
 
-    warnings = []
+    warnings: list[str] = []
     if drained:
         message = (
             f"MetalK8s's deployment drains these nodes, which run Pods now: {format_names(drained)}"

@@ -13,12 +13,14 @@ from metalk8s_expand.clients.clock import Pending, Wait, retry_until
 from metalk8s_expand.console.formatting import format_count
 from metalk8s_expand.errors import DeployError, ExpandError, PreflightError, QuorumError
 from metalk8s_expand.etcd import quorum
+from metalk8s_expand.etcd.learner import GUARD_HINT
 from metalk8s_expand.etcd.members import Member
 from metalk8s_expand.nodes import roles
 from metalk8s_expand.removal import discovery
-from metalk8s_expand.removal.operation import NOTHING_TO_DO, Removal
+from metalk8s_expand.removal.operation import Removal
 from metalk8s_expand.removal.safety_checks import CHECK_TIMEOUT_S, ensure_safe_to_continue
 from metalk8s_expand.runs.reports.phases import PhaseName
+from metalk8s_expand.runs.step_messages import NOTHING_TO_DO
 
 log = logging.getLogger(__name__)
 
@@ -174,7 +176,7 @@ def _build_wait(removal: Removal, description: str, timeout_s: float, code: str)
         timeout_s,
         interval=POLL_INTERVAL_S,
         node=removal.name,
-        hint="make every other etcd member healthy, then run the same command again",
+        hint=GUARD_HINT,
         log=ETCD_LOG,
         error=QuorumError,
         code=code,

@@ -19,9 +19,6 @@ from metalk8s_expand.removal.plan import RemovalOptions, RemovalPlan
 from metalk8s_expand.runs.operation import Operation
 from metalk8s_expand.runs.reports.phases import PhaseLog
 
-# The result of a step that found nothing to change.
-NOTHING_TO_DO = "already done"
-
 
 @dataclass
 class Removal(Operation):

@@ -18,11 +18,12 @@ from metalk8s_expand.nodes import roles, termination
 from metalk8s_expand.registration.ownership_store import delete_record
 from metalk8s_expand.removal import etcd_steps, host_reset
 from metalk8s_expand.removal.drain.steps import cordon_node, drain_node
-from metalk8s_expand.removal.operation import NOTHING_TO_DO, Removal
+from metalk8s_expand.removal.operation import Removal
 from metalk8s_expand.removal.safety_checks import (
     ensure_cluster_works_without_node,
     ensure_safe_to_continue,
 )
+from metalk8s_expand.runs.step_messages import NOTHING_TO_DO
 from metalk8s_expand.runs.steps import StepName
 
 log = logging.getLogger(__name__)
@@ -79,7 +80,10 @@ def delete_minion_key(removal: Removal) -> str:
             "the key of its minion still exists after its deletion",
             code="minion-key-reappeared",
             node=name,
-            hint=f"find out whether a minion of this name still runs: salt-key --print {name}",
+            hint=(
+                f"stop the salt-minion service on the host that uses the ID {name}, then run the"
+                " same command again"
+            ),
         )
     return "deleted" if was_deleted else NOTHING_TO_DO
 

@@ -41,7 +41,8 @@ from metalk8s_expand.removal.drain.rules import (
 )
 from metalk8s_expand.removal.inventory import NodeInventory
 from metalk8s_expand.removal.kubelet_monitor import KubeletMonitor
-from metalk8s_expand.removal.operation import NOTHING_TO_DO, Removal
+from metalk8s_expand.removal.operation import Removal
+from metalk8s_expand.runs.step_messages import NOTHING_TO_DO
 from metalk8s_expand.runs.steps import StepName
 from metalk8s_expand.runs.wait_notice import WaitNotice
 

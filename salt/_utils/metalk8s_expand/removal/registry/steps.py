@@ -10,13 +10,14 @@ from __future__ import annotations
 from metalk8s_expand.clients.clock import Wait, wait_until
 from metalk8s_expand.clients.kubernetes.metadata import get_labels, get_uid
 from metalk8s_expand.nodes import roles
-from metalk8s_expand.removal.operation import NOTHING_TO_DO, Removal
+from metalk8s_expand.removal.operation import Removal
 from metalk8s_expand.removal.registry.api import list_agents, list_archives
 from metalk8s_expand.removal.registry.rules import (
     can_agent_run,
     describe_orphaned_archives,
     format_cleanup_commands,
 )
+from metalk8s_expand.runs.step_messages import NOTHING_TO_DO
 from metalk8s_expand.runs.steps import StepName
 
 POLL_INTERVAL_S = 2.0
@@ -64,7 +65,7 @@ def _wait_for_agent(removal: Removal) -> None:
 
     def find_remaining() -> list[str]:
         removal.report_wait(
-            StepName.LEAVE_REGISTRY, "waits for the registry agent to release its archives"
+            StepName.LEAVE_REGISTRY, "waiting for the registry agent to release its archives"
         )
         if not can_agent_run(kube.node(name), host_is_gone):
             return []
