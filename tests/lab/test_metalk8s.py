@@ -14,6 +14,7 @@ import time
 import pytest
 
 from metalk8s_expand.clients.salt.untitled_jobs import MIN_AGE_S
+from tests.advice import extract_command
 from tests.lab.hosts import (
     get,
     is_true,
@@ -367,7 +368,7 @@ def test_preflight_reports_the_directory_that_an_earlier_reset_deleted() -> None
             candidate for candidate in result["findings"] if candidate["severity"] == "error"
         ]
         assert (code, finding["check"]) == (3, "packages")
-        on("cp-1", "sh", "-c", finding["remedy"])
+        on("cp-1", "sh", "-c", extract_command(finding["remedy"]))
         run_successfully("preflight", "nodes=cp-1")
     finally:
         on("cp-1", "mkdir", "--parents", MANIFESTS)

@@ -455,7 +455,7 @@ def test_bridge_of_an_earlier_cluster_is_a_leftover_on_metalk8s() -> None:
     os_finding, finding = get_findings(result)
     assert (os_finding["check"], os_finding["severity"]) == ("os", "warning")
     assert (code, finding["code"]) == (3, "leftovers-interfaces")
-    assert finding["remedy"] == "ip link delete cni0"
+    assert finding["remedy"] == "run as root on the host: ip link delete cni0"
 
 
 @pytest.mark.full

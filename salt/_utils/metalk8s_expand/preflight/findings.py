@@ -170,7 +170,7 @@ def _run_check(host: CheckContext, name: str, check: Check) -> CheckFailure | No
     try:
         return check(host)
     except UnknownFactError as error:
-        remedy = error.remedy or f"check it by hand, or skip this check (preflight:skip: {name})"
+        remedy = error.remedy or f"check it by hand, or add {name} to preflight:skip in the pillar"
         return CheckFailure(
             error.message, "a known value", remedy, Severity.UNKNOWN, error.explained_by
         )
@@ -178,7 +178,7 @@ def _run_check(host: CheckContext, name: str, check: Check) -> CheckFailure | No
         return CheckFailure(
             f"the check itself failed: {error!r}",
             "a result",
-            f"please report this bug; preflight:skip: {name} skips the check",
+            f"please report this bug; to continue, add {name} to preflight:skip in the pillar",
             code=f"{name}-internal-error",
         )
 

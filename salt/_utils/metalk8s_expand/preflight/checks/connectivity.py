@@ -6,7 +6,9 @@ known before etcd runs on the host. Both etcd ports are therefore tested in both
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from itertools import product
 from typing import NamedTuple
 
@@ -25,6 +27,9 @@ from metalk8s_expand.preflight.checks.registry import check
 ETCD_PORTS = (CLIENT_PORT, PEER_PORT)
 # Maps the error from listening on a port to the check that reports its root cause.
 CHECK_BY_LISTEN_ERROR = {"EADDRINUSE": CheckName.PORTS, "EADDRNOTAVAIL": CheckName.ADDRESS}
+# Connection errors in the host's facts. "No route to the host" is also how firewalld rejects.
+NO_ROUTE = "no route to the network"
+REFUSED = "connection refused"
 
 
 class _Attempt(NamedTuple):
@@ -45,12 +50,13 @@ def check_api(host: CheckContext) -> CheckFailure | None:
     failures, endpoint_count = _list_failed_connections(host, CheckName.API)
     if not failures:
         return None
-    return CheckFailure(
+    failure = CheckFailure(
         "; ".join(failures),
         "a connection",
         "allow TCP 6443 from this host to the API servers",
         Severity.ERROR if len(failures) == endpoint_count else Severity.WARNING,
     )
+    return _adapt_remedy(host, CheckName.API, failure)
 
 
 @check(CheckName.ARTIFACTS)
@@ -62,8 +68,10 @@ def check_artifacts(host: CheckContext) -> CheckFailure | None:
     failures, _ = _list_failed_connections(host, CheckName.ARTIFACTS)
     if not failures:
         return None
-    remedy = "start the artifact store, or allow connections from this host to it"
-    return CheckFailure("; ".join(failures), "a connection", remedy)
+    endpoint = host.cluster.select_endpoints(CheckName.ARTIFACTS)[0]
+    remedy = f"allow TCP {endpoint.port} from this host to {endpoint.host}"
+    failure = CheckFailure("; ".join(failures), "a connection", remedy)
+    return _adapt_remedy(host, CheckName.ARTIFACTS, failure)
 
 
 @check(CheckName.SALT_MASTER)
@@ -73,7 +81,23 @@ def check_salt_master(host: CheckContext) -> CheckFailure | None:
     if not failures:
         return None
     remedy = "allow TCP 4505 and 4506 from this host to the Salt master"
-    return CheckFailure("; ".join(failures), "connections", remedy)
+    failure = CheckFailure("; ".join(failures), "connections", remedy)
+    return _adapt_remedy(host, CheckName.SALT_MASTER, failure)
+
+
+def _adapt_remedy(host: CheckContext, check_name: CheckName, failure: CheckFailure) -> CheckFailure:
+    """Replace the failure's advice to open a firewall if the errors point to another cause."""
+    connections = host.facts.get("connections") or {}
+    for endpoint in host.cluster.select_endpoints(check_name):
+        host_port = join_host_port(endpoint.host, endpoint.port)
+        error = connections.get(host_port)
+        if error == NO_ROUTE:
+            remedy = f"add a route to {endpoint.host} to the host's network configuration"
+            return replace(failure, remedy=remedy)
+        if error == REFUSED:
+            remedy = f"check that the server at {host_port} is running; if it is, {failure.remedy}"
+            return replace(failure, remedy=remedy)
+    return failure
 
 
 def _list_failed_connections(host: CheckContext, check_name: CheckName) -> tuple[list[str], int]:
@@ -106,13 +130,13 @@ def _list_failed_connections(host: CheckContext, check_name: CheckName) -> tuple
             failures.append(f"{endpoint.description} {host_port}: {error}")
     if unreported and not failures:
         raise UnknownFactError(
-            f"the host does not report whether it reaches {', '.join(unreported)}",
-            "nc -zv HOST PORT on the host",
+            f"could not determine whether the host reaches {', '.join(unreported)}",
+            f"run on the host: curl --verbose --max-time 5 {shlex.quote(f'telnet://{unreported[0]}')}",
         )
     if unresolved and not failures:
         raise UnknownFactError(
             f"{unresolved[0]} does not resolve, so the connection was not tested",
-            f"on the host: getent hosts {unresolved[0]}",
+            f"run on the host: getent hosts {unresolved[0]}",
             (CheckName.DNS,),
         )
     return failures, len(endpoints)
@@ -132,7 +156,7 @@ def check_etcd_peers(host: CheckContext) -> CheckFailure | None:
     for (name, address), port in product(members.items(), ETCD_PORTS):
         host_port = join_host_port(address, port)
         attempts.append(_Attempt(f"{name} {host_port}", connections.get(host_port)))
-    failures = _list_failed_attempts(attempts, manual_test="nc -zv on the host")
+    failures = _list_failed_attempts(attempts, "check that no firewall blocks these connections")
     if not failures:
         return None
     remedy = "allow TCP 2379 and 2380 from this host to the etcd members"
@@ -152,7 +176,7 @@ def check_etcd_inbound(host: CheckContext) -> CheckFailure | None:
     listeners = require_fact(host.facts.get("listen"), "listen")
     if not listeners:
         raise UnknownFactError(
-            "the host has a minion of this name, so its ports were not tested",
+            "the host already has a minion of this name, so its etcd ports were not tested",
             explained_by=(CheckName.LEFTOVERS,),
         )
     errors = {port: result["problem"] for port, result in listeners.items() if result["problem"]}
@@ -165,7 +189,7 @@ def check_etcd_inbound(host: CheckContext) -> CheckFailure | None:
         error = "" if was_received else host.inbound.get(name, {}).get(port)
         attempts.append(_Attempt(f"from {name} to {port}", error))
     attempts.extend(_list_attempts_from_new_nodes(host, open_ports))
-    failures = _list_failed_attempts(attempts, "nc -zv from the members, with nc -l here")
+    failures = _list_failed_attempts(attempts, "check that no firewall blocks these connections")
     if failures:
         remedy = "allow TCP 2379 and 2380 from the etcd members to this host"
         return CheckFailure("; ".join(failures), "connections", remedy)

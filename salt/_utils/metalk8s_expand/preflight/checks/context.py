@@ -28,6 +28,44 @@ from metalk8s_expand.preflight.checks.facts import HostFacts, InterfaceFacts
 
 T = TypeVar("T")
 
+# Distributions, by their ID in os-release, that share their administration tools.
+RHEL_FAMILY = ("rhel", "rocky", "almalinux", "centos")
+DEBIAN_FAMILY = ("debian", "ubuntu")
+# What messages call the facts whose key does not speak for itself.
+FACT_DESCRIPTIONS: Mapping[str, str] = {
+    "cgroups": "cgroup configuration",
+    "connections": "connectivity to the cluster",
+    "cpus": "number of CPUs",
+    "directories": "file systems",
+    "filters": "firewall rules",
+    "fsync": "disk latency",
+    "interfaces": "network interfaces",
+    "leftovers": "files from earlier installations",
+    "listen": "reachability on the etcd ports",
+    "listeners": "listening processes",
+    "machine_id": "machine ID",
+    "memory_mb": "memory size",
+    "minion_options": "Salt minion configuration",
+    "missing_directories": "kubelet directories",
+    "modules": "kernel modules",
+    "name_servers": "name servers",
+    "packages": "installed packages",
+    "paths": "routes to the API servers",
+    "ports": "listening ports",
+    "product_uuid": "product UUID",
+    "python": "Python version",
+    "resolve": "name resolution",
+    "route": "route to the Service network",
+    "selinux": "SELinux mode",
+    "swap": "swap status",
+    "swap_at_boot": "swap entries in /etc/fstab",
+    "sysctl_files": "sysctl configuration files",
+    "system": "operating system",
+    "systemd": "init system",
+    "uid": "SSH user ID",
+    "workload_paths": "connectivity in the workload plane",
+}
+
 
 class Severity(StrEnum):
     """How serious it is that a check did not pass. Only an error keeps a node from being added."""
@@ -86,7 +124,9 @@ class UnknownFactError(Exception):
 def require_fact(value: T | None, name: str) -> T:
     """Return the value of a host fact. Raise UnknownFactError if the host did not report it."""
     if value is None:
-        raise UnknownFactError(f"the host does not report its {name}")
+        raise UnknownFactError(
+            f"could not determine the host's {FACT_DESCRIPTIONS.get(name, name)}"
+        )
     return value
 
 
@@ -250,6 +290,12 @@ class CheckContext:
         master without MetalK8s.
         """
         return self.host_requirements is not None
+
+    @property
+    def distribution(self) -> str:
+        """The ID in the host's os-release, such as "rocky". Empty if it is unknown."""
+        release = self.facts.get("system")
+        return release["id"] if release else ""
 
     @property
     def is_already_deployed(self) -> bool:

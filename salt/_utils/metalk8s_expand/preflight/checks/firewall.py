@@ -79,19 +79,22 @@ def check_firewall(host: CheckContext) -> CheckFailure | None:
         return CheckFailure(
             "; ".join(obstacle.description for obstacle in dropped),
             "accepted",
-            f"accept this traffic before any rule drops it; list the rules with: {command}",
+            "accept this traffic before any rule drops it, also in the rules that the host loads at"
+            f" boot; to list the rules, run as root on the host: {command}",
             explained_by=explained_by,
         )
     if possibly_dropped:
         raise UnknownFactError(
             "; ".join(obstacle.description for obstacle in possibly_dropped),
-            f"make sure that the rules accept this traffic: {possibly_dropped[0].list_command}",
+            "make sure that the rules accept this traffic; to list them, run as root on the host:"
+            f" {possibly_dropped[0].list_command}",
             explained_by,
         )
     if unreadable:
         raise UnknownFactError(
             f"the rules of {' and '.join(unreadable)} cannot be read",
-            f"install {unreadable[0]} on the host, or read its rules by hand",
+            f"install the command-line tool of {unreadable[0]} on the host, or check its rules"
+            " by hand",
             (CheckName.PRIVILEGE, *explained_by),
         )
     return None

@@ -36,13 +36,14 @@ def check_hostname(host: CheckContext) -> CheckFailure | None:
         return CheckFailure(
             f"{hostname}, which is another node",
             host.name,
-            "correct the node's address or ssh:host in the pillar",
+            "correct the node's address or ssh:host in the pillar; if this is the right host and"
+            f" it is a clone, run as root on it: hostnamectl set-hostname {host.name}",
             code="hostname-duplicate",
         )
     return CheckFailure(
         hostname,
         host.name,
-        f"hostnamectl set-hostname {host.name}",
+        f"run as root on the host: hostnamectl set-hostname {host.name}",
         Severity.WARNING,
         code="hostname-mismatch",
     )
@@ -52,7 +53,11 @@ def check_hostname(host: CheckContext) -> CheckFailure | None:
 def check_machine_id(host: CheckContext) -> CheckFailure | None:
     """Check that no other host or Node has the same machine ID."""
     machine_id = str(require_fact(host.facts.get("machine_id"), "machine_id"))
-    remedy = "rm /etc/machine-id; systemd-machine-id-setup; reboot"
+    # systemd-machine-id-setup would restore the same ID, from D-Bus's copy or from the VM's UUID.
+    remedy = (
+        "run as root on the host: rm -f /var/lib/dbus/machine-id"
+        " && tr -d - < /proc/sys/kernel/random/uuid > /etc/machine-id; then reboot it"
+    )
     if not machine_id:
         return CheckFailure("none", "a unique one", remedy, code="machine-id-missing")
     duplicates = host.find_duplicates(IdentifierKind.MACHINE_ID, [machine_id])
@@ -82,8 +87,8 @@ def check_product_uuid(host: CheckContext) -> CheckFailure | None:
     return CheckFailure(
         f"{uuid}, also on {', '.join(duplicates)}",
         "a unique one",
-        "give the virtual machine a unique UUID; if its firmware reports a constant, skip this"
-        " check",
+        "give the virtual machine a unique UUID in its hypervisor; if the firmware of these"
+        " machines reports a constant, add product-uuid to preflight:skip in the pillar",
     )
 
 
@@ -109,10 +114,10 @@ def check_mac(host: CheckContext) -> CheckFailure | None:
             "give the virtual machine's network card a unique MAC address",
         )
     if not mac_by_interface and declared in require_fact(host.facts.get("addresses"), "addresses"):
-        raise UnknownFactError("the host does not report the interface with the node's address")
+        raise UnknownFactError("could not determine which interface has the node's address")
     for name, mac in mac_by_interface.items():
         if mac is None:
-            raise UnknownFactError(f"the host does not report the MAC of {name}")
+            raise UnknownFactError(f"could not determine the MAC address of {name}")
     return None
 
 
@@ -145,6 +150,6 @@ def check_address(host: CheckContext) -> CheckFailure | None:
     return CheckFailure(
         f"{declared}, also on {', '.join(duplicates)}",
         "a unique one",
-        "remove the address from one of them",
+        "give one of these machines another address; if it is this host, update the pillar too",
         code="address-duplicate",
     )

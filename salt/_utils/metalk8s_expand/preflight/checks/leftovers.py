@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import shlex
+from collections.abc import Sequence
+from posixpath import dirname
 
 from metalk8s_expand.clients.salt import saltenv
 from metalk8s_expand.clients.salt.fingerprint import compute_fingerprint
@@ -26,10 +28,14 @@ DEPLOYED_OPTIONS = ("id", "master", "saltenv")
 # Interfaces of other Pod networks. The host would treat their addresses as its own.
 POD_NETWORK_INTERFACES = ("cni0", "flannel.1", "kube-ipvs0")
 SYSFS_NET = "/sys/class/net/"
+MANIFESTS = "/etc/kubernetes/manifests"
+POD_DIRECTORIES = "/var/lib/kubelet/pods"
+# Where the operator is advised to move leftovers. They may be the only copy of some data.
+BACKUP_DIRECTORY = "/var/lib/old-cluster"
 # Paths that reveal an earlier installation. Each entry is a file, a directory that must be empty,
 # or a pattern for the files of a directory.
 LEFTOVERS = (
-    "/etc/kubernetes/manifests",
+    MANIFESTS,
     "/etc/kubernetes/static-pods",
     "/etc/kubernetes/pki",
     "/etc/kubernetes/admin.conf",
@@ -42,7 +48,7 @@ LEFTOVERS = (
     "/var/lib/etcd/member",
     "/var/lib/kubelet/config.yaml",
     "/var/lib/kubelet/pki",
-    "/var/lib/kubelet/pods",
+    POD_DIRECTORIES,
     MINION_KEY,
     *(SYSFS_NET + name for name in POD_NETWORK_INTERFACES),
 )
@@ -57,11 +63,11 @@ def check_leftovers(host: CheckContext) -> CheckFailure | None:
     interfaces = [path.removeprefix(SYSFS_NET) for path in leftovers if path.startswith(SYSFS_NET)]
     # The standalone deployment removes these interfaces itself.
     if interfaces and host.uses_metalk8s:
-        delete_commands = "; ".join(f"ip link delete {name}" for name in interfaces)
+        delete_commands = " && ".join(f"ip link delete {name}" for name in interfaces)
         return CheckFailure(
             f"the interfaces {', '.join(interfaces)} of another Pod network",
             "none",
-            delete_commands,
+            f"run as root on the host: {delete_commands}",
             code="leftovers-interfaces",
         )
     # The OS ships Podman's CNI configuration, which is harmless: it sorts after the cluster's.
@@ -74,12 +80,32 @@ def check_leftovers(host: CheckContext) -> CheckFailure | None:
         return None
     key_owner = f" (of the minion {host.facts.get('minion_id') or 'without an ID'})"
     descriptions = [path + key_owner if path == MINION_KEY else path for path in paths]
-    return CheckFailure(
-        ", ".join(descriptions),
-        "none",
-        "reset the host, or remove the remains of the earlier cluster",
-        code="leftovers-files",
+    command = _format_move_command(paths)
+    remedy = (
+        "if the host no longer belongs to any cluster or Salt master, reinstall it, or run as root"
+        f" on it: {command}"
     )
+    if POD_DIRECTORIES in paths:
+        # Moving a directory to another file system would empty the volumes mounted below it.
+        remedy = (
+            "if the host no longer belongs to any cluster, reinstall it; or disable its kubelet,"
+            f" reboot it to unmount all volumes, and only then run as root on it: {command}"
+        )
+    return CheckFailure(", ".join(descriptions), "none", remedy, code="leftovers-files")
+
+
+def _format_move_command(paths: Sequence[str]) -> str:
+    """Return the command that moves the files of an earlier installation out of the way."""
+    # The minion's directory also has the old master's key, with which it would reject this master.
+    sources = [dirname(path) if path == MINION_KEY else path for path in paths]
+    commands = [
+        f"mkdir -p -m 700 {BACKUP_DIRECTORY}",
+        f"mv --backup=numbered {shlex.join(sources)} {BACKUP_DIRECTORY}",
+    ]
+    if MANIFESTS in paths:
+        # MetalK8s does not create it again if the kubelet package is already installed.
+        commands.append(f"mkdir {MANIFESTS}")
+    return " && ".join(commands)
 
 
 @check(CheckName.MINION_OPTIONS)
@@ -100,13 +126,14 @@ def check_minion_options(host: CheckContext) -> CheckFailure | None:
         return CheckFailure(
             "; ".join(descriptions),
             "a minion that the deployment configures",
-            f"remove these lines, or the files: rm {files}",
+            "remove these lines on the host; if the files contain nothing else that you need, run"
+            f" as root there: rm {files}",
         )
     for path, option, value in options:
         if option == "master_finger" and value and not host.cluster.master_key:
             raise UnknownFactError(
                 f"{path} sets master_finger, and the fingerprint of this master is unknown",
-                "compare it with master.pub in the output of: salt-key --finger-all",
+                "compare it with master.pub, on the Salt master: salt-key --finger-all",
             )
     return None
 
@@ -165,8 +192,9 @@ def check_stale_node(host: CheckContext) -> CheckFailure | None:
         )
     if node.deployed and not (node.machine_id and require_fact(machine_id, "machine_id")):
         raise UnknownFactError(
-            "the Node of this name does not report its machine-id",
-            f"kubectl get node {host.name} --output yaml",
+            "the existing Node of this name has no machine ID in its status",
+            "make sure that it is this host, on the bootstrap node:"
+            f" kubectl get node {host.name} --output wide",
         )
     return None
 
@@ -197,7 +225,8 @@ def check_version(host: CheckContext) -> CheckFailure | None:
     if not cluster_version:
         raise UnknownFactError(
             "the cluster's version is unknown",
-            "kubectl get nodes --label-columns metalk8s.scality.com/version",
+            "look it up on the bootstrap node:"
+            " kubectl get nodes --label-columns metalk8s.scality.com/version",
         )
     if host.node.version != cluster_version:
         return CheckFailure(
@@ -210,6 +239,6 @@ def check_version(host: CheckContext) -> CheckFailure | None:
         raise UnknownFactError(
             f"{saltenv.DEFAULTS_FILE} of {name} cannot be read, so MetalK8s's own requirements"
             " were not checked",
-            f"salt-run fileserver.file_list saltenv={name}",
+            f"check that the Salt master serves it: salt-run fileserver.file_list saltenv={name}",
         )
     return None

@@ -132,7 +132,8 @@ def _require_link_property(
     value = host.require_interfaces()[name].get(key)
     if value is None:
         raise UnknownFactError(
-            f"the host does not report the state of {name}", f"ip link show {shlex.quote(name)}"
+            f"could not determine the state of {name}",
+            f"run on the host: ip link show {shlex.quote(name)}",
         )
     return int(value)
 
@@ -147,7 +148,10 @@ def _check_link_state(
     for name in _find_interfaces(host, address):
         label = f"{name} ({address}, {plane})"
         if not _require_link_property(host, name, "up"):
-            remedy = f"ip link set {shlex.quote(name)} up"
+            remedy = (
+                "enable it at boot in the host's network configuration, and run as root on the"
+                f" host: ip link set {shlex.quote(name)} up"
+            )
             yield CheckFailure(
                 f"{label} is down", "an interface that is up", remedy, severity, code="links-down"
             )
@@ -155,7 +159,8 @@ def _check_link_state(
             yield CheckFailure(
                 f"{label} has no carrier",
                 "a connected interface",
-                f"connect its cable or virtual network; then: ip link show {shlex.quote(name)}",
+                "connect its cable or virtual network; to check, run on the host:"
+                f" ip link show {shlex.quote(name)}",
                 severity,
                 code="links-no-carrier",
             )
@@ -180,7 +185,8 @@ def _check_mtu(host: CheckContext, address: str, severity: Severity) -> Iterator
         yield CheckFailure(
             f"{name} ({address}, workload plane) has the MTU {actual}",
             f"at least {required} (networks:workloadPlane:mtu in bootstrap.yaml)",
-            f"if the network carries such packets: ip link set {shlex.quote(name)} mtu {required}",
+            "if the network carries such packets, set this MTU in the host's network configuration,"
+            f" and run as root on the host: ip link set {shlex.quote(name)} mtu {required}",
             Severity.WARNING if may_work else severity,
             code="links-mtu-too-small",
         )
@@ -195,7 +201,7 @@ def _check_workload_pings(host: CheckContext) -> CheckFailure | None:
     paths = require_fact(host.facts.get("workload_paths"), "workload_paths")
     if not paths:
         raise UnknownFactError(
-            "the workload-plane address of no Ready node is known, so the link was not tested",
+            "no Ready node has a known workload-plane address, so the link was not tested",
             "ping the workload-plane address of another node from the host",
         )
     mtu = host.cluster.workload_mtu
@@ -214,14 +220,15 @@ def _check_workload_pings(host: CheckContext) -> CheckFailure | None:
         return CheckFailure(
             "; ".join(problems.values()),
             "a workload plane that carries the packets of Pods",
-            f"check the VLAN, the routes and the MTU of the switches; on the host: {ping}",
+            "check the VLAN, the routes and the MTU of the switches; to test, run on the"
+            f" host: {ping}",
             Severity.ERROR if len(problems) == len(paths) else Severity.WARNING,
             code="links-packet-loss",
         )
     if len(untested) == len(paths):
         raise UnknownFactError(
             f"no response to ping from {', '.join(untested)} in the workload plane",
-            f"on the host: {ping}",
+            f"run on the host: {ping}",
             (CheckName.PRIVILEGE,),
         )
     return None

@@ -8,6 +8,7 @@ same: the control plane for Kubernetes and Salt, and the workload plane for Pod 
 from __future__ import annotations
 
 import ipaddress
+import shlex
 from collections.abc import Iterable, Mapping, Sequence
 
 from metalk8s_expand.config.check_names import CheckName
@@ -120,7 +121,7 @@ def check_planes(host: CheckContext) -> CheckFailure | None:
         return CheckFailure(
             f"{', '.join(control_addresses)} are all in the control plane",
             f"{declared} alone",
-            "MetalK8s may not deploy the node at the declared address: remove the other addresses"
+            "MetalK8s may not deploy the node at the declared address; remove the other addresses"
             " from the host, or narrow networks:controlPlane in bootstrap.yaml",
             Severity.ERROR if is_fatal else Severity.WARNING,
             code="planes-several-addresses",
@@ -175,11 +176,16 @@ def check_route(host: CheckContext) -> CheckFailure | None:
     error: str = require_fact(host.facts.get("route"), "route")
     if not error:
         return None
-    return CheckFailure(
-        f"none to {cidr}: {error}",
-        "a route, for example a default route",
-        "ip route add default via GATEWAY",
-    )
+    remedy = "add a default route to the host's network configuration"
+    for name, interface in (host.facts.get("interfaces") or {}).items():
+        if host.node.address in interface["addresses"]:
+            command = shlex.join(["ip", "route", "add", cidr, "dev", name])
+            remedy += (
+                "; without a gateway, add this route to it instead, and run as root on the host:"
+                f" {command}"
+            )
+            break
+    return CheckFailure(f"none to {cidr}: {error}", "a route, for example a default route", remedy)
 
 
 @check(CheckName.SUBNET)
@@ -224,14 +230,15 @@ def check_mtu(host: CheckContext) -> CheckFailure | None:
         return CheckFailure(
             f"{'; '.join(losses)}, but small ones do",
             "packets of the interface's MTU arrive",
-            "give the interface the MTU of the network: ip link set INTERFACE mtu 1400",
+            "lower the interface's MTU in the host's network configuration to what the network"
+            " carries, or raise the MTU of the switches and routers on the way",
         )
     _require_all_paths(paths)
     untested = [address for address, path in paths.items() if path and not path["passes"]]
     if untested:
         raise UnknownFactError(
             f"no response to ping from {', '.join(untested)}, so large packets were not tested",
-            f"allow ICMP echo, or on the host: tracepath -n {untested[0]}",
+            f"allow ICMP echo, or test the path on the host: tracepath -n {untested[0]}",
             (CheckName.PRIVILEGE, CheckName.API),
         )
     return None
@@ -240,12 +247,16 @@ def check_mtu(host: CheckContext) -> CheckFailure | None:
 def _require_all_paths(paths: Mapping[str, PathFacts | None]) -> None:
     """Raise UnknownFactError unless the host has reported its route to every API server."""
     if not paths:
-        raise UnknownFactError("the address of no API server is known", "kubectl get nodes -o wide")
+        raise UnknownFactError(
+            "no API server address is known",
+            "check that the control-plane Nodes have one, on the bootstrap node:"
+            " kubectl get nodes --output wide",
+        )
     missing = [address for address, path in paths.items() if not path]
     if missing:
         raise UnknownFactError(
-            f"the host does not report its route to {', '.join(missing)}",
-            f"on the host: ip route get {missing[0]}",
+            f"could not determine the host's route to {', '.join(missing)}",
+            f"run on the host: ip route get {missing[0]}",
             (CheckName.API,),
         )
 
@@ -263,14 +274,23 @@ def check_dns(host: CheckContext) -> CheckFailure | None:
     ]
     servers = require_fact(host.facts.get("name_servers"), "name_servers")
     unresponsive = [server for server, responds in servers.items() if not responds]
+    all_failed = bool(servers) and len(unresponsive) == len(servers)
+    # NetworkManager and systemd-resolved overwrite changes to /etc/resolv.conf.
     remedy = (
-        "correct /etc/resolv.conf and /etc/hosts on the host, or the network path to the name"
-        " server"
+        "allow UDP 53 from the host to its name servers, or replace them in its network"
+        " configuration, from which /etc/resolv.conf is usually generated"
     )
     if unresolved:
-        return CheckFailure("; ".join(unresolved), "names resolve", remedy, code="dns-unresolved")
+        found = "; ".join(unresolved)
+        if all_failed:
+            return CheckFailure(found, "names resolve", remedy, code="dns-unresolved")
+        return CheckFailure(
+            found,
+            "names resolve",
+            "check the spelling of the names; add them to your DNS, or to /etc/hosts on the host",
+            code="dns-unresolved",
+        )
     if unresponsive:
-        all_failed = len(unresponsive) == len(servers)
         return CheckFailure(
             f"no answer from {', '.join(unresponsive)}",
             "a response" if all_failed else "a response from every name server",

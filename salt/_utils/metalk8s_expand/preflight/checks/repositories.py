@@ -61,7 +61,7 @@ def check_repositories(host: CheckContext) -> CheckFailure | None:
     if missing:
         raise UnknownFactError(
             f"no enabled repository is recognizable as {' or '.join(missing)}",
-            f"make sure that the host finds the packages: dnf list {' '.join(OS_PACKAGES)}",
+            f"check on the host that dnf finds these packages: dnf list {' '.join(OS_PACKAGES)}",
         )
     return None
 
@@ -70,7 +70,10 @@ def _report_none_enabled(host: CheckContext, is_fatal: bool) -> CheckFailure:
     release = host.facts.get("system")
     severity = Severity.ERROR if is_fatal else Severity.WARNING
     if release and release.get("id") == "rhel":
-        remedy = "run subscription-manager register, or add a mirror; then: dnf makecache"
+        remedy = (
+            "add a mirror in /etc/yum.repos.d, or run as root on the host:"
+            " subscription-manager register && dnf makecache"
+        )
         return CheckFailure(
             "no OS repository is enabled",
             WANTED,
@@ -81,7 +84,7 @@ def _report_none_enabled(host: CheckContext, is_fatal: bool) -> CheckFailure:
     return CheckFailure(
         "no OS repository is enabled",
         WANTED,
-        "enable them in /etc/yum.repos.d; then: dnf makecache",
+        "enable them in /etc/yum.repos.d; to test them, run as root on the host: dnf makecache",
         severity,
         code="repositories-none-enabled",
     )
@@ -97,7 +100,7 @@ def _report_failed(
     if host.cluster.has_proxy:
         remedy = (
             "check proxy in /etc/dnf/dnf.conf, since dnf does not use the proxies of"
-            " bootstrap.yaml; then: dnf makecache"
+            " bootstrap.yaml; to test it, run as root on the host: dnf makecache"
         )
         return CheckFailure(
             "; ".join(problems), WANTED, remedy, severity, code="repositories-unavailable"
@@ -105,7 +108,8 @@ def _report_failed(
     return CheckFailure(
         "; ".join(problems),
         WANTED,
-        "make them reachable, or disable those that are not needed; then: dnf makecache",
+        "correct their URLs in /etc/yum.repos.d or the network path to them, or set enabled=0 for"
+        " those that are not needed; to test them, run as root on the host: dnf makecache",
         severity,
         code="repositories-unavailable",
     )

@@ -118,6 +118,7 @@ def check_disk(host: CheckContext) -> CheckFailure | None:
     shortages = []
     requirements = []
     unmeasured = []
+    remedies = []
     severity = Severity.WARNING
     for mount, paths in paths_by_mount.items():
         required = _compute_required_space(host, paths)
@@ -125,6 +126,7 @@ def check_disk(host: CheckContext) -> CheckFailure | None:
         if shortage:
             shortages.append(shortage)
             requirements.append(f"{required.megabytes} MB and {required.inodes} inodes at {mount}")
+            remedies.append(_advise_on_shortage(directories[paths[0]], paths, required))
             # If an earlier deployment has installed the software, that may be what used up the
             # space, so a shortage outside the data directories is only a warning.
             if any(path in DATA_DIRECTORIES for path in paths) or not host.is_already_deployed:
@@ -132,16 +134,14 @@ def check_disk(host: CheckContext) -> CheckFailure | None:
         elif any(directories[path].get("free_mb") is None for path in paths):
             unmeasured.append(mount)
     if shortages:
-        remedy = (
-            "free disk space; for images, Pods and etcd you can also lower"
-            " preflight:thresholds:disk_mb and disk_inodes"
-        )
+        free_space_or_inodes = "; ".join(remedies)
+        remedy = f"on the host, {free_space_or_inodes}"
         return CheckFailure("; ".join(shortages), "; ".join(requirements), remedy, severity)
     _require_directories(host)
     if unmeasured:
         raise UnknownFactError(
             f"the free space at {', '.join(unmeasured)} was not measured",
-            f"df {shlex.join(unmeasured)}",
+            f"run on the host: df -h {shlex.join(unmeasured)}",
             (CheckName.FILESYSTEM,),
         )
     return None
@@ -160,6 +160,23 @@ def _find_shortage(directories: Mapping[str, DirectoryFacts], required: DiskUsag
         if free_inodes is not None and free_inodes < required.inodes:
             return f"{free_inodes} inodes free at {directory['mount']} for {path}"
     return None
+
+
+def _advise_on_shortage(
+    directory: DirectoryFacts, paths: Sequence[str], required: DiskUsage
+) -> str:
+    """Return what to do about the file system of ``paths``, which lacks space or inodes."""
+    mount = directory["mount"]
+    free_mb = directory.get("free_mb")
+    if free_mb is not None and free_mb < required.megabytes:
+        advice = f"free {required.megabytes - free_mb} MB in {mount} or enlarge it"
+        threshold = "disk_mb"
+    else:
+        advice = f"delete files in {mount} to free inodes, or enlarge it"
+        threshold = "disk_inodes"
+    if any(path in DATA_DIRECTORIES for path in paths):
+        advice += f" (the limit is preflight:thresholds:{threshold})"
+    return advice
 
 
 def _compute_required_space(host: CheckContext, paths: Sequence[str]) -> DiskUsage:
@@ -186,10 +203,14 @@ def check_filesystem(host: CheckContext) -> CheckFailure | None:
     directories = _get_reported_directories(host)
     read_only = [facts["mount"] for facts in directories.values() if facts["read_only"]]
     if read_only:
+        remount = " && ".join(
+            f"mount -o remount,rw {shlex.quote(mount)}" for mount in dict.fromkeys(read_only)
+        )
         return CheckFailure(
             f"read-only: {', '.join(dict.fromkeys(read_only))}",
             "writable",
-            "check dmesg and /etc/fstab",
+            "if the host's kernel log shows disk errors, repair the file system; otherwise remove"
+            f" the option ro from /etc/fstab and run as root on the host: {remount}",
             code="filesystem-read-only",
         )
     _require_directories(host)
@@ -200,7 +221,7 @@ def check_filesystem(host: CheckContext) -> CheckFailure | None:
         return CheckFailure(
             f"{directories[ETCD]['type']} at {directories[ETCD]['mount']}",
             f"a local disk with ext4 or XFS below {ETCD}",
-            "mount a local disk at /var/lib/etcd",
+            "mount a local disk at /var/lib/etcd on the host, and add it to /etc/fstab",
             Severity.WARNING if directories[ETCD]["type"] == "overlay" else Severity.ERROR,
             code="filesystem-unsuitable-for-etcd",
         )
@@ -212,7 +233,7 @@ def check_filesystem(host: CheckContext) -> CheckFailure | None:
     return CheckFailure(
         f"{fs_type} at {runtime['mount']}",
         f"ext4 or XFS below {CONTAINERD}",
-        "mount an ext4 or XFS file system at /var/lib/containerd",
+        "mount ext4 or XFS at /var/lib/containerd on the host, and add it to /etc/fstab",
         Severity.ERROR if _is_unsuitable(fs_type) else Severity.WARNING,
         code="filesystem-unsuitable-for-images",
     )
@@ -271,8 +292,8 @@ def _require_directories(host: CheckContext) -> None:
     unknown = [path for path in _list_used_directories(host) if path not in reported]
     if unknown:
         raise UnknownFactError(
-            f"the host does not report the file system of {', '.join(unknown)}",
-            "findmnt --target DIRECTORY; df",
+            f"could not determine the file system of {', '.join(unknown)}",
+            "check the types and the free space on the host: df -hT",
         )
 
 
@@ -284,12 +305,16 @@ def _check_xfs_ftype(directory: DirectoryFacts) -> CheckFailure | None:
     """Report an XFS file system that was created with ftype=0, on which overlayfs fails."""
     if directory.get("ftype") is None:
         mount = directory["mount"]
-        raise UnknownFactError(f"the XFS at {mount} does not report its ftype", f"xfs_info {mount}")
+        raise UnknownFactError(
+            f"could not determine the ftype of the XFS at {mount}",
+            f"check that it is 1, on the host: xfs_info {shlex.quote(mount)}",
+        )
     if directory["ftype"]:
         return None
     return CheckFailure(
         f"XFS with ftype=0 at {directory['mount']}",
         "ftype=1",
-        "create the file system again: mkfs.xfs -n ftype=1",
+        "ftype cannot be changed, so mount a new XFS or ext4 file system at /var/lib/containerd on"
+        " the host, and add it to /etc/fstab",
         code="filesystem-xfs-ftype",
     )

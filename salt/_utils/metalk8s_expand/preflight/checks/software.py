@@ -14,6 +14,8 @@ from metalk8s_expand.clients.salt.saltenv import NODE_ADDRESS_PLACEHOLDERS, Host
 from metalk8s_expand.config.check_names import CheckName
 from metalk8s_expand.nodes import roles
 from metalk8s_expand.preflight.checks.context import (
+    DEBIAN_FAMILY,
+    RHEL_FAMILY,
     CheckContext,
     CheckFailure,
     Severity,
@@ -94,7 +96,8 @@ def check_ports(host: CheckContext) -> CheckFailure | None:
         required.update(PORTS_BY_ROLE.get(role, ()))
     required.difference_update(rule.port for rule in port_rules)
     listening_ports = require_fact(host.facts.get("ports"), "ports")
-    in_use = [str(port) for port in sorted(required.intersection(listening_ports))]
+    ports = sorted(required.intersection(listening_ports))
+    in_use = [str(port) for port in ports]
     if port_rules:
         for address, port, process in require_fact(host.facts.get("listeners"), "listeners"):
             for rule in port_rules:
@@ -104,12 +107,15 @@ def check_ports(host: CheckContext) -> CheckFailure | None:
                 overlaps = not expected or address in (*WILDCARD_ADDRESSES, expected)
                 if port == rule.port and overlaps and not rule.permits(process):
                     in_use.append(f"{port} ({process or 'an unknown process'})")
+                    ports.append(rule.port)
     if not in_use or host.is_already_deployed:
         return None
+    port_filter = " or ".join(f"sport = :{port}" for port in dict.fromkeys(ports))
     return CheckFailure(
         f"in use: {', '.join(dict.fromkeys(in_use))}",
         "free",
-        "ss --listening --tcp --numeric --processes",
+        "stop and disable the service that listens there; to find it, run as root on the host:"
+        f" ss -ltnp '{port_filter}'",
     )
 
 
@@ -141,7 +147,7 @@ def _find_missing_directories(host: CheckContext) -> CheckFailure | None:
     return CheckFailure(
         f"the kubelet package is installed, but {', '.join(missing)} is missing",
         "the directories of the package, because MetalK8s does not create them",
-        f"mkdir -p -Z {shlex.join(missing)}",
+        f"run as root on the host: mkdir -p -Z {shlex.join(missing)}",
         code="packages-missing-directory",
     )
 
@@ -153,10 +159,13 @@ def _find_conflicting_packages(host: CheckContext) -> CheckFailure | None:
     installed = [name for name in packages if name in queried]
     rejected_versions = requirements.packages if requirements and requirements.packages else {}
     version_dependent = [name for name in installed if rejected_versions.get(name)]
-    conflicting = ", ".join(name for name in installed if name not in version_dependent)
+    conflicting = [name for name in installed if name not in version_dependent]
     if conflicting:
+        remedy = "uninstall them from the host"
+        if command := _format_uninstall_command(host, conflicting):
+            remedy = f"if nothing on the host needs them, run as root there: {command}"
         return CheckFailure(
-            conflicting, "none of them", f"remove them: {conflicting}", code="packages-conflict"
+            ", ".join(conflicting), "none of them", remedy, code="packages-conflict"
         )
     if not version_dependent:
         return None
@@ -167,10 +176,22 @@ def _find_conflicting_packages(host: CheckContext) -> CheckFailure | None:
     return CheckFailure(
         "; ".join(f"{name} is installed" for name in version_dependent),
         "; ".join(allowed_versions),
-        f"compare the version: rpm --query {names}",
+        f"uninstall it if it has such a version; to find out, run on the host: rpm --query {names}",
         Severity.WARNING,
         code="packages-possible-conflict",
     )
+
+
+def _format_uninstall_command(host: CheckContext, packages: Sequence[str]) -> str | None:
+    """Return the command that removes packages, or None if the package manager is unknown.
+
+    The command asks for confirmation, so that the operator sees what else it would remove.
+    """
+    if host.distribution in RHEL_FAMILY:
+        return shlex.join(["dnf", "remove", *packages])
+    if host.distribution in DEBIAN_FAMILY:
+        return shlex.join(["apt-get", "purge", *packages])
+    return None
 
 
 @check(CheckName.SERVICES)
@@ -196,7 +217,7 @@ def check_services(host: CheckContext) -> CheckFailure | None:
     return CheckFailure(
         ", ".join(descriptions),
         "neither running nor enabled",
-        f"systemctl disable --now {' '.join(names)}",
+        f"run as root on the host: systemctl disable --now {shlex.join(names)}",
         Severity.ERROR if is_fatal else Severity.WARNING,
     )
 
@@ -229,8 +250,9 @@ def check_selinux(host: CheckContext) -> CheckFailure | None:
     if host.uses_metalk8s:
         return None
     remedy = (
-        "setenforce 0, and SELINUX=permissive in /etc/selinux/config; or skip this check if a"
-        " policy is installed"
+        "run as root on the host: setenforce 0"
+        " && sed -i 's/^SELINUX=enforcing/SELINUX=permissive/' /etc/selinux/config; if you have"
+        " installed a policy for Kubernetes, add selinux to preflight:skip instead"
     )
     if selinux["mode"] == "enforcing":
         return CheckFailure("enforcing", "permissive or disabled", remedy, code="selinux-enforcing")

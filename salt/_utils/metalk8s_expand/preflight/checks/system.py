@@ -6,11 +6,13 @@ deployment", the states that this project provides for a Salt master without Met
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import shlex
+from collections.abc import Mapping, Sequence
 from posixpath import basename
 
 from metalk8s_expand.config.check_names import CheckName
 from metalk8s_expand.preflight.checks.context import (
+    RHEL_FAMILY,
     CheckContext,
     CheckFailure,
     Severity,
@@ -59,6 +61,10 @@ MIN_SYSCTL_VALUES: Mapping[str, int] = {
     "kernel.pid_max": 32_768,
 }
 SYSCTLS = (*METALK8S_SYSCTLS, *MIN_SYSCTL_VALUES)
+# The name sorts after the numbered files, one of which may be what lowers a limit.
+LIMITS_FILE = "/etc/sysctl.d/zz-kubernetes-limits.conf"
+# Comments out the entries whose third field, the type, is swap.
+DISABLE_FSTAB_SWAP = r"sed -i.bak -E 's/^\s*[^#[:space:]]\S*\s+\S+\s+swap\b/#&/' /etc/fstab"
 
 
 @check(CheckName.OS)
@@ -99,10 +105,11 @@ def check_architecture(host: CheckContext) -> CheckFailure | None:
     if not expected and actual in KERNEL_ARCHITECTURES.values():
         raise UnknownFactError(
             f"the host is {actual}, and the architecture of the artifacts is unknown",
-            "kubectl get nodes --label-columns kubernetes.io/arch",
+            "compare it with the nodes, on the bootstrap node:"
+            " kubectl get nodes --label-columns kubernetes.io/arch",
         )
     wanted = expected or " or ".join(KERNEL_ARCHITECTURES.values())
-    return CheckFailure(actual, wanted, "use another machine")
+    return CheckFailure(actual, wanted, f"use a machine with the architecture {wanted}")
 
 
 @check(CheckName.PYTHON)
@@ -116,9 +123,18 @@ def check_python(host: CheckContext) -> CheckFailure | None:
     wanted = ".".join(map(str, minimum)) + " or newer"
     script = host.cluster.pre_flight
     if script:
-        remedy = f"nothing: {script} of the master installs one when salt-ssh connects"
+        remedy = f"no action is needed, because the master's {script} installs one"
         return CheckFailure(actual, wanted, remedy, Severity.WARNING)
-    return CheckFailure(actual, wanted, "install a newer python3")
+    release = host.facts.get("system")
+    if release and release["id"] in RHEL_FAMILY and release["version"].partition(".")[0] == "8":
+        # The package python3 of RHEL 8 is 3.6, and keeps the name until the alternative is set.
+        return CheckFailure(
+            actual,
+            wanted,
+            "on RHEL 8, run as root on the host: dnf install python39"
+            " && alternatives --set python3 /usr/bin/python3.9",
+        )
+    return CheckFailure(actual, wanted, f"make python3 on the host run Python {wanted}")
 
 
 @check(CheckName.PRIVILEGE)
@@ -153,10 +169,26 @@ def check_clock(host: CheckContext) -> CheckFailure | None:
     is_outlier = median is not None and abs(median) <= limit < abs(skew_from_median)
     if abs(skew) <= limit and not is_outlier:
         return None
+    found = f"{skew:+.1f} s from the master, {skew_from_median:+.1f} s from the median of the hosts"
+    wanted = f"at most {limit} s"
+    has_peers = any(name != host.name for name in host.all_host_facts)
+    if has_peers and median is not None and abs(skew_from_median) <= limit < abs(median):
+        return CheckFailure(
+            found,
+            wanted,
+            "most new hosts agree with each other, so check the bootstrap node's clock first;"
+            " run there: timedatectl; then give all machines the same time servers",
+        )
+    if host.distribution in RHEL_FAMILY:
+        # chronyd steps the clock only after a start. Later it slews it, which can take hours.
+        command = "systemctl enable chronyd && systemctl restart chronyd"
+    else:
+        command = "timedatectl set-ntp true"
     return CheckFailure(
-        f"{skew:+.1f} s from the master, {skew_from_median:+.1f} s from the median of the hosts",
-        f"at most {limit} s",
-        "set up time synchronization on this host, or on the master if its clock is wrong",
+        found,
+        wanted,
+        "give the host the same time servers as the bootstrap node, then run as root on the host:"
+        f" {command}; if the bootstrap node's clock is the wrong one, correct that instead",
     )
 
 
@@ -171,12 +203,15 @@ def check_swap(host: CheckContext) -> CheckFailure | None:
         return CheckFailure(
             "on",
             "off",
-            "nothing, if the memory is large enough: MetalK8s's deployment turns swap off",
+            "no action is needed if the host has enough memory, because MetalK8s turns swap off",
             Severity.WARNING,
             code="swap-on",
         )
-    remedy = "run swapoff --all, and remove swap from /etc/fstab"
     if has_swap:
+        # Swap that is not in /etc/fstab comes from a systemd unit, such as that of zram.
+        is_in_fstab = host.facts.get("swap_at_boot") is not False
+        disable_at_boot = DISABLE_FSTAB_SWAP if is_in_fstab else "systemctl mask swap.target"
+        remedy = f"run as root on the host: swapoff --all && {disable_at_boot}"
         severity = Severity.WARNING if host.cluster.accepts_swap else Severity.ERROR
         return CheckFailure("on", "off", remedy, severity, code="swap-on")
     if host.uses_metalk8s or host.cluster.accepts_swap:
@@ -185,7 +220,11 @@ def check_swap(host: CheckContext) -> CheckFailure | None:
     if not has_swap_at_boot:
         return None
     return CheckFailure(
-        "on after the next boot", "off", remedy, Severity.WARNING, code="swap-at-boot"
+        "on after the next boot",
+        "off",
+        f"run as root on the host: {DISABLE_FSTAB_SWAP}",
+        Severity.WARNING,
+        code="swap-at-boot",
     )
 
 
@@ -198,7 +237,8 @@ def check_cgroups(host: CheckContext) -> CheckFailure | None:
         return CheckFailure(
             f"version {cgroups['version']} without {', '.join(missing)}",
             ", ".join(CGROUP_CONTROLLERS),
-            "enable them on the kernel's command line (cgroup_enable=...) and reboot",
+            "remove cgroup_disable from the host's kernel command line and reboot; if the host is a"
+            " container, delegate these controllers to it",
         )
     if cgroups["version"] != 1 or not host.cluster.refuses_cgroup_v1:
         return None
@@ -206,7 +246,8 @@ def check_cgroups(host: CheckContext) -> CheckFailure | None:
     return CheckFailure(
         "version 1",
         "version 2, without which the kubelet of Kubernetes 1.35 and newer does not start",
-        "boot with systemd.unified_cgroup_hierarchy=1, unless kubelets have failCgroupV1: false",
+        "add systemd.unified_cgroup_hierarchy=1 to the host's kernel command line and reboot,"
+        " unless the kubelets set failCgroupV1 to false",
         Severity.WARNING,
         code="cgroups-v1",
     )
@@ -221,15 +262,15 @@ def check_kernel_modules(host: CheckContext) -> CheckFailure | None:
         return CheckFailure(
             f"no {', '.join(missing)}",
             "loaded, built in or loadable",
-            "reboot if the kernel was replaced; otherwise install the modules of the running kernel"
-            " (uname -r)",
+            "reboot the host if its kernel was upgraded since it started; otherwise install the"
+            " package with the modules of the running kernel",
         )
     unknown = [name for name in MODULES if states.get(name) is None]
     if unknown:
         raise UnknownFactError(
             f"the host has no list of kernel modules, so the state of {', '.join(unknown)} is"
             " unknown",
-            "run modprobe on the host",
+            f"run as root on the host: modprobe --all --dry-run {' '.join(unknown)}",
         )
     return None
 
@@ -244,13 +285,16 @@ def check_sysctls(host: CheckContext) -> CheckFailure | None:
     deployed_file = METALK8S_SYSCTL_FILE if host.uses_metalk8s else STANDALONE_SYSCTL_FILE
     deployed_values = METALK8S_SYSCTLS if host.uses_metalk8s else STANDALONE_SYSCTLS
     overrides = []
+    keys_by_file: dict[str, list[str]] = {}
     for path, key, value in require_fact(host.facts.get("sysctl_files"), "sysctl_files"):
         is_applied_later = basename(path) > deployed_file
         if is_applied_later and key in deployed_values and value != deployed_values[key]:
             overrides.append(f"{key} = {value} in {path}")
+            keys_by_file.setdefault(path, []).append(key)
 
     current_values = require_fact(host.facts.get("sysctls"), "sysctls")
     too_low = []
+    raised = []
     unknown = []
     for key, minimum in MIN_SYSCTL_VALUES.items():
         value = str(current_values.get(key) or "")
@@ -258,24 +302,41 @@ def check_sysctls(host: CheckContext) -> CheckFailure | None:
             unknown.append(key)
         elif int(value) < minimum:
             too_low.append(f"{key} = {value}")
+            raised.append(f"{key}={minimum}")
 
     if overrides:
+        command = " && ".join(_format_sysctl_removal(*entry) for entry in keys_by_file.items())
         return CheckFailure(
             "; ".join([*overrides, *too_low]),
             ", ".join(f"{key} = {value}" for key, value in deployed_values.items()),
-            f"remove these lines: the file is applied after /etc/sysctl.d/{deployed_file}",
+            f"these lines override /etc/sysctl.d/{deployed_file} at boot; to disable them, run as"
+            f" root on the host: {command}",
             code="sysctls-overridden",
         )
     if too_low:
+        settings = " ".join(raised)
         return CheckFailure(
             "; ".join(too_low),
             ", ".join(f"{key} >= {minimum}" for key, minimum in MIN_SYSCTL_VALUES.items()),
-            "raise them with a file in /etc/sysctl.d",
+            f"run as root on the host: sysctl --write {settings} >> {LIMITS_FILE}",
             Severity.WARNING,
             code="sysctls-too-low",
         )
     if unknown:
         raise UnknownFactError(
-            f"the host does not report {', '.join(unknown)}", f"sysctl {' '.join(unknown)}"
+            f"could not read {', '.join(unknown)}",
+            f"run on the host: sysctl {' '.join(unknown)}",
         )
     return None
+
+
+def _format_sysctl_removal(path: str, keys: Sequence[str]) -> str:
+    """Return the command that comments out these keys in a file of sysctl.d."""
+    names = "|".join(key.replace(".", "[./]") for key in dict.fromkeys(keys))
+    script = shlex.quote(rf"s,^\s*-?({names})\s*=,#&,")
+    if path.startswith("/etc/"):
+        # 99-sysctl.conf is usually a symlink to /etc/sysctl.conf, which sysctl also reads directly.
+        return f"sed -i --follow-symlinks -E {script} {shlex.quote(path)}"
+    # An upgrade would restore a package's file. A file of the same name in /etc replaces it.
+    replacement = f"/etc/sysctl.d/{basename(path)}"
+    return f"sed -E {script} {shlex.quote(path)} > {shlex.quote(replacement)}"

@@ -213,8 +213,10 @@ FACT_BY_CHECK: dict[str, str] = {
 def test_missing_fact_is_unknown(check: str, fact: str) -> None:
     [finding] = run_checks(host({fact: None}))
     assert (finding.check, finding.severity) == (check, U)
-    assert fact in finding.found
-    assert f"preflight:skip: {check}" in finding.remedy
+    subject = checks_context.FACT_DESCRIPTIONS.get(fact, fact)
+    assert finding.found == f"could not determine the host's {subject}"
+    assert "_" not in subject
+    assert f"add {check} to preflight:skip" in finding.remedy
 
 
 UNKNOWN: list[tuple[list[str], CheckContext]] = [
@@ -465,7 +467,7 @@ def test_exception_in_check_does_not_stop_other_checks() -> None:
     ]
     assert faults[1].code == "swap-internal-error"
     assert "KeyError('oops')" in faults[1].found
-    assert "preflight:skip: swap" in faults[1].remedy
+    assert "add swap to preflight:skip" in faults[1].remedy
 
 
 @pytest.mark.parametrize("nonsense", ["a text", 5, [1], {"x": {}}, {}])
