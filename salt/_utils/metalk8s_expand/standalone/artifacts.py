@@ -6,18 +6,17 @@ and the checksum of each file.
 
 from __future__ import annotations
 
-import http.client
+import errno
 import logging
 import os
 import subprocess
-import tarfile
 import tempfile
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import TypedDict
+from typing import IO, TypedDict
 
 from metalk8s_expand.errors import DeployError, UnreachableError
-from metalk8s_expand.standalone import minion_script
+from metalk8s_expand.standalone import install_hints, minion_script
 
 log = logging.getLogger(__name__)
 
@@ -28,6 +27,13 @@ LIST_TIMEOUT_S = 60
 MAX_STDERR_LENGTH = 300
 _CTR_IMAGES = ("ctr", "--namespace", "k8s.io", "images")
 _LOG_LOCATION = "journalctl --unit containerd on the node"
+_CONTAINERD_ROOT = "/var/lib/containerd"
+_DOWNLOAD_CAUSES = (minion_script.STORE_UNREACHABLE, minion_script.FILE_NOT_SERVED)
+# containerd deletes a partial import, so only its message shows that the disk was full.
+_ERRNO_BY_CTR_MESSAGE = {
+    "no space left on device": errno.ENOSPC,
+    "read-only file system": errno.EROFS,
+}
 
 
 class Image(TypedDict):
@@ -52,17 +58,18 @@ def unpack(
     log.debug("Ensuring that the archive %r is unpacked", name)
     try:
         return bool(minion_script.unpack(url, sha256, name, root, cache))  # type: ignore[no-untyped-call]
-    except (minion_script.InstallError, tarfile.TarError, subprocess.SubprocessError) as error:
+    except minion_script.InstallError as error:
+        hint = install_hints.format_hint(error.cause, error.subject)
+        if error.cause in _DOWNLOAD_CAUSES:
+            raise UnreachableError(
+                str(error), code="artifact-download-failed", hint=hint
+            ) from error
         raise DeployError(
-            f"{name} cannot be unpacked: {error}",
-            code="artifact-unpack-failed",
-            hint=_format_store_hint(url),
+            f"{name} cannot be unpacked: {error}", code="artifact-unpack-failed", hint=hint
         ) from error
-    except (OSError, http.client.HTTPException) as error:
-        raise UnreachableError(
-            f"{url} cannot be fetched: {error}",
-            code="artifact-download-failed",
-            hint=_format_store_hint(url),
+    except (OSError, subprocess.SubprocessError) as error:
+        raise DeployError(
+            f"{name} cannot be unpacked: {error}", code="artifact-unpack-failed"
         ) from error
 
 
@@ -86,7 +93,7 @@ def find_missing_images(images: Sequence[Image]) -> list[Image]:
         raise DeployError(
             f"the container runtime cannot list its images: {stderr}",
             code="container-runtime-unavailable",
-            hint="check that containerd runs on the node",
+            hint="to see why containerd fails, run on the node: systemctl status containerd",
             log=_LOG_LOCATION,
         )
     references = set(process.stdout.split())
@@ -100,24 +107,26 @@ def import_images(images: Sequence[Image]) -> list[str]:
     """
     with ThreadPoolExecutor(max_workers=MAX_PARALLEL_IMPORTS) as pool:
         errors = list(pool.map(_import_image, images))
-    problems = [
-        f"{image['reference']}: {error}"
-        for image, error in zip(images, errors, strict=True)
-        if error
-    ]
+    # A full disk fails every image with the same message.
+    references_by_error: dict[str, list[str]] = {}
+    for image, error in zip(images, errors, strict=True):
+        if error:
+            references_by_error.setdefault(str(error), []).append(image["reference"])
+    problems = [f"{', '.join(names)}: {message}" for message, names in references_by_error.items()]
     if problems:
+        first = next(error for error in errors if error)
         raise DeployError(
             "images cannot be imported",
             code="image-import-failed",
             problems=problems,
-            hint=_format_store_hint(images[0]["url"]),
-            log=_LOG_LOCATION,
+            hint=install_hints.format_hint(first.cause, first.subject),
+            log=None if first.cause else _LOG_LOCATION,
         )
     return [image["reference"] for image in images]
 
 
-def _import_image(image: Image) -> str | None:
-    """Download, verify and import one image. Return an error message, or None on success.
+def _import_image(image: Image) -> minion_script.InstallError | None:
+    """Download, verify and import one image. Return the error, or None on success.
 
     The archive is not streamed to the runtime, which could import the images of a forged archive
     before its checksum is known.
@@ -125,27 +134,34 @@ def _import_image(image: Image) -> str | None:
     log.debug("Importing the image %r", image["reference"])
     url = image["url"]
     try:
-        os.makedirs(minion_script.CACHE, exist_ok=True)
-        with tempfile.TemporaryFile(dir=minion_script.CACHE) as archive:
-            digest = minion_script.download(url, archive.write)  # type: ignore[no-untyped-call]
-            if digest != image["sha256"]:
-                return f"{url} has the SHA-256 {digest}, but the pillar says {image['sha256']}"
-            archive.seek(0)
-            process = subprocess.run(
-                [*_CTR_IMAGES, "import", "-"],
-                stdin=archive,
-                stdout=subprocess.DEVNULL,
-                stderr=subprocess.PIPE,
-                timeout=IMPORT_TIMEOUT_S,
-                check=False,
-            )
-    except (OSError, http.client.HTTPException, subprocess.SubprocessError) as error:
-        return str(error) or type(error).__name__
+        with minion_script.explain_write_errors(minion_script.CACHE):
+            os.makedirs(minion_script.CACHE, exist_ok=True)
+            with tempfile.TemporaryFile(dir=minion_script.CACHE) as archive:
+                digest = minion_script.download(url, archive.write)  # type: ignore[no-untyped-call]
+                minion_script.verify_checksum(url, digest, image["sha256"])  # type: ignore[no-untyped-call]
+                archive.seek(0)
+                _import_archive(archive)
+    except minion_script.InstallError as error:
+        return error
+    except (OSError, subprocess.SubprocessError) as error:
+        return minion_script.InstallError(str(error) or type(error).__name__)  # type: ignore[no-untyped-call]
+    return None
+
+
+def _import_archive(archive: IO[bytes]) -> None:
+    """Import an image archive into containerd. Raise InstallError if that fails."""
+    process = subprocess.run(
+        [*_CTR_IMAGES, "import", "-"],
+        stdin=archive,
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.PIPE,
+        timeout=IMPORT_TIMEOUT_S,
+        check=False,
+    )
     if process.returncode == 0:
-        return None
+        return
     stderr = process.stderr.decode(errors="replace").strip()[-MAX_STDERR_LENGTH:]
-    return stderr or f"ctr exited with code {process.returncode}"
-
-
-def _format_store_hint(url: str) -> str:
-    return f"check that the artifact store serves the file to this node: curl --head {url}"
+    for text, error_number in _ERRNO_BY_CTR_MESSAGE.items():
+        if text in stderr:
+            raise minion_script.diagnose_file_system(_CONTAINERD_ROOT, error_number)  # type: ignore[no-untyped-call]
+    raise minion_script.InstallError(stderr or f"ctr exited with code {process.returncode}")  # type: ignore[no-untyped-call]

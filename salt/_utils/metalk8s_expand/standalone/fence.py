@@ -132,7 +132,7 @@ def lock_parent_directory(path: Path) -> Iterator[None]:
         "another process to unlock the epoch of this host",
         LOCK_TIMEOUT_S,
         interval=LOCK_INTERVAL_S,
-        hint="find the process that holds it: fuser /etc/metalk8s, and run the same command again",
+        hint="to find the process that holds it, run as root on the node: fuser -v /etc/metalk8s",
         error=DeployError,
         code="epoch-file-locked",
     )
@@ -149,7 +149,7 @@ def lock_parent_directory(path: Path) -> Iterator[None]:
         raise DeployError(
             f"the epoch of this host cannot be stored in {path}: {error}",
             code="epoch-file-unwritable",
-            hint="repair the file system",
+            hint="check that the file system of /etc on the node is writable and not full",
         ) from error
 
 

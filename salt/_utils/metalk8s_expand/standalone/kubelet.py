@@ -15,7 +15,7 @@ from urllib.parse import quote
 
 from metalk8s_expand.clients.clock import Clock, Wait, wait_until
 from metalk8s_expand.clients.kubernetes.types import NodeObject
-from metalk8s_expand.errors import DeployError, UnreachableError
+from metalk8s_expand.errors import DeadlineError, DeployError, UnreachableError
 from metalk8s_expand.nodes import health
 from metalk8s_expand.parsing.addresses import join_host_port
 from metalk8s_expand.remote import reset_host
@@ -80,9 +80,14 @@ def wait_until_ready(
     A kubelet whose Node has no capacity yet rejects static Pods and never retries them. It reports
     the capacity before it reports Ready, so static Pods are safe to start after this wait.
     """
+    is_api_reachable = False
 
     def find_problems() -> list[str]:
+        nonlocal is_api_reachable
+        # If the request raises an error, the wait continues with this value.
+        is_api_reachable = False
         node_obj = read(name)
+        is_api_reachable = True
         if node_obj is None:
             return [f"Node {name} is not registered"]
         return health.find_ready_problems(node_obj)
@@ -92,12 +97,22 @@ def wait_until_ready(
         timeout_s,
         interval=0.2,
         node=name,
-        hint="fix the kubelet on the node, and run the same command again",
+        hint=f"to see why, run as root on {name}: journalctl --unit kubelet --lines 30",
         log="journalctl --unit kubelet on the node",
         code="node-not-ready",
     )
     log.debug("Waiting up to %s s for Node %r to be Ready", timeout_s, name)
-    wait_until(wait, find_problems, clock)
+    try:
+        wait_until(wait, find_problems, clock)
+    except DeadlineError as error:
+        if not is_api_reachable:
+            error.hint = (
+                f"allow TCP 6443 from {name} to the API servers; if nothing blocks it, read the log"
+                f" of the local API proxy, as root on {name}:"
+                " journalctl --unit apiserver-proxy --lines 30"
+            )
+            error.log = None
+        raise
 
 
 def remove_stale_pod_network(
@@ -131,7 +146,7 @@ def remove_stale_pod_network(
             code="stale-pod-network",
             node=name,
             problems=host.failed,
-            hint="remove it on the host, or restart the host, and run the same expansion again",
+            hint=f"reboot {name}, which removes the old interfaces, routes and rules",
         )
     return {"removed": host.changes} if host.changes else {}
 
@@ -151,7 +166,10 @@ def _wait_for_pod_cidr(name: str, clock: Clock, read: ReadNode) -> str:
         "the Node to be assigned a Pod network",
         POD_CIDR_TIMEOUT_S,
         node=name,
-        hint="read the log of the controller manager, and run the same expansion again",
+        hint=(
+            "check in the controller manager's log that it is running and that the Pod network has"
+            " a free subnet"
+        ),
         log="kubectl logs --namespace=kube-system --selector=component=kube-controller-manager",
         code="pod-cidr-missing",
     )

@@ -28,8 +28,8 @@ from metalk8s_expand.cluster import minion_key
 from metalk8s_expand.errors import DeployError
 from metalk8s_expand.parsing.schema import Schema, find_schema_error
 from metalk8s_expand.remote import host_facts
-from metalk8s_expand.sanitize import sanitize_json
-from metalk8s_expand.standalone import minion_script
+from metalk8s_expand.sanitize import sanitize, sanitize_json
+from metalk8s_expand.standalone import install_hints, minion_script
 
 log = logging.getLogger(__name__)
 
@@ -57,6 +57,8 @@ _SYNCED_MODULE_TYPES = (
 )
 _RESPONSE_SCHEMA: Schema = {
     "error?": str,
+    "cause?": str,
+    "subject?": str,
     "public_key?": str,
     "changed?": [str],
     "start?": bool,
@@ -189,12 +191,14 @@ def _run_minion_script(
         context = f"the host returned no result for the {mode} of its minion, its command"
         raise build_no_output_error(target.name, context, process)
     if "error" in response:
+        subject = sanitize(response.get("subject", ""))
         raise DeployError(
             f"the host cannot {mode} its minion: {sanitize_json(response['error'])}",
             code="minion-install-failed",
             node=target.name,
-            hint="fix it on the host and run the same command again",
-            log=minion_key.LOG_LOCATION,
+            hint=install_hints.format_hint(response.get("cause", ""), subject, target.name),
+            # A minion that was never started has no log.
+            log=minion_key.LOG_LOCATION if mode == "start" else None,
         )
     # Everything but the key is shown to the operator. The key must keep its line breaks.
     sanitized: _ScriptResponse = sanitize_json(response)

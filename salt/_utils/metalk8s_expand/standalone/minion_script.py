@@ -22,6 +22,7 @@ if __name__ == "__main__":
 
 import base64
 import contextlib
+import errno
 import hashlib
 import http.client
 import io
@@ -32,6 +33,7 @@ import stat
 import subprocess
 import tarfile
 import tempfile
+import urllib.error
 import urllib.request
 
 # Precedes the JSON result, to distinguish it from anything that the login shell prints.
@@ -48,6 +50,21 @@ DOWNLOAD_TIMEOUT_S = 60
 COMMAND_TIMEOUT_S = 120
 # Error messages include at most this many characters from the end of a command's output.
 MAX_OUTPUT_LENGTH = 500
+# A file system with less free space than this counts as full after a program has failed on it.
+MIN_FREE_BYTES = 1 << 20
+
+# The causes of an InstallError, from which the master chooses its advice. The subject of these is
+# the mount point.
+DISK_FULL = "disk-full"
+NO_INODES = "no-inodes"
+READ_ONLY = "read-only"
+# The subject of these is the URL.
+STORE_UNREACHABLE = "store-unreachable"
+FILE_NOT_SERVED = "file-not-served"
+WRONG_CONTENT = "wrong-content"
+# These have no subject.
+NOT_ROOT = "not-root"
+MINION_NOT_STARTED = "minion-not-started"
 
 # Runs in the minion's own Python, so that the key is exactly what Salt would generate. On its own,
 # Salt generates the key only at startup, and then waits until the master accepts it.
@@ -61,7 +78,15 @@ make(sys.argv[1], "minion", opts["keysize"])
 
 
 class InstallError(Exception):
-    """The host could not be prepared. The message is shown to the operator."""
+    """The host could not be prepared. The message is shown to the operator.
+
+    ``cause`` is empty if it is unknown. ``subject`` is the mount point or URL that it applies to.
+    """
+
+    def __init__(self, message, cause="", subject=""):
+        super().__init__(message)
+        self.cause = cause
+        self.subject = subject
 
 
 def main(mode, request):
@@ -69,15 +94,11 @@ def main(mode, request):
     os.environ["PATH"] = os.environ.get("PATH", "") + ":/usr/local/sbin:/usr/sbin:/sbin"
     try:
         if os.geteuid() != 0:
-            raise InstallError("the user is not root: set sudo for this node")
+            raise InstallError("the user is not root", NOT_ROOT)
         result = start() if mode == "start" else install(request)
-    except (
-        InstallError,
-        OSError,
-        http.client.HTTPException,
-        subprocess.SubprocessError,
-        tarfile.TarError,
-    ) as error:
+    except InstallError as error:
+        result = {"error": str(error), "cause": error.cause, "subject": error.subject}
+    except (OSError, subprocess.SubprocessError, tarfile.TarError) as error:
         result = {"error": str(error)}
     print(RESPONSE_MARKER + json.dumps(result))
 
@@ -100,10 +121,12 @@ def install(request):
     for path, file in sorted(request["files"].items()):
         if write_file(path, file["content"].encode(), file["mode"]):
             changed.append(path)
-    if write_modules(request["modules"]):
-        changed.append(EXTENSION_MODULES)
-    if ensure_key():
-        changed.append(KEY_DIRECTORY + "/minion.pem")
+    with explain_write_errors(EXTENSION_MODULES):
+        if write_modules(request["modules"]):
+            changed.append(EXTENSION_MODULES)
+    with explain_write_errors(KEY_DIRECTORY):
+        if ensure_key():
+            changed.append(KEY_DIRECTORY + "/minion.pem")
     with open(KEY_DIRECTORY + "/minion.pub") as file:
         public_key = file.read()
     if not changed and not restart_was_pending:
@@ -118,8 +141,8 @@ def install(request):
 def start():
     """Enable and restart the minion's systemd unit, and delete the "restart needed" marker file."""
     run_command(["systemctl", "daemon-reload"])
-    run_command(["systemctl", "enable", "--quiet", UNIT])
-    run_command(["systemctl", "restart", UNIT])
+    run_command(["systemctl", "enable", "--quiet", UNIT], writes_to="/etc/systemd")
+    run_command(["systemctl", "restart", UNIT], cause=MINION_NOT_STARTED)
     if os.path.exists(get_restart_marker()):
         os.unlink(get_restart_marker())
     return {"started": True}
@@ -144,7 +167,7 @@ def ensure_key():
     staging = KEY_DIRECTORY + "/.new"
     shutil.rmtree(staging, ignore_errors=True)
     os.mkdir(staging, 0o700)
-    run_command([PYTHON, "-c", GENERATE_KEY_SCRIPT, staging])
+    run_command([PYTHON, "-c", GENERATE_KEY_SCRIPT, staging], writes_to=staging)
     # Move the private key last: once it exists, Salt does not generate a missing public key.
     for name in key_files:
         os.rename(staging + name, KEY_DIRECTORY + name)
@@ -160,14 +183,15 @@ def write_file(path, content, mode):
                 return False
     except OSError:
         pass
-    os.makedirs(os.path.dirname(path), exist_ok=True)
-    descriptor, temporary = tempfile.mkstemp(dir=os.path.dirname(path))
-    with os.fdopen(descriptor, "wb") as file:
-        file.write(content)
-        file.flush()
-        os.fsync(file.fileno())
-    os.chmod(temporary, mode)
-    os.rename(temporary, path)
+    with explain_write_errors(path):
+        os.makedirs(os.path.dirname(path), exist_ok=True)
+        descriptor, temporary = tempfile.mkstemp(dir=os.path.dirname(path))
+        with os.fdopen(descriptor, "wb") as file:
+            file.write(content)
+            file.flush()
+            os.fsync(file.fileno())
+        os.chmod(temporary, mode)
+        os.rename(temporary, path)
     return True
 
 
@@ -214,14 +238,15 @@ def unpack(url, sha256, name, root="/", cache=CACHE):
         return False
     staging = os.path.join(cache, name + ".unpacking")
     shutil.rmtree(staging, ignore_errors=True)
-    os.makedirs(staging, mode=0o700)
     try:
-        extract(url, sha256, staging)
+        with explain_write_errors(staging):
+            os.makedirs(staging, mode=0o700)
+            extract(url, sha256, staging)
         # From here on, an interruption leaves files of two archives, so the old marker is invalid.
         with contextlib.suppress(FileNotFoundError):
             os.unlink(marker)
         move_tree(staging, root)
-        run_command(["ldconfig"])
+        run_command(["ldconfig"], writes_to="/etc")
         write_file(marker, sha256.encode(), 0o644)
     finally:
         shutil.rmtree(staging, ignore_errors=True)
@@ -249,25 +274,78 @@ def extract(url, sha256, directory):
         stderr.seek(0)
         problem = stderr.read().decode(errors="replace").strip()[-MAX_OUTPUT_LENGTH:]
     if exit_code:
-        raise InstallError("tar cannot extract " + url + ": " + (problem or "it was terminated"))
-    if checksum != sha256:
-        raise InstallError(url + " has the SHA-256 " + checksum + ", but the pillar says " + sha256)
+        message = "tar cannot extract " + url + ": " + (problem or "it was terminated")
+        raise diagnose_file_system(directory) or InstallError(message)
+    verify_checksum(url, checksum, sha256)
+
+
+def verify_checksum(url, actual, expected):
+    """Raise InstallError unless a download has the SHA-256 that the pillar gives for it."""
+    if actual != expected:
+        message = url + " has the SHA-256 " + actual + ", but the pillar says " + expected
+        raise InstallError(message, WRONG_CONTENT, url)
 
 
 def download(url, write_chunk):
-    """Pass the content of a URL to ``write_chunk`` piece by piece, and return its SHA-256.
+    """Pass the content of a URL to ``write_chunk`` piece by piece, and return its SHA-256."""
+    digest = hashlib.sha256()
+    with contextlib.closing(read_chunks(url)) as chunks:
+        for chunk in chunks:
+            digest.update(chunk)
+            write_chunk(chunk)
+    return digest.hexdigest()
+
+
+def read_chunks(url):
+    """Yield the content of a URL piece by piece. Raise InstallError if the download fails.
 
     HTTP proxies are bypassed, because the download server is part of the cluster.
     """
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-    digest = hashlib.sha256()
-    with opener.open(url, timeout=DOWNLOAD_TIMEOUT_S) as response:
-        while True:
-            chunk = response.read(CHUNK_BYTES)
-            if not chunk:
-                return digest.hexdigest()
-            digest.update(chunk)
-            write_chunk(chunk)
+    prefix = url + " cannot be fetched: "
+    try:
+        with opener.open(url, timeout=DOWNLOAD_TIMEOUT_S) as response:
+            yield from iter(lambda: response.read(CHUNK_BYTES), b"")
+            # Reading in pieces does not raise an error if the server closes the connection early.
+            if getattr(response, "length", None):
+                raise http.client.HTTPException("the connection was closed before the end")
+    except urllib.error.HTTPError as error:
+        raise InstallError(prefix + str(error), FILE_NOT_SERVED, url) from error
+    except (OSError, http.client.HTTPException) as error:
+        reason = str(getattr(error, "reason", error)) or type(error).__name__
+        raise InstallError(prefix + reason, STORE_UNREACHABLE, url) from error
+
+
+@contextlib.contextmanager
+def explain_write_errors(path):
+    """Turn an OSError into an InstallError if the file system of ``path`` is full or read-only."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno not in (errno.ENOSPC, errno.EDQUOT, errno.EROFS):
+            raise
+        raise diagnose_file_system(path, error.errno) from error
+
+
+def diagnose_file_system(path, error_number=None):
+    """Return an InstallError if the file system of ``path`` is full or read-only, or else None.
+
+    ``error_number`` is that of a failed write, if it is known. Call this before deleting partial
+    files, which frees their space.
+    """
+    mount = os.path.realpath(path)
+    while not os.path.ismount(mount):
+        mount = os.path.dirname(mount)
+    usage = os.statvfs(mount)
+    prefix = "the file system " + mount
+    if error_number == errno.EROFS or usage.f_flag & os.ST_RDONLY:
+        return InstallError(prefix + " is read-only", READ_ONLY, mount)
+    # A file system that creates inodes on demand reports a total of zero.
+    if usage.f_files and not usage.f_favail:
+        return InstallError(prefix + " has no free inodes", NO_INODES, mount)
+    if error_number or usage.f_bavail * usage.f_frsize < MIN_FREE_BYTES:
+        return InstallError(prefix + " is full", DISK_FULL, mount)
+    return None
 
 
 def move_tree(source, target):
@@ -278,22 +356,32 @@ def move_tree(source, target):
     for entry in os.listdir(source):
         source_path = os.path.join(source, entry)
         target_path = os.path.join(target, entry)
-        if os.path.isdir(source_path) and not os.path.islink(source_path):
-            if os.path.isdir(target_path):
-                move_tree(source_path, target_path)
-                continue
-            if os.path.lexists(target_path):
-                os.unlink(target_path)
-        elif os.path.isdir(target_path) and not os.path.islink(target_path):
-            shutil.rmtree(target_path)
-        try:
-            os.rename(source_path, target_path)
-        except OSError:
-            # The target is on another file system.
-            if os.path.isdir(source_path) and not os.path.islink(source_path):
-                shutil.copytree(source_path, target_path, symlinks=True)
-            else:
-                copy_atomically(source_path, target_path)
+        with explain_write_errors(target):
+            move_entry(source_path, target_path)
+
+
+def move_entry(source, target):
+    """Move a file or symlink to ``target``, or merge a directory into it."""
+    is_directory = os.path.isdir(source) and not os.path.islink(source)
+    if is_directory:
+        if os.path.isdir(target):
+            move_tree(source, target)
+            return
+        if os.path.lexists(target):
+            os.unlink(target)
+    elif os.path.isdir(target) and not os.path.islink(target):
+        shutil.rmtree(target)
+    try:
+        os.rename(source, target)
+    except OSError:
+        # The target is on another file system. shutil.copytree would continue after an error, and
+        # then report every file that failed.
+        if is_directory:
+            os.mkdir(target)
+            shutil.copymode(source, target)
+            move_tree(source, target)
+        else:
+            copy_atomically(source, target)
 
 
 def copy_atomically(source, target):
@@ -314,8 +402,11 @@ def read_marker(path):
         return ""
 
 
-def run_command(argv):
-    """Run a program. Raise InstallError with its output if it fails."""
+def run_command(argv, writes_to=None, cause=""):
+    """Run a program. If it fails, raise InstallError with its output and with ``cause``.
+
+    If the file system of ``writes_to`` is full or read-only, that is reported instead.
+    """
     process = subprocess.run(
         argv,
         stdout=subprocess.PIPE,
@@ -325,7 +416,9 @@ def run_command(argv):
     )
     if process.returncode:
         text = process.stdout.decode(errors="replace").strip()[-MAX_OUTPUT_LENGTH:]
-        raise InstallError(" ".join(argv[:3]) + " failed: " + (text or str(process.returncode)))
+        message = " ".join(argv[:3]) + " failed: " + (text or str(process.returncode))
+        file_system_error = diagnose_file_system(writes_to) if writes_to else None
+        raise file_system_error or InstallError(message, cause)
 
 
 if __name__ == "__main__":

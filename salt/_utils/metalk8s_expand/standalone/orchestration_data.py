@@ -116,7 +116,7 @@ def build_renewal_data(cluster: ClusterContext, name: str | None = None) -> Rene
                 "there is no deployed Node of this name",
                 code="node-not-deployed",
                 node=name,
-                hint="check the name",
+                hint="look up the name on the bootstrap node: kubectl get nodes",
             )
         deployed = {name: deployed[name]}
 

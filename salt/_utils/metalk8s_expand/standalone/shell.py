@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import subprocess
 
 from metalk8s_expand.errors import DeployError
@@ -27,7 +28,7 @@ def run(command: str, timeout_s: float) -> None:
         raise DeployError(
             f"{command!r} timed out after {timeout_s:.0f} s",
             code="command-timeout",
-            hint="run it on the node, and run the same expansion again",
+            hint=f"to see where it hangs, run as root on the node: sh -xc {shlex.quote(command)}",
         ) from error
     if process.returncode:
         output = (process.stdout + process.stderr).decode(errors="replace").strip()
@@ -35,7 +36,6 @@ def run(command: str, timeout_s: float) -> None:
         raise DeployError(
             f"{command!r} failed with exit code {process.returncode}: {tail}",
             code="command-failed",
-            hint="fix it on the node, and run the same expansion again",
         )
 
 

@@ -130,7 +130,7 @@ class TestArchives:
         with pytest.raises(DeployError, match="has the SHA-256") as error:
             host.unpack(tar_of(NODE), "0" * 64)
         assert "0" * 64 in error.value.message
-        assert "curl --head http://127.0.0.1" in str(error.value.hint)
+        assert "restore the original file" in str(error.value.hint)
         assert (host.files(), list(host.cache.iterdir())) == (set(), [])
         assert host.unpack(tar_of(NODE))
 
@@ -354,8 +354,20 @@ class TestImages:
         assert second.startswith("registry/absent:1: ")
         assert "404" in second
         assert error.value.log
-        assert "curl --head" in str(error.value.hint)
+        assert error.value.hint is None, "the store is not at fault for the first problem"
         assert host.images == sorted(image["reference"] for image in good)
+
+    def test_images_with_the_same_error_are_one_problem(self, host: Host) -> None:
+        images = [host.image(name, tar_of({"index.json": "BROKEN"})) for name in "ab"]
+        with pytest.raises(DeployError) as error:
+            artifacts.import_images(images)
+        assert error.value.problems == ("registry/a:1, registry/b:1: unrecognized image format",)
+
+    def test_hint_names_the_image_that_failed(self, host: Host) -> None:
+        absent = {**host.image("absent"), "url": f"{host.store.url}/nowhere.tar"}
+        with pytest.raises(DeployError) as error:
+            artifacts.import_images([host.image("pause"), absent])
+        assert str(error.value.hint).endswith(f"--head {absent['url']}")
 
     def test_killed_import_is_an_error(self, host: Host) -> None:
         with pytest.raises(DeployError) as error:

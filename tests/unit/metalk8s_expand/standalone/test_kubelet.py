@@ -54,6 +54,16 @@ def test_wait_times_out_with_the_reason(
     assert "journalctl --unit kubelet" in str(raised.value)
 
 
+def test_unreachable_api_is_not_blamed_on_the_kubelet(clock: FakeClock) -> None:
+    def read(name: str) -> None:
+        raise UnreachableError("refused")
+
+    with pytest.raises(DeadlineError) as raised:
+        kubelet.wait_until_ready("cp-1", 60, clock, read)
+    assert str(raised.value.hint).startswith("allow TCP 6443 from cp-1")
+    assert "--unit kubelet" not in str(raised.value)
+
+
 NODE = {"kind": "Node", "metadata": {"name": "cp-1"}}
 
 

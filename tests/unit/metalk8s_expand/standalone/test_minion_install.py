@@ -17,6 +17,7 @@ import salt.config
 from metalk8s_expand.clients.salt.file_server import FileServer
 from metalk8s_expand.errors import ConflictError, DeployError, UnreachableError
 from metalk8s_expand.standalone import minion_install, minion_script
+from tests.advice import extract_command
 from tests.fakes.clock import FakeClock
 from tests.fakes.keys import FakeKeys
 from tests.fakes.minions import FakeMinions
@@ -101,8 +102,24 @@ def test_failure_on_the_host_is_an_error(host: Host, mode: str) -> None:
         host.run()
     assert "\x1b" not in error.value.message
     assert error.value.node == "w-1"
-    assert error.value.hint
-    assert error.value.log
+    assert error.value.hint is None, "the cause is unknown"
+    assert bool(error.value.log) == (mode == "start")
+
+
+@pytest.mark.parametrize(
+    ("cause", "command"),
+    [
+        (minion_script.DISK_FULL, "du -xh --max-depth=2 '/my opt' | sort -h | tail"),
+        (minion_script.NO_INODES, "du -x --inodes --max-depth=2 '/my opt' | sort -n | tail"),
+        (minion_script.READ_ONLY, "mount -o remount,rw '/my opt'"),
+    ],
+)
+def test_hint_follows_the_cause_that_the_host_found(host: Host, cause: str, command: str) -> None:
+    host.answer({"error": "cannot write", "cause": cause, "subject": "/my opt"})
+    with pytest.raises(DeployError) as error:
+        host.run()
+    assert "w-1" in str(error.value.hint)
+    assert extract_command(str(error.value.hint)) == command
 
 
 def test_host_without_result_is_unreachable(host: Host) -> None:

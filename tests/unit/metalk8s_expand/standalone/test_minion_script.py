@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import base64
+import errno
 import io
 import json
 import os
@@ -15,6 +16,7 @@ import tarfile
 from pathlib import Path
 from typing import Any
 
+import mock
 import pytest
 
 from metalk8s_expand.clients.ssh import command
@@ -299,6 +301,51 @@ def test_store_without_archive_is_an_error(host: Host, name: str) -> None:
     host.store.put("raw.tar", b"SSH-2.0-OpenSSH\r\n", raw=True)
     host.request["archive"]["url"] = f"{host.store.url}/{name}"
     assert host.run()["error"]
+
+
+@pytest.mark.parametrize("python", PYTHONS, ids=lambda path: Path(path).name)
+def test_failed_download_has_its_cause(host: Host, python: str) -> None:
+    body = tar_of({"blob": "x" * 2_500_000})
+    truncated, _ = host.store.put("cut.tar", body, sent=1_500_000)
+    causes = {
+        f"{host.store.url}/absent.tar": minion_script.FILE_NOT_SERVED,
+        "http://127.0.0.1:1/salt-minion.tar": minion_script.STORE_UNREACHABLE,
+        truncated: minion_script.STORE_UNREACHABLE,
+        host.store.put("other.tar", body)[0]: minion_script.WRONG_CONTENT,
+    }
+    for url, cause in causes.items():
+        host.request["archive"]["url"] = url
+        answer = host.run(python=python)
+        assert (answer["cause"], answer["subject"]) == (cause, url)
+
+
+@pytest.mark.parametrize(
+    ("error_number", "free_inodes", "problem"),
+    [
+        (errno.ENOSPC, 5, "is full"),
+        (errno.ENOSPC, 0, "has no free inodes"),
+        (errno.EROFS, 5, "is read-only"),
+    ],
+)
+def test_first_failed_copy_names_the_file_system(
+    tmp_path: Path, error_number: int, free_inodes: int, problem: str
+) -> None:
+    source, target = tmp_path / "source", tmp_path / "target"
+    (source / "salt").mkdir(parents=True)
+    target.mkdir()
+    for number in range(30):
+        (source / "salt" / str(number)).touch()
+    usage = mock.Mock(f_flag=0, f_files=100, f_favail=free_inodes)
+    with (
+        mock.patch("os.rename", side_effect=OSError(errno.EXDEV, "")),
+        mock.patch("shutil.copy2", side_effect=OSError(error_number, "")) as copy,
+        mock.patch("os.path.ismount", lambda path: path in (str(target), "/")),
+        mock.patch("os.statvfs", return_value=usage),
+        pytest.raises(minion_script.InstallError) as error,
+    ):
+        minion_script.move_tree(str(source), str(target))
+    assert str(error.value) == f"the file system {target} {problem}"
+    assert copy.call_count == 1
 
 
 def test_script_has_syntax_of_python_3_6() -> None:
