@@ -10,7 +10,7 @@ the node reaches the API servers, and the network Pods, which run the CNI plugin
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
 from metalk8s_expand.clients.clock import Clock, Wait, wait_until
 from metalk8s_expand.clients.kubernetes.client import Kube
@@ -39,11 +39,22 @@ from metalk8s_expand.nodes.member_health import (
 )
 from metalk8s_expand.nodes.node_addresses import collect_node_addresses, get_internal_ip
 from metalk8s_expand.nodes.spec import NodeSpec
-from metalk8s_expand.problems import describe_node
+from metalk8s_expand.problems import Problem, describe_node
 
 # The name of the cluster's DNS Deployment.
 COREDNS = "coredns"
 LOG_LOCATION = "journalctl --unit kubelet, --unit containerd and /var/log/pods on the node"
+_KUBELET_HINT = "to see why, run as root on {node}: journalctl --unit kubelet --lines 30"
+_HINTS_BY_CODE: Mapping[str, str] = {
+    "node-not-ready": _KUBELET_HINT,
+    "kubelet-lease-missing": _KUBELET_HINT,
+    "kubelet-lease-stale": _KUBELET_HINT,
+    "kubelet-unreachable": "allow TCP 10250 from the control-plane nodes to {node}",
+    "node-rejects-pods": (
+        "relieve the pressure or fix the network on {node}; for details, run on the bootstrap node:"
+        " kubectl describe node {node}"
+    ),
+}
 
 
 def find_node_problems(
@@ -110,10 +121,11 @@ def find_kubelet_problems(nodes: Iterable[NodeObject]) -> dict[str, list[str]]:
         if address := get_internal_ip(node_obj):
             addresses[name] = address
     for name, reason in find_unreachable_kubelets(addresses).items():
-        problems[name].append(
-            f"the API server does not reach the kubelet of {name} at {reason}; kubectl logs and"
-            " exec fail: allow this port on the host and in the network"
+        message = (
+            f"the API server does not reach the kubelet of {name} at {reason}, so kubectl logs and"
+            " exec fail; allow this port on the host and in the network"
         )
+        problems[name].append(Problem("kubelet-unreachable", message, name))
     return problems
 
 
@@ -210,7 +222,7 @@ def wait_until_healthy(
     seconds.
     """
     watch = watch_kubelet(access.kube, node.name, renewed)
-    return wait_until(
+    return _wait_for_node(
         _build_wait("the node to match its declaration", timeout, node.name),
         lambda: find_node_problems(access, node) + watch.find_problems(node.name),
         clock,
@@ -224,7 +236,7 @@ def wait_until_running(access: ClusterAccess, name: str, timeout: float, clock: 
     seconds. Raises DeployError with the remaining problems after ``timeout`` seconds.
     """
     watch = watch_kubelet(access.kube, name)
-    return wait_until(
+    return _wait_for_node(
         _build_wait("the node to become healthy", timeout, name),
         lambda: find_running_problems(access, name) + watch.find_problems(name),
         clock,
@@ -301,12 +313,29 @@ def find_etcd_problems(etcd: Etcd, members: Sequence[Member] | None = None) -> l
     return quorum.find_health_problems(members)
 
 
+def advise_on_problems(name: str, problems: Iterable[object]) -> str | None:
+    """Return advice for the first of a node's health problems that has any, or None."""
+    codes = [problem.code for problem in problems if isinstance(problem, Problem)]
+    for code in codes:
+        if code in _HINTS_BY_CODE:
+            return _HINTS_BY_CODE[code].format(node=name)
+    return None
+
+
+def _wait_for_node(wait: Wait, find_problems: Callable[[], Sequence[str]], clock: Clock) -> float:
+    """Wait until a node has no problems. On timeout, the hint is that of a remaining problem."""
+    try:
+        return wait_until(wait, find_problems, clock)
+    except DeployError as error:
+        error.hint = error.hint or advise_on_problems(str(wait.node), error.problems)
+        raise
+
+
 def _build_wait(what: str, timeout: float, node_name: str) -> Wait:
     return Wait(
         what,
         timeout,
         node=node_name,
-        hint="read the kubelet's and the Pods' logs on the node, then run the same command again",
         log=LOG_LOCATION,
         error=DeployError,
         code="node-unhealthy",

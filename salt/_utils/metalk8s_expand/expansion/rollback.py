@@ -236,10 +236,10 @@ def _describe_cordon(node: NodeSpec, node_obj: NodeObject) -> str:
         return "cordoned by us, so it takes no Pods"
     owner = describe_external_cordon(node_obj)
     if is_cordoned_by_deployment(node_obj):
-        return f"cordoned by {owner}, so it takes no Pods: the next expand deploys it again"
+        return f"cordoned by {owner}, so it takes no Pods; the next expand deploys it again"
     if owner:
         return (
-            f"cordoned by {owner}, not by us, so it takes no Pods: kubectl uncordon {node.name},"
-            " once it is healthy"
+            f"cordoned by {owner}, so it takes no Pods; once it is healthy, run on the bootstrap"
+            f" node: kubectl uncordon {node.name}"
         )
     return "not cordoned"

@@ -55,6 +55,13 @@ fi
 # Takes the name of the Pod's node and the version of the tested worker, and returns an image.
 SelectImage = Callable[[str, str], str]
 
+NETWORK_HINT = (
+    "check that no firewall drops Pod traffic between the nodes, and that kube-proxy and the"
+    " network Pod are running, then run the same command again; to list these Pods, run on the"
+    " bootstrap node: kubectl get pods --namespace=kube-system"
+    " --field-selector=spec.nodeName={node}"
+)
+
 
 @dataclass(frozen=True)
 class _Probe:
@@ -126,7 +133,10 @@ def _plan_probes(kube: Kube, workers: Sequence[NodeSpec], run_id: str) -> list[_
                 "there is no second Ready node that can run the client Pod",
                 code="probe-no-client-node",
                 node=worker.name,
-                hint="check cordons, taints and conditions: kubectl describe nodes",
+                hint=(
+                    "check the other nodes for cordons, taints and conditions; on the bootstrap"
+                    " node: kubectl describe nodes"
+                ),
             )
         client_node = candidates[index % len(candidates)]
         probes.append(_Probe(f"{run_id.lower()}-{index}", worker, client_node))
@@ -230,7 +240,8 @@ def _wait_for_probe(
             code="probe-failed",
             node=name,
             problems=warnings or [error.summary],
-            hint="fix the cause on the node, then run the same command again",
+            # Without a warning, nothing kept the Pods from starting.
+            hint=None if warnings else NETWORK_HINT.format(node=name),
             log="journalctl --unit kubelet --unit containerd on the node",
         )
     return None

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
+import mock
 import pytest
 
 from metalk8s_expand.cluster import verification
@@ -323,6 +324,22 @@ def test_wait_ends_with_remaining_problems(clock: FakeClock) -> None:
     assert error.value.node == "w-1"
     assert error.value.log == verification.LOG_LOCATION
     assert verification.wait_until_healthy(alone(FakeKube(stored(WORKER))), WORKER, 30, clock) == 0
+
+
+def test_hint_after_the_wait_is_for_the_remaining_problem(clock: FakeClock) -> None:
+    kube = FakeKube(stored(WORKER))
+    with (
+        mock.patch.object(verification, "find_unreachable_kubelets", lambda _: {"w-1": "timeout"}),
+        pytest.raises(DeployError) as error,
+    ):
+        verification.wait_until_healthy(alone(kube), WORKER, 30, clock)
+    assert error.value.hint == "allow TCP 10250 from the control-plane nodes to w-1"
+
+    kube.put_lease("w-1", "2026-01-01T00:00:00.000000Z")
+    kube.dead_kubelets.add("w-1")
+    with pytest.raises(DeployError) as error:
+        verification.wait_until_healthy(alone(kube), WORKER, 30, clock)
+    assert "journalctl --unit kubelet" in str(error.value.hint)
 
 
 def test_wait_ends_at_once_with_a_renewal_since_the_deployment(clock: FakeClock) -> None:

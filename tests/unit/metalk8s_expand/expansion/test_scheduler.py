@@ -1062,12 +1062,12 @@ class TestMetalk8sCordon:
         [
             (
                 "OpenAPI-Generator",
-                "MetalK8s's deployment, so it takes no Pods: the next expand deploys it again",
+                "MetalK8s's deployment, so it takes no Pods; the next expand deploys it again",
             ),
             (
                 "kubectl-cordon",
-                "kubectl cordon, not by us, so it takes no Pods: kubectl uncordon w-1, once it is"
-                " healthy",
+                "kubectl cordon, so it takes no Pods; once it is healthy, run on the bootstrap node:"
+                " kubectl uncordon w-1",
             ),
         ],
     )

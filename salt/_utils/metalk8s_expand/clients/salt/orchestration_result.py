@@ -39,6 +39,8 @@ _RawState = TypedDict(
         "comment": object,
         "changes": object,
         "duration": object,
+        # The error of one of this project's states, as ``ErrorData``.
+        "error": object,
         "__id__": object,
         "__jid__": object,
         "__run_num__": object,
@@ -65,6 +67,23 @@ class State:
     failures: tuple[str, ...] = ()
     # The minions that failed or did not return, even if the state tolerates that.
     failed_minions: tuple[str, ...] = ()
+    # The comment as one line that is safe to print.
+    reason: str = ""
+
+
+@dataclass(frozen=True)
+class Failure:
+    """The innermost failed state of an orchestration, with the fields that identify its cause."""
+
+    # The state's module and its ``name`` argument, such as "service" and "kubelet".
+    module: str
+    subject: str
+    # Everything that the state reported about the failure.
+    text: str
+    # None if the state ran on the master.
+    minion: str | None = None
+    # Only this project's states have one.
+    hint: str | None = None
 
 
 def parse_state_event(data: object) -> str:
@@ -78,8 +97,7 @@ def parse_state_event(data: object) -> str:
 
 def parse_states(job_return: object) -> tuple[State, ...]:
     """Return the states of an orchestration in the order in which they ran."""
-    raw_states = list(_iterate_states(_unwrap(job_return)))
-    raw_states.sort(key=lambda pair: _parse_number(pair[1].get("__run_num__")))
+    raw_states = _sort_states(_unwrap(job_return))
     return tuple(_parse_state(key, raw_state) for key, raw_state in raw_states)
 
 
@@ -96,13 +114,37 @@ def find_problems(job_return: object) -> list[str]:
     problems = []
     for state in states:
         if not state.ok and state.ran:
-            reason = "; ".join(truncate_failures(state.failures)) or summarize_return(state.comment)
+            reason = "; ".join(truncate_failures(state.failures)) or state.reason
             job = f" (job {state.job})" if state.job else ""
             problems.append(f"state {state.name!r}: {reason}{job}")
     retcode = _as_mapping(job_return).get("retcode")
     if not problems and retcode:
         return [f"the orchestration ended with the return code {retcode}"]
     return problems
+
+
+def find_first_failure(job_return: object) -> Failure | None:
+    """Return the failure behind the first message of ``find_problems``, if a state failed."""
+    for key, raw_state in _sort_states(_unwrap(job_return)):
+        state = _parse_state(key, raw_state)
+        if state.ok or not state.ran:
+            continue
+        changes = _as_mapping(raw_state.get("changes"))
+        if nested := find_first_failure(changes.get("return")):
+            return nested
+        for minion, minion_return in _get_minion_returns(changes, state.comment).items():
+            for minion_key, minion_state in _sort_states(minion_return):
+                if minion_state["result"] is False and not _is_requisite_failure(minion_state):
+                    text = _summarize_comment(minion_state)
+                    return _build_failure(minion_key, minion_state, text, sanitize(minion))
+        text = state.failures[0] if state.failures else state.reason
+        return _build_failure(key, raw_state, text, next(iter(state.failed_minions), None))
+    return None
+
+
+def format_inline_hint(hint: str) -> str:
+    """Return a state's hint in the form in which it follows the state's error in a message."""
+    return f"; do next: {hint}"
 
 
 def find_replaced_members(job_return: object) -> list[str]:
@@ -143,12 +185,11 @@ def find_minion_failures(returns: Mapping[str, Any]) -> Iterator[str]:
             output = minion_return.get("stderr") or minion_return.get("stdout")
             if output:
                 yield f"on {minion}: {summarize_return(output)}"
-        for key, raw_state in _iterate_states(minion_return):
+        for key, raw_state in _sort_states(minion_return):
             # A state that was skipped because of a requisite does not explain the failure.
             if raw_state["result"] is False and not _is_requisite_failure(raw_state):
                 state = sanitize(raw_state.get("__id__") or key)
-                comment = summarize_return(raw_state.get("comment", ""))
-                yield f"on {minion}, state {state!r}: {comment}"
+                yield f"on {minion}, state {state!r}: {_summarize_comment(raw_state)}"
 
 
 def truncate_failures(failures: Sequence[str]) -> list[str]:
@@ -199,6 +240,41 @@ def _iterate_states(state_return: object) -> Iterator[tuple[str, _RawState]]:
             yield str(key), cast(_RawState, value)
 
 
+def _sort_states(state_return: object) -> list[tuple[str, _RawState]]:
+    """Return the states in the order in which they ran."""
+    states = _iterate_states(state_return)
+    return sorted(states, key=lambda pair: _parse_number(pair[1].get("__run_num__")))
+
+
+def _summarize_comment(raw_state: _RawState) -> str:
+    """Return why a state failed, as one line that is safe to print."""
+    error = _as_mapping(raw_state.get("error"))
+    if not error:
+        return summarize_return(raw_state.get("comment", ""))
+    text = str(error.get("message"))
+    if error.get("problems"):
+        text += f": {_join_if_list(error['problems'])}"
+    text = summarize_return(text)
+    if error.get("hint"):
+        text += format_inline_hint(sanitize(error["hint"]))
+    if error.get("log"):
+        text += f"; log: {sanitize(error['log'])}"
+    return text
+
+
+def _build_failure(key: str, raw_state: _RawState, text: str, minion: str | None) -> Failure:
+    # The key has the form MODULE_|-ID_|-NAME_|-FUNCTION.
+    key_parts = key.split("_|-")
+    error = _as_mapping(raw_state.get("error"))
+    return Failure(
+        module=sanitize(key_parts[0]),
+        subject=sanitize(key_parts[2]) if len(key_parts) > 2 else "",
+        text=text,
+        minion=minion,
+        hint=sanitize(error["hint"]) if error.get("hint") else None,
+    )
+
+
 def _parse_state(key: str, raw_state: _RawState) -> State:
     """Convert Salt's result for one orchestration state into a ``State``.
 
@@ -238,6 +314,7 @@ def _parse_state(key: str, raw_state: _RawState) -> State:
         ran=not _is_requisite_failure(raw_state),
         failures=(*runner_failures, *find_minion_failures(minion_returns)),
         failed_minions=tuple(failed_minions),
+        reason="" if ok else _summarize_comment(raw_state),
     )
 
 
