@@ -19,6 +19,7 @@ from tests.lab.hosts import lab
 HERE = Path(__file__).parent
 # These tests create a lab of their own and destroy it before the common lab is created.
 ALONE = (
+    "test_advice.py",
     "test_versions.py",
     "test_metalk8s.py",
     "test_metalk8s_133.py",
