@@ -111,7 +111,7 @@ class ApiServer:
 
     def _certificates(self, host: Host) -> None:
         pki = self.root / "pki"
-        authority = Authority(pki / "ca.crt", "kubernetes-ca")
+        authority = self.authority = Authority(pki / "ca.crt", "kubernetes-ca")
         authority.sign(pki / "apiserver", "kube-apiserver", sans=[host.address])
         authority.sign(
             pki / "apiserver-kubelet-client",

@@ -35,14 +35,23 @@ class Authority:
         )
 
     def sign(
-        self, path: Path, name: str, *, organization: str = "", sans: Iterable[str] = ()
+        self,
+        path: Path,
+        name: str,
+        *,
+        organization: str = "",
+        sans: Iterable[str] = (),
+        shift_days: int = 0,
     ) -> None:
-        """Write ``path``.crt and ``path``.key, valid for servers and clients."""
+        """Write ``path``.crt and ``path``.key, valid for servers and clients.
+
+        The certificate is valid from yesterday until tomorrow, shifted by ``shift_days``.
+        """
         key = ec.generate_private_key(ec.SECP256R1())
         usage = x509.ExtendedKeyUsage(
             [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
         )
-        builder = _builder(_name(name, organization), self._name, key).add_extension(
+        builder = _builder(_name(name, organization), self._name, key, shift_days).add_extension(
             usage, critical=False
         )
         names = [_general_name(san) for san in sans]
@@ -61,9 +70,9 @@ def write_rsa_key(path: Path) -> None:
 
 
 def _builder(
-    subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePrivateKey
+    subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePrivateKey, shift_days: int = 0
 ) -> x509.CertificateBuilder:
-    now = datetime.datetime.now(datetime.timezone.utc)
+    now = datetime.datetime.now(datetime.timezone.utc) + shift_days * _DAY
     return (
         x509.CertificateBuilder()
         .subject_name(subject)

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import json
+from pathlib import Path
 
 import pytest
 
-from metalk8s_expand.errors import QuorumError
+from metalk8s_expand.clients.kubernetes.client import Kube
+from metalk8s_expand.errors import QuorumError, UnreachableError
 from metalk8s_expand.etcd import quorum
 from metalk8s_expand.etcd.members import Alarm
+from tests.integration.apiserver import ApiServer
 from tests.integration.etcd_host import Host, is_up, voters
 from tests.timing import eventually
 
@@ -61,3 +64,18 @@ def test_nospace_alarm_is_reported_once_and_the_suggested_fix_works(trio: list[H
         assert result.returncode == 0, result.stderr
     assert quorum.find_health_problems(a.members()) == []
     c.put("key", "value")
+
+
+@pytest.mark.full
+def test_write_to_the_api_names_the_full_etcd(single: list[Host], tmp_path: Path) -> None:
+    host = single[0]
+    server = ApiServer(host, tmp_path / "api")
+    try:
+        kube = Kube.from_kubeconfig(str(server.wait().admin))
+        fill(host, [host])
+        eventually("the API reads from etcd again", lambda: kube.get_text("/readyz")[0] == 200)
+        with pytest.raises(UnreachableError) as caught:
+            kube.create_node({"metadata": {"name": "w-1"}})
+    finally:
+        server.stop()
+    assert (caught.value.code, caught.value.cause) == ("api-error", "etcd-out-of-space")

@@ -195,4 +195,4 @@ def test_api_that_never_responds_is_unreachable(
         with does_not_hang():
             code, document = master.run("metalk8s_expand.expand")
     assert code == UnreachableError.retcode
-    assert "does not answer" in json.dumps(document)
+    assert "did not respond to" in json.dumps(document)

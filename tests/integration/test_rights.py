@@ -452,10 +452,10 @@ def test_role_is_denied_host_access_and_secrets(
         kube.request("GET" if body is None else "POST", path, body)
 
 
-def test_master_without_role_is_told_to_check_permissions(server: ApiServer) -> None:
+def test_master_without_credentials_is_told_so(server: ApiServer) -> None:
     nobody = Kube.from_kubeconfig(str(server.kubeconfig("nobody", {})))
     with pytest.raises(
         UnreachableError, match=r"returned status 403: .*nodes is forbidden"
     ) as error:
         nobody.nodes()
-    assert "permissions of the kubeconfig" in str(error.value.hint)
+    assert "has no client certificate and no token" in error.value.message

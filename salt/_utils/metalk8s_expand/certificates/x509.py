@@ -1,7 +1,6 @@
 """Parse X.509 certificates, and handle their keys.
 
-This is the only module that uses the ``cryptography`` package. It never returns the content of an
-existing private key.
+It never returns the content of an existing private key.
 """
 
 from __future__ import annotations

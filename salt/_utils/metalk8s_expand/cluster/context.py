@@ -19,6 +19,7 @@ from metalk8s_expand.clients.kubernetes.metadata import (
     get_labels,
     get_name,
 )
+from metalk8s_expand.clients.kubernetes.repairs import Repairs
 from metalk8s_expand.clients.kubernetes.types import NodeObject
 from metalk8s_expand.clients.salt import saltenv
 from metalk8s_expand.clients.salt.file_server import FileServer
@@ -31,9 +32,9 @@ from metalk8s_expand.config.cluster_defaults import complete_settings
 from metalk8s_expand.config.cluster_values import SourcedValue
 from metalk8s_expand.config.settings import Settings
 from metalk8s_expand.config.sources import read_cluster_configuration, read_complete_declaration
-from metalk8s_expand.documentation import locate_document
 from metalk8s_expand.errors import SettingsError, UnreachableError
 from metalk8s_expand.etcd.members import Member
+from metalk8s_expand.hints import format_command
 from metalk8s_expand.nodes import roles
 from metalk8s_expand.nodes.manifest import VERSION_LABEL
 from metalk8s_expand.nodes.observed import infer_spec
@@ -85,7 +86,7 @@ class ClusterContext:
                 "the pillar does not declare this node, and no Node of this name exists",
                 code="node-not-found",
                 node=name,
-                hint="check the name",
+                hint=f"list the known nodes on the master: {format_command('status')}",
             )
         return infer_spec(node_obj)
 
@@ -116,12 +117,8 @@ class ClusterContext:
             # The RBAC role of an earlier release of this project lacks this permission.
             if error.cause != FORBIDDEN:
                 raise
-            log.warning(
-                "the version of the cluster is taken from its Nodes: %s; run kubectl apply -f %s,"
-                " of this version",
-                error.message,
-                locate_document("expand-rbac.yaml.j2"),
-            )
+            hint = error.hint or Repairs().grant_permissions()
+            log.warning("the cluster's version is read from its Nodes: %s; %s", error.message, hint)
             return None
         if namespace is None:
             return None

@@ -81,7 +81,7 @@ def check_cluster(
         return running_operations.build_error(problems)
     if version_problems:
         return ConflictError(
-            "the versions do not match, so nothing was started",
+            "the control-plane nodes have different versions, so nothing was started",
             code="upgrade-incomplete",
             problems=problems,
             hint="finish the upgrade of the cluster first",
@@ -100,7 +100,7 @@ def find_health_problems(
     try:
         members = _exclude_pending_members(cluster, access.etcd.members(), settings, nodes)
     except ExpandError as error:
-        return [*problems, error.message]
+        return [*problems, error.as_problem]
     etcd_nodes = cluster.kube.nodes(roles.format_label_key(roles.ETCD))
     addresses = collect_node_addresses(settings.nodes, etcd_nodes)
     terminating = {get_name(node) for node in etcd_nodes if termination.is_terminating(node)}
@@ -176,7 +176,7 @@ def find_version_problems(cluster: ClusterContext, nodes: Sequence[NodeSpec]) ->
         return []
     return [
         f"the control plane has several versions, {expected} and {', '.join(others)}; to resume an"
-        f" upgrade, run {versions.format_upgrade_command(expected)} on the bootstrap node"
+        f" upgrade, run on the bootstrap node: {versions.format_upgrade_command(expected)}"
     ]
 
 
@@ -185,12 +185,12 @@ def _build_health_hint(cluster: ClusterContext, settings: Settings) -> str:
     members = list_members(cluster.access()) or []
     etcd_nodes = cluster.kube.nodes(roles.format_label_key(roles.ETCD))
     addresses = collect_node_addresses(settings.nodes, etcd_nodes)
-    hints = ["make the control plane healthy first"]
+    hints = ["solve these problems first"]
     for name in addresses:
         member = find_by_node(members, name, addresses)
         if member is None or member.healthy is True:
             continue
-        hint = f"start etcd on {name}"
+        hint = f"check that etcd runs on {name} and that the master can reach its port 2379"
         if name in settings.nodes and not quorum.find_remove_problems(members, member.id):
             hint += f", or replace its member: {settings.nodes[name].replace_commands()}"
         hints.append(hint)
@@ -251,7 +251,7 @@ def format_minion_hints(declared: Collection[str], unresponsive: Sequence[str]) 
     hints = []
     if declared_names:
         command = format_command("expand", ",".join(declared_names))
-        hints.append(f"reconnect declared nodes: {command}")
+        hints.append(f"reconnect the nodes in the pillar, on the master: {command}")
     if other_names:
         hints.append(f"start salt-minion on the hosts of {', '.join(other_names)}")
     return hints

@@ -105,7 +105,7 @@ def ask_ssh(base: Path, port: int) -> None:
 
 def ask_own_api_server(base: Path, port: int) -> None:
     [problem] = find_api_server_problems(CLOSED, certifi.where())
-    assert "does not answer" in problem
+    assert "does not respond" in problem
     assert "refused" in problem
     raise UnreachableError(problem)
 

@@ -169,7 +169,7 @@ class TestNode:
         kube.put_slice("default", "kubernetes", {"endpoints": [{"addresses": ["127.0.0.1"]}]})
         clients = ClusterAccess(kube, None, str(tmp_path / "missing"))
         [problem] = verification.find_node_problems(clients, MASTER)
-        assert problem.startswith("the API server at 127.0.0.1:6443 does not answer")
+        assert problem.startswith("the API server at 127.0.0.1:6443 does not respond")
 
     def test_master_must_be_an_endpoint(self, tmp_path: Any) -> None:
         kube = FakeKube(stored(MASTER))
@@ -235,7 +235,7 @@ class TestCluster:
         kube = FakeKube()
         kube.readyz = (500, "[-]etcd failed")
         assert verification.find_cluster_problems(access(kube, voter(1, name="a"))) == [
-            "the API answers /readyz with 500: [-]etcd failed"
+            "the API is not ready, /readyz returned 500: [-]etcd failed"
         ]
 
     def test_alarm_prevents_every_run(self) -> None:

@@ -38,7 +38,8 @@ def test_lease_without_renewal_is_no_heartbeat(spec: Any) -> None:
 )
 def test_missing_permission_has_a_specific_hint(cause: str | None, words: str) -> None:
     def refuse(request: str) -> None:
-        raise UnreachableError("leases is forbidden", cause=cause, hint="check the log")
+        hint = None if cause == FORBIDDEN else "check the log"
+        raise UnreachableError("leases is forbidden", cause=cause, hint=hint)
 
     kube = FakeKube()
     kube.fail = refuse

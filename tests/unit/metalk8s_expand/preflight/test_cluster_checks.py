@@ -78,7 +78,7 @@ class TestHealth:
     def test_api_that_is_not_ready_is_rejected(self) -> None:
         error = check_cluster(make_cluster(readyz=(500, "etcd failed")), WORKER)
         assert isinstance(error, QuorumError)
-        assert error.problems == ("the API answers /readyz with 500: etcd failed",)
+        assert error.problems == ("the API is not ready, /readyz returned 500: etcd failed",)
         assert error.code == "cluster-unhealthy"
         assert error.hint
         assert error.log
@@ -163,7 +163,8 @@ class TestHealth:
         error = check_cluster(make_cluster(*members), FIFTH)
         assert error
         assert error.hint == (
-            "make the control plane healthy first; start etcd on e-6, or replace its member:"
+            "solve these problems first; check that etcd runs on e-6 and that the master can reach"
+            " its port 2379, or replace its member:"
             " salt-run metalk8s_expand.remove_node e-6 && salt-run metalk8s_expand.expand e-6"
         )
 

@@ -43,7 +43,9 @@ def refusal_codes(cluster, **arguments):
 def forbid(cluster, request):
     def fail(actual):
         if actual == request:
-            raise UnreachableError("403", cause=FORBIDDEN, hint="see the role")
+            raise UnreachableError(
+                "403", cause=FORBIDDEN, hint="see the role in expand-rbac.yaml.j2"
+            )
 
     cluster.kube.fail = fail
 

@@ -9,13 +9,18 @@ from __future__ import annotations
 
 import json
 import logging
+import re
 import ssl
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, TypeVar
 from urllib.parse import urlencode, urlsplit
 
+from metalk8s_expand.clients.kubernetes import diagnosis
+from metalk8s_expand.clients.kubernetes.credentials import Credentials
+from metalk8s_expand.clients.kubernetes.diagnosis import ApiDiagnoser, Diagnosis
 from metalk8s_expand.clients.kubernetes.metadata import FIELD_MANAGER
+from metalk8s_expand.clients.kubernetes.repairs import Repairs
 from metalk8s_expand.errors import ConflictError, UnreachableError
 from metalk8s_expand.sanitize import sanitize
 
@@ -37,26 +42,26 @@ TRANSIENT_STATUSES = (408, 410, 429)
 # How many characters of a response an error message quotes.
 MAX_BODY_EXCERPT_LENGTH = 200
 MAX_REASON_LENGTH = 500
+# urllib3 starts its messages with the connection object, which tells an operator nothing.
+_URLLIB3_PREFIX = re.compile(r"^(<urllib3\.[^>]*>|HTTPS?Connection\w*\([^)]*\)): ")
 
 # The ``cause`` of the error for a 403 response.
-FORBIDDEN = "forbidden"
+FORBIDDEN = diagnosis.FORBIDDEN
 
 MERGE_PATCH = "application/merge-patch+json"
 JSON_PATCH = "application/json-patch+json"
-API_HINT = (
-    "check that an API server is running (crictl ps, ctr -n k8s.io tasks ls) and read its log"
-)
-PROXY_HINT = (
-    "check the proxy, or remove proxy-url from the kubeconfig if the master reaches the API without"
-    " it"
-)
 
 
 class KubeApi:
     """A client for the Kubernetes API at one URL: an API server, or a load balancer for several."""
 
     def __init__(
-        self, url: str, pool: Any, headers: Mapping[str, str], timeout: float, kubeconfig: str = ""
+        self,
+        url: str,
+        pool: Any,
+        headers: Mapping[str, str],
+        timeout: float,
+        diagnoser: ApiDiagnoser | None = None,
     ) -> None:
         # Imported late so that commands without an API client do not pay for loading urllib3.
         from metalk8s_expand.clients.kubernetes.retries import (
@@ -69,7 +74,7 @@ class KubeApi:
         )
 
         self.url = url.rstrip("/")
-        self._kubeconfig = kubeconfig
+        self._diagnoser = diagnoser or ApiDiagnoser(self.url)
         self._prefix = urlsplit(self.url).path
         # A pool for this host only: a pool manager parses the URL of every request, which costs
         # more than sending the request.
@@ -89,14 +94,20 @@ class KubeApi:
 
     @classmethod
     def from_kubeconfig(
-        cls: type[_Api], path: str, timeout: float = 10.0, context: str | None = None
+        cls: type[_Api],
+        path: str,
+        timeout: float = 10.0,
+        context: str | None = None,
+        opts: Mapping[str, Any] | None = None,
     ) -> _Api:
         """Return a client for a context of the kubeconfig at ``path``, by default the current one.
 
-        ``timeout`` is in seconds per request.
+        ``timeout`` is in seconds per request. With ``opts``, the Salt master's configuration, the
+        hints of errors name the commands that apply to this master.
         """
         from kubernetes import client, config
 
+        repairs = Repairs(path, opts or {})
         configuration = client.Configuration()
         configuration.connection_pool_maxsize = MAX_CONNECTIONS
         # The official client takes a proxy from the environment, even for a loopback address. The
@@ -106,16 +117,20 @@ class KubeApi:
             config.load_kube_config(
                 config_file=path, context=context, client_configuration=configuration
             )
+            # Otherwise an unusable certificate or key would look like a network failure.
+            if configuration.cert_file:
+                ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_cert_chain(
+                    configuration.cert_file, configuration.key_file, password=""
+                )
         # The official client raises many kinds of exceptions for an invalid kubeconfig.
         except Exception as exc:
+            problem = diagnosis.diagnose_kubeconfig(path, exc, repairs)
             raise UnreachableError(
-                f"cannot read the kubeconfig {path}: {exc}",
+                f"cannot read the kubeconfig {path}: {problem.detail}",
                 code="kubeconfig-unreadable",
-                hint=(
-                    "set a readable kubeconfig in the master's configuration with"
-                    " kubernetes.kubeconfig or metalk8s_expand:kubeconfig"
-                ),
+                hint=problem.hint,
             ) from exc
+        authority = configuration.ssl_ca_cert or ""
         # If the kubeconfig names no CA, trust the system's, as kubectl does. Some versions of the
         # official client would use the list of the package certifi instead.
         configuration.ssl_ca_cert = (
@@ -129,7 +144,9 @@ class KubeApi:
         }
         pool = api.rest_client.pool_manager.connection_from_url(configuration.host)
         log.debug("Kubernetes API: using the kubeconfig %s", sanitize(path))
-        return cls(configuration.host, pool, headers, timeout, path)
+        credentials = Credentials(path, configuration.cert_file or "", authority, bool(headers))
+        diagnoser = ApiDiagnoser(configuration.host, credentials, repairs)
+        return cls(configuration.host, pool, headers, timeout, diagnoser)
 
     def request(
         self,
@@ -162,15 +179,17 @@ class KubeApi:
             )
         was_allowed = response.status == 403 and (method, path) in self._allowed
         error_class = _Expired if response.status == 410 else UnreachableError
+        problem = self._diagnoser.diagnose_status(response.status, reason)
         raise error_class(
-            f"{method} {path} at {self.url} returned status {response.status}: {reason}",
-            code="api-forbidden" if response.status == 403 else "api-error",
-            cause=FORBIDDEN if response.status == 403 else None,
-            retry=response.status >= 500 or response.status in TRANSIENT_STATUSES or was_allowed,
-            hint=(
-                "check the API server's log and the permissions of the kubeconfig that the master"
-                " uses"
+            _format_failure(
+                f"{method} {path} at {self.url} returned status {response.status}: {reason}",
+                problem,
             ),
+            code="api-forbidden" if response.status == 403 else "api-error",
+            cause=problem.cause,
+            retry=response.status >= 500 or response.status in TRANSIENT_STATUSES or was_allowed,
+            hint=problem.hint,
+            log=problem.log,
         )
 
     def get_text(self, path: str) -> tuple[int, str]:
@@ -279,22 +298,35 @@ class KubeApi:
         _log_request(method, path, response.status, started)
         return response
 
-    def _build_connection_error(self, method: str, path: str, reason: object) -> UnreachableError:
+    def _build_connection_error(
+        self, method: str, path: str, reason: BaseException
+    ) -> UnreachableError:
         proxy = getattr(self._pool, "proxy", None)
         # The URL of a proxy may contain credentials.
         through = f", contacted through the proxy {proxy._replace(auth=None)}," if proxy else ""
-        source = f" (kubeconfig {self._kubeconfig})" if self._kubeconfig else ""
+        kubeconfig = self._diagnoser.credentials.kubeconfig
+        source = f" (kubeconfig {kubeconfig})" if kubeconfig else ""
+        problem = self._diagnoser.diagnose_connection(reason, has_proxy=bool(proxy))
+        outcome = (
+            f"the Kubernetes API at {self.url}{source}{through} did not respond to"
+            f" {method} {path}: {_URLLIB3_PREFIX.sub('', str(reason))}"
+        )
         return UnreachableError(
-            f"the Kubernetes API at {self.url}{source}{through} does not answer"
-            f" {method} {path}: {reason}",
+            _format_failure(outcome, problem),
             code="api-unreachable",
-            hint=PROXY_HINT if proxy else API_HINT,
-            log="/var/log/containers/kube-apiserver-*.log on the control-plane nodes",
+            cause=problem.cause,
+            hint=problem.hint,
+            log=problem.log,
         )
 
 
 class _Expired(UnreachableError):
     """The continue token of a paginated list has expired."""
+
+
+def _format_failure(outcome: str, problem: Diagnosis) -> str:
+    """Return an error message that starts with the diagnosed cause, if there is one."""
+    return f"{problem.detail}; {outcome}" if problem.detail else outcome
 
 
 def _format_query(method: str, query: Mapping[str, str]) -> str:

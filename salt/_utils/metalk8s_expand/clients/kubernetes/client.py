@@ -8,13 +8,13 @@ from typing import Any, TypeVar, cast
 
 from metalk8s_expand.clients.kubernetes.api import FORBIDDEN, JsonObject, KubeApi
 from metalk8s_expand.clients.kubernetes.metadata import SYSTEM_NAMESPACE
+from metalk8s_expand.clients.kubernetes.repairs import Repairs
 from metalk8s_expand.clients.kubernetes.types import (
     DaemonSetObject,
     ManagedFieldsEntry,
     NodeObject,
     PodObject,
 )
-from metalk8s_expand.documentation import locate_document
 from metalk8s_expand.errors import ConflictError, UnreachableError
 
 Result = TypeVar("Result")
@@ -224,8 +224,7 @@ def _is_cordon_manager(entry: ManagedFieldsEntry) -> bool:
 def explain_forbidden(what: str, request: Callable[[], Result]) -> Result:
     """Call ``request``, a function that uses the API, and explain a 403 error better.
 
-    The new error tells the operator how to grant the missing RBAC permission. ``what`` names the
-    denied action, and completes the sentence "the master may not ...".
+    ``what`` names the denied action, and completes the sentence "the master may not ...".
     """
     try:
         return request()
@@ -236,8 +235,5 @@ def explain_forbidden(what: str, request: Callable[[], Result]) -> Result:
             f"the master may not {what}: {error.message}",
             code="api-forbidden",
             cause=error.cause,
-            hint=(
-                f"kubectl apply -f {locate_document('expand-rbac.yaml.j2')}, of this version; on a"
-                " master without MetalK8s: salt BOOTSTRAP state.apply metalk8s.roles.addons"
-            ),
+            hint=error.hint or Repairs().grant_permissions(),
         ) from error

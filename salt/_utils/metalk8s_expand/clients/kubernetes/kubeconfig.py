@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, TypedDict
 
 from metalk8s_expand.clients.kubernetes.client import Kube
@@ -32,13 +32,15 @@ class Kubeconfig:
     context: str | None
     # The master option that the path comes from.
     source: str
+    # The master's configuration, which determines how a broken kubeconfig is repaired.
+    opts: Mapping[str, Any] = field(default_factory=dict, compare=False, repr=False)
 
     def as_dict(self) -> KubeconfigData:
         return {"path": self.path, "context": self.context, "source": self.source}
 
     def connect(self) -> Kube:
         """Return an API client. Raises UnreachableError if the kubeconfig cannot be loaded."""
-        return Kube.from_kubeconfig(self.path, context=self.context)
+        return Kube.from_kubeconfig(self.path, context=self.context, opts=self.opts)
 
 
 def find_kubeconfig(opts: Mapping[str, Any]) -> Kubeconfig:
@@ -51,13 +53,19 @@ def find_kubeconfig(opts: Mapping[str, Any]) -> Kubeconfig:
     options = read_extension_options(opts)
     if options.get("kubeconfig"):
         return Kubeconfig(
-            str(options["kubeconfig"]), _to_optional_str(options.get("context")), EXTENSION_OPTION
+            str(options["kubeconfig"]),
+            _to_optional_str(options.get("context")),
+            EXTENSION_OPTION,
+            opts,
         )
     if opts.get(SALT_OPTION):
         return Kubeconfig(
-            str(opts[SALT_OPTION]), _to_optional_str(opts.get("kubernetes.context")), SALT_OPTION
+            str(opts[SALT_OPTION]),
+            _to_optional_str(opts.get("kubernetes.context")),
+            SALT_OPTION,
+            opts,
         )
-    return Kubeconfig(DEFAULT_PATH, None, "the default")
+    return Kubeconfig(DEFAULT_PATH, None, "the default", opts)
 
 
 def _to_optional_str(value: Any) -> str | None:

@@ -30,7 +30,9 @@ MAX_OPEN_SOCKETS = 500
 def find_api_problems(kube: Kube) -> list[str]:
     """Request ``/readyz`` with this client, and return why the API is not ready, or ``[]``."""
     status, text = kube.get_text("/readyz")
-    return [] if status == 200 else [f"the API answers /readyz with {status}: {text[:200]}"]
+    return (
+        [] if status == 200 else [f"the API is not ready, /readyz returned {status}: {text[:200]}"]
+    )
 
 
 def find_api_server_problems(address: str, authority: str) -> list[str]:
@@ -51,9 +53,9 @@ def find_api_server_problems(address: str, authority: str) -> list[str]:
         finally:
             connection.close()
     except (OSError, http.client.HTTPException) as exc:
-        return [f"the API server at {endpoint} does not answer: {exc}"]
+        return [f"the API server at {endpoint} does not respond: {exc}"]
     if status != 200:
-        return [f"the API server at {endpoint} answers /readyz with {status}"]
+        return [f"the API server at {endpoint} is not ready, /readyz returned {status}"]
     return []
 
 
@@ -70,7 +72,7 @@ def find_unreachable_kubelets(addresses: Mapping[str, str]) -> dict[str, str]:
     problems = {}
     for name, address in addresses.items():
         if parse_address(address) is None or "%" in address:
-            problems[name] = f"{address}: it is no IP address"
+            problems[name] = f"{address}: not an IP address"
     names = [name for name in addresses if name not in problems]
     for start in range(0, len(names), MAX_OPEN_SOCKETS):
         batch = names[start : start + MAX_OPEN_SOCKETS]
@@ -82,7 +84,7 @@ def find_unreachable_kubelets(addresses: Mapping[str, str]) -> dict[str, str]:
 
 def _probe_kubelets(names: Sequence[str], addresses: Mapping[str, str]) -> dict[str, str]:
     """Connect to these kubelets concurrently, and return the failures by node name."""
-    failures = dict.fromkeys(names, "no answer")
+    failures = dict.fromkeys(names, "no response")
     deadline = time.monotonic() + KUBELET_TIMEOUT_S
     with selectors.DefaultSelector() as selector:
         for name in names:

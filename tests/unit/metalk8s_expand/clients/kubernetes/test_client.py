@@ -253,7 +253,7 @@ def test_409_raises_conflict_error(api: Api, kube: Kube, status: int) -> None:
     ("status", "body", "words"),
     [
         (401, {"message": "Unauthorized"}, "401: Unauthorized"),
-        (403, {"message": "nodes is forbidden"}, "403: nodes is forbidden"),
+        (403, {"message": 'User "a" cannot get nodes'}, '403: User "a" cannot get nodes'),
         (500, "a panic", "500: a panic"),
         (503, [], "503"),
         (504, "", "504"),
@@ -342,7 +342,7 @@ def test_unresponsive_server_times_out_before_lock_expires(
     silent_api: str, clock: FakeClock
 ) -> None:
     started = clock.monotonic()
-    with pytest.raises(UnreachableError, match="does not answer"):
+    with pytest.raises(UnreachableError, match="did not respond to"):
         Kube.from_kubeconfig(silent_api).nodes()
     assert (
         0 < clock.monotonic() - started < lock_rules.SAFE_DURATION_FRACTION * lock_rules.DURATION_S
@@ -513,7 +513,7 @@ def test_health_is_status_and_text(api: Api, kube: Kube, status: int) -> None:
 @mock.patch.object(retries, "BACKOFF_FACTOR_S", 0.01)
 def test_closed_port_is_unreachable(tmp_path: Path) -> None:
     path = kubeconfig(tmp_path / "k", f"http://127.0.0.1:{free_port()}")
-    with pytest.raises(UnreachableError, match="does not answer GET /api/v1/nodes/w-1") as error:
+    with pytest.raises(UnreachableError, match="did not respond to GET /api/v1/nodes/w-1") as error:
         Kube.from_kubeconfig(path, timeout=GENEROUS_S).node("w-1")
     assert f"(kubeconfig {path})" in error.value.message
     assert error.value.hint
@@ -558,7 +558,7 @@ def test_a_write_that_is_cut_off_is_not_repeated(tmp_path: Path, method: str) ->
             kubeconfig(tmp_path / "k", f"http://127.0.0.1:{server.getsockname()[1]}"),
             timeout=GENEROUS_S,
         )
-        with pytest.raises(UnreachableError, match=f"does not answer {method}"):
+        with pytest.raises(UnreachableError, match=f"did not respond to {method}"):
             kube.request(method, "/api/v1/nodes", {"a": 1})
         assert len(seen) == 1
 
@@ -571,7 +571,7 @@ def test_unresponsive_api_fails_within_timeout(
 ) -> None:
     kube = Kube.from_kubeconfig(silent_api, timeout=1.0)
     started = clock.monotonic()
-    with pytest.raises(UnreachableError, match=r"does not answer"):
+    with pytest.raises(UnreachableError, match=r"did not respond to"):
         kube.request(method, "/api/v1/nodes/w-1")
     pauses = PAUSES_S if at_most > 1 else 0
     assert 1.0 <= clock.monotonic() - started <= at_most * 1.0 + pauses
@@ -579,7 +579,7 @@ def test_unresponsive_api_fails_within_timeout(
 
 def test_request_to_unresponsive_api_times_out(tmp_path: Path, silent_port: int) -> None:
     path = kubeconfig(tmp_path / "k", f"http://127.0.0.1:{silent_port}")
-    with does_not_hang(), pytest.raises(UnreachableError, match=r"does not answer"):
+    with does_not_hang(), pytest.raises(UnreachableError, match=r"did not respond to"):
         Kube.from_kubeconfig(path, timeout=0.1).request("POST", "/api/v1/nodes/w-1")
 
 
@@ -603,3 +603,25 @@ def test_raw_status_and_reason_are_returned(api: Api, kube: Kube, status: int) -
         "why",
     )
     assert len(api.requests) == 1, "a write is never repeated by itself"
+
+
+@pytest.mark.parametrize(
+    ("status", "message", "cause", "words"),
+    [
+        (400, 'admission webhook "a.example" denied the request', "admission-denied", "a.example"),
+        (403, 'admission webhook "a.example" denied the request', "forbidden", "a.example"),
+        (500, "etcdserver: mvcc: database space exceeded", "etcd-out-of-space", "NOSPACE"),
+        (429, "Too many requests", "too-many-requests", "wait"),
+        (500, "etcdserver: request timed out", "server-error", "crictl"),
+        (403, "unable to create new content in namespace a", "forbidden", None),
+        (422, "Node is invalid", None, None),
+    ],
+)
+def test_hint_follows_the_reason_of_the_server(
+    api: Api, kube: Kube, status: int, message: str, cause: str | None, words: str | None
+) -> None:
+    api.respond = lambda request: (status, {"message": message})
+    with pytest.raises(UnreachableError) as error:
+        kube.create_node({"metadata": {"name": "w-1"}})
+    assert error.value.cause == cause
+    assert (words in str(error.value.hint)) if words else error.value.hint is None

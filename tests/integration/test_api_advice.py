@@ -1,0 +1,391 @@
+"""Provoke failures of a real API server, follow the advice, and check that it solves them."""
+
+from __future__ import annotations
+
+import base64
+import datetime
+import json
+import shlex
+import socket
+import ssl
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+import mock
+import pytest
+import yaml
+from saltfactories.manager import FactoriesManager
+
+from metalk8s_expand import documentation
+from metalk8s_expand.clients.kubernetes import diagnosis, repairs, retries
+from metalk8s_expand.clients.kubernetes.client import Kube
+from metalk8s_expand.errors import UnreachableError
+from tests.extension import ROOT
+from tests.integration.advice import SALTENV, Operator, extract_command
+from tests.integration.apiserver import ApiServer
+from tests.integration.pki import Authority
+from tests.integration.sshd import free_port
+from tests.timing import eventually
+
+WORKER = {"w-1": {"profile": "worker", "address": "192.0.2.3"}}
+CREATE_NODES = {
+    "apiGroups": [""],
+    "apiVersions": ["v1"],
+    "operations": ["CREATE"],
+    "resources": ["nodes"],
+}
+
+
+class Access:
+    """A master whose kubeconfig a test breaks and repairs."""
+
+    def __init__(self, operator: Operator, server: ApiServer) -> None:
+        self.operator = operator
+        self.server = server
+        self.path = operator.base / "kubeconfig"
+        self.certificate = operator.base / "client"
+        self.config = yaml.safe_load(server.admin.read_text())
+        self.cluster = self.config["clusters"][0]["cluster"]
+        self.user = self.config["users"][0]["user"]
+        operator.opts["kubernetes.kubeconfig"] = str(self.path)
+        operator.declare(WORKER)
+        self.sign()
+
+    def sign(self, authority: Authority | None = None, **options: Any) -> None:
+        options = {"name": "master", "organization": "system:masters", **options}
+        (authority or self.server.authority).sign(self.certificate, **options)
+        self.set_user(
+            {
+                "client-certificate": f"{self.certificate}.crt",
+                "client-key": f"{self.certificate}.key",
+            }
+        )
+
+    def embed_certificate(self) -> None:
+        self.set_user(
+            {
+                f"{key}-data": base64.b64encode(Path(path).read_bytes()).decode()
+                for key, path in self.user.items()
+            }
+        )
+
+    def set_user(self, user: dict[str, str]) -> None:
+        self.user.clear()
+        self.user.update(user)
+        self.set_cluster({})
+
+    def set_cluster(self, changes: dict[str, str]) -> None:
+        self.cluster.update(changes)
+        self.path.write_text(yaml.safe_dump(self.config))
+
+    def fail(self) -> UnreachableError:
+        with pytest.raises(UnreachableError) as caught:
+            self.operator.runner.register("w-1")
+        return caught.value
+
+    def assert_works(self) -> None:
+        self.operator.runner.register("w-1")
+        assert Kube.from_kubeconfig(str(self.server.admin)).node("w-1") is not None
+
+
+@pytest.fixture
+def access(salt_factories: FactoriesManager, server: ApiServer, tmp_path: Path) -> Iterator[Access]:
+    with mock.patch.object(retries, "MAX_CONNECTION_RETRIES", 0):
+        yield Access(Operator(salt_factories, tmp_path), server)
+    Kube.from_kubeconfig(str(server.admin)).request("DELETE", "/api/v1/nodes/w-1")
+
+
+def test_expired_certificate_names_the_file_and_the_date(access: Access) -> None:
+    access.sign(shift_days=-11)
+    expiry = datetime.datetime.now(datetime.timezone.utc) - datetime.timedelta(days=10)
+
+    error = access.fail()
+
+    assert (error.code, error.cause, error.retry) == (
+        "api-error",
+        "client-certificate-expired",
+        False,
+    )
+    for fact in (f"{access.certificate}.crt", str(access.path), f"{expiry:%Y-%m-%d}"):
+        assert fact in error.message
+    assert "docs/security.md" in str(error.hint)
+    access.sign()
+    access.assert_works()
+
+
+def test_metalk8s_kubeconfig_is_renewed_by_its_own_state(access: Access) -> None:
+    access.operator.add_sls("metalk8s.salt.master.kubeconfig")
+    access.operator.opts["interface"] = "192.0.2.10"
+    access.sign(shift_days=-11)
+    access.embed_certificate()
+
+    with mock.patch.object(repairs, "METALK8S_KUBECONFIG", str(access.path)):
+        error = access.fail()
+
+    assert f"the client certificate in the kubeconfig {access.path} expired on" in error.message
+    *words, pillar = shlex.split(extract_command(error.hint, "salt-call"))
+    assert words[1:] == ["state.sls", "metalk8s.salt.master.kubeconfig", f"saltenv={SALTENV}"]
+    endpoints = json.loads(pillar.removeprefix("pillar="))["metalk8s"]["endpoints"]
+    assert endpoints == {"repositories": {"ip": "192.0.2.10", "ports": {"http": 8080}}}
+
+
+def test_standalone_certificate_is_renewed_by_our_state(access: Access) -> None:
+    access.operator.add_sls(repairs.CERTIFICATES_SLS)
+    access.operator.opts["id"] = "boot_master"
+    access.sign(shift_days=-11)
+
+    with mock.patch.object(repairs, "STANDALONE_KUBECONFIGS", (str(access.path),)):
+        command = extract_command(access.fail().hint, "salt")
+
+    assert command.endswith(f"salt boot state.apply metalk8s.roles.certificates saltenv={SALTENV}")
+    assert (ROOT / "salt/roles/certificates.sls").exists()
+
+
+def test_certificate_from_the_future_is_not_renewed(access: Access) -> None:
+    access.sign(shift_days=5)
+    error = access.fail()
+    assert error.cause == "client-certificate-not-yet-valid"
+    assert extract_command(error.hint, "date") == "date -u"
+
+
+def test_certificate_of_another_cluster_with_the_same_ca_name(
+    access: Access, tmp_path: Path
+) -> None:
+    access.sign(Authority(tmp_path / "other.crt", "kubernetes-ca"))
+    assert access.fail().cause == "client-certificate-untrusted"
+    access.sign()
+    access.assert_works()
+
+
+def test_rejected_token_is_not_printed(access: Access) -> None:
+    access.set_user({"token": "hunter2"})
+    error = access.fail()
+    assert error.cause == "token-rejected"
+    assert "hunter2" not in str(error)
+
+
+def test_missing_credentials_are_not_blamed_on_rbac(access: Access) -> None:
+    access.set_user({})
+    error = access.fail()
+    assert "has no client certificate and no token" in error.message
+    assert "rbac" not in str(error.hint)
+
+
+def test_suggested_manifest_grants_the_missing_permissions(access: Access, tmp_path: Path) -> None:
+    manifest = tmp_path / "archives" / "0.2.0-abc" / repairs.RBAC_MANIFEST
+    manifest.parent.mkdir(parents=True)
+    manifest.write_text((ROOT / "salt/roles/addons/files" / manifest.name).read_text())
+    access.sign(name="metalk8s-expand", organization="")
+
+    with mock.patch.object(documentation, "ARCHIVE_DIRECTORY", str(tmp_path / "archives")):
+        error = access.fail()
+
+    assert (error.code, error.cause) == ("api-forbidden", "forbidden")
+    _, _, kubeconfig, *arguments = shlex.split(extract_command(error.hint, "kubectl"))
+    assert kubeconfig == repairs.ADMIN_KUBECONFIG
+    assert access.server.kubectl(*arguments).returncode == 0
+    access.assert_works()
+
+
+def test_manifest_alone_is_not_suggested_for_another_user(access: Access) -> None:
+    access.sign(name="alice", organization="")
+    error = access.fail()
+    assert error.code == "api-forbidden"
+    assert str(error.hint).startswith("bind the user alice")
+
+
+@pytest.mark.parametrize(
+    ("content", "words"), [(None, "does not exist"), ("", "is empty"), ("a: [", "line 1")]
+)
+def test_unusable_kubeconfig(access: Access, content: str | None, words: str) -> None:
+    access.path.unlink()
+    if content is not None:
+        access.path.write_text(content)
+    error = access.fail()
+    assert error.code == "kubeconfig-unreadable"
+    assert words in error.message
+    assert "metalk8s_expand:kubeconfig" in str(error.hint)
+    access.operator.opts["metalk8s_expand"] = {"kubeconfig": str(access.server.admin)}
+    access.assert_works()
+
+
+def test_missing_key_file_is_named(access: Access, tmp_path: Path) -> None:
+    key = Path(f"{access.certificate}.key")
+    moved = key.rename(tmp_path / "moved")
+    assert str(access.fail().hint).startswith(f"restore {key} ")
+    moved.rename(key)
+    access.assert_works()
+
+
+def test_key_of_another_certificate_is_not_a_network_failure(access: Access) -> None:
+    access.set_user({**access.user, "client-key": str(access.server.root / "pki/admin.key")})
+    error = access.fail()
+    assert error.code == "kubeconfig-unreadable"
+    assert "do not match" in error.message
+
+
+def test_untrusted_server(access: Access, tmp_path: Path) -> None:
+    other = Authority(tmp_path / "other.crt", "other-ca")
+    access.set_cluster({"certificate-authority": str(other.path)})
+    error = access.fail()
+    assert (error.code, error.cause) == ("api-unreachable", "server-certificate-untrusted")
+    access.set_cluster({"certificate-authority": str(access.server.authority.path)})
+    access.assert_works()
+
+
+@contextmanager
+def listen(context: ssl.SSLContext | None = None, reply: bytes = b"") -> Iterator[str]:
+    """Yield the address of a server that shakes hands or sends ``reply``, and then disconnects."""
+
+    def serve() -> None:
+        with suppress(OSError), listener.accept()[0] as connection:
+            if context:
+                context.wrap_socket(connection, server_side=True).close()
+            else:
+                connection.recv(4096)
+                connection.sendall(reply)
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        threading.Thread(target=serve, daemon=True).start()
+        yield f"127.0.0.1:{listener.getsockname()[1]}"
+
+
+@pytest.mark.parametrize(
+    ("name", "shift_days", "cause"),
+    [
+        ("127.0.0.1", -5, "server-certificate-expired"),
+        ("127.0.0.1", 5, "server-certificate-not-yet-valid"),
+        ("192.0.2.9", 0, "server-certificate-name-mismatch"),
+    ],
+)
+def test_invalid_server_certificate(
+    access: Access, tmp_path: Path, name: str, shift_days: int, cause: str
+) -> None:
+    access.server.authority.sign(tmp_path / "server", "api", sans=[name], shift_days=shift_days)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(tmp_path / "server.crt", tmp_path / "server.key")
+    with listen(context) as endpoint:
+        access.set_cluster({"server": f"https://{endpoint}"})
+        error = access.fail()
+    assert error.cause == cause
+    assert "crictl" not in str(error.hint)
+
+
+def test_port_without_tls(access: Access) -> None:
+    with listen(reply=b"HTTP/1.1 400 Bad Request\r\n\r\n") as endpoint:
+        access.set_cluster({"server": f"https://{endpoint}"})
+        assert access.fail().cause == "not-tls"
+
+
+def test_wrong_port(access: Access) -> None:
+    access.set_cluster({"server": f"https://127.0.0.1:{free_port()}"})
+    error = access.fail()
+    assert error.cause == "connection-refused"
+    assert f"correct the server in {access.path}" in str(error.hint)
+    access.set_cluster({"server": access.server.url})
+    access.assert_works()
+
+
+@pytest.mark.parametrize(
+    ("sls", "command"),
+    [
+        ("metalk8s.kubernetes.apiserver-proxy", "systemctl status kubelet"),
+        ("metalk8s.roles.node.apiserver_proxy", "systemctl restart apiserver-proxy"),
+    ],
+)
+def test_local_proxy_is_down(access: Access, sls: str, command: str) -> None:
+    access.operator.add_sls(sls)
+    endpoint = f"127.0.0.1:{free_port()}"
+    access.set_cluster({"server": f"https://{endpoint}"})
+    with mock.patch.object(diagnosis, "LOCAL_PROXY", endpoint):
+        assert extract_command(access.fail().hint, "systemctl").startswith(command)
+
+
+def test_local_proxy_without_api_servers_is_not_blamed(access: Access) -> None:
+    with listen() as endpoint, mock.patch.object(diagnosis, "LOCAL_PROXY", endpoint):
+        access.set_cluster({"server": f"https://{endpoint}"})
+        error = access.fail()
+    assert error.cause == "connection-closed"
+    assert "kube-apiserver" in extract_command(error.hint, "crictl")
+
+
+@pytest.mark.full
+def test_server_that_never_responds(access: Access) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        access.set_cluster({"server": f"https://127.0.0.1:{listener.getsockname()[1]}"})
+        assert access.fail().cause == "time-out"
+
+
+def test_unresolvable_name(access: Access) -> None:
+    access.set_cluster({"server": "https://api.invalid:6443"})
+    error = access.fail()
+    assert error.cause == "name-does-not-resolve"
+    assert extract_command(error.hint, "getent") == "getent hosts api.invalid"
+
+
+def test_proxy_in_the_environment_is_ignored(
+    access: Access, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("HTTPS_PROXY", "https_proxy"):
+        monkeypatch.setenv(name, f"http://127.0.0.1:{free_port()}")
+    for name in ("NO_PROXY", "no_proxy"):
+        monkeypatch.delenv(name, raising=False)
+    access.assert_works()
+
+
+def try_to_create_node(admin: Kube) -> int:
+    node = {"metadata": {"name": "probe"}}
+    return admin.request_status("POST", "/api/v1/nodes", node, {"dryRun": "All"})[0]
+
+
+def test_webhook_that_is_down_is_named(access: Access) -> None:
+    admin = Kube.from_kubeconfig(str(access.server.admin))
+    path = "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations"
+    webhook = {
+        "name": "nodes.example.com",
+        "clientConfig": {"url": f"https://127.0.0.1:{free_port()}"},
+        "rules": [CREATE_NODES],
+        "sideEffects": "None",
+        "admissionReviewVersions": ["v1"],
+    }
+
+    admin.create(path, {"metadata": {"name": "obsolete"}, "webhooks": [webhook]})
+    try:
+        eventually("the webhook is in effect", lambda: try_to_create_node(admin) == 500)
+        error = access.fail()
+        _, _, _, *arguments = shlex.split(extract_command(error.hint, "kubectl"))
+        assert "obsolete" in access.server.kubectl(*arguments).stdout
+    finally:
+        admin.request("DELETE", f"{path}/obsolete")
+        eventually("the webhook is gone", lambda: try_to_create_node(admin) == 201)
+    assert error.cause == "webhook-failed"
+    access.assert_works()
+
+
+def test_denial_by_an_admission_policy_is_not_blamed_on_rbac(access: Access) -> None:
+    admin = Kube.from_kubeconfig(str(access.server.admin))
+    path = "/apis/admissionregistration.k8s.io/v1"
+    policy = {
+        "matchConstraints": {"resourceRules": [CREATE_NODES]},
+        "validations": [{"expression": "false", "reason": "Forbidden"}],
+    }
+    binding = {"policyName": "no-nodes", "validationActions": ["Deny"]}
+    admin.create(
+        f"{path}/validatingadmissionpolicies", {"metadata": {"name": "no-nodes"}, "spec": policy}
+    )
+    admin.create(
+        f"{path}/validatingadmissionpolicybindings",
+        {"metadata": {"name": "no-nodes"}, "spec": binding},
+    )
+    try:
+        eventually("the policy is in effect", lambda: try_to_create_node(admin) == 403)
+        error = access.fail()
+    finally:
+        admin.request("DELETE", f"{path}/validatingadmissionpolicybindings/no-nodes")
+        eventually("the policy is gone", lambda: try_to_create_node(admin) == 201)
+    assert error.code == "api-forbidden"
+    assert "ValidatingAdmissionPolicy no-nodes" in str(error.hint)
+    access.assert_works()
