@@ -198,7 +198,7 @@ def test_changed_host_key_is_reported(server: Server, tmp_path: Path) -> None:
     old = keygen(tmp_path / "old")
     error = refused(known_by(server, tmp_path / "kh", server.known(old)))
     assert error.cause == "host-key-changed"
-    assert "has CHANGED: known is SHA256:" in error.message
+    assert "has CHANGED: expected SHA256:" in error.message
     assert "@@@" not in error.message, "OpenSSH's banner says less"
     assert error.message.count("SHA256:") >= 2
 
@@ -456,3 +456,19 @@ def test_unresponsive_hosts_do_not_delay_other_hosts(
         assert all(isinstance(results[target.name], ReachableHost) for target in good)
         # Each ssh timed out on its own. One that held its slot until the deadline would have None.
         assert unresponsive_exit_codes == [255] * len(unresponsive)
+
+
+def test_host_that_blocks_the_master_after_a_failed_login(
+    server: Server, listener: Callable[[Serve], int]
+) -> None:
+    """fail2ban and PerSourcePenalties do this. The cause is the rejected key, not the block."""
+    handlers = iter([relayed(server.port, 0.0)])
+
+    def serve(connection: socket.socket) -> None:
+        next(handlers, socket.socket.close)(connection)
+
+    port = listener(serve)
+    options = (*trusting(server.known_hosts), f"HostKeyAlias=[127.0.0.1]:{server.port}")
+    with mock.patch.object(command, "RETRY_WINDOW_S", GENEROUS_S):
+        error = refused(server.target("mk-nobody-of-that-name", port=port, options=options))
+    assert error.cause == "key-refused-or-user-unknown"

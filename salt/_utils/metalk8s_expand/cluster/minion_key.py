@@ -34,7 +34,8 @@ LOG_LOCATION = (
     "/var/log/salt/minion and journalctl --unit salt-minion on the node; /var/log/salt/master"
 )
 CONNECTION_HINT = (
-    "check that salt-minion runs on the node and reaches the master on ports 4505 and 4506"
+    "check that the host can reach the master on ports 4505 and 4506, and that the minion runs"
+    " there: systemctl status salt-minion"
 )
 
 
@@ -50,7 +51,7 @@ def read_fingerprint(target: Target) -> str:
             f"the minion's public key cannot be read over SSH: {reason}",
             code="minion-key-unreadable",
             node=target.name,
-            hint="check that salt-minion runs on the host",
+            hint="check on the host that the minion has started: systemctl status salt-minion",
             log=LOG_LOCATION,
         )
     return compute_fingerprint(result.stdout)
@@ -102,7 +103,7 @@ def accept(
     fingerprint = retry_until(key_creation, lambda: read_fingerprint(target), clock)
     was_accepted = _verify_stored_key(keys, name, fingerprint) == ACCEPTED
 
-    response = replace(key_arrival, what="the minion to answer", code="minion-unresponsive")
+    response = replace(key_arrival, what="the minion to respond", code="minion-unresponsive")
     retry_until(response, lambda: _accept_and_ping(keys, minions, name, fingerprint), clock)
     return {} if was_accepted else {"accepted": fingerprint}
 
@@ -126,7 +127,10 @@ def preaccept(keys: Keys, name: str, public_key: str) -> bool:
             f"the minion's key is in {directory} and not accepted",
             code="minion-key-rejected",
             node=name,
-            hint=f"find out why the key was rejected or denied, then run: salt-key --delete {name}",
+            hint=(
+                "find out why the key was rejected or denied, then delete it on the master:"
+                f" salt-key --delete {name}"
+            ),
             log="/var/log/salt/master",
         )
     log.debug("minion %s: accepting its pending key", name)
@@ -142,7 +146,7 @@ def wait_for_response(
     Raises DeployError after ``RESPONSE_TIMEOUT_S``.
     """
     wait = Wait(
-        "the minion to answer",
+        "the minion to respond",
         RESPONSE_TIMEOUT_S,
         interval=0.2,
         node=name,
@@ -168,7 +172,7 @@ def reconnect(
     """
     restart(target)
     wait = Wait(
-        "the minion to answer",
+        "the minion to respond",
         RECONNECT_TIMEOUT_S,
         interval=2.0,
         node=target.name,
@@ -225,7 +229,9 @@ def _wait_for_key(keys: Keys, target: Target, wait: Wait, clock: Clock) -> None:
 
 def _format_redeploy_hint(name: str) -> str:
     command = format_command("expand", name, redeploy=True)
-    return f"declare the node if the pillar lacks it; deploy the node again: {command}"
+    return (
+        f"add the node to the pillar if it is not there, and redeploy it on the master: {command}"
+    )
 
 
 def _accept_and_ping(keys: Keys, minions: Minions, name: str, fingerprint: str) -> Pending | None:
@@ -240,7 +246,7 @@ def _accept_and_ping(keys: Keys, minions: Minions, name: str, fingerprint: str) 
             [f"its key is in {directory} and not accepted; show it with: salt-key --print {name}"]
         )
     if not minions.ping(name):
-        return Pending(["the minion does not answer test.ping"])
+        return Pending(["the minion does not respond to test.ping"])
     return None
 
 
@@ -261,8 +267,9 @@ def _verify_stored_key(keys: Keys, name: str, host_fingerprint: str) -> str:
         code="minion-key-mismatch",
         node=name,
         hint=(
-            f"if the host was reinstalled: salt-key --delete {name}, then run the same command"
-            " again; otherwise find the impostor first"
+            "if the host was reinstalled, delete the old key on the master:"
+            f" salt-key --delete {name}; then run the same command again; otherwise find out which"
+            " other machine uses this minion ID"
         ),
         log="/var/log/salt/master",
     )

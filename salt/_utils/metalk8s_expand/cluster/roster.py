@@ -25,6 +25,7 @@ from metalk8s_expand.cluster import salt_targets
 from metalk8s_expand.config import settings
 from metalk8s_expand.config.settings import Settings
 from metalk8s_expand.errors import SettingsError
+from metalk8s_expand.hints import format_command
 from metalk8s_expand.nodes import roles, ssh_annotations
 from metalk8s_expand.nodes.spec import DEFAULT_KEY_DIRECTORY, NodeSpec, SshSpec
 
@@ -163,7 +164,7 @@ def _resolve_ssh(
             "no Node of this name exists, and the pillar does not declare it",
             code="node-not-found",
             node=name,
-            hint="check the name with: kubectl get nodes",
+            hint=f"list the known nodes on the master: {format_command('status')}",
         )
     annotations = nodes[name]["metadata"].get("annotations")
     return ssh_annotations.parse_annotations(name, annotations, key_directory)

@@ -16,12 +16,12 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any
 
-from metalk8s_expand.clients.ssh.host_keys import REVOKED_MARKER
+from metalk8s_expand.clients.ssh.host_keys import REVOKED_MARKER, format_known_name
 from metalk8s_expand.cluster import roster
 from metalk8s_expand.config.settings import HOST_KEYS_ACCEPT_NEW, Settings
 from metalk8s_expand.console.names import MAX_FIRST_NAMES, format_names
 from metalk8s_expand.hints import format_command
-from metalk8s_expand.nodes.spec import NodeSpec, SshSpec
+from metalk8s_expand.nodes.spec import NodeSpec
 
 HASHED_NAME_PREFIX = "|1|"
 # A hashed name or a wildcard has to be compared with every host. Beyond this many comparisons, the
@@ -66,7 +66,7 @@ def _read_host_names(paths: Iterable[str]) -> set[str]:
 
 def _list_unknown(nodes: Iterable[NodeSpec], known_names: set[str]) -> list[str]:
     """Return the names of the nodes whose hosts match none of ``known_names``."""
-    hosts = {node.name: _format_host(node.ssh) for node in nodes}
+    hosts = {node.name: format_known_name(node.ssh.host, node.ssh.port) for node in nodes}
     unlisted = [name for name, host in hosts.items() if host not in known_names]
     patterns = [name for name in known_names if set(name) & set("|*?")]
     if len(unlisted) * len(patterns) > MAX_COMPARISONS:
@@ -74,12 +74,6 @@ def _list_unknown(nodes: Iterable[NodeSpec], known_names: set[str]) -> list[str]
     return [
         name for name in unlisted if not any(_matches(hosts[name], pattern) for pattern in patterns)
     ]
-
-
-def _format_host(ssh: SshSpec) -> str:
-    """Return the name under which OpenSSH looks the host up."""
-    host = ssh.host.lower()
-    return host if ssh.port == SshSpec.port else f"[{host}]:{ssh.port}"
 
 
 def _matches(host: str, pattern: str) -> bool:

@@ -96,18 +96,13 @@ def host_keys(ctx: CommandContext, nodes: Names = None, profiles: Names = None) 
 def _scan_host(node: NodeSpec, pillar_entry: Mapping[str, Any], timeout: float) -> ScannedHostData:
     """Fetch the SSH host keys of one node's host. Raise UnreachableError if it presents none."""
     # The user is needed because ssh_config may choose a proxy or jump host based on the user.
-    target = Target(node.name, node.ssh.host.strip("[]"), node.ssh.port, node.ssh.user)
+    target = Target(
+        node.name, node.ssh.host.strip("[]"), node.ssh.port, node.ssh.user, node.ssh.key_path
+    )
     scan = key_scan.scan(target, timeout)
     keys = scan.keys
     if not keys:
-        route = f" through {scan.proxy}" if scan.proxy else ""
-        raise UnreachableError(
-            f"no SSH server shows a host key at {scan.host} port {scan.port}{route}",
-            code="host-key-scan-failed",
-            node=node.name,
-            problems=[sanitize(line) for line in scan.output.splitlines()[-MAX_OUTPUT_LINES:]],
-            hint=f"check the address and the port: {format_command('check_ssh', node.name)}",
-        )
+        raise _build_scan_error(target, scan)
     declared: Literal["same", "other"] | None = None
     if node.ssh.host_key:
         declared = "same" if any(key.line == node.ssh.host_key for key in keys) else "other"
@@ -120,6 +115,23 @@ def _scan_host(node: NodeSpec, pillar_entry: Mapping[str, Any], timeout: float) 
         ],
         "line": _format_pillar_entry(node.name, pillar_entry, keys[0].line),
     }
+
+
+def _build_scan_error(target: Target, scan: key_scan.Scan) -> UnreachableError:
+    route = f" through {scan.proxy}" if scan.proxy else ""
+    message = f"no SSH server offers a host key at {scan.host} port {scan.port}{route}"
+    failure = scan.failure
+    if failure and failure.message:
+        message += f": {failure.message}"
+    diagnose = f"find the cause on the master: {format_command('check_ssh', target.name)}"
+    return UnreachableError(
+        message,
+        code="host-key-scan-failed",
+        cause=failure.cause if failure else None,
+        node=target.name,
+        problems=[sanitize(line) for line in scan.output.splitlines()[-MAX_OUTPUT_LINES:]],
+        hint=failure.format_hint(target) if failure else diagnose,
+    )
 
 
 def _format_pillar_entry(name: str, entry: Mapping[str, Any], host_key: str) -> str:

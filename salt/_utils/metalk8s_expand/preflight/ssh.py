@@ -7,7 +7,7 @@ import secrets
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from metalk8s_expand.clients.ssh import command, process, thin
+from metalk8s_expand.clients.ssh import command, known_messages, process, thin
 from metalk8s_expand.clients.ssh.command import CommandResult
 from metalk8s_expand.clients.ssh.diagnosis import build_error
 from metalk8s_expand.clients.ssh.failures import SSHFailure
@@ -17,16 +17,25 @@ from metalk8s_expand.preflight.results import ReachableHostData
 
 # The names under which salt-ssh looks for Python 3.
 INTERPRETERS = "python3 /usr/libexec/platform-python python"
+# salt-ssh unpacks Salt below /var/tmp, and the shell keeps salt-ssh's script in /tmp. With less
+# free space than this, it is certain to fail.
+MIN_FREE_MIB = {"/tmp": 1, "/var/tmp": 16}
 
 # The script is a single line without single quotes or "!", so that every login shell passes it to
 # sh unchanged. It starts Python only once unless sudo fails, and it sets these variables:
 #   p  the path of Python
-#   v  Python's output, which is its version
+#   v  Python's output: its version, and the free MiB in each temporary directory
 #   s  Python's exit code
 #   u  empty if sudo worked, "none" if it is not installed, otherwise its exit code
 #   l  the exit code of listing the user's sudo rules
 #   c  the exit code of asking sudo whether it permits Python
-PRINT_VERSION = '"$p" -ESc "import sys; print(sys.version_info[:3])"'
+PRINT_VERSION = (
+    '"$p" -ESc "import os, sys;'
+    " free = lambda s: (s.f_bavail if os.getuid() else s.f_bfree) * s.f_frsize >> 20;"
+    " space = [(d, free(os.statvfs(d))) for d in sys.argv[1:] if os.path.isdir(d)];"
+    ' print((sys.version_info[:3], space))"'
+    f" {' '.join(MIN_FREE_MIB)}"
+)
 SUDO = "LC_ALL=C sudo -n"
 FIND_PYTHON = f"for n in {INTERPRETERS}; do p=$(command -v $n) && break; done"
 RUN_PYTHON = f"v=$({PRINT_VERSION}); s=$?"
@@ -78,6 +87,8 @@ class _ScriptOutput:
     interpreter: str
     python_exit_code: str
     python_version: tuple[int, ...]
+    # The free space in each temporary directory.
+    free_mib: dict[str, int]
     # Empty if sudo worked or was not used, "none" if it is not installed, else its exit code.
     sudo_status: str
     can_list_sudo_rules: bool
@@ -135,18 +146,19 @@ def _evaluate_result(target: Target, result: CommandResult, marker: str) -> Reac
     """Return the host's details, or raise an error with every reason why salt-ssh would fail."""
     output = _parse_output(result, marker)
     if output is None:
-        printed = (result.stdout + result.stderr).strip() or "nothing"
+        printed = " ".join((result.stdout + result.stderr).split()) or "nothing"
         detail = (
             f"the shell exited with {result.returncode} and did not run the command; "
             f"it printed: {printed[:500]}"
         )
-        raise build_error(target, SSHFailure("shell-runs-no-command", detail))
+        raise build_error(target, known_messages.explain_missing_command(detail, printed))
     # The most fundamental problem comes first.
     failures = []
     if python_failure := _find_python_failure(target, output):
         failures.append(python_failure)
     if sudo_failure := _find_sudo_failure(target, output):
         failures.append(sudo_failure)
+    failures += _find_space_failures(output)
     if output.noise:
         failures.append(build_noise_failure(target, output.noise))
     if failures:
@@ -166,11 +178,13 @@ def _parse_output(result: CommandResult, marker: str) -> _ScriptOutput | None:
     match = re.search(pattern, result.stdout, re.DOTALL)
     if match is None:
         return None
+    version, _, space = match["v"].partition(")")
     return _ScriptOutput(
         noise=(match["before"] + match["between"] + match["after"]).strip(),
         interpreter=match["p"],
         python_exit_code=match["s"],
-        python_version=tuple(int(number) for number in re.findall(r"[0-9]{1,9}", match["v"])),
+        python_version=tuple(int(number) for number in re.findall(r"[0-9]{1,9}", version)),
+        free_mib={path: int(mib) for path, mib in re.findall(r"'(\S+)', ([0-9]{1,18})", space)},
         sudo_status=match["u"],
         can_list_sudo_rules=match["l"] == "0",
         sudo_permits_python=match["c"] == "0",
@@ -186,10 +200,24 @@ def _find_python_failure(target: Target, output: _ScriptOutput) -> SSHFailure | 
             "no-python",
             f"{output.interpreter} does not run, it exited with {output.python_exit_code}: "
             f"{output.stderr[:300]}",
+            "repair or reinstall Python on the host; test it there: {interpreter} --version",
+            {"interpreter": output.interpreter},
         )
     if not target.pre_flight and (problem := _describe_outdated_python(output)):
         return SSHFailure("python-too-old", problem)
     return None
+
+
+def _find_space_failures(output: _ScriptOutput) -> list[SSHFailure]:
+    failures = []
+    for directory, minimum in MIN_FREE_MIB.items():
+        free = output.free_mib.get(directory, minimum)
+        if free < minimum:
+            message = f"{directory} has {free} MiB free, which is too little for salt-ssh"
+            failures.append(
+                SSHFailure("no-temporary-space", message, values={"directory": directory})
+            )
+    return failures
 
 
 def _describe_outdated_python(output: _ScriptOutput) -> str | None:
@@ -227,6 +255,6 @@ def _find_sudo_failure(target: Target, output: _ScriptOutput) -> SSHFailure | No
         if output.sudo_permits_python:
             caveat = ""
         return SSHFailure(
-            "sudo-needs-password", f"sudo requires a password of {target.user}{caveat}: {stderr}"
+            "sudo-needs-password", f"sudo requires a password from {target.user}{caveat}: {stderr}"
         )
     return SSHFailure("sudo-refused", f"sudo refuses {target.user}: {stderr}")

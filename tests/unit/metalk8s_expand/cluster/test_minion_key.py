@@ -214,7 +214,7 @@ class TestAdmission:
 
     def test_unresponsive_minion_is_an_error_with_its_logs(self, clock: FakeClock) -> None:
         keys = key_of(clock, directory=minion_key.ACCEPTED)
-        with pytest.raises(DeployError, match=r"does not answer test\.ping") as error:
+        with pytest.raises(DeployError, match=r"does not respond to test\.ping") as error:
             self.wait(keys, minions_of(keys, answers=1000), clock)
         assert error.value.code == "minion-unresponsive"
         assert clock.time - 1000 == pytest.approx(minion_key.RESPONSE_TIMEOUT_S, abs=1)
@@ -278,7 +278,7 @@ def test_minion_that_does_not_return_needs_a_deployment(live: Sshd, clock: FakeC
     # Each attempt is a real login.
     with mock.patch.object(minion_key, "RECONNECT_TIMEOUT_S", 8.0):
         keys = key_of(clock)
-        with pytest.raises(DeployError, match=r"does not answer test\.ping") as error:
+        with pytest.raises(DeployError, match=r"does not respond to test\.ping") as error:
             reconnect(keys, minions_of(keys, answers=1000), live, clock)
         assert "expand w-1 redeploy=True" in str(error.value.hint)
         assert clock.time - 1000 == pytest.approx(minion_key.RECONNECT_TIMEOUT_S, abs=1)

@@ -70,7 +70,7 @@ def test_undeclared_key_of_host_is_named(sshd: Sshd) -> None:
 def test_host_without_ssh_server_is_reported() -> None:
     data = run_host_keys(port=free_port())
     assert (data["hosts"], data["retcode"]) == ({}, 4)
-    assert "no SSH server shows a host key" in data["unreachable"]["w-1"]["message"]
+    assert "no SSH server offers a host key" in data["unreachable"]["w-1"]["message"]
     assert "w-1" in render_host_keys(data)
 
 

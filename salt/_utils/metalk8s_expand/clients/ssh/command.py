@@ -12,14 +12,13 @@ import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from metalk8s_expand.clients.ssh import process, proxy
+from metalk8s_expand.clients.ssh import known_messages, process, proxy
 from metalk8s_expand.clients.ssh.diagnosis import (
     SSH_ERROR_EXIT_CODE,
-    SSHD_LOG,
     LoginDiagnoser,
     build_error,
 )
-from metalk8s_expand.clients.ssh.failures import SSHFailure
+from metalk8s_expand.clients.ssh.failures import SSHD_LOG, SSHFailure
 from metalk8s_expand.clients.ssh.process import ProcessResult, TimeBudget
 from metalk8s_expand.clients.ssh.target import Target
 from metalk8s_expand.errors import UnreachableError
@@ -99,6 +98,9 @@ def _run(target: Target, command: str, stdin: str, timeout: float) -> CommandRes
     if diagnosis.proxy:
         return _retry_through_proxy(diagnosis, result, command, stdin, timeout, banner_is_late)
 
+    if failure is not None and known_messages.is_key_rejected(result.stderr):
+        # sshd did respond. It or fail2ban blocks the master only because that login failed.
+        failure = diagnosis.diagnose_key_file() or diagnosis.describe_rejected_login(result.stderr)
     if failure is None and banner_is_late:
         log.debug("SSH to %s: the banner arrived late, retrying", sanitize(target.name))
         result = _attempt(target, command, stdin, budget, budget.left)
@@ -110,7 +112,9 @@ def _run(target: Target, command: str, stdin: str, timeout: float) -> CommandRes
     if failure is not None and failure.cause == LOGIN_TIME_OUT:
         budget.at_least(DIAGNOSIS_TIMEOUT_S)
         failure = diagnosis.diagnose_key_exchange() or failure
-    raise build_error(target, failure or diagnosis.diagnose_login(), output=result.stderr)
+    raise build_error(
+        target, failure or diagnosis.diagnose_login(result.stderr), output=result.stderr
+    )
 
 
 def _retry_through_proxy(
@@ -219,7 +223,7 @@ def format_check_hint(node: str) -> str:
     That command needs the node's pillar entry, so the hint also says to add one if it is missing.
     """
     command = format_command("check_ssh", node)
-    return f"declare the node if the pillar lacks it; find out why with: {command}"
+    return f"add the node to the pillar if it is not there, and test SSH on the master: {command}"
 
 
 def build_no_output_error(

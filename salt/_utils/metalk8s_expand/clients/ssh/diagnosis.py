@@ -6,8 +6,8 @@ import logging
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from metalk8s_expand.clients.ssh import host_keys
-from metalk8s_expand.clients.ssh.failures import SSHFailure
+from metalk8s_expand.clients.ssh import host_keys, known_messages
+from metalk8s_expand.clients.ssh.failures import CAUSES_IN_SSHD_LOG, SSHD_LOG, SSHFailure
 from metalk8s_expand.clients.ssh.port_probe import probe_port
 from metalk8s_expand.clients.ssh.private_key import find_private_key_problem, read_key_fingerprint
 from metalk8s_expand.clients.ssh.process import TimeBudget, run
@@ -23,7 +23,8 @@ LOGIN_MARKER = "logged in"
 # OpenSSH's debug messages for the start and the end of the key exchange.
 KEY_EXCHANGE_STARTED = "SSH2_MSG_KEXINIT sent"
 KEY_EXCHANGE_FINISHED = "SSH2_MSG_NEWKEYS received"
-SSHD_LOG = "journalctl --unit ssh --unit sshd on the host"
+# For these causes, OpenSSH prints a framed warning of many lines that says less than our message.
+CAUSES_WITH_BANNER = ("host-key-changed", "host-key-revoked", "key-file-mode")
 
 
 def parse_config(output: str) -> dict[str, str]:
@@ -54,25 +55,20 @@ def build_error(
     log.debug("SSH to %s failed: %s", sanitize(target.name), failure.cause)
     message = f"SSH to {target.description}: {failure.message}"
     lines = [line.strip() for line in output.splitlines() if line.strip()]
-    # OpenSSH's warning about a changed key is twenty lines long and says less than our message.
-    if lines and failure.cause != "host-key-changed":
-        message += f"; OpenSSH said: {'; '.join(lines)}"
+    if lines and failure.cause not in CAUSES_WITH_BANNER:
+        message += f"; OpenSSH reported: {'; '.join(lines)}"
     return UnreachableError(
         message,
         code="ssh-unreachable",
         node=target.name,
         cause=failure.cause,
-        hint=_format_hint(target, failure),
-        log=SSHD_LOG,
+        hint=failure.format_hint(target),
+        log=SSHD_LOG if failure.cause in CAUSES_IN_SSHD_LOG else None,
         problems=[
-            f"{other.cause}: {other.message}; {_format_hint(target, other)}"
+            f"{other.cause}: {other.message}; {other.format_hint(target)}"
             for other in other_failures
         ],
     )
-
-
-def _format_hint(target: Target, failure: SSHFailure) -> str:
-    return failure.format_hint(target.host, target.port, target.user, target.key_path)
 
 
 @dataclass
@@ -107,15 +103,22 @@ class LoginDiagnoser:
         with self.budget.spent():
             return probe_port(host, port, family, min(seconds, self.budget.left))
 
-    def diagnose_login(self) -> SSHFailure:
+    def diagnose_login(self, output: str = "") -> SSHFailure:
         """Return why a login without a proxy failed even though sshd responds.
 
         This checks the host key, then the master's private key file, and finally logs in again.
+        ``output`` is what OpenSSH printed for the failed login.
         """
         # The configuration is empty if ``ssh -G`` timed out.
-        if self.config and (failure := host_keys.find_host_key_problem(self.config, self.budget)):
+        failure = host_keys.find_host_key_problem(self.config, self.budget) if self.config else None
+        failure = failure or self.diagnose_key_file()
+        if failure and output.strip():
             return failure
-        return self.diagnose_key_file() or self._retry_login()
+        # Without a common algorithm, OpenSSH exits silently before it looks at any key.
+        retried = self._retry_login(output)
+        if failure is None or retried.cause == known_messages.NO_COMMON_ALGORITHM:
+            return retried
+        return failure
 
     def diagnose_key_exchange(self) -> SSHFailure | None:
         """Return a failure if the login hangs during the key exchange, or None.
@@ -154,29 +157,37 @@ class LoginDiagnoser:
         if returncode == 0:
             return SSHFailure(
                 "connection-lost",
-                "the connection was closed or the command ended with 255; a login works now",
+                "the connection was closed or the command exited with 255; a login works now",
             )
         return SSHFailure("shell-runs-no-command", "sshd accepts the login, but runs no command")
 
-    def describe_refused_key(self) -> SSHFailure:
-        """Explain the failure when sshd rejects the master's key."""
+    def describe_rejected_login(self, output: str) -> SSHFailure:
+        """Explain a login that ended before it was authenticated, from what OpenSSH printed."""
+        if failure := known_messages.recognize_login_failure(output, self.target.user):
+            return failure
+        if not known_messages.is_key_rejected(output):
+            return SSHFailure(
+                "connection-closed", "sshd sends its banner, but closes the connection at the login"
+            )
         path = self.target.key_path
         key = "every key of the master"
         if path:
             key = f"{path} ({read_key_fingerprint(path, self.budget)})"
         return SSHFailure(
-            "key-refused-or-user-unknown",
-            f"sshd refuses {key} for {self.target.user}: the key is not authorized, or the user"
+            known_messages.KEY_REFUSED,
+            f"sshd rejects {key} for {self.target.user}: the key is not authorized, or the user"
             " does not exist or may not log in; sshd does not report which",
+            known_messages.ROOT_KEY_HINT if self.target.user == "root" else "",
         )
 
-    def _retry_login(self) -> SSHFailure:
+    def _retry_login(self, first_output: str) -> SSHFailure:
         """Log in again and run ``true``, to tell a rejected key from a closed connection."""
-        local_command = ("PermitLocalCommand=yes", f"LocalCommand=echo {LOGIN_MARKER}")
-        arguments = [*self.target.build_ssh_command(*local_command), "--", self.target.host, "true"]
+        options = ("LogLevel=INFO", "PermitLocalCommand=yes", f"LocalCommand=echo {LOGIN_MARKER}")
+        arguments = [*self.target.build_ssh_command(*options), "--", self.target.host, "true"]
         result = run(arguments, self.budget)
         if result.returncode is None:
             return SSHFailure("login-time-out", "a second login hangs")
         if result.returncode == 0 or LOGIN_MARKER in result.stdout:
             return self.describe_session(result.returncode)
-        return self.describe_refused_key()
+        # A host may block the second login because the first one failed.
+        return self.describe_rejected_login(f"{result.stderr}\n{first_output}")

@@ -1,89 +1,160 @@
 """The causes of SSH failures, each with a hint for the operator.
 
-The names of the causes are public, so a new one must also be added to the documentation.
+The names of the causes are public, so a new one must also be added to the documentation. In a
+hint, a command follows ": " and ends at "; " or at the end.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import shlex
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+from metalk8s_expand.clients.ssh.target import Target
+from metalk8s_expand.hints import format_command
+
+SSHD_LOG = "journalctl --unit ssh --unit sshd on the host"
+# MetalK8s mounts this directory of the bootstrap node read-only into its Salt master.
+READ_ONLY_DIRECTORY = "/etc/metalk8s/"
+
+# The last matching rule wins, so the name sorts after the files that the host already has.
+_SUDOERS_FILE = "/etc/sudoers.d/zz-metalk8s-expand"
+_APPEND_TO_SUDOERS = f">> {_SUDOERS_FILE} && chmod 440 {_SUDOERS_FILE}"
+_ALLOW_SUDO = (
+    "as root on the host, let {user} run every command with sudo and without a password:"
+    f" echo {{user}} 'ALL=(ALL) NOPASSWD:ALL' {_APPEND_TO_SUDOERS}"
+)
+_SILENCE_SHELL = (
+    "on the host, find the command that prints this in ~{user}/.bashrc, /etc/bashrc or"
+    " /etc/profile.d, and remove it or limit it to interactive shells, because it breaks salt-ssh"
+)
+_COMPARE_FINGERPRINT = (
+    "compare the fingerprint on the host's console: cat /etc/ssh/ssh_host_*.pub | ssh-keygen -lf -"
+)
+AUTHORIZE_KEY = (
+    "add the master's public key to ~{user}/.ssh/authorized_keys on the host; print it"
+    " on {key_machine}: ssh-keygen -y -f {key}"
+)
+_DECLARE_KEY = "if it matches, put ssh:host_key in the pillar as printed on the master by:"
 
 HINTS = {
-    "openssh-missing": "install OpenSSH's client on the master: openssh-client, or openssh-clients",
-    "options-refused": "correct the ssh_options of the roster's entry, or the master's ssh_config",
+    "openssh-missing": (
+        "install the OpenSSH client on the Salt master (package openssh-clients or openssh-client)"
+    ),
+    "options-refused": (
+        "correct the option that OpenSSH names, in the master's ~/.ssh/config or"
+        " /etc/ssh/ssh_config"
+    ),
     "name-does-not-resolve": (
-        "correct ssh:host in the pillar, or the name service of the master: getent hosts {host}"
+        "correct ssh:host in the pillar, or add the name to DNS; test it on the master:"
+        " getent hosts {host}"
     ),
-    "no-route": "check the address in the pillar, and the route to it: ip route get {host}",
-    "connection-refused": "start sshd on the host, or correct ssh:port in the pillar",
-    "time-out": "check that the host is up, its address in the pillar, and any firewalls",
+    "no-route": (
+        "check that the host is up, that its address in the pillar is right, and that no firewall"
+        " rejects port {port}; show the route on the bootstrap node: ip route get {host}"
+    ),
+    "connection-refused": (
+        "if sshd does not use port {port}, correct ssh:port in the pillar; otherwise start it on"
+        " the host: systemctl enable --now sshd"
+    ),
+    "time-out": (
+        "check that the host is up, that its address in the pillar is right, and that no firewall"
+        " drops connections to port {port}"
+    ),
     "banner-time-out": (
-        "check sshd on the host: it accepts connections, but sends nothing (load, memory, a stuck"
-        " process)"
+        "check on the host that port {port} belongs to sshd: ss -ltnp sport = :{port}; if it does"
+        " not, correct ssh:port in the pillar; if it does, check the host's load and memory"
     ),
-    "not-ssh": "correct ssh:port in the pillar: a program other than sshd is listening there",
+    "not-ssh": (
+        "set ssh:port in the pillar to the port of sshd; show it on the host:"
+        " sshd -T | grep -w ^port"
+    ),
     "connection-closed": (
-        "read sshd's log: MaxStartups, PerSourcePenalties, hosts.deny or a firewall closed the"
-        " connection"
+        "read sshd's log; if it does not mention the connection, check for a firewall or fail2ban"
     ),
-    "host-key-unknown": (
-        "compare it with ssh-keygen -lf /etc/ssh/ssh_host_ed25519_key.pub on the host's console,"
-        " then declare it as ssh:host_key or add it to known_hosts"
+    "no-common-algorithm": (
+        "enable a current algorithm in the host's /etc/ssh/sshd_config or crypto policy, or allow"
+        " one that the host offers in the master's ~/.ssh/config"
     ),
+    "host-key-unknown": f"{_COMPARE_FINGERPRINT}; {_DECLARE_KEY} {{host_keys_command}}",
     "host-key-changed": (
-        "find out why before you trust it: a reinstalled host has a new key, and so has an"
-        " impostor; then correct ssh:host_key, or remove the old key with ssh-keygen -R"
+        "the host was reinstalled, or another machine has its address;"
+        f" {_COMPARE_FINGERPRINT}; {_DECLARE_KEY} {{host_keys_command}}"
     ),
-    "host-key-revoked": "create a new key for the host: known_hosts marks this key as revoked",
-    "key-file-missing": "copy the private key to {key}, or correct ssh:key_path in the pillar",
-    "key-file-unreadable": "allow the user that runs the Salt master to read {key}",
-    "key-file-mode": "chmod 600 {key}",
+    "host-key-revoked": (
+        "replace the host's key, which known_hosts marks as revoked, and put the new one in the"
+        " pillar as ssh:host_key"
+    ),
+    "key-file-missing": (
+        "correct ssh:key_path in the pillar, or copy the private key to {key} on {key_machine}"
+    ),
+    "key-file-unreadable": "on {key_machine}, let the user that runs the Salt master read {key}",
+    "key-file-mode": "restrict the file on {key_machine}: chmod 600 {key}",
     "key-file-passphrase": (
-        "Salt cannot enter a passphrase: remove it with ssh-keygen -p -f {key}, or load the key"
-        " into an agent"
+        "Salt cannot enter a passphrase, so set ssh:key_path to a key without one, or remove it on"
+        " {key_machine}: ssh-keygen -p -N '' -f {key}"
     ),
-    "key-file-invalid": "copy a private key to {key}: the file does not contain one",
+    "key-file-invalid": (
+        "set ssh:key_path in the pillar to a private key in OpenSSH or PEM format, not to its .pub"
+        " file"
+    ),
     "key-refused-or-user-unknown": (
-        "add the public key of {key} to authorized_keys of {user} on the host, or correct ssh:user"
-        " and ssh:key_path; sshd's log on the host states the cause"
+        f"if {{user}} is the wrong account, correct ssh:user in the pillar; otherwise"
+        f" {AUTHORIZE_KEY}; if the key is already there, sshd's log has the reason"
     ),
-    "connection-lost": "run the same command again; if it fails again, read sshd's log on the host",
+    "connection-lost": "run the same command again; if it fails again, read sshd's log",
     "key-exchange-time-out": (
-        "compare the MTU of both ends and of the network: large packets are being lost if this"
-        " gets no reply: ping -c 3 -M do -s 1472 {host}; otherwise check the load of the host"
+        "test on the bootstrap node whether large packets get through:"
+        " ping -c 3 -M do -s 1472 {host}; if they do not, correct the MTU of the hosts or the"
+        " network; otherwise check the host's load"
     ),
     "login-time-out": (
-        "log in by hand and find out what hangs: the home directory, the profile, PAM or the name"
-        " service"
+        "log in from the master to see what hangs (shell startup files, the home directory, PAM or"
+        " DNS): {login_command} -v true"
     ),
-    "command-time-out": "log in by hand and find out what hangs: python3 or sudo",
+    "command-time-out": (
+        "log in from the master, and check the host's load and whether python3 or sudo hangs:"
+        " {login_command}"
+    ),
     # Used only if a login through a proxy did not reach the host's sshd.
     "ssh-failed": (
-        "check that the host and the proxy are running: ssh -v -p {port} {user}@{host}; if {host}"
-        " needs no proxy, remove it from the master's ssh configuration"
+        "check from the master that the proxy and the host are up: {login_command} -v true; if"
+        " {host} needs no proxy, remove it from the master's ssh configuration"
     ),
     "shell-runs-no-command": (
-        "give {user} a login shell that runs commands, and no forced command: getent passwd {user}"
+        "on the host, remove any ForceCommand for {user} from sshd_config and any command= from"
+        " authorized_keys, and check the login shell: getent passwd {user}"
     ),
-    "shell-noise": (
-        "make the login shell of {user} silent (.bashrc, profile, /etc/bash.bashrc): it breaks scp"
-        " and salt-ssh"
+    "shell-noise": _SILENCE_SHELL,
+    "output-flood": _SILENCE_SHELL,
+    "no-python": "install Python 3 on the host, on RHEL or Rocky Linux with: dnf install python3",
+    "python-too-old": (
+        "install a newer Python on the host, and make it the python3 in the PATH of {user}"
     ),
-    "output-flood": "make the login shell of {user} silent: it prints endless output",
-    "no-python": "install Python as python3 on the host",
-    "python-too-old": "install a newer Python as python3 on the host",
-    "no-sudo": "install sudo on the host, or set ssh:sudo to false and log in as root",
-    "sudo-needs-password": (
-        "permit {user} to use sudo without a password: {user} ALL=(ALL) NOPASSWD: ALL in"
-        " /etc/sudoers.d"
+    "no-temporary-space": (
+        "free up space in {directory} on the host; list what uses it: du -ahx {directory} | sort -h"
     ),
+    "no-sudo": "install sudo on the host, or set ssh:user to root and ssh:sudo to false",
+    "sudo-needs-password": _ALLOW_SUDO,
     "sudo-requires-tty": (
-        "let {user} use sudo without a terminal: Defaults:{user} !requiretty in /etc/sudoers.d"
+        "as root on the host, let {user} use sudo without a terminal:"
+        f" echo Defaults:{{user}} '!requiretty' {_APPEND_TO_SUDOERS}"
     ),
-    "sudo-refused": (
-        "permit {user} to run everything with sudo: {user} ALL=(ALL) NOPASSWD: ALL in"
-        " /etc/sudoers.d"
-    ),
+    "sudo-refused": _ALLOW_SUDO,
 }
+
+# The causes about which sshd's log can say more.
+CAUSES_IN_SSHD_LOG = frozenset(
+    {
+        "banner-time-out",
+        "connection-closed",
+        "connection-lost",
+        "key-refused-or-user-unknown",
+        "login-time-out",
+        "no-common-algorithm",
+        "shell-runs-no-command",
+    }
+)
 
 
 @dataclass(frozen=True)
@@ -94,9 +165,28 @@ class SSHFailure:
     cause: str
     # What was observed, for the error message.
     message: str
+    # Replaces the template in ``HINTS`` if more is known than the cause says.
+    hint: str = ""
+    # Additional values for the template. Text from a host goes here, never into the template.
+    values: Mapping[str, str] = field(default_factory=dict)
 
-    def format_hint(self, host: str, port: int, user: str, key: str) -> str:
-        """Return the hint for this cause, filled in with the connection settings."""
-        return HINTS[self.cause].format(
-            host=host, port=port, user=user, key=key or "the default key"
+    def format_hint(self, target: Target) -> str:
+        """Return the hint, filled in with the target's settings, which are quoted for a shell."""
+        key = target.key_path or "~/.ssh/id_rsa"
+        words = {"host": target.host, "user": target.user, "directory": "/tmp", **self.values}
+        login = ["ssh", "-p", str(target.port), f"{target.user}@{target.host}"]
+        if target.key_path:
+            login[1:1] = ["-i", target.key_path]
+        return (self.hint or HINTS[self.cause]).format(
+            port=target.port,
+            key=shlex.quote(key) if target.key_path else key,
+            key_machine=_describe_machine(key),
+            login_command=shlex.join(login),
+            host_keys_command=format_command("host_keys", target.name),
+            **{name: shlex.quote(word) for name, word in words.items()},
         )
+
+
+def _describe_machine(path: str) -> str:
+    """Return where the operator can change this file of the Salt master."""
+    return "the bootstrap node" if path.startswith(READ_ONLY_DIRECTORY) else "the master"

@@ -141,7 +141,7 @@ def describe_rejection(
 
 def _describe_unknown_key(config: Mapping[str, str], known: KeysByType, offered: str) -> SSHFailure:
     contents = f"contain only {_format_keys(known)}" if known else "contain no key"
-    suffix = f"; the host shows {offered}" if offered else ""
+    suffix = f"; the host offers {offered}" if offered else ""
     files = [
         name if Path(name).exists() else f"{name} (missing)"
         for name in _list_known_hosts_files(config)
@@ -162,7 +162,7 @@ def _describe_changed_key(config: Mapping[str, str], known: KeysByType, offered:
         summary = f"{pillar_path} is not the key of this host"
     else:
         summary = f"the host key of {name} has CHANGED"
-    message = f"{summary}: known is {_format_keys(known)}, the host shows {offered}"
+    message = f"{summary}: expected {_format_keys(known)}, but the host offers {offered}"
     return SSHFailure("host-key-changed", message)
 
 
@@ -171,9 +171,13 @@ def _get_lookup_name(config: Mapping[str, str]) -> str:
     alias = config.get("hostkeyalias", "")
     if alias:
         return alias
-    host = config["hostname"].lower()
-    port = config["port"]
-    return host if port == "22" else f"[{host}]:{port}"
+    return format_known_name(config["hostname"], int(config["port"]))
+
+
+def format_known_name(host: str, port: int) -> str:
+    """Return the name under which known_hosts lists this host and port."""
+    name = host.strip("[]").lower()
+    return name if port == 22 else f"[{name}]:{port}"
 
 
 def _list_known_hosts_files(config: Mapping[str, str]) -> list[str]:

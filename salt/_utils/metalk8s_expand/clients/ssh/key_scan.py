@@ -12,13 +12,16 @@ from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from metalk8s_expand.clients.ssh import host_keys, process
+from metalk8s_expand.clients.ssh import host_keys, known_messages, process
 from metalk8s_expand.clients.ssh.diagnosis import build_error, describe_proxy, parse_config
 from metalk8s_expand.clients.ssh.failures import SSHFailure
 from metalk8s_expand.clients.ssh.host_keys import HostKey
+from metalk8s_expand.clients.ssh.port_probe import probe_port
 from metalk8s_expand.clients.ssh.process import TimeBudget
 from metalk8s_expand.clients.ssh.target import Target
 
+# How long to probe the port of a host that offered no key.
+PROBE_TIMEOUT_S = 2.0
 # A connection negotiates one key, so each family needs a separate connection.
 KEY_FAMILIES = (
     "ssh-ed25519",
@@ -49,6 +52,8 @@ class Scan:
     keys: list[HostKey]
     # What ssh and the proxy reported if there is no key.
     output: str = ""
+    # Why there is no key, if that is known.
+    failure: SSHFailure | None = None
 
 
 def scan(target: Target, timeout: float) -> Scan:
@@ -75,9 +80,14 @@ def _scan(target: Target, budget: TimeBudget) -> Scan:
     proxy = describe_proxy(config)
     if proxy or "bindaddress" in config or "bindinterface" in config:
         keys, output = _scan_with_ssh(target, config, budget)
-        return Scan(host, port, proxy, keys, output)
+        failure = None
+        if proxy and not keys:
+            failure = known_messages.add_jump_host_hint(SSHFailure("ssh-failed", ""), output)
+        return Scan(host, port, proxy, keys, output, failure if failure and failure.hint else None)
     family = config.get("addressfamily", "any")
-    return Scan(host, port, proxy, host_keys.scan_keys(host, port, budget.left, family))
+    keys = host_keys.scan_keys(host, port, budget.left, family)
+    failure = None if keys else probe_port(host, port, family, PROBE_TIMEOUT_S)
+    return Scan(host, port, proxy, keys, failure=failure)
 
 
 def _scan_with_ssh(

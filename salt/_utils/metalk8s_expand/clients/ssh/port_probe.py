@@ -12,6 +12,7 @@ import time
 from typing import NamedTuple
 
 from metalk8s_expand.clients.ssh.failures import SSHFailure
+from metalk8s_expand.clients.ssh.known_messages import recognize_throttling
 from metalk8s_expand.parsing.addresses import join_host_port
 
 ADDRESS_FAMILIES = {"inet": socket.AF_INET, "inet6": socket.AF_INET6}
@@ -90,7 +91,7 @@ def _probe_address(address: _Address, timeout: float) -> SSHFailure | None:
         try:
             connection.connect(address.socket_address)
         except TimeoutError:
-            return SSHFailure("time-out", f"no answer from {endpoint} within {timeout:.0f} s")
+            return SSHFailure("time-out", f"no response from {endpoint} within {timeout:.0f} s")
         except ConnectionRefusedError:
             return SSHFailure("connection-refused", f"connection refused by {endpoint}")
         except OSError as exc:
@@ -110,20 +111,22 @@ def _wait_for_banner(
             received += chunk
             if any(line.startswith(b"SSH-") for line in received.splitlines()):
                 return None
+            if failure := recognize_throttling(endpoint, received):
+                return failure
             if not chunk:
                 break
     except TimeoutError:
-        return SSHFailure(
-            "banner-time-out",
-            f"{endpoint} accepts the connection, but sends no SSH banner within {timeout:.0f} s",
+        message = (
+            f"{endpoint} accepts the connection, but sends no SSH banner within {timeout:.0f} s"
         )
+        return SSHFailure("banner-time-out", message)
     except OSError as exc:
         message = f"{endpoint} accepts the connection and resets it: {_describe_error(exc)}"
         return SSHFailure("connection-closed", message)
     if not received:
         message = f"{endpoint} accepts the connection and closes it without an SSH banner"
         return SSHFailure("connection-closed", message)
-    return SSHFailure("not-ssh", f"{endpoint} sends no SSH banner, but {received[:80]!r}")
+    return SSHFailure("not-ssh", f"{endpoint} sends {received[:80]!r} instead of an SSH banner")
 
 
 def _describe_error(exc: Exception) -> str:

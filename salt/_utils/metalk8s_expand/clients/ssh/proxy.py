@@ -15,7 +15,7 @@ import re
 from dataclasses import dataclass
 from tempfile import NamedTemporaryFile
 
-from metalk8s_expand.clients.ssh import host_keys, process
+from metalk8s_expand.clients.ssh import host_keys, known_messages, process
 from metalk8s_expand.clients.ssh.diagnosis import (
     KEY_EXCHANGE_FINISHED,
     KEY_EXCHANGE_STARTED,
@@ -84,7 +84,11 @@ def diagnose(diagnosis: LoginDiagnoser, first: ProcessResult, login: TracedLogin
         return _diagnose_first_attempt(diagnosis, first) or _describe_proxy_failure(
             diagnosis, login
         )
-    return _diagnose_response(diagnosis, first, login)
+    failure = _diagnose_response(diagnosis, first, login)
+    if failure.cause == "connection-lost":
+        # The second login worked, so a busy jump host may have dropped the first.
+        return known_messages.add_jump_host_hint(failure, first.stderr)
+    return failure
 
 
 def _diagnose_response(
@@ -109,10 +113,12 @@ def _diagnose_response(
     if login.authenticated:
         return diagnosis.describe_session(login.result.returncode)
     if KEY_EXCHANGE_FINISHED not in login.log:
-        return SSHFailure(
+        return known_messages.recognize_login_failure(
+            login.log, diagnosis.target.user
+        ) or SSHFailure(
             "connection-closed", "sshd sends its banner, but the key exchange is aborted"
         )
-    return diagnosis.diagnose_key_file() or diagnosis.describe_refused_key()
+    return diagnosis.diagnose_key_file() or diagnosis.describe_rejected_login(login.output)
 
 
 def _diagnose_first_attempt(diagnosis: LoginDiagnoser, first: ProcessResult) -> SSHFailure | None:
@@ -128,16 +134,17 @@ def _diagnose_first_attempt(diagnosis: LoginDiagnoser, first: ProcessResult) -> 
     if HOST_KEY_REJECTED in last_line:
         return _describe_host_key(diagnosis, first.stderr)
     if PERMISSION_DENIED in last_line:
-        return diagnosis.diagnose_key_file() or diagnosis.describe_refused_key()
+        return diagnosis.diagnose_key_file() or diagnosis.describe_rejected_login(last_line)
     return None
 
 
 def _describe_proxy_failure(diagnosis: LoginDiagnoser, login: TracedLogin) -> SSHFailure:
     outcome = "timed out" if login.result.returncode is None else "failed"
-    return SSHFailure(
+    failure = SSHFailure(
         "ssh-failed",
         f"the connection through {diagnosis.proxy} {outcome} before the host's sshd responded",
     )
+    return known_messages.add_jump_host_hint(failure, login.result.stderr)
 
 
 def _describe_host_key(diagnosis: LoginDiagnoser, log: str) -> SSHFailure:

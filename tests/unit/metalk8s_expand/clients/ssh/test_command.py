@@ -13,6 +13,7 @@ import mock
 import pytest
 
 from metalk8s_expand.clients.ssh import command, diagnosis, process
+from metalk8s_expand.clients.ssh.failures import CAUSES_IN_SSHD_LOG
 from metalk8s_expand.clients.ssh.target import Target
 from metalk8s_expand.errors import UnreachableError
 from tests.timing import GENEROUS_S, does_not_hang
@@ -26,7 +27,7 @@ def refused(target: Target, timeout: float = GENEROUS_S) -> UnreachableError:
         command.run(target, ["true"], timeout=timeout)
     assert error.value.node == target.name
     assert error.value.hint
-    assert error.value.log
+    assert bool(error.value.log) == (error.value.cause in CAUSES_IN_SSHD_LOG)
     assert f"port {target.port}" in error.value.message
     return error.value
 

@@ -33,14 +33,16 @@ def test_error_includes_cause_hint_and_output(sshd: Sshd) -> None:
     target = sshd.target(user="me", key_path="/k")
     error = build_error(
         target,
-        SSHFailure("key-file-mode", "open"),
+        SSHFailure("key-file-passphrase", "open"),
         SSHFailure("no-sudo", "none"),
         output="line 1\nline 2\n",
     )
     assert (
-        error.message == f"SSH to me@127.0.0.1 port {sshd.port}: open; OpenSSH said: line 1; line 2"
+        error.message
+        == f"SSH to me@127.0.0.1 port {sshd.port}: open; OpenSSH reported: line 1; line 2"
     )
-    assert (error.cause, error.hint, error.node) == ("key-file-mode", "chmod 600 /k", "w-1")
+    assert (error.cause, error.node) == ("key-file-passphrase", "w-1")
+    assert str(error.hint).endswith(": ssh-keygen -p -N '' -f /k")
     assert str(error.problems[0]).startswith("no-sudo: none; install sudo")
 
 
