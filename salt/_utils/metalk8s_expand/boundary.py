@@ -56,6 +56,12 @@ class StateResult(TypedDict):
     comment: str
 
 
+class FailedStateResult(StateResult):
+    """The return value of a failed state. Salt passes the additional key on to the caller."""
+
+    error: ErrorData
+
+
 def runner_boundary(
     get_context: ContextGetter, get_opts: OptsGetter = dict
 ) -> Callable[[Callable[P, R]], Callable[P, R | dict[str, Any]]]:
@@ -179,7 +185,9 @@ def state_boundary(function: Callable[..., Any]) -> Callable[..., StateResult]:
             changes = function(name, *args, **kwargs)
         except ExpandError as error:
             log.error("%s: %s", function.__name__, error)
-            return StateResult(name=name, changes={}, result=False, comment=str(error))
+            return FailedStateResult(
+                name=name, changes={}, result=False, comment=str(error), error=error.as_dict()
+            )
         if not changes:
             return StateResult(name=name, changes={}, result=True, comment="Nothing to change.")
         changes = dict(changes) if isinstance(changes, Mapping) else {"changes": changes}

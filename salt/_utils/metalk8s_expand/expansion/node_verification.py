@@ -55,12 +55,16 @@ def verify_node(expansion: Expansion, node: NodeSpec) -> Task:
     wait = Wait(
         "the node to be healthy and match its declaration",
         VERIFY_TIMEOUT_S,
-        hint=node_plan.hint or RETRY_HINT,
         log=verification.LOG_LOCATION,
         error=DeployError,
         code="node-unhealthy",
     )
-    yield from poll_problems(wait, notice.watch(find_problems), run.clock)
+    try:
+        yield from poll_problems(wait, notice.watch(find_problems), run.clock)
+    except DeployError as error:
+        advice = verification.advise_on_problems(node.name, error.problems)
+        error.hint = error.hint or node_plan.hint or advice or RETRY_HINT
+        raise
     if checks_pod_network and not _has_pod_network_report(expansion, node):
         message = (
             "cannot verify that it reaches the Pods of the other nodes, because"

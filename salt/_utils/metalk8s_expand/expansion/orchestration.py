@@ -22,6 +22,7 @@ from metalk8s_expand.errors import (
 )
 from metalk8s_expand.expansion.adjustments.learners import REGISTRATION_TIMEOUT_S
 from metalk8s_expand.expansion.adjustments.rules import REGISTER_ETCD_STATE
+from metalk8s_expand.expansion.failure_advice import explain_failure
 from metalk8s_expand.expansion.job_activity import JobActivity
 from metalk8s_expand.expansion.operation import MINION_LOG, Expansion, ensure_not_terminating
 from metalk8s_expand.nodes import termination
@@ -92,15 +93,13 @@ def run_orchestration(
     _record_states(expansion, node, step, result, started_at)
     if problems:
         _raise_if_terminating(expansion, node, step, problems, job)
+        explanation = explain_failure(result, node.name, job)
         raise DeployError(
             f"{sls} failed",
             code="orchestration-failed",
             node=node.name,
-            problems=problems,
-            hint=(
-                "fix the first of these problems and run the same command again; the whole result:"
-                f" salt-run jobs.lookup_jid {job}"
-            ),
+            problems=explanation.problems,
+            hint=explanation.hint,
             job=job,
         )
 

@@ -34,7 +34,10 @@ from metalk8s_expand.sanitize import sanitize
 
 # All checks by name, in the order in which they run.
 CHECKS: Mapping[str, Check] = {name.value: registry.CHECKS[name] for name in CheckName}
-HINT = "fix these hosts, or continue without them with skip_failed=True; nothing was changed"
+HINT = (
+    "follow the advice for each host, or continue without them with skip_failed=True; nothing was"
+    " changed"
+)
 
 HostOutcome = Literal["passed", "failed", "unreachable"]
 
