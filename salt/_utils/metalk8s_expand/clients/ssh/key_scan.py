@@ -72,15 +72,15 @@ def scan(target: Target, timeout: float) -> Scan:
 def _scan(target: Target, budget: TimeBudget) -> Scan:
     result = process.run([*target.build_ssh_command(), "-G", "--", target.host], budget)
     if result.returncode != 0:
-        failure = SSHFailure("options-refused", "OpenSSH cannot evaluate its configuration")
-        raise build_error(target, failure, output=result.stderr)
+        rejection = SSHFailure("options-refused", "OpenSSH cannot evaluate its configuration")
+        raise build_error(target, rejection, output=result.stderr)
     config = parse_config(result.stdout)
     host = config["hostname"]
     port = int(config["port"])
     proxy = describe_proxy(config)
     if proxy or "bindaddress" in config or "bindinterface" in config:
         keys, output = _scan_with_ssh(target, config, budget)
-        failure = None
+        failure: SSHFailure | None = None
         if proxy and not keys:
             failure = known_messages.add_jump_host_hint(SSHFailure("ssh-failed", ""), output)
         return Scan(host, port, proxy, keys, output, failure if failure and failure.hint else None)
