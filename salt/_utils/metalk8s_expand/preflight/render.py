@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from metalk8s_expand.console.error_text import render_next_steps
+from metalk8s_expand.console.error_text import list_problems, render_next_steps
 from metalk8s_expand.console.formatting import format_count, format_seconds_range
 from metalk8s_expand.console.grouping import (
     group_by_cause,
@@ -110,13 +110,15 @@ def render_unreachable(errors: Mapping[str, ErrorData]) -> list[Block]:
 
     def get_node_and_cause(name: str) -> tuple[str, str]:
         error = errors[name]
-        return name, f"{error.get('message')}\n{error.get('hint')}\n{error.get('log')}"
+        parts = (error.get("message"), *list_problems(error), error.get("hint"), error.get("log"))
+        return name, "\n".join(map(str, parts))
 
     entries = []
     for label, names in group_by_cause(errors, get_node_and_cause):
         first = errors[names[0]]
         headline = build_paragraph(Segment(label, "title"), f": {first['message']}", indent=2)
-        entries.append((headline, *render_next_steps(first, indent=4)))
+        details = [build_paragraph(problem, indent=4) for problem in list_problems(first)]
+        entries.append((headline, *details, *render_next_steps(first, indent=4)))
     heading = build_paragraph(Segment("Unreachable:", "bad"))
     return [Block(heading, entries=tuple(entries), noun="causes")]
 

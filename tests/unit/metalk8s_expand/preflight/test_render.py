@@ -94,6 +94,11 @@ def test_unreachable_host_has_cause_and_remedy() -> None:
     ]
 
 
+def test_unreachable_host_shows_its_further_problems() -> None:
+    error = UnreachableError("sudo needs a password", problems=["python3 is missing"])
+    assert "    python3 is missing" in render(data(gone=error)).splitlines()
+
+
 def test_unresponsive_fleet_is_one_cause() -> None:
     errors = {
         f"worker-{n:03}": UnreachableError(
