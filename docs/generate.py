@@ -248,7 +248,7 @@ def _checks() -> str:
     for name, check in findings.CHECKS.items():
         text = " ".join((check.__doc__ or "").split("\n\n")[0].split()).removeprefix("Check that ")
         text = text.replace(", and that ", ", and ")
-        severities, remedies = _failures(functions[name])
+        severities, remedies = _failures(functions[name], check.__globals__)
         read = {
             item.attr
             for function in functions[name]
@@ -261,7 +261,7 @@ def _checks() -> str:
                 f"`{name}`",
                 severities,
                 text[:1].upper() + text[1:],
-                "; ".join(remedies),
+                "<br>".join(remedies),
                 ", ".join(limits),
             )
         )
@@ -300,7 +300,9 @@ def _called(start: ast.FunctionDef, local: Mapping[str, ast.FunctionDef]) -> lis
     return reached
 
 
-def _failures(functions: Sequence[ast.FunctionDef]) -> tuple[str, list[str]]:
+def _failures(
+    functions: Sequence[ast.FunctionDef], constants: Mapping[str, object]
+) -> tuple[str, list[str]]:
     """Return with which severities a check can fail, and its remedies."""
     severities: set[str] = set()
     remedies: dict[str, None] = {}
@@ -322,7 +324,7 @@ def _failures(functions: Sequence[ast.FunctionDef]) -> tuple[str, list[str]]:
             remedy = given["remedy"]
             if isinstance(remedy, ast.Name):
                 remedy = assigned.get(remedy.id, remedy)
-            text = _text(remedy)
+            text = _text(remedy, constants)
             if text:
                 remedies[text] = None
     return " or ".join(name.lower() for name in ("ERROR", "WARNING") if name in severities), list(
@@ -330,14 +332,17 @@ def _failures(functions: Sequence[ast.FunctionDef]) -> tuple[str, list[str]]:
     )
 
 
-def _text(value: ast.expr) -> str:
-    """Return the text of a string or f-string; its values are names in capitals."""
+def _text(value: ast.expr, constants: Mapping[str, object]) -> str:
+    """Return the text of a string or f-string. Variables are shown in capitals."""
     if isinstance(value, ast.Constant):
         return str(value.value)
     if isinstance(value, ast.JoinedStr):
-        return "".join(map(_text, value.values))
+        return "".join(_text(part, constants) for part in value.values)
     if isinstance(value, ast.FormattedValue):
-        names = re.findall(r"[a-z_]{2,}", ast.unparse(value.value))
+        expression = ast.unparse(value.value)
+        if isinstance(constant := constants.get(expression), str):
+            return constant
+        names = re.findall(r"[a-z_]{2,}", expression)
         return names[-1].upper() if names else "VALUE"
     return ""
 
