@@ -32,6 +32,11 @@ FUNCTION_ACTIVITIES: Mapping[str, str] = {
     "saltutil.sync_all": "syncing Salt modules to the node",
     "state.orchestrate": "running a nested orchestration",
 }
+# What the states of the standalone deployment do, by state ID.
+STATE_ACTIVITIES: Mapping[str, str] = {
+    "Prepare {node}": "installing the container runtime, images and certificates",
+    JOIN_STATE_ID: "starting the kubelet and waiting for the node to join",
+}
 
 
 class JobActivity:
@@ -51,14 +56,15 @@ class JobActivity:
         for state in started_states:
             log.debug("node %s: state started: %s", self._node.name, state)
             self._state = state
-            self._activity = _describe_state(state)
+            self._activity = _describe_state(state, self._node.name)
             self._checked_at = now
         is_joining = self._state == JOIN_STATE_ID.format(node=self._node.name)
         if is_joining and now - self._checked_at >= CHECK_INTERVAL_S:
             problems = self._find_join_problems()
-            self._activity = (
-                describe_problems(problems) if problems else _describe_state(self._state)
-            )
+            if problems:
+                self._activity = describe_problems(problems)
+            else:
+                self._activity = _describe_state(self._state, self._node.name)
             self._checked_at = self._run.clock.monotonic()
         self._notice.update(self._activity)
 
@@ -76,5 +82,8 @@ class JobActivity:
             return [error.summary]
 
 
-def _describe_state(name: str) -> str:
+def _describe_state(name: str, node: str) -> str:
+    for state_id, activity in STATE_ACTIVITIES.items():
+        if name == state_id.format(node=node):
+            return activity
     return FUNCTION_ACTIVITIES.get(name) or f'running "{name}"'

@@ -10,7 +10,7 @@ import pytest
 
 from metalk8s_expand.cluster import etcd_snapshot, verification
 from metalk8s_expand.errors import LockedError, UnreachableError
-from metalk8s_expand.expansion.job_activity import JOIN_STATE_ID
+from metalk8s_expand.expansion.job_activity import JOIN_STATE_ID, STATE_ACTIVITIES
 from metalk8s_expand.runs.journal_reader import read_journal
 from metalk8s_expand.runs.lock import acquire
 from metalk8s_expand.runs.progress import Progress
@@ -140,9 +140,21 @@ def test_failed_check_of_a_slow_join_does_not_fail_the_node(standalone, capsys):
     )
 
 
-def test_standalone_deployment_has_the_join_state():
-    sls = (ROOT / "salt/orchestrate/deploy_node.sls").read_text()
-    assert f"\n{JOIN_STATE_ID.format(node='{{ node }}')}:\n  salt.state:" in sls
+def test_slow_preparation_says_what_it_installs(standalone, capsys):
+    runner, jobs = standalone()
+    jobs.pop_started_states = lambda job: ["Prepare w-1"] if job in jobs.preparations else []
+    jobs.prepares = 100
+
+    assert runner.expand("w-1")["retcode"] == 0
+
+    waits = [text for text in read_messages(capsys, "w-1") if "so far" in text]
+    assert waits[0].startswith(f"prepare: {STATE_ACTIVITIES['Prepare {node}']}")
+
+
+@pytest.mark.parametrize("state_id", STATE_ACTIVITIES)
+def test_standalone_deployment_has_the_described_states(state_id):
+    sls = "".join(path.read_text() for path in (ROOT / "salt/orchestrate").glob("*_node.sls"))
+    assert f"\n{state_id.format(node='{{ node }}')}:\n  salt.state:" in sls
 
 
 def test_slow_verification_names_the_failing_check(standalone, capsys):
