@@ -9,8 +9,9 @@ from typing import Any
 import pytest
 
 from metalk8s_expand.errors import QuorumError, UnreachableError
-from metalk8s_expand.removal import etcd_steps, operation
+from metalk8s_expand.removal import etcd_steps
 from metalk8s_expand.runs.lock_rules import LockLostError
+from metalk8s_expand.runs.step_messages import NOTHING_TO_DO
 from tests.fakes.clock import FakeClock
 from tests.fakes.etcd_members import FakeEtcd, voter
 from tests.fakes.removal import removal_of
@@ -22,12 +23,12 @@ def etcd(clock: FakeClock) -> FakeEtcd:
 
 
 def moved(etcd: FakeEtcd) -> bool:
-    return etcd_steps.transfer_leadership(removal_of(etcd, "m1")) != operation.NOTHING_TO_DO
+    return etcd_steps.transfer_leadership(removal_of(etcd, "m1")) != NOTHING_TO_DO
 
 
 def removed(etcd: FakeEtcd) -> bool:
     etcd.led_by = 2
-    return etcd_steps.remove_member(removal_of(etcd, "m1")) != operation.NOTHING_TO_DO
+    return etcd_steps.remove_member(removal_of(etcd, "m1")) != NOTHING_TO_DO
 
 
 def test_most_current_voter_becomes_leader(etcd: FakeEtcd) -> None:

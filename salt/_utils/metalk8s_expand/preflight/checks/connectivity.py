@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from metalk8s_expand.config.check_names import CheckName
 from metalk8s_expand.etcd.members import CLIENT_PORT, PEER_PORT
-from metalk8s_expand.parsing.addresses import join_host_port
+from metalk8s_expand.parsing.addresses import format_url, join_host_port
 from metalk8s_expand.preflight.checks.context import (
     CheckContext,
     CheckFailure,
@@ -125,13 +125,15 @@ def _list_failed_connections(host: CheckContext, check_name: CheckName) -> tuple
         host_port = join_host_port(endpoint.host, endpoint.port)
         error = require_fact(host.facts.get("connections"), "connections").get(host_port)
         if error is None:
-            unreported.append(host_port)
+            unreported.append(endpoint)
         elif error:
             failures.append(f"{endpoint.description} {host_port}: {error}")
     if unreported and not failures:
+        names = ", ".join(join_host_port(endpoint.host, endpoint.port) for endpoint in unreported)
+        url = format_url("telnet", unreported[0].host, unreported[0].port)
         raise UnknownFactError(
-            f"could not determine whether the host reaches {', '.join(unreported)}",
-            f"run on the host: curl --verbose --max-time 5 {shlex.quote(f'telnet://{unreported[0]}')}",
+            f"could not determine whether the host reaches {names}",
+            f"run on the host: curl --verbose --max-time 5 {shlex.quote(url)}",
         )
     if unresolved and not failures:
         raise UnknownFactError(
