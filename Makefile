@@ -53,7 +53,7 @@ LOCAL_LANE := lint unit release-tests docs other-salt functional integration cha
 
 .PHONY: help demo check test test-full pytest properties versions lint lint-style lint-types lint-imports \
 	$(LAB_LANE) $(LOCAL_LANE) lab browser chromium \
-	$(SALT_TARGETS) bench chaos bundle bundle-3002 runtime old-salt release clean
+	$(SALT_TARGETS) bench chaos samples bundle bundle-3002 runtime old-salt release clean
 
 help:
 	@echo 'Usage: make TARGET'
@@ -199,6 +199,9 @@ docs: $(VENV_DOCS)/.done ## Build the manual as HTML and check its spelling
 	$(VENV_DOCS)/bin/sphinx-build --fail-on-warning --fresh-env --quiet -b html docs docs/_build/html
 	git ls-files docs '*.md' pillar salt packaging lab/metalk8s_lab | xargs $(VENV_DOCS)/bin/codespell
 	@echo docs/_build/html/add-nodes.html
+
+samples: $(VENV)/.done chromium lab-build ## Record the README's output samples and screenshot in a lab (root)
+	$(BIN)/python -m docs.samples
 
 # This needs no virtual environment, so that it works on an operator's machine.
 bundle: ## Build the archive that installs the extension on MetalK8s

@@ -34,7 +34,7 @@ def test_version_is_defined_only_in_the_library() -> None:
 def test_docs_show_archive_of_this_version() -> None:
     outdated = {
         f"{name}: {version}"
-        for name, text in texts("*.md", "docs").items()
+        for name, text in texts("*.md", "docs", ":!*.png").items()
         for version in SHOWN.findall(text)
         if version != VERSION
     }
