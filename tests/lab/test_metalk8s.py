@@ -174,7 +174,7 @@ def test_every_api_proxy_lists_new_api_server() -> None:
 
 def test_health_of_healthy_cluster_exits_with_0() -> None:
     code, health, _ = runner("health", f"nodes={','.join(ADDED)}")
-    assert code == 0, health
+    assert code == 0, json.dumps(health["error"]["problems"])
 
 
 def test_voter_that_the_quorum_needs_is_not_redeployed() -> None:

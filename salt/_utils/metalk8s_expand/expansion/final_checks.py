@@ -6,6 +6,7 @@ An expansion, or run, is one execution of the ``expand`` command, which adds nod
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 
 from metalk8s_expand.clients.clock import Wait, wait_until
 from metalk8s_expand.clients.kubernetes.metadata import get_name
@@ -13,6 +14,7 @@ from metalk8s_expand.cluster import verification
 from metalk8s_expand.console.names import format_first_names
 from metalk8s_expand.errors import DeadlineError, ExpandError, LockedError, StoppedError
 from metalk8s_expand.expansion import smoke_test
+from metalk8s_expand.expansion.adjustments import coredns
 from metalk8s_expand.expansion.node_verification import VERIFY_TIMEOUT_S
 from metalk8s_expand.expansion.operation import Expansion
 from metalk8s_expand.expansion.plan import Plan
@@ -22,6 +24,7 @@ from metalk8s_expand.runs.context import RunContext
 
 # How long a background thread keeps renewing the lock during these checks.
 FINAL_CHECKS_TIMEOUT_S = 900.0
+ROLLOUT_TIMEOUT_S = 120.0
 
 
 def run_final_checks(
@@ -38,6 +41,8 @@ def run_final_checks(
         return []
     with run.interruptible(FINAL_CHECKS_TIMEOUT_S):
         try:
+            if expansion.deferred_work.has_restarted_dns:
+                _wait_for_dns_rollout(run)
             problems = [] if plan.is_empty else wait_for_addons(run)
             if probe:
                 run_smoke_test(expansion, plan, names)
@@ -52,6 +57,19 @@ def run_final_checks(
         except ExpandError as error:
             return [error.as_problem]
     return problems
+
+
+def _wait_for_dns_rollout(run: RunContext) -> None:
+    """Wait until the restart of CoreDNS has replaced its Pods.
+
+    Until then, the old Pods make CoreDNS look available, although they are about to stop.
+    """
+    wait = Wait("the restart of CoreDNS", ROLLOUT_TIMEOUT_S)
+    kube = run.cluster.kube
+    # A rollout can stall while DNS works, for example with more replicas than a hard anti-affinity
+    # allows. The availability check that follows decides whether that is a problem.
+    with suppress(DeadlineError):
+        wait_until(wait, lambda: coredns.find_rollout_problems(kube), run.stoppable_clock)
 
 
 def wait_for_addons(run: RunContext) -> list[str]:

@@ -43,6 +43,38 @@ def test_batch_kills_no_controller_manager_and_restarts_dns_once(metalk8s):
     assert metalk8s.dns_restarts == 1
 
 
+@pytest.mark.parametrize(
+    "rolling",
+    [{"observedGeneration": 1}, {"observedGeneration": 2, "replicas": 2, "updatedReplicas": 1}],
+    ids=["not observed", "old Pod left"],
+)
+@pytest.mark.parametrize(("available", "retcode"), [(1, 0), (0, 8)])
+def test_dns_is_checked_after_its_rollout(metalk8s, rolling, available, retcode):
+    metalk8s.declare("infra-1")
+    metalk8s.kube.coredns["metadata"]["generation"] = 2
+    metalk8s.kube.coredns["status"].update(rolling)
+    reads = []
+
+    def finish_rollout_later(request):
+        if metalk8s.dns_restarts and request.endswith("/deployments/coredns"):
+            reads.append(request)
+        if len(reads) == 10:
+            status = {"observedGeneration": 2, "availableReplicas": available}
+            metalk8s.kube.coredns["status"] = status
+
+    metalk8s.kube.fail = finish_rollout_later
+
+    assert metalk8s.expand()["retcode"] == retcode
+    assert len(reads) >= 10
+
+
+def test_stalled_dns_rollout_does_not_fail_the_run_while_dns_is_available(metalk8s):
+    metalk8s.declare("infra-1")
+    metalk8s.kube.coredns["status"].update(replicas=2, updatedReplicas=1)
+
+    assert metalk8s.expand()["retcode"] == 0
+
+
 def test_workers_do_not_restart_dns(metalk8s):
     metalk8s.add("w-1")
 

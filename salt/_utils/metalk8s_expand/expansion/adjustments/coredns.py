@@ -27,6 +27,18 @@ def may_restart(kube: Kube) -> bool:
     return True
 
 
+def find_rollout_problems(kube: Kube) -> list[str]:
+    """Return why the rolling restart is not complete, or nothing once all old Pods are gone."""
+    deployment = kube.get(DEPLOYMENT) or {}
+    metadata = deployment.get("metadata") or {}
+    status = deployment.get("status") or {}
+    if status.get("observedGeneration", 0) < metadata.get("generation", 0):
+        return ["the restart of CoreDNS has not started yet"]
+    if status.get("updatedReplicas", 0) < status.get("replicas", 0):
+        return ["CoreDNS still has Pods from before its restart"]
+    return []
+
+
 def _build_patch(now: float) -> dict[str, object]:
     annotations = {RESTARTED_AT: format_micro_time(now)}
     return {"spec": {"template": {"metadata": {"annotations": annotations}}}}

@@ -77,6 +77,7 @@ class DeferredWorkRunner:
     # The notes of the run's report, which this class appends to.
     notes: list[str]
     phases: PhaseLog
+    has_restarted_dns: bool = False
     # The controller managers are restarted at most once per run, for all nodes together.
     _has_started_restart: bool = False
     _is_restarting: bool = False
@@ -117,6 +118,7 @@ class DeferredWorkRunner:
                 lambda: POLL_INTERVAL_S,
                 run.clock,
             )
+        self.has_restarted_dns = True
         run.journal.clear_deferred_work(RESTART_COREDNS, names)
 
     def forget_deleted_nodes(self) -> None:
