@@ -261,7 +261,7 @@ def _checks() -> str:
                 f"`{name}`",
                 severities,
                 text[:1].upper() + text[1:],
-                "<br>".join(remedies),
+                "<br>".join(map(_escape_markdown, remedies)),
                 ", ".join(limits),
             )
         )
@@ -269,6 +269,7 @@ def _checks() -> str:
         "## Preflight checks",
         "",
         "To skip a check, list its name in `preflight:skip`, either for all nodes or for one.",
+        "In the fixes, a word in capitals stands for a value that the real message contains.",
         "",
     ]
     lines.append(_table(("Check", "Severity", "What it checks", "Fix", "Thresholds"), rows))
@@ -287,6 +288,11 @@ def _checks() -> str:
         _table(("Threshold", "Default", "Range", "Meaning"), limited),
     ]
     return "\n".join(lines)
+
+
+def _escape_markdown(text: str) -> str:
+    """Escape the characters of a shell command that Markdown would interpret."""
+    return re.sub(r"[\\\[\]*<]", r"\\\g<0>", text)
 
 
 def _called(start: ast.FunctionDef, local: Mapping[str, ast.FunctionDef]) -> list[ast.FunctionDef]:
