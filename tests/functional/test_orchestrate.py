@@ -88,7 +88,7 @@ class TestOurs:
             None,
             {"w-1": ["register"]},
         ), state
-        assert "The run itself would start" in state["comment"]
+        assert "metalk8s_expand.expand plan=" in state["comment"]
         assert "1 unchanged" in state["comment"]
         assert version is None
 

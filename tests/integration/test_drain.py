@@ -97,7 +97,7 @@ def pod_names(kube):
 
 def run_kubectl_commands(server, text, verb):
     """Run the kubectl commands of a message that start with one of these verbs, as printed."""
-    commands = re.findall(rf"kubectl ((?:--namespace \S+ )?(?:{verb}) [^;]*)", text)
+    commands = re.findall(rf"kubectl ((?:--namespace \S+ )?(?:{verb}) [^;&]*)", text)
     assert commands, text
     for command in commands:
         result = server.kubectl(*shlex.split(command))
