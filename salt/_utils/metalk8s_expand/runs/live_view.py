@@ -130,7 +130,8 @@ def _format_rows(rows: Sequence[_Row], width: int, spare_line_count: int) -> lis
     status_width = max((len(row.status) for row in rows), default=0)
     timer_width = max((len(row.timer) for row in rows), default=0)
     name_width = max((len(row.name) for row in rows), default=0)
-    name_width = min(name_width, width // 2, width - status_width - timer_width - 4)
+    # The operator may have made the terminal narrower than ``MIN_WIDTH`` since the run started.
+    name_width = max(1, min(name_width, width // 2, width - status_width - timer_width - 4))
     lines = []
     for row in rows:
         name = _shorten_name(row.name, name_width)
@@ -148,7 +149,8 @@ def _format_rows(rows: Sequence[_Row], width: int, spare_line_count: int) -> lis
 def _wrap_detail(detail: str, width: int) -> list[str]:
     return textwrap.wrap(
         detail,
-        width,
+        # textwrap rejects a width that leaves no room for the placeholder.
+        max(width, len(DETAIL_INDENT) + 1),
         initial_indent=DETAIL_INDENT,
         subsequent_indent=DETAIL_INDENT,
         break_on_hyphens=False,

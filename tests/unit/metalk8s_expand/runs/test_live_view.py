@@ -100,3 +100,11 @@ def test_color_does_not_replace_words() -> None:
 )
 def test_duration(seconds: float, text: str) -> None:
     assert format_duration(seconds) == text
+
+
+@pytest.mark.parametrize("width", range(1, MIN_WIDTH))
+def test_terminal_that_is_narrowed_during_a_run(width: int) -> None:
+    node = ActiveNode("cp-1", "leave_registry", 75, "waiting for the registry agent")
+    view = LiveView([node], [FinishedNode("w-2", 0, "it broke")], 1, 1, 6, 80)
+    lines = render_live_view(view, width, 24, color=False)
+    assert max(map(len, lines)) <= max(1, width - 1)
