@@ -30,13 +30,13 @@ _RULES: Sequence[tuple[str, str]] = (
     ),
     (
         r"(?i)no space left on device",
-        "free space or inodes on {host}; to find the full file system, run there:"
+        "free space or inodes on {state_host}; to find the full file system, run there:"
         " df -h --output=target,avail,iavail",
     ),
     (
         r"(?i)read-only file system",
-        "make the file system writable on {host}; to see whether disk errors are the cause, run as"
-        " root there: dmesg --level=err,crit",
+        "make the file system writable on {state_host}; to see whether disk errors are the cause,"
+        " run as root there: dmesg --level=err,crit",
     ),
     (r"metadata for repo(?:sitory)? ['\"]metalk8s-", _METALK8S_REPOSITORY_HINT),
     (
@@ -114,9 +114,11 @@ def explain_failure(job_return: object, node: str, job: str) -> Explanation:
 def _advise(failure: Failure, node: str) -> str | None:
     # A deployment also runs states on other minions, such as the CA's.
     host = failure.minion or node
+    # A runner's own file operations fail on the master, although its other errors concern the node.
+    state_host = failure.minion or "the Salt master"
     for pattern, template in _RULES:
         if match := re.search(pattern, failure.text):
-            return template.format(host=host, **match.groupdict())
+            return template.format(host=host, state_host=state_host, **match.groupdict())
     if failure.module == "service" and failure.subject:
         return _SERVICE_HINT.format(host=host, subject=shlex.quote(failure.subject))
     return None

@@ -92,3 +92,11 @@ def test_hint_of_our_own_state_is_printed_once() -> None:
     assert explain_failure(result, "w-1", "7") == ([problem], "free space: df")
     # Other callers have no place for a hint but the message.
     assert orchestration_result.find_problems(result) == [f"{problem}; do next: free space: df"]
+
+
+@pytest.mark.parametrize(
+    "error", ["[Errno 28] No space left on device", "[Errno 30] Read-only file system"]
+)
+def test_file_system_error_of_a_runner_is_not_blamed_on_the_node(error: str) -> None:
+    result = orchestrate(failed("Runner function failed.", changes={"return": f"OSError: {error}"}))
+    assert " on the Salt master; " in explain_failure(result, "w-1", "7").hint
