@@ -17,6 +17,7 @@ from metalk8s_expand.expansion import background_snapshot
 from metalk8s_expand.expansion.operation import MINION_LOG, Expansion
 from metalk8s_expand.expansion.plan import Plan, adds_etcd_member
 from metalk8s_expand.hints import format_command
+from metalk8s_expand.nodes.spec import NodeSpec
 from metalk8s_expand.preflight import hosts as preflight_hosts
 from metalk8s_expand.preflight.checks.context import Severity
 from metalk8s_expand.preflight.findings import PreflightResult
@@ -61,18 +62,16 @@ def exclude_busy_nodes(expansion: Expansion, plan: Plan) -> Plan:
     etcd nodes that this run would deploy are excluded too. Other nodes are not affected.
     """
     run = expansion.run
-    excluded = [node_plan.name for node_plan in plan.nodes if node_plan.name in run.busy]
-    for name in excluded:
+    excluded = []
+    for node_plan in plan.only(run.busy).nodes:
+        name = node_plan.name
+        excluded.append(name)
         expansion.errors[name] = LockedError(
             "a job of an interrupted run is still running on this node, so the node was skipped",
             code="node-busy",
             node=name,
             problems=[run.busy[name]],
-            hint=(
-                "wait for the job to finish and run the same command again; to kill the job: salt"
-                f" {name} saltutil.kill_job JOB; to remove the node instead:"
-                f" {format_command('remove_node', name)}"
-            ),
+            hint=_advise_on_busy_node(node_plan.node),
             log=MINION_LOG,
         )
     for node_plan in plan.without(excluded).nodes:
@@ -84,6 +83,16 @@ def exclude_busy_nodes(expansion: Expansion, plan: Plan) -> Plan:
     if excluded:
         log.debug("excluded because of earlier jobs: %s", format_first_names(excluded))
     return plan.without(excluded)
+
+
+def _advise_on_busy_node(node: NodeSpec) -> str:
+    wait = "wait for the job to finish and run the same command again"
+    remove = format_command("remove_node", node.name)
+    if node.is_etcd:
+        # Killing the job could leave etcd with a voter that never starts. A removal handles that.
+        return f"{wait}; if it is stuck, remove the node: {remove}"
+    kill = f"salt {node.name} saltutil.kill_job JOB"
+    return f"{wait}; to kill the job: {kill}; to remove the node instead: {remove}"
 
 
 def check_hosts(expansion: Expansion, plan: Plan) -> PreflightResult:
