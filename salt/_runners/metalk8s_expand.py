@@ -122,8 +122,8 @@ def plan(
         Deploy the selected nodes again even if they already match their declaration. Requires
         ``nodes`` or ``profiles``.
     verbose
-        Also print the reason for every step and every field of each new Node, and shorten no list.
-        The JSON always has all of this.
+        Also print the reason for every step and every field of each new Node, even if that takes
+        more than one screen. The JSON always has all of this.
     kwargs
         The declaration of a single node that is not in the pillar: ``profile``, ``address``,
         ``ssh``, … Do not confuse ``profile`` with ``profiles``, which selects declared nodes.

@@ -51,7 +51,7 @@ def finish_run(
     for name in run.journal.record.learners:
         message = (
             "its etcd member may still be a learner; run the same command again before you add"
-            " another etcd node, also from MetalK8s's UI"
+            " another etcd node, even from MetalK8s's UI"
         )
         notes.append(label_with_node("learner-remains", name, message))
 

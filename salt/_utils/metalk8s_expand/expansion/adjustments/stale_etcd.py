@@ -85,8 +85,8 @@ def _advise(node: NodeSpec, is_other_member: bool) -> str:
     if is_other_member:
         # Do not suggest a reset: that etcd may be a voter that some cluster needs.
         return (
-            f"check that {node.address} is the right host and its control-plane address; to see"
-            f" which member runs there, on the host: grep initial- {clear_etcd.MANIFEST}"
+            f"check that {node.address} is the control-plane address of the right host; to see"
+            f" which member runs there, run on the host: grep initial- {clear_etcd.MANIFEST}"
         )
     return (
         "fix that and run the same command again, or reset the host first:"
