@@ -271,7 +271,7 @@ class Etcd:
                 code="etcd-invalid-response",
             ) from exc
 
-    def _advise(self, causes: Set[str | None]) -> str | None:
+    def _advise(self, causes: Set[str | None]) -> str:
         """Return what to check after every endpoint has failed for one of these causes."""
         credentials = self._credentials
         if causes == {_BAD_CREDENTIALS}:
@@ -285,7 +285,10 @@ class Etcd:
                 f" {credentials.cert} nor etcd's server certificates have expired"
             )
         if not causes:
-            return None
+            return (
+                "check that the etcd Nodes have an internal IP address, on the bootstrap node:"
+                " kubectl get nodes --output wide"
+            )
         return (
             "check the etcd containers; on a control-plane node, run: crictl ps --all --name etcd"
         )

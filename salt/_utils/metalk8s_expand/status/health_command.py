@@ -276,8 +276,8 @@ def _build_hint(
     certificates: CertificatesByNode,
     unregistered: Sequence[str],
     problem_count: int,
-) -> str | None:
-    """Return the advice that ``health`` prints below its list of problems, if there is any.
+) -> str:
+    """Return the advice that ``health`` prints below its list of problems.
 
     It includes commands for the ``unregistered`` nodes, which have no Node object, and for minions
     that did not respond when ``certificates`` were read.
@@ -294,4 +294,4 @@ def _build_hint(
         hints.append(f"add the unregistered {subject}: {command}")
     unreachable = [name for name, result in certificates.items() if result in UNREACHABLE_REASONS]
     hints += cluster_checks.format_minion_hints(settings.nodes, unreachable)
-    return "; ".join(hints) or None
+    return "; ".join(hints) or "fix these problems, then run the same command again"

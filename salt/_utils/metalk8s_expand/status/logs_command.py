@@ -9,7 +9,7 @@ from pathlib import Path
 
 from metalk8s_expand.clients.salt import orchestration_result
 from metalk8s_expand.clients.salt.minions import Minions
-from metalk8s_expand.clients.ssh.command import build_no_output_error, run_script
+from metalk8s_expand.clients.ssh.command import build_no_output_error, format_check_hint, run_script
 from metalk8s_expand.clients.ssh.target import Target
 from metalk8s_expand.cluster import roster
 from metalk8s_expand.commands import arguments
@@ -107,7 +107,7 @@ def fetch_node_logs(
             code="logs-unavailable",
             node=node,
             problems=[f"Salt: {salt_failure}", f"SSH: {error.summary}"],
-            hint=error.hint,
+            hint=error.hint or format_check_hint(node),
             log=error.log,
             cause=error.cause,
         ) from error

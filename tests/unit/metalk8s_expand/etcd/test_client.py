@@ -264,8 +264,9 @@ def test_unresponsive_endpoints_are_unreachable(client: Any) -> None:
 
 
 def test_missing_endpoints_are_unreachable(client: Any) -> None:
-    with pytest.raises(UnreachableError, match="no endpoint is known"):
+    with pytest.raises(UnreachableError, match="no endpoint is known") as error:
         client().members()
+    assert "kubectl get nodes" in str(error.value.hint)
 
 
 def test_unresponsive_member_fails_within_the_timeout(pki: Path, silent_port: int) -> None:

@@ -113,7 +113,7 @@ class TestHealth:
         error = runner.health("w-1")["error"]
 
         assert error["problems"][0].endswith(f": {command}")
-        assert error["hint"] is None
+        assert error["hint"] == "fix these problems, then run the same command again"
         assert command in json.dumps(runner.status())
 
     def test_advice_adds_only_the_selected_nodes(self, make_runner: MakeRunner) -> None:

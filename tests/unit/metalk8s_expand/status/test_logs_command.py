@@ -84,6 +84,7 @@ def test_host_without_address_is_an_error() -> None:
     with pytest.raises(UnreachableError) as error:
         fetch(FakeMinions(), fail_without_address)
     assert error.value.code == "logs-unavailable"
+    assert "check_ssh w-1" in str(error.value.hint)
 
 
 def test_logs_of_declared_node_need_no_api(make_runner: MakeRunner) -> None:

@@ -29,6 +29,7 @@ _CHECK_API_SERVERS = (
 _CHECK_CLOCKS = (
     "compare the clocks of the bootstrap and control-plane nodes, with this on each: date -u"
 )
+_FOLLOW_MESSAGE = "fix what the API server's message names, then run the same command again"
 
 # The results of OpenSSL's certificate verification (X509_V_ERR_…).
 _NOT_YET_VALID = 9
@@ -157,7 +158,7 @@ class ApiDiagnoser:
         denial = _RBAC_DENIAL.search(reason)
         if denial is None:
             # Quotas and terminating Namespaces also cause a 403, and the message explains those.
-            return Diagnosis(FORBIDDEN)
+            return Diagnosis(FORBIDDEN, hint=_FOLLOW_MESSAGE)
         if denial[1] == "system:anonymous":
             anonymous = self._diagnose_credentials()
             return Diagnosis(FORBIDDEN, anonymous.detail, anonymous.hint)
@@ -227,7 +228,7 @@ def _diagnose_server_failure(status: int, reason: str) -> Diagnosis:
     if status >= 500:
         hint = f"run the same command again; if it fails again, {_CHECK_API_SERVERS}"
         return Diagnosis("server-error", hint=hint, log=API_LOG)
-    return Diagnosis()
+    return Diagnosis(hint=_FOLLOW_MESSAGE)
 
 
 def _diagnose_admission(status: int, reason: str) -> Diagnosis | None:

@@ -20,7 +20,7 @@ import pytest
 from metalk8s_expand.clients.kubernetes import api as kubernetes_api
 from metalk8s_expand.clients.kubernetes import retries
 from metalk8s_expand.clients.kubernetes.api import PAGE_SIZE
-from metalk8s_expand.clients.kubernetes.client import Kube
+from metalk8s_expand.clients.kubernetes.client import Kube, explain_forbidden
 from metalk8s_expand.clients.kubernetes.metadata import FIELD_MANAGER
 from metalk8s_expand.errors import ConflictError, UnreachableError
 from metalk8s_expand.runs import lock_rules
@@ -613,15 +613,22 @@ def test_raw_status_and_reason_are_returned(api: Api, kube: Kube, status: int) -
         (500, "etcdserver: mvcc: database space exceeded", "etcd-out-of-space", "NOSPACE"),
         (429, "Too many requests", "too-many-requests", "wait"),
         (500, "etcdserver: request timed out", "server-error", "crictl"),
-        (403, "unable to create new content in namespace a", "forbidden", None),
-        (422, "Node is invalid", None, None),
+        (403, "unable to create new content in namespace a", "forbidden", "API server's message"),
+        (422, "Node is invalid", None, "API server's message"),
     ],
 )
 def test_hint_follows_the_reason_of_the_server(
-    api: Api, kube: Kube, status: int, message: str, cause: str | None, words: str | None
+    api: Api, kube: Kube, status: int, message: str, cause: str | None, words: str
 ) -> None:
     api.respond = lambda request: (status, {"message": message})
     with pytest.raises(UnreachableError) as error:
         kube.create_node({"metadata": {"name": "w-1"}})
     assert error.value.cause == cause
-    assert (words in str(error.value.hint)) if words else error.value.hint is None
+    assert words in str(error.value.hint)
+
+
+def test_denial_that_is_not_from_rbac_suggests_no_permissions(api: Api, kube: Kube) -> None:
+    api.respond = lambda request: (403, {"message": "exceeded quota: objects"})
+    with pytest.raises(UnreachableError) as error:
+        explain_forbidden("create Nodes", lambda: kube.create_node({"metadata": {"name": "w-1"}}))
+    assert "API server's message" in str(error.value.hint)
