@@ -40,6 +40,7 @@ _RBAC_DENIAL = re.compile(r'User "([^"]+)" cannot ')
 _WEBHOOK_DENIAL = re.compile(r'admission webhook "([^"]+)" denied')
 _WEBHOOK_FAILURE = re.compile(r'failed calling webhook "([^"]+)"')
 _POLICY_DENIAL = re.compile(r"ValidatingAdmissionPolicy '([^']+)'")
+_UNKNOWN_CONTEXT = re.compile(r"Expected object with name (.+) in .*/contexts list")
 _LIST_WEBHOOKS = (
     "list the webhooks on the bootstrap node: kubectl --kubeconfig /etc/kubernetes/admin.conf"
     " get validatingwebhookconfigurations,mutatingwebhookconfigurations"
@@ -205,6 +206,12 @@ def diagnose_kubeconfig(path: str, error: Exception, repairs: Repairs) -> Diagno
     elif missing := re.match(r"File does not exists?: (.+)", str(error)):
         hint = f"restore {missing[1]} where the Salt master can read it, or correct {path}"
         return Diagnosis(detail=f"it refers to {missing[1]}, which does not exist", hint=hint)
+    elif context := _UNKNOWN_CONTEXT.search(str(error)):
+        hint = (
+            "correct metalk8s_expand:context or kubernetes.context in /etc/salt/master.d; if"
+            f" neither is set, correct current-context in {path}"
+        )
+        return Diagnosis(detail=f"it has no context named {context[1]}", hint=hint)
     elif isinstance(error, ssl.SSLError):
         detail = f"a certificate or key in it is invalid, or they do not match: {error}"
     else:

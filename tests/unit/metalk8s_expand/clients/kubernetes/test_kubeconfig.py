@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -40,6 +41,14 @@ def test_context_belongs_to_kubeconfig_of_same_option() -> None:
     assert find_kubeconfig({**opts, **OURS}).context is None
     ours = {"metalk8s_expand": {"kubeconfig": "/etc/kubernetes/ours.conf", "context": "ours"}}
     assert find_kubeconfig({**opts, **ours}).context == "ours"
+
+
+def test_unknown_context_is_not_blamed_on_the_kubeconfig(tmp_path: Path) -> None:
+    path = tmp_path / "kubeconfig"
+    path.write_text("contexts: [{name: admin, context: {cluster: one}}]")
+    with pytest.raises(UnreachableError, match="it has no context named amdin") as error:
+        find_kubeconfig({"metalk8s_expand": {"kubeconfig": path, "context": "amdin"}}).connect()
+    assert "metalk8s_expand:context" in str(error.value.hint)
 
 
 def test_missing_kubeconfig_is_reported_with_both_options() -> None:
