@@ -247,6 +247,11 @@ def test_full_temporary_directory(direct: Site, directory: str) -> None:
     direct.assert_works()
 
 
+def test_temporary_directory_without_a_size_is_not_full(direct: Site) -> None:
+    direct.host.run("mount -t ramfs -o mode=1777 ramfs /var/tmp")
+    direct.assert_works()
+
+
 @pytest.mark.parametrize("known_in", ["nothing", "pillar", "known_hosts"])
 def test_unknown_or_changed_host_key(site: Site, known_in: str) -> None:
     old_key = " ".join(Path(f"{site.key}.pub").read_text().split()[:2])

@@ -32,7 +32,9 @@ MIN_FREE_MIB = {"/tmp": 1, "/var/tmp": 16}
 PRINT_VERSION = (
     '"$p" -ESc "import os, sys;'
     " free = lambda s: (s.f_bavail if os.getuid() else s.f_bfree) * s.f_frsize >> 20;"
-    " space = [(d, free(os.statvfs(d))) for d in sys.argv[1:] if os.path.isdir(d)];"
+    " stats = [(d, os.statvfs(d)) for d in sys.argv[1:] if os.path.isdir(d)];"
+    # A file system without a size limit, such as ramfs, reports no blocks at all.
+    " space = [(d, free(s)) for d, s in stats if s.f_blocks];"
     ' print((sys.version_info[:3], space))"'
     f" {' '.join(MIN_FREE_MIB)}"
 )
