@@ -184,11 +184,16 @@ def test_cloud_image_names_its_user(site: Site) -> None:
     assert f"set ssh:user to {USER} " in site.fail("shell-runs-no-command")
 
 
-def test_server_that_accepts_only_passwords(site: Site) -> None:
-    site.host.configure("PubkeyAuthentication no")
-    [setting] = re.findall(r"PubkeyAuthentication \w+", site.fail(KEY_REFUSED))
-    site.host.configure(setting)
+@pytest.mark.parametrize(
+    "policy", ["PubkeyAuthentication no", "AuthenticationMethods publickey,password"]
+)
+def test_server_that_requires_a_password(site: Site, policy: str) -> None:
+    site.host.configure(policy)
+    site.host.configure(policy, *re.findall(r'"([^"]+)"', site.fail(KEY_REFUSED)))
     site.assert_works()
+    # The policy still applies to the other accounts.
+    site.ssh["user"] = "root"
+    site.fail(KEY_REFUSED)
 
 
 @pytest.mark.parametrize(

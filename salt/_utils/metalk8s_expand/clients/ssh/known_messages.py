@@ -94,8 +94,10 @@ def recognize_login_failure(output: str, user: str) -> SSHFailure | None:
         return SSHFailure(
             KEY_REFUSED,
             f"sshd does not let {user} log in with a key alone",
-            "in the host's /etc/ssh/sshd_config or sshd_config.d, set PubkeyAuthentication yes and"
-            " remove any AuthenticationMethods; then apply it on the host: systemctl reload sshd",
+            "if the host's security policy permits it, exempt this account by adding the lines"
+            ' "Match User {user}", "PubkeyAuthentication yes" and "AuthenticationMethods publickey"'
+            " to the end of its /etc/ssh/sshd_config; then apply them on the host:"
+            " systemctl reload sshd",
         )
     return None
 
