@@ -295,7 +295,8 @@ def test_unresolvable_name_is_reported(server: Server) -> None:
 def test_missing_route_and_name_service_are_reported(tmp_path: Path) -> None:
     """The network namespace has no routes, and its only name server never responds."""
     (tmp_path / "resolv.conf").write_text("nameserver 127.0.0.1\n")
-    setup = [f"mount --bind {tmp_path}/resolv.conf /etc/resolv.conf"]
+    (tmp_path / "hosts").write_text("192.0.2.1 known.example\n")
+    setup = [f"mount --bind {tmp_path}/{name} /etc/{name}" for name in ("resolv.conf", "hosts")]
     code = """
 import json, socket
 from metalk8s_expand.clients.ssh import command
@@ -306,7 +307,7 @@ command.DIAGNOSIS_TIMEOUT_S = 60
 name_server = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
 name_server.bind(("127.0.0.1", 53))
 hosts = [Target("v4", "192.0.2.1"), Target("v6", "2001:db8::1"), Target("name", "host.example")]
-found = check_ssh(hosts, 1.0)
+found = check_ssh([*hosts, Target("known", "known.example")], 1.0)
 print(json.dumps({name: error.as_dict() for name, error in found.items()}))
 """
     errors = json.loads(in_namespace(setup, code))
@@ -314,7 +315,9 @@ print(json.dumps({name: error.as_dict() for name, error in found.items()}))
         "v4": "no-route",
         "v6": "no-route",
         "name": "name-does-not-resolve",
+        "known": "no-route",
     }
+    assert errors["known"]["hint"].endswith(": ip route get 192.0.2.1")
     assert "timed out after" in errors["name"]["message"]
 
 

@@ -96,7 +96,9 @@ def _probe_address(address: _Address, timeout: float) -> SSHFailure | None:
             return SSHFailure("connection-refused", f"connection refused by {endpoint}")
         except OSError as exc:
             cause = "no-route" if exc.errno in NO_ROUTE_ERRNOS else "time-out"
-            return SSHFailure(cause, f"{endpoint} is not reachable: {_describe_error(exc)}")
+            message = f"{endpoint} is not reachable: {_describe_error(exc)}"
+            # The hint suggests ``ip route get``, which accepts no host name.
+            return SSHFailure(cause, message, values={"host": str(host)})
         return _wait_for_banner(endpoint, connection, deadline, timeout)
 
 
