@@ -38,6 +38,9 @@ RETRY_TIMEOUT_S = 20.0
 RETRY_INTERVAL_S = 1.0
 # How often batched changes are written, and how often a process that follows the run reads them.
 UPDATE_INTERVAL_S = 1.0
+# A write to an unresponsive API server blocks until it times out. Pausing after a failure leaves
+# the run time to poll its jobs and to notice a stop request.
+FAILURE_PAUSE_S = 5.0
 
 
 class JournalWriter:
@@ -52,6 +55,7 @@ class JournalWriter:
         self._kube = kube
         self._clock = clock
         self._last_write_at = -math.inf
+        self._flush_failed_at = -math.inf
         self._is_batching = False
         self._has_pending_changes = False
         self._config_map = self._retry(lambda: kube.config_map(NAMESPACE, NAME))
@@ -86,10 +90,13 @@ class JournalWriter:
 
         A failure is only logged, and a later call tries again.
         """
+        if self._clock.monotonic() - self._flush_failed_at < FAILURE_PAUSE_S:
+            return
         if self._has_pending_changes and self._has_interval_passed():
             try:
                 self._write()
             except ExpandError as error:
+                self._flush_failed_at = self._clock.monotonic()
                 log.debug("cannot update the journal, will retry: %s", error.message)
 
     def reset(self, busy: Collection[str] = ()) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import mock
 import pytest
 
 from metalk8s_expand.errors import UnreachableError
@@ -153,3 +154,22 @@ def test_batched_write_does_not_wait_for_api_server(kube: FakeKube) -> None:
         kube.clock.sleep(5)
         run.flush_if_due()
         assert set(read(kube).nodes) == {"w-1"}
+
+
+def test_write_that_timed_out_is_not_repeated_at_once(kube: FakeKube) -> None:
+    def time_out(request: str) -> None:
+        kube.clock.sleep(10)
+        raise UnreachableError("timed out")
+
+    run = writer(kube)
+    run.save()
+    with run.batch_writes():
+        run.step_started("w-1", "verify")
+        run.step_started("w-1", "uncordon")
+        kube.clock.sleep(journal.UPDATE_INTERVAL_S)
+        started_at = kube.clock.time
+        with mock.patch.object(kube, "fail", time_out):
+            run.flush_if_due()
+            failed_at = kube.clock.time
+            run.flush_if_due()
+        assert started_at < failed_at == kube.clock.time
