@@ -308,7 +308,11 @@ def _advise_on_state_jobs(watch: JobWatch) -> str:
     for node, jobs in watch.jobs.items():
         job_id = sanitize(next(iter(jobs)), MAX_DESCRIPTION_LENGTH)
         command = shlex.join(["salt", node, "saltutil.kill_job", job_id])
-        return f"{_WAIT_HINT}; to kill a job that is stuck: {command}"
+        # Killing the job could leave etcd with a voter that never starts. A removal handles that.
+        return (
+            f"{_WAIT_HINT}; to kill a job that is stuck, unless {node} is an etcd node: {command};"
+            f" remove an etcd node instead: {format_command('remove_node', node)}"
+        )
     # A minion that does not respond would not receive the command.
     return _WAIT_HINT
 
