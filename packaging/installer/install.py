@@ -48,7 +48,11 @@ def install(host: Host, options: Options, archive_directory: str) -> ExitCode:
 
     if options.dry_run:
         return ExitCode.SUCCESS
-    return report_status(host, master)
+    exit_code = report_status(host, master)
+    if exit_code == ExitCode.SUCCESS:
+        declaration = f"{pillar.find_pillar_directory(host)}/{pillar.DECLARATION_FILE}"
+        print_info(f"\nNext, declare the nodes to add in {declaration}")
+    return exit_code
 
 
 def _apply_plan(
@@ -70,10 +74,7 @@ def _apply_plan(
 
     tree.remove_unmodified_files(host, record, plan.other_versions_files)
     write_record(host, build_final_record(host, record, archive.tree_name, plan.desired_digests))
-    declaration = f"{pillar.find_pillar_directory(host)}/{pillar.DECLARATION_FILE}"
-    print_info(
-        f"metalk8s-expand {archive.version} is installed. Declare the nodes in {declaration}"
-    )
+    print_info(f"metalk8s-expand {archive.version} is installed")
 
 
 def _write_files(
