@@ -25,7 +25,8 @@ def describe_vulnerability(salt_version: "tuple[int, ...]" = ()) -> "str | None"
     if salt_version[0] < MIN_SALT:
         return (
             f"Salt {_format_version(salt_version)} lets a minion impersonate another"
-            " (CVE-2024-38822), and has no fix: MetalK8s 134 is the first release with a newer Salt"
+            " (CVE-2024-38822), and has no fix; upgrade to MetalK8s 134 when you can, because it"
+            " is the first release with a newer Salt"
         )
     fixed_version = FIXED_SALT.get(salt_version[0], salt_version)
     if salt_version >= fixed_version:

@@ -178,6 +178,8 @@ def _select_finished_nodes(nodes: Sequence[FinishedNode], limit: int) -> list[Fi
 
 def _format_total(view: LiveView, width: int) -> str:
     """Format the last line, leaving out the least important counts if they do not fit."""
+    if not (view.total or view.finished or view.active):
+        return f"[{format_timer(view.elapsed)}] no node has started"
     finished = format_count(view.finished, "node")
     if view.total:
         finished = f"{view.finished}/{view.total}"

@@ -90,7 +90,7 @@ def render_status(data: StatusData, current_run: MessageList | None) -> list[Blo
         blocks.append(build_message_block(format_requests(data["queue"]), "requests", node_names))
     blocks.append(render_history(data["history"]))
     blocks.append(_render_configuration(data["configuration"]))
-    return blocks
+    return blocks + render_warnings(data["configuration"]["problems"])
 
 
 def render_health(data: HealthData) -> list[Block]:
@@ -250,13 +250,12 @@ def _render_certificates(summaries: Mapping[str, ExpirySummary]) -> Block:
 
 
 def _render_configuration(configuration: ConfigurationData) -> Block:
-    """Render one line for each setting, saying where its value came from, and one per problem."""
+    """Render one line for each setting, saying where its value came from."""
     kubeconfig = configuration["kubeconfig"]
     context = f", context {kubeconfig['context']}" if kubeconfig["context"] else ""
     lines = [f"Kubeconfig: {kubeconfig['path']}{context}, from {kubeconfig['source']}"]
     for key, setting in configuration["cluster"].items():
         lines.append(f"{key}: {', '.join(setting['value'])}, from {setting['source']}")
-    lines += [f"- {problem}" for problem in configuration["problems"]]
     entries = tuple((build_paragraph(line),) for line in lines)
     return Block(entries=entries, noun="values")
 

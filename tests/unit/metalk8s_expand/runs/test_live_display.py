@@ -104,7 +104,7 @@ def test_host_checks_are_shown_before_journal_has_nodes(stderr: Terminal) -> Non
     assert read_last_frame(stderr)[0] == "w-1  check_ssh  00:01  asking 192.0.2.1"
     run.progress.step("w-1", "check_ssh", StepState.DONE)
     run.after(1)
-    assert read_last_frame(stderr) == ["[00:02] 0 nodes finished"]
+    assert read_last_frame(stderr) == ["[00:02] no node has started"]
 
 
 def test_line_of_cluster_stays(stderr: Terminal) -> None:
