@@ -77,9 +77,11 @@ _RULES: Sequence[tuple[str, str]] = (
         " reports, run as root there: journalctl --unit salt-minion --lines 30",
     ),
     (
-        r"failed to respond after \d+ retries|Minion did not return",
-        "check that the minion is running and reaches TCP 4505 and 4506 on the Salt master; to see"
-        " what it reports, run as root on its host: journalctl --unit salt-minion --lines 30",
+        r"failed to respond after \d+ retries|Minion did not return|No minions responded|"
+        + re.escape(orchestration_result.NO_RESPONSE),
+        "check that {host} is powered on, and that its minion is running and reaches TCP 4505 and"
+        " 4506 on the Salt master; then run the same command again; to see what the minion"
+        " reports, run as root on its host: journalctl --unit salt-minion --lines 30",
     ),
     (r"Failed to pull image|ErrImagePull|ImagePullBackOff", _METALK8S_REPOSITORY_HINT),
 )

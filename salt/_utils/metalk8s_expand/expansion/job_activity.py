@@ -23,7 +23,7 @@ JOIN_STATE_ID = "Join {node} to the cluster"
 CHECK_INTERVAL_S = 30.0
 # For a state that calls a function or a runner, Salt's event has that name instead of the state ID.
 FUNCTION_ACTIVITIES: Mapping[str, str] = {
-    "metalk8s.check_pillar_keys": "waiting for the node's pillar data",
+    "metalk8s.check_pillar_keys": "waiting for the minion to respond with its pillar",
     "metalk8s_saltutil.accept_minion": "accepting the minion's key",
     "metalk8s_saltutil.wait_minions": "waiting for the minion to respond",
     "mine.update": "updating the Salt mine",

@@ -64,6 +64,13 @@ def test_minion_that_does_not_reach_the_master(text: str) -> None:
     assert "TCP 4505 and 4506" in explain_failure(result, "w-1", "7").hint
 
 
+@pytest.mark.parametrize(
+    "result", [fail_on("w-1", False), orchestrate(failed("No minions responded"))]
+)
+def test_host_that_lost_power(result: object) -> None:
+    assert explain_failure(result, "w-1", "7").hint.startswith("check that w-1 is powered on")
+
+
 def test_advice_is_for_the_first_failure_and_for_its_minion() -> None:
     states = {
         "pkg_|-a_|-a_|-installed": failed("No space left on device", 2),

@@ -195,8 +195,8 @@ def test_states_of_metalk8s_add_only_reminders(metalk8s, capsys):
     assert read_messages(capsys, "cp-1") == [
         "deploy: deploying the node",
         "etcd: added as a learner",
-        "deploy: waiting for the node's pillar data (1 min 00 s so far)",
-        "deploy: waiting for the node's pillar data (2 min 00 s so far)",
+        "deploy: waiting for the minion to respond with its pillar (1 min 00 s so far)",
+        "deploy: waiting for the minion to respond with its pillar (2 min 00 s so far)",
         "etcd: promoted to a voter",
         "deploy: node deployed in 2 min 23 s",
         "ready in 2 min 23 s",
