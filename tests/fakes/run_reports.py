@@ -197,7 +197,7 @@ def failed() -> Report:
     problem = "state 'Let cp-2 join the cluster': the learner cp-2 has not started after 120 s"
     report["nodes"][1] = reported(
         "cp-2", node_steps("cp-2", 1.3, CP, "Let cp-2", turn=turn), ok=False, error=failure("cp-2", problem),
-        undone=["its etcd learner cp-2 was removed"], state="NodeStatusUnknown; cordoned by us",
+        undone=["its etcd learner cp-2 was removed"], state="NodeStatusUnknown; still cordoned",
     )  # fmt: skip
     skipped = "cp-2 failed, and the run starts no further control-plane node"
     checks = [step("check_ssh, preflight", 0.0, 4.2)]

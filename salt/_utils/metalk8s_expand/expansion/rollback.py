@@ -233,7 +233,7 @@ def _describe_cordon(node: NodeSpec, node_obj: NodeObject) -> str:
     The next run removes the cordon of a failed deployment, but never that of an operator.
     """
     if is_cordoned_by_us(node_obj):
-        return "cordoned by us, so it takes no Pods"
+        return "still cordoned, so it takes no Pods"
     owner = describe_external_cordon(node_obj)
     if is_cordoned_by_deployment(node_obj):
         return f"cordoned by {owner}, so it takes no Pods; the next expand deploys it again"

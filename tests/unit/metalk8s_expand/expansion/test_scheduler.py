@@ -515,7 +515,7 @@ def test_requested_stop_takes_effect_between_two_steps(setting: Any) -> None:
     assert "verify" in scenario.expansion.errors["w-1"].message
     assert "asked by root on host" in scenario.expansion.skipped["w-2"]
     assert set(scenario.kube.nodes_by_name) == {"w-1", "cp-1"}, "nothing is taken back"
-    assert scenario.expansion.states["w-1"] == "Ready; cordoned by us, so it takes no Pods"
+    assert scenario.expansion.states["w-1"] == "Ready; still cordoned, so it takes no Pods"
 
 
 class TestRollback:
@@ -1103,7 +1103,7 @@ class TestMetalk8sCordon:
         assert scenario.kube.nodes_by_name["w-1"]["spec"]["unschedulable"] is True
         assert (
             scenario.expansion.build_node_report("w-1").state
-            == "Ready; cordoned by us, so it takes no Pods"
+            == "Ready; still cordoned, so it takes no Pods"
         )
         scenario.jobs.returns = {}
         scenario.expansion.errors.clear()
