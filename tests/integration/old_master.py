@@ -58,7 +58,8 @@ Run the highstate:
     - arg:
       - sh {WORK}/deploy {{{{ pillar.orchestrate.node_name }}}}
 """
-# Records its start, waits while the test holds it, and starts the node's minion.
+# Records its start, waits while the test holds it, and starts the node's minion. A minion of Salt
+# 3002 occasionally does not come up on a busy machine, so it gets three attempts.
 DEPLOY_SCRIPT = f"""
 set -e
 cd {WORK}
@@ -68,9 +69,15 @@ if mkdir "$1"; then
     echo "{{master: 127.0.0.1, id: $1, root_dir: $PWD/$1}}" > "$1/minion"
     mkdir "$1/minion.d"
     echo "{{log_level_logfile: info, enable_fqdns_grains: false}}" > "$1/minion.d/test.conf"
-    salt-minion --config-dir "$PWD/$1" --daemon </dev/null >/dev/null 2>&1
 fi
-until grep -qs "Minion is ready to receive requests" "$1/var/log/salt/minion"; do sleep 0.1; done
+ready="grep -qs 'Minion is ready to receive requests' $1/var/log/salt/minion"
+for attempt in 1 2 3; do
+    sh -c "$ready" && break
+    pkill -KILL --pidfile "$1/var/run/salt-minion.pid" 2>/dev/null || true
+    salt-minion --config-dir "$PWD/$1" --daemon </dev/null >>"$1/output" 2>&1 || continue
+    timeout 35 sh -c "until $ready; do sleep 0.1; done" || true
+done
+sh -c "$ready" || {{ tail "$1/output" "$1/var/log/salt/minion" >&2; exit 1; }}
 touch "deployed/$1"
 """
 

@@ -317,7 +317,7 @@ def test_reactor_queues_a_worker_that_work_adds(master: OldMaster) -> None:
 def test_yes_on_a_terminal_runs_the_plan(master: OldMaster) -> None:
     master.declare("w-4")
     code, report, screen = answer_on_terminal(master, b"yes\n")
-    assert (code, report.get("ok")) == (0, True), report
+    assert (code, report.get("ok")) == (0, True), json.dumps(report.get("error", report))
     assert "Plan:" in screen.partition(CONFIRMATION_PROMPT)[0]
     assert master.is_in_service("w-4")
 
