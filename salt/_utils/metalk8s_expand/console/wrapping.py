@@ -19,7 +19,7 @@ _PROGRAMS = (
     r"|[a-z]+ctl|systemd-[a-z-]+|kubeadm|ctr|dnf|yum|rpm|apt(?:-get)?|dpkg|pip3?|python3"
     r"|subscription-manager|firewall-cmd|ip6?tables(?:-save)?|nft|ufw|ip|ss|nmcli|ethtool|getent"
     r"|curl|openssl|chronyc|modprobe|swapoff|umount|findmnt|restorecon|setenforce|semanage|grubby"
-    r"|rm|mv|cp|ln|ls|df|du|mkdir|chmod|chown|chage|usermod|visudo|passwd"
+    r"|rm|mv|cp|ln|ls|df|du|mkdir|chmod|chown|chage|usermod|visudo|passwd"  # codespell:ignore chage
     r"|tracepath|xfs_[a-z]+|dmesg|fuser|lsof|lsblk|bash|sh|cat|echo|printf|sed|grep|tee|\S+\.sh"
 )
 # These are also English words, so they start a command only before something like an argument.

@@ -87,7 +87,8 @@ def recognize_login_failure(output: str, user: str) -> SSHFailure | None:
         return SSHFailure(NO_COMMON_ALGORITHM, message)
     if _ACCOUNT_EXPIRED.search(output):
         # PAM reports an account that is inactive because of an old password in the same words.
-        hint = "as root on the host, reactivate it: chage --expiredate -1 --inactive -1 {user}"
+        command = "chage --expiredate -1 --inactive -1 {user}"  # codespell:ignore chage
+        hint = f"as root on the host, reactivate it: {command}"
         return SSHFailure(KEY_REFUSED, f"the account {user} has expired", hint)
     match = _PERMISSION_DENIED.search(output)
     if match and "publickey" not in match[1].split(","):
