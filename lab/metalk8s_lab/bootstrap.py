@@ -78,6 +78,13 @@ MASTER_ROLE_PATCHES = (
     ('{"metalk8s_expand_etcd": "Promote the etcd member"}', '{"sls": "metalk8s.roles.etcd"}'),
     ("set starts_early = is_joining_control_plane", "set starts_early = False"),
 )
+# MetalK8s's admin.conf bypasses the API proxy, so kubectl keeps working while the proxy restarts.
+KUBECONFIG_PATCHES = (
+    (
+        "server: {{ api }}",
+        'server: {{ "https://" ~ node.address ~ ":6443" if "admin.conf" in path else api }}',
+    ),
+)
 # This project's SLS for the API server proxy. The imitation has one at another path instead.
 API_PROXY_SLS = "node/apiserver_proxy.sls"
 PROBLEM_DETECTOR_SLS = "metalk8s.addons.node-problem-detector.deployed.chart"
@@ -202,13 +209,17 @@ def _overlay_imitation(tree: Path) -> None:
     minion_template = roles / "node" / "files" / "minion.j2"
     minion_template.write_text(minion_template.read_text() + MINE_CONFIG)
 
-    master_role = roles / "master" / "init.sls"
-    text = master_role.read_text()
-    for original, replacement in MASTER_ROLE_PATCHES:
+    _patch_role_file(roles, "master/init.sls", MASTER_ROLE_PATCHES)
+    _patch_role_file(roles, "map.jinja", KUBECONFIG_PATCHES)
+
+
+def _patch_role_file(roles: Path, name: str, patches: tuple[tuple[str, str], ...]) -> None:
+    text = (roles / name).read_text()
+    for original, replacement in patches:
         if original not in text:
-            raise LabError(f"cannot patch salt/roles/master/init.sls: {original!r} not found")
+            raise LabError(f"cannot patch salt/roles/{name}: {original!r} not found")
         text = text.replace(original, replacement)
-    master_role.write_text(text)
+    (roles / name).write_text(text)
 
 
 def configure(lab: Lab) -> None:

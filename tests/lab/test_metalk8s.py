@@ -172,6 +172,12 @@ def test_every_api_proxy_lists_new_api_server() -> None:
         assert listed(name) == ["10.200.0.10", "10.200.0.11"], name
 
 
+def test_admin_kubeconfig_bypasses_the_api_proxy() -> None:
+    """Otherwise the restart of the proxy would end an operator's ``kubectl exec``."""
+    server = on("bootstrap", "grep", "server:", "/etc/kubernetes/admin.conf").stdout
+    assert "https://10.200.0.10:6443" in server
+
+
 def test_health_of_healthy_cluster_exits_with_0() -> None:
     code, health, _ = runner("health", f"nodes={','.join(ADDED)}")
     assert code == 0, json.dumps(health["error"]["problems"])
