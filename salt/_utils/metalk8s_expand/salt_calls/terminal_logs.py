@@ -7,11 +7,14 @@ from typing import Any, Iterator, Mapping, TextIO
 
 from metalk8s_expand.salt_calls.dispatch import runs_in_salt
 
-# What Salt logs at the info level, MetalK8s's default, in the normal course of our commands.
+# What is logged at or above the info level, MetalK8s's default, in the normal course of our
+# commands. Requests are retried whenever a run restarts the API proxy. A request that still fails
+# is reported as an error.
 ROUTINE_MESSAGES = (
     ("salt.client.mixins", "Runner completed: %s"),
     ("salt.crypt", "Rotating AES key"),
     ("salt.crypt", "AES key rotation already requested"),
+    ("urllib3.connectionpool", "Retrying (%r) after connection broken by '%r': %s"),
 )
 
 
@@ -46,7 +49,7 @@ def hide_logs_from_terminal(opts: Mapping[str, Any]) -> Iterator[None]:
 
 @runs_in_salt
 def hide_routine_logs() -> None:
-    """Keep Salt's routine messages off the terminal, unless it shows debug messages.
+    """Keep routine messages off the terminal, unless it shows debug messages.
 
     This lasts until the process exits, because Salt logs one of them after the runner has returned.
     """

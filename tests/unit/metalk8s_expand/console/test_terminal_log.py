@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import io
 import logging
+import socket
 import sys
 
 import mock
 import pytest
+import urllib3
 
 from metalk8s_expand.console.salt_output import RESOURCE_WARNINGS, hide_resource_warnings
 from metalk8s_expand.salt_calls.terminal_logs import hide_logs_from_terminal, hide_routine_logs
@@ -57,6 +59,24 @@ def test_routine_messages_of_salt_need_the_debug_level(
     assert ("Runner completed" not in terminal.getvalue()) is hidden
     assert "another line" in terminal.getvalue()
     assert "Runner completed: 42" in caplog.messages, "the log file keeps it"
+
+
+def test_retries_of_a_request_are_hidden(caplog):
+    terminal = io.StringIO()
+    handler = logging.StreamHandler(terminal)
+    handler.setLevel(logging.INFO)
+    logging.getLogger().addHandler(handler)
+    try:
+        with mock.patch.object(sys, "stderr", terminal):
+            hide_routine_logs()
+        # The port is bound but does not listen, so the connection is refused.
+        with socket.socket() as closed, pytest.raises(urllib3.exceptions.MaxRetryError):
+            closed.bind(("127.0.0.1", 0))
+            urllib3.HTTPConnectionPool(*closed.getsockname(), retries=1).request("GET", "/")
+    finally:
+        logging.getLogger().removeHandler(handler)
+    assert "Retrying" not in terminal.getvalue()
+    assert "Retrying" in caplog.text, "the log file keeps it"
 
 
 def test_only_resource_warnings_of_salt_run_are_hidden(
