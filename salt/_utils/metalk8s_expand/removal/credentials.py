@@ -15,28 +15,20 @@ from metalk8s_expand.nodes import roles
 # What someone who obtains a certificate can do with it, by certificate name. Only privileges that
 # go beyond identifying as this node are listed.
 CERTIFICATE_PRIVILEGES: Mapping[str, str] = {
-    "kubelet-client": "it may register the Node again and read the data for this node",
-    "etcd-server": "it may read and write all of etcd",
-    "etcd-peer": "it may read and write all of etcd",
-    "etcd-healthcheck-client": "it may read and write all of etcd",
-    "apiserver-etcd-client": "it may read and write all of etcd",
-    "apiserver-kubelet-client": "it may run commands in every Pod",
-    "controller-manager": "it has the permissions of the controller manager",
-    "scheduler": "it has the permissions of the scheduler",
+    "kubelet-client": "register the Node again and read the data for this node",
+    "etcd-server": "read and write all of etcd",
+    "etcd-peer": "read and write all of etcd",
+    "etcd-healthcheck-client": "read and write all of etcd",
+    "apiserver-etcd-client": "read and write all of etcd",
+    "apiserver-kubelet-client": "run commands in every Pod",
+    "controller-manager": "act as the controller manager",
+    "scheduler": "act as the scheduler",
 }
-REVOCATION_NOTE = (
-    "Kubernetes and etcd cannot revoke certificates: each of these is valid until it expires, so"
-    " wipe or destroy the disk. If another person may have read it, replace the CAs"
-)
 
 
 def list_credentials(node_roles: Sequence[str]) -> Iterator[str]:
     """Yield a description of every credential that a node with these roles has received."""
-    for name, purpose in signing_policies.get_certificate_templates(node_roles).items():
-        description = f"the certificate {name} of {purpose.ca}"
-        if name in CERTIFICATE_PRIVILEGES:
-            description += f": {CERTIFICATE_PRIVILEGES[name]}"
-        yield description
+    yield _describe_certificates(node_roles)
     if roles.MASTER in node_roles:
         yield (
             f"{signing_policies.PKI}/sa.key: its holder can create tokens of every service"
@@ -58,6 +50,14 @@ def list_credentials(node_roles: Sequence[str]) -> Iterator[str]:
     )
 
 
+def _describe_certificates(node_roles: Sequence[str]) -> str:
+    names = list(signing_policies.get_certificate_templates(node_roles))
+    privileges = dict.fromkeys(
+        CERTIFICATE_PRIVILEGES[name] for name in names if name in CERTIFICATE_PRIVILEGES
+    )
+    return f"the certificates {', '.join(names)}: their holder can {'; '.join(privileges)}"
+
+
 def advise_on_credentials(name: str, node_roles: Sequence[str]) -> list[str]:
     """Return the report's notes about the credentials on a host that could not be wiped."""
     etcd_note = " etcd rejects its member, but" if roles.ETCD in node_roles else ""
@@ -65,8 +65,9 @@ def advise_on_credentials(name: str, node_roles: Sequence[str]) -> list[str]:
         f"if the host of {name} starts again,{etcd_note} its kubelet may register the Node again;"
         f" in that case, wipe the host: {format_command('remove_node', name)}"
     )
-    notes = [
-        f"the host of {name} still holds {credential}"
-        for credential in list_credentials(node_roles)
-    ]
-    return [*notes, REVOCATION_NOTE, restart_note]
+    wipe_note = (
+        f"wipe or destroy the disk of {name}: it still holds credentials, and Kubernetes and etcd"
+        " cannot revoke certificates. If another person may have read the disk, replace the CAs"
+    )
+    contents = [f"the disk holds {credential}" for credential in list_credentials(node_roles)]
+    return [wipe_note, *contents, restart_note]

@@ -41,7 +41,9 @@ def update_proxies_and_build_notes(removal: Removal, result: NodeReport) -> list
         notes += advise_on_credentials(name, plan.roles)
     if name in removal.settings.nodes:
         notes.append(
-            f"the pillar still declares {name}; remove it there, or the next expand adds it again"
+            f"the pillar still declares {name}; remove it there, or the next expand adds it again."
+            " To replace the host instead, update its address and SSH host key in the pillar, and"
+            f" run: {format_command('expand', name)}"
         )
     if roles.MASTER in plan.roles:
         notes += _update_standalone_proxies(removal)

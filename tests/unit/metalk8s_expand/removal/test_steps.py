@@ -260,6 +260,9 @@ class TestForce:
         notes = "\n".join(report["notes"])
         assert "sa.key" in notes
         assert "/var/lib/metalk8s/backups" in notes
+        assert notes.count("etcd-") > 1
+        assert sum("etcd-" in note for note in report["notes"]) == 1, "one note lists certificates"
+        assert any(note.endswith("metalk8s_expand.expand cp-1") for note in report["notes"])
 
     def test_advice_for_a_host_that_returns_quotes_digits(self, cluster):
         cluster.kube.nodes_by_name["0012"] = ready_node("0012", "node", address="192.0.2.12")
