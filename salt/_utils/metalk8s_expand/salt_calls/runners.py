@@ -2,6 +2,7 @@
 
 import copy
 import os
+import tempfile
 from contextlib import suppress
 from multiprocessing.connection import Pipe
 from typing import Any, Dict, List
@@ -67,7 +68,6 @@ def _create_client(opts: Dict[str, Any]) -> Any:
         return salt.runner.RunnerClient(opts)
 
     import salt.payload
-    import salt.utils.atomicfile
 
     class JobFileClient(salt.runner.RunnerClient):  # type: ignore[misc]
         """Writes the file by which Salt 3008 marks a running job.
@@ -80,8 +80,11 @@ def _create_client(opts: Dict[str, Any]) -> Any:
             jid = low["__jid__"]
             path = os.path.join(opts["cachedir"], "proc", jid)
             job = {"fun": f"runner.{fun}", "fun_args": low["arg"], "jid": jid, "pid": os.getpid()}
-            with salt.utils.atomicfile.atomic_open(path, "wb") as file:
+            # Whoever lists the jobs deletes empty files in proc, so write the file elsewhere first.
+            descriptor, staged_path = tempfile.mkstemp(prefix=".job-", dir=opts["cachedir"])
+            with os.fdopen(descriptor, "wb") as file:
                 file.write(salt.payload.Serial(opts).dumps(job))
+            os.replace(staged_path, path)
             try:
                 return super().low(fun, low, *args, **kwargs)
             finally:
