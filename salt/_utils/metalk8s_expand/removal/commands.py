@@ -98,7 +98,9 @@ def confirm_removal(ctx: CommandContext, node: str, options: RemovalOptions) -> 
         f"review the plan: {preview_command}; then remove the node without confirm=True"
     )
     plan = planner.preview(ctx.cluster, ctx.settings(), node, options, ctx.clock)
-    raise_if_error(plan.rejection)
+    # An operator who asked for a prompt expects one from the command that a refusal suggests, too.
+    prompting_plan = replace(plan, options=replace(options, confirm=True))
+    raise_if_error(prompting_plan.rejection)
     if not plan.is_empty:
         ctx.confirm_plan(f"remove_node {node}", render_removal_plan(plan.as_dict()))
     return plan

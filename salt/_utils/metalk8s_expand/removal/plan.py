@@ -76,6 +76,8 @@ class RemovalOptions:
     force: bool = False
     allowed: AllowedLosses = field(default_factory=AllowedLosses)
     drain_timeout_s: float = 600.0
+    # Whether suggested commands prompt before they change anything.
+    confirm: bool = False
 
     def format_command(self, node: str, **overrides: object) -> str:
         """Return the ``remove_node`` command line that removes ``node`` with these options.
@@ -87,7 +89,7 @@ class RemovalOptions:
         return format_command("remove_node", node, **arguments)
 
     def _collect_non_default_arguments(self) -> dict[str, object]:
-        flags = {"force": self.force, **asdict(self.allowed)}
+        flags = {"force": self.force, **asdict(self.allowed), "confirm": self.confirm}
         arguments: dict[str, object] = {name: True for name, value in flags.items() if value}
         if self.drain_timeout_s != RemovalOptions.drain_timeout_s:
             arguments["drain_timeout_s"] = self.drain_timeout_s
@@ -130,7 +132,7 @@ class RemovalPlan:
     @property
     def preview_command(self) -> str:
         """The ``remove_node`` command line, with ``dry_run=True``, that displays this plan."""
-        return self.format_command(dry_run=True)
+        return self.format_command(dry_run=True, confirm=False)
 
     @property
     def next_command(self) -> str | None:

@@ -319,6 +319,13 @@ class TestForce:
 
 
 class TestConfirmation:
+    def test_command_suggested_by_a_refusal_also_prompts(self, cluster):
+        cluster.power_off("w-1")
+
+        error = error_of(cluster.confirm("w-1", FakeOperator("yes")))
+
+        assert error["hint"].endswith("remove_node w-1 confirm=True force=True")
+
     def test_confirmed_plan_is_executed(self, cluster):
         operator = FakeOperator("yes")
 
