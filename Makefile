@@ -193,6 +193,7 @@ bench: $(VENV)/.done lab-build ## Run the benchmarks and check their limits; sel
 	$(BIN)/python -m bench $(PARTS)
 
 chaos: $(VENV)/.done lab-build ## Inject faults into expansions; takes hours and can be resumed (root)
+	./tests/machine --chaos
 	$(BIN)/python -m tests.chaos $(if $(SEED),--seed $(SEED)) $(if $(RUNS),--runs $(RUNS)) $(MORE) $(RUN)
 
 docs: $(VENV_DOCS)/.done ## Build the manual as HTML and check its spelling
