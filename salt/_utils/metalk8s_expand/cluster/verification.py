@@ -165,9 +165,8 @@ def find_unready_control_plane_pods(
 ) -> dict[str, list[str]]:
     """Find essential Pods that are not Ready on the Ready Nodes that have the master role.
 
-    This covers the control plane's static Pods and the "agents": the API proxy and network Pods.
-    ``excluded`` names nodes to skip, because the caller checks them itself. Return the problems by
-    Pod name. The agents of one node share the key "agents of NODE".
+    ``excluded`` names nodes to skip, because the caller checks them itself. The result has the same
+    form as that of ``find_unready_essential_pods``.
     """
     problems = {}
     for node_obj in kube.nodes(roles.format_label_key(roles.MASTER)):
@@ -176,10 +175,21 @@ def find_unready_control_plane_pods(
             continue
         if health.find_ready_problems(node_obj):
             continue
-        pods = kube.list_system_pods(name)
-        problems.update(health.find_unready_static_pods(_build_actual_spec(node_obj), pods))
-        if agent_problems := health.find_node_daemon_problems(pods):
-            problems[f"agents of {name}"] = agent_problems
+        problems.update(find_unready_essential_pods(kube, node_obj))
+    return problems
+
+
+def find_unready_essential_pods(kube: Kube, node_obj: NodeObject) -> dict[str, list[str]]:
+    """Find the essential Pods that are not Ready on one node, using one API request.
+
+    These are the static Pods of its roles and the "agents": the API proxy and network Pods. Return
+    the problems by Pod name. The agents share the key "agents of NODE".
+    """
+    name = get_name(node_obj)
+    pods = kube.list_system_pods(name)
+    problems = health.find_unready_static_pods(_build_actual_spec(node_obj), pods)
+    if agent_problems := health.find_node_daemon_problems(pods):
+        problems[f"agents of {name}"] = agent_problems
     return problems
 
 

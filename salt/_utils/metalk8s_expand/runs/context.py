@@ -7,16 +7,18 @@ time) and the journal (the ConfigMap that records the run's progress).
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TypeVar
 
 from metalk8s_expand.clients.clock import Clock, TickingClock
 from metalk8s_expand.clients.signals import SignalFlag
-from metalk8s_expand.cluster import etcd_snapshot, metalk8s_proxies
+from metalk8s_expand.cluster import etcd_snapshot, metalk8s_proxies, proxy_recovery
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.config.settings import Settings
+from metalk8s_expand.console.names import format_first_names
 from metalk8s_expand.errors import ExpandError, StoppedError
 from metalk8s_expand.etcd.snapshots.backup import COPY_TIMEOUT_S, SnapshotReport
 from metalk8s_expand.runs.journal import JournalWriter
@@ -138,12 +140,31 @@ class RunContext:
 
         The proxy forwards the node's requests to the API servers, and an update restarts it.
         ``failed`` names the nodes that failed in this run: no proxy is restarted just to add one of
-        their API servers. Return notes for the run's report.
+        their API servers. Wait for the nodes to recover, and return notes for the run's report.
         """
+        restarted: list[str] = []
+
+        def may_restart(node: str) -> bool:
+            is_confirmed = self._confirm_proxy_restart(node)
+            if is_confirmed:
+                restarted.append(node)
+            return is_confirmed
+
         with self.lock.renewing(metalk8s_proxies.UPDATE_TIMEOUT_S):
-            return metalk8s_proxies.update_stale(
-                self.cluster, self.clock, self._confirm_proxy_restart, failed
+            notes = metalk8s_proxies.update_stale(self.cluster, self.clock, may_restart, failed)
+        if restarted:
+            notes += self.call_or_note_failure(
+                "the check that the nodes recovered from the restart of their API proxies",
+                partial(self._wait_after_proxy_restarts, restarted),
+                default=[],
+                notes=notes,
             )
+        return notes
+
+    def _wait_after_proxy_restarts(self, nodes: Sequence[str]) -> list[str]:
+        message = f"waiting for the system Pods on {format_first_names(nodes)} to be Ready"
+        self.progress("", "proxies", message)
+        return proxy_recovery.wait_for_nodes(self.cluster.kube, nodes, self.stoppable_clock)
 
     def _confirm_proxy_restart(self, node: str) -> bool:
         """Return whether a node's API proxy may be restarted, and print a progress line if so.

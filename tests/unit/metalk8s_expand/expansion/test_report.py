@@ -70,6 +70,28 @@ def test_phases_are_recorded_in_order(metalk8s, slow_down):
     assert (seconds["snapshot"], seconds["proxies"]) == (5, 9)
 
 
+def test_proxies_phase_lasts_until_a_restarted_proxy_is_back(metalk8s):
+    metalk8s.declare("cp-1")
+
+    def restart_proxy(cluster, clock, may_restart, failed):
+        assert may_restart("cp-1")
+        back_at = clock.now() + 30
+
+        def create_mirror_pod(request):
+            if clock.now() >= back_at:
+                cluster.kube.put_static_pods("cp-1", "apiserver-proxy")
+
+        cluster.kube.fail = create_mirror_pod
+        return []
+
+    with mock.patch.object(metalk8s_proxies, "update_stale", restart_proxy):
+        report = metalk8s.expand()
+
+    seconds = {phase["name"]: phase["elapsed"] for phase in report["phases"]}
+    assert report["retcode"] == 0
+    assert 30 <= seconds["proxies"] < 35
+
+
 def test_canary_check_is_a_phase_before_and_after_the_first_node(metalk8s):
     metalk8s.monitor_pod_network()
     metalk8s.declare("w-1", "w-2")

@@ -1,0 +1,127 @@
+"""A run that restarts MetalK8s's API proxies ends only when their nodes have recovered."""
+
+import math
+
+import pytest
+
+from metalk8s_expand.clients.salt import saltenv
+from metalk8s_expand.cluster import metalk8s_proxies
+from metalk8s_expand.errors import UnreachableError
+from metalk8s_expand.nodes import health, manifest, roles
+from tests.fakes.kube import PODS
+
+# The kubelet retries a failed status update after this many seconds.
+REPORT_DELAY_S = 10.0
+UNRECOVERED = "proxy-restart-unrecovered"
+
+
+class Proxies:
+    """MetalK8s's API proxies, which list cp-1 until they are restarted."""
+
+    def __init__(self, cluster):
+        self.cluster = cluster
+        self.restarted_at = {}
+        self.pods = cluster.kube.objects[PODS.format("kube-system")]
+        cluster.sls = {saltenv.ORCHESTRATION}
+        for node in cluster.kube.nodes_by_name.values():
+            node["metadata"]["labels"][manifest.VERSION_LABEL] = "2.0"
+        for name in ("boot", "cp-2", "w-1"):
+            labels = {health.NODE_DAEMON_LABEL: "apiserver-proxy"}
+            metadata = {"name": f"apiserver-proxy-{name}", "namespace": "kube-system"}
+            cluster.kube.put_pod({"metadata": {**metadata, "labels": labels}}, name)
+            self.set_ready(metadata["name"], True)
+        for name in ("boot", "cp-2"):
+            cluster.kube.put_static_pods(name, *health.STATIC_PODS[roles.MASTER], "etcd")
+        endpoints = [{"addresses": ["192.0.2.2", "192.0.2.3"]}]
+        cluster.kube.put_slice("default", "kubernetes", {"endpoints": endpoints})
+        cluster.minions.every = self._run_job
+
+    def set_ready(self, pod, is_ready):
+        condition = {"type": "Ready", "status": str(is_ready)}
+        self.pods[pod]["status"] = {"conditions": [condition]}
+
+    def disrupt(self, node, pod, for_s):
+        """Let the restart of a proxy take a Pod down, which the API shows only after a delay."""
+
+        def update_status(request):
+            elapsed = self.cluster.clock.time - self.restarted_at.get(node, math.inf)
+            self.set_ready(pod, not REPORT_DELAY_S <= elapsed < for_s)
+
+        self.cluster.kube.fail = update_status
+
+    @property
+    def seconds_since_last_restart(self):
+        return self.cluster.clock.time - max(self.restarted_at.values())
+
+    def _run_job(self, name):
+        _, function, _ = self.cluster.minions.asked[-1]
+        if function == metalk8s_proxies.READ_FUNCTION:
+            numbers = (2, 3) if name in self.restarted_at else (1, 2, 3)
+            return " ".join(f"server 192.0.2.{number}:6443;" for number in numbers)
+        self.restarted_at[name] = self.cluster.clock.time
+        return {"state": {"result": True}}
+
+
+@pytest.fixture
+def proxies(cluster):
+    return Proxies(cluster)
+
+
+def list_unrecovered(report):
+    return [note["node"] for note in report["note_details"] if note["code"] == UNRECOVERED]
+
+
+@pytest.mark.parametrize(
+    ("node", "component"),
+    [("boot", "kube-controller-manager"), ("cp-2", "kube-scheduler"), ("w-1", "apiserver-proxy")],
+)
+def test_run_waits_for_a_pod_whose_restart_is_reported_late(cluster, proxies, node, component):
+    proxies.disrupt(node, f"{component}-{node}", for_s=40)
+
+    report = cluster.remove("cp-1")
+
+    assert (report["retcode"], list_unrecovered(report)) == (0, [])
+    assert 40 <= proxies.seconds_since_last_restart < 45
+
+
+@pytest.mark.parametrize("fault", ["unready Pod", "missing proxy Pod", "kubelet cut off"])
+def test_node_that_does_not_recover_is_named(cluster, proxies, fault):
+    def break_node(request):
+        if "cp-2" not in proxies.restarted_at:
+            return
+        if fault == "unready Pod":
+            proxies.set_ready("kube-scheduler-cp-2", False)
+        elif fault == "missing proxy Pod":
+            proxies.pods.pop("apiserver-proxy-cp-2", None)
+        else:
+            cluster.kube.dead_kubelets.add("cp-2")
+
+    cluster.kube.fail = break_node
+
+    report = cluster.remove("cp-1")
+
+    assert (report["retcode"], list_unrecovered(report)) == (0, ["cp-2"])
+
+
+def test_api_error_during_the_wait_is_reported(cluster, proxies):
+    def reject_pod_lists(request):
+        if proxies.restarted_at and "/pods" in request:
+            raise UnreachableError("no route to the API")
+
+    cluster.kube.fail = reject_pod_lists
+
+    report = cluster.remove("cp-1")
+
+    assert list_unrecovered(report) == ["cp-2", "boot", "w-1"]
+    assert sum("no route to the API" in note for note in report["notes"]) == 3
+
+
+def test_stop_request_ends_the_wait(cluster, proxies):
+    proxies.disrupt("boot", "kube-scheduler-boot", for_s=math.inf)
+    cluster.after(40, cluster.request_stop)
+
+    report = cluster.remove("cp-1")
+
+    assert len(proxies.restarted_at) == 3
+    assert proxies.seconds_since_last_restart < 60
+    assert (report["retcode"], list_unrecovered(report)) == (0, [])
