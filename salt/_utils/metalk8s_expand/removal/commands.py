@@ -81,6 +81,8 @@ def remove_or_preview(
         plan_data = plan.as_dict()
         data = {**plan_data, "dry_run": True, "retcode": retcode}
         return ctx.render(lambda _: render_removal_plan(plan_data, plan.format_command()), data)
+    # An operator who asked for a prompt expects one from any command that an error suggests, too.
+    removal_options = replace(removal_options, confirm=confirm)
     confirmed_plan = confirm_removal(ctx, name, removal_options) if confirm else None
     report = remove_node(ctx, name, removal_options, lock_wait_s, confirmed_plan)
     return ctx.render(render_report, report)
@@ -93,14 +95,12 @@ def confirm_removal(ctx: CommandContext, node: str, options: RemovalOptions) -> 
     ``RemovalPlan.rejection`` if the node may not be removed, and StoppedError if the operator
     declines.
     """
-    preview_command = options.format_command(node, dry_run=True)
+    preview_command = options.format_command(node, dry_run=True, confirm=False)
     ctx.ensure_can_prompt(
         f"review the plan: {preview_command}; then remove the node without confirm=True"
     )
     plan = planner.preview(ctx.cluster, ctx.settings(), node, options, ctx.clock)
-    # An operator who asked for a prompt expects one from the command that a refusal suggests, too.
-    prompting_plan = replace(plan, options=replace(options, confirm=True))
-    raise_if_error(prompting_plan.rejection)
+    raise_if_error(plan.rejection)
     if not plan.is_empty:
         ctx.confirm_plan(f"remove_node {node}", render_removal_plan(plan.as_dict()))
     return plan
@@ -182,7 +182,7 @@ def remove_node(
             **report.as_dict(),
             "plan": plan.as_dict(),
             "unchanged": plan.is_empty,
-            "command": options.format_command(node, wait_s=wait_s),
+            "command": options.format_command(node, wait_s=wait_s, confirm=False),
             "phases": removal.phases.as_list(),
             "blocked_pods": [pod.as_dict() for pod in removal.blocked_pods],
             "cluster": {"before": state_before, "after": state_after},

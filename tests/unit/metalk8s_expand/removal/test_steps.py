@@ -326,6 +326,17 @@ class TestConfirmation:
 
         assert error["hint"].endswith("remove_node w-1 confirm=True force=True")
 
+    def test_command_suggested_by_the_drain_also_prompts(self, cluster):
+        def add_bare_pod(run_step, removal):
+            cluster.kube.put_pod(pod("bare", owner=""), "w-1")
+            return run_step(removal)
+
+        with wrap_step(StepName.DRAIN, add_bare_pod):
+            report = cluster.confirm("w-1", FakeOperator("yes"))
+
+        assert error_of(report)["hint"].endswith("w-1 confirm=True delete_bare_pods=True")
+        assert report["command"] == "salt-run metalk8s_expand.remove_node w-1"
+
     def test_confirmed_plan_is_executed(self, cluster):
         operator = FakeOperator("yes")
 
