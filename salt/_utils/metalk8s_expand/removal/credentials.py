@@ -67,7 +67,8 @@ def advise_on_credentials(name: str, node_roles: Sequence[str]) -> list[str]:
     )
     wipe_note = (
         f"wipe or destroy the disk of {name}: it still holds credentials, and Kubernetes and etcd"
-        " cannot revoke certificates. If another person may have read the disk, replace the CAs"
+        " cannot revoke certificates, which stay valid until they expire. If another person may"
+        " have read the disk, replace the CAs"
     )
     contents = [f"the disk holds {credential}" for credential in list_credentials(node_roles)]
     return [wipe_note, *contents, restart_note]
