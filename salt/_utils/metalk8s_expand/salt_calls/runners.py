@@ -82,9 +82,14 @@ def _create_client(opts: Dict[str, Any]) -> Any:
             job = {"fun": f"runner.{fun}", "fun_args": low["arg"], "jid": jid, "pid": os.getpid()}
             # Whoever lists the jobs deletes empty files in proc, so write the file elsewhere first.
             descriptor, staged_path = tempfile.mkstemp(prefix=".job-", dir=opts["cachedir"])
-            with os.fdopen(descriptor, "wb") as file:
-                file.write(salt.payload.Serial(opts).dumps(job))
-            os.replace(staged_path, path)
+            try:
+                with os.fdopen(descriptor, "wb") as file:
+                    file.write(salt.payload.Serial(opts).dumps(job))
+                os.replace(staged_path, path)
+            finally:
+                # The file is still there only if the write failed.
+                with suppress(OSError):
+                    os.remove(staged_path)
             try:
                 return super().low(fun, low, *args, **kwargs)
             finally:
