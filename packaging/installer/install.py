@@ -49,8 +49,8 @@ def install(host: Host, options: Options, archive_directory: str) -> ExitCode:
     if options.dry_run:
         return ExitCode.SUCCESS
     exit_code = report_status(host, master)
-    if exit_code == ExitCode.SUCCESS:
-        declaration = f"{pillar.find_pillar_directory(host)}/{pillar.DECLARATION_FILE}"
+    declaration = f"{pillar.find_pillar_directory(host)}/{pillar.DECLARATION_FILE}"
+    if exit_code == ExitCode.SUCCESS and host.read_text(declaration) == pillar.EMPTY_DECLARATION:
         print_info(f"\nNext, declare the nodes to add in {declaration}")
     return exit_code
 

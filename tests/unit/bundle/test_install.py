@@ -154,6 +154,16 @@ def test_install_assigns_declaration_to_master_alone(
     assert host.path(DECLARATION).stat().st_mode & 0o077 == 0
 
 
+def test_next_step_is_suggested_until_the_declaration_is_edited(host, archive, newer, capsys):
+    run(archive, host)
+    assert DECLARATION in capsys.readouterr().out.splitlines()[-1]
+
+    host.write(DECLARATION, "metalk8s_expand: {nodes: {w-1: {address: 192.0.2.4}}}\n")
+
+    assert run(newer, host) == 0
+    assert DECLARATION not in capsys.readouterr().out
+
+
 def test_salt_api_restarts_with_each_new_configuration(
     host: FakeSaltContainer, archive: Path, newer: Path
 ) -> None:
