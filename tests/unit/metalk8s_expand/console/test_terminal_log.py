@@ -6,6 +6,7 @@ import io
 import logging
 import socket
 import sys
+from contextlib import contextmanager
 
 import mock
 import pytest
@@ -40,11 +41,9 @@ def test_result_is_printed_on_terminal_once(
         assert logged == ["no quorum", "another line"]
 
 
-@pytest.mark.parametrize(("level", "hidden"), [(logging.INFO, True), (logging.DEBUG, False)])
-def test_routine_messages_of_salt_need_the_debug_level(
-    caplog: pytest.LogCaptureFixture, level: int, hidden: bool
-) -> None:
-    caplog.set_level(logging.INFO)
+@contextmanager
+def terminal_without_routine_logs(level):
+    """Yield the text of a terminal that shows log messages of this level."""
     terminal = io.StringIO()
     handler = logging.StreamHandler(terminal)
     handler.setLevel(level)
@@ -52,29 +51,30 @@ def test_routine_messages_of_salt_need_the_debug_level(
     try:
         with mock.patch.object(sys, "stderr", terminal):
             hide_routine_logs()
-        logging.getLogger("salt.client.mixins").info("Runner completed: %s", 42)
-        logging.getLogger("salt.crypt").info("another line")
+        yield terminal
     finally:
         logging.getLogger().removeHandler(handler)
+
+
+@pytest.mark.parametrize(("level", "hidden"), [(logging.INFO, True), (logging.DEBUG, False)])
+def test_routine_messages_of_salt_need_the_debug_level(
+    caplog: pytest.LogCaptureFixture, level: int, hidden: bool
+) -> None:
+    caplog.set_level(logging.INFO)
+    with terminal_without_routine_logs(level) as terminal:
+        logging.getLogger("salt.client.mixins").info("Runner completed: %s", 42)
+        logging.getLogger("salt.crypt").info("another line")
     assert ("Runner completed" not in terminal.getvalue()) is hidden
     assert "another line" in terminal.getvalue()
     assert "Runner completed: 42" in caplog.messages, "the log file keeps it"
 
 
 def test_retries_of_a_request_are_hidden(caplog):
-    terminal = io.StringIO()
-    handler = logging.StreamHandler(terminal)
-    handler.setLevel(logging.INFO)
-    logging.getLogger().addHandler(handler)
-    try:
-        with mock.patch.object(sys, "stderr", terminal):
-            hide_routine_logs()
+    with terminal_without_routine_logs(logging.INFO) as terminal, socket.socket() as closed:
         # The port is bound but does not listen, so the connection is refused.
-        with socket.socket() as closed, pytest.raises(urllib3.exceptions.MaxRetryError):
-            closed.bind(("127.0.0.1", 0))
+        closed.bind(("127.0.0.1", 0))
+        with pytest.raises(urllib3.exceptions.MaxRetryError):
             urllib3.HTTPConnectionPool(*closed.getsockname(), retries=1).request("GET", "/")
-    finally:
-        logging.getLogger().removeHandler(handler)
     assert "Retrying" not in terminal.getvalue()
     assert "Retrying" in caplog.text, "the log file keeps it"
 
