@@ -58,8 +58,8 @@ Run the highstate:
     - arg:
       - sh {WORK}/deploy {{{{ pillar.orchestrate.node_name }}}}
 """
-# Records its start, waits while the test holds it, and starts the node's minion. A minion of Salt
-# 3002 occasionally does not come up on a busy machine, so it gets three attempts.
+# Records its start, waits while the test holds it, and starts the node's minion. The minion gets
+# three attempts, because it has failed to come up in CI for an unknown reason.
 DEPLOY_SCRIPT = f"""
 set -e
 cd {WORK}
