@@ -12,7 +12,7 @@ import shutil
 import signal
 import subprocess
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -25,7 +25,7 @@ from tests.functional import bootstrap_host, metalk8s_tree
 from tests.functional.bootstrap_host import ENVIRONMENT, OLD_VERSION, BootstrapHost
 from tests.integration import simulated_cluster, sshd
 from tests.integration.simulated_cluster import ADDRESSES, BOOTSTRAP, WORKERS, SimulatedCluster
-from tests.timing import GENEROUS_S, eventually
+from tests.timing import eventually
 
 SALTENV = f"metalk8s-{OLD_VERSION}"
 DECLARATION = "/etc/metalk8s/metalk8s-expand/metalk8s_expand.sls"
@@ -195,23 +195,38 @@ class Expansion:
 
     def finish(self) -> tuple[int, Any]:
         """Wait for the end; return the exit code and the JSON document."""
-        code = self._process.wait(GENEROUS_S)
+        code = self._wait()
         try:
             return code, json.loads(self._stdout.read_text())
         except ValueError:
             raise AssertionError(f"{code}: {self._stdout.read_text()}{self.progress()}") from None
 
     def send_signal(self, number: signal.Signals) -> None:
-        """Send a signal to the process group of ``salt-run``, as a terminal or a shell does."""
-        os.killpg(os.getpgid(self.salt_run().pid), number)
+        """Send a signal to the process group of ``salt-run``, as a terminal or a shell does.
+
+        ``nsenter`` is left out, because it would pass a SIGCONT on at some later time.
+        """
+        salt_run = self.salt_run()
+        group = os.getpgid(salt_run.pid)
+        for process in [salt_run, *salt_run.children(recursive=True)]:
+            with suppress(ProcessLookupError):
+                if os.getpgid(process.pid) == group:
+                    os.kill(process.pid, number)
 
     def kill(self) -> None:
         """Kill ``salt-run`` alone, if it still runs, as the kernel does when memory runs out."""
         if not self.has_ended():
             self.salt_run().kill()
-            # nsenter stops whenever its child does.
+            self._wait()
+
+    def _wait(self) -> int:
+        def has_exited():
+            # nsenter stops when it notices that its child has, even if the child runs again by now.
             self._process.send_signal(signal.SIGCONT)
-            self._process.wait(GENEROUS_S)
+            return self.has_ended()
+
+        eventually("salt-run exits", has_exited)
+        return self._process.returncode
 
 
 @contextmanager
