@@ -121,7 +121,7 @@ class FakeOrchestrations:
         sls: str,
         saltenv: str,
         pillar: Mapping[str, Any],
-        exclude: Sequence[str] = (),
+        no_ops: Sequence[str] = (),
     ) -> None:
         """Ask the parent process to make the node Ready, and wait until it has."""
         if sls == ORCHESTRATION:

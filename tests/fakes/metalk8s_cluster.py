@@ -32,11 +32,6 @@ from metalk8s_expand.etcd.members import find_by_peer_url
 from metalk8s_expand.expansion import node_diagnosis, operation, planner
 from metalk8s_expand.expansion.adjustments import inspection as adjustments_inspection
 from metalk8s_expand.expansion.adjustments import stale_etcd
-from metalk8s_expand.expansion.adjustments.rules import (
-    KILL_CONTROLLER_MANAGER_STATE,
-    REGISTER_ETCD_STATE,
-    RESTART_COREDNS_STATE,
-)
 from metalk8s_expand.nodes import manifest, pod_network, roles
 from metalk8s_expand.preflight import hosts
 from metalk8s_expand.preflight.findings import PreflightResult
@@ -59,6 +54,9 @@ VERSION = "134.0.0"
 DAEMON_SETS = "/apis/apps/v1/namespaces/kube-system/daemonsets"
 SYSTEM_PODS = PODS.format("kube-system")
 PROFILES = {"cp": "control-plane", "infra": "infra", "w": "worker"}
+KILL_CONTROLLER_MANAGER_STATE = "Kill kube-controller-manager on all master nodes"
+RESTART_COREDNS_STATE = "Restart CoreDNS pods"
+REGISTER_ETCD_STATE = "Register the node into etcd cluster"
 # Rendering takes seconds, so each result is shared by all tests.
 RENDERED = {}
 
@@ -94,7 +92,7 @@ class Host:
 @dataclass
 class Job:
     node: str
-    excluded: tuple[str, ...]
+    no_ops: tuple[str, ...]
     started: float
     ended: float | None = None
     result: dict | None = None
@@ -177,6 +175,9 @@ class MetalK8sCluster:
         conditions = self.node(name)["status"]["conditions"]
         conditions[1:] = [{"type": pod_network.CONDITION, "status": status}] if status else []
 
+    def write_sls(self, name, source):
+        (self.tree / "metalk8s" / "orchestrate" / f"{name}.sls").write_text(source)
+
     def edit_sls(self, name, old, new):
         path = self.tree / "metalk8s" / "orchestrate" / f"{name}.sls"
         assert old in path.read_text()
@@ -244,8 +245,8 @@ class MetalK8sCluster:
     def generate_job_id(self):
         return str(round(self.clock.time * 1000) * 1000 + len(self.jobs))
 
-    def start(self, jid, sls, saltenv, pillar, exclude=()):
-        job = Job(pillar["orchestrate"]["node_name"], tuple(exclude), self.clock.time)
+    def start(self, jid, sls, saltenv, pillar, no_ops=()):
+        job = Job(pillar["orchestrate"]["node_name"], tuple(no_ops), self.clock.time)
         job.progress = self._deploy(job)
         self.jobs[jid] = job
 
@@ -309,9 +310,9 @@ class MetalK8sCluster:
             return "Run the highstate", host.fails_in_highstate
         self._start_node(name)
         self.node(name)["spec"].pop("unschedulable", None)
-        if KILL_CONTROLLER_MANAGER_STATE not in job.excluded:
+        if KILL_CONTROLLER_MANAGER_STATE not in job.no_ops:
             self.events.append(("controller managers killed", name))
-        if self._has_role(name, roles.INFRA) and RESTART_COREDNS_STATE not in job.excluded:
+        if self._has_role(name, roles.INFRA) and RESTART_COREDNS_STATE not in job.no_ops:
             self.events.append(("dns restarted", name))
         del self.node(name)["metadata"]["annotations"][manifest.IN_PROGRESS_ANNOTATION]
         return None

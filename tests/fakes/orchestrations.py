@@ -79,7 +79,7 @@ class FakeOrchestrations:
         self.made += 1
         return f"job-{self.made}"
 
-    def start(self, jid: str, sls: str, saltenv: str, pillar: dict[str, Any], exclude=()) -> None:
+    def start(self, jid: str, sls: str, saltenv: str, pillar: dict[str, Any], no_ops=()) -> None:
         self.epochs.add(pillar["orchestrate"]["epoch"])
         name = pillar["orchestrate"]["node_name"]
         prepares = sls == PREPARATION

@@ -21,7 +21,6 @@ from metalk8s_expand.errors import (
     UnreachableError,
 )
 from metalk8s_expand.expansion.adjustments.learners import REGISTRATION_TIMEOUT_S
-from metalk8s_expand.expansion.adjustments.rules import REGISTER_ETCD_STATE
 from metalk8s_expand.expansion.failure_advice import explain_failure
 from metalk8s_expand.expansion.job_activity import JobActivity
 from metalk8s_expand.expansion.operation import MINION_LOG, Expansion, ensure_not_terminating
@@ -120,9 +119,9 @@ def _start_job(
     run.journal.job_started(node.name, job)
     expansion.jobs[node.name, step] = job
     pillar = {"orchestrate": {"node_name": node.name, "epoch": run.lock.epoch, **options}}
-    excluded = expansion.plans[node.name].adjustments.excluded
-    log.debug("node %s: starting %s as job %s, excluding %s", node.name, sls, job, list(excluded))
-    expansion.orchestrations.start(job, sls, format_saltenv(node.version), pillar, excluded)
+    no_ops = expansion.plans[node.name].adjustments.no_ops
+    log.debug("node %s: starting %s as job %s, skipping %s", node.name, sls, job, list(no_ops))
+    expansion.orchestrations.start(job, sls, format_saltenv(node.version), pillar, no_ops)
     run.progress.step(node.name, step, StepState.STARTED, run.clock.monotonic() - start_time, job)
     return job
 
@@ -184,7 +183,10 @@ def _recover_from_learner_race(
     learner = expansion.learners.get(node.name)
     states = orchestration_result.parse_states(result)
     failed_states = [state for state in states if state.ran and not state.ok]
-    if learner is None or [state.name for state in failed_states] != [REGISTER_ETCD_STATE]:
+    if learner is None or not failed_states:
+        return False
+    registration = expansion.plans[node.name].adjustments.registration
+    if any(state.name not in registration for state in failed_states):
         return False
     # Give the learner the rest of the time that MetalK8s would have waited.
     remaining_s = REGISTRATION_TIMEOUT_S - failed_states[0].elapsed
@@ -245,8 +247,9 @@ def _record_states(
     expansion: Expansion, node: NodeSpec, step: str, result: object, started_at: float
 ) -> None:
     """Add the job's states to the report, with notes on how they affected other nodes."""
+    no_ops = expansion.plans[node.name].adjustments.no_ops
     for state in orchestration_result.parse_states(result):
-        if state.ran:
+        if state.ran and state.name not in no_ops:
             label = f"{step}: {state.name}"
             step_result = StepResult(label, started_at, state.elapsed, state.ok, state.job or "")
             expansion.record(node.name, step_result)

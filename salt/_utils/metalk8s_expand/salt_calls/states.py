@@ -51,7 +51,11 @@ class StateRenderer:
         self._runner_results = runner_results
         matches = {self._saltenv: [sls]}
         states, errors = self._high_state.render_state(sls, self._saltenv, set(), matches)
-        return dict(states or {}), list(errors or ())
+        if errors or not states:
+            return {}, list(errors or ())
+        # The SLS's own extend and exclude declarations change what its states do.
+        states, errors = self._high_state.state.reconcile_extend(states)
+        return dict(self._high_state.state.apply_exclude(states)), list(errors)
 
     def close(self) -> None:
         self._resources.close()

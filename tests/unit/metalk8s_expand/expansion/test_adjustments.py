@@ -8,20 +8,16 @@ import pytest
 from metalk8s_expand.clients.kubernetes.api import FORBIDDEN
 from metalk8s_expand.errors import UnreachableError
 from metalk8s_expand.expansion.adjustments import coredns
-from metalk8s_expand.expansion.adjustments.rules import (
+from tests.fakes.metalk8s_cluster import (
+    DAEMON_SETS,
     KILL_CONTROLLER_MANAGER_STATE,
     RESTART_COREDNS_STATE,
+    read_deployment,
 )
-from tests.fakes.metalk8s_cluster import DAEMON_SETS, read_deployment
 
 KILLED = "controller managers killed"
 STOPPED, BACK = "controller manager stopped", "controller manager back"
-LAST_STATE = "Mark the deployment as ended:\n"
-KILL_PATTERN = "    - kwarg: {pattern: kube-controller-manager}\n"
-
-
-def add_state(requisite):
-    return f"Extra:\n  test.nop:\n    - {requisite}\n{LAST_STATE}"
+KILL_STATE = f"\n{KILL_CONTROLLER_MANAGER_STATE}:\n"
 
 
 def forbid(metalk8s, request):
@@ -147,16 +143,11 @@ def test_setting_runs_the_deployment_unchanged(metalk8s):
 @pytest.mark.parametrize(
     ("old", "new"),
     [
-        (LAST_STATE, add_state(f"require: [{{salt: {KILL_CONTROLLER_MANAGER_STATE}}}]")),
-        (LAST_STATE, add_state("onchanges_any: [{salt: ps.pkill}]")),
-        (LAST_STATE, add_state("onfail: [Kill kube-*]")),
-        (KILL_PATTERN, f"{KILL_PATTERN}    - require_in: [Mark the deployment as ended]\n"),
-        (KILL_PATTERN, "    - kwarg: {pattern: kube-controller-manager, signal: 1}\n"),
-        (KILL_CONTROLLER_MANAGER_STATE, "Restart the controllers"),
-        (LAST_STATE, f"{{{{ salt.saltutil.runner('jobs.active') }}}}\n{LAST_STATE}"),
-        (LAST_STATE, f"{{{{ pillar.missing.key }}}}\n{LAST_STATE}"),
+        ("name: ps.pkill", "name: cri.stop_pod"),
+        (KILL_STATE, f"\n{{{{ salt.saltutil.runner('jobs.active') }}}}{KILL_STATE}"),
+        (KILL_STATE, f"\n{{{{ pillar.missing.key }}}}{KILL_STATE}"),
     ],
-    ids=["by ID", "by name", "glob", "require_in", "signal", "renamed", "runner", "no render"],
+    ids=["other function", "runner", "no render"],
 )
 def test_unfamiliar_deployment_runs_unchanged_with_a_warning(metalk8s, old, new):
     metalk8s.declare("w-1")
@@ -170,16 +161,6 @@ def test_unfamiliar_deployment_runs_unchanged_with_a_warning(metalk8s, old, new)
     assert len(plan["warnings"]) == len(familiar_warnings) + 1
     assert report["retcode"] == 0
     assert metalk8s.nodes_with(KILLED) == ["w-1"]
-
-
-def test_dns_restart_that_another_state_requires_stays_in_the_deployment(metalk8s):
-    metalk8s.declare("infra-1")
-    metalk8s.edit_sls("deploy_node", LAST_STATE, add_state(f"watch: [{RESTART_COREDNS_STATE}]"))
-
-    assert metalk8s.expand()["retcode"] == 0
-
-    assert metalk8s.events == [("dns restarted", "infra-1")]
-    assert metalk8s.dns_restarts == 1
 
 
 def test_restricted_role_leaves_the_dns_restart_to_metalk8s(metalk8s):
@@ -241,8 +222,8 @@ def test_unadjusted_retry_replaces_the_deferred_dns_restart(metalk8s):
 
 def test_render_error_does_not_show_the_pillar(metalk8s):
     metalk8s.declare("w-1")
-    broken = "Extra:\n  test.nop:\n    - pillar: {{ pillar | json }}\n   - broken: [\n"
-    metalk8s.edit_sls("deploy_node", LAST_STATE, broken + LAST_STATE)
+    broken = "\nExtra:\n  test.nop:\n    - pillar: {{ pillar | json }}\n   - broken: [\n"
+    metalk8s.edit_sls("deploy_node", KILL_STATE, broken + KILL_STATE)
 
     plan = metalk8s.plan()
 

@@ -13,7 +13,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from metalk8s_expand.clients.salt import running_jobs
+from metalk8s_expand.clients.salt import no_op_states, running_jobs
 from metalk8s_expand.clients.salt.pillar import PILLAR_KEY
 from metalk8s_expand.clients.salt.pillar_overlay import PillarOverlay
 from metalk8s_expand.clients.salt.state_events import StateEvents
@@ -96,11 +96,11 @@ class Orchestrations:
         sls: str,
         saltenv: str,
         pillar: Mapping[str, Any],
-        exclude: Sequence[str] = (),
+        no_ops: Sequence[str] = (),
     ) -> None:
         """Start an orchestration, which keeps running if this process exits.
 
-        ``exclude`` lists the IDs of states to skip.
+        ``no_ops`` lists the IDs of states that must succeed without doing anything.
         """
         for name, mode in SHARED_CACHE_DIRECTORIES.items():
             # If the job needs a directory that cannot be created, it will report that itself.
@@ -116,9 +116,12 @@ class Orchestrations:
             "pillar": dict(pillar),
             "orchestration_jid": jid,
         }
-        if exclude:
-            keywords["exclude"] = [{"id": state_id} for state_id in exclude]
-        low = {"arg": [sls], "kwarg": keywords}
+        mods: str | list[str] = sls
+        if no_ops:
+            mods = [sls, no_op_states.SLS]
+            options.update(no_op_states.serve_sls(self._opts, saltenv))
+            keywords["pillar"][no_op_states.PILLAR_KEY] = list(no_ops)
+        low = {"arg": [mods], "kwarg": keywords}
         job = RunnerJob(options, jid, "state.orchestrate", low, user=PILLAR_KEY)
         log.debug(
             "Salt: started job %s: %s in %s, node %s",

@@ -2,8 +2,6 @@
 
 The possible adjustments are to skip the state that kills the controller managers, to postpone the
 restart of CoreDNS, and to add the etcd member as a learner first.
-
-A run is one execution of the ``expand`` command, which adds nodes to the cluster.
 """
 
 from __future__ import annotations
@@ -12,8 +10,10 @@ import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from metalk8s_expand.clients.salt import saltenv
+from metalk8s_expand.clients.salt import saltenv, state_calls
+from metalk8s_expand.clients.salt.file_server import FileServer
 from metalk8s_expand.clients.salt.sls_renderer import SlsRenderer, open_renderer
+from metalk8s_expand.clients.salt.state_calls import Call, States
 from metalk8s_expand.cluster.access import list_members
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.config.settings import PILLAR, Settings
@@ -28,6 +28,7 @@ from metalk8s_expand.expansion.minion_checks import list_metalk8s_deployments
 from metalk8s_expand.expansion.plan import Plan
 from metalk8s_expand.nodes import roles
 from metalk8s_expand.nodes.spec import NodeSpec
+from metalk8s_expand.sanitize import sanitize
 
 log = logging.getLogger(__name__)
 
@@ -36,12 +37,19 @@ SETTING_IS_OFF = f"{PILLAR}:adjust_deployment is false"
 MAY_NOT_RESTART_DNS = f"the role of {PILLAR}:kubeconfig may not patch the Deployment coredns"
 UNRECOGNIZED_STATES = "its states do not match any MetalK8s version that this release knows"
 
+# The node name with which the SLS is rendered. State IDs can contain it, and unlike a real name
+# such as "master", it can be replaced there without ambiguity.
+SAMPLE_NAME = "metalk8s-expand-sample"
+# How many levels of nested orchestrations are inspected.
+MAX_NESTING = 3
+
 
 @dataclass(frozen=True)
 class Inspection:
     """Which disruptions of MetalK8s's deployment can be avoided, according to its rendered SLS.
 
-    The result holds for all nodes that have the same version and roles.
+    The result holds for all nodes that have the same version and roles. In state IDs,
+    ``SAMPLE_NAME`` stands for the node's name.
     """
 
     # The IDs of the states that can be skipped.
@@ -50,6 +58,8 @@ class Inspection:
     deferred: tuple[str, ...] = ()
     # Whether the deployment works if the node's etcd member already exists as a learner.
     accepts_learner: bool = False
+    # The IDs of the states that add and check the etcd member.
+    registration: tuple[str, ...] = ()
     # Whether the deployment may still kill the controller managers, despite the adjustments.
     kills_controller_manager: bool = False
     # Whether the deployment still restarts CoreDNS, despite the adjustments.
@@ -88,7 +98,12 @@ def add_adjustments(cluster: ClusterContext, settings: Settings, plan: Plan) -> 
                 f" {PILLAR}:adjust_deployment to false"
             )
         else:
-            adjustments[node.name] = Adjustments(inspection.skipped, inspection.deferred, etcd_join)
+            adjustments[node.name] = Adjustments(
+                skipped=_insert_name(inspection.skipped, node),
+                deferred=_insert_name(inspection.deferred, node),
+                etcd_join=etcd_join,
+                registration=_insert_name(inspection.registration, node),
+            )
 
     node_plans = tuple(
         replace(node_plan, adjustments=adjustments.get(node_plan.name, Adjustments()))
@@ -97,6 +112,10 @@ def add_adjustments(cluster: ClusterContext, settings: Settings, plan: Plan) -> 
     warnings = _build_warnings(inspections, adjustments, len(voters))
     plan = replace(plan, nodes=node_plans, warnings=(*plan.warnings, *warnings))
     return plan.reject_nodes(blockers)
+
+
+def _insert_name(state_ids: Sequence[str], node: NodeSpec) -> tuple[str, ...]:
+    return tuple(state_id.replace(SAMPLE_NAME, node.name) for state_id in state_ids)
 
 
 def _choose_etcd_join(
@@ -115,45 +134,43 @@ def _inspect_nodes(
 
     The SLS is only inspected once for all nodes that have the same version and roles.
     """
-    if not settings.adjust_deployment:
-        log.debug("not adjusting the deployment: %s", SETTING_IS_OFF)
-        return {
-            node.name: Inspection(
-                kills_controller_manager=True,
-                restarts_dns=roles.INFRA in node.roles,
-                reason=SETTING_IS_OFF,
-            )
-            for node in nodes
-        }
     samples = {(node.version, node.roles): node for node in nodes}
     inspections = {}
     for key, sample in samples.items():
-        inspections[key] = _inspect_node(cluster, sample)
+        inspections[key] = inspect_deployment(cluster, settings, sample)
         log.debug("deployment for version and roles %s: %r", key, inspections[key])
     return {node.name: inspections[node.version, node.roles] for node in nodes}
 
 
-def _inspect_node(cluster: ClusterContext, node: NodeSpec) -> Inspection:
+def inspect_deployment(cluster: ClusterContext, settings: Settings, node: NodeSpec) -> Inspection:
     """Render MetalK8s's deployment for this node, and return which disruptions can be avoided.
 
     If the SLS cannot be read or rendered, the result allows no changes to it and says why.
     """
+    restarts_dns = roles.INFRA in node.roles
+    if not settings.adjust_deployment:
+        return Inspection(
+            kills_controller_manager=True, restarts_dns=restarts_dns, reason=SETTING_IS_OFF
+        )
     environment = saltenv.format_saltenv(node.version)
     pillar = {
-        "orchestrate": {"node_name": node.name},
-        # MetalK8s's external pillar only lists registered Nodes, and this one may be new.
-        "metalk8s": {"nodes": {node.name: {"version": node.version, "roles": list(node.roles)}}},
+        "orchestrate": {"node_name": SAMPLE_NAME},
+        # MetalK8s's external pillar only lists registered Nodes.
+        "metalk8s": {"nodes": {SAMPLE_NAME: {"version": node.version, "roles": list(node.roles)}}},
     }
     try:
         source = cluster.files.read_sls(saltenv.ORCHESTRATION, environment)
-        if not any(keyword in source for keyword in rules.KEYWORDS):
+        # Rendering takes seconds, so skip an SLS that cannot have anything to adjust.
+        uses_other_files = any(word in source for word in ("include", "import", "state.orch"))
+        if not uses_other_files and not rules.mentions_subject(source):
             return Inspection()
         with open_renderer(cluster.opts, environment, pillar) as renderer:
-            inspection = _inspect_states(renderer, node)
+            inspection = _Inspector(cluster.files, renderer, node).inspect()
     except (DeployError, UnreachableError) as error:
         log.info("cannot inspect the deployment of %s: %s", node.name, error.message)
         return Inspection(
             kills_controller_manager=True,
+            restarts_dns=restarts_dns,
             reason=error.message,
             has_failed=isinstance(error, UnreachableError),
         )
@@ -162,32 +179,94 @@ def _inspect_node(cluster: ClusterContext, node: NodeSpec) -> Inspection:
     return inspection
 
 
-def _inspect_states(renderer: SlsRenderer, node: NodeSpec) -> Inspection:
-    # The SLS renders differently if the minion is already up, for example after an interrupted run.
-    # An adjustment has to be safe in both cases.
-    variants = [
-        renderer.render(saltenv.ORCHESTRATION, {"manage.up": running_minions})
-        for running_minions in ([], [node.name])
-    ]
-    skips_kill = all(rules.can_skip_controller_manager_kill(states) for states in variants)
-    defers_dns = all(rules.can_defer_dns_restart(states) for states in variants)
-    accepts_learner = False
-    if node.is_etcd and all(rules.REGISTER_ETCD_STATE in states for states in variants):
-        mine = {"mine.get": {node.name: node.address}}
-        registration = renderer.render(rules.REGISTER_ETCD_SLS, mine)
-        peer_url = etcd_members.format_peer_url(node.address)
-        accepts_learner = all(
-            rules.accepts_learner(states, registration, peer_url) for states in variants
+class _Inspector:
+    """Renders ``deploy_node`` and its relevant nested orchestrations, and applies the rules."""
+
+    def __init__(self, files: FileServer, renderer: SlsRenderer, node: NodeSpec) -> None:
+        self._files = files
+        self._renderer = renderer
+        self._node = node
+        self._render_errors: list[str] = []
+
+    def inspect(self) -> Inspection:
+        # The SLS renders differently if the minion is already up, for example after an interrupted
+        # run. An adjustment has to be safe in both cases.
+        variants = [self._render(saltenv.ORCHESTRATION, is_up) for is_up in (False, True)]
+        deployment: dict[str, list[Call]] = {}
+        for states in variants:
+            for state_id, state in states.items():
+                deployment.setdefault(state_id, []).extend(self._list_calls(state_id, state))
+        # A state that inherits the arguments of a no-op would become one too.
+        adjustable = {
+            state_id: calls
+            for state_id, calls in deployment.items()
+            if not any(state_calls.shares_arguments(states, state_id) for states in variants)
+        }
+        skipped = rules.find_states(adjustable, rules.is_controller_manager_kill)
+        deferred = rules.find_states(adjustable, rules.is_dns_restart)
+        kills = rules.find_unknown_states(deployment, rules.CONTROLLER_MANAGER_PATTERN, skipped)
+        restarts = rules.find_unknown_states(deployment, rules.DNS_PATTERN, deferred)
+        registration = rules.find_registration(deployment)
+        peer_url = etcd_members.format_peer_url(self._node.address)
+        accepts_learner = rules.accepts_learner(deployment, peer_url)
+        unknown_registration = () if accepts_learner else registration
+        return Inspection(
+            skipped=skipped,
+            deferred=deferred,
+            accepts_learner=accepts_learner,
+            registration=registration,
+            kills_controller_manager=bool(kills),
+            restarts_dns=bool(restarts),
+            reason=self._explain([*kills, *restarts, *unknown_registration]),
         )
-    has_kill = any(rules.mentions_controller_manager(states) for states in variants)
-    has_dns_restart = any(rules.RESTART_COREDNS_STATE in states for states in variants)
-    return Inspection(
-        skipped=(rules.KILL_CONTROLLER_MANAGER_STATE,) if skips_kill else (),
-        deferred=(rules.RESTART_COREDNS_STATE,) if defers_dns else (),
-        accepts_learner=accepts_learner,
-        kills_controller_manager=has_kill and not skips_kill,
-        restarts_dns=has_dns_restart and not defers_dns,
-    )
+
+    def _render(self, sls: str, is_minion_up: bool = True) -> States:
+        runner_results = {
+            "manage.up": [SAMPLE_NAME] if is_minion_up else [],
+            "mine.get": {SAMPLE_NAME: self._node.address},
+        }
+        return self._renderer.render(sls, runner_results)
+
+    def _list_calls(self, state_id: str, state: object, depth: int = 0) -> list[Call]:
+        """Return a state's calls, with each relevant orchestration replaced by its own calls."""
+        calls = []
+        for call in state_calls.list_calls(state_id, state):
+            nested_states = self._render_nested(state_id, call) if depth < MAX_NESTING else {}
+            if not nested_states:
+                calls.append(call)
+            for nested_id, nested_state in nested_states.items():
+                calls += self._list_calls(nested_id, nested_state, depth + 1)
+        return calls
+
+    def _render_nested(self, state_id: str, call: Call) -> States:
+        """Return the states that a call orchestrates, unless they are irrelevant or unreadable."""
+        names = call.list_nested_sls()
+        # The orchestrations of add-ons are slow to render, and query the cluster.
+        if not any(self._is_relevant(state_id, sls) for sls in names):
+            return {}
+        try:
+            return {key: state for sls in names for key, state in self._render(sls).items()}
+        except DeployError as error:
+            self._render_errors.append(error.message)
+            return {}
+
+    def _is_relevant(self, state_id: str, sls: str) -> bool:
+        if rules.mentions_subject(f"{state_id} {sls}"):
+            return True
+        environment = saltenv.format_saltenv(self._node.version)
+        if not self._files.has_sls(sls, environment):
+            return False
+        source = self._files.read_sls(sls, environment)
+        return any(function in source for function in rules.ADJUSTED_FUNCTIONS)
+
+    def _explain(self, unknown_states: Sequence[str]) -> str:
+        if self._render_errors:
+            return self._render_errors[0]
+        if not unknown_states:
+            return UNRECOGNIZED_STATES
+        state_ids = _insert_name(unknown_states, self._node)
+        names = [f'"{sanitize(state_id)}"' for state_id in dict.fromkeys(state_ids)]
+        return f"this release cannot tell what these states do: {format_first_names(names)}"
 
 
 def _build_warnings(
@@ -224,6 +303,6 @@ def _build_warnings(
     )
     warn(
         [name for name in adjustments if inspections[name].restarts_dns],
-        "restarts CoreDNS for each node",
+        "may restart CoreDNS for each node",
     )
     return warnings

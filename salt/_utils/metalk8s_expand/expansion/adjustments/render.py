@@ -20,9 +20,7 @@ from metalk8s_expand.console.text import (
 )
 from metalk8s_expand.expansion.adjustments.rules import (
     CLEAN_UP_LEARNER,
-    KILL_CONTROLLER_MANAGER_STATE,
     RESTART_COREDNS,
-    RESTART_COREDNS_STATE,
     VERIFY_DAEMON_SETS,
     EtcdJoin,
 )
@@ -33,9 +31,6 @@ DEFERRED_WORK_DESCRIPTIONS = {
     VERIFY_DAEMON_SETS: "verify the DaemonSet Pods",
     RESTART_COREDNS: "restart CoreDNS once",
 }
-# What it means to skip or to postpone each state. With ``verbose``, the states' IDs are shown.
-SKIPPED_STATE_EFFECTS = {KILL_CONTROLLER_MANAGER_STATE: "do not kill the controller managers"}
-DEFERRED_STATE_EFFECTS = {RESTART_COREDNS_STATE: "restart CoreDNS only once, at the end"}
 
 
 def render_adjustments(
@@ -75,12 +70,14 @@ def _render_section(title: str, nodes_by_description: Mapping[str, list[str]]) -
 
 def _describe_adjustments(adjustments: AdjustmentsData, verbose: bool) -> list[str]:
     lines = []
-    for state in adjustments["skipped"]:
-        effect = None if verbose else SKIPPED_STATE_EFFECTS.get(state)
-        lines.append(effect or f'skip the state "{state}"')
-    for state in adjustments["deferred"]:
-        effect = None if verbose else DEFERRED_STATE_EFFECTS.get(state)
-        lines.append(effect or f'run the state "{state}" once, at the end')
+    if verbose:
+        lines += [f'skip the state "{state}"' for state in adjustments["skipped"]]
+        lines += [f'run the state "{state}" once, at the end' for state in adjustments["deferred"]]
+    else:
+        if adjustments["skipped"]:
+            lines.append("do not kill the controller managers")
+        if adjustments["deferred"]:
+            lines.append("restart CoreDNS only once, at the end")
     if adjustments["etcd_join"] == EtcdJoin.LEARNER:
         lines.append("join etcd as a learner, which votes once it has caught up")
     return lines

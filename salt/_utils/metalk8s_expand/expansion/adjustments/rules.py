@@ -2,34 +2,54 @@
 
 The deployment ends by killing every controller manager, restarts CoreDNS for each infra node, and
 adds an etcd member as a voter before that member is running. A run avoids this by skipping the
-kill, restarting CoreDNS once at its end, and adding a learner first. Each of these adjustments is
-made only if this module recognizes the rendered states. Anything else runs unmodified.
+kill, restarting CoreDNS once at its end, and adding a learner first.
 
-A run is one execution of the ``expand`` command, which adds nodes to the cluster.
+States are recognized by the functions that they call. Their IDs, number and requisites change
+between MetalK8s's releases, and do not matter. A state that calls anything else runs unchanged.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+import re
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
-from fnmatch import fnmatchcase
-from typing import Any
+from signal import SIGKILL, SIGTERM
 
+from metalk8s_expand.clients.salt.state_calls import Call
 from metalk8s_expand.enums import StrEnum
 from metalk8s_expand.expansion.plan_data import AdjustmentsData
 
-# Salt's "high data": the states of an SLS by their IDs.
-States = Mapping[str, Any]
+# What each state of ``deploy_node`` calls, by state ID.
+Deployment = Mapping[str, Sequence[Call]]
 
-# State IDs in MetalK8s's ``deploy_node`` orchestration.
-KILL_CONTROLLER_MANAGER_STATE = "Kill kube-controller-manager on all master nodes"
-RESTART_COREDNS_STATE = "Restart CoreDNS pods"
-REGISTER_ETCD_STATE = "Register the node into etcd cluster"
-
-REGISTER_ETCD_SLS = "metalk8s.orchestrate.register_etcd"
 CONTROLLER_MANAGER = "kube-controller-manager"
-# An SLS that contains none of these has nothing to adjust, so it need not be rendered.
-KEYWORDS = (CONTROLLER_MANAGER, RESTART_COREDNS_STATE, REGISTER_ETCD_SLS)
+
+KILL_FUNCTION = "ps.pkill"
+RESTART_FUNCTION = "metalk8s_kubernetes.rollout_restart"
+# This adds nothing if the peer URL is in the member list, even as a learner.
+ENSURE_MEMBER_FUNCTION = "metalk8s_etcd.member_present"
+ADJUSTED_FUNCTIONS = (KILL_FUNCTION, RESTART_FUNCTION, ENSURE_MEMBER_FUNCTION)
+# Prefixes of the functions that only read, wait, report, or refresh Salt's own data.
+HARMLESS_FUNCTIONS = (
+    "event.",
+    "http.wait_for_successful_query",
+    "log.",
+    "metalk8s.check_pillar_keys",
+    "metalk8s_etcd.check_etcd_health",
+    "metalk8s_etcd.get_etcd_member_list",
+    "metalk8s_etcd.urls_exist_in_cluster",
+    "metalk8s_saltutil.wait_minions",
+    "mine.",
+    "saltutil.refresh_",
+    "saltutil.sync_",
+    "test.",
+)
+# Kubernetes objects do not affect etcd's membership either.
+LEARNER_SAFE_FUNCTIONS = (*HARMLESS_FUNCTIONS, "metalk8s_kubernetes.")
+
+CONTROLLER_MANAGER_PATTERN = re.compile(r"controller.?manager", re.IGNORECASE)
+DNS_PATTERN = re.compile(r"coredns|kube-dns", re.IGNORECASE)
+ETCD_CLIENT_PATTERN = re.compile(r"metalk8s_etcd\.|etcdctl")
 
 # The kinds of deferred work: what a run does later instead of the kill state and the CoreDNS
 # restart state. These values are stored in the journal, the ConfigMap that records a run's
@@ -38,9 +58,6 @@ VERIFY_DAEMON_SETS = "verify-daemon-sets"
 RESTART_COREDNS = "restart-coredns"
 # A plan also lists this as deferred work if an earlier run has left a learner behind.
 CLEAN_UP_LEARNER = "promote-or-remove-learner"
-
-# Salt's requisites. Each may also have the suffix _in or _any.
-_REQUISITES = ("require", "watch", "prereq", "onchanges", "onfail", "listen", "use")
 
 
 class EtcdJoin(StrEnum):
@@ -54,30 +71,29 @@ class EtcdJoin(StrEnum):
 class Adjustments:
     """How a run modifies MetalK8s's ``deploy_node`` orchestration for one node.
 
-    To protect the running cluster, it may exclude disruptive states and add the etcd member as a
+    To protect the running cluster, it may disable disruptive states and add the etcd member as a
     learner first.
     """
 
-    # IDs of the states that do not run at all.
+    # IDs of the states that kill the controller managers.
     skipped: tuple[str, ...] = ()
-    # IDs of the states whose work is done once, at the end of the run.
+    # IDs of the states that restart CoreDNS, which the run does once, at its end.
     deferred: tuple[str, ...] = ()
     # How the node joins etcd, or None if the deployment adds no member.
     etcd_join: EtcdJoin | None = None
+    # IDs of the states that can fail while the node's etcd member is still a learner.
+    registration: tuple[str, ...] = ()
 
     @property
-    def excluded(self) -> tuple[str, ...]:
-        """The IDs of all states that are excluded from the orchestration."""
+    def no_ops(self) -> tuple[str, ...]:
+        """The IDs of all states that succeed without doing anything."""
         return (*self.skipped, *self.deferred)
 
     @property
     def deferred_work(self) -> tuple[str, ...]:
-        """The follow-up work that replaces the excluded states, such as ``"restart-coredns"``."""
-        replacements = {
-            KILL_CONTROLLER_MANAGER_STATE: VERIFY_DAEMON_SETS,
-            RESTART_COREDNS_STATE: RESTART_COREDNS,
-        }
-        return tuple(replacements[state] for state in self.excluded)
+        """The follow-up work that replaces those states, such as ``"restart-coredns"``."""
+        replaced_states = {VERIFY_DAEMON_SETS: self.skipped, RESTART_COREDNS: self.deferred}
+        return tuple(work for work, states in replaced_states.items() if states)
 
     def as_dict(self) -> AdjustmentsData:
         return {
@@ -87,122 +103,68 @@ class Adjustments:
         }
 
 
-def mentions_controller_manager(states: States) -> bool:
-    """Return whether the deployment does anything to the controller manager, under any ID."""
-    for state in states.values():
-        for argument in _list_arguments(state):
-            # A state may pass on the whole pillar, which can mention the controller manager for
-            # unrelated reasons.
-            if "pillar" not in argument and CONTROLLER_MANAGER in repr(argument):
-                return True
-    return False
+def mentions_subject(text: str) -> bool:
+    """Return whether the text mentions the controller manager, CoreDNS or etcd."""
+    patterns = (CONTROLLER_MANAGER_PATTERN, DNS_PATTERN)
+    return "etcd" in text.lower() or any(pattern.search(text) for pattern in patterns)
 
 
-def can_skip_controller_manager_kill(states: States) -> bool:
-    """Return whether MetalK8s's state that kills the controller managers can safely be excluded.
+def is_controller_manager_kill(call: Call) -> bool:
+    arguments = call.bind("pattern", "user", "signal", "full")
+    return (
+        call.function == KILL_FUNCTION
+        and arguments.get("pattern") == CONTROLLER_MANAGER
+        and arguments.get("signal", SIGTERM) in (SIGTERM, SIGKILL)
+    )
 
-    It can if it does nothing else, and no other state depends on it.
+
+def is_dns_restart(call: Call) -> bool:
+    arguments = call.bind("name")
+    return (
+        call.function == RESTART_FUNCTION
+        and arguments.get("name") == "coredns"
+        and arguments.get("namespace") == "kube-system"
+        and arguments.get("kind", "Deployment") == "Deployment"
+    )
+
+
+def find_states(deployment: Deployment, is_match: Callable[[Call], bool]) -> tuple[str, ...]:
+    """Return the IDs of the states that make matching calls and no others."""
+    return tuple(
+        state_id for state_id, calls in deployment.items() if calls and all(map(is_match, calls))
+    )
+
+
+def find_unknown_states(
+    deployment: Deployment, subject: re.Pattern[str], known: Collection[str]
+) -> tuple[str, ...]:
+    """Return the IDs of the states that may disrupt the subject, apart from the ``known`` ones."""
+    unknown = []
+    for state_id, calls in deployment.items():
+        changes = [call for call in calls if not call.function.startswith(HARMLESS_FUNCTIONS)]
+        if changes and state_id not in known and subject.search(f"{state_id} {changes}"):
+            unknown.append(state_id)
+    return tuple(unknown)
+
+
+def find_registration(deployment: Deployment) -> tuple[str, ...]:
+    """Return the IDs of the states that talk to etcd."""
+    return tuple(
+        state_id for state_id, calls in deployment.items() if ETCD_CLIENT_PATTERN.search(str(calls))
+    )
+
+
+def accepts_learner(deployment: Deployment, peer_url: str) -> bool:
+    """Return whether the deployment works if etcd already has a learner at this peer URL.
+
+    It does if the registration's only change is to ensure that this URL is in the member list.
     """
-    arguments = _get_call_arguments(states.get(KILL_CONTROLLER_MANAGER_STATE), "salt.function")
-    if arguments is None or arguments.get("name") != "ps.pkill":
-        return False
-    if arguments.get("kwarg") != {"pattern": CONTROLLER_MANAGER}:
-        return False
-    return not _is_requisite(states, KILL_CONTROLLER_MANAGER_STATE, "ps.pkill")
+    calls = [call for state_id in find_registration(deployment) for call in deployment[state_id]]
+    changes = [call for call in calls if not call.function.startswith(LEARNER_SAFE_FUNCTIONS)]
+    return bool(changes) and all(_ensures_member(call, peer_url) for call in changes)
 
 
-def can_defer_dns_restart(states: States) -> bool:
-    """Return whether MetalK8s's state that restarts CoreDNS can be postponed to the end of the run.
-
-    It can if it does nothing else, and no other state depends on it.
-    """
-    arguments = _get_call_arguments(states.get(RESTART_COREDNS_STATE), "module.run")
-    if arguments is None:
-        return False
-    function = "metalk8s_kubernetes.rollout_restart"
-    called_functions = [key for key in arguments if "." in key]
-    if called_functions != [function]:
-        return False
-    target = _merge_arguments(arguments[function])
-    if target.get("namespace") != "kube-system" or target.get("name") != "coredns":
-        return False
-    return not _is_requisite(states, RESTART_COREDNS_STATE, RESTART_COREDNS_STATE)
-
-
-def accepts_learner(states: States, registration: States, peer_url: str) -> bool:
-    """Return whether MetalK8s's deployment works if etcd already has a learner at this peer URL.
-
-    ``states`` is the rendered ``deploy_node``, and ``registration`` is the rendered SLS that it
-    calls to add the etcd member. That SLS must only ensure that the URL is in the member list,
-    which a learner satisfies, and then wait for the member to become healthy.
-    """
-    call = _get_call_arguments(states.get(REGISTER_ETCD_STATE), "salt.runner")
-    if call is None or call.get("mods") != [REGISTER_ETCD_SLS] or len(registration) != 2:
-        return False
-    add_state, check_state = registration.values()
-    addition = _get_call_arguments(add_state, "metalk8s_etcd.member_present") or {}
-    check = _get_call_arguments(check_state, "metalk8s.module_run") or {}
-    return addition.get("peer_urls") == [peer_url] and "metalk8s_etcd.check_etcd_health" in check
-
-
-def _get_call_arguments(state: object, function: str) -> dict[str, Any] | None:
-    """Return the arguments of a state, or None unless it calls this function and no other."""
-    module, _, name = function.partition(".")
-    calls = _list_calls(state)
-    if calls.keys() != {module} or name not in calls[module]:
-        return None
-    return _merge_arguments(calls[module])
-
-
-def _list_calls(state: object) -> dict[str, Sequence[Any]]:
-    """Return the function name and arguments of a state, by state module."""
-    if not isinstance(state, Mapping):
-        return {}
-    return {module: call for module, call in state.items() if isinstance(call, list)}
-
-
-def _list_arguments(state: object) -> Iterator[Mapping[str, Any]]:
-    for call in _list_calls(state).values():
-        yield from (argument for argument in call if isinstance(argument, Mapping))
-
-
-def _merge_arguments(arguments: object) -> dict[str, Any]:
-    """Convert Salt's list of one-key mappings to one mapping."""
-    merged: dict[str, Any] = {}
-    for argument in arguments if isinstance(arguments, list) else ():
-        if isinstance(argument, Mapping):
-            merged.update(argument)
-    return merged
-
-
-def _is_requisite(states: States, state_id: str, name: str) -> bool:
-    """Return whether any of ``states`` may depend on the state with this ID and name.
-
-    Salt fails a state whose requisite is excluded. A requisite refers to a state by its ID or its
-    name, and may be a glob.
-    """
-    if states.get("__extend__"):
-        # An extend declaration can add requisites to states that are not visible here.
-        return True
-    for other_id, state in states.items():
-        for argument in _list_arguments(state):
-            for key, targets in argument.items():
-                if not str(key).startswith(_REQUISITES):
-                    continue
-                if other_id == state_id and str(key).endswith("_in"):
-                    return True
-                for pattern in _list_targets(targets):
-                    if fnmatchcase(state_id, pattern) or fnmatchcase(name, pattern):
-                        return True
-    return False
-
-
-def _list_targets(targets: object) -> Iterator[str]:
-    """Yield the IDs, names and globs in the value of a requisite, however it is nested."""
-    if isinstance(targets, Mapping):
-        targets = list(targets.values())
-    if isinstance(targets, list):
-        for target in targets:
-            yield from _list_targets(target)
-    else:
-        yield str(targets)
+def _ensures_member(call: Call, peer_url: str) -> bool:
+    # With another argument, MetalK8s might manage a learner itself.
+    arguments = {key: value for key, value in call.keywords.items() if key != "name"}
+    return call.function == ENSURE_MEMBER_FUNCTION and arguments == {"peer_urls": [peer_url]}

@@ -1,0 +1,128 @@
+"""Reduce rendered states to the functions that they call.
+
+An SLS can spell the same call in many ways, for example with ``salt.function`` or with either
+syntax of ``module.run``. All of them result in the same ``Call``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from fnmatch import fnmatchcase
+from typing import Any
+
+# Salt's "high data": the states of an SLS by their IDs.
+States = Mapping[str, Any]
+
+# State functions that only call another function: on minions, locally, and as a runner.
+_REMOTE_WRAPPERS = ("salt.function", "metalk8s.saltutil_cmd")
+_LOCAL_WRAPPERS = ("module.run", "metalk8s.module_run")
+_RUNNER_WRAPPER = "salt.runner"
+_ORCHESTRATE_FUNCTIONS = ("state.orchestrate", "state.orch")
+
+_REQUISITES = ("require", "watch", "prereq", "onchanges", "onfail", "listen")
+# These arguments decide when and how often a state runs, but not what it does.
+_SCHEDULING_ARGUMENTS = {
+    *(name + suffix for name in _REQUISITES for suffix in ("", "_in", "_any", "_all")),
+    *("order", "failhard", "parallel", "onlyif", "unless", "creates"),
+    *("retry", "attempts", "sleep_time"),
+}
+
+
+@dataclass(frozen=True)
+class Call:
+    """A call of a state, execution or runner function."""
+
+    function: str
+    positional: tuple[Any, ...]
+    keywords: Mapping[str, Any]
+
+    def bind(self, *parameters: str) -> dict[str, Any]:
+        """Return the arguments by name, given the names of the function's parameters."""
+        return {**dict(zip(parameters, self.positional, strict=False)), **self.keywords}
+
+    def list_nested_sls(self) -> list[str]:
+        """Return the names of the SLS that this call orchestrates, if any."""
+        if self.function not in _ORCHESTRATE_FUNCTIONS:
+            return []
+        mods = _as_list(self.bind("mods").get("mods"))
+        return [name.strip() for entry in mods for name in str(entry).split(",")]
+
+
+def list_calls(state_id: str, state: object) -> list[Call]:
+    """Return everything that the state declaration with this ID calls."""
+    calls: list[Call] = []
+    for function, declared in _list_declarations(state):
+        arguments = {key: declared[key] for key in declared.keys() - _SCHEDULING_ARGUMENTS}
+        # A state may pass on the whole pillar, which has secrets and mentions everything.
+        arguments.pop("pillar", None)
+        name = arguments.pop("name", state_id)
+        for each_name in _as_list(arguments.pop("names", name)):
+            calls += _unwrap(function, str(each_name), arguments)
+    return calls
+
+
+def shares_arguments(states: States, state_id: str) -> bool:
+    """Return whether another state inherits this state's arguments through ``use``."""
+    names = {state_id}
+    for _, arguments in _list_declarations(states.get(state_id)):
+        if "use_in" in arguments:
+            return True
+        names.add(str(arguments.get("name", state_id)))
+    for state in states.values():
+        for _, arguments in _list_declarations(state):
+            for target in _as_list(arguments.get("use")):
+                patterns = target.values() if isinstance(target, Mapping) else [target]
+                if any(fnmatchcase(name, str(pattern)) for name in names for pattern in patterns):
+                    return True
+    return False
+
+
+def _list_declarations(state: object) -> Iterator[tuple[str, dict[str, Any]]]:
+    """Yield each state function under one ID, with its arguments."""
+    for module, items in _as_dict(state).items():
+        if not module.startswith("__"):
+            functions, arguments = _split_arguments(items)
+            yield from ((f"{module}.{function}", arguments) for function in functions)
+
+
+def _unwrap(function: str, name: str, arguments: Mapping[str, Any]) -> list[Call]:
+    """Return the calls that a state function forwards, or else the call of that function itself."""
+    keywords = dict(arguments)
+    if function in _LOCAL_WRAPPERS:
+        called = sorted(key for key in keywords if "." in key)
+        if called:
+            return [Call(key, *_split_arguments(keywords[key])) for key in called]
+        # In the legacy syntax, the prefix escapes names that the state system reserves.
+        nested_keywords = _as_dict(keywords.pop("kwargs", None))
+        keywords = {key.removeprefix("m_"): value for key, value in keywords.items()}
+        return [Call(name, (), keywords | nested_keywords)]
+    if function in (*_REMOTE_WRAPPERS, _RUNNER_WRAPPER):
+        positional = tuple(_as_list(keywords.pop("arg", None)))
+        forwarded = _as_dict(keywords.pop("kwarg", None))
+        if function == _RUNNER_WRAPPER:
+            forwarded.update(keywords)
+        return [Call(name, positional, forwarded)]
+    return [Call(function, (), {"name": name, **keywords})]
+
+
+def _split_arguments(items: object) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    """Split Salt's list of values and one-key mappings into the values and one mapping."""
+    values = []
+    keywords: dict[str, Any] = {}
+    for item in _as_list(items):
+        if isinstance(item, Mapping):
+            keywords.update(_as_dict(item))
+        else:
+            values.append(item)
+    return tuple(values), keywords
+
+
+def _as_list(value: object) -> list[Any]:
+    if value is None:
+        return []
+    return value if isinstance(value, list) else [value]
+
+
+def _as_dict(value: object) -> dict[str, Any]:
+    return {str(key): item for key, item in value.items()} if isinstance(value, Mapping) else {}
