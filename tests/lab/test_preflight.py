@@ -192,7 +192,7 @@ FAULTS = [
     Fault("firewall", "may drop the traffic of Pods", faults.firewall("worker-1", "forward", "policy drop; meta mark 1 accept"), "unknown"),
     Fault("firewall", "the chain inet fault fault drops TCP 10250", faults.firewall("worker-1", "input", CLOSED)),
     Fault("firewall", "the chain inet fault fault drops the traffic of Pods", faults.firewall("worker-1", "forward", "policy drop")),
-    Fault("dns", BOOTSTRAP, faults.changed_file("worker-1", "/etc/resolv.conf", lambda _: f"nameserver {BOOTSTRAP}\n")),
+    Fault("dns", BOOTSTRAP, faults.changed_file("worker-1", "/etc/resolv.conf", lambda _: f"nameserver {BOOTSTRAP}\n"), "warning"),
     Fault("dns", BOOTSTRAP,
           faults.all_of(faults.service("worker-1", faults.NAME_SERVER),
                         faults.changed_file("worker-1", "/etc/resolv.conf", lambda _: f"nameserver 127.0.0.1\nnameserver {BOOTSTRAP}\n")), "warning"),

@@ -265,7 +265,9 @@ def _require_all_paths(paths: Mapping[str, PathFacts | None]) -> None:
 def check_dns(host: CheckContext) -> CheckFailure | None:
     """Check that the host can resolve the names that it needs, and that a name server responds.
 
-    A node with the infra role needs at least one name server, because CoreDNS runs there and
+    A name server that does not respond is only a warning, because a cluster can run without one.
+
+    A node with the infra role should have at least one name server, because CoreDNS runs there and
     forwards queries for external names to the node's name servers.
     """
     lookups = require_fact(host.facts.get("resolve"), "resolve")
@@ -295,7 +297,7 @@ def check_dns(host: CheckContext) -> CheckFailure | None:
             f"no answer from {', '.join(unresponsive)}",
             "a response" if all_failed else "a response from every name server",
             remedy,
-            Severity.ERROR if all_failed else Severity.WARNING,
+            Severity.WARNING,
             code="dns-server-unreachable",
         )
     if not servers and roles.INFRA in host.node.roles:

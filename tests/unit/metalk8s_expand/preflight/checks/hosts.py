@@ -389,7 +389,7 @@ FAULTS: list[tuple[str, str, str, CheckContext]] = [
      host({"resolve": {"store.example.com": "the name does not resolve"}, "connections|store.example.com:80": None},
           cluster=NAMED)),
     ("dns", E, "no answer in time", host({"resolve": {"store.example.com": None}}, cluster=NAMED)),
-    ("dns", E, "no answer from 10.200.0.53", host({"name_servers": {"10.200.0.53": False}})),
+    ("dns", W, "no answer from 10.200.0.53", host({"name_servers": {"10.200.0.53": False}})),
     ("dns", W, "no answer from 192.0.2.1", host({"name_servers": {"10.200.0.53": True, "192.0.2.1": False}})),
     ("api", E, "API server of bootstrap 10.200.0.10:6443: no answer", host({"connections|10.200.0.10:6443": "no answer"})),
     ("api", W, "B 10.200.0.12:6443", host({"connections|10.200.0.12:6443": "no answer"}, cluster=TWO_APIS)),
