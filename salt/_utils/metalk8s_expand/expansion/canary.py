@@ -16,6 +16,7 @@ from metalk8s_expand.errors import DeadlineError, DeployError, ExpandError, Stop
 from metalk8s_expand.expansion.failure_streak import FailureStreak
 from metalk8s_expand.expansion.node_verification import POD_NETWORK_TIMEOUT_S
 from metalk8s_expand.expansion.operation import Expansion
+from metalk8s_expand.expansion.peer_limit import PeerLimit
 from metalk8s_expand.expansion.plan import Plan
 from metalk8s_expand.expansion.scheduler import ControlPlaneProgress, schedule
 from metalk8s_expand.nodes import health
@@ -39,9 +40,10 @@ def deploy_nodes(expansion: Expansion, plan: Plan) -> None:
         schedule(expansion, plan)
         return
     control_plane = ControlPlaneProgress()
+    peers = PeerLimit(expansion, plan)
     # Nodes that have already joined go first. They do not add to the number of nodes that could
     # outnumber the existing ones, and the Pod network may depend on their repair.
-    schedule(expansion, plan.without(plan.new_nodes), control_plane)
+    schedule(expansion, plan.without(plan.new_nodes), control_plane, peers=peers)
 
     remaining = list(plan.new_nodes)
     streak = FailureStreak()
@@ -52,16 +54,19 @@ def deploy_nodes(expansion: Expansion, plan: Plan) -> None:
         if error is not None:
             _fail_first_and_skip_rest(expansion, remaining, error)
             return
+        peers.confirm_ready_nodes()
         if has_canary_joined or expansion.run.stop_requested():
             break
         # If a canary fails before it joins, the network is still untested, so try the next node.
         name = remaining.pop(0)
         log.debug("deploying %s as the canary for %d more nodes", name, len(remaining))
-        schedule(expansion, plan.only([name]), control_plane, streak)
+        schedule(expansion, plan.only([name]), control_plane, streak, peers)
         has_canary_joined = name in expansion.finished
     # After a successful canary, count identical failures afresh: the other hosts may still share a
     # fault.
-    schedule(expansion, plan.only(remaining), control_plane, None if has_canary_joined else streak)
+    schedule(
+        expansion, plan.only(remaining), control_plane, None if has_canary_joined else streak, peers
+    )
 
 
 def _confirm_pod_network(expansion: Expansion) -> ExpandError | None:

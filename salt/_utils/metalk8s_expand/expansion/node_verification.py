@@ -68,7 +68,7 @@ def verify_node(expansion: Expansion, node: NodeSpec) -> Task:
     if checks_pod_network and not _has_pod_network_report(expansion, node):
         message = (
             "cannot verify that it reaches the Pods of the other nodes, because"
-            f" node-problem-detector has not reported {pod_network.CONDITION} for it"
+            f" node-problem-detector has not reported {pod_network.ANY_CONDITION} for it"
         )
         expansion.notes.append(label_with_node("pod-network-unverified", node.name, message))
 

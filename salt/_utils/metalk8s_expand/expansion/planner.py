@@ -34,6 +34,7 @@ from metalk8s_expand.expansion.repair_rules import KUBELET_KUBECONFIG, LastDeplo
 from metalk8s_expand.expansion.step_reasons import NodeDiagnosis
 from metalk8s_expand.nodes import address_conflicts, health, termination
 from metalk8s_expand.nodes.node_addresses import list_internal_ips
+from metalk8s_expand.nodes.pod_network import ANY_CONDITION
 from metalk8s_expand.nodes.spec import NodeSpec
 from metalk8s_expand.preflight import cluster_checks
 from metalk8s_expand.preflight.hosts import find_missing_files
@@ -179,10 +180,17 @@ def _add_pod_network(cluster: ClusterContext, settings: Settings, plan: Plan) ->
         )
         for version in versions
     )
+    starting = plan.only(plan.new_nodes).concurrency
+    if network and starting > 1 and not network.tolerates_unfinished(starting):
+        warning = (
+            "fewer nodes are deployed at once until the cluster has grown, because this release of"
+            " MetalK8s counts unfinished nodes as unreachable"
+        )
+        return replace(plan, warnings=(*plan.warnings, warning))
     if network is None and has_monitor:
         warning = (
             "cannot verify that the new nodes reach the existing Pods: no Node reports"
-            " PodNetworkUnavailable; check node-problem-detector in metalk8s-monitoring"
+            f" {ANY_CONDITION}; check node-problem-detector in metalk8s-monitoring"
         )
         return replace(plan, warnings=(*plan.warnings, warning))
     return plan

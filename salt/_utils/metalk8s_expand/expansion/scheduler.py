@@ -17,6 +17,7 @@ from typing import TypeVar
 from metalk8s_expand.errors import INTERNAL_HINT, ExpandError, StoppedError
 from metalk8s_expand.expansion.failure_streak import FailureStreak
 from metalk8s_expand.expansion.operation import Expansion
+from metalk8s_expand.expansion.peer_limit import PeerLimit
 from metalk8s_expand.expansion.plan import NodePlan, Plan
 from metalk8s_expand.expansion.rollback import clean_up_failed, roll_back
 from metalk8s_expand.expansion.step_table import HEALTH_STEP
@@ -53,6 +54,7 @@ def schedule(
     plan: Plan,
     progress: ControlPlaneProgress | None = None,
     streak: FailureStreak | None = None,
+    peers: PeerLimit | None = None,
 ) -> None:
     """Run the steps of all nodes in the plan, and record their results in ``expansion``.
 
@@ -62,21 +64,25 @@ def schedule(
     no worker starts until the first control-plane node has joined, because only then are two etcd
     voters running.
 
-    To run one plan in several calls, pass the same ``progress`` and ``streak`` to each. ``streak``
-    counts identical deployment failures, and stops further workers if there are too many.
+    To run one plan in several calls, pass the same ``progress``, ``streak`` and ``peers`` to each.
+    ``streak`` counts identical failures, and stops further workers if there are too many.
     """
     expansion.plans.update({node_plan.name: node_plan for node_plan in plan.nodes})
     progress = progress or ControlPlaneProgress()
     streak = streak or FailureStreak()
+    peers = peers or PeerLimit(expansion, plan)
     # Both lists are in reverse order, because tasks are popped from the end.
-    held_workers = [run_worker(expansion, worker, streak) for worker in reversed(plan.workers)]
+    held_workers = [
+        peers.run(worker.name, run_worker(expansion, worker, streak))
+        for worker in reversed(plan.workers)
+    ]
     queued: list[Task] = []
     for node_plan in reversed(plan.control_plane):
         if node_plan.has_step(StepName.PREPARE):
             queued.append(prepare_control_plane_node(expansion, node_plan, progress))
         else:
             progress.ready.add(node_plan.name)
-    serial = [run_control_plane(expansion, plan, progress)] if plan.control_plane else []
+    serial = [run_control_plane(expansion, plan, progress, peers)] if plan.control_plane else []
     parallel: list[Task] = []
     workers_wait = plan.workers_wait
 
@@ -146,7 +152,9 @@ def run_task(run: RunContext, task: Generator[object, None, T]) -> T:
         run.clock.sleep(TICK_S)
 
 
-def run_control_plane(expansion: Expansion, plan: Plan, progress: ControlPlaneProgress) -> Task:
+def run_control_plane(
+    expansion: Expansion, plan: Plan, progress: ControlPlaneProgress, peers: PeerLimit
+) -> Task:
     """Deploy the control-plane nodes one at a time.
 
     Once a node has failed to join, the cluster may be unhealthy, so the remaining nodes are
@@ -168,13 +176,7 @@ def run_control_plane(expansion: Expansion, plan: Plan, progress: ControlPlanePr
             if name in expansion.prepared:
                 expansion.run.journal.node_stopped(name)
             continue
-        if skip_if_stopped(expansion, name):
-            # Do not roll back the Node. If this run created it, the next run finds it in the
-            # journal (the ConfigMap that records a run's progress).
-            if name in expansion.prepared:
-                expansion.run.journal.node_stopped(name)
-            continue
-        yield from _join_control_plane(expansion, node_plan, progress)
+        yield from peers.run(name, _join_control_plane(expansion, node_plan, progress))
 
 
 def _join_control_plane(
@@ -184,6 +186,13 @@ def _join_control_plane(
 
     Whether the node has joined or failed is recorded in ``progress``.
     """
+    name = node_plan.name
+    if skip_if_stopped(expansion, name):
+        # Do not roll back the Node. If this run created it, the next run finds it in the
+        # journal (the ConfigMap that records a run's progress).
+        if name in expansion.prepared:
+            expansion.run.journal.node_stopped(name)
+        return
     steps = node_plan.runnable_steps
     if node_plan.has_step(StepName.PREPARE):
         # The early steps have already run with the preparation.

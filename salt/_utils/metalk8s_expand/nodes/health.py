@@ -9,7 +9,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
-from metalk8s_expand.clients.kubernetes.metadata import SYSTEM_NAMESPACE, get_labels, get_name
+from metalk8s_expand.clients.kubernetes.metadata import (
+    SYSTEM_NAMESPACE,
+    get_annotations,
+    get_labels,
+    get_name,
+)
 from metalk8s_expand.clients.kubernetes.types import Condition, NodeObject, PodObject
 from metalk8s_expand.hints import format_command
 from metalk8s_expand.nodes import manifest, pod_network
@@ -96,7 +101,14 @@ def find_scheduling_problems(node_obj: NodeObject) -> list[str]:
 
 def observe_pod_network(nodes: Iterable[NodeObject]) -> pod_network.PodNetworkStatus | None:
     """Return the state of the Pod network among the Ready Nodes, or None if it is not monitored."""
-    return pod_network.observe(node for node in nodes if not find_ready_problems(node))
+    ready = []
+    not_ready = []
+    for node in nodes:
+        if not find_ready_problems(node):
+            ready.append(node)
+        elif is_deployed(node) or manifest.IN_PROGRESS_ANNOTATION in get_annotations(node):
+            not_ready.append(get_name(node))
+    return pod_network.observe(ready, not_ready)
 
 
 def find_cordon_problems(node_obj: NodeObject, declared: bool = True) -> list[str]:

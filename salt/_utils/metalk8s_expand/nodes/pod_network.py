@@ -17,6 +17,10 @@ from metalk8s_expand.problems import Problem, describe_node, to_problem
 from metalk8s_expand.sanitize import sanitize
 
 CONDITION = "PodNetworkUnavailable"
+# Its name before MetalK8s 133.0.15. That detector takes its peers from the Salt mine, which has a
+# node long before its Pod network runs.
+LEGACY_CONDITION = "WorkloadPlaneNetworkUnavailable"
+ANY_CONDITION = f"{CONDITION} or {LEGACY_CONDITION}"
 TAINT = "node.scality.com/workload-plane-unreachable"
 
 
@@ -28,6 +32,10 @@ class PodNetworkStatus:
     connected: frozenset[str]
     # For each remaining Ready node, by name: what is wrong, or that it has not reported yet.
     problems: Mapping[str, str]
+    # Whether the detector counts nodes that are still being deployed as unreachable peers.
+    counts_unfinished: bool = False
+    # The nodes that are not Ready, although their deployment has at least begun.
+    not_ready: frozenset[str] = frozenset()
 
     def includes(self, name: str) -> bool:
         """Return whether this node was Ready when the status was read, and so is covered by it."""
@@ -41,14 +49,22 @@ class PodNetworkStatus:
         """
         return new_nodes + len(self.problems) > len(self.connected)
 
+    def tolerates_unfinished(self, count: int) -> bool:
+        """Return whether this many more nodes can be unfinished without causing any taint."""
+        unreachable = count + len(self.problems) + len(self.not_ready)
+        return not self.counts_unfinished or unreachable < len(self.connected)
 
-def observe(ready_nodes: Iterable[NodeObject]) -> PodNetworkStatus | None:
+
+def observe(
+    ready_nodes: Iterable[NodeObject], not_ready: Iterable[str] = ()
+) -> PodNetworkStatus | None:
     """Return which of these Nodes report a working Pod network in their conditions.
 
-    Return None if no Node has the PodNetworkUnavailable condition, so nothing monitors the network.
+    Return None if no Node has the detector's condition, so nothing monitors the network.
     """
     nodes = list(ready_nodes)
-    if not any(map(has_network_condition, nodes)):
+    conditions = [condition for condition in map(_find_condition, nodes) if condition]
+    if not conditions:
         return None
     connected = set()
     problems: dict[str, str] = {}
@@ -61,11 +77,12 @@ def observe(ready_nodes: Iterable[NodeObject]) -> PodNetworkStatus | None:
             problems[name] = to_problem(first).extend("".join(f"; {other}" for other in others))
         else:
             connected.add(name)
-    return PodNetworkStatus(frozenset(connected), problems)
+    counts_unfinished = any(condition["type"] == LEGACY_CONDITION for condition in conditions)
+    return PodNetworkStatus(frozenset(connected), problems, counts_unfinished, frozenset(not_ready))
 
 
 def has_network_condition(node: NodeObject) -> bool:
-    """Return whether the Node has a PodNetworkUnavailable condition, whatever its status.
+    """Return whether the Node has the detector's condition, whatever its status.
 
     node-problem-detector adds the condition after its first network check.
     """
@@ -74,7 +91,7 @@ def has_network_condition(node: NodeObject) -> bool:
 
 def describe_missing_report(name: str) -> Problem:
     """Return a message that node-problem-detector has not reported on this Node's Pod network."""
-    return describe_node("pod-network-unreported", name, f"has not reported {CONDITION} yet")
+    return describe_node("pod-network-unreported", name, f"has not reported {ANY_CONDITION} yet")
 
 
 def find_problems(node: NodeObject) -> list[str]:
@@ -85,7 +102,7 @@ def find_problems(node: NodeObject) -> list[str]:
     if condition is not None and condition.get("status") != "False":
         # An isolated node often reports Unknown, because it needs DNS to find the other nodes.
         message = (
-            f"has {CONDITION}={sanitize(condition.get('status'))}:"
+            f"has {condition['type']}={sanitize(condition.get('status'))}:"
             f" {sanitize(condition.get('message') or 'no reason given')}; check its workload-plane"
             " network and firewall"
         )
@@ -99,8 +116,11 @@ def find_problems(node: NodeObject) -> list[str]:
 
 
 def _find_condition(node: NodeObject) -> Condition | None:
+    """Return the condition that the detector has updated last.
+
+    After an upgrade or a downgrade, a stale condition of the other name can remain on the Node.
+    """
     status = node.get("status") or {}
-    for condition in status.get("conditions") or ():
-        if condition.get("type") == CONDITION:
-            return condition
-    return None
+    by_type = {condition.get("type"): condition for condition in status.get("conditions") or ()}
+    found = [by_type[name] for name in (CONDITION, LEGACY_CONDITION) if name in by_type]
+    return max(found, key=lambda each: str(each.get("lastHeartbeatTime") or ""), default=None)

@@ -115,6 +115,94 @@ class TestCanary:
         assert list_deployed(monitored) == ["cp-1", "w-1"]
 
 
+class TestLegacyDetector:
+    """MetalK8s 133.0.13 and 133.0.14 have another condition, and count unfinished nodes as peers."""
+
+    CONDITION = "WorkloadPlaneNetworkUnavailable"
+
+    @pytest.fixture
+    def legacy(self, metalk8s):
+        def report(name, status):
+            conditions = metalk8s.node(name)["status"]["conditions"]
+            conditions[1:] = [{"type": self.CONDITION, "status": status}] if status else []
+
+        metalk8s.report_pod_network = report
+        metalk8s.monitor_pod_network()
+        return metalk8s
+
+    def test_isolated_canary_stops_the_batch(self, legacy):
+        legacy.declare("w-1", "w-2", "w-3", pod_network="True")
+
+        assert legacy.plan()["canary"] == "w-1"
+        assert legacy.expand()["retcode"] == 8
+
+        assert list_deployed(legacy) == ["w-1"]
+        assert self.CONDITION in legacy.call("health", "w-1")["error"]["text"]
+
+    @pytest.mark.parametrize("canary", [True, False])
+    def test_unfinished_nodes_stay_fewer_than_the_working_ones(self, legacy, canary):
+        legacy.declare("cp-1", "cp-2", *WORKERS)
+        legacy.pillar["canary"] = canary
+
+        assert any("unfinished" in warning for warning in legacy.plan()["warnings"])
+        assert legacy.expand(max_parallel=8)["retcode"] == 0
+
+        jobs = list(legacy.jobs.values())
+        for job in jobs:
+            working = 1 + sum(other.ended <= job.started for other in jobs)
+            unfinished = sum(other.started <= job.started < other.ended for other in jobs)
+            assert unfinished == 1 or unfinished < working
+        assert not ran_alone(legacy, "w-4")
+
+    def test_nodes_that_are_down_count_as_unreachable(self, legacy):
+        legacy.add("w-1", "w-2", "w-3")
+        legacy.node("w-3")["status"]["conditions"][0]["status"] = "Unknown"
+        legacy.declare("w-4", "w-5")
+
+        legacy.expand("w-4,w-5")
+
+        assert list_deployed(legacy) == ["w-4", "w-5"]
+        assert ran_alone(legacy, "w-4")
+
+    def test_failed_nodes_in_the_majority_stop_the_batch_until_they_are_fixed(self, legacy):
+        def start_kubelets():
+            # The rollback keeps a Node on which a kubelet has reported.
+            for name in list_deployed(legacy):
+                status = legacy.node(name).setdefault("status", {})
+                status.setdefault("nodeInfo", {})["kubeletVersion"] = "v1"
+
+        legacy.on_tick = start_kubelets
+        legacy.declare("w-1", "w-2", fails_in_highstate="no image")
+        legacy.declare("w-3")
+
+        report = legacy.expand()
+
+        assert read_deployment(report, "w-3")["error"]["code"] == "pod-network-unconfirmed"
+        assert list_deployed(legacy) == ["w-1", "w-2"]
+        legacy.declare("w-1", "w-2")
+        report = legacy.expand()
+        assert report["retcode"] == 0
+
+    def test_nodes_that_were_rolled_back_do_not_count(self, legacy):
+        legacy.declare("w-1", "w-2", fails_early="no route")
+        legacy.declare("w-3")
+
+        assert read_deployment(legacy.expand(), "w-3")["ok"]
+
+    def test_condition_from_before_an_upgrade_is_ignored(self, monitored):
+        conditions = monitored.node("boot")["status"]["conditions"]
+        conditions[1]["lastHeartbeatTime"] = "2026-02-01T00:00:00Z"
+        conditions.insert(
+            1,
+            {"type": self.CONDITION, "status": "True", "lastHeartbeatTime": "2026-01-01T00:00:00Z"},
+        )
+        monitored.declare("w-1", "w-2", "w-3")
+
+        assert monitored.expand()["retcode"] == 0
+
+        assert not ran_alone(monitored, "w-2")
+
+
 class TestVerification:
     def test_isolated_node_fails(self, monitored):
         monitored.declare("w-1", pod_network="True")
