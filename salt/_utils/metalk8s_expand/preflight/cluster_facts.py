@@ -128,11 +128,11 @@ def _read_host_requirements(
 ) -> tuple[dict[str, HostRequirements], frozenset[str]]:
     """Read what MetalK8s requires of a host, for each MetalK8s version that the named nodes use.
 
-    The requirements (conflicting packages and services, required ports) come from a file in the
-    version's saltenv. Returns them by version, and the set of versions whose saltenv could not be
+    The requirements come from a file in the version's saltenv, with the overrides of the master's
+    pillar. Returns them by version, and the set of versions whose saltenv could not be
     read. A version whose saltenv lacks that file is in neither result.
     """
-    lists_by_version = {}
+    documents = {}
     unreadable = set()
     versions = {settings.nodes[name].version for name in names if name in settings.nodes}
     for version in sorted(versions):
@@ -143,8 +143,22 @@ def _read_host_requirements(
             unreadable.add(version)
             continue
         if document is not None:
-            lists_by_version[version] = parse_host_requirements(document)
-    return lists_by_version, frozenset(unreadable)
+            documents[version] = document
+    pillar = _read_pillar(cluster) if documents else {}
+    requirements = {
+        version: parse_host_requirements(document, pillar)
+        for version, document in documents.items()
+    }
+    return requirements, frozenset(unreadable)
+
+
+def _read_pillar(cluster: ClusterContext, minion_id: str | None = None) -> Mapping[str, Any]:
+    """Return the pillar of a minion, by default the master's own. It is empty if it has errors."""
+    try:
+        return read_master_pillar(cluster.opts, minion_id)
+    except SettingsError as error:
+        log.warning("the facts of the cluster are unknown: %s", error)
+        return {}
 
 
 def _describe_nodes(
@@ -212,10 +226,6 @@ def _read_cluster_pillar(
     """Return ``metalk8s:cluster`` from the bootstrap node's pillar, or an empty mapping."""
     if bootstrap_node is None:
         return {}
-    try:
-        pillar = read_master_pillar(cluster.opts, get_name(bootstrap_node))
-    except SettingsError as error:
-        log.warning("the facts of the cluster are unknown: %s", error)
-        return {}
+    pillar = _read_pillar(cluster, get_name(bootstrap_node))
     cluster_pillar = (pillar.get("metalk8s") or {}).get("cluster")
     return cluster_pillar if isinstance(cluster_pillar, Mapping) else {}

@@ -21,6 +21,7 @@ from metalk8s_expand.preflight.checks import (
     repositories,
     resources,
     software,
+    sysctls,
     system,
 )
 from metalk8s_expand.preflight.checks.connectivity import ETCD_PORTS
@@ -97,6 +98,8 @@ class FactsRequest(TypedDict, total=False):
     window: float
     modules: Sequence[str]
     sysctls: Sequence[str]
+    # Whether to also read the sysctl files in the way that MetalK8s does.
+    sysctl_ini: bool
     directories: Sequence[str]
     packages: Sequence[str]
     services: Sequence[str]
@@ -124,11 +127,11 @@ class FactsRequest(TypedDict, total=False):
     sources: HostReadOverrides
 
 
-# The part of the request that does not depend on the node. ``build_request`` adapts the packages
-# and services to the node's MetalK8s version.
+# The part of the request that does not depend on the node. ``build_request`` adapts the packages,
+# services and sysctls to the node's MetalK8s version.
 DEFAULT_REQUEST: FactsRequest = {
     "modules": system.MODULES,
-    "sysctls": system.SYSCTLS,
+    "sysctls": sysctls.list_sysctls_to_query(None),
     "directories": resources.DIRECTORIES,
     "packages": software.list_packages_to_query(None),
     "services": software.list_services_to_query(None),
@@ -162,6 +165,7 @@ def build_request(
         **DEFAULT_REQUEST,
         "packages": software.list_packages_to_query(requirements),
         "services": software.list_services_to_query(requirements),
+        "sysctls": sysctls.list_sysctls_to_query(requirements),
         "ports": software.list_ports_to_query(requirements, node.roles),
         "node": node.name,
         "seconds": thresholds.probe_timeout_s,
@@ -175,6 +179,7 @@ def build_request(
         "sources": dict(sources or {}),
     }
     if requirements is not None:
+        request["sysctl_ini"] = True
         request["repositories"] = {
             "channels": repositories.CHANNELS,
             "packages": repositories.OS_PACKAGES,

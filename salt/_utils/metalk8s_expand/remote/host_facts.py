@@ -423,19 +423,65 @@ def read_sysctl_files(host):
 
     The entries are in the order in which they are applied at boot.
     """
+    settings = []
+    for path in list_sysctl_files(host, SYSCTL_DIRECTORIES):
+        text = host.read(path) or ""
+        for raw_key, value in re.findall(r"^\s*-?([\w./-]+)\s*=([^#;\n]*)", text, re.M):
+            key = raw_key.replace("/", ".")
+            if key in host.get_requested("sysctls"):
+                settings.append([path, key, " ".join(value.split())])
+    return settings
+
+
+def list_sysctl_files(host, directories):
+    """Return the paths of the sysctl files in order. Of equal names, the first directory wins."""
     path_by_name: dict[str, str] = {}
-    for directory in reversed(SYSCTL_DIRECTORIES):
+    for directory in reversed(directories):
         for name in host.list_directory(directory):
             if name.endswith(".conf"):
                 path_by_name[name] = directory + "/" + name
-    settings = []
-    for _, path in sorted(path_by_name.items()):
-        text = host.read(path) or ""
-        for raw_key, value in re.findall(r"^\s*-?([\w./-]+)\s*=\s*(\S+)", text, re.M):
-            key = raw_key.replace("/", ".")
-            if key in host.get_requested("sysctls"):
-                settings.append([path, key, value])
-    return settings
+    return [path for _, path in sorted(path_by_name.items())]
+
+
+def read_sysctl_ini(host):
+    """Return the sysctl files by path, as MetalK8s reads them.
+
+    Unlike systemd, it ranks /run above /etc, always includes /etc/sysctl.conf, and uses Python's
+    strict INI parser.
+    """
+    if not host.request.get("sysctl_ini"):
+        return {}
+    paths = list_sysctl_files(host, ("/run/sysctl.d", *SYSCTL_DIRECTORIES))
+    if host.exists("/etc/sysctl.conf"):
+        paths.append("/etc/sysctl.conf")
+    return {path: parse_sysctl_ini(host, path) for path in paths}
+
+
+def parse_sysctl_ini(host, path):
+    """Return the requested sysctls that a file sets, or why an INI parser rejects the file."""
+    import configparser
+
+    parser = configparser.RawConfigParser()
+    try:
+        # host.read would strip the first line's indentation, which matters to this parser.
+        with open(host.redirect(path), encoding="utf-8") as stream:
+            parser.read_string("[sysctl]\n" + stream.read())
+    except configparser.DuplicateOptionError as error:
+        problem = f"sets {error.option[:100]} more than once"
+    except configparser.Error:
+        problem = "has a line that is neither a comment nor KEY = VALUE"
+    except UnicodeDecodeError:
+        problem = "is not valid UTF-8"
+    except (FileNotFoundError, IsADirectoryError):
+        problem = "is a broken link or a directory"
+    else:
+        values = {
+            key: " ".join(value.split())
+            for key, value in parser.items("sysctl")
+            if key in host.get_requested("sysctls")
+        }
+        return {"problem": "", "values": values}
+    return {"problem": problem, "values": {}}
 
 
 # Addresses and ports.
@@ -1595,6 +1641,7 @@ QUICK_FACTS = {
     "modules": read_module_states,
     "sysctls": read_sysctls,
     "sysctl_files": read_sysctl_files,
+    "sysctl_ini": read_sysctl_ini,
     "selinux": read_selinux,
     "directories": inspect_directories,
     "leftovers": find_leftovers,
@@ -1644,6 +1691,7 @@ FACTS_SCHEMA = {
     "modules": {None: str},
     "sysctls": {None: str},
     "sysctl_files": [(str, str, str)],
+    "sysctl_ini": {None: {"problem": str, "values": {None: str}}},
     "selinux": {"mode": str, "configured": str},
     "directories": {
         None: {

@@ -368,3 +368,15 @@ def test_repository_without_service_is_on_the_bootstrap_node(
     context = make_context(FakeKube(BOOT), None, **write_saltenvs(tmp_path, a=LISTS))
     facts = cluster_facts.collect_cluster_facts(context, declared)
     assert format_endpoints(facts, "artifacts") == ["package repository 192.0.2.1:8080"]
+
+
+def test_pillar_overrides_the_lists(make_context: ContextFactory, tmp_path: Path) -> None:
+    def build_lists(service: str, sysctls: dict[str, int]) -> str:
+        mandatory = {"mandatory": {"sysctl_values": sysctls}}
+        return json.dumps({"conflicting_services": [service], "kubeadm_preflight": mandatory})
+
+    roots = write_saltenvs(tmp_path, **{"2.0": build_lists("firewalld", {"a": 1, "b": 1})})
+    context = make_context(FakeKube(BOOT), build_lists("nftables", {"b": 2}), **roots)
+    requirements = cluster_facts.collect_cluster_facts(context, SETTINGS).host_requirements["2.0"]
+    assert requirements.services == ("nftables",)
+    assert requirements.sysctls == {"a": "1", "b": "2"}

@@ -3,9 +3,9 @@
 Nodes are deployed either by MetalK8s's states or, on a master without MetalK8s, by this project's
 own (the standalone deployment). Both use saltenvs named ``metalk8s-VERSION``.
 
-MetalK8s's deployment stops if a host has a conflicting package or service, or if a required port is
-in use. It takes these lists from a file in the saltenv. Our preflight checks read the same file, to
-find such problems before a deployment starts.
+MetalK8s's deployment stops if a host has a conflicting package or service, if a required port is
+in use, or if a file overrides a required sysctl. It takes these lists from a file in the saltenv.
+Our preflight checks read the same file, to find such problems before a deployment starts.
 """
 
 from __future__ import annotations
@@ -38,13 +38,13 @@ PROBLEM_DETECTOR_NODE_LIST_SLS = "metalk8s.addons.node-problem-detector.deployed
 CHANGE_INGRESS_ADDRESS = "metalk8s.orchestrate.update-control-plane-ingress-ip"
 API_SERVERS = "metalk8s.orchestrate.apiserver"
 PREFIX = "metalk8s-"
-# The file that lists conflicting packages, conflicting services and required ports, relative to the
-# root of the saltenv.
+# The file that lists the requirements for hosts, relative to the root of the saltenv.
 DEFAULTS_FILE = "metalk8s/defaults.yaml"
 # In that file, this role applies to every node.
 EVERY_NODE = "node"
 # In that file, these placeholders stand for the node's own addresses.
-NODE_ADDRESS_PLACEHOLDERS = ("control_plane_ip", "workload_plane_ip")
+CONTROL_PLANE_IP = "control_plane_ip"
+WORKLOAD_PLANE_IP = "workload_plane_ip"
 
 
 def format_saltenv(version: str) -> str:
@@ -67,7 +67,7 @@ def uses_metalk8s(has: SlsLookup, name: str) -> bool:
 class RequiredPort:
     """A TCP port that a node needs, and the processes that may already be listening on it."""
 
-    # An IP address, one of ``NODE_ADDRESS_PLACEHOLDERS``, or empty for all addresses.
+    # An IP address, a placeholder such as ``CONTROL_PLANE_IP``, or empty for all addresses.
     address: str
     port: int
     # Regular expressions for the names of the processes that may listen.
@@ -80,10 +80,10 @@ class RequiredPort:
 
 @dataclass(frozen=True)
 class HostRequirements:
-    """What a saltenv requires of a host: no conflicting packages or services, and free ports.
+    """What a saltenv requires of a host: no conflicting packages or services, free ports, sysctls.
 
-    The values come from the saltenv's ``metalk8s/defaults.yaml``. ``packages`` and ``services`` are
-    None if that file does not list them.
+    The values come from the saltenv's ``metalk8s/defaults.yaml``. ``packages``, ``services`` and
+    ``sysctls`` are None if that file does not list them.
     """
 
     # The conflicting versions of each package. An empty tuple means all versions.
@@ -94,22 +94,27 @@ class HostRequirements:
     ports: Mapping[str, tuple[RequiredPort, ...]] = field(default_factory=dict)
     # The port of the package repository on the bootstrap node, or 0 if unknown.
     repository_port: int = 0
+    # The values that the deployment sets.
+    sysctls: Mapping[str, str] | None = None
 
     def get_ports(self, roles: Sequence[str]) -> tuple[RequiredPort, ...]:
         """Return the ports that a node with these roles needs."""
-        ports: list[RequiredPort] = []
+        ports = {}
+        # As in MetalK8s, a later role replaces the rule for the same address and port.
         for role in dict.fromkeys((EVERY_NODE, *roles)):
-            ports += self.ports.get(role, ())
-        return tuple(ports)
+            for rule in self.ports.get(role, ()):
+                ports[rule.address, rule.port] = rule
+        return tuple(ports.values())
 
 
-def parse_host_requirements(document: Any) -> HostRequirements:
-    """Extract conflicting packages and services, and required ports, from MetalK8s's defaults.
+def parse_host_requirements(document: Any, pillar: Mapping[str, Any] = {}) -> HostRequirements:
+    """Extract the requirements for hosts from MetalK8s's defaults.
 
-    ``document`` is the parsed ``metalk8s/defaults.yaml`` of a saltenv. Malformed values are
-    ignored.
+    ``document`` is the parsed ``metalk8s/defaults.yaml`` of a saltenv. The same keys in ``pillar``
+    override it, as in MetalK8s's ``map.jinja``. Malformed values are ignored.
     """
-    values = _as_mapping(document)
+    values = _merge(_as_mapping(document), pillar)
+    mandatory = _as_mapping(_as_mapping(values.get("kubeadm_preflight")).get("mandatory"))
     repository = _as_mapping(values.get("repo"))
     networks = _as_mapping(values.get("networks"))
     listening = _as_mapping(networks.get("listening_process_per_role"))
@@ -120,7 +125,25 @@ def parse_host_requirements(document: Any) -> HostRequirements:
         _parse_names(values.get("conflicting_services")),
         ports,
         port if isinstance(port, int) and not isinstance(port, bool) else 0,
+        _parse_sysctls(mandatory.get("sysctl_values")),
     )
+
+
+def _merge(defaults: Mapping[Any, Any], overrides: Mapping[Any, Any]) -> dict[Any, Any]:
+    """Merge mappings recursively. Any other value, including a list, replaces the default."""
+    merged = dict(defaults)
+    for key, value in overrides.items():
+        if isinstance(value, Mapping) and isinstance(defaults.get(key), Mapping):
+            merged[key] = _merge(defaults[key], value)
+        else:
+            merged[key] = value
+    return merged
+
+
+def _parse_sysctls(values: Any) -> dict[str, str] | None:
+    if not isinstance(values, Mapping):
+        return None
+    return {str(key): " ".join(str(value).split()) for key, value in values.items()}
 
 
 def _parse_packages(value: Any) -> dict[str, tuple[str, ...]] | None:

@@ -14,5 +14,6 @@ from metalk8s_expand.preflight.checks import (  # noqa: F401
     repositories,
     resources,
     software,
+    sysctls,
     system,
 )

@@ -34,6 +34,15 @@ class CgroupFacts(TypedDict):
     controllers: list[str]
 
 
+class SysctlFileFacts(TypedDict):
+    """A sysctl configuration file, parsed as an INI file."""
+
+    # Why it cannot be parsed, or an empty string.
+    problem: str
+    # The requested sysctls that it sets.
+    values: dict[str, str]
+
+
 class SelinuxFacts(TypedDict):
     """The current SELinux mode, and the mode that is configured for the next boot."""
 
@@ -159,6 +168,8 @@ class HostFacts(TypedDict, total=False):
     sysctls: dict[str, str | None] | None
     # (file, key, value) of the sysctls that are set at boot.
     sysctl_files: list[tuple[str, str, str]] | None
+    # The sysctl files as MetalK8s reads them, by path.
+    sysctl_ini: dict[str, SysctlFileFacts] | None
     selinux: SelinuxFacts | None
     directories: dict[str, DirectoryFacts | None] | None
     # Which of the requested paths exist. They are usually signs of an earlier installation.

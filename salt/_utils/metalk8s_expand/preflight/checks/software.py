@@ -10,7 +10,12 @@ from __future__ import annotations
 import shlex
 from collections.abc import Mapping, Sequence
 
-from metalk8s_expand.clients.salt.saltenv import NODE_ADDRESS_PLACEHOLDERS, HostRequirements
+from metalk8s_expand.clients.salt.saltenv import (
+    CONTROL_PLANE_IP,
+    WORKLOAD_PLANE_IP,
+    HostRequirements,
+    RequiredPort,
+)
 from metalk8s_expand.config.check_names import CheckName
 from metalk8s_expand.nodes import roles
 from metalk8s_expand.preflight.checks.context import (
@@ -23,7 +28,10 @@ from metalk8s_expand.preflight.checks.context import (
 )
 from metalk8s_expand.preflight.checks.registry import check
 
-COMMON_PORTS = (7443, 10248, 10249, 10250, 10256)
+# Every node runs the API proxy, although MetalK8s lists its port only for masters.
+API_PROXY_PORT = 7443
+# These apply only if the saltenv lists no ports.
+COMMON_PORTS = (10248, 10249, 10250, 10256)
 PORTS_BY_ROLE: Mapping[str, Sequence[int]] = {
     roles.MASTER: (6443, 10257, 10259),
     roles.ETCD: (2379, 2380, 2381),
@@ -90,10 +98,13 @@ def list_ports_to_query(
 def check_ports(host: CheckContext) -> CheckFailure | None:
     """Check that no other process listens on the ports that the node's roles need."""
     # MetalK8s's rules permit a specific process on each port. All other ports must be free.
-    port_rules = host.host_requirements.get_ports(host.node.roles) if host.host_requirements else ()
-    required = set(COMMON_PORTS)
-    for role in host.node.roles:
-        required.update(PORTS_BY_ROLE.get(role, ()))
+    requirements = host.host_requirements or HostRequirements()
+    port_rules = requirements.get_ports(host.node.roles)
+    required = {API_PROXY_PORT}
+    if not requirements.ports:
+        required.update(COMMON_PORTS)
+        for role in host.node.roles:
+            required.update(PORTS_BY_ROLE.get(role, ()))
     required.difference_update(rule.port for rule in port_rules)
     listening_ports = require_fact(host.facts.get("ports"), "ports")
     ports = sorted(required.intersection(listening_ports))
@@ -101,9 +112,7 @@ def check_ports(host: CheckContext) -> CheckFailure | None:
     if port_rules:
         for address, port, process in require_fact(host.facts.get("listeners"), "listeners"):
             for rule in port_rules:
-                expected = (
-                    host.node.address if rule.address in NODE_ADDRESS_PLACEHOLDERS else rule.address
-                )
+                expected = _resolve_address(host, rule)
                 overlaps = not expected or address in (*WILDCARD_ADDRESSES, expected)
                 if port == rule.port and overlaps and not rule.permits(process):
                     in_use.append(f"{port} ({process or 'an unknown process'})")
@@ -117,6 +126,14 @@ def check_ports(host: CheckContext) -> CheckFailure | None:
         "stop and disable the service that listens there; to find it, run as root on the host:"
         f" ss -ltnp '{port_filter}'",
     )
+
+
+def _resolve_address(host: CheckContext, rule: RequiredPort) -> str:
+    """Return the address of this host that the rule applies to, or "" for all addresses."""
+    if rule.address == WORKLOAD_PLANE_IP:
+        addresses = host.find_plane_addresses(host.cluster.workload_plane)
+        return addresses[0] if addresses else host.node.address
+    return host.node.address if rule.address == CONTROL_PLANE_IP else rule.address
 
 
 @check(CheckName.PACKAGES)

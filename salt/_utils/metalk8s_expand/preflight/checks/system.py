@@ -6,9 +6,7 @@ deployment", the states that this project provides for a Salt master without Met
 
 from __future__ import annotations
 
-import shlex
-from collections.abc import Mapping, Sequence
-from posixpath import basename
+from collections.abc import Mapping
 
 from metalk8s_expand.config.check_names import CheckName
 from metalk8s_expand.preflight.checks.context import (
@@ -41,28 +39,6 @@ MIN_PYTHON_VERSION = (3, 9)
 # The deployment loads these kernel modules.
 MODULES = ("overlay", "br_netfilter", "nf_conntrack")
 CGROUP_CONTROLLERS = ("cpu", "cpuset", "memory", "pids")
-# The deployment sets these sysctls itself, so their current values do not matter. However, no file
-# that is applied after the deployment's file may set different values.
-STANDALONE_SYSCTLS: Mapping[str, str] = {
-    "net.ipv4.ip_forward": "1",
-    "net.bridge.bridge-nf-call-iptables": "1",
-}
-STANDALONE_SYSCTL_FILE = "90-metalk8s.conf"
-METALK8S_SYSCTLS: Mapping[str, str] = {
-    **STANDALONE_SYSCTLS,
-    "net.bridge.bridge-nf-call-ip6tables": "1",
-}
-METALK8S_SYSCTL_FILE = "60-metalk8s.conf"
-# The deployment does not set these. The kernel's defaults are sufficient, but a host with lower
-# values fails under load.
-MIN_SYSCTL_VALUES: Mapping[str, int] = {
-    "fs.inotify.max_user_instances": 128,
-    "fs.inotify.max_user_watches": 8_192,
-    "kernel.pid_max": 32_768,
-}
-SYSCTLS = (*METALK8S_SYSCTLS, *MIN_SYSCTL_VALUES)
-# The name sorts after the numbered files, one of which may be what lowers a limit.
-LIMITS_FILE = "/etc/sysctl.d/zz-kubernetes-limits.conf"
 # Comments out the entries whose third field, the type, is swap.
 DISABLE_FSTAB_SWAP = r"sed -i.bak -E 's/^\s*[^#[:space:]]\S*\s+\S+\s+swap\b/#&/' /etc/fstab"
 
@@ -273,70 +249,3 @@ def check_kernel_modules(host: CheckContext) -> CheckFailure | None:
             f"run as root on the host: modprobe --all --dry-run {' '.join(unknown)}",
         )
     return None
-
-
-@check(CheckName.SYSCTLS)
-def check_sysctls(host: CheckContext) -> CheckFailure | None:
-    """Check that no file overrides the deployment's sysctls at boot, and that no kernel limit is
-    too low.
-
-    An override is an error. A low limit alone is a warning.
-    """
-    deployed_file = METALK8S_SYSCTL_FILE if host.uses_metalk8s else STANDALONE_SYSCTL_FILE
-    deployed_values = METALK8S_SYSCTLS if host.uses_metalk8s else STANDALONE_SYSCTLS
-    overrides = []
-    keys_by_file: dict[str, list[str]] = {}
-    for path, key, value in require_fact(host.facts.get("sysctl_files"), "sysctl_files"):
-        is_applied_later = basename(path) > deployed_file
-        if is_applied_later and key in deployed_values and value != deployed_values[key]:
-            overrides.append(f"{key} = {value} in {path}")
-            keys_by_file.setdefault(path, []).append(key)
-
-    current_values = require_fact(host.facts.get("sysctls"), "sysctls")
-    too_low = []
-    raised = []
-    unknown = []
-    for key, minimum in MIN_SYSCTL_VALUES.items():
-        value = str(current_values.get(key) or "")
-        if not value.isdigit():
-            unknown.append(key)
-        elif int(value) < minimum:
-            too_low.append(f"{key} = {value}")
-            raised.append(f"{key}={minimum}")
-
-    if overrides:
-        command = " && ".join(_format_sysctl_removal(*entry) for entry in keys_by_file.items())
-        return CheckFailure(
-            "; ".join([*overrides, *too_low]),
-            ", ".join(f"{key} = {value}" for key, value in deployed_values.items()),
-            f"these lines override /etc/sysctl.d/{deployed_file} at boot; to disable them, run as"
-            f" root on the host: {command}",
-            code="sysctls-overridden",
-        )
-    if too_low:
-        settings = " ".join(raised)
-        return CheckFailure(
-            "; ".join(too_low),
-            ", ".join(f"{key} >= {minimum}" for key, minimum in MIN_SYSCTL_VALUES.items()),
-            f"run as root on the host: sysctl --write {settings} >> {LIMITS_FILE}",
-            Severity.WARNING,
-            code="sysctls-too-low",
-        )
-    if unknown:
-        raise UnknownFactError(
-            f"could not read {', '.join(unknown)}",
-            f"run on the host: sysctl {' '.join(unknown)}",
-        )
-    return None
-
-
-def _format_sysctl_removal(path: str, keys: Sequence[str]) -> str:
-    """Return the command that comments out these keys in a file of sysctl.d."""
-    names = "|".join(key.replace(".", "[./]") for key in dict.fromkeys(keys))
-    script = shlex.quote(rf"s,^\s*-?({names})\s*=,#&,")
-    if path.startswith("/etc/"):
-        # 99-sysctl.conf is usually a symlink to /etc/sysctl.conf, which sysctl also reads directly.
-        return f"sed -i --follow-symlinks -E {script} {shlex.quote(path)}"
-    # An upgrade would restore a package's file. A file of the same name in /etc replaces it.
-    replacement = f"/etc/sysctl.d/{basename(path)}"
-    return f"sed -E {script} {shlex.quote(path)} > {shlex.quote(replacement)}"

@@ -83,6 +83,7 @@ FACTS: dict[str, Any] = {
         "kernel.pid_max": "4194304",
     },
     "sysctl_files": [["/usr/lib/sysctl.d/50-pid-max.conf", "kernel.pid_max", "4194304"]],
+    "sysctl_ini": {},
     "selinux": {"mode": "disabled", "configured": ""},
     "directories": dict.fromkeys(resources.DIRECTORIES, EXT4),
     "leftovers": [],
@@ -229,6 +230,7 @@ NAMED = cluster_with(
 LISTS = saltenv.parse_host_requirements(
     {
         "conflicting_services": ["firewalld"],
+        "kubeadm_preflight": {"mandatory": {"sysctl_values": {"net.ipv4.ip_forward": 1, "fs.inotify.max_user_instances": 8192}}},
         "repo": {"conflicting_packages": {"docker": None, "docker-ce": None, "podman": ["3.4"]}, "port": 8080},
         "networks": {"listening_process_per_role": {
             "bootstrap": {"control_plane_ip:4505": {"expected": "salt-master"}},
@@ -351,8 +353,10 @@ FAULTS: list[tuple[str, str, str, CheckContext]] = [
     ("selinux", W, "until the next boot", host({"selinux": {"mode": "permissive", "configured": "enforcing"}})),
     ("sysctls", E, "ip_forward = 0 in /etc/sysctl.d/70-x.conf",
      metalk8s({"sysctl_files": [["/etc/sysctl.d/70-x.conf", "net.ipv4.ip_forward", "0"]]})),
-    ("sysctls", E, "nf-call-ip6tables = 0",
-     metalk8s({"sysctl_files": [["/etc/sysctl.d/70-x.conf", "net.bridge.bridge-nf-call-ip6tables", "0"]]})),
+    ("sysctls", E, "max_user_instances = 1024",
+     metalk8s({"sysctl_files": [["/etc/sysctl.d/70-x.conf", "fs.inotify.max_user_instances", "1024"]]})),
+    ("sysctls", E, "/etc/sysctl.conf sets vm.swappiness",
+     metalk8s({"sysctl_ini": {"/etc/sysctl.conf": {"problem": "sets vm.swappiness more than once", "values": {}}}})),
     ("ports", E, "6443 (haproxy)", metalk8s({"ports": [22, 6443], "listeners": [["0.0.0.0", 6443, "haproxy"]]})),
     ("ports", E, "9100 (an unknown process)", metalk8s({"ports": [9100], "listeners": [[ADDRESS, 9100, ""]]}, roles.NODE)),
     ("ports", E, "9099 (nginx)", metalk8s({"ports": [9099], "listeners": [["::", 9099, "nginx"]]}, roles.NODE)),
