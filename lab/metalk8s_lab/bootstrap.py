@@ -499,7 +499,6 @@ exit 1
         # The API proxies of all nodes read the address of each master from the mine.
         jobs.append(["state.apply", "metalk8s.node.grains", f"saltenv={saltenv}"])
         jobs.append(["mine.update"])
-    if lab.settings.tree == "134":
         jobs.append(["state.apply", PROBLEM_DETECTOR_SLS, f"saltenv={saltenv}"])
     for job in jobs:
         lab.exec(BOOTSTRAP, ["salt", "bootstrap", *job], timeout=COMMAND_TIMEOUT_S)

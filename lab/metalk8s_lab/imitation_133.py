@@ -1,4 +1,4 @@
-"""Turn the imitation of MetalK8s 134 into one of MetalK8s 133, whose Salt 3002 has Python 3.6.
+"""Turn the imitation of MetalK8s 134.0.5 into one of 133.0.18, whose Salt 3002 has Python 3.6.
 
 The README of ``lab/metalk8s_133`` describes the result.
 """
@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 import shutil
+from collections.abc import Mapping
 from pathlib import Path
 
 from metalk8s_lab.builders import tarball
@@ -29,39 +30,27 @@ HOST_FILES = {
     "/etc/salt/minion.d/99-metalk8s.conf": _NEW_MODULE_RUN,
 }
 _DEPLOY_NODE = "metalk8s/orchestrate/deploy_node.sls"
-_ONLY_IN_134 = ("metalk8s/addons/node-problem-detector", "metalk8s/image-cache")
 # The indented lines that follow a top-level key of a YAML file.
 _BODY = r"(?: .*\n)+"
 _FEATURES = rf"^features:\n{_BODY}"
-
-
-def _format_pillar_check(phase: str, next_state: str) -> str:
-    """Return a state that makes the minion refresh and check its pillar before ``next_state``."""
-    return (
-        f"Check pillar before {phase}:\n"
-        "  salt.function:\n"
-        "    - name: metalk8s.check_pillar_keys\n"
-        "    - tgt: {{ node }}\n"
-        "    - kwarg: {keys: [networks.service], raise_error: False}\n"
-        "    - retry: {attempts: 5, interval: 3}\n"
-        "    - require: [{salt: Wait minion available}]\n"
-        f"    - require_in: [{{salt: {next_state}}}]\n\n"
-    )
-
-
 # Regular expressions and their replacements, by file of the served tree.
-_TREE_PATCHES = {
+_DEPLOYMENT_PATCHES = {
     _DEPLOY_NODE: (
-        (r"^\{%- set in_progress, applied = .*\n", ""),
-        (rf"^Mark the deployment as begun:\n{_BODY}", ""),
-        (rf"^Update NPD workload plane peers:\n{_BODY}", ""),
-        (rf"^\{{#- This is skipped after a failure.*\nMark the deployment as ended:\n{_BODY}", ""),
-        (r"^    - timeout: 300$", "    - timeout: 200"),
-        # The inner orchestration inherits the saltenv of the outer one.
-        (r"(register_etcd\]\n)    - saltenv: .*\n", r"\1"),
-        (r"^(?=Install etcd node:)", _format_pillar_check("etcd deployment", "Install etcd node")),
-        (r"^(?=Run the highstate:)", _format_pillar_check("highstate", "Run the highstate")),
+        (r"MetalK8s 134\.0\.5", "MetalK8s 133.0.18"),
+        (r"(minion\.configured\]\n    - timeout:) 300$", r"\1 200"),
     ),
+    "metalk8s/orchestrate/register_etcd.sls": (
+        (r"module\.run:", "metalk8s.module_run:"),
+        (r"retry: .*", "attempts: 31\n    - sleep_time: 10"),
+    ),
+    "metalk8s/defaults.yaml": (
+        (r"^ +fs\.inotify\..*\n", ""),
+        (r"(:4505: .*)/opt/saltstack/", r"\1salt-master"),
+        (r"(:4506: .*)/opt/saltstack/", r"\1salt-master"),
+        (r"(:4507: .*)/opt/saltstack/", r"\1salt-api"),
+    ),
+}
+_ROLE_PATCHES = {
     "metalk8s/roles/node/init.sls": ((r"^  - metalk8s\.image-cache\n", ""),),
     "metalk8s/roles/node/files/minion.j2": ((_FEATURES, _NEW_MODULE_RUN),),
 }
@@ -94,18 +83,26 @@ def write_library(salt: Path, target: Path) -> None:
 
 def overlay(tree: Path, library: Path) -> None:
     """Modify ``tree``, the imitation of 134. ``library`` is the result of ``write_library``."""
-    for name in _ONLY_IN_134:
-        shutil.rmtree(tree / name)
+    shutil.rmtree(tree / "metalk8s/image-cache")
     shutil.copytree(SOURCES / "salt", tree, dirs_exist_ok=True)
-    for name, patches in _TREE_PATCHES.items():
-        (tree / name).write_text(_patch(name, (tree / name).read_text(), patches))
-
-    first_ssh_state = (r"^(?=Set grains ssh:)", (SOURCES / "install_python.sls").read_text() + "\n")
-    deploy_node = tree / _DEPLOY_NODE
-    deploy_node.write_text(_patch(_DEPLOY_NODE, deploy_node.read_text(), (first_ssh_state,)))
+    patch_deployment(tree)
+    patch_files(tree, _ROLE_PATCHES)
 
     entries = tarball.walk_tree(library, ".", lambda path: "__pycache__" not in path)
     tarball.write(tree / _LIBRARY_ARCHIVE, entries)
+
+
+def patch_deployment(tree: Path) -> None:
+    """Give the orchestrations and ``defaults.yaml`` in ``tree`` the content that 133 has."""
+    patch_files(tree, _DEPLOYMENT_PATCHES)
+    first_ssh_state = (r"^(?=Set grains ssh:)", (SOURCES / "install_python.sls").read_text() + "\n")
+    patch_files(tree, {_DEPLOY_NODE: (first_ssh_state,)})
+
+
+def patch_files(tree: Path, patches: Mapping[str, tuple[tuple[str, str], ...]]) -> None:
+    """Replace regular expressions in files. Raise ``LabError`` unless each matches exactly once."""
+    for name, replacements in patches.items():
+        (tree / name).write_text(_patch(name, (tree / name).read_text(), replacements))
 
 
 def patch_template(filename: str, text: str) -> str:

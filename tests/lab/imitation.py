@@ -14,7 +14,22 @@ import pytest
 
 from bundle import build_3002
 from tests.lab import archive
-from tests.lab.hosts import ENVIRONMENT, ETCDCTL, get, lab, on, runner, until
+from tests.lab.hosts import (
+    ENVIRONMENT,
+    ETCDCTL,
+    get,
+    inside,
+    is_true,
+    lab,
+    names,
+    on,
+    runner,
+    until,
+)
+
+IN_PROGRESS = "metalk8s.scality.com/version-in-progress"
+APPLIED = "metalk8s.scality.com/version-applied"
+ADDED = ["cp-1", "infra-1"]
 
 
 @dataclass(frozen=True)
@@ -26,12 +41,16 @@ class Imitation:
     salt_version: str | None = None
 
     @property
+    def version(self):
+        return f"{self.tree}.0.0"
+
+    @property
     def saltenv(self):
-        return f"metalk8s-{self.tree}.0.0"
+        return f"metalk8s-{self.version}"
 
     @property
     def is_134(self):
-        """Whether it has node-problem-detector, the image cache and version annotations."""
+        """Whether it has Salt 3006 and the image cache."""
         return self.tree == "134"
 
     @property
@@ -121,3 +140,35 @@ def run_successfully(function, *arguments):
     code, result, process = runner(function, *arguments, timeout=1800)
     assert code == 0, json.dumps(result, indent=1)[-5000:] + process.stderr[-3000:]
     return result
+
+
+def expand_and_check_adjustments(imitation):
+    """Add a control-plane node and an infra node to a new cluster, and return the report.
+
+    The evidence for each adjustment comes from Salt, etcd and Kubernetes, not from the report.
+    """
+    wait_for_pod_network_check(",".join(ADDED))
+    rollouts = count_dns_rollouts()
+
+    report = run_successfully("expand", f"nodes={','.join(ADDED)}", "probe=True")
+
+    jobs = json.loads(inside("salt-run", "--out=json", "jobs.list_jobs").stdout)
+    functions = {job["Function"] for job in jobs.values()}
+    assert "state.highstate" in functions
+    assert "ps.pkill" not in functions
+    assert count_dns_rollouts() == rollouts + 1
+
+    metrics = on("bootstrap", "curl", "--fail", "--silent", "http://127.0.0.1:2381/metrics").stdout
+    assert "etcd_server_learner_promote_successes 1" in metrics.splitlines()
+    is_learner = {member["name"]: member.get("isLearner", False) for member in members()}
+    assert is_learner == {"bootstrap": False, "cp-1": False}
+
+    nodes = get("nodes")["items"]
+    assert names(nodes) == ["bootstrap", *ADDED]
+    assert all(is_true(node, "Ready") for node in nodes)
+    assert not any(node["spec"].get("unschedulable") for node in nodes)
+    for node in nodes[1:]:
+        annotations = node["metadata"]["annotations"]
+        assert annotations[APPLIED] == imitation.version
+        assert IN_PROGRESS not in annotations
+    return report

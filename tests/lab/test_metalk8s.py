@@ -2,7 +2,7 @@
 
 The Salt tree imitates MetalK8s 134 or 133: its ``deploy_node`` cordons, drains, registers an etcd member
 through an inner orchestration, applies the highstate, uncordons, and kills every controller manager
-unless that state is excluded.
+unless that state is made a no-op.
 """
 
 from __future__ import annotations
@@ -25,21 +25,19 @@ from tests.lab.hosts import (
     until,
 )
 from tests.lab.imitation import (
+    ADDED,
     BOTH_VERSIONS,
-    count_dns_rollouts,
+    IN_PROGRESS,
+    expand_and_check_adjustments,
     imitation_lab,
     list_orchestration_pids,
     members,
     run_successfully,
     signal_orchestrations,
-    wait_for_pod_network_check,
 )
 
-ADDED = ["cp-1", "infra-1"]
-IN_PROGRESS = "metalk8s.scality.com/version-in-progress"
 PROXY_BEHIND = "metalk8s-expand.scality.com/api-proxy-behind"
 INGRESS = ("service", "ingress-nginx-control-plane-controller", "--namespace=metalk8s-ingress")
-PEERS = ("configmap", "npd-wp-peers", "--namespace=metalk8s-monitoring")
 MANIFESTS = "/etc/kubernetes/manifests"
 BACKUPS = "/var/lib/metalk8s/backups"
 # A reset leaves none of these paths. The links would start containerd at the next boot.
@@ -103,15 +101,6 @@ def read_ingress_addresses() -> list[str]:
     return list(get(*INGRESS)["spec"]["externalIPs"])
 
 
-def assert_peers(imitation, expected: list[str]) -> None:
-    """Check the node names in the peers map of node-problem-detector, which only 134 has."""
-    if not imitation.is_134:
-        assert PEERS[1] not in names(get("configmaps", "--all-namespaces"))
-        return
-    lines = get(*PEERS)["data"]["peers"].splitlines()
-    assert [line.split()[0] for line in lines if not line.startswith("#")] == expected
-
-
 def assert_host_is_reset(name: str) -> None:
     """Check that a host has the directories of its packages, and nothing else of MetalK8s."""
     script = f"""
@@ -124,22 +113,9 @@ def assert_host_is_reset(name: str) -> None:
 
 
 def test_expand_calls_the_metalk8s_deployment_and_verifies_nodes(imitation) -> None:
-    """Add a control-plane node and an infra node."""
-    if imitation.is_134:
-        wait_for_pod_network_check("cp-1,infra-1")
-    rollouts = count_dns_rollouts()
-    code, report, process = runner("expand", f"nodes={','.join(ADDED)}", "probe=True", timeout=1800)
-    assert code == 0, json.dumps(report, indent=1)[-6000:] + process.stderr[-3000:]
-    assert "etcd: promoted to a voter" in process.stderr
+    report = expand_and_check_adjustments(imitation)
+
     assert "Kill kube-controller-manager" not in json.dumps(report["nodes"])
-    assert count_dns_rollouts() == rollouts + 1
-    nodes = get("nodes")["items"]
-    assert names(nodes) == ["bootstrap", *ADDED]
-    assert all(is_true(node, "Ready") for node in nodes)
-    assert not any(node["spec"].get("unschedulable") for node in nodes)
-    etcd_members = members()
-    assert sorted(member["name"] for member in etcd_members) == ["bootstrap", "cp-1"]
-    assert not any(member.get("isLearner") for member in etcd_members)
     text = json.dumps(report)
     positions = [text.find(f'{step}"') for step in STEPS]
     assert -1 not in positions, dict(zip(STEPS, positions, strict=True))
@@ -285,7 +261,7 @@ def test_deployment_started_from_the_ui_is_reported_and_then_finished(imitation)
     """Interrupt a deployment that salt-api has started, and finish it."""
     job = deploy_through_api("infra-1", imitation.saltenv)
     until("the node is cordoned", lambda: get("node", "infra-1")["spec"].get("unschedulable"))
-    assert is_marked("infra-1") == imitation.is_134
+    assert is_marked("infra-1")
     assert list_orchestration_pids(imitation)
     signal_orchestrations(imitation, "STOP")
     try:
@@ -299,15 +275,8 @@ def test_deployment_started_from_the_ui_is_reported_and_then_finished(imitation)
     finally:
         signal_orchestrations(imitation, "KILL")
     plan = run_successfully("plan", f"nodes={','.join(ADDED)}")
-    if imitation.is_134:
-        assert [node_plan["node"] for node_plan in plan["workers"]] == ["infra-1"], plan
-        run_successfully("expand", f"nodes={','.join(ADDED)}")
-    else:
-        # Without the annotation only the cordon is left, which is no reason to drain a node.
-        assert plan["workers"] == []
-        [warning] = [entry for entry in plan["warning_details"] if entry["code"] == "node-cordoned"]
-        assert "metalk8s_expand.expand infra-1 redeploy=True" in warning["message"]
-        run_successfully("expand", "infra-1", "redeploy=True")
+    assert [node_plan["node"] for node_plan in plan["workers"]] == ["infra-1"], plan
+    run_successfully("expand", f"nodes={','.join(ADDED)}")
     assert not is_marked("infra-1")
     assert not get("node", "infra-1")["spec"].get("unschedulable")
 
@@ -320,11 +289,10 @@ def test_healthy_nodes_are_not_deployed_again() -> None:
     assert (code, report["unchanged"]) == (0, True), report
 
 
-def test_control_plane_node_is_removed(imitation) -> None:
+def test_control_plane_node_is_removed() -> None:
     """Remove a member that MetalK8s's deployment added, while another node's minion is down."""
     assert on("cp-1", "ls", BACKUPS).stdout
     assert read_ingress_addresses() == ["10.200.0.10", "10.200.0.11"]
-    assert_peers(imitation, ["bootstrap", "cp-1", "infra-1"])
     on("infra-1", "systemctl", "stop", "salt-minion")
     try:
         code, report, process = runner("remove_node", "cp-1", timeout=1800)
@@ -337,7 +305,6 @@ def test_control_plane_node_is_removed(imitation) -> None:
     assert names(get("nodes", f"--selector={PROXY_BEHIND}")["items"]) == ["infra-1"]
     assert_host_is_reset("cp-1")
     assert read_ingress_addresses() == ["10.200.0.10"]
-    assert_peers(imitation, ["bootstrap", "infra-1"])
 
 
 @pytest.mark.full
@@ -351,18 +318,14 @@ def test_next_expand_updates_stale_proxy() -> None:
 
 
 @pytest.mark.full
-def test_repeated_removal_cleans_up_after_a_node_that_is_already_gone(imitation) -> None:
-    """A removal that is killed right after it deletes the Node leaves these objects behind."""
+def test_repeated_removal_cleans_up_after_a_node_that_is_already_gone() -> None:
+    """A removal that is killed right after it deletes the Node leaves its address in the Service."""
     service = {"spec": {"externalIPs": ["10.200.0.10", "10.200.0.11"]}}
     kubectl("patch", *INGRESS, f"--patch={json.dumps(service)}")
-    if imitation.is_134:
-        config_map = {"data": {"peers": get(*PEERS)["data"]["peers"] + "cp-1 10.200.0.11\n"}}
-        kubectl("patch", *PEERS, f"--patch={json.dumps(config_map)}")
 
     run_successfully("remove_node", "cp-1")
 
     assert read_ingress_addresses() == ["10.200.0.10"]
-    assert_peers(imitation, ["bootstrap", "infra-1"])
 
 
 @pytest.mark.full
@@ -381,13 +344,12 @@ def test_preflight_reports_the_directory_that_an_earlier_reset_deleted() -> None
 
 
 @pytest.mark.full
-def test_removed_control_plane_node_is_added_again(imitation) -> None:
+def test_removed_control_plane_node_is_added_again() -> None:
     run_successfully("expand", "nodes=cp-1")
 
     assert is_true(get("node", "cp-1"), "Ready")
     assert sorted(member["name"] for member in members()) == ["bootstrap", "cp-1"]
     assert read_ingress_addresses() == ["10.200.0.10", "10.200.0.11"]
-    assert_peers(imitation, ["bootstrap", "cp-1", "infra-1"])
 
 
 @pytest.mark.full
@@ -406,11 +368,9 @@ def test_worker_is_removed_and_added_again(imitation) -> None:
     run_successfully("remove_node", "infra-1")
 
     assert_host_is_reset("infra-1")
-    assert_peers(imitation, ["bootstrap", "cp-1"])
 
     run_successfully("expand", "nodes=infra-1")
 
     assert is_true(get("node", "infra-1"), "Ready")
-    assert_peers(imitation, ["bootstrap", "cp-1", "infra-1"])
     if imitation.is_134:
         on("infra-1", "systemctl", "is-active", "containerd-image-preload.timer")

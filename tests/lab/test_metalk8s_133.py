@@ -28,12 +28,13 @@ from tests.lab.hosts import (
 )
 from tests.lab.imitation import (
     METALK8S_133,
+    expand_and_check_adjustments,
     imitation_lab,
     install_archive_for_salt_3002,
     run_successfully,
 )
 
-WORKER = "worker-1"
+INFRA = "infra-1"
 VERSION_LABEL = "metalk8s.scality.com/version"
 
 
@@ -64,43 +65,29 @@ def test_master_runs_salt_3002_without_the_extension() -> None:
 def test_install_ends_with_status_of_declared_nodes() -> None:
     status = install_archive_for_salt_3002().partition("$ salt-run metalk8s_expand.status\n")[2]
 
-    assert WORKER in status
+    assert INFRA in status
     assert_minion_is_old("bootstrap")
 
 
-def test_plan_adds_a_learner_and_spares_the_controller_managers() -> None:
-    [node_plan] = run_successfully("plan", "cp-1")["control_plane"]
-
-    assert node_plan["adjustments"] == {
-        "skipped": ["Kill kube-controller-manager on all master nodes"],
-        "deferred": [],
-        "etcd_join": "learner",
-    }
-
-
-def test_worker_is_added() -> None:
+def test_control_plane_node_and_infra_node_are_added() -> None:
     recorder.start()
 
-    report = run_successfully("add_node", WORKER, "probe=True")
+    report = expand_and_check_adjustments(METALK8S_133)
 
     assert "Install python36" in json.dumps(report)
-    node = get("node", WORKER)
-    assert is_true(node, "Ready")
-    assert not node["spec"].get("unschedulable")
-    assert node["metadata"]["labels"][VERSION_LABEL] == "133.0.0"
-    assert "metalk8s.scality.com/version-applied" not in node["metadata"]["annotations"]
-    assert on(WORKER, "python3", "--version").stdout == "Python 3.6.15\n"
-    assert_minion_is_old(WORKER)
+    assert get("node", INFRA)["metadata"]["labels"][VERSION_LABEL] == METALK8S_133.version
+    assert on(INFRA, "python3", "--version").stdout == "Python 3.6.15\n"
+    assert_minion_is_old(INFRA)
 
 
-def test_added_worker_is_healthy_and_not_deployed_again() -> None:
-    run_successfully("health", f"nodes={WORKER}")
+def test_added_node_is_healthy_and_not_deployed_again() -> None:
+    run_successfully("health", f"nodes={INFRA}")
 
-    assert run_successfully("add_node", WORKER)["unchanged"] is True
+    assert run_successfully("add_node", INFRA)["unchanged"] is True
 
 
 def test_logs_are_read_through_the_minion() -> None:
-    logs = run_successfully("logs", WORKER, "lines=5")
+    logs = run_successfully("logs", INFRA, "lines=5")
 
     assert logs["over"] == "salt"
     [kubelet] = [part for part in logs["parts"] if part["part"] == "kubelet"]
@@ -110,7 +97,7 @@ def test_logs_are_read_through_the_minion() -> None:
 @pytest.mark.full
 @pytest.mark.parametrize("released", contracts.load_calls())
 def test_result_has_the_keys_of_earlier_releases(released) -> None:
-    call = [argument.replace("infra-1", WORKER) for argument in released["call"]]
+    call = [argument.replace("worker-1", INFRA) for argument in released["call"]]
 
     contracts.assert_result_keeps_its_keys(released, call)
 
@@ -121,12 +108,12 @@ def test_events_have_the_tags_and_keys_of_earlier_releases() -> None:
     contracts.assert_events_keep_their_keys(absent_steps={"prepare"})
 
 
-def test_worker_is_removed() -> None:
-    run_successfully("remove_node", WORKER)
+def test_infra_node_is_removed() -> None:
+    run_successfully("remove_node", INFRA)
 
-    assert names(get("nodes")) == ["bootstrap"]
-    assert WORKER not in inside("salt-key", "--list=all").stdout
-    assert on(WORKER, "systemctl", "is-active", "kubelet", "salt-minion", check=False).returncode
+    assert names(get("nodes")) == ["bootstrap", "cp-1"]
+    assert INFRA not in inside("salt-key", "--list=all").stdout
+    assert on(INFRA, "systemctl", "is-active", "kubelet", "salt-minion", check=False).returncode
 
 
 def kill_master_during_deployment(name: str) -> None:
@@ -161,14 +148,16 @@ def upgrade_metalk8s_to_134() -> None:
     archive.restart_and_sync()
     # MetalK8s 134 replaces a host's Python 3.6 through its salt-ssh pre-flight script, which the
     # imitation does not have. Without this link, ``python3`` is the newer one of the system.
-    on("infra-1", "rm", "--force", "/usr/local/bin/python3")
+    on("worker-1", "rm", "--force", "/usr/local/bin/python3")
 
 
 @pytest.mark.full
 def test_upgrade_to_134_keeps_declaration_reports_and_interrupted_run(tmp_path) -> None:
+    # The lab can upgrade only the bootstrap node.
+    run_successfully("remove_node", "cp-1")
     declaration = on("bootstrap", "cat", PILLAR).stdout
     removal = run_successfully("report")
-    kill_master_during_deployment("infra-1")
+    kill_master_during_deployment("worker-1")
     interrupted = running()
 
     upgrade_metalk8s_to_134()
@@ -179,11 +168,11 @@ def test_upgrade_to_134_keeps_declaration_reports_and_interrupted_run(tmp_path) 
     assert on("bootstrap", "cat", PILLAR).stdout == declaration
     assert run_successfully("report", str(removal["id"]))["nodes"] == removal["nodes"]
     assert running()["run"] == interrupted["run"]
-    assert running()["nodes"]["infra-1"]["job"] == interrupted["nodes"]["infra-1"]["job"]
+    assert running()["nodes"]["worker-1"]["job"] == interrupted["nodes"]["worker-1"]["job"]
 
-    run_successfully("expand", "infra-1", "wait_s=120")
+    run_successfully("expand", "worker-1", "wait_s=120")
 
-    node = get("node", "infra-1")
+    node = get("node", "worker-1")
     assert is_true(node, "Ready")
     assert node["metadata"]["labels"][VERSION_LABEL] == "134.0.0"
     assert running() is None

@@ -90,12 +90,7 @@ def list_learners():
     return [member for member in members() if member.get("isLearner")]
 
 
-def test_isolated_canary_keeps_the_rest_of_the_batch_out(imitation):
-    if not imitation.is_134:
-        # Without node-problem-detector, no node is evicted, so none has to join alone.
-        assert runner("plan", "infra-1,worker-1")[1]["canary"] is None
-        run_successfully("expand", "infra-1")
-        return
+def test_isolated_canary_keeps_the_rest_of_the_batch_out():
     wait_for_pod_network_check("infra-1,worker-1")
     on("bootstrap", "nft", "-f", "-", stdin=ISOLATION)
     try:

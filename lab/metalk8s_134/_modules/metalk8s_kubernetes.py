@@ -74,13 +74,13 @@ def rollout_restart(name, namespace, **_kwargs):
     return True
 
 
-def apply_object(kind, namespace, name, content):
-    """Create a ``service`` or ``config_map`` and its Namespace, or patch the existing object."""
+def apply_service(namespace, name, spec):
+    """Create a Service and its Namespace, or patch the existing Service."""
     api = _connect("CoreV1Api")
-    body = {"metadata": {"name": name}, **content}
+    body = {"metadata": {"name": name}, "spec": spec}
     _create(api.create_namespace, {"metadata": {"name": namespace}})
-    if not _create(getattr(api, f"create_namespaced_{kind}"), namespace, body):
-        getattr(api, f"patch_namespaced_{kind}")(name, namespace, body)
+    if not _create(api.create_namespaced_service, namespace, body):
+        api.patch_namespaced_service(name, namespace, body)
     return True
 
 

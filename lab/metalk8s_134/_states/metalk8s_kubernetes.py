@@ -10,8 +10,9 @@ def labels_exist(name, labels, **_kwargs):
     return {"name": name, "result": True, "changes": missing, "comment": ""}
 
 
-def annotated(name, annotations):
-    """Ensure that a Node has these annotations. A value of None removes the annotation."""
+def object_updated(name, patch, **_kwargs):
+    """Patch the annotations of a Node. A value of None removes the annotation."""
+    annotations = patch["metadata"]["annotations"]
     current = __salt__["metalk8s_kubernetes.node"](name)["metadata"]["annotations"] or {}
     updates = {key: value for key, value in annotations.items() if current.get(key) != value}
     if updates:

@@ -31,12 +31,10 @@ def tree(tmp_path_factory):
     return tree
 
 
-def test_deployment_installs_python_first_and_has_nothing_of_134(tree):
+def test_deployment_installs_python_first(tree):
     text = (tree / "metalk8s/orchestrate/deploy_node.sls").read_text()
 
     assert text.index("Install python36:") < text.index("Set grains ssh:")
-    assert "annotat" not in text
-    assert "npd" not in text
 
 
 def test_plugins_are_python_3_6(tree):

@@ -6,8 +6,7 @@ Register host as part of etcd cluster:
     - peer_urls: ["https://{{ address }}:2380"]
 
 Check etcd cluster health:
-  metalk8s.module_run:
+  module.run:
     - metalk8s_etcd.check_etcd_health: [{minion_id: {{ node }}}]
-    - attempts: 31
-    - sleep_time: 10
+    - retry: {attempts: 31, interval: 10}
     - require: [{metalk8s_etcd: Register host as part of etcd cluster}]

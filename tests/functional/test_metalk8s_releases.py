@@ -1,0 +1,52 @@
+"""Salt renders the deployment of each MetalK8s release, and the plan has all adjustments."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from metalk8s_expand.clients.salt.saltenv import ORCHESTRATION
+from metalk8s_expand.clients.salt.sls_renderer import open_renderer
+from tests.fakes.metalk8s_cluster import VERSION, MetalK8sCluster, read_deployment
+from tests.functional.metalk8s_releases import RELEASES, write_tree
+
+KILL = "Kill kube-controller-manager on all master nodes"
+RESTART_DNS = "Restart CoreDNS pods"
+ROLES = ["master", "etcd", "infra"]
+LAST_STATES = [f"Mark node cp-1 as running {VERSION}", "Explain the stale marker on cp-1"]
+
+
+@pytest.fixture
+def cluster(release, tmp_path, patches):
+    cluster = MetalK8sCluster(tmp_path, patches)
+    write_tree(release, cluster.tree)
+    # The state that installs Python 3.6 reads this URL.
+    path = tmp_path / "pillar" / "cluster.sls"
+    pillar = json.loads(path.read_text())
+    pillar["metalk8s"]["cluster"] = {"artifacts": {"url": "http://192.0.2.1:8080"}}
+    path.write_text(json.dumps(pillar))
+    return cluster
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_plan_has_all_adjustments(cluster):
+    cluster.declare("cp-1")
+    cluster.pillar["nodes"]["cp-1"] = {"roles": ROLES, "address": "192.0.2.2"}
+
+    adjustments = read_deployment(cluster.plan(), "cp-1")["adjustments"]
+
+    assert adjustments == {"skipped": [KILL], "deferred": [RESTART_DNS], "etcd_join": "learner"}
+
+
+@pytest.mark.parametrize(("release", "expected"), [("134.0.5", LAST_STATES), ("133.0.13", [])])
+def test_only_newer_releases_require_the_disruptive_states(cluster, expected):
+    nodes = {"cp-1": {"version": VERSION, "roles": ROLES}}
+    pillar = {"orchestrate": {"node_name": "cp-1"}, "metalk8s": {"nodes": nodes}}
+
+    with open_renderer(cluster.opts, f"metalk8s-{VERSION}", pillar) as renderer:
+        states = renderer.render(ORCHESTRATION, {"manage.up": []})
+
+    for requisite in ({"salt": KILL}, {"module": RESTART_DNS}):
+        dependents = [name for name in states if json.dumps(requisite) in json.dumps(states[name])]
+        assert dependents == expected
