@@ -56,6 +56,8 @@ class SaltProcess:
 
     def call_target(self, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Call a function or class of ``salt_calls``."""
+        if name == dispatch.FORK:
+            return self._switch_to_fork()
         return self.request(None, name, args, kwargs)
 
     def request(
@@ -72,6 +74,13 @@ class SaltProcess:
         if kind == wire.ERROR:
             raise wire.rebuild_error(value, sys.modules.get("salt.exceptions"))
         return Proxy(self, value) if kind == wire.OBJECT else value
+
+    def _switch_to_fork(self) -> None:
+        """Send a new control socket instead of a request, which makes Salt's process fork."""
+        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        with theirs, self._control:
+            socket.send_fds(self._control, [b"\1"], [theirs.fileno()])
+        self._control = ours
 
     def _take_released(self) -> list[int]:
         object_ids = []

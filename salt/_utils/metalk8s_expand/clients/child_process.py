@@ -17,6 +17,7 @@ from multiprocessing.connection import Connection, Pipe
 from typing import Generic, NoReturn, TypeVar
 
 from metalk8s_expand.errors import INTERNAL_HINT, ExpandError
+from metalk8s_expand.salt_calls.dispatch import fork_salt_process
 
 log = logging.getLogger(__name__)
 
@@ -30,21 +31,22 @@ class ChildCall(Generic[Result]):
     """A function call that runs in a forked process, which starts when this object is created.
 
     The function must not use connections that the parent process has opened. Its return value is
-    sent back through a pipe, so it must be picklable.
+    sent back through a pipe, so it must be picklable. Set ``calls_salt`` if it uses
+    ``salt_calls``, so that those calls cannot block the parent's on Salt 3002.
     """
 
-    def __init__(self, function: Callable[[], Result]) -> None:
+    def __init__(self, function: Callable[[], Result], calls_salt: bool = False) -> None:
         self._receiver, sender = Pipe(duplex=False)
         parent_pid = os.getpid()
         self._pid: int | None = os.fork()
         if self._pid == 0:
-            _run_child(function, sender, parent_pid)
+            _run_child(function, sender, parent_pid, calls_salt)
         sender.close()
         log.debug("started child process %s", self._pid)
 
-    def is_done(self) -> bool:
+    def is_done(self, wait_s: float = 0) -> bool:
         """Return whether the child has finished or died, so that ``result`` will not block."""
-        return self._receiver.poll()
+        return self._receiver.poll(wait_s)
 
     def result(self) -> Result:
         """Wait for the function to return, or re-raise its ExpandError. Call this only once."""
@@ -73,7 +75,9 @@ class ChildCall(Generic[Result]):
             self._receiver.close()
 
 
-def _run_child(function: Callable[[], object], sender: Connection, parent_pid: int) -> NoReturn:
+def _run_child(
+    function: Callable[[], object], sender: Connection, parent_pid: int, calls_salt: bool
+) -> NoReturn:
     """Call ``function`` in the forked child, send its result or error to the parent, and exit."""
     try:
         # Ctrl-C reaches the whole process group, and the parent decides what it means.
@@ -81,6 +85,8 @@ def _run_child(function: Callable[[], object], sender: Connection, parent_pid: i
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
         threading.Thread(target=_exit_with_parent, args=(parent_pid,), daemon=True).start()
         try:
+            if calls_salt:
+                fork_salt_process()
             outcome = function()
         except ExpandError as error:
             outcome = error

@@ -1,0 +1,82 @@
+"""On Salt 3002, a Salt call that hangs in a child process blocks no other process."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import subprocess
+import sys
+
+from tests import old_salt
+from tests.extension import ROOT
+from tests.timing import GENEROUS_S
+
+PLUGIN = """
+import time
+from pathlib import Path
+
+import psutil
+
+from metalk8s_expand.clients.child_process import ChildCall
+from metalk8s_expand.clients.salt.sls_renderer import open_renderer
+
+
+def render(sls):
+    with open_renderer(__opts__, "base", {}) as renderer:
+        return list(renderer.render(sls, {}))
+
+
+def run():
+    hanging = ChildCall(lambda: render("hanging"), calls_salt=True)
+    while not Path("started").exists():
+        assert not hanging.is_done(wait_s=0.1), hanging.result()
+    [fork] = set(psutil.Process().parent().children()) - {psutil.Process()}
+    states = ChildCall(lambda: render("working"), calls_salt=True).result()
+    hanging.cancel()
+    while fork.status() != psutil.STATUS_ZOMBIE:
+        time.sleep(0.1)
+    return states
+"""
+SALT_PROCESS = """
+import json, os
+import salt.config
+from metalk8s_expand_shim.forward import call_plugin
+
+dunders = {"__opts__": salt.config.master_config(os.path.abspath("master")), "__context__": {}}
+print(json.dumps(call_plugin(os.getcwd(), "plugin.py", "run", (), {}, dunders)))
+"""
+
+
+def test_hanging_call_blocks_no_other_and_ends_when_it_is_canceled(tmp_path):
+    options = {
+        "id": "boot",
+        "root_dir": str(tmp_path),
+        "file_roots": {"base": [str(tmp_path / "salt")]},
+        "pillar_roots": {"base": []},
+        "enable_fqdns_grains": False,
+    }
+    for name, text in {
+        "master": json.dumps(options),
+        "python/bin/python3": f'#!/bin/sh\nexec {sys.executable} "$@"',
+        "salt/plugin.py": PLUGIN,
+        "salt/working.sls": "Works: test.nop",
+        "salt/hanging.sls": f"{{% do salt.file.touch('{tmp_path}/started'), salt.test.sleep(3600) %}}",
+    }.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text)
+    (tmp_path / "python/bin/python3").chmod(0o755)
+    shutil.copytree(ROOT / "packaging/shim", tmp_path / "shim")
+    (tmp_path / "salt/_utils").symlink_to(ROOT / "salt/_utils")
+
+    result = subprocess.run(
+        [old_salt.find_programs() / "python3.6", "-c", SALT_PROCESS],
+        cwd=tmp_path,
+        env={"PYTHONPATH": "shim:salt/_utils", "PATH": "/usr/bin:/bin"},
+        capture_output=True,
+        text=True,
+        timeout=GENEROUS_S,
+        check=False,
+    )
+
+    assert result.returncode == 0, result.stderr
+    assert json.loads(result.stdout) == ["Works"]
