@@ -35,6 +35,8 @@ from metalk8s_expand.runs.reports.cluster_state import format_tolerance
 from metalk8s_expand.runs.reports.history import render_history
 from metalk8s_expand.status.node_logs import LogPart, LogsData, Transport
 from metalk8s_expand.status.schema import (
+    Adjustment,
+    AdjustmentState,
     ApiServersSummary,
     ConfigurationData,
     DnsSummary,
@@ -45,6 +47,7 @@ from metalk8s_expand.status.schema import (
     NodeState,
     NodeStatusData,
     OverviewData,
+    SaltenvData,
     Section,
     StatusData,
 )
@@ -53,6 +56,17 @@ MAX_CERTIFICATE_ROWS = 5
 # Other states are styled as warnings.
 STATE_STYLES: dict[NodeState, Style] = {NodeState.READY: "good", NodeState.NOT_READY: "bad"}
 TRANSPORT_LABELS = {Transport.SALT: "Salt", Transport.SSH: "SSH"}
+ADJUSTMENT_LABELS = {
+    Adjustment.CONTROLLER_MANAGER: "skip the controller manager kill",
+    Adjustment.COREDNS: "restart CoreDNS only once",
+    Adjustment.ETCD_LEARNER: "add etcd members as learners",
+}
+# UNAVAILABLE comes last, because its reason follows.
+ADJUSTMENT_VERBS = {
+    AdjustmentState.APPLIES: "will",
+    AdjustmentState.NOT_NEEDED: "no need to",
+    AdjustmentState.UNAVAILABLE: "will not",
+}
 
 AnySection = TypeVar("AnySection", bound=Section)
 
@@ -89,6 +103,8 @@ def render_status(data: StatusData, current_run: MessageList | None) -> list[Blo
     if data["queue"]:
         blocks.append(build_message_block(format_requests(data["queue"]), "requests", node_names))
     blocks.append(render_history(data["history"]))
+    if data["saltenvs"]:
+        blocks.append(_render_saltenvs(data["saltenvs"]))
     blocks.append(_render_configuration(data["configuration"]))
     return blocks + render_warnings(data["configuration"]["problems"])
 
@@ -247,6 +263,31 @@ def _render_certificates(summaries: Mapping[str, ExpirySummary]) -> Block:
         heading = "Certificates could not be read:"
     header = ("node", "certificate", "expires", "days left")
     return Block(build_paragraph(Segment(heading, "title")), header, tuple(rows), entries, "nodes")
+
+
+def _render_saltenvs(saltenvs: Mapping[str, SaltenvData]) -> Block:
+    """Render one line for each saltenv, with its release and adjustments."""
+    entries = []
+    for name, saltenv in saltenvs.items():
+        release = "known release" if saltenv["known"] else Segment("unknown release", "warn")
+        adjustments = Segment(_format_adjustments(saltenv), "warn" if saltenv["reason"] else "")
+        prefix = f"- {name}: MetalK8s {saltenv['version']}, "
+        entries.append((build_paragraph(prefix, release, "; ", adjustments),))
+    heading = build_paragraph(
+        Segment("Saltenvs, and how expand adjusts their deployment:", "title")
+    )
+    return Block(heading, entries=tuple(entries), complete=True)
+
+
+def _format_adjustments(saltenv: SaltenvData) -> str:
+    states = saltenv["adjustments"]
+    clauses = []
+    for state, verb in ADJUSTMENT_VERBS.items():
+        labels = [label for name, label in ADJUSTMENT_LABELS.items() if states[name] == state]
+        if labels:
+            clauses.append(f"{verb}: {', '.join(labels)}")
+    text = "; ".join(clauses) or "adjustments unknown"
+    return f"{text}, because {saltenv['reason']}" if saltenv["reason"] else text
 
 
 def _render_configuration(configuration: ConfigurationData) -> Block:

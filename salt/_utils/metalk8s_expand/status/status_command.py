@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Mapping, Sequence
+from contextlib import closing
 from pathlib import Path
 
 from metalk8s_expand import supported
@@ -60,6 +61,7 @@ from metalk8s_expand.status.inspection import (
 from metalk8s_expand.status.overview_reader import read_overview
 from metalk8s_expand.status.render import render_status
 from metalk8s_expand.status.report_command import list_recent_runs
+from metalk8s_expand.status.saltenvs import SaltenvInspector
 from metalk8s_expand.status.schema import (
     ConfigurationData,
     DeclaredNodeStatusData,
@@ -98,17 +100,21 @@ def status(ctx: CommandContext, follow: bool = False, with_certificates: bool = 
             ctx.progress.close()
 
     settings, configuration, declaration_error = _read_configuration(ctx)
-    observed = read_nodes(ctx)
-    overview = read_overview(ctx.cluster.access(), leases, list(observed.values()), ctx.clock.now())
-    report_paths = cache.index_reports(ctx.opts)
-    # Add the problems with the queue of nodes that the reactor has asked to add.
-    configuration["problems"] += find_queue_problems(ctx.opts, kube, ctx.clock.now())
-    current_run = describe_current_run(kube, leases, ctx.clock.now())
-    certificates = {}
-    if with_certificates:
-        saltenvs = get_saltenvs(observed)
-        by_node = read_certificates(ctx, list_deployed_nodes(observed), saltenvs)
-        certificates = summarize_expiry(by_node, saltenvs)
+    with closing(SaltenvInspector(ctx, settings)) as inspector:
+        observed = read_nodes(ctx)
+        overview = read_overview(
+            ctx.cluster.access(), leases, list(observed.values()), ctx.clock.now()
+        )
+        report_paths = cache.index_reports(ctx.opts)
+        # Add the problems with the queue of nodes that the reactor has asked to add.
+        configuration["problems"] += find_queue_problems(ctx.opts, kube, ctx.clock.now())
+        current_run = describe_current_run(kube, leases, ctx.clock.now())
+        certificates = {}
+        if with_certificates:
+            saltenvs = get_saltenvs(observed)
+            by_node = read_certificates(ctx, list_deployed_nodes(observed), saltenvs)
+            certificates = summarize_expiry(by_node, saltenvs)
+        inspected_saltenvs = inspector.collect()
 
     data: StatusResult = {
         "overview": overview.as_dict(),
@@ -125,6 +131,7 @@ def status(ctx: CommandContext, follow: bool = False, with_certificates: bool = 
         "history": list_recent_runs(report_paths, MAX_HISTORY_ENTRIES),
         "now": current_run,
         "configuration": configuration,
+        "saltenvs": inspected_saltenvs,
     }
     if declaration_error:
         data["retcode"] = declaration_error.retcode
