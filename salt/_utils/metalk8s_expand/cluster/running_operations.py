@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import re
 from collections.abc import Collection, Sequence
 
 from metalk8s_expand.clients.kubernetes.metadata import get_annotations, get_name
@@ -16,6 +17,10 @@ from metalk8s_expand.nodes import manifest
 log = logging.getLogger(__name__)
 
 METALK8S_SLS_PREFIX = "metalk8s.orchestrate."
+# MetalK8s runs this daily. It only creates Jobs that copy the backups to the masters.
+BACKUP_REPLICATION_SLS = "metalk8s.orchestrate.backup.replication"
+# One command may apply several SLS, as a comma-separated string or a YAML list.
+SLS_SEPARATORS = re.compile(r"""[,\[\]'"\s]+""")
 # The names of the runner function that starts an orchestration.
 ORCHESTRATE_FUNCTIONS = ("state.orchestrate", "state.orch", "state.sls")
 # Salt puts one of these in the process title of an orchestration that another process started.
@@ -107,16 +112,17 @@ def _identify_operation(runner: RunnerProcess) -> str | None:
     """Work out from a runner process's command line which orchestration it is executing.
 
     Return the name of a MetalK8s SLS, or a general description if the orchestration comes from this
-    extension or its SLS is unknown. Return None for any other process. The result omits the
-    runner's arguments, because they may include pillar data.
+    extension or its SLS is unknown. Return None for the backup replication and for any other
+    process. The result omits the runner's arguments, because they may include pillar data.
     """
     words = [word.removeprefix("mods=") for word in runner.command]
-    sls = next((word for word in words if word.startswith(METALK8S_SLS_PREFIX)), None)
-    if sls and any(word in ORCHESTRATE_FUNCTIONS for word in words):
-        return sls
+    if any(word in ORCHESTRATE_FUNCTIONS for word in words):
+        for sls in SLS_SEPARATORS.split(" ".join(words)):
+            if sls.startswith(METALK8S_SLS_PREFIX) and sls != BACKUP_REPLICATION_SLS:
+                return sls
     if not any(word in PROCESS_TITLES for word in words):
         return None
     if any(word.startswith("metalk8s_expand.") for word in words):
         return EARLIER_RUN_DESCRIPTION
-    # Any further arguments name an SLS that has nothing to do with MetalK8s.
+    # Any further arguments name an SLS that does not conflict with a run.
     return UNKNOWN_SLS_DESCRIPTION if len(words) == 1 else None
