@@ -32,7 +32,7 @@ metalk8s_expand:
   # control-plane-worker and control-plane-worker-infra.
   profiles:
     monitoring:
-      # Any of master, etcd, infra, node and registry. master requires etcd.
+      # Any of master, etcd, infra, node and registry. In the standalone deployment, master requires etcd.
       roles: [infra]
       # Each is a role name (for that role's NoSchedule taint) or a full taint. A Pod must tolerate all of them.
       taints:

@@ -16,6 +16,7 @@ from typing import Any, TypeVar
 
 from metalk8s_expand.boundary import is_called_by_operator, prints_for_terminal
 from metalk8s_expand.clients.clock import Clock, TickingClock
+from metalk8s_expand.clients.salt import saltenv
 from metalk8s_expand.clients.salt.event_bus import EventBus
 from metalk8s_expand.clients.salt.minions import Minions
 from metalk8s_expand.cluster.context import ClusterContext
@@ -23,6 +24,7 @@ from metalk8s_expand.commands.request import ExpandRequest
 from metalk8s_expand.config.address_families import ensure_families_supported
 from metalk8s_expand.config.settings import Settings
 from metalk8s_expand.config.sources import read_complete_declaration, read_raw_declaration
+from metalk8s_expand.config.standalone_roles import ensure_roles_supported
 from metalk8s_expand.console import terminal
 from metalk8s_expand.console.salt_output import build_printable_result, render_with_colors
 from metalk8s_expand.console.terminal import OperatorTerminal
@@ -98,7 +100,7 @@ class CommandContext:
         """
         # The lambda delays connecting, so that mistakes in the declaration are reported first.
         declared = read_complete_declaration(self.opts, lambda: self.cluster.version())  # noqa: PLW0108
-        ensure_families_supported(self._is_deployed_by_metalk8s, declared)
+        self._ensure_deployable(declared)
         return declared
 
     def resolve(self, request: ExpandRequest) -> tuple[Settings, tuple[str, ...] | None]:
@@ -107,8 +109,16 @@ class CommandContext:
         Return the resulting settings and the names of the selected nodes (None for all).
         """
         settings, names = request.resolve(self.settings())
-        ensure_families_supported(self._is_deployed_by_metalk8s, settings)
+        self._ensure_deployable(settings)
         return settings, names
+
+    def _ensure_deployable(self, settings: Settings) -> None:
+        ensure_families_supported(self._is_deployed_by_metalk8s, settings)
+        ensure_roles_supported(self._is_standalone, settings)
+
+    def _is_standalone(self, version: str) -> bool:
+        # A missing saltenv is neither MetalK8s's nor standalone. The plan reports it.
+        return self.cluster.files.has_sls(saltenv.RENEWAL, saltenv.format_saltenv(version))
 
     def _is_deployed_by_metalk8s(self, version: str) -> bool:
         return self.cluster.uses_metalk8s(version)

@@ -95,10 +95,6 @@ def _parse_custom_label_key(value: object) -> str:
         raise scalars.InvalidValueError(
             "is the label of a role that MetalK8s assigns itself", "remove it"
         )
-    if key == roles.format_label_key(roles.MASTER):
-        raise scalars.InvalidValueError(
-            "is a role label", "add master and etcd to roles, or use a profile"
-        )
     if roles.is_core_role_key(key):
         raise scalars.InvalidValueError(
             "is a role label", "add the role to roles, or use a profile"
@@ -231,12 +227,6 @@ def _parse_roles(reader: Reader, required: bool) -> tuple[str, ...]:
     if required and reader["roles"] in (None, [], ()):
         core_roles = [role for role in roles.DECLARABLE if role in roles.CORE]
         reader.reject("roles", "is empty", f"write at least one of {', '.join(core_roles)}")
-    if roles.MASTER in node_roles and roles.ETCD not in node_roles:
-        reader.reject(
-            "roles",
-            "has master without etcd",
-            "an API server uses the etcd member on its own node: write both roles, or etcd alone",
-        )
     return node_roles
 
 

@@ -56,6 +56,9 @@ def build_plan(
 
     needed = [plan for plan in node_plans if plan.is_needed]
     control_plane = [plan for plan in needed if plan.node.is_control_plane]
+    # Masters without etcd go last: an API server only lists the members that exist when it is
+    # deployed, and workers may be waiting for the first new member.
+    control_plane.sort(key=lambda plan: not plan.node.is_etcd)
     workers = [plan for plan in needed if not plan.node.is_control_plane]
     return Plan(
         nodes=(*control_plane, *workers),

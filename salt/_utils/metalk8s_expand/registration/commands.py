@@ -16,7 +16,7 @@ from metalk8s_expand.clients.salt.pillar import PILLAR_KEY, read_declared_pillar
 from metalk8s_expand.commands import arguments
 from metalk8s_expand.commands.arguments import Names
 from metalk8s_expand.commands.context import CommandContext, Result
-from metalk8s_expand.commands.request import add_undeclared_node
+from metalk8s_expand.commands.request import build_single_node_request
 from metalk8s_expand.config import selection
 from metalk8s_expand.config import settings as config_settings
 from metalk8s_expand.errors import ConflictError, raise_if_error
@@ -35,7 +35,7 @@ def build_node_manifest(ctx: CommandContext, name: str, overrides: Mapping[str, 
     The node is either declared in the pillar or described by ``overrides``, the node settings given
     as command arguments.
     """
-    settings = add_undeclared_node(ctx.settings(), name, overrides)
+    settings, _ = ctx.resolve(build_single_node_request(name, overrides))
     return dict(build_manifest(settings.node(name)))
 
 
@@ -59,7 +59,7 @@ def register(
     changed, for example because the roles of a deployed node would change.
     """
     arguments.validate_flags(dry_run=dry_run)
-    settings = add_undeclared_node(ctx.settings(), name, overrides or {})
+    settings, _ = ctx.resolve(build_single_node_request(name, overrides))
     kube = ctx.cluster.kube
     observation = node_registration.observe(kube, [name])
     node = settings.node(name)

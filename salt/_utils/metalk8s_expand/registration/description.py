@@ -193,8 +193,6 @@ def _find_role_problem(node_roles: tuple[str, ...]) -> str | None:
     if not node_roles:
         known = ", ".join(roles.format_label_keys(roles.DECLARABLE))
         return f"it has no role: it has none of the labels {known}"
-    if roles.MASTER in node_roles and roles.ETCD not in node_roles:
-        return "it has the role master without etcd, and an API server uses its own member"
     return None
 
 

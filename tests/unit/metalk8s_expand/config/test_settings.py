@@ -192,7 +192,6 @@ MISTAKES: dict[str, tuple[Any, list[str]]] = {
     "bootstrap role": ({"nodes": {"w-1": {"roles": ["bootstrap"], "address": "192.0.2.1", "version": "1"}}}, [f"{N}:roles:0"]),
     "unknown role": ({"nodes": {"w-1": {"roles": ["nod"], "address": "192.0.2.1", "version": "1"}}}, [f"{N}:roles:0"]),
     "no roles": ({"nodes": {"w-1": {"roles": [], "address": "192.0.2.1", "version": "1"}}}, [f"{N}:roles"]),
-    "master without etcd": ({"nodes": {"w-1": {"roles": ["master"], "address": "192.0.2.1", "version": "1"}}}, [f"{N}:roles"]),
     "taints alone": ({"nodes": {"w-1": {"taints": ["infra"], "address": "192.0.2.1", "version": "1"}}}, [f"{N}:roles"]),
     "profile and roles": (pillar({"roles": ["node"]}), [f"{N}:profile"]),
     "port": (pillar({"ssh": {"port": 0}}), [f"{N}:ssh:port"]),

@@ -283,7 +283,6 @@ def changed(**parts: Any) -> dict[str, Any]:
     [
         (node("boot", ("bootstrap", "master", "etcd")), "it is the bootstrap node"),
         (node(node_roles=()), "it has no role"),
-        (node(node_roles=("master",)), "without etcd"),
         (changed(labels__version=None), "kubectl label node w-1 metalk8s.scality.com/version="),
         (changed(annotations__host=None), "kubectl annotate node w-1"),
         (node(port="zero"), "is not a port"),
