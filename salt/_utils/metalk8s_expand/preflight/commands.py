@@ -1,24 +1,30 @@
 """The read-only commands ``check_ssh``, ``preflight`` and ``host_keys``.
 
-They examine the hosts of the nodes that are declared in the pillar.
+They examine the hosts of declared nodes. ``check_ssh`` and ``host_keys`` also accept the name of an
+undeclared Node, because a removal logs in to its host too.
 """
 
 from __future__ import annotations
 
 import json
+import logging
 import math
 from collections.abc import Mapping
+from dataclasses import asdict, replace
 from typing import Any, Literal
 
 from metalk8s_expand.clients.ssh import key_scan
 from metalk8s_expand.clients.ssh.process import run_on_all
 from metalk8s_expand.clients.ssh.target import Target
-from metalk8s_expand.cluster import roster, unverified_hosts
+from metalk8s_expand.cluster import roster, undeclared_nodes, unverified_hosts
 from metalk8s_expand.commands.arguments import Names
 from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.commands.request import ExpandRequest
+from metalk8s_expand.config.selection import is_glob
+from metalk8s_expand.config.settings import Settings
 from metalk8s_expand.errors import ExpandError, UnreachableError
 from metalk8s_expand.hints import format_command
+from metalk8s_expand.nodes import roles
 from metalk8s_expand.nodes.spec import NodeSpec
 from metalk8s_expand.preflight import ssh
 from metalk8s_expand.preflight.hosts import run_host_preflight
@@ -27,13 +33,15 @@ from metalk8s_expand.preflight.results import CheckSshData, HostKeysData, Scanne
 from metalk8s_expand.problems import serialize_details, serialize_texts
 from metalk8s_expand.sanitize import sanitize
 
+log = logging.getLogger(__name__)
+
 # How many lines of output from ssh and its proxy an error includes.
 MAX_OUTPUT_LINES = 5
 
 
 def check_ssh(ctx: CommandContext, nodes: Names = None, profiles: Names = None) -> Result:
     """Check that salt-ssh will work on each host, and report the cause where it will not."""
-    settings, names = ExpandRequest.parse(nodes, profiles).resolve(ctx.declaration())
+    settings, names = _select_hosts(ctx, ExpandRequest.parse(nodes, profiles), ctx.declaration())
     targets = roster.build_ssh_targets(
         settings.select_nodes(names), roster.build_settings(ctx.opts, settings)
     )
@@ -70,10 +78,11 @@ def preflight(ctx: CommandContext, nodes: Names = None, profiles: Names = None) 
 def host_keys(ctx: CommandContext, nodes: Names = None, profiles: Names = None) -> Result:
     """Fetch each host's SSH host keys and compare them with the key in the pillar, if any."""
     declaration, pillar_entries = ctx.read_raw_declaration()
-    settings, names = ExpandRequest.parse(nodes, profiles).resolve(declaration)
+    settings, names = _select_hosts(ctx, ExpandRequest.parse(nodes, profiles), declaration)
 
     def scan(node: NodeSpec) -> ScannedHostData:
-        return _scan_host(node, pillar_entries.get(node.name) or {}, settings.ssh_timeout)
+        entry = pillar_entries.get(node.name) or _build_pillar_entry(node)
+        return _scan_host(node, entry, settings.ssh_timeout)
 
     hosts = {}
     unreachable = {}
@@ -91,6 +100,33 @@ def host_keys(ctx: CommandContext, nodes: Names = None, profiles: Names = None) 
         "retcode": UnreachableError.retcode if unreachable else 0,
     }
     return ctx.render(render_host_keys, data)
+
+
+def _select_hosts(
+    ctx: CommandContext, request: ExpandRequest, declared: Settings
+) -> tuple[Settings, tuple[str, ...] | None]:
+    """Resolve a request that may name undeclared Nodes. Only those need the Kubernetes API."""
+    names = request.selection.nodes or ()
+    undeclared = [name for name in names if name not in declared.nodes and not is_glob(name)]
+    if undeclared:
+        try:
+            found = undeclared_nodes.find_nodes(ctx.cluster, declared, undeclared)
+        except ExpandError as error:
+            # The names are reported as undeclared below. Declaring them works without the API.
+            log.warning("cannot read the undeclared Nodes: %s", error)
+        else:
+            declared = replace(declared, nodes={**declared.nodes, **found})
+    return request.resolve(declared)
+
+
+def _build_pillar_entry(node: NodeSpec) -> dict[str, Any]:
+    """Return the pillar entry that declares an existing node."""
+    return {
+        "roles": node.roles or [roles.NODE],
+        "taints": [taint.as_dict() for taint in node.taints],
+        "address": node.address,
+        "ssh": asdict(node.ssh),
+    }
 
 
 def _scan_host(node: NodeSpec, pillar_entry: Mapping[str, Any], timeout: float) -> ScannedHostData:

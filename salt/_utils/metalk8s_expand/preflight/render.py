@@ -37,7 +37,7 @@ NOT_VERIFIED = (
     "NOT VERIFIED: these keys were read over the network, so they could be forged.\n"
     "Compare each fingerprint with the one that the host's console shows for:\n"
     "  ssh-keygen -lf /etc/ssh/ssh_host_ed25519_key.pub\n"
-    "Then replace each node's entry in the pillar with its line below."
+    "Then put each line below in the pillar, replacing the node's entry if it has one."
 )
 
 

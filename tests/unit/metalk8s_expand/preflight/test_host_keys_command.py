@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+import getpass
 from pathlib import Path
 from typing import Any
 
 import mock
+import pytest
 import yaml
 
 from metalk8s_expand.clients.ssh import host_keys as ssh_host_keys
 from metalk8s_expand.clients.ssh.host_keys import HostKey, scan_keys
+from metalk8s_expand.cluster import former_hosts
 from metalk8s_expand.config import settings
+from metalk8s_expand.errors import SettingsError
+from metalk8s_expand.nodes.manifest import build_manifest
 from metalk8s_expand.preflight.commands import host_keys
 from metalk8s_expand.preflight.render import render_host_keys
 from tests.fakes.runner import PILLAR
@@ -53,6 +58,37 @@ def test_keys_are_lines_for_the_pillar(sshd: Sshd) -> None:
     assert (entry["profile"], entry["ssh"]["host"]) == ("worker", "127.0.0.1"), "a whole entry"
     declared = entry["ssh"]["host_key"]
     assert run_host_keys(port=sshd.port, host_key=declared)["hosts"]["w-1"]["declared"] == "same"
+
+
+@pytest.mark.parametrize("has_node", [True, False], ids=["existing Node", "deleted Node"])
+def test_line_for_an_undeclared_node_makes_its_host_reachable(sshd, make_runner, has_node):
+    pillar = {**PILLAR, "key_directory": str(sshd.base), "nodes": {}}
+    ssh = {"host": "127.0.0.1", "port": sshd.port, "user": getpass.getuser()}
+    entry = {"profile": "infra", "address": "192.0.2.9", "ssh": {**ssh, "key_path": str(sshd.key)}}
+    spec = settings.parse({**pillar, "nodes": {"ui-1": entry}}).node("ui-1")
+    status = {"addresses": [{"type": "InternalIP", "address": spec.address}]}
+    existing = [{**build_manifest(spec), "status": status}] if has_node else []
+    runner = make_runner(*existing, pillar=pillar)
+    if not has_node:
+        former_hosts.save_manifest(runner.opts, spec)
+    sshd.trust(None)
+    assert runner.check_ssh("ui-1")["unreachable"]["ui-1"]["cause"] == "host-key-unknown"
+
+    nodes = yaml.safe_load(runner.host_keys("ui-1")["hosts"]["ui-1"]["line"])
+
+    if not has_node:
+        # A saved manifest only has the SSH host, and a loopback address cannot be declared.
+        nodes["ui-1"]["address"] = spec.address
+    runner = make_runner(*existing, pillar={**pillar, "nodes": nodes})
+    declared = runner.declaration().node("ui-1")
+    assert (declared.roles, declared.taints) == (spec.roles, spec.taints)
+    assert list(runner.check_ssh("ui-1")["reached"]) == ["ui-1"]
+
+
+@pytest.mark.parametrize("name", ["w-9", "../w-9", "x-*"])
+def test_name_of_no_node_is_rejected(make_runner, name):
+    with pytest.raises(SettingsError):
+        make_runner().host_keys(name)
 
 
 def test_declared_key_needs_no_line(sshd: Sshd) -> None:
