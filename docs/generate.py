@@ -70,16 +70,21 @@ def schema() -> dict[str, Any]:
     """Return the schema of the pillar with the checks and thresholds of the code."""
     found: dict[str, Any] = json.loads(SCHEMA.read_text(encoding="utf-8"))
     found["$defs"]["skip"]["items"]["enum"] = list(CHECK_NAMES)
+    role_names = found["$defs"]["role"]["enum"]
+    for key, words in (("skip", CHECK_NAMES), ("roles", role_names), ("taints", role_names)):
+        # A list may also be written as comma-separated words.
+        found["$defs"][key]["pattern"] = f"^(({'|'.join(words)})( *, *(?=[a-z])|$))+$"
     found["$defs"]["thresholds"]["properties"] = {name: _threshold(name) for name in RANGES}
     return found
 
 
 def _threshold(name: str) -> dict[str, Any]:
     default, meaning = getattr(Thresholds(), name), {"description": DESCRIPTIONS[name]}
-    number = dict(zip(("minimum", "maximum"), RANGES[name], strict=True))
+    low, high = RANGES[name]
+    number = {"$ref": "#/$defs/integer", "minimum": low, "maximum": high}
     if not isinstance(default, Mapping):
-        return {"type": "integer", **number, "default": default, **meaning}
-    roles = {role: {"type": "integer", **number, "default": of} for role, of in default.items()}
+        return {**number, "default": default, **meaning}
+    roles = {role: {**number, "default": of} for role, of in default.items()}
     return {
         "type": ["object", "null"], **meaning, "additionalProperties": False, "properties": roles,
     }  # fmt: skip
@@ -216,12 +221,12 @@ def _resolved(entry: Schema, definitions: Schema) -> Schema:
 def _kind(entry: Schema) -> str:
     if "enum" in entry:
         return " or ".join(dict.fromkeys(str(value).lower() for value in entry["enum"]))
-    if entry.get("type") == "integer":
+    if "minimum" in entry:
         return f"{entry['minimum']} to {entry['maximum']}"
     kind = entry.get("type")
     if isinstance(kind, list):
-        # A mapping or list also accepts null, which is what an empty key means in YAML.
-        [kind] = [name for name in kind if name != "null"]
+        # The other types are alternative spellings, or the null of an empty key.
+        kind = kind[0]
     return {"object": "mapping", "array": "list", "boolean": "true or false"}.get(str(kind), "text")
 
 

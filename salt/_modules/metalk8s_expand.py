@@ -7,6 +7,8 @@ master's pillar, so pillar files cannot call them.
 Errors, including a call on a minion, are raised as ``CommandExecutionError``.
 """
 
+import inspect
+
 from salt.exceptions import CommandExecutionError
 
 # Every job on every minion loads this file, so the functions import what they need themselves.
@@ -81,7 +83,7 @@ def register(node, dry_run=False, **kwargs):
     node
         Name of the node.
     dry_run
-        Return the changes without making them.
+        Return the changes without making them. The argument ``test=True`` does the same.
     kwargs
         The node's settings, if the pillar does not list it: ``profile``, ``address``, ``ssh``, …
 
@@ -94,11 +96,15 @@ def register(node, dry_run=False, **kwargs):
     _ensure_on_master("register")
     from metalk8s_expand.boundary import drop_salt_kwargs, module_boundary
     from metalk8s_expand.commands.request import parse_node_name
+    from metalk8s_expand.config.call_arguments import parse_call
     from metalk8s_expand.registration import commands
 
     with module_boundary():
-        name = parse_node_name(node)
-        return commands.register(_context(), name, drop_salt_kwargs(kwargs), dry_run)
+        named = {**drop_salt_kwargs(kwargs), "dry_run": dry_run}
+        arguments = parse_call("register", inspect.signature(register), [node], named)
+        name = parse_node_name(arguments.pop("node"))
+        dry_run = arguments.pop("dry_run")
+        return commands.register(_context(), name, arguments, dry_run)
 
 
 def check_ssh(nodes=None, profiles=None):

@@ -3,7 +3,8 @@ Add nodes to a MetalK8s cluster from a list in the pillar, and remove them.
 
 Declare the nodes under ``metalk8s_expand`` in the pillar of ``<master id>_master``. Every function
 is idempotent: a second run changes nothing and says so. All functions accept ``--out=json``. Quote
-globs so that the shell does not expand them.
+globs so that the shell does not expand them. ``test=True`` means ``dry_run=True``; ``request``,
+``work`` and ``stop`` have no dry run, and reject it.
 
 That list of nodes and their settings is the declaration. A profile is a named set of roles, taints
 and labels. A run is one invocation of a function that changes the cluster, such as ``expand``. It
@@ -222,6 +223,7 @@ def check_ssh(nodes=None, profiles=None):
 
     nodes
         Node names or globs, as a list or comma-separated. Defaults to all declared nodes.
+        An undeclared Node can be selected by its exact name.
     profiles
         Select only nodes with these profiles, as a list or comma-separated.
 
@@ -245,6 +247,7 @@ def host_keys(nodes=None, profiles=None):
 
     nodes
         Node names or globs, as a list or comma-separated. Defaults to all declared nodes.
+        An undeclared Node can be selected by its exact name.
     profiles
         Select only nodes with these profiles, as a list or comma-separated.
 

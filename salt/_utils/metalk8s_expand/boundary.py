@@ -32,7 +32,6 @@ from metalk8s_expand.errors import (
     InvalidField,
     SettingsError,
 )
-from metalk8s_expand.parsing.suggestions import suggest
 from metalk8s_expand.salt_calls.master import parse_command_line
 from metalk8s_expand.salt_calls.terminal_logs import hide_logs_from_terminal, is_salt_run
 
@@ -233,40 +232,20 @@ def _reject_null_arguments(
         raise SettingsError(message, code="invalid-argument", problems=problems, hint=hint)
 
 
-def _validate_call(
-    name: str, signature: inspect.Signature, args: tuple[object, ...], kwargs: Mapping[str, object]
-) -> SettingsError | None:
-    """Return an error if the arguments do not match the function's signature."""
-    try:
-        signature.bind(*args, **kwargs)
-    except TypeError as error:
-        parameters = list(signature.parameters)
-        problems = [
-            InvalidField(key, key, "is an unknown argument", suggest(key, parameters))
-            for key in kwargs
-            if key not in parameters
-        ]
-        return SettingsError(
-            f"{name}: invalid arguments: {error}",
-            code="invalid-argument",
-            problems=problems,
-            hint=f"show its arguments: salt-run -d metalk8s_expand.{name}",
-        )
-    return None
-
-
 def _call_runner_function(
-    opts: Mapping[str, Any], function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs
+    opts: Mapping[str, Any], function: Callable[..., R], /, *args: object, **kwargs: object
 ) -> R | dict[str, Any]:
     """Validate the arguments and call the function. Turn any exception into a failure result."""
+    # Imported here because minions load this module too, and do not parse declarations.
+    from metalk8s_expand.config.call_arguments import parse_call
+
     name = function.__name__
     signature = inspect.signature(function)
-    if call_error := _validate_call(name, signature, args, kwargs):
-        return build_failure_result(call_error)
     try:
         _reject_null_arguments(opts, name, signature)
+        arguments = parse_call(name, signature, args, kwargs)
         log.debug("Calling runner function %s", name)
-        return function(*args, **kwargs)
+        return function(**arguments)
     except ExpandError as error:
         with hide_logs_from_terminal(opts):
             log.error("%s: %s", name, error)

@@ -53,6 +53,7 @@ def test_arguments_declare_a_node_and_job_metadata_is_ignored(module: Any) -> No
 
 def test_register_creates_the_node_once(module: Any, kube: FakeKube) -> None:
     assert module.register("w-1", dry_run=True)["changes"]
+    assert module.register("w-1", test=True)["changes"]
     assert kube.node("w-1") is None
 
     assert module.register("w-1")["changes"]

@@ -75,21 +75,11 @@ def parse_count(name: str, value: object, maximum: int) -> int:
 def validate_flags(**flags: object) -> None:
     """Raise SettingsError unless every keyword argument is a boolean.
 
-    Otherwise a string from the command line, such as a quoted ``"no"``, would count as true.
+    Otherwise a string from the command line, such as a mistyped ``flase``, would count as true.
     """
     problems = find_flag_problems(flags)
-    if not problems:
-        return
-    hint = None
-    if any(isinstance(value, str) for value in flags.values()):
-        # A second node name on the command line ends up in the next positional parameter.
-        hint = (
-            "write several nodes as one argument, separated by commas; quote a glob, or the shell"
-            " expands it"
-        )
-    raise SettingsError(
-        INVALID_ARGUMENTS_MESSAGE, code="invalid-argument", problems=problems, hint=hint
-    )
+    if problems:
+        raise SettingsError(INVALID_ARGUMENTS_MESSAGE, code="invalid-argument", problems=problems)
 
 
 def find_flag_problems(flags: Mapping[str, object]) -> list[str]:

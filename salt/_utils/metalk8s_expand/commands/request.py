@@ -14,6 +14,8 @@ from typing import Any, TypedDict
 
 from metalk8s_expand.commands.arguments import parse_all, validate_flags
 from metalk8s_expand.config import selection, settings
+from metalk8s_expand.config.call_arguments import find_unknown_arguments
+from metalk8s_expand.config.node_entry import NODE_KEYS
 from metalk8s_expand.config.selection import Selection
 from metalk8s_expand.config.settings import Settings
 from metalk8s_expand.errors import SettingsError
@@ -151,6 +153,10 @@ def add_undeclared_node(
     if not overrides:
         return declared
     if name is None:
+        unknown = find_unknown_arguments(overrides, NODE_KEYS)
+        settings.raise_problems(
+            settings.INVALID_ARGUMENTS_MESSAGE, unknown, code="invalid-argument"
+        )
         hint = "name one node, or leave them out"
         if "profile" in overrides:
             hint += f"; select declared nodes with profiles={overrides['profile']}"

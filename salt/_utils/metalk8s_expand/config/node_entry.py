@@ -21,6 +21,8 @@ from metalk8s_expand.parsing import scalars
 from metalk8s_expand.parsing.reader import Reader
 from metalk8s_expand.parsing.suggestions import suggest
 
+# The keys that ``parse_node`` reads.
+NODE_KEYS = ("address", "labels", "preflight", "profile", "roles", "ssh", "taints", "version")
 # The kubelet or this project sets these labels and would overwrite a value from the pillar.
 RESERVED_LABELS = (
     VERSION_LABEL,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Mapping
 from typing import TypeVar
 
@@ -14,6 +15,9 @@ D = TypeVar("D")
 T = TypeVar("T")
 
 Problems = list[InvalidField]
+
+# Other text is never split: the pieces of a pasted secret could not be recognized and redacted.
+_WORDS = re.compile(r"[\w-]+( *, *[\w-]+)*")
 
 
 class Reader:
@@ -82,11 +86,18 @@ class Reader:
         return [key for key in parsed if key is not None]
 
     def take_list(self, key: str, parse: Callable[[object], T]) -> tuple[T, ...]:
-        """Parse the list under a key and return its valid elements. Duplicates are a problem."""
+        """Parse the list under a key and return its valid elements. Duplicates are a problem.
+
+        A single element, or a string of comma-separated words, also counts as a list.
+        """
         self._supported_keys.add(key)
         if key not in self:
             return ()
         elements = self._mapping[key]
+        if isinstance(elements, str) and _WORDS.fullmatch(elements):
+            elements = [word.strip() for word in elements.split(",")]
+        elif isinstance(elements, Mapping) and elements:
+            elements = [elements]
         if not isinstance(elements, (list, tuple)):
             self.add_problem(
                 self.get_path(key), elements, "is not a list", "write a list, one item per '-'"

@@ -28,6 +28,7 @@ _PATH = re.compile(r"/[A-Za-z0-9._@+-][A-Za-z0-9._/@+-]*")
 _HOST_KEY_TYPE = re.compile(r"ssh-(ed25519|rsa)|ecdsa-sha2-nistp(256|384|521)|sk-[a-z0-9@.-]+")
 # How many fields a public key has, including its type. All other types have three.
 _KEY_FIELD_COUNTS = {"ssh-ed25519": 2, "sk-ecdsa-sha2-nistp256@openssh.com": 4}
+_NUMBER = re.compile(r"[0-9]{1,18}(\.[0-9]+)?")
 _TRUE = ("true", "yes", "on")
 _FALSE = ("false", "no", "off")
 # The kubelet writes its name to the label kubernetes.io/hostname, and a label's value has at most
@@ -87,14 +88,20 @@ def boolean(value: object) -> bool:
     raise InvalidValueError("is not a boolean", "write true or false (yes, no)")
 
 
+def unquote_number(value: object) -> object:
+    """Return the number in a string such as "22" or "0.5", and any other value unchanged."""
+    if not isinstance(value, str) or not _NUMBER.fullmatch(value):
+        return value
+    return float(value) if "." in value else int(value)
+
+
 def integer(low: int, high: int) -> Callable[[object], int]:
-    """Return a parser for integers from ``low`` to ``high``, inclusive."""
+    """Return a parser for integers from ``low`` to ``high``, inclusive, quoted or not."""
 
     def parse(value: object) -> int:
+        value = unquote_number(value)
         if isinstance(value, bool) or not isinstance(value, int):
-            raise InvalidValueError(
-                "is not a whole number", f"write a number from {low} to {high}, without quotes"
-            )
+            raise InvalidValueError("is not a whole number", f"write a number from {low} to {high}")
         if not low <= value <= high:
             raise InvalidValueError("is out of range", f"write a number from {low} to {high}")
         return value

@@ -75,7 +75,7 @@ def test_request_is_applied_to_the_declaration() -> None:
     assert (names, declared.nodes["w-9"].address) == (("w-9",), "192.0.2.9")
 
 
-@pytest.mark.parametrize("wrong", [0, -1, 101, True, "3", 2.5, [], {}, float("nan")])
+@pytest.mark.parametrize("wrong", [0, -1, 101, True, "101", "2.5", 2.5, [], {}, float("nan")])
 def test_max_parallel(wrong: Any) -> None:
     with pytest.raises(
         SettingsError,
@@ -176,7 +176,6 @@ def test_flags() -> None:
     assert error.value.problems == (
         "probe is 'no': write True or False", "skip_failed is 0: write True or False", "preflight is None: write True or False",
     )  # fmt: skip
-    assert "quote a glob" in str(error.value.hint)
 
 
 @pytest.mark.parametrize("wrong", ["soon", -1, None, True, float("nan"), float("inf"), 10**400, []])

@@ -195,7 +195,7 @@ MISTAKES: dict[str, tuple[Any, list[str]]] = {
     "taints alone": ({"nodes": {"w-1": {"taints": ["infra"], "address": "192.0.2.1", "version": "1"}}}, [f"{N}:roles"]),
     "profile and roles": (pillar({"roles": ["node"]}), [f"{N}:profile"]),
     "port": (pillar({"ssh": {"port": 0}}), [f"{N}:ssh:port"]),
-    "port text": (pillar({"ssh": {"port": "22"}}), [f"{N}:ssh:port"]),
+    "port text": (pillar({"ssh": {"port": "ssh"}}), [f"{N}:ssh:port"]),
     "sudo": (pillar({"ssh": {"sudo": "maybe"}}), [f"{N}:ssh:sudo"]),
     "key elsewhere": (pillar({"ssh": {"key_path": "/root/.ssh/id_rsa"}}), [f"{N}:ssh:key_path"]),
     "default host": (pillar(defaults={"version": "1", "ssh": {"host": "x"}}), ["metalk8s_expand:defaults:ssh:host"]),
@@ -209,11 +209,11 @@ MISTAKES: dict[str, tuple[Any, list[str]]] = {
     "max_parallel": (pillar(max_parallel=0), ["metalk8s_expand:max_parallel"]),
     "ssh_parallel": (pillar(ssh_parallel=True), ["metalk8s_expand:ssh_parallel"]),
     "host_keys": (pillar(host_keys="ask"), ["metalk8s_expand:host_keys"]),
-    "timeout": (pillar(deploy_timeout="30"), ["metalk8s_expand:deploy_timeout"]),
-    "skip": (pillar(preflight={"skip": "disk"}), ["metalk8s_expand:preflight:skip"]),
+    "timeout": (pillar(deploy_timeout="30m"), ["metalk8s_expand:deploy_timeout"]),
+    "skip": (pillar(preflight={"skip": True}), ["metalk8s_expand:preflight:skip"]),
     "skip twice": (pillar(preflight={"skip": ["disk", "disk"]}), ["metalk8s_expand:preflight:skip"]),
     "skip of no check": (pillar({"preflight": {"skip": ["disc"]}}), [f"{N}:preflight:skip:0"]),
-    "threshold": (pillar(preflight={"thresholds": {"clock_skew_s": "5"}}), ["metalk8s_expand:preflight:thresholds:clock_skew_s"]),
+    "threshold": (pillar(preflight={"thresholds": {"clock_skew_s": "5s"}}), ["metalk8s_expand:preflight:thresholds:clock_skew_s"]),
     "threshold of a node": (pillar({"preflight": {"thresholds": {}}}), [f"{N}:preflight:thresholds"]),
     "probe_image": (pillar(probe_image=""), ["metalk8s_expand:probe_image"]),
     "snapshot shape": (pillar(etcd_snapshot=True), ["metalk8s_expand:etcd_snapshot"]),
@@ -221,7 +221,7 @@ MISTAKES: dict[str, tuple[Any, list[str]]] = {
     "snapshot directory": (pillar(etcd_snapshot={"directory": "snapshots"}), ["metalk8s_expand:etcd_snapshot:directory"]),
     "snapshot beside etcd": (pillar(etcd_snapshot={"directory": "/var/lib/etcd/s"}), ["metalk8s_expand:etcd_snapshot:directory"]),
     "snapshots kept": (pillar(etcd_snapshot={"keep": 0}), ["metalk8s_expand:etcd_snapshot:keep"]),
-    "snapshot timeout": (pillar(etcd_snapshot={"timeout_s": "60"}), ["metalk8s_expand:etcd_snapshot:timeout_s"]),
+    "snapshot timeout": (pillar(etcd_snapshot={"timeout_s": "60s"}), ["metalk8s_expand:etcd_snapshot:timeout_s"]),
     "snapshot copied to itself": (
         pillar(etcd_snapshot={"copy_to": "/var/cache/salt/metalk8s-expand/snapshots"}),
         ["metalk8s_expand:etcd_snapshot:copy_to"],
@@ -263,6 +263,37 @@ def test_schema_rejects_same_mistakes(name: str) -> None:
 def test_schema_accepts_same_values(change: dict[str, Any]) -> None:
     settings.parse(pillar(change))
     SCHEMA.validate(pillar(change))
+
+
+def quote_values(value: Any) -> Any:
+    """Return a pillar with every number, boolean and list of words written as a string."""
+    if isinstance(value, dict):
+        return {key: quote_values(item) for key, item in value.items()}
+    if isinstance(value, list) and value and all(isinstance(item, str) for item in value):
+        return ", ".join(value)
+    return str(value) if isinstance(value, int) else value
+
+
+def test_strings_mean_the_same_as_numbers_booleans_and_lists() -> None:
+    plain = {**EXAMPLE, "preflight": {**EXAMPLE["preflight"], "skip": ["swap", "dns"]}}
+    quoted = quote_values(plain)
+    assert settings.parse(quoted) == settings.parse(plain)
+    SCHEMA.validate(quoted)
+
+
+@pytest.mark.parametrize("taint", ["infra", {"key": "site"}])
+def test_single_taint_needs_no_list(taint: Any) -> None:
+    single = pillar(profiles={"own": {"roles": "infra", "taints": taint}})
+    listed = pillar(profiles={"own": {"roles": ["infra"], "taints": [taint]}})
+    assert settings.parse(single) == settings.parse(listed)
+    SCHEMA.validate(single)
+
+
+@pytest.mark.parametrize("roles", ["", ",", "infra,", "infra,gpu", "infranode", 1, {}])
+def test_malformed_roles_are_rejected(roles: Any) -> None:
+    value = pillar(profiles={"own": {"roles": roles}})
+    assert problems(value)
+    assert not SCHEMA.is_valid(value)
 
 
 def test_schema_accepts_snapshot_settings() -> None:

@@ -64,7 +64,7 @@ BAD: list[tuple[Any, list[str]]] = [
     ([], [PATH]),
     ({"clock": 5}, [f"{PATH}:clock"]),
     ({"clock_skew_s": 0}, [f"{PATH}:clock_skew_s"]),
-    ({"clock_skew_s": "5"}, [f"{PATH}:clock_skew_s"]),
+    ({"clock_skew_s": "5s"}, [f"{PATH}:clock_skew_s"]),
     ({"clock_skew_s": 2.5}, [f"{PATH}:clock_skew_s"]),
     ({"clock_skew_s": True}, [f"{PATH}:clock_skew_s"]),
     ({"cpus": 4}, [f"{PATH}:cpus"]),

@@ -22,7 +22,7 @@ GOOD: dict[Callable[[object], Any], dict[Any, Any]] = {
         "false": False,
         "no": False,
     },
-    scalars.port: {1: 1, 65535: 65535},
+    scalars.port: {1: 1, "2222": 2222, 65535: 65535},
     scalars.port_text: {"22": 22, "65535": 65535},
     scalars.node_name: {
         "a": "a",
@@ -63,7 +63,7 @@ GOOD: dict[Callable[[object], Any], dict[Any, Any]] = {
 }
 BAD: dict[Callable[[object], Any], list[Any]] = {
     scalars.boolean: ["maybe", "", 0, 1, "y", "0"],
-    scalars.port: [0, 65536, -1, "22", True, 22.0],
+    scalars.port: [0, 65536, -1, "0", "22.0", "9" * 5000, True, 22.0],
     scalars.port_text: ["0", "65536", "", "a", "２２", 22, "022222"],
     scalars.node_name: ["", "A", "a_b", "-a", "a-", "a..b", "a" * 64, "a\n", 1],
     scalars.host: [

@@ -529,10 +529,10 @@ class TestApiProxies:
 @pytest.mark.parametrize(
     "arguments",
     [
-        {"force": "no"},
+        {"force": "maybe"},
         {"delete_bare_pods": 1},
         {"delete_emptydir_data": None},
-        {"drain_timeout_s": "10"},
+        {"drain_timeout_s": "10m"},
         {"drain_timeout_s": True},
         {"drain_timeout_s": 0},
         {"drain_timeout_s": float("nan")},

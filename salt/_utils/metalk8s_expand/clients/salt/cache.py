@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from metalk8s_expand.clients.salt.master import read_extension_options
+from metalk8s_expand.parsing.scalars import unquote_number
 
 log = logging.getLogger(__name__)
 
@@ -67,7 +68,8 @@ def save_report(opts: Mapping[str, Any], report: Mapping[str, Any]) -> Path:
 
 def _read_report_retention(opts: Mapping[str, Any]) -> int:
     """Return how many reports to keep. An invalid option falls back to the default."""
-    number = read_extension_options(opts).get("keep_reports", DEFAULT_MAX_STORED_REPORTS)
+    option = read_extension_options(opts).get("keep_reports", DEFAULT_MAX_STORED_REPORTS)
+    number = unquote_number(option)
     if isinstance(number, int) and not isinstance(number, bool) and number > 0:
         return number
     log.warning(

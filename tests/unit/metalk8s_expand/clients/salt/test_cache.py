@@ -35,7 +35,7 @@ def test_the_newest_plans_are_kept(opts: dict[str, Any]) -> None:
     assert ("plan-last" in kept, "plan-d000" in kept) == (True, False)
 
 
-@pytest.mark.parametrize(("configured", "count"), [({}, 200), ({"keep_reports": 3}, 3)])
+@pytest.mark.parametrize(("configured", "count"), [({}, 200), ({"keep_reports": "3"}, 3)])
 def test_newest_reports_are_kept(
     opts: dict[str, Any], configured: dict[str, int], count: int
 ) -> None:
