@@ -5,7 +5,7 @@ import pytest
 from metalk8s_expand.clients.salt import saltenv
 from metalk8s_expand.errors import SettingsError
 from tests.fakes.removal_cluster import RemovalCluster
-from tests.fakes.runner import PILLAR, certificate
+from tests.fakes.runner import PILLAR, minions
 
 MASTER = {"roles": ["master"], "address": "192.0.2.9"}
 
@@ -33,7 +33,8 @@ def test_master_joins_without_changing_etcd(metalk8s):
     assert metalk8s.plan()["unchanged"] == ["cp-1"]
     declared = metalk8s.call("declare", "cp-1")["declaration"]["metalk8s_expand"]
     assert declared["nodes"]["cp-1"]["roles"] == ["master"]
-    metalk8s.minions.every = certificate(300)
+    metalk8s.kube.put_static_pods("boot", "etcd")
+    metalk8s.minions = minions()
     assert metalk8s.call("health").get("error") is None
 
 
