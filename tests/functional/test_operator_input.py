@@ -76,6 +76,12 @@ def test_null_on_the_command_line_is_rejected(
     assert set(list_paths(result.data)) == rejected
 
 
+def test_salt_run_passes_test_on_to_the_function(master: SaltMaster) -> None:
+    result = master.salt_run_cli(timeout=masters.LIMIT_S).run("metalk8s_expand.stop", "test=True")
+
+    assert (result.returncode, list_paths(result.data)) == (2, ["test"])
+
+
 def test_none_of_a_program_selects_the_default(call: Call) -> None:
     with_none = call("expand", nodes=None, plan=None, profiles=None, max_parallel=None)
 

@@ -123,7 +123,7 @@ def test_verbose_plan_omits_nothing(metalk8s):
         assert all(step["reason"] in text for step in node["steps"])
         assert all(change["path"] in text for change in node["changes"])
     assert "see --out=json" not in text
-    assert metalk8s.plan(verbose="no")["retcode"] == 2
+    assert metalk8s.plan(verbose="maybe")["retcode"] == 2
 
 
 def test_setting_runs_the_deployment_unchanged(metalk8s):
