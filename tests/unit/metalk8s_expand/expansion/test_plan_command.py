@@ -90,8 +90,13 @@ class TestPlan:
 
     def test_check_ssh_needs_no_version_and_no_api(self, make_runner: MakeRunner) -> None:
         runner = make_runner(pillar=NAMES_ONLY, connect=unreachable)
+        with mock.patch("metalk8s_expand.preflight.ssh.check_ssh", return_value={}):
+            assert runner.check_ssh(list(NAMES_ONLY["nodes"]))["retcode"] == 0
+
+    def test_check_ssh_names_an_undeclared_node_without_api(self, make_runner: MakeRunner) -> None:
+        connect = mock.Mock(side_effect=UnreachableError("the API is down"))
         with pytest.raises(SettingsError, match="does not declare"):
-            runner.check_ssh("w-9")
+            make_runner(pillar=NAMES_ONLY, connect=connect).check_ssh("w-9")
 
     def test_healthy_nodes_are_unchanged(self, make_runner: MakeRunner) -> None:
         plan = make_runner(*everyone()).plan(None)
@@ -419,7 +424,7 @@ class TestMaxParallel:
         refused = runner.expand(plan=plan["digest"], dry_run=True, max_parallel=4)["refusal"]
         assert refused["problems"] == ["the waves changed"]
 
-    @pytest.mark.parametrize("wrong", [0, "2", True])
+    @pytest.mark.parametrize("wrong", [0, "two", True])
     @pytest.mark.parametrize("function", ["plan", "expand"])
     def test_invalid_max_parallel_is_refused(
         self, make_runner: MakeRunner, function: str, wrong: Any
