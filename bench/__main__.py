@@ -11,8 +11,9 @@ from bench.rows import Row, format_table
 
 # Each part is a module whose ``run_benchmarks`` function yields rows of the result table.
 PARTS = ("api", "ssh", "preflight")
-# These run only when named: "fleet" takes minutes, and the others need the lab and up to an hour.
-OPTIONAL_PARTS = ("expansion", "fleet", "old_salt")
+# These run only when named: "fleet" and "sync" take minutes, and the others need the lab and up to
+# an hour.
+OPTIONAL_PARTS = ("expansion", "fleet", "old_salt", "sync")
 
 
 def main(arguments: Sequence[str]) -> int:

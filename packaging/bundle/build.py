@@ -7,6 +7,7 @@ file names are sorted, and timestamps, owners and modes are fixed.
 from __future__ import annotations
 
 import argparse
+import ast
 import gzip
 import hashlib
 import io
@@ -40,6 +41,28 @@ SALT_DIRECTORIES = {
 }
 EXCLUDED_SALT_FILES = ("_roster/kubernetes_nodes.py",)
 SALT_FILE_SUFFIXES = (".py", ".sls")
+
+LIBRARY = "_utils/metalk8s_expand/"
+PACKED_LIBRARY_TEMPLATE = "packaging/bundle/packed_library.py"
+# These modules remain files, because they are read by their path.
+UNPACKED_MODULES = (
+    "pillar_guard/isolation.py",
+    "remote/host_facts.py",
+    "remote/read_logs.py",
+    "remote/reset_host.py",
+    "standalone/minion_script.py",
+)
+# This is part of each plugin, because the library of an earlier release cannot replace itself.
+PLUGIN_PRELUDE = """
+# After a sync, Salt reloads plugins but not what they import. Drop the library of another build.
+import sys
+
+if getattr(sys.modules.get("metalk8s_expand"), "_BUILD", None) != "{build}":
+    sys.meta_path[:] = [f for f in sys.meta_path if type(f).__module__ != "metalk8s_expand"]
+    for _name in list(sys.modules):
+        if _name.partition(".")[0] == "metalk8s_expand":
+            sys.modules.pop(_name, None)
+"""
 
 TAR_BLOCK_SIZE = 512
 MAX_TAR_NAME_BYTES = 100
@@ -75,8 +98,9 @@ def collect_files(root: Path) -> dict[str, bytes]:
         files[name] = (root / source).read_bytes()
     for path in sorted((root / "packaging/installer").glob("*.py")):
         files[f"installer/{path.name}"] = path.read_bytes()
-    for served_path, path in _find_salt_files(root / "salt"):
-        files[f"salt/{served_path}"] = path.read_bytes()
+    salt_files = {name: path.read_bytes() for name, path in _find_salt_files(root / "salt")}
+    for served_path, data in _pack_library(root, salt_files).items():
+        files[f"salt/{served_path}"] = data
     for path in sorted((root / "docs").glob("*.md")):
         files[f"docs/{path.name}"] = path.read_bytes()
     return files
@@ -95,6 +119,38 @@ def _find_salt_files(salt_root: Path) -> Iterator[tuple[str, Path]]:
             is_package_marker = path == source_directory / "__init__.py"
             if path.suffix in SALT_FILE_SUFFIXES and not is_excluded and not is_package_marker:
                 yield f"{served_directory}/{path.relative_to(source_directory).as_posix()}", path
+
+
+def _pack_library(root: Path, salt_files: Mapping[str, bytes]) -> dict[str, bytes]:
+    """Return the files by ``salt://`` path, with the library's modules inside its ``__init__.py``.
+
+    MetalK8s syncs each minion that it deploys or upgrades, and every file costs a round trip.
+    """
+    build = hashlib.sha256(format_checksums(salt_files).encode()).hexdigest()[:12]
+    files = dict(salt_files)
+    sources = {}
+    for path, data in sorted(salt_files.items()):
+        if not path.endswith(".py"):
+            continue
+        if path.startswith(LIBRARY):
+            module = path[len(LIBRARY) :]
+            if module not in UNPACKED_MODULES:
+                sources[module] = files.pop(path)
+        elif re.search(rb"^(from|import) metalk8s_expand\b", data, re.MULTILINE):
+            files[path] = _insert_after_docstring(data, PLUGIN_PRELUDE.format(build=build))
+
+    original_init = sources.pop("__init__.py")
+    entries = "".join(f"    {name!r}: {source!r},\n" for name, source in sources.items())
+    template = (root / PACKED_LIBRARY_TEMPLATE).read_text(encoding="utf-8")
+    importer = template.replace("@BUILD@", build).replace(" = {}\n", f" = {{\n{entries}}}\n", 1)
+    files[f"{LIBRARY}__init__.py"] = importer.encode() + b"\n" + original_init
+    return files
+
+
+def _insert_after_docstring(source: bytes, code: str) -> bytes:
+    lines = source.splitlines(keepends=True)
+    end = ast.parse(source).body[0].end_lineno
+    return b"".join([*lines[:end], code.encode(), *lines[end:]])
 
 
 def add_checksums(files: Mapping[str, bytes]) -> dict[str, bytes]:

@@ -233,6 +233,37 @@ def extract_release(host: BootstrapHost, directory: Path, commit: str) -> str:
     return f"/root/{commit}/{archive.name.removesuffix('.tar.gz')}/install"
 
 
+def call_minion(host: BootstrapHost, *arguments: str) -> Any:
+    result = host.run(*host.in_container("salt", "--out=json", "--timeout=120", "boot", *arguments))
+    assert result.returncode == 0, result.stdout + result.stderr
+    return json.loads(result.stdout)["boot"]
+
+
+@pytest.mark.full
+def test_upgrade_replaces_the_library_of_a_running_minion(
+    host: BootstrapHost, tmp_path: Path
+) -> None:
+    earlier = extract_release(host, tmp_path, "6f47812a")
+    assert "is installed" in host.run(earlier, timeout=900).stdout
+    states = call_minion(host, "sys.list_state_functions", "metalk8s_expand*")
+    facts = call_minion(host, "metalk8s_expand_host.probe")
+
+    install(host)
+
+    assert {*call_minion(host, "sys.list_state_functions", "metalk8s_expand*")} >= {*states} > set()
+    assert call_minion(host, "metalk8s_expand_host.probe").keys() >= facts.keys()
+    assert "library" in host.call_api(client="runner", fun="metalk8s_expand.trees")
+    libraries = [
+        host.path(f"/var/cache/salt/{side}/extmods/utils/metalk8s_expand")
+        for side in ("master", "minion")
+    ]
+    for library in libraries:
+        synced = {str(path.relative_to(library)) for path in library.rglob("*.py")}
+        assert synced == {"__init__.py", *build.UNPACKED_MODULES}
+    install(host, "--uninstall")
+    assert not any(library.exists() for library in libraries)
+
+
 @pytest.mark.full
 def test_upgrade_repairs_a_pillar_that_the_declaration_has_broken(
     host: BootstrapHost, tmp_path: Path

@@ -77,13 +77,6 @@ def test_archive_has_the_files_that_docs_and_messages_mention(archive: bytes) ->
     assert sorted(mentioned - content.keys()) == []
 
 
-def test_archive_has_whole_library(archive: bytes) -> None:
-    library = ROOT / "salt/_utils"
-    paths = [*library.rglob("*.py"), *library.rglob("*.sls")]
-    expected = {f"salt/_utils/{path.relative_to(library)}" for path in paths}
-    assert {name for name in read_members(archive) if name.startswith("salt/_utils/")} == expected
-
-
 def test_salt_api_has_a_placeholder_for_every_runner_function(archive: bytes) -> None:
     runner = ast.parse(read_members(archive)["salt/_runners/metalk8s_expand.py"])
     functions = [node.name for node in runner.body if isinstance(node, ast.FunctionDef)]

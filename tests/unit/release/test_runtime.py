@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 
+from bundle import build
 from runtime import compatibility, elf, pins
 from tests.once import once
 from tests.unit.release.conftest import ARCHIVE_3002, Repository
@@ -56,7 +57,7 @@ def test_every_third_party_and_standard_import_of_the_library_works(tree: Path) 
     statement = re.compile(r"^ *(?:import ([\w.]+)$|from ([\w.]+) import )", re.MULTILINE)
     modules = {
         match[1] or match[2]
-        for path in (tree / "salt/_utils/metalk8s_expand").rglob("*.py")
+        for path in (build.ROOT / "salt/_utils/metalk8s_expand").rglob("*.py")
         for match in statement.finditer(path.read_text(encoding="utf-8"))
     }
     modules = {
