@@ -24,7 +24,7 @@ from metalk8s_expand.preflight.checks import (
     sysctls,
     system,
 )
-from metalk8s_expand.preflight.checks.connectivity import ETCD_PORTS
+from metalk8s_expand.preflight.checks.connectivity import ETCD_PORTS, list_etcd_ports
 from metalk8s_expand.preflight.checks.context import ClusterFacts
 from metalk8s_expand.preflight.checks.packet_filter.nftables import CLUSTER_TABLES
 from metalk8s_expand.preflight.checks.packet_filter.rules import CLUSTER_CHAINS
@@ -188,6 +188,9 @@ def build_request(
         request["workload_paths"] = {"peers": peers, "mtu": cluster.workload_mtu}
     if node.is_etcd:
         _add_etcd_tests(request, node, cluster, thresholds, new_members)
+    elif node.is_master:
+        members = cluster.etcd_peers.values()
+        request["connect"] = [*request["connect"], *product(members, list_etcd_ports(node))]
     return request
 
 

@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from metalk8s_expand.config.check_names import CheckName
 from metalk8s_expand.etcd.members import CLIENT_PORT, PEER_PORT
+from metalk8s_expand.nodes.spec import NodeSpec
 from metalk8s_expand.parsing.addresses import format_url, join_host_port
 from metalk8s_expand.preflight.checks.context import (
     CheckContext,
@@ -144,24 +145,30 @@ def _list_failed_connections(host: CheckContext, check_name: CheckName) -> tuple
     return failures, len(endpoints)
 
 
+def list_etcd_ports(node: NodeSpec) -> tuple[int, ...]:
+    """Return the members' ports that a control-plane node uses. An API server is only a client."""
+    return ETCD_PORTS if node.is_etcd else (CLIENT_PORT,)
+
+
 @check(CheckName.ETCD_PEERS)
 def check_etcd_peers(host: CheckContext) -> CheckFailure | None:
     """Check that the host can reach every current etcd member.
 
     Connections to other new etcd nodes are covered by the ``etcd-inbound`` check of those nodes.
     """
-    if not host.node.is_etcd:
+    if not host.node.is_control_plane:
         return None
+    ports = list_etcd_ports(host.node)
     members = _require_members(host)
     connections = require_fact(host.facts.get("connections"), "connections")
     attempts = []
-    for (name, address), port in product(members.items(), ETCD_PORTS):
+    for (name, address), port in product(members.items(), ports):
         host_port = join_host_port(address, port)
         attempts.append(_Attempt(f"{name} {host_port}", connections.get(host_port)))
     failures = _list_failed_attempts(attempts, "check that no firewall blocks these connections")
     if not failures:
         return None
-    remedy = "allow TCP 2379 and 2380 from this host to the etcd members"
+    remedy = f"allow TCP {' and '.join(map(str, ports))} from this host to the etcd members"
     return CheckFailure("; ".join(failures), "connections", remedy)
 
 

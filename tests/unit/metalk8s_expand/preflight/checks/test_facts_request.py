@@ -70,6 +70,14 @@ def test_request_of_etcd_node_has_peers_and_fsync() -> None:
     assert request["window"] == 10
 
 
+@pytest.mark.parametrize(("port", "expected"), [(2379, [("etcd-peers", "error")]), (2380, [])])
+def test_master_without_etcd_needs_only_the_client_port(port: int, expected: list[Any]) -> None:
+    master = hosts.node(node_roles=(roles.MASTER,))
+    assert make_request(master)["connect"] == [*ENDPOINTS, ["10.200.0.10", 2379]]
+    host = hosts.host({f"connections|10.200.0.10:{port}": "timed out"}, node=master)
+    assert hosts.checks(host) == expected
+
+
 def test_joining_node_that_is_member_is_not_retried() -> None:
     request = make_request(
         joining={"bootstrap": "10.200.0.10"},
