@@ -24,6 +24,7 @@ KILLS = {
     "long form": KILL.replace("salt.function: [", "salt: [function, retry: {attempts: 2}, "),
     "ps.pkill": KILL.replace("name: ps.pkill", "require_in: [last]"),
     "nested": NESTED,
+    "alias": NESTED.replace("state.orchestrate", "state.sls"),
 }
 RESTARTS = {
     "new syntax": f"module.run: [{RESTART}: [{COREDNS}, kind: Deployment]]",
@@ -34,6 +35,7 @@ RESTARTS = {
 UNRELATED = {
     "last": "cmd.run: [require: [keyword, Wait for CoreDNS], onchanges_any: [salt: ps.*]]",
     "Wait for CoreDNS": "test.nop: [use: [cmd: last]]",
+    "ports": "salt.function: [name: metalk8s_checks.node, arg: [kube-controller-manager]]",
     "other process": KILL.replace("kube-controller-manager", "nginx"),
     "other Deployment": RESTARTS["new syntax"].replace("coredns", "dex"),
 }
@@ -97,6 +99,7 @@ CHECKS = {
     "add": ADD,
     "after": f"module.run: [{CHECK}: [minion_id: a], retry: {{attempts: 31}}]",
     "wrapped": f"metalk8s.module_run: [{CHECK}: [], attempts: 31]",
+    "loop": f"loop.until_no_eval: [name: {CHECK}, expected: healthy]",
     "mine": "salt.function: [name: mine.update, tgt: '*']",
 }
 
@@ -129,3 +132,12 @@ def test_unknown_registration_adds_a_voter_and_keeps_other_adjustments(metalk8s,
 
     assert adjustments == {"skipped": ["kill"], "deferred": [], "etcd_join": "voter"}
     assert warnings >= 1
+
+
+def test_health_check_before_etcd_is_installed_rules_out_a_learner(metalk8s):
+    install = "salt.state: [sls: [metalk8s.roles.etcd]]"
+    states = {"check": CHECKS["before"], "install": install, "add": ADD}
+
+    adjustments, warnings = plan_node(metalk8s, "cp-1", states)
+
+    assert (adjustments["etcd_join"], warnings) == ("voter", 1)

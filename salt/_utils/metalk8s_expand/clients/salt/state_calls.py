@@ -16,15 +16,15 @@ States = Mapping[str, Any]
 
 # State functions that only call another function: on minions, locally, and as a runner.
 _REMOTE_WRAPPERS = ("salt.function", "metalk8s.saltutil_cmd")
-_LOCAL_WRAPPERS = ("module.run", "metalk8s.module_run")
+_LOCAL_WRAPPERS = ("module.run", "metalk8s.module_run", "loop.until_no_eval")
 _RUNNER_WRAPPER = "salt.runner"
 _ORCHESTRATE_FUNCTIONS = ("state.orchestrate", "state.orch")
 
 _REQUISITES = ("require", "watch", "prereq", "onchanges", "onfail", "listen")
-# These arguments decide when and how often a state runs, but not what it does.
+# These arguments decide when and how a state runs, but not what it does.
 _SCHEDULING_ARGUMENTS = {
     *(name + suffix for name in _REQUISITES for suffix in ("", "_in", "_any", "_all")),
-    *("order", "failhard", "parallel", "onlyif", "unless", "creates"),
+    *("order", "failhard", "parallel", "fire_event", "onlyif", "unless", "creates"),
     *("retry", "attempts", "sleep_time"),
 }
 
@@ -102,6 +102,10 @@ def _unwrap(function: str, name: str, arguments: Mapping[str, Any]) -> list[Call
         forwarded = _as_dict(keywords.pop("kwarg", None))
         if function == _RUNNER_WRAPPER:
             forwarded.update(keywords)
+            # As a runner function, this is another name for an orchestration.
+            if name == "state.sls":
+                name = _ORCHESTRATE_FUNCTIONS[0]
+        forwarded.pop("pillar", None)
         return [Call(name, positional, forwarded)]
     return [Call(function, (), {"name": name, **keywords})]
 

@@ -257,7 +257,7 @@ class _Inspector:
         if not self._files.has_sls(sls, environment):
             return False
         source = self._files.read_sls(sls, environment)
-        return any(function in source for function in rules.ADJUSTED_FUNCTIONS)
+        return rules.mentions_subject(source) or "state.orch" in source
 
     def _explain(self, unknown_states: Sequence[str]) -> str:
         if self._render_errors:

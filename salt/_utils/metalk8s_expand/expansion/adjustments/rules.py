@@ -13,6 +13,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import chain
 from signal import SIGKILL, SIGTERM
 
 from metalk8s_expand.clients.salt.state_calls import Call
@@ -28,16 +29,20 @@ KILL_FUNCTION = "ps.pkill"
 RESTART_FUNCTION = "metalk8s_kubernetes.rollout_restart"
 # This adds nothing if the peer URL is in the member list, even as a learner.
 ENSURE_MEMBER_FUNCTION = "metalk8s_etcd.member_present"
-ADJUSTED_FUNCTIONS = (KILL_FUNCTION, RESTART_FUNCTION, ENSURE_MEMBER_FUNCTION)
+HEALTH_CHECK_FUNCTION = "metalk8s_etcd.check_etcd_health"
+INSTALL_ETCD_SLS = "metalk8s.roles.etcd"
 # Prefixes of the functions that only read, wait, report, or refresh Salt's own data.
 HARMLESS_FUNCTIONS = (
     "event.",
     "http.wait_for_successful_query",
     "log.",
     "metalk8s.check_pillar_keys",
-    "metalk8s_etcd.check_etcd_health",
+    "metalk8s_checks.",
+    HEALTH_CHECK_FUNCTION,
     "metalk8s_etcd.get_etcd_member_list",
     "metalk8s_etcd.urls_exist_in_cluster",
+    "metalk8s_kubernetes.get_",
+    "metalk8s_kubernetes.list_",
     "metalk8s_saltutil.wait_minions",
     "mine.",
     "saltutil.refresh_",
@@ -47,7 +52,7 @@ HARMLESS_FUNCTIONS = (
 # Kubernetes objects do not affect etcd's membership either.
 LEARNER_SAFE_FUNCTIONS = (*HARMLESS_FUNCTIONS, "metalk8s_kubernetes.")
 
-CONTROLLER_MANAGER_PATTERN = re.compile(r"controller.?manager", re.IGNORECASE)
+CONTROLLER_MANAGER_PATTERN = re.compile(r"controller.?manager|kube-controller\b", re.IGNORECASE)
 DNS_PATTERN = re.compile(r"coredns|kube-dns", re.IGNORECASE)
 ETCD_CLIENT_PATTERN = re.compile(r"metalk8s_etcd\.|etcdctl")
 
@@ -159,9 +164,21 @@ def accepts_learner(deployment: Deployment, peer_url: str) -> bool:
 
     It does if the registration's only change is to ensure that this URL is in the member list.
     """
+    if _checks_health_before_installing(deployment):
+        return False
     calls = [call for state_id in find_registration(deployment) for call in deployment[state_id]]
     changes = [call for call in calls if not call.function.startswith(LEARNER_SAFE_FUNCTIONS)]
     return bool(changes) and all(_ensures_member(call, peer_url) for call in changes)
+
+
+def _checks_health_before_installing(deployment: Deployment) -> bool:
+    """Return whether a health check would fail on a learner that cannot have started yet."""
+    has_checked = False
+    for call in chain.from_iterable(deployment.values()):
+        if INSTALL_ETCD_SLS in str(call.keywords.get("sls")):
+            return has_checked
+        has_checked |= call.function == HEALTH_CHECK_FUNCTION
+    return False
 
 
 def _ensures_member(call: Call, peer_url: str) -> bool:
