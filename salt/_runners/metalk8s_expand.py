@@ -551,6 +551,10 @@ def status(follow=False, certificates=True):
     ``error`` lists all its problems and the command exits with 2, but everything else is still
     shown.
 
+    ``saltenvs`` has, for each MetalK8s saltenv, its ``version``, whether that release is ``known``,
+    which ``adjustments`` apply to its deployment, and the ``reason`` if some do not. Rendering the
+    saltenvs takes at most 20 seconds.
+
     follow
         First stream the progress of the active run until it finishes.
     certificates
