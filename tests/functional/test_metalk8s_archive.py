@@ -35,7 +35,10 @@ OURS = "/etc/salt/metalk8s-expand"
 # BOOTSTRAP is the minion that runs on the simulated host.
 BOOTSTRAP, NEW = "boot", "cp-1"
 ADDRESS = "192.0.2.10"
-WORKER = {"profile": "worker", "address": "192.0.2.7"}
+DECLARED = {
+    "w-1": {"profile": "worker", "address": "192.0.2.7"},
+    "cp-2": {"roles": ["master", "etcd", "infra"], "address": "192.0.2.8"},
+}
 # The SLS of MetalK8s choose packages by these grains.
 SYSTEM = {"os": "RedHat", "os_family": "RedHat", "osmajorrelease": 8, "osrelease": "8.10"}
 
@@ -88,6 +91,11 @@ class Api(http.server.BaseHTTPRequestHandler):
         self.end_headers()
         self.wfile.write(body)
 
+    # A plan only sends patches as dry runs.
+    def do_PATCH(self):
+        self.rfile.read(int(self.headers["Content-Length"]))
+        self.do_GET()
+
     def log_message(self, *arguments): pass
 
 http.server.ThreadingHTTPServer(("127.0.0.1", 7443), Api).serve_forever()
@@ -108,7 +116,7 @@ def needs_old_salt() -> bool:
 
 
 def objects() -> dict[str, dict[str, list[dict[str, Any]]]]:
-    """Return the API objects that MetalK8s's external pillars read."""
+    """Return the API objects that MetalK8s's external pillars and a plan read."""
 
     def node(name: str, *roles: str) -> dict[str, Any]:
         labels = {f"node-role.kubernetes.io/{role}": "" for role in roles}
@@ -142,6 +150,7 @@ def objects() -> dict[str, dict[str, list[dict[str, Any]]]]:
             "Endpoints": [service("salt-master"), service("repositories")],
             "ConfigMap": [],
         },
+        "apps/v1": {"Deployment": [{"metadata": {"name": "coredns", "namespace": "kube-system"}}]},
         "storage.k8s.io/v1": {"StorageClass": []},
         "storage.metalk8s.scality.com/v1alpha1": {"Volume": []},
         "metalk8s.scality.com/v1alpha1": {"ClusterConfig": [{"metadata": {"name": "main"}, "spec": {}}]},
@@ -220,7 +229,7 @@ def host(tmp_path_factory: pytest.TempPathFactory) -> Iterator[BootstrapHost]:
         started.path(f"{OURS}/declared").mkdir()
         for path, content in {
             f"{OURS}/declared/top.sls": {"base": {"*_master": ["nodes"]}},
-            f"{OURS}/declared/nodes.sls": {"metalk8s_expand": {"nodes": {"w-1": WORKER}}},
+            f"{OURS}/declared/nodes.sls": {"metalk8s_expand": {"nodes": DECLARED}},
             "/etc/salt/master.d/99-metalk8s.conf": configuration(),
             "/etc/salt/master.d/zz-metalk8s-expand.conf": extension_config,
             "/etc/metalk8s/bootstrap.yaml": bootstrap_file(),
@@ -273,3 +282,14 @@ def test_extension_and_metalk8s_are_both_loaded(host: BootstrapHost) -> None:
 def test_manifest_has_the_version_of_the_cluster(host: BootstrapHost) -> None:
     manifest = call(host, "salt.cmd", "metalk8s_expand.manifest", "w-1")
     assert manifest["metadata"]["labels"]["metalk8s.scality.com/version"] == version()
+
+
+def test_plan_has_all_adjustments(host: BootstrapHost) -> None:
+    plan = call(host, "metalk8s_expand.plan", "cp-2")
+    assert plan.get("control_plane"), plan
+    assert plan["control_plane"][0]["adjustments"] == {
+        "skipped": ["Kill kube-controller-manager on all master nodes"],
+        "deferred": ["Restart CoreDNS pods"],
+        "etcd_join": "learner",
+    }, plan["warnings"]
+    assert not [warning for warning in plan["warnings"] if "kube-controller-manager" in warning]
