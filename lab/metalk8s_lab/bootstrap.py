@@ -15,6 +15,7 @@ from __future__ import annotations
 import hashlib
 import json
 import shutil
+import sys
 import tempfile
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -22,6 +23,7 @@ from pathlib import Path
 from metalk8s_lab import imitation_133
 from metalk8s_lab.builders import artifacts, salt_3002, salt_python, wheel_image
 from metalk8s_lab.builders.cache import file_digest
+from metalk8s_lab.command import run
 from metalk8s_lab.errors import LabError
 from metalk8s_lab.lab import Lab
 from metalk8s_lab.progress import report_step
@@ -182,6 +184,8 @@ def install_trees(lab: Lab) -> None:
         (extension_tree / ROSTER_MODULE).rename(metalk8s_tree / ROSTER_MODULE)
         if lab.settings.tree != "own":
             _overlay_imitation(metalk8s_tree)
+        if lab.settings.tree == "134":
+            _overlay_archive(extension_tree, Path(scratch) / "dist")
         if lab.settings.tree == "133":
             library = Path(scratch) / "library"
             imitation_133.write_library(salt, library)
@@ -193,6 +197,15 @@ def install_trees(lab: Lab) -> None:
             lab.copy_tree(BOOTSTRAP, extension_tree, f"{EXTENSION_DIR}/salt")
             lab.copy_tree(BOOTSTRAP, minions_tree, MINIONS_TREE)
         lab.copy_tree(BOOTSTRAP, metalk8s_tree, f"{lab.settings.archive}/salt")
+
+
+def _overlay_archive(tree: Path, build_directory: Path) -> None:
+    """Give ``tree`` the archive's plugins and packed library, which MetalK8s's minions sync."""
+    run([sys.executable, REPOSITORY / "packaging/bundle/build.py", build_directory])
+    [archive] = build_directory.glob("*.tar.gz")
+    run(["tar", "-xf", archive, "-C", build_directory, "--strip-components=1"])
+    shutil.rmtree(tree / "_utils")
+    shutil.copytree(build_directory / "salt", tree, dirs_exist_ok=True)
 
 
 def _overlay_imitation(tree: Path) -> None:

@@ -15,7 +15,7 @@ REPOSITORY = Path(__file__).resolve().parents[2]
 # A base depends on the code in MADE_OF. A result stays valid while that code and the modules that
 # evaluate it are unchanged. It does not depend on the other modules: a new fault leaves the
 # existing faults as they are, and a result contains its case for comparison.
-MADE_OF = ("salt", "lab")
+MADE_OF = ("salt", "lab", "packaging/bundle")
 JUDGES = ("invariants", "linearizability", "etcd_state", "workload")
 PROVEN = (*MADE_OF, *(f"tests/chaos/{name}.py" for name in JUDGES))
 
