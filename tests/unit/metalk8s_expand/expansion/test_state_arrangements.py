@@ -45,6 +45,7 @@ UNKNOWN = {
     "second name": KILL.replace("name: ps.pkill", "names: [ps.pkill, system.reboot]"),
     "second function": f"module.run: [{RESTART}: [{COREDNS}], system.reboot: []]",
     "other kind": RESTARTS["new syntax"].replace("Deployment", "DaemonSet"),
+    "checked": KILL.replace("tgt: boot", "check_cmd: [./has-restarted]"),
     "lends": KILL.replace("tgt: boot", "use_in: [salt: borrows]"),
     "is used": KILL,
     "borrows": "salt.function: [name: test.ping, use: [salt: is used]]",

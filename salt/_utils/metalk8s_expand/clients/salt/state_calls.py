@@ -59,6 +59,8 @@ def list_calls(state_id: str, state: object) -> list[Call]:
         name = arguments.pop("name", state_id)
         for each_name in _as_list(arguments.pop("names", name)):
             calls += _unwrap(function, str(each_name), arguments)
+        if "check_cmd" in arguments:
+            calls.append(Call("cmd.retcode", (arguments["check_cmd"],), {}))
     return calls
 
 
