@@ -148,6 +148,6 @@ metalk8s_expand:
     error_days: 7
     warning_days: 30
 
-  # The image for the Pods that probe=True starts. It needs a shell, wget, and busybox's httpd, nginx or socat.
+  # The image for the Pod test. It needs a shell, wget, and busybox's httpd, nginx or socat.
   # The default is already on the nodes: MetalK8s's nginx, or the busybox of the standalone deployment.
   # probe_image: registry.example.com/busybox:1.37

@@ -293,7 +293,7 @@ def preflight(nodes=None, profiles=None):
 @runner_boundary(lambda: __context__, lambda: __opts__)
 def add_node(
     node,
-    probe=False,
+    probe=None,
     plan=None,
     wait_s=0,
     dry_run=False,
@@ -308,7 +308,7 @@ def add_node(
     node
         Name of the node.
     probe
-        Also start a Pod on the node, connect to it through a Service, and delete both.
+        Whether to test that Pods work on the node. See ``expand``.
     plan
         Digest of the plan to run. See ``expand``.
     wait_s
@@ -346,7 +346,7 @@ def add_node(
 def expand(
     nodes=None,
     skip_failed=False,
-    probe=False,
+    probe=None,
     plan=None,
     wait_s=0,
     profiles=None,
@@ -366,7 +366,9 @@ def expand(
     skip_failed
         Skip hosts that are unreachable or do not meet the requirements, and continue with the rest.
     probe
-        Also start a Pod on each worker, connect to it through a Service, and delete both.
+        By default, each deployed node must start a Pod that reaches another node's Pod, a Service
+        and the cluster's DNS, and an inconclusive test is listed under ``untested``. True tests all
+        selected nodes, and also fails if the test is inconclusive. False turns the test off.
     plan
         The digest that ``plan`` returned, or a prefix of it. You do not need to repeat the
         arguments of that ``plan``. Exits with 5 if the cluster or the declaration has changed since
@@ -592,7 +594,7 @@ def stop(wait_s=0):
 
 
 @runner_boundary(lambda: __context__, lambda: __opts__)
-def health(nodes=None, profiles=None):
+def health(nodes=None, profiles=None, probe=False):
     """
     Check the cluster and its declared nodes: API, etcd, Nodes, static Pods, CoreDNS, certificates.
 
@@ -606,14 +608,17 @@ def health(nodes=None, profiles=None):
         Node names or globs, as a list or comma-separated. Defaults to all declared nodes.
     profiles
         Select only nodes with these profiles, as a list or comma-separated.
+    probe
+        Also run the Pod test of ``expand`` on each Ready node. No node is cordoned.
 
     CLI Example:
 
     .. code-block:: bash
 
         salt-run metalk8s_expand.health
+        salt-run metalk8s_expand.health probe=True
     """
-    return health_command.health(_context(), nodes, profiles)
+    return health_command.health(_context(), nodes, profiles, probe)
 
 
 @runner_boundary(lambda: __context__, lambda: __opts__)

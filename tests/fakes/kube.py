@@ -23,6 +23,7 @@ from metalk8s_expand.registration.ownership_record import (
 from metalk8s_expand.removal.drain.api import PODS as ALL_PODS
 from tests.fakes.clock import FakeClock
 from tests.fakes.nodes import READY
+from tests.fakes.pod_network import FakePodNetwork
 
 JsonObject = dict[str, Any]
 
@@ -43,7 +44,7 @@ class FakeKube(Kube):
     of each stored write.
 
     The kubelet of every Ready Node renews its Lease before each read, unless it is in
-    ``dead_kubelets``.
+    ``dead_kubelets``. The smoke test's temporary objects are kept apart, in ``pod_network``.
     """
 
     def __init__(self, *nodes: JsonObject | None, clock: Clock | None = None) -> None:
@@ -60,6 +61,7 @@ class FakeKube(Kube):
         self.clock = clock or FakeClock()
         self.down_until = 0.0
         self.dead_kubelets: set[str] = set()
+        self.pod_network = FakePodNetwork()
         self._renewals = 0
         self._changes = 0
         self._lock = threading.RLock()
@@ -178,7 +180,9 @@ class FakeKube(Kube):
             self.fail(f"{method} {path}")
             if self.clock.monotonic() < self.down_until:
                 raise DOWN
-            if method == "GET":
+            if self.pod_network.serves(path, body):
+                obj = self.pod_network.request(method, path, body, query or {})
+            elif method == "GET":
                 if path.startswith(LEASES_PATH):
                     self._renew_leases()
                 obj = self._listed(path, query or {}) if _is_collection(path) else self._read(path)

@@ -27,6 +27,11 @@ from tests.extension import ROOT
 
 KINDS = ("modules", "output", "pillar", "roster", "runners", "states", "utils")
 SERVED = ("metalk8s_expand", "orchestrate", "reactor", "roles")
+# The Pod test now runs by default. ``probe=False`` still turns it off.
+CHANGED_DEFAULTS = {
+    ("runners/metalk8s_expand.add_node", "probe=False"): "probe=None",
+    ("runners/metalk8s_expand.expand", "probe=False"): "probe=None",
+}
 
 PROGRAM = """
 import inspect, json, sys
@@ -147,7 +152,11 @@ def test_functions_keep_names_and_arguments(
     broken = []
     for name, arguments in released["functions"].items():
         current_arguments = current["functions"].get(name)
-        positional = [argument for argument in arguments if not argument.startswith("**")]
+        positional = [
+            CHANGED_DEFAULTS.get((name, argument), argument)
+            for argument in arguments
+            if not argument.startswith("**")
+        ]
         if current_arguments is None or current_arguments[: len(positional)] != positional:
             broken.append(f"{name}({', '.join(arguments)}) is now {current_arguments}")
         elif len(positional) < len(arguments) and not any(

@@ -22,8 +22,9 @@ from metalk8s_expand.clients.kubernetes.client import Kube
 from metalk8s_expand.cluster import roster, verification
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.errors import DeployError, SettingsError, UnreachableError
-from metalk8s_expand.expansion import smoke_test
+from metalk8s_expand.expansion import probe_pods
 from metalk8s_expand.expansion.queue.store import change_requests
+from metalk8s_expand.expansion.smoke_test import SmokeTest
 from metalk8s_expand.nodes import roles
 from metalk8s_expand.preflight import cluster_checks, cluster_facts
 from metalk8s_expand.registration import node_registration, ownership_record
@@ -45,6 +46,7 @@ from metalk8s_expand.runs.lock import MAX_LEASE_AGE_S, acquire
 from metalk8s_expand.runs.lock_holder import describe_this_process
 from metalk8s_expand.runs.stop import request_stop
 from metalk8s_expand.standalone import orchestration_data
+from tests.fakes.clock import FakeClock
 from tests.integration.apiserver import ApiServer
 from tests.integration.etcd_host import Host, Site
 from tests.integration.master import DECLARED, Master
@@ -53,7 +55,7 @@ from tests.timing import eventually
 ROOT = Path(__file__).resolve().parents[2]
 TEMPLATE = ROOT / "salt" / "roles" / "addons" / "files" / "expand-rbac.yaml.j2"
 USER = "metalk8s-expand"
-PROBE = smoke_test.NAMESPACE
+PROBE = probe_pods.NAMESPACE
 READY = {
     "status": {
         "conditions": [
@@ -185,10 +187,11 @@ def events(
     look(master)
     hold(master)
     ask_for_nodes(master)
-    worker = ClusterContext.from_opts(master.opts).node("plan-w")
-    assert "plan-w" in smoke_test.probe_workers(
-        kube, [worker], "RUN1", image=lambda *_: "busybox", timeout=1, clock=Clock()
-    ), "no kubelet runs it"
+    clock = FakeClock()
+    smoke_test = SmokeTest(kube, lambda node: "busybox", clock, deletes_leftovers=True)
+    [error] = smoke_test.test_nodes(["plan-w"], clock).values()
+    assert "no kubelet reports" in str(error)
+    assert probe_pods.PodPair(kube, "plan-w", "boot").read_start_failure() is None
     assert admin.pods(PROBE) == []
     take_back(master)
     empty(admin, kube)

@@ -25,11 +25,11 @@ from metalk8s_expand.expansion.operation import Expansion
 from metalk8s_expand.expansion.options import ExpandOptions, format_resume_command
 from metalk8s_expand.expansion.plan import SelectPlan
 from metalk8s_expand.expansion.plan_data import PreviewData
+from metalk8s_expand.expansion.pod_verification import list_untested
 from metalk8s_expand.expansion.preview import apply_saved_plan, plan_and_check, preview_expansion
 from metalk8s_expand.expansion.recovery import find_unready_pods
 from metalk8s_expand.expansion.render_plan import render_confirmation, render_plan
 from metalk8s_expand.expansion.scheduler import schedule
-from metalk8s_expand.nodes.health import UNTESTED_NOTE
 from metalk8s_expand.runs.reports.phases import PhaseName
 from metalk8s_expand.runs.reports.render import render_report
 from metalk8s_expand.runs.reports.schema import FollowUpData
@@ -118,7 +118,7 @@ def expand(
                 # master's job cache expires after a day.
                 run.journal.clear_unfinished(name)
             state_before = read_cluster_state(run.cluster)
-            expansion = Expansion.create(run, settings)
+            expansion = Expansion.create(run, settings, options.probe)
             workflow.record_plan_notes(expansion, plan, warnings)
             available = workflow.exclude_busy_nodes(expansion, plan)
             expansion.phases.record_planning(run.progress.started, planning_started)
@@ -164,7 +164,7 @@ def expand(
                 "cluster": {"before": state_before, "after": state_after},
                 "phases": expansion.phases.as_list(),
                 "follow_up": follow_up,
-                "untested": [] if options.probe or plan.is_empty else [UNTESTED_NOTE],
+                "untested": list_untested(expansion, plan),
                 **plan.summarize(),
             },
         )

@@ -9,17 +9,13 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from metalk8s_expand.clients.clock import Wait, wait_until
-from metalk8s_expand.clients.kubernetes.metadata import get_name
 from metalk8s_expand.cluster import verification
-from metalk8s_expand.console.names import format_first_names
 from metalk8s_expand.errors import DeadlineError, ExpandError, LockedError, StoppedError
-from metalk8s_expand.expansion import smoke_test
+from metalk8s_expand.expansion import pod_verification
 from metalk8s_expand.expansion.adjustments import coredns
 from metalk8s_expand.expansion.node_verification import VERIFY_TIMEOUT_S
 from metalk8s_expand.expansion.operation import Expansion
 from metalk8s_expand.expansion.plan import Plan
-from metalk8s_expand.expansion.probe_image import SmokeTestImages
-from metalk8s_expand.problems import Problem
 from metalk8s_expand.runs.context import RunContext
 
 # How long a background thread keeps renewing the lock during these checks.
@@ -28,11 +24,11 @@ ROLLOUT_TIMEOUT_S = 120.0
 
 
 def run_final_checks(
-    expansion: Expansion, plan: Plan, names: Sequence[str] | None, probe: bool
+    expansion: Expansion, plan: Plan, names: Sequence[str] | None, probe: bool | None
 ) -> list[str]:
     """Wait for CoreDNS at the end of a run, and return cluster-wide problems.
 
-    If ``probe`` is set, a test Pod is also run on each selected worker, and failures are recorded
+    The nodes that still need the smoke test are tested next, and failures are recorded
     as errors of those nodes. Nothing is checked if the run was already stopped. A stop request
     during the checks raises StoppedError.
     """
@@ -44,8 +40,7 @@ def run_final_checks(
             if expansion.deferred_work.has_restarted_dns:
                 _wait_for_dns_rollout(run)
             problems = [] if plan.is_empty else wait_for_addons(run)
-            if probe:
-                run_smoke_test(expansion, plan, names)
+            pod_verification.verify_remaining_nodes(expansion, plan, names)
         except StoppedError:
             raise
         except LockedError as error:
@@ -81,44 +76,3 @@ def wait_for_addons(run: RunContext) -> list[str]:
     except DeadlineError as error:
         return [problem if isinstance(problem, str) else str(problem) for problem in error.problems]
     return []
-
-
-def run_smoke_test(expansion: Expansion, plan: Plan, names: Sequence[str] | None) -> None:
-    """Run the smoke test on the selected workers, and record an error for each one that fails.
-
-    Unchanged workers are tested too. Workers that have already failed are left out, and so are
-    cordoned ones, because no Pod can be scheduled on them.
-
-    The test starts a Pod on the worker and connects to it through a Service. ``names`` selects the
-    nodes.
-    """
-    run = expansion.run
-    healthy_names = set(plan.unchanged)
-    healthy_names.update(
-        node_plan.name for node_plan in plan.nodes if expansion.build_node_report(node_plan.name).ok
-    )
-    cordoned_names = {get_name(node_obj) for node_obj in run.cluster.kube.cordoned_nodes()}
-    workers = []
-    for node in expansion.settings.select_nodes(names):
-        if node.is_control_plane or node.name not in healthy_names:
-            continue
-        if node.name in cordoned_names:
-            message = "is cordoned, so probe=True runs no Pod there"
-            expansion.notes.append(Problem("probe-skipped", message, node.name, f"{node.name} "))
-        else:
-            workers.append(node)
-    if not workers:
-        return
-
-    worker_names = format_first_names([node.name for node in workers])
-    run.progress("", "probe", f"starting a test Pod on {worker_names}")
-    run.lock.check()
-    failures = smoke_test.probe_workers(
-        run.cluster.kube,
-        workers,
-        run.progress.run,
-        image=SmokeTestImages(run.cluster, expansion.settings.probe_image).select,
-        timeout=smoke_test.TIMEOUT_S,
-        clock=run.stoppable_clock,
-    )
-    expansion.errors.update(failures)

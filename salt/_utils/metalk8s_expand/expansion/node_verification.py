@@ -8,6 +8,7 @@ from __future__ import annotations
 from metalk8s_expand.clients.clock import Wait, poll_problems
 from metalk8s_expand.cluster import verification
 from metalk8s_expand.errors import DeployError
+from metalk8s_expand.expansion import pod_verification
 from metalk8s_expand.expansion.adjustments.rules import VERIFY_DAEMON_SETS
 from metalk8s_expand.expansion.operation import RETRY_HINT, Expansion
 from metalk8s_expand.nodes import pod_network, termination
@@ -28,8 +29,8 @@ KILLED_COMPONENTS = ("kube-controller-manager",)
 def verify_node(expansion: Expansion, node: NodeSpec) -> Task:
     """Wait until the node is healthy and its kubelet has renewed its Lease during this run.
 
-    Where applicable, this first waits for the node's DaemonSet Pods and its Pod network. Raises
-    DeployError on timeout.
+    Where applicable, this first waits for the node's DaemonSet Pods and its Pod network. A node
+    that is about to enter service must then pass the smoke test. Raises DeployError on failure.
 
     The controller manager is not checked, because MetalK8s's deployment may just have killed it.
     The run waits for it once, at the end, so that it does not hold up the next node.
@@ -37,6 +38,9 @@ def verify_node(expansion: Expansion, node: NodeSpec) -> Task:
     run = expansion.run
     node_plan = expansion.plans[node.name]
     notice = WaitNotice(run.progress, run.clock, node.name, StepName.VERIFY)
+    enters_service = node_plan.has_step(StepName.DEPLOY) or node_plan.has_step(StepName.UNCORDON)
+    if enters_service:
+        yield from pod_verification.wait_for_subnet(expansion, node.name)
     if VERIFY_DAEMON_SETS in node_plan.adjustments.deferred_work:
         for pause in expansion.deferred_work.verify_daemon_sets(node.name):
             notice.update("waiting for the node's DaemonSet Pods")
@@ -71,6 +75,8 @@ def verify_node(expansion: Expansion, node: NodeSpec) -> Task:
             f" node-problem-detector has not reported {pod_network.ANY_CONDITION} for it"
         )
         expansion.notes.append(label_with_node("pod-network-unverified", node.name, message))
+    if enters_service:
+        yield from pod_verification.verify_pods(expansion, node.name, notice)
 
 
 def _wait_for_pod_network(expansion: Expansion, node: NodeSpec, notice: WaitNotice) -> Task:

@@ -10,12 +10,15 @@ from functools import cached_property
 
 from metalk8s_expand.clients.kubernetes.metadata import get_name
 from metalk8s_expand.clients.salt.orchestrations import Orchestrations
+from metalk8s_expand.cluster import pod_subnets
 from metalk8s_expand.config.settings import Settings
-from metalk8s_expand.errors import ConflictError, ExpandError, PreflightError
+from metalk8s_expand.errors import ConflictError, DeployError, ExpandError, PreflightError
 from metalk8s_expand.expansion.adjustments.deferred_work import DeferredWorkRunner
 from metalk8s_expand.expansion.adjustments.learners import Learner
 from metalk8s_expand.expansion.background_snapshot import BackgroundSnapshot
 from metalk8s_expand.expansion.plan import NodePlan, Plan
+from metalk8s_expand.expansion.probe_image import SmokeTestImages
+from metalk8s_expand.expansion.smoke_test import SmokeTest
 from metalk8s_expand.nodes import termination
 from metalk8s_expand.nodes.heartbeats import HeartbeatWatch, watch_heartbeats
 from metalk8s_expand.nodes.spec import NodeSpec
@@ -59,9 +62,13 @@ class Expansion(Operation):
     background_snapshot: BackgroundSnapshot | None = None
     # Whether node-problem-detector reports on the Pod network, so that it can be verified.
     monitors_pod_network: bool = False
+    # See ``ExpandOptions.probe``.
+    probe: bool | None = None
+    # The result of each node's latest smoke test, which is None if it passed.
+    probe_results: dict[str, DeployError | None] = field(default_factory=dict)
 
     @classmethod
-    def create(cls, run: RunContext, settings: Settings) -> Expansion:
+    def create(cls, run: RunContext, settings: Settings, probe: bool | None = None) -> Expansion:
         """Return the initial state of an expansion.
 
         The journal (the ConfigMap that records a run's progress) may list Nodes that an interrupted
@@ -74,6 +81,7 @@ class Expansion(Operation):
             orchestrations=Orchestrations(run.cluster.opts, declared=len(settings.nodes)),
             heartbeats=watch_heartbeats(run.cluster.kube),
             created=set(run.journal.record.created),
+            probe=probe,
         )
 
     @cached_property
@@ -83,6 +91,16 @@ class Expansion(Operation):
     @cached_property
     def deferred_work(self) -> DeferredWorkRunner:
         return DeferredWorkRunner(self.run, self.notes, self.phases)
+
+    @cached_property
+    def smoke_test(self) -> SmokeTest:
+        cluster = self.run.cluster
+        images = SmokeTestImages(cluster, self.settings)
+        return SmokeTest(cluster.kube, images.select, self.run.clock, deletes_leftovers=True)
+
+    @cached_property
+    def uses_pod_subnets(self) -> bool:
+        return pod_subnets.are_used(self.run.cluster.kube)
 
     def build_node_reports(self, plan: Plan) -> list[NodeReport]:
         """Return a report for each node of the plan, and for any other node that has failed.

@@ -27,8 +27,9 @@ class ExpandOptions:
 
     # Continue without the hosts that fail the preflight checks.
     skip_failed: bool = False
-    # Run a smoke test Pod on each worker at the end.
-    probe: bool = False
+    # None runs the smoke test on the nodes that the run deploys. True runs it on all selected
+    # nodes, and also fails them if it is inconclusive. False turns it off.
+    probe: bool | None = None
     # Run only if the plan's digest (the hash that ``plan`` prints) starts with this.
     digest: str | None = None
     # How long to wait for the lock.
@@ -44,7 +45,7 @@ class ExpandOptions:
     def parse(
         cls,
         skip_failed: object = False,
-        probe: object = False,
+        probe: object = None,
         plan: object = None,
         wait_s: float = 0.0,
         dry_run: object = False,
@@ -53,9 +54,12 @@ class ExpandOptions:
         digest, seconds, _ = parse_all(
             lambda: parse_digest(plan),
             lambda: parse_seconds("wait_s", wait_s),
-            lambda: validate_flags(skip_failed=skip_failed, probe=probe, dry_run=dry_run),
+            lambda: validate_flags(
+                skip_failed=skip_failed, probe=False if probe is None else probe, dry_run=dry_run
+            ),
         )
-        return cls(bool(skip_failed), bool(probe), digest, seconds, bool(dry_run))
+        probe_flag = None if probe is None else bool(probe)
+        return cls(bool(skip_failed), probe_flag, digest, seconds, bool(dry_run))
 
     def with_confirm(self, confirm: object) -> ExpandOptions:
         """Return a copy with ``confirm`` set. Raises SettingsError if it is not a boolean."""
@@ -98,7 +102,7 @@ def format_apply_command(digest: str, options: ExpandOptions) -> str:
         "expand",
         plan=digest[:SHORT_DIGEST_LENGTH],
         skip_failed=options.skip_failed or None,
-        probe=options.probe or None,
+        probe=options.probe,
         wait_s=options.wait_s or None,
     )
 
@@ -112,8 +116,8 @@ def format_resume_command(request: ExpandRequest, options: ExpandOptions) -> str
     common_arguments: dict[str, object] = {}
     if request.redeploy:
         common_arguments["redeploy"] = True
-    if options.probe:
-        common_arguments["probe"] = True
+    if options.probe is not None:
+        common_arguments["probe"] = options.probe
     if options.wait_s:
         common_arguments["wait_s"] = options.wait_s
 

@@ -16,7 +16,7 @@ from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.clients.kubernetes.metadata import get_name
 from metalk8s_expand.clients.kubernetes.types import NodeObject
 from metalk8s_expand.clients.salt import capacity, saltenv
-from metalk8s_expand.cluster import verification
+from metalk8s_expand.cluster import pod_subnets, verification
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.config.settings import Settings
 from metalk8s_expand.console.names import format_first_names
@@ -109,6 +109,7 @@ def compute_plan(
     plan = _reject_unsupported_nodes(cluster, settings, plan)
     plan = add_adjustments(cluster, settings, plan)
     plan = _add_pod_network(cluster, settings, plan)
+    plan = _add_subnet_warning(cluster, plan)
     plan = _add_deferred_work(cluster, selected, plan)
     plan = _limit_to_master_capacity(cluster, plan)
     plan = _add_late_results(last_deployments, plan)
@@ -160,6 +161,12 @@ def _reject_unsupported_nodes(cluster: ClusterContext, settings: Settings, plan:
     saltenv_blockers = cluster_checks.find_saltenv_blockers(cluster.files, deploying)
     plan = plan.reject_nodes(saltenv_blockers, is_misdeclared=True)
     return plan.reject_nodes(find_role_blockers(cluster.files, changing), is_misdeclared=True)
+
+
+def _add_subnet_warning(cluster: ClusterContext, plan: Plan) -> Plan:
+    names = [node_plan.name for node_plan in plan.nodes if node_plan.has_step(StepName.UNCORDON)]
+    shortage = pod_subnets.predict_shortage(cluster.kube, names)
+    return replace(plan, warnings=(*plan.warnings, *shortage))
 
 
 def _add_pod_network(cluster: ClusterContext, settings: Settings, plan: Plan) -> Plan:
@@ -227,14 +234,18 @@ def _add_late_results(last_deployments: Mapping[str, LastDeployment], plan: Plan
     """Return the plan with the outcomes of deployments whose success no earlier run has recorded.
 
     The outcomes come from the master's job cache. Successes go into ``unrecorded_successes``.
-    Failures go into ``late_failures``, but only for nodes that work nevertheless and need no step.
+    Failures go into ``late_failures``, but only for nodes that work nevertheless.
     """
     failures = {}
     successes = []
+    working = set(plan.unchanged)
+    for node_plan in plan.without(plan.deploying).nodes:
+        if node_plan.changes_node and not node_plan.problems:
+            working.add(node_plan.name)
     for name, deployment in last_deployments.items():
         if deployment.succeeded:
             successes.append(name)
-        elif deployment.succeeded is False and name in plan.unchanged:
+        elif deployment.succeeded is False and name in working:
             failures[name] = deployment.job
     return replace(plan, late_failures=failures, unrecorded_successes=tuple(successes))
 

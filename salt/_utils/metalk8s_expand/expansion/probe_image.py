@@ -4,18 +4,18 @@ On MetalK8s, every node runs its API proxy from the Alpine build of nginx, which
 and ``wget``. That image is already on the node, and the proxy's Pod has its exact name, whichever
 registry the version uses. The standalone deployment (this extension's own states, for clusters
 without MetalK8s) imports busybox on every node.
-
-The smoke test runs a Pod on a worker and connects to it through a Service. A node's API proxy is
-the local load balancer through which it reaches the API servers.
 """
 
 from __future__ import annotations
 
 from functools import cached_property
 
+from metalk8s_expand.clients.kubernetes.metadata import get_labels
 from metalk8s_expand.clients.salt import saltenv
 from metalk8s_expand.clients.salt.pillar import read_master_pillar
 from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.config.settings import Settings
+from metalk8s_expand.nodes.manifest import VERSION_LABEL
 
 # The image that the standalone deployment imports unless the master's pillar names another.
 BUSYBOX = "docker.io/library/busybox:1.37"
@@ -27,20 +27,26 @@ METALK8S_REGISTRY = "metalk8s-registry-from-config.invalid"
 class SmokeTestImages:
     """Selects the container image for the smoke test's Pods on each node.
 
-    ``configured_image`` is the ``probe_image`` setting. If it is given, every node uses it.
+    If the ``probe_image`` setting is given, every node uses it.
     """
 
-    def __init__(self, cluster: ClusterContext, configured_image: str | None) -> None:
+    def __init__(self, cluster: ClusterContext, settings: Settings) -> None:
         self._cluster = cluster
-        self._configured_image = configured_image
+        self._settings = settings
 
-    def select(self, node: str, version: str) -> str:
-        """Return the image for a Pod on this node, in a cluster of this version."""
-        if self._configured_image:
-            return self._configured_image
+    def select(self, node: str) -> str:
+        """Return the image for a Pod on this node."""
+        if self._settings.probe_image:
+            return self._settings.probe_image
+        version = self._find_version(node)
         if not self._cluster.uses_metalk8s(version):
             return self._standalone_image
         return self._read_proxy_image(node) or self._format_utils_image(version)
+
+    def _find_version(self, node: str) -> str:
+        if declared := self._settings.nodes.get(node):
+            return declared.version
+        return get_labels(self._cluster.kube.node(node) or {}).get(VERSION_LABEL, "")
 
     @cached_property
     def _standalone_image(self) -> str:

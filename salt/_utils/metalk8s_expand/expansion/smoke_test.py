@@ -1,275 +1,293 @@
-"""Run a Pod on a worker, and connect to it from a second node through a Service's DNS name.
+"""Test that a node starts a Pod that reaches another node's Pod, a Service and the cluster's DNS.
 
-This tests scheduling, CNI, kube-proxy and DNS together.
-
-The namespace is always the same, because RBAC can grant access to Pods in a known namespace, but
-not in namespaces that are created later.
+A failed check alone does not show that the node is at fault. It fails the node only if a control,
+the same check without that node, passes at the same time. Anything else is inconclusive.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from collections import deque
+from collections.abc import Callable, Generator, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager
+from functools import cached_property
 
-from metalk8s_expand.clients.clock import Clock, Wait, wait_until
+from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.clients.kubernetes.client import Kube
 from metalk8s_expand.clients.kubernetes.metadata import get_name
+from metalk8s_expand.clients.kubernetes.readiness import KUBELET_PORT
 from metalk8s_expand.clients.kubernetes.types import NodeObject
-from metalk8s_expand.errors import DeployError, ExpandError, StoppedError
+from metalk8s_expand.errors import (
+    ConflictError,
+    DeployError,
+    ExpandError,
+    LockedError,
+    StoppedError,
+    UnreachableError,
+)
+from metalk8s_expand.expansion import probe_pods
+from metalk8s_expand.expansion.probe_pods import PodPair, Stage
 from metalk8s_expand.nodes import health
-from metalk8s_expand.nodes.spec import NodeSpec
+from metalk8s_expand.nodes.cordon import awaits_smoke_test, is_cordoned
+from metalk8s_expand.nodes.node_addresses import get_internal_ip
+from metalk8s_expand.parsing.addresses import join_host_port
 
 log = logging.getLogger(__name__)
 
-NAMESPACE = "metalk8s-expand-probe"
-# The RBAC manifest defines the same namespace. A master with admin credentials creates it itself.
-NAMESPACE_MANIFEST = {
-    "metadata": {"name": NAMESPACE, "labels": {"pod-security.kubernetes.io/enforce": "baseline"}}
+POLL_INTERVAL_S = 0.5
+# How long a pair of Pods may go without passing another check.
+STALL_TIMEOUT_S = 30.0
+# How much longer the node gets after the control has passed. The cluster may only just have
+# recovered, and CoreDNS caches a negative response for 30 seconds.
+GRACE_PERIOD_S = 45.0
+# A new namespace rejects Pods until the controller manager has created its ServiceAccount.
+NAMESPACE_TIMEOUT_S = 5.0
+# A test puts up to four Pods on a peer, and a small cluster has only one peer.
+MAX_CONCURRENT_TESTS = 10
+
+SYMPTOMS = {
+    Stage.UNKNOWN: "the test Pod on {peer} does not start",
+    Stage.START: "the test Pod on {node} does not start",
+    Stage.TRAFFIC: "Pods on {node} and {peer} do not reliably reach each other through Services",
+    Stage.DNS: "a Pod on {node} does not reliably resolve the name of a Service",
 }
-PODS_PATH = f"/api/v1/namespaces/{NAMESPACE}/pods"
-SERVICES_PATH = f"/api/v1/namespaces/{NAMESPACE}/services"
-EVENTS_PATH = f"/api/v1/namespaces/{NAMESPACE}/events"
-PORT = 8080
-TIMEOUT_S = 120.0
-RESPONSE_BODY = "metalk8s-expand-probe"
-# Longer event messages are cut at the start, because the kubelet puts the cause last.
-MAX_EVENT_LENGTH = 400
-# Use whichever server the image has: nginx on MetalK8s, httpd in busybox, socat in metalk8s-utils.
-SERVER_SCRIPT = f"""\
-set -e
-mkdir /tmp/www
-cd /tmp/www
-echo {RESPONSE_BODY} > index.html
-if command -v nginx; then
-  echo 'user root; events {{}} http {{ server {{ listen {PORT}; root /tmp/www; }} }}' > nginx.conf
-  exec nginx -c /tmp/www/nginx.conf -g 'daemon off; pid /tmp/nginx.pid;'
-elif command -v httpd; then
-  exec httpd -f -p {PORT} -h /tmp/www
-else
-  printf 'HTTP/1.0 200 OK\\r\\n\\r\\n' | cat - index.html > response
-  exec socat TCP-LISTEN:{PORT},fork,reuseaddr SYSTEM:'read request; cat response'
-fi
-"""
-
-# Takes the name of the Pod's node and the version of the tested worker, and returns an image.
-SelectImage = Callable[[str, str], str]
-
+START_HINT = "repair the node's container runtime or network Pod, then run the same command again"
 NETWORK_HINT = (
-    "check that no firewall drops Pod traffic between the nodes, and that kube-proxy and the"
-    " network Pod are running, then run the same command again; to list these Pods, run on the"
-    " bootstrap node: kubectl get pods --namespace=kube-system"
-    " --field-selector=spec.nodeName={node}"
+    "check that the host forwards IP packets, that no other host has its address, that no firewall"
+    " drops Pod traffic, and that kube-proxy and the network Pod are running, then run the same"
+    " command again; to list these Pods, run on the bootstrap node: kubectl get pods"
+    " --namespace=kube-system --field-selector=spec.nodeName={node}"
 )
 
-
-@dataclass(frozen=True)
-class _Probe:
-    """The smoke test of one worker: a server Pod on it, a Service, and a client Pod elsewhere."""
-
-    # The suffix of the Pod and Service names. Those must be RFC 1035 labels, so it has no dots.
-    id: str
-    worker: NodeSpec
-    # The name of the node that runs the client Pod.
-    client_node: str
-
-    @property
-    def server_pod(self) -> str:
-        return f"server-{self.id}"
-
-    @property
-    def client_pod(self) -> str:
-        return f"client-{self.id}"
-
-    @property
-    def service(self) -> str:
-        return f"probe-{self.id}"
+# Yields while it waits. Returns None if the node has passed.
+NodeTest = Generator[None, None, DeployError | None]
 
 
-def probe_workers(
-    kube: Kube,
-    workers: Sequence[NodeSpec],
-    run_id: str,
-    image: SelectImage,
-    timeout: float,
-    clock: Clock,
-) -> dict[str, DeployError]:
-    """Test that a Pod on each worker is reachable through a Service; return failures by node name.
+def is_node_at_fault(error: DeployError) -> bool:
+    """Return whether a test's error is a verdict on the node, rather than inconclusive."""
+    return error.code == "probe-failed"
 
-    All workers are tested concurrently. The names of the Pods and Services contain ``run_id``. All
-    Pods and Services in the test namespace are deleted afterwards, even after an error.
+
+class SmokeTest:
+    """Tests the nodes of one command. ``select_image`` returns the image for a node name.
+
+    Only the holder of the lock may set ``deletes_leftovers``, which clears the whole namespace.
     """
-    if kube.namespace(NAMESPACE) is None:
-        kube.create("/api/v1/namespaces", NAMESPACE_MANIFEST)
-    try:
-        probes = _plan_probes(kube, workers, run_id)
-        for worker_probe in probes:
-            _create_objects(kube, worker_probe, image)
-        deadline = clock.monotonic() + timeout
-        failures = {}
-        for worker_probe in probes:
-            remaining_s = max(1.0, deadline - clock.monotonic())
-            if error := _wait_for_probe(kube, worker_probe, remaining_s, clock):
-                failures[worker_probe.worker.name] = error
-        log.debug("the smoke test failed on %d of %d workers", len(failures), len(probes))
-        return failures
-    finally:
-        # Deleting whole collections also removes whatever a killed run has left behind.
-        kube.request("DELETE", PODS_PATH)
-        kube.request("DELETE", SERVICES_PATH)
+
+    def __init__(
+        self, kube: Kube, select_image: Callable[[str], str], clock: Clock, deletes_leftovers: bool
+    ) -> None:
+        self._kube = kube
+        self._select_image = select_image
+        self._clock = clock
+        self._deletes_leftovers = deletes_leftovers
+        self._active_tests = 0
+        self._is_admitted = False
+        self._namespace_deadline: float | None = None
+
+    def test_nodes(self, names: Sequence[str], clock: Clock) -> dict[str, DeployError | None]:
+        """Test the nodes concurrently, sleeping on ``clock``, and return each one's result."""
+        results: dict[str, DeployError | None] = {}
+        queued = deque(names)
+        active: dict[str, NodeTest] = {}
+        with ExitStack() as cleanup:
+            while queued or active:
+                while queued and len(active) < MAX_CONCURRENT_TESTS:
+                    name = queued.popleft()
+                    active[name] = cleanup.enter_context(closing(self.test_node(name)))
+                for name, test in list(active.items()):
+                    try:
+                        next(test)
+                    except StopIteration as stop:
+                        results[name] = stop.value
+                        del active[name]
+                if active:
+                    clock.sleep(POLL_INTERVAL_S)
+        return {name: results[name] for name in names}
+
+    def test_node(self, name: str) -> NodeTest:
+        """Test one node. An inconclusive result has ``retry`` set if a later test may differ."""
+        while self._active_tests >= MAX_CONCURRENT_TESTS:
+            yield
+        self._active_tests += 1
+        try:
+            peers = self._choose_peers(name)
+            if not peers:
+                return DeployError(
+                    "the Pod test needs a second node that is Ready and schedulable",
+                    code="probe-no-client-node",
+                    node=name,
+                    hint="check the other nodes; on the bootstrap node: kubectl describe nodes",
+                    retry=True,
+                )
+            yield from self._wait_for_admission(name)
+            result = yield from self._test_with_peers(name, peers)
+        except (StoppedError, LockedError):
+            raise
+        except ExpandError as error:
+            return _build_inconclusive(name, [error.summary], error.retry, error.hint)
+        finally:
+            self._active_tests -= 1
+        if result is None and name not in self._peers:
+            self._peers.append(name)
+        return result
+
+    @cached_property
+    def _peers(self) -> deque[str]:
+        return deque(get_name(node) for node in self._kube.nodes() if _can_be_peer(node))
+
+    def forget_peers(self) -> None:
+        """Make the next test list the Nodes again."""
+        vars(self).pop("_peers", None)
+
+    def _choose_peers(self, name: str) -> list[str]:
+        """Return up to two other nodes. They take turns, because a node runs only so many Pods."""
+        candidates = [self._peers[index] for index in range(min(3, len(self._peers)))]
+        self._peers.rotate(-1)
+        return [peer for peer in candidates if peer != name][:2]
+
+    def _wait_for_admission(self, name: str) -> Iterator[None]:
+        """Prepare the namespace. Raise the API's error if it does not accept a test Pod."""
+        kube = self._kube
+        if self._namespace_deadline is None:
+            timeout = 0.0
+            if kube.namespace(probe_pods.NAMESPACE) is None:
+                kube.create("/api/v1/namespaces", probe_pods.NAMESPACE_MANIFEST)
+                timeout = NAMESPACE_TIMEOUT_S
+            elif self._deletes_leftovers:
+                probe_pods.delete_objects(kube)
+            self._namespace_deadline = self._clock.monotonic() + timeout
+        while not self._is_admitted:
+            pod = probe_pods.build_pod({"name": "dry-run"}, name, self._select_image(name), {})
+            try:
+                kube.request("POST", probe_pods.PODS_PATH, pod, {"dryRun": "All"})
+                self._is_admitted = True
+            except UnreachableError as error:
+                if self._clock.monotonic() >= self._namespace_deadline:
+                    # MetalK8s's deployment may have killed the controller manager.
+                    error.retry = error.retry or "serviceaccount" in error.message
+                    raise
+                yield from self._pause()
+
+    def _test_with_peers(self, name: str, peers: Sequence[str]) -> NodeTest:
+        with self._run_pair(name, peers[0]) as first:
+            yield from self._watch([first], STALL_TIMEOUT_S)
+            if first.stage == Stage.PASSED:
+                return None
+            if name in first.obstacles:
+                return _build_inconclusive(name, [first.obstacles[name]], retry=False)
+            if not first.is_acknowledged:
+                return _build_inconclusive(
+                    name, ["no kubelet reports on the test Pods"], retry=True
+                )
+
+            # The control of a single peer stays on that peer, so it must also show that traffic
+            # from its Pods can leave the host.
+            external_target = self._locate_kubelet(name) if len(peers) == 1 else ""
+            with (
+                self._run_pair(name, peers[-1]) as second,
+                self._run_pair(peers[0], peers[-1], external_target) as control,
+            ):
+                pairs = [first, second]
+                yield from self._watch([*pairs, control], STALL_TIMEOUT_S)
+                if control.stage > max(first.stage, second.stage):
+                    yield from self._watch(pairs, GRACE_PERIOD_S)
+                return _judge(max(pairs, key=lambda pair: pair.stage), control)
+
+    def _locate_kubelet(self, name: str) -> str:
+        address = get_internal_ip(self._kube.node(name) or {})
+        return join_host_port(address or name, KUBELET_PORT)
+
+    @contextmanager
+    def _run_pair(self, node: str, peer: str, external_target: str = "") -> Iterator[PodPair]:
+        pair = PodPair(self._kube, node, peer)
+        try:
+            pair.create(self._select_image, external_target)
+            yield pair
+        finally:
+            try:
+                pair.delete()
+            except (UnreachableError, ConflictError) as error:
+                # The result still holds. The Pods stop by themselves, and a later run deletes them.
+                log.warning("cannot delete the test Pods of %s: %s", node, error.summary)
+
+    def _watch(self, pairs: Sequence[PodPair], timeout: float) -> Iterator[None]:
+        """Poll until a pair passes, none can run, or none makes progress for ``timeout``."""
+        best_progress = -1
+        deadline = 0.0
+        while True:
+            now = self._clock.monotonic()
+            for pair in pairs:
+                pair.refresh()
+            stages = [pair.stage for pair in pairs]
+            if sum(stages) > best_progress:
+                best_progress = sum(stages)
+                deadline = now + timeout
+            if Stage.PASSED in stages or all(pair.obstacles for pair in pairs) or now >= deadline:
+                return
+            yield from self._pause()
+
+    def _pause(self) -> Iterator[None]:
+        end = self._clock.monotonic() + POLL_INTERVAL_S
+        while self._clock.monotonic() < end:
+            yield
 
 
-def _plan_probes(kube: Kube, workers: Sequence[NodeSpec], run_id: str) -> list[_Probe]:
-    """Choose a different Ready node for each worker's client Pod, so traffic crosses the network.
-
-    The clients are spread over the nodes, because a node can only run a limited number of Pods.
-    """
-    eligible = [get_name(node_obj) for node_obj in kube.nodes() if _can_run_client(node_obj)]
-    probes = []
-    for index, worker in enumerate(workers):
-        candidates = [name for name in eligible if name != worker.name]
-        if not candidates:
-            raise DeployError(
-                "there is no second Ready node that can run the client Pod",
-                code="probe-no-client-node",
-                node=worker.name,
-                hint=(
-                    "check the other nodes for cordons, taints and conditions; on the bootstrap"
-                    " node: kubectl describe nodes"
-                ),
-            )
-        client_node = candidates[index % len(candidates)]
-        probes.append(_Probe(f"{run_id.lower()}-{index}", worker, client_node))
-    return probes
-
-
-def _can_run_client(node_obj: NodeObject) -> bool:
-    """Return whether the smoke test's client Pod can run on this Node.
-
-    The Pod sets ``nodeName`` and so bypasses the scheduler, which makes NoSchedule taints harmless.
-    """
+def _can_be_peer(node_obj: NodeObject) -> bool:
     spec = node_obj.get("spec") or {}
     return not (
         health.find_ready_problems(node_obj)
         or health.find_scheduling_problems(node_obj)
-        or spec.get("unschedulable")
+        or is_cordoned(node_obj)
+        or awaits_smoke_test(node_obj)
         or any(taint.get("effect") == "NoExecute" for taint in spec.get("taints") or ())
     )
 
 
-def _create_objects(kube: Kube, worker_probe: _Probe, select_image: SelectImage) -> None:
-    """Create the server Pod on the worker, its Service, and the client Pod on the second node."""
-    worker = worker_probe.worker
-    labels = {"probe": worker_probe.id}
-    tolerations = [
-        {"key": taint.key, "operator": "Exists", "effect": taint.effect} for taint in worker.taints
-    ]
-    server = _build_pod(
-        {"name": worker_probe.server_pod, "labels": labels},
-        select_image(worker.name, worker.version),
-        SERVER_SCRIPT,
-        {"nodeSelector": {"kubernetes.io/hostname": worker.name}, "tolerations": tolerations},
-    )
-    kube.create(PODS_PATH, server)
-
-    service = {
-        "apiVersion": "v1",
-        "kind": "Service",
-        "metadata": {"name": worker_probe.service},
-        "spec": {"selector": labels, "ports": [{"port": PORT, "targetPort": PORT}]},
-    }
-    kube.create(SERVICES_PATH, service)
-
-    url = f"http://{worker_probe.service}.{NAMESPACE}:{PORT}/"
-    client = _build_pod(
-        {"name": worker_probe.client_pod},
-        select_image(worker_probe.client_node, worker.version),
-        f"for i in $(seq 100); do wget -q -T 3 -O - {url} && exit 0; sleep 1; done; exit 1",
-        {"nodeName": worker_probe.client_node},
-    )
-    kube.create(PODS_PATH, client)
-
-
-def _build_pod(
-    metadata: Mapping[str, object], image: str, script: str, placement: Mapping[str, object]
-) -> dict[str, object]:
-    """Return the manifest of a Pod that runs a shell script. ``placement`` is added to its spec."""
-    container = {
-        "name": "probe",
-        "image": image,
-        "imagePullPolicy": "IfNotPresent",
-        "command": ["sh", "-c", script],
-        "resources": {"requests": {"cpu": "10m", "memory": "16Mi"}},
-    }
-    spec = {
-        **placement,
-        "restartPolicy": "Never",
-        "terminationGracePeriodSeconds": 0,
-        "automountServiceAccountToken": False,
-        "containers": [container],
-    }
-    return {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec}
-
-
-def _wait_for_probe(
-    kube: Kube, worker_probe: _Probe, timeout: float, clock: Clock
-) -> DeployError | None:
-    """Wait until the client Pod has reached the server Pod. Return an error if it does not."""
-    name = worker_probe.worker.name
-
-    def find_problems() -> list[str]:
-        server_phase = _read_phase(kube, worker_probe.server_pod)
-        client_phase = _read_phase(kube, worker_probe.client_pod)
-        if client_phase == "Succeeded":
-            return []
-        return [f"the server Pod is {server_phase}, the client Pod {client_phase}"]
-
-    description = f"a Pod on {name} to be reached through a Service"
-    try:
-        wait_until(Wait(description, timeout, node=name, error=DeployError), find_problems, clock)
-    except StoppedError:
-        # A stop request is not a failure of the node.
-        raise
-    except ExpandError as error:
-        warnings = []
-        for pod in (worker_probe.server_pod, worker_probe.client_pod):
-            if warning := _read_latest_warning(kube, pod):
-                warnings.append(warning)
-        return DeployError(
-            "a Pod on this node could not be reached through a Service",
-            code="probe-failed",
-            node=name,
-            problems=warnings or [error.summary],
-            # Without a warning, nothing kept the Pods from starting.
-            hint=None if warnings else NETWORK_HINT.format(node=name),
-            log="journalctl --unit kubelet --unit containerd on the node",
-        )
-    return None
-
-
-def _read_phase(kube: Kube, pod_name: str) -> str | None:
-    pod = kube.get(f"{PODS_PATH}/{pod_name}") or {}
-    phase: str | None = (pod.get("status") or {}).get("phase")
-    return phase
-
-
-def _read_latest_warning(kube: Kube, pod: str) -> str | None:
-    """Return the Pod's latest Warning event, which may explain why it did not start, or None."""
-    try:
-        events = kube.list_all(EVENTS_PATH, {"fieldSelector": f"involvedObject.name={pod}"})
-    except ExpandError:
-        # The RBAC role of an earlier release does not allow listing events.
+def _judge(pair: PodPair, control: PodPair) -> DeployError | None:
+    """Compare the node's most successful pair of Pods with the control."""
+    name = pair.node
+    if pair.stage == Stage.PASSED:
         return None
-    warnings = []
-    for event in events:
-        if event.get("type") != "Warning" or event["involvedObject"].get("name") != pod:
-            continue
-        timestamp = event.get("lastTimestamp") or event.get("eventTime") or ""
-        message = str(event.get("message") or "")
-        if len(message) > MAX_EVENT_LENGTH:
-            message = f"…{message[-MAX_EVENT_LENGTH:]}"
-        warnings.append((timestamp, f"{pod}: {event.get('reason')}: {message}"))
-    if not warnings:
-        return None
-    _timestamp, latest = max(warnings)
-    return latest
+    if pair.stage == Stage.UNKNOWN:
+        return _build_inconclusive(name, [_describe(pair)], retry=True)
+    if control.stage <= pair.stage:
+        reasons = [_describe(pair), f"the test also fails without this node: {_describe(control)}"]
+        return _build_inconclusive(name, reasons, retry=True)
+
+    control_nodes = " and ".join(dict.fromkeys([control.node, control.peer]))
+    problems = [f"{_describe(pair)}, although that works on {control_nodes}"]
+    hint = NETWORK_HINT.format(node=name)
+    if pair.stage == Stage.START:
+        failure = pair.read_start_failure()
+        if failure is None:
+            # The node may just be slow to pull the image.
+            return _build_inconclusive(name, [*problems, "no event gives a reason"], retry=True)
+        problems.append(failure)
+        hint = START_HINT
+    return DeployError(
+        "the node failed the Pod test",
+        code="probe-failed",
+        node=name,
+        problems=problems,
+        hint=hint,
+        log="journalctl --unit kubelet --unit containerd on the node",
+    )
+
+
+def _describe(pair: PodPair) -> str:
+    symptom = SYMPTOMS[pair.stage].format(node=pair.node, peer=pair.peer)
+    return "; ".join(pair.obstacles.values()) or symptom
+
+
+def _build_inconclusive(
+    name: str, reasons: Sequence[str], retry: bool, hint: str | None = None
+) -> DeployError:
+    return DeployError(
+        "the Pod test was inconclusive",
+        code="probe-inconclusive",
+        node=name,
+        problems=reasons,
+        hint=hint or "fix these problems, then run the same command again",
+        retry=retry,
+    )

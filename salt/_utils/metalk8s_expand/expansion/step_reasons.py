@@ -14,7 +14,7 @@ from dataclasses import dataclass
 
 from metalk8s_expand.clients.kubernetes.types import NodeObject
 from metalk8s_expand.nodes import health
-from metalk8s_expand.nodes.cordon import is_cordoned_by_us
+from metalk8s_expand.nodes.cordon import awaits_smoke_test, is_cordoned_by_us
 
 # ``render_plan.py`` recognizes a new node by these two reasons.
 NO_NODE = "no Node of this name exists"
@@ -105,6 +105,8 @@ def reason_to_uncordon(node: DeclaredNode) -> str | None:
     """
     if node.node_obj is None:
         return "a new Node is cordoned until it is verified"
+    if awaits_smoke_test(node.node_obj) and not reason_to_deploy(node):
+        return "it has not passed the Pod test since its deployment"
     return (
         "it is still cordoned from its registration" if is_cordoned_by_us(node.node_obj) else None
     )

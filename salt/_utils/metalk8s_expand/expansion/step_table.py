@@ -67,7 +67,7 @@ EXPANSION_STEPS = (
     ),
     Step(
         name=StepName.VERIFY,
-        purpose="the node is healthy and matches the declaration",
+        purpose="the node is healthy and matches the declaration; a deployed one runs Pods",
         reason=step_reasons.reason_to_verify,
         run=verify_node,
         reason_if_changed="every change is verified",

@@ -14,7 +14,7 @@ from metalk8s_expand.clients.salt.saltenv import ORCHESTRATION, PREPARATION
 from metalk8s_expand.cluster import minion_key, roster, verification
 from metalk8s_expand.errors import QuorumError
 from metalk8s_expand.etcd import members as etcd_members
-from metalk8s_expand.expansion import voter_restarts
+from metalk8s_expand.expansion import pod_verification, voter_restarts
 from metalk8s_expand.expansion.adjustments import stale_etcd
 from metalk8s_expand.expansion.adjustments.learners import Learner
 from metalk8s_expand.expansion.adjustments.rules import EtcdJoin
@@ -112,6 +112,8 @@ def deploy_node(expansion: Expansion, node: NodeSpec) -> Task:
     journal = expansion.run.journal
     options = {"prepared": True} if node.name in expansion.prepared else {}
     adjustments = expansion.plans[node.name].adjustments
+    if expansion.probe is not False:
+        yield from pod_verification.mark_pending(expansion, node.name, is_pending=True)
     if adjustments.etcd_join:
         yield from _prepare_etcd_member(expansion, node, adjustments.etcd_join)
     journal.work_deferred(node.name, adjustments.deferred_work)

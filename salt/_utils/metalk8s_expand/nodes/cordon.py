@@ -8,6 +8,8 @@ from metalk8s_expand.sanitize import sanitize
 
 # Marks a Node that this project has cordoned.
 CORDON_ANNOTATION = "metalk8s-expand.scality.com/cordoned"
+# Marks a Node that this project has deployed, until the Pod test no longer keeps it out of service.
+SMOKE_TEST_ANNOTATION = "metalk8s-expand.scality.com/probe-pending"
 # Kubernetes adds this taint to a cordoned Node.
 CORDON_TAINT = "node.kubernetes.io/unschedulable"
 # The default field manager of the Python Kubernetes client, which MetalK8s's states use.
@@ -26,6 +28,11 @@ def has_our_cordon_mark(node_obj: NodeObject) -> bool:
     The Node may be schedulable anyway, because ``kubectl uncordon`` does not remove the annotation.
     """
     return get_annotations(node_obj).get(CORDON_ANNOTATION) == "true"
+
+
+def awaits_smoke_test(node_obj: NodeObject) -> bool:
+    """Return whether the Pod test of the Node's last deployment has failed or has yet to run."""
+    return get_annotations(node_obj).get(SMOKE_TEST_ANNOTATION) == "true"
 
 
 def is_cordoned_by_us(node_obj: NodeObject) -> bool:

@@ -49,8 +49,7 @@ NODE_DAEMON_SELECTOR = f"{NODE_DAEMON_LABEL} in ({','.join(NODE_DAEMONS)})"
 BLOCKING_CONDITIONS = ("DiskPressure", "PIDPressure", "NetworkUnavailable")
 # Tells the operator what these checks leave untested, because it would take starting a Pod.
 UNTESTED_NOTE = (
-    "whether the nodes start new Pods; test it on workers with"
-    f" {format_command('expand', probe=True)}"
+    f"whether the nodes start new Pods; test it with {format_command('health', probe=True)}"
 )
 
 

@@ -21,7 +21,12 @@ from metalk8s_expand.clients.kubernetes.metadata import get_labels
 from metalk8s_expand.clients.kubernetes.types import NodeObject
 from metalk8s_expand.errors import ConflictError, ExpandError, SettingsError, raise_if_error
 from metalk8s_expand.nodes import manifest, roles, termination, versions
-from metalk8s_expand.nodes.cordon import CORDON_ANNOTATION, has_our_cordon_mark, is_cordoned_by_us
+from metalk8s_expand.nodes.cordon import (
+    CORDON_ANNOTATION,
+    has_our_cordon_mark,
+    is_cordoned,
+    is_cordoned_by_us,
+)
 from metalk8s_expand.nodes.manifest import NOTHING_OWNED, OwnedFields
 from metalk8s_expand.nodes.spec import NodeSpec
 from metalk8s_expand.registration import ownership_record
@@ -133,6 +138,19 @@ def _find_patch_blocker(node: NodeSpec, node_obj: NodeObject, changes: Changes) 
         # The components that run on the node depend on its roles.
         blocker = find_blocker(node, node_obj)
     return blocker or versions.explain_relabeling(node, node_obj)
+
+
+def cordon(kube: Kube, name: str) -> None:
+    """Cordon a Node so that ``uncordon`` can undo it. An existing cordon keeps its owner."""
+
+    def attempt() -> None:
+        node_obj = kube.node(name)
+        if node_obj is None or is_cordoned(node_obj):
+            return
+        metadata = {**_build_preconditions(node_obj), "annotations": {CORDON_ANNOTATION: "true"}}
+        kube.merge_patch_node(name, {"metadata": metadata, "spec": {"unschedulable": True}})
+
+    retry_on_conflict(attempt, name)
 
 
 def uncordon(kube: Kube, name: str, test: bool = False, declared: NodeSpec | None = None) -> bool:

@@ -17,9 +17,9 @@ from metalk8s_expand.clients.kubernetes.metadata import get_name
 from metalk8s_expand.clients.kubernetes.types import NodeObject
 from metalk8s_expand.clients.salt import cache, minions, saltenv
 from metalk8s_expand.clients.salt.master import get_master_node
-from metalk8s_expand.cluster import verification
+from metalk8s_expand.cluster import pod_subnets, verification
 from metalk8s_expand.cluster.access import ClusterAccess
-from metalk8s_expand.commands.arguments import Names
+from metalk8s_expand.commands.arguments import Names, parse_all, validate_flags
 from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.commands.request import ExpandRequest
 from metalk8s_expand.config.settings import Settings
@@ -31,6 +31,8 @@ from metalk8s_expand.expansion.node_diagnosis import (
     find_unfinished_deployments,
     read_unfinished_deployments,
 )
+from metalk8s_expand.expansion.probe_image import SmokeTestImages
+from metalk8s_expand.expansion.smoke_test import SmokeTest, is_node_at_fault
 from metalk8s_expand.hints import format_command
 from metalk8s_expand.nodes import health as nodes_health
 from metalk8s_expand.nodes import termination
@@ -60,14 +62,19 @@ MAX_HISTORY_ENTRIES = 3
 UNREACHABLE_REASONS = (minions.NO_KEY, minions.NO_RESPONSE)
 
 
-def health(ctx: CommandContext, nodes: Names = None, profiles: Names = None) -> Result:
+def health(
+    ctx: CommandContext, nodes: Names = None, profiles: Names = None, probe: bool = False
+) -> Result:
     """Check the cluster and its nodes against the pillar, and return a ``HealthData``.
 
     ``nodes`` and ``profiles`` limit which nodes are checked. If there are problems, the result
     lists them all in its ``error`` key and sets the exit code. Raises UnreachableError if the
     Kubernetes API does not respond.
     """
-    settings, names = ExpandRequest.parse(nodes, profiles).resolve(ctx.settings())
+    request, _ = parse_all(
+        lambda: ExpandRequest.parse(nodes, profiles), lambda: validate_flags(probe=probe)
+    )
+    settings, names = request.resolve(ctx.settings())
     access = ctx.cluster.access()
     heartbeats = watch_heartbeats(access.kube)
     observed = read_nodes(ctx)
@@ -99,6 +106,8 @@ def health(ctx: CommandContext, nodes: Names = None, profiles: Names = None) -> 
     # node. This comes last because most kubelets will have renewed their Leases by now.
     ready_names = [name for name in deployed_names if not find_ready_problems(observed[name])]
     problems += heartbeats.wait(ready_names, ctx.clock).values()
+    if probe:
+        problems += _run_smoke_test(ctx, settings, ready_names)
 
     warnings = expiry.find_warnings(certificates, settings.certificates, renewal)
     data: HealthData = {
@@ -108,7 +117,7 @@ def health(ctx: CommandContext, nodes: Names = None, profiles: Names = None) -> 
         "warnings": serialize_texts(warnings),
         "warning_details": serialize_details(warnings),
         "untested": [
-            nodes_health.UNTESTED_NOTE,
+            *([] if probe else [nodes_health.UNTESTED_NOTE]),
             *_describe_unchecked_nodes(settings, observed, names),
         ],
         "overview": overview.as_dict(),
@@ -131,6 +140,15 @@ def health(ctx: CommandContext, nodes: Names = None, profiles: Names = None) -> 
         data["retcode"] = error.retcode
         data["error"] = error.as_dict()
     return ctx.render(render_health, data)
+
+
+def _run_smoke_test(ctx: CommandContext, settings: Settings, names: Sequence[str]) -> list[str]:
+    """Return a problem for each node that does not pass, starting with those that are at fault."""
+    images = SmokeTestImages(ctx.cluster, settings)
+    test = SmokeTest(ctx.cluster.kube, images.select, ctx.clock, deletes_leftovers=False)
+    errors = [error for error in test.test_nodes(names, ctx.clock).values() if error]
+    errors.sort(key=is_node_at_fault, reverse=True)
+    return [error.as_problem for error in errors]
 
 
 def _find_terminating_nodes(
@@ -205,7 +223,9 @@ def _check_deployed_nodes(
     network Pods, such as Calico's. For nodes that the pillar does not list, also check that they
     are Ready.
     """
-    problems = list(verification.find_node_daemon_problems(access, names))
+    without_subnet = pod_subnets.find_missing_subnets(observed[name] for name in names)
+    problems = without_subnet if without_subnet and pod_subnets.are_used(access.kube) else []
+    problems += verification.find_node_daemon_problems(access, names)
     kubelet_problems = verification.find_kubelet_problems(observed[name] for name in names)
     problems += chain.from_iterable(kubelet_problems.values())
     for name in names:

@@ -205,6 +205,7 @@ def test_run_without_probe_says_that_it_has_started_no_pod(make: Make) -> None:
 
 def test_failed_run_continues_with_its_options(make: Make) -> None:
     call = make(node("w-1"), node("w-2"), __cli="salt-run")
+    call.cluster.kube.pod_network.faults["w-1"] = "dns"
     text = " ".join(call.expand("w-1", probe=True, skip_failed=True)["text"].split())
     command = "salt-run metalk8s_expand.expand nodes=w-1 skip_failed=True probe=True"
     assert f"Continue with: {command}" in text
@@ -246,7 +247,7 @@ def test_client_of_probe_avoids_node_that_refuses_it(make: Make, cause: str) -> 
     with mock.patch.object(call.cluster.kube, "create", wraps=call.cluster.kube.create) as create:
         call.expand("w-1", probe=True)
     specs = [each.args[1].get("spec", {}) for each in create.call_args_list]
-    assert [spec["nodeName"] for spec in specs if "nodeName" in spec] == ["other"]
+    assert [spec["nodeName"] for spec in specs if "nodeName" in spec] == ["w-1", "other"]
 
 
 def test_hint_for_busy_node_quotes_digits(make: Make, tmp_path: Path) -> None:
@@ -265,6 +266,7 @@ def test_hint_for_busy_node_quotes_digits(make: Make, tmp_path: Path) -> None:
 def test_hint_for_node_declared_by_arguments_needs_no_pillar(make: Make, tmp_path: Path) -> None:
     call = make(node("w-1"), infra("other"))
     (tmp_path / "pillar/a.sls").write_text(OTHER)
+    call.cluster.kube.pod_network.faults["w-1"] = "dns"
     report = call.add_node("w-1", probe=True, **PILLAR["nodes"]["w-1"])
     assert "run the same command again" in report["nodes"][0]["error"]["hint"]
 

@@ -121,13 +121,14 @@ class TestExpand:
         assert found == dict.fromkeys(range(4), 1)
 
     def test_failed_probe_is_the_failure_of_its_node(self, make_runner: MakeRunner) -> None:
-        """No Pod of the fake cluster ever runs. A cordoned worker would take none."""
         cordoned = node("w-2")
         cordoned["spec"] = {**(cordoned.get("spec") or {}), "unschedulable": True}
-        report = make_runner(node("w-1"), cordoned, node("i-1")).expand(None, probe=True)
-        failed = {item["name"]: item["error"]["message"] for item in report["nodes"]}
+        runner = make_runner(node("w-1"), cordoned, node("i-1"))
+        runner.cluster.kube.pod_network.faults["*"] = "kubelet"
+        report = runner.expand(None, probe=True)
+        failed = {item["name"]: item["error"]["code"] for item in report["nodes"]}
         assert (report["ok"], report["retcode"], list(failed)) == (False, 8, ["w-1", "i-1"])
-        assert "a Pod on this node could not be reached" in failed["w-1"]
+        assert failed["w-1"] == "probe-inconclusive"
         assert [note for note in report["notes"] if "w-2 is cordoned, so probe=True" in note]
 
     def test_unhealthy_cluster_is_not_changed(self, make_runner: MakeRunner) -> None:

@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from metalk8s_expand.clients.salt import saltenv
-from metalk8s_expand.expansion import smoke_test
 from tests.fakes.runner import PILLAR, RunnerCalls, node
 from tests.fakes.runner_scenarios import MakeRunner
 
@@ -17,19 +15,10 @@ pytestmark = pytest.mark.usefixtures("rendered_pillars")
 
 
 def probe(runner: RunnerCalls) -> list[str]:
-    """Probe w-1, and return the images of the server Pod and the client Pod."""
-    kube = runner.cluster.kube
-    create = kube.create
-    images = []
-
-    def create_finished(path: str, body: dict[str, Any]) -> Any:
-        if path == smoke_test.PODS_PATH:
-            images.append(body["spec"]["containers"][0]["image"])
-        return create(path, {**body, "status": {"phase": "Succeeded"}})
-
-    kube.create = create_finished
+    """Probe w-1, and return the images of its Pod and its peer's."""
     assert runner.expand("w-1", probe=True)["ok"]
-    return images
+    pods = runner.cluster.kube.pod_network.created_pods
+    return [pod["spec"]["containers"][0]["image"] for pod in pods]
 
 
 def add_proxy(runner: RunnerCalls, name: str, image: str) -> None:

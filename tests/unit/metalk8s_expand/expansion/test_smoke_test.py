@@ -1,140 +1,233 @@
-"""Test the probe's Pods: their nodes, the report of a failure, and their removal in every case."""
+"""The Pod test fails a node that is at fault, and never a node that works."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
 from typing import Any
 
 import pytest
 
-from metalk8s_expand.errors import DeployError, UnreachableError
-from metalk8s_expand.expansion import smoke_test
-from metalk8s_expand.nodes.roles import build_taints
-from metalk8s_expand.nodes.spec import NodeSpec
-from tests.fakes.clock import FakeClock
-from tests.fakes.kube import FakeKube
-
-NAMESPACES = "/api/v1/namespaces"
+from metalk8s_expand.errors import UnreachableError
+from metalk8s_expand.expansion.probe_pods import EVENTS_PATH, PODS_PATH, SERVICES_PATH
+from tests.fakes.metalk8s_cluster import MetalK8sCluster, read_deployment
+from tests.fakes.nodes import READY
+from tests.fakes.pod_network import SANDBOX_ERROR
 
 
-class ProbedKube(FakeKube):
-    """An API server with these Nodes, Ready or not, and the phases in which their client Pods end."""
-
-    def __init__(self, nodes: dict[str, bool], phases: dict[str, str]) -> None:
-        super().__init__(
-            *(
-                {
-                    "metadata": {"name": name},
-                    "status": {"conditions": [{"type": "Ready", "status": str(ready)}]},
-                }
-                for name, ready in nodes.items()
-            )
-        )
-        self.put(NAMESPACES, {"metadata": {"name": smoke_test.NAMESPACE}})
-        self.phases = phases
-        self.created: dict[str, Any] = {}
-
-    def create(self, path: str, body: Mapping[str, Any]) -> dict[str, Any]:
-        """Create an object; a Pod has its last phase at once."""
-        name = body["metadata"]["name"]
-        self.created[name] = body
-        if path != smoke_test.PODS_PATH:
-            return super().create(path, body)
-        role, pair = name.split("-", 1)
-        server = self.created[f"server-{pair}"]["spec"]
-        node = server["nodeSelector"]["kubernetes.io/hostname"]
-        phase = self.phases.get(node) if role == "client" else "Running"
-        return super().create(path, {**body, "status": {"phase": phase}})
-
-    @property
-    def deleted(self) -> list[str]:
-        return [title for title in self.writes if title.startswith("DELETE ")]
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[MetalK8sCluster]:
+    """Return a cluster of one node, in which w-1 is declared."""
+    with ExitStack() as patches:
+        cluster = MetalK8sCluster(tmp_path, patches)
+        cluster.declare("w-1")
+        yield cluster
 
 
-def worker(name: str, *roles: str) -> NodeSpec:
-    return NodeSpec(name, "1", roles or ("node",), build_taints(roles))
+@pytest.fixture
+def faults(cluster: MetalK8sCluster) -> dict[str, str]:
+    return cluster.kube.pod_network.faults
 
 
-def probed(kube: ProbedKube, *workers: NodeSpec) -> dict[str, DeployError]:
-    return smoke_test.probe_workers(
-        kube, workers, "RUN1", image=lambda *_: "busybox", timeout=10, clock=FakeClock()
-    )
+def list_failures(report: dict[str, Any]) -> dict[str, str]:
+    failures = {node["name"]: node["error"]["code"] for node in report["nodes"] if node["error"]}
+    assert report["retcode"] == (8 if failures else 0)
+    return failures
 
 
-def test_server_on_the_worker_and_client_on_another() -> None:
-    kube = ProbedKube({"w.1": True, "down": False, "other": True}, {"w.1": "Succeeded"})
-    assert probed(kube, worker("w.1", "infra")) == {}
-    server, client = kube.created["server-run1-0"]["spec"], kube.created["client-run1-0"]["spec"]
-    assert server["nodeSelector"] == {"kubernetes.io/hostname": "w.1"}
-    assert [item["key"] for item in server["tolerations"]] == ["node-role.kubernetes.io/infra"]
-    assert client["nodeName"] == "other"
-    assert (
-        "http://probe-run1-0.metalk8s-expand-probe:8080/" in client["containers"][0]["command"][-1]
-    )
-    assert (
-        kube.created["probe-run1-0"]["spec"]["selector"]
-        == kube.created["server-run1-0"]["metadata"]["labels"]
-    )
-    assert not server["automountServiceAccountToken"]
-    assert kube.deleted == [
-        f"DELETE /api/v1/namespaces/metalk8s-expand-probe/{kind}" for kind in ("pods", "services")
-    ]
+def list_health_problems(cluster: MetalK8sCluster, code: str, **arguments: Any) -> list[str]:
+    error = cluster.call("health", **arguments).get("error") or {}
+    assert not error or error["code"] == "cluster-unhealthy", error["text"]
+    return [item["node"] for item in error.get("problem_details", ()) if item["code"] == code]
 
 
-def test_missing_namespace_is_created() -> None:
-    kube = ProbedKube({"a": True, "b": True}, {"a": "Succeeded"})
-    kube.objects[NAMESPACES].clear()
-    assert probed(kube, worker("a")) == {}
-    assert kube.created["metalk8s-expand-probe"]["metadata"]["labels"] == {
+def is_cordoned(cluster: MetalK8sCluster, name: str = "w-1") -> bool:
+    return bool(cluster.node(name)["spec"].get("unschedulable"))
+
+
+def forbid(cluster: MetalK8sCluster, forbidden: str) -> None:
+    def fail(request: str) -> None:
+        if request == forbidden:
+            raise UnreachableError("forbidden", code="api-forbidden", retry=False)
+
+    cluster.kube.fail = fail
+
+
+def test_each_deployed_node_costs_two_pods_once(cluster: MetalK8sCluster) -> None:
+    cluster.declare("cp-1", "infra-1")
+    report = cluster.expand()
+    assert (list_failures(report), report["untested"]) == ({}, [])
+    assert cluster.expand()["unchanged"]
+    network = cluster.kube.pod_network
+    assert (len(network.created_pods), network.pods, network.services) == (6, {}, {})
+    assert not any(pod["spec"]["automountServiceAccountToken"] for pod in network.created_pods)
+    assert network.namespace["metadata"]["labels"] == {
         "pod-security.kubernetes.io/enforce": "baseline"
     }
 
 
-def test_failure_is_reported_by_node() -> None:
-    kube = ProbedKube({"a": True, "b": True}, {"a": "Pending", "b": "Succeeded"})
-    failed = probed(kube, worker("a"), worker("b"))
-    assert list(failed) == ["a"]
-    assert "the client Pod Pending" in str(failed["a"])
-    assert kube.deleted
+@pytest.mark.parametrize(
+    ("name", "fault"),
+    [("w-1", "sandbox"), ("w-1", "inbound"), ("infra-1", "dns"), ("cp-1", "forwarding")],
+)
+def test_broken_node_stays_cordoned_until_it_passes(
+    cluster: MetalK8sCluster, faults: dict[str, str], name: str, fault: str
+) -> None:
+    cluster.declare(name)
+    faults[name] = fault
+    for _ in range(2):
+        report = cluster.expand()
+        assert list_failures(report) == {name: "probe-failed"}
+        assert is_cordoned(cluster, name)
+    assert (SANDBOX_ERROR in read_deployment(report, name)["error"]["text"]) == (fault == "sandbox")
+    assert not cluster.kube.pod_network.pods
+
+    faults.clear()
+    assert list_failures(cluster.expand()) == {}
+    assert not is_cordoned(cluster, name)
+    assert len(cluster.jobs_of(name)) == 1
 
 
-def test_failure_has_the_newest_event_of_the_sandbox() -> None:
-    kube = ProbedKube({"a": True, "b": True}, {"a": "Pending"})
-    pod = {"involvedObject": {"name": "server-run1-0"}, "reason": "FailedCreatePodSandBox"}
-    reason = 'failed to set bridge addr: "cni0" already has an IP address'
-    for number, (kind, message) in enumerate(
-        [("Warning", "of yesterday"), ("Warning", f"{'x' * 999} {reason}"), ("Normal", "Scheduled")]
-    ):
-        seen = f"2026-12-19T00:00:0{number}Z"
-        event = {"type": kind, "message": message, "lastTimestamp": seen, **pod}
-        kube.put(smoke_test.EVENTS_PATH, {"metadata": {"name": f"e{number}"}, **event})
-    failed = probed(kube, worker("a"))["a"]
-    assert (len(failed.problems), failed.node) == (1, "a")
-    assert reason in str(failed)
-    assert len(str(failed)) < 900
+def check_inconclusive(cluster: MetalK8sCluster, code: str = "probe-inconclusive") -> None:
+    report = cluster.expand()
+    assert (list_failures(report), len(report["untested"])) == ({}, 1)
+    assert cluster.expand()["unchanged"]
+    assert list_failures(cluster.expand(probe=True)) == {"w-1": code}
+    assert not is_cordoned(cluster)
+    assert not cluster.kube.pod_network.services
 
 
-def test_clients_are_spread_over_schedulable_nodes() -> None:
-    kube = ProbedKube(dict.fromkeys("abcd", True), dict.fromkeys("ab", "Succeeded"))
-    kube.nodes_by_name["d"]["spec"] = {"unschedulable": True}
-    assert probed(kube, worker("a"), worker("b")) == {}
-    clients = [kube.created[f"client-run1-{number}"]["spec"]["nodeName"] for number in (0, 1)]
-    assert clients == ["b", "c"]
+@pytest.mark.parametrize(
+    ("name", "fault"),
+    [
+        *(("w-1", fault) for fault in ("image", "slow-pull", "tools", "full")),
+        *(("boot", fault) for fault in ("forwarding", "sandbox", "image")),
+        *(("*", fault) for fault in ("dns", "forwarding", "sandbox", "kubelet")),
+    ],
+)
+def test_fault_that_may_not_be_the_nodes_is_inconclusive(
+    cluster: MetalK8sCluster, faults: dict[str, str], name: str, fault: str
+) -> None:
+    faults[name] = fault
+    check_inconclusive(cluster)
 
 
-def test_lone_node_has_no_second_node_for_the_client() -> None:
-    kube = ProbedKube({"a": True, "b": False}, {})
-    with pytest.raises(DeployError, match="no second Ready node"):
-        probed(kube, worker("a"))
-    assert kube.deleted, "what was made goes all the same"
+@pytest.mark.parametrize(
+    "denied", [f"POST {PODS_PATH}", f"POST {SERVICES_PATH}", f"GET {EVENTS_PATH}"]
+)
+def test_denied_request_is_inconclusive(
+    cluster: MetalK8sCluster, faults: dict[str, str], denied: str
+) -> None:
+    faults["w-1"] = "sandbox"
+    forbid(cluster, denied)
+    check_inconclusive(cluster)
 
 
-def test_api_outage_is_reported_after_the_wait() -> None:
-    kube = ProbedKube({"a": True, "b": True}, {})
+def test_node_without_a_peer_is_untested(cluster: MetalK8sCluster) -> None:
+    cluster.node("boot")["spec"] = {"unschedulable": True}
+    check_inconclusive(cluster, "probe-no-client-node")
 
-    def away(request: str) -> None:
-        if request.startswith(f"GET {smoke_test.PODS_PATH}"):
-            raise UnreachableError("the API is gone")
 
-    kube.fail = away
-    assert "the API is gone" in str(probed(kube, worker("a"))["a"])
+def test_second_peer_replaces_a_broken_one(
+    cluster: MetalK8sCluster, faults: dict[str, str]
+) -> None:
+    cluster.add("w-1")
+    cluster.declare("w-2")
+    faults["boot"] = "forwarding"
+    assert list_failures(cluster.expand("w-2", probe=True)) == {}
+
+
+@pytest.mark.parametrize("is_broken", [False, True])
+def test_node_is_tested_again_once_dns_runs(
+    cluster: MetalK8sCluster, faults: dict[str, str], is_broken: bool
+) -> None:
+    faults.update({"boot": "dns", "w-1": "dns"})
+
+    def start_dns(request: str) -> None:
+        if cluster.kube.pod_network.created_pods and request.endswith("deployments/coredns"):
+            faults.clear()
+            faults.update({"w-1": "dns"} if is_broken else {})
+
+    cluster.kube.fail = start_dns
+    report = cluster.expand()
+    assert list_failures(report) == ({"w-1": "probe-failed"} if is_broken else {})
+    assert (report["untested"], is_cordoned(cluster)) == ([], is_broken)
+
+
+def test_probe_false_releases_a_failed_node(
+    cluster: MetalK8sCluster, faults: dict[str, str]
+) -> None:
+    faults["w-1"] = "dns"
+    assert list_failures(cluster.expand())
+    report = cluster.expand(probe=False)
+    assert (list_failures(report), len(report["untested"]), is_cordoned(cluster)) == ({}, 1, False)
+    assert "probe=False" in report["command"]
+    assert cluster.expand()["unchanged"]
+
+
+def test_deployment_that_outlives_its_run_is_tested(
+    cluster: MetalK8sCluster, faults: dict[str, str]
+) -> None:
+    faults["w-1"] = "forwarding"
+    cluster.expand_until_killed(lambda: cluster.jobs)
+    cluster.wait(60)
+    assert not is_cordoned(cluster)
+    assert list_failures(cluster.expand()) == {"w-1": "probe-failed"}
+    assert is_cordoned(cluster)
+
+
+def test_operators_cordon_is_kept(cluster: MetalK8sCluster, faults: dict[str, str]) -> None:
+    faults["w-1"] = "dns"
+    cluster.expand()
+    cluster.node("w-1")["metadata"]["managedFields"] = [
+        {"manager": "kubectl-cordon", "fieldsV1": {"f:spec": {"f:unschedulable": {}}}}
+    ]
+    assert list_failures(cluster.expand()) == {"w-1": "probe-failed"}
+    faults.clear()
+    assert list_failures(cluster.expand()) == {}
+    assert is_cordoned(cluster)
+
+
+def test_existing_control_plane_node_is_tested_on_request(
+    cluster: MetalK8sCluster, faults: dict[str, str]
+) -> None:
+    cluster.add("cp-1", "w-1")
+    faults["cp-1"] = "forwarding"
+    assert list_health_problems(cluster, "probe-failed") == []
+    assert list_health_problems(cluster, "probe-failed", probe=True) == ["cp-1"]
+    assert list_failures(cluster.expand(probe=True)) == {"cp-1": "probe-failed"}
+    assert not is_cordoned(cluster, "cp-1")
+
+
+def set_up_subnets(cluster: MetalK8sCluster, plugin: str, network: str) -> None:
+    cluster.node("boot").setdefault("spec", {})["podCIDR"] = "10.233.0.0/24"
+    for label, name in (("k8s-app", plugin), ("component", "kube-controller-manager")):
+        metadata = {"name": name, "namespace": "kube-system", "labels": {label: name}}
+        spec = {"containers": [{"command": [name, f"--cluster-cidr={network}"]}]}
+        cluster.kube.put_pod({"metadata": metadata, "spec": spec, "status": READY}, "boot")
+
+
+@pytest.mark.parametrize(
+    ("plugin", "network", "is_full"),
+    [
+        ("flannel", "10.233.0.0/24", True),
+        ("flannel", "10.233.0.0/24,fd00::/48", True),
+        ("flannel", "10.233.0.0/23", False),
+        ("flannel", "", False),
+        ("calico-node", "10.233.0.0/24", False),
+    ],
+)
+def test_plan_predicts_a_full_pod_network(
+    cluster: MetalK8sCluster, plugin: str, network: str, is_full: bool
+) -> None:
+    set_up_subnets(cluster, plugin, network)
+    codes = [warning["code"] for warning in cluster.plan()["warning_details"]]
+    assert ("pod-cidr-exhausted" in codes) == is_full
+
+
+def test_node_without_a_subnet_fails_even_without_the_pod_test(cluster: MetalK8sCluster) -> None:
+    set_up_subnets(cluster, "flannel", "10.233.0.0/24")
+    assert list_failures(cluster.expand(probe=False)) == {"w-1": "pod-cidr-missing"}
+    assert is_cordoned(cluster)
+    assert list_health_problems(cluster, "pod-cidr-missing") == ["w-1"]

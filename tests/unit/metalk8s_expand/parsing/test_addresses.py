@@ -117,5 +117,4 @@ def test_no_other_module_joins_address_and_port() -> None:
         for line in path.read_text(encoding="utf-8").splitlines():
             if joined.search(line):
                 offenders.append(f"{path.name}: {line.strip()}")
-    # The name of a Service.
-    assert [line for line in offenders if not line.startswith("smoke_test.py")] == []
+    assert offenders == []
