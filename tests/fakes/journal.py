@@ -17,6 +17,7 @@ class FakeJournal:
 
     written: list[tuple[str, ...]] = field(default_factory=list)
     fail: Callable[[str, str], None] = lambda node, step: None
+    record = JournalRecord("r1", "expand", "boot", 1, 0.0)
 
     @contextmanager
     def batch_writes(self) -> Iterator[None]:
@@ -34,6 +35,9 @@ class FakeJournal:
 
     def work_deferred(self, node: str, kinds) -> None:
         assert not kinds, "these tests deploy without adjustments"
+
+    def update_checks(self, due=(), passed=()) -> None:
+        """No later run reads this journal."""
 
     def node_created(self, node: str) -> None:
         self.written.append(("node_created", node))

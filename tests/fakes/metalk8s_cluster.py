@@ -123,6 +123,11 @@ class MetalK8sCluster:
         self.hosts = {}
         self.jobs = {}
         self.grains = {}
+        # The addresses in each node's API proxy.
+        self.proxies = {}
+        # Called with a node's name. A result other than None replaces the proxy state's success.
+        self.on_proxy_restart = lambda name: None
+        self.silent_minions = set()
         # What happened to the cluster, in order: pairs of an event and a node.
         self.events = []
         self.monitors_pod_network = False
@@ -165,6 +170,11 @@ class MetalK8sCluster:
         assert self.expand()["retcode"] == 0
         self.events.clear()
         self.jobs.clear()
+
+    def set_ready(self, name, is_ready):
+        status = self.node(name)["status"]
+        ready, *others = status["conditions"]
+        status["conditions"] = [{**ready, "status": str(is_ready)}, *others]
 
     def monitor_pod_network(self):
         self.monitors_pod_network = True
@@ -353,11 +363,24 @@ class MetalK8sCluster:
     def _start_node(self, name):
         self._report_kubelet(name)
         self._create_daemon_set_pods()
+        self._configure_proxy(name)
         if self._has_role(name, roles.MASTER):
             self.kube.put_static_pods(name, "kube-apiserver", "kube-scheduler")
             self._put_controller_manager(name, "True")
             endpoints = [{"addresses": [self._addresses[name]]}]
             self.kube.put_slice("default", "kubernetes", {"endpoints": endpoints})
+
+    def _configure_proxy(self, name):
+        masters = [each for each in self.kube.nodes_by_name if self._has_role(each, roles.MASTER)]
+        self.proxies[name] = [self._addresses[master] for master in masters]
+        self.kube.put_static_pods(name, "apiserver-proxy")
+
+    def _restart_proxy(self, name):
+        self.events.append(("proxy restarted", name))
+        if failure := self.on_proxy_restart(name):
+            return failure
+        self._configure_proxy(name)
+        return {"state": {"result": True}}
 
     def _create_daemon_set_pods(self):
         for name in self.kube.nodes_by_name if self.daemon_set_controller_works else ():
@@ -384,6 +407,14 @@ class MetalK8sCluster:
         return roles.format_label_key(role) in self.node(name)["metadata"]["labels"]
 
     def _ask_minions(self, names, function, arguments, limit_s=60.0):
+        names = [name for name in names if name not in self.silent_minions]
+        if function == metalk8s_proxies.READ_FUNCTION:
+            return {
+                name: " ".join(f"server {each}:6443;" for each in self.proxies.get(name, ()))
+                for name in names
+            }
+        if function == "state.sls":
+            return {name: self._restart_proxy(name) for name in names}
         if function == "ps.pkill":
             [name] = names
             self.events.append(("controller manager stopped", name))
@@ -480,7 +511,6 @@ class MetalK8sCluster:
             (hosts, "run_host_preflight", self._check_hosts),
             (stale_etcd, "run_script", self._clear_etcd),
             (etcd_snapshot, "take_etcd_snapshot", self._take_snapshot),
-            (metalk8s_proxies, "update_stale", lambda *arguments: []),
             (verification, "find_unreachable_kubelets", lambda addresses: {}),
             (verification, "find_api_server_problems", lambda address, authority: []),
             (minions, "Minions", lambda opts: self.minions),

@@ -168,7 +168,9 @@ def test_removal_executes_all_steps_and_second_removal_is_empty(
 
     with mock.patch.object(host_reset, "run_action", ask):
         master_keys = FakeKeys({leaving.name: ("minions", "key")})
+        no_files = mock.Mock(**{"has_sls.return_value": False, "saltenvs.return_value": []})
         with (
+            mock.patch.object(ClusterContext, "files", no_files),
             mock.patch.object(ClusterContext, "keys", return_value=master_keys),
             mock.patch.object(
                 discovery,
@@ -214,6 +216,7 @@ def test_removal_executes_all_steps_and_second_removal_is_empty(
                 outcome = remove(RemovalOptions())
                 [report] = outcome["nodes"]
                 assert report["ok"], report["error"]
+                assert outcome["retcode"] == 0, outcome["notes"]
                 step_names = [
                     step["name"] for step in report["steps"] if step["name"] != "leadership"
                 ]

@@ -312,7 +312,7 @@ def test_next_expand_updates_stale_proxy() -> None:
     ping = ("salt", "--timeout=2", "infra-1", "test.ping")
     until("the minion answers", lambda: on("bootstrap", *ping, check=False).returncode == 0)
     code, report, _ = runner("expand", "nodes=infra-1")
-    assert (code, report["unchanged"]) == (0, True), report
+    assert (code, report["unchanged"]) == (0, False), report
     assert listed("infra-1") == ["10.200.0.10"]
     assert get("nodes", f"--selector={PROXY_BEHIND}")["items"] == []
 

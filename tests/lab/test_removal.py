@@ -331,9 +331,11 @@ def test_control_plane_node_is_removed_and_added_again() -> None:
         on("worker-1", "systemctl", "stop", "salt-minion")
         try:
             with hanging("infra-1"):
-                report = succeeded("add_node", "cp-2")
+                code, report, _ = runner("add_node", "cp-2")
         finally:
             on("worker-1", "systemctl", "start", "salt-minion")
+        # infra-1 is up, so its proxy is work that remains.
+        assert (code, report["nodes"][0]["ok"]) == (8, True), report
         [note] = [note for note in report["notes"] if "API proxies" in note]
         assert "on infra-1" in note
         assert "on worker-1" in note

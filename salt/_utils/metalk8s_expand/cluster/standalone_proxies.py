@@ -4,7 +4,7 @@ A standalone cluster is one that this project's Salt states deploy, without Meta
 reaches the Kubernetes API through a local proxy, which is stale if its list of API servers is
 outdated.
 
-Updates are best effort, and take one Salt job per version even if minions are down. A stale proxy
+An update takes one Salt job per version even if minions are down. A stale proxy
 still works: it uses the API servers that it knows, and skips any that were removed. A Node that
 could not be updated gets a label, so that the next command finds it with one request.
 
@@ -28,7 +28,6 @@ from metalk8s_expand.clients.kubernetes.types import NodeObject
 from metalk8s_expand.clients.salt import minions, saltenv
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.console.names import format_first_names
-from metalk8s_expand.errors import ExpandError
 from metalk8s_expand.nodes import health, termination
 from metalk8s_expand.nodes.manifest import STALE_PROXY_LABEL, VERSION_LABEL
 from metalk8s_expand.nodes.spec import NodeSpec
@@ -173,27 +172,31 @@ def _set_stale_label(kube: Kube, names: Iterable[str], value: str | None) -> Non
         list(pool.map(patch_node, names))
 
 
-def update_stale(cluster: ClusterContext, excluded: Container[str] = ()) -> list[str]:
-    """Retry updating the API proxies of the Nodes that are labeled as having an outdated one.
+def list_marked(cluster: ClusterContext) -> list[NodeObject]:
+    """Return the standalone Nodes that have the stale label and are not terminating."""
+    marked = select_standalone_nodes(cluster, cluster.kube.nodes(STALE_PROXY_LABEL))
+    return [node_obj for node_obj in marked if not termination.is_terminating(node_obj)]
 
-    An API proxy is the local load balancer through which a node reaches the API servers, and is
-    outdated if its list of those servers is. Nodes named in ``excluded`` and Nodes deployed by
-    MetalK8s are skipped. Return messages about the outcome for the command's report. An ExpandError
-    is returned as a message instead of being raised.
-    """
-    try:
-        marked = cluster.kube.nodes(STALE_PROXY_LABEL)
-        selected = [node_obj for node_obj in marked if get_name(node_obj) not in excluded]
-        result = update(cluster, select_standalone_nodes(cluster, selected))
-    except ExpandError as error:
-        return [f"the outdated API proxies were not updated: {error.message}"]
-    notes = []
-    if result.updated:
-        names = format_first_names(result.updated)
-        notes.append(f"updated the list of API servers in the API proxy on {names}")
-    if result.stale:
-        notes.append(describe_stale(result.stale))
-    return notes
+
+def select_reachable(cluster: ClusterContext, nodes: Iterable[NodeObject]) -> list[str]:
+    """Return the names of the Nodes that are Ready and whose minion responds."""
+    ready = [get_name(node_obj) for node_obj in nodes if not health.find_ready_problems(node_obj)]
+    returns = cluster.minions().run_job(ready, minions.PING, []) if ready else {}
+    return [name for name in ready if name in returns]
+
+
+def find_proxies_listing(cluster: ClusterContext, server: str) -> list[str]:
+    """Return the reachable standalone nodes whose proxy lists the API server of this node."""
+    nodes = select_standalone_nodes(cluster, cluster.kube.nodes())
+    ready = [get_name(node_obj) for node_obj in nodes if not health.find_ready_problems(node_obj)]
+    if not ready:
+        return []
+    returns = cluster.minions().run_job(ready, LIST_SERVERS_FUNCTION, [], RESPONSE_TIMEOUT_S)
+    return [
+        name
+        for name, servers in returns.items()
+        if isinstance(servers, Mapping) and server in servers
+    ]
 
 
 def describe_stale(names: Sequence[str]) -> str:

@@ -198,26 +198,29 @@ def find_addon_problems(
 ) -> list[str]:
     """Check that enough CoreDNS replicas are available.
 
-    That means all of them, or one per schedulable infra node if there are fewer such nodes.
-    Replicas may share a node, as MetalK8s's soft anti-affinity allows. Pass all ``nodes`` to avoid
-    listing them again.
+    That means all of them, or one per usable infra node if there are fewer such nodes. A node that
+    is down may hold one replica until it is evicted. A cluster with infra nodes needs at least one.
+    Pass all ``nodes`` to avoid listing them again.
     """
     infra_label = roles.format_label_key(roles.INFRA)
     if nodes is None:
         nodes = access.kube.nodes(infra_label)
-    infra_nodes = [
-        node_obj
-        for node_obj in nodes
-        if infra_label in get_labels(node_obj) and not is_cordoned(node_obj)
-    ]
+    infra_nodes = [node_obj for node_obj in nodes if infra_label in get_labels(node_obj)]
+    schedulable = [node_obj for node_obj in infra_nodes if not is_cordoned(node_obj)]
+    down = sum(
+        health.is_deployed(node_obj)
+        for node_obj in schedulable
+        if health.find_ready_problems(node_obj)
+    )
     deployment = access.kube.deployment(SYSTEM_NAMESPACE, COREDNS)
     if deployment is None:
         return health.find_deployment_problems(None)
     desired, available = health.count_replicas(deployment)
-    required = min(len(infra_nodes), desired)
+    required = max(1, min(len(schedulable), desired) - down) if infra_nodes else 0
     if available >= required:
         return []
-    return [f"CoreDNS: {available} of {required} replicas are available"]
+    message = f"CoreDNS: {available} of {required} replicas are available"
+    return [Problem("coredns-unavailable", message)]
 
 
 def wait_until_healthy(

@@ -11,6 +11,7 @@ from __future__ import annotations
 from dataclasses import replace
 from functools import partial
 
+from metalk8s_expand.cluster.verification import COREDNS
 from metalk8s_expand.commands import arguments
 from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.commands.exclusive_run import exclusive_run
@@ -100,7 +101,7 @@ def expand(
         [node.name for node in selected],
         settings.deploy_timeout,
         changes_members=any(node.is_etcd for node in selected),
-        while_waiting=InheritedLearners().promote_if_ready,
+        while_waiting=InheritedLearners(settings).promote_if_ready,
     ) as run:
         # Phase 1: check the cluster, plan, and check the hosts. Nothing is changed yet.
         planning_started = run.clock.now()
@@ -137,15 +138,17 @@ def expand(
             with expansion.phases.measure(PhaseName.SALT_SSH):
                 workflow.prepare_salt_ssh(run, changing)
             run.progress.set_node_count(len(changing.nodes))
+            if not plan.is_empty:
+                run.journal.update_checks(due=[COREDNS])
             already_unready = find_unready_pods(run, changing)
             # Deploy last, after minions have been reconnected: each of MetalK8s's deployments waits
             # for every minion that is down.
             schedule(expansion, changing.without(changing.deploying))
             canary.deploy_nodes(expansion, changing.only(changing.deploying))
 
-        # Phase 3: finish and report. The report must list the changes, so errors become notes.
-        check_cluster = partial(run_final_checks, expansion, plan, names, options.probe)
-        problems = finish_run(expansion, usable, already_unready, check_cluster)
+        # Phase 3: finish and report. The report must list the changes, so errors are recorded.
+        check_cluster = partial(run_final_checks, expansion, plan, names)
+        finish_run(expansion, usable, already_unready, check_cluster)
         is_stopped = bool(run.stop_requested())
         state_after = state_before if plan.is_empty else read_final_state(expansion)
         follow_up: list[FollowUpData] = run.call_or_note_failure(
@@ -154,7 +157,7 @@ def expand(
             default=[],
             notes=expansion.notes,
         )
-        report = expansion.build_report(expansion.build_node_reports(plan), problems, is_stopped)
+        report = expansion.build_report(expansion.build_node_reports(plan), is_stopped)
         return save_report(
             run,
             {
@@ -164,7 +167,7 @@ def expand(
                 "cluster": {"before": state_before, "after": state_after},
                 "phases": expansion.phases.as_list(),
                 "follow_up": follow_up,
-                "untested": list_untested(expansion, plan),
+                "untested": [*expansion.untested, *list_untested(expansion, plan)],
                 **plan.summarize(),
             },
         )

@@ -9,22 +9,26 @@ A run is one execution of the ``expand`` command, which adds nodes to the cluste
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Collection
 from functools import partial
 
-from metalk8s_expand.cluster import standalone_proxies, verification
-from metalk8s_expand.errors import DeployError, ExpandError, LockedError, StoppedError
+from metalk8s_expand.cluster import verification
+from metalk8s_expand.errors import DeployError
 from metalk8s_expand.expansion.adjustments.deferred_work import find_deferred_work
-from metalk8s_expand.expansion.adjustments.learners import Learner
-from metalk8s_expand.expansion.adjustments.rules import RESTART_COREDNS, VERIFY_DAEMON_SETS
-from metalk8s_expand.expansion.final_checks import FINAL_CHECKS_TIMEOUT_S
+from metalk8s_expand.expansion.adjustments.learners import Learner, is_declared
+from metalk8s_expand.expansion.adjustments.rules import (
+    RECHECK_DAEMON_SETS,
+    RESTART_COREDNS,
+    VERIFY_DAEMON_SETS,
+)
 from metalk8s_expand.expansion.operation import Expansion
 from metalk8s_expand.expansion.plan import Plan
 from metalk8s_expand.expansion.recovery import wait_for_recovery
 from metalk8s_expand.expansion.scheduler import run_task, skip_if_stopped
 from metalk8s_expand.problems import label_with_node
+from metalk8s_expand.runs import proxy_update
 from metalk8s_expand.runs.operation import build_node_error
+from metalk8s_expand.runs.plans import UPDATE_PROXIES
 from metalk8s_expand.runs.reports.phases import PhaseName
 from metalk8s_expand.runs.reports.schema import ClusterStateData
 from metalk8s_expand.runs.reports.storage import read_cluster_state
@@ -35,71 +39,44 @@ def finish_run(
     plan: Plan,
     already_unready: Collection[str],
     check_cluster: Callable[[], list[str]],
-) -> list[str]:
-    """Clean up and check the cluster after all nodes' steps, and return cluster-wide problems.
+) -> None:
+    """Clean up and check the cluster after all nodes' steps.
 
     This promotes or removes remaining etcd learners, does postponed work such as restarting
     CoreDNS, updates the API proxies (the local load balancer through which each node reaches the
     API servers), waits for unhealthy nodes and Pods, and calls ``check_cluster``.
 
     ``already_unready`` names the Pods that were not Ready before the run. The cluster has been
-    changed by now, so errors become notes in the report instead of being raised.
+    changed by now, so errors are recorded in ``expansion`` instead of being raised.
     """
     run = expansion.run
-    notes = expansion.notes
     clean_up_learners(expansion)
     for name in run.journal.record.learners:
         message = (
             "its etcd member may still be a learner; run the same command again before you add"
             " another etcd node, even from MetalK8s's UI"
         )
-        notes.append(label_with_node("learner-remains", name, message))
+        with expansion.require(f"the check of the etcd learner of {name}"):
+            # A deployment that is still running needs its learner, so no cleanup is due.
+            messages = expansion.notes if _is_deploying(expansion, name) else expansion.problems
+            messages.append(label_with_node("learner-remains", name, message))
 
-    deferred_work_problems = run.call_or_note_failure(
-        "the DaemonSet check or the CoreDNS restart",
-        partial(do_deferred_work, expansion),
-        default=["the expansion is not complete; run the same command again to finish it"],
-        notes=notes,
-    )
+    with expansion.require("the DaemonSet check or the CoreDNS restart"):
+        do_deferred_work(expansion, plan)
     with expansion.phases.measure(PhaseName.PROXIES):
-        notes += run.call_or_note_failure(
-            "the update of the API proxies",
-            partial(update_stale_proxies, expansion),
-            default=[],
-            notes=notes,
-        )
+        outdated = plan.deferred_work.get(UPDATE_PROXIES, ())
+        proxy_update.update_proxies(expansion, plan.api_proxies, outdated)
     with expansion.phases.measure(PhaseName.FINAL_CHECKS):
-        problems = _verify_result(expansion, plan, already_unready, check_cluster)
-    return [*deferred_work_problems, *problems]
-
-
-def _verify_result(
-    expansion: Expansion,
-    plan: Plan,
-    already_unready: Collection[str],
-    check_cluster: Callable[[], list[str]],
-) -> list[str]:
-    """Wait for unhealthy nodes and Pods, check the cluster, and return cluster-wide problems."""
-    run = expansion.run
-    notes = expansion.notes
-    pod_problems = run.call_or_note_failure(
-        "the wait for the nodes to recover",
-        partial(wait_for_recovery, expansion, plan, already_unready),
-        default=None,
-        notes=notes,
-    )
-    if pod_problems is None:
-        _fail_unverified_nodes(expansion, plan)
-    cluster_problems = run.call_or_note_failure(
-        "the final check of the cluster", check_cluster, default=None, notes=notes
-    )
-    run.call_or_note_failure(
-        "the check for deleted Nodes",
-        partial(expansion.fail_deleted_nodes, plan),
-        default=None,
-        notes=notes,
-    )
-    return [*(pod_problems or ()), *(cluster_problems or ())]
+        with expansion.require("the wait for the nodes to recover", is_check=True):
+            try:
+                expansion.problems += wait_for_recovery(expansion, plan, already_unready)
+            except Exception:
+                _fail_unverified_nodes(expansion, plan)
+                raise
+        with expansion.require("the final check of the cluster", is_check=True):
+            expansion.problems += check_cluster()
+        with expansion.require("the check for deleted Nodes", is_check=True):
+            expansion.fail_deleted_nodes(plan)
 
 
 def _fail_unverified_nodes(expansion: Expansion, plan: Plan) -> None:
@@ -126,18 +103,17 @@ def clean_up_learners(expansion: Expansion) -> None:
     """Promote or remove the etcd learners that this run or an earlier one has left behind.
 
     etcd accepts no new member while it has a learner. A learner is left alone if its node's
-    deployment is still running. Errors become notes in the report.
+    deployment is still running. After an error, the learner stays in the journal, which fails the
+    run in ``finish_run``.
     """
     run = expansion.run
 
     def clean_up(name: str, peer_url: str) -> None:
-        # The Salt job ID of the node's last deployment, if that is not known to have succeeded. The
-        # journal may instead have an empty string, or a marker for a removal that has started.
-        job = run.journal.record.unfinished.get(name)
-        if job and expansion.orchestrations.is_running(job):
+        if _is_deploying(expansion, name):
             return
         learner = Learner(run, name, peer_url)
-        if outcome := run_task(run, learner.promote_or_remove()):
+        is_wanted = is_declared(expansion.settings, name, peer_url)
+        if outcome := run_task(run, learner.promote_or_remove(is_wanted)):
             expansion.notes.append(label_with_node("learner-cleaned-up", name, outcome))
 
     for name, peer_url in run.journal.record.learners.items():
@@ -147,64 +123,41 @@ def clean_up_learners(expansion: Expansion) -> None:
         )
 
 
-def do_deferred_work(expansion: Expansion) -> list[str]:
-    """Do the work that replaces the states skipped in MetalK8s's deployment; return any problems.
+def _is_deploying(expansion: Expansion, name: str) -> bool:
+    # Instead of a job ID, the journal may have an empty string or the marker of a removal.
+    job = expansion.run.journal.record.unfinished.get(name)
+    return bool(job and expansion.orchestrations.is_running(job))
+
+
+def do_deferred_work(expansion: Expansion, plan: Plan) -> None:
+    """Do the work that replaces the states skipped in MetalK8s's deployment.
 
     This verifies that new nodes have their DaemonSet Pods, and restarts CoreDNS once for all new
     infra nodes. It includes the work that earlier runs left unfinished.
     """
     run = expansion.run
     if not run.journal.record.deferred:
-        return []
+        return
     run.ensure_not_stopped()
     nodes_by_kind = find_deferred_work(run.cluster.kube, run.journal.record)
 
     def list_nodes(kind: str) -> list[str]:
-        return [name for name in nodes_by_kind.get(kind, ()) if name not in expansion.errors]
+        planned = plan.deploying.union(plan.deferred_work.get(kind, ())) - expansion.errors.keys()
+        return [name for name in nodes_by_kind.get(kind, ()) if name in planned]
 
     work = expansion.deferred_work
-    problems: list[str] = []
-    for name in list_nodes(VERIFY_DAEMON_SETS):
-        with _collect_failure(f"the verification of {name}", problems):
-            run_task(run, work.verify_daemon_sets(name))
-    with _collect_failure("the restart of CoreDNS", problems):
+    checks = {
+        VERIFY_DAEMON_SETS: work.verify_daemon_sets,
+        RECHECK_DAEMON_SETS: work.recheck_daemon_sets,
+    }
+    for kind, check in checks.items():
+        for name in list_nodes(kind):
+            run.ensure_can_continue(f"verifying {name}")
+            with expansion.require(f"the verification of {name}"):
+                run_task(run, check(name))
+    with expansion.require("the restart of CoreDNS"):
         work.restart_dns(list_nodes(RESTART_COREDNS))
-    with _collect_failure("the update of the journal", problems):
-        work.forget_deleted_nodes()
-    return problems
-
-
-@contextmanager
-def _collect_failure(description: str, problems: list[str]) -> Iterator[None]:
-    """Catch an ExpandError from the ``with`` block, and append its message to ``problems``.
-
-    StoppedError and LockedError are not caught, because they have to end the run.
-    """
-    try:
-        yield
-    except (StoppedError, LockedError):
-        raise
-    except ExpandError as error:
-        problems.append(f"{description} failed: {error.as_problem}")
-
-
-def update_stale_proxies(expansion: Expansion) -> list[str]:
-    """Add missing API servers to the nodes' API proxies, and return notes for the report.
-
-    An API proxy is the local load balancer through which a node reaches the API servers. MetalK8s's
-    proxies are restarted for the update. Without MetalK8s, the deployment updates the proxies
-    itself, so only those that an earlier run could not reach are left. Among those, minions that
-    did not respond in this run are skipped, to avoid another timeout.
-    """
-    run = expansion.run
-    if run.stop_requested():
-        return []
-    run.lock.check()
-    with run.lock.renewing(FINAL_CHECKS_TIMEOUT_S):
-        # The second argument names the nodes to skip: this run has already failed to update their
-        # proxies.
-        notes = standalone_proxies.update_stale(run.cluster, expansion.failed_proxy_updates)
-    return notes + run.update_metalk8s_proxies(failed=expansion.errors)
+    work.forget_deleted_nodes()
 
 
 def read_final_state(expansion: Expansion) -> ClusterStateData | None:

@@ -5,27 +5,27 @@ An expansion, or run, is one execution of the ``expand`` command, which adds nod
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 from metalk8s_expand.clients.clock import Wait, wait_until
 from metalk8s_expand.cluster import verification
-from metalk8s_expand.errors import DeadlineError, ExpandError, LockedError, StoppedError
+from metalk8s_expand.errors import DeadlineError
 from metalk8s_expand.expansion import pod_verification
 from metalk8s_expand.expansion.adjustments import coredns
 from metalk8s_expand.expansion.node_verification import VERIFY_TIMEOUT_S
 from metalk8s_expand.expansion.operation import Expansion
 from metalk8s_expand.expansion.plan import Plan
 from metalk8s_expand.runs.context import RunContext
+from metalk8s_expand.runs.steps import StepName
+from metalk8s_expand.runs.wait_notice import WaitNotice
 
 # How long a background thread keeps renewing the lock during these checks.
 FINAL_CHECKS_TIMEOUT_S = 900.0
 ROLLOUT_TIMEOUT_S = 120.0
 
 
-def run_final_checks(
-    expansion: Expansion, plan: Plan, names: Sequence[str] | None, probe: bool | None
-) -> list[str]:
+def run_final_checks(expansion: Expansion, plan: Plan, names: Sequence[str] | None) -> list[str]:
     """Wait for CoreDNS at the end of a run, and return cluster-wide problems.
 
     The nodes that still need the smoke test are tested next, and failures are recorded
@@ -36,21 +36,11 @@ def run_final_checks(
     if run.stop_requested():
         return []
     with run.interruptible(FINAL_CHECKS_TIMEOUT_S):
-        try:
-            if expansion.deferred_work.has_restarted_dns:
-                _wait_for_dns_rollout(run)
-            problems = [] if plan.is_empty else wait_for_addons(run)
-            pod_verification.verify_remaining_nodes(expansion, plan, names)
-        except StoppedError:
-            raise
-        except LockedError as error:
-            # Losing the lock is not a cluster problem. But if the operator requested the smoke
-            # test, the run must not look successful without it.
-            if probe:
-                return [f"probe=True was not completed: {error.as_problem}"]
-            raise
-        except ExpandError as error:
-            return [error.as_problem]
+        if expansion.deferred_work.has_restarted_dns:
+            _wait_for_dns_rollout(run)
+        is_due = verification.COREDNS in run.journal.record.pending_checks
+        problems = wait_for_addons(run) if is_due else []
+        pod_verification.verify_remaining_nodes(expansion, plan, names)
     return problems
 
 
@@ -64,7 +54,7 @@ def _wait_for_dns_rollout(run: RunContext) -> None:
     # A rollout can stall while DNS works, for example with more replicas than a hard anti-affinity
     # allows. The availability check that follows decides whether that is a problem.
     with suppress(DeadlineError):
-        wait_until(wait, lambda: coredns.find_rollout_problems(kube), run.stoppable_clock)
+        _wait_with_notice(run, wait, lambda: coredns.find_rollout_problems(kube))
 
 
 def wait_for_addons(run: RunContext) -> list[str]:
@@ -72,7 +62,13 @@ def wait_for_addons(run: RunContext) -> list[str]:
     access = run.cluster.access()
     wait = Wait("CoreDNS to be available", VERIFY_TIMEOUT_S)
     try:
-        wait_until(wait, lambda: verification.find_addon_problems(access), run.stoppable_clock)
+        _wait_with_notice(run, wait, lambda: verification.find_addon_problems(access))
     except DeadlineError as error:
         return [problem if isinstance(problem, str) else str(problem) for problem in error.problems]
+    run.journal.update_checks(passed=[verification.COREDNS])
     return []
+
+
+def _wait_with_notice(run: RunContext, wait: Wait, find_problems: Callable[[], list[str]]) -> None:
+    notice = WaitNotice(run.progress, run.clock, "", StepName.VERIFY)
+    wait_until(wait, notice.watch(find_problems), run.stoppable_clock)

@@ -51,8 +51,6 @@ class Expansion(Operation):
     prepared: set[str] = field(default_factory=set)
     # Nodes whose last step has succeeded.
     finished: set[str] = field(default_factory=set)
-    # Nodes whose API proxy (the local proxy to the API servers) this run has failed to update.
-    failed_proxy_updates: set[str] = field(default_factory=set)
     # The plans that have been passed to the scheduler so far.
     plans: dict[str, NodePlan] = field(default_factory=dict)
     # The etcd learners that this run has added.

@@ -264,16 +264,16 @@ def _record_tolerated_failures(
     """Add a note to the report about a Salt state that succeeded despite failing on other nodes.
 
     If that state updates each node's local proxy to the API servers, the nodes on which it failed
-    are also marked as outdated, so that the next run updates their proxies.
+    are also marked as outdated, so that their proxies are updated at the end of the run.
     """
     failures = "; ".join(orchestration_result.truncate_failures(state.failures))
     note = f"{state.name!r} failed on other nodes: {failures}"
     if state.name == PROXY_STATE_ID.format(node=node.name):
-        expansion.failed_proxy_updates.update(state.failed_minions)
         try:
             standalone_proxies.mark_stale(expansion.run.cluster.kube, state.failed_minions)
         except ExpandError as error:
-            note += f"; they are not marked for the next run: {error.message}"
+            message = f"cannot label the Nodes whose API proxy is outdated: {error.message}"
+            expansion.problems.append(label_with_node("api-proxies-outdated", node.name, message))
         else:
             note += "; their API proxies use the other API servers until an expand updates them"
     expansion.notes.append(label_with_node("state-failed-on-other-nodes", node.name, note))

@@ -157,6 +157,10 @@ class Plan:
     # Follow-up work that earlier runs left unfinished, such as a restart of CoreDNS: node names by
     # kind of work.
     deferred_work: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    # The nodes whose API proxy the run updates, if it is outdated after the nodes' steps.
+    api_proxies: tuple[str, ...] = ()
+    # The final checks that earlier runs have not passed. They change nothing.
+    pending_checks: tuple[str, ...] = ()
     # Risks that the run cannot avoid. They are also printed when it starts.
     warnings: tuple[str, ...] = ()
     # The command that prints this plan.
@@ -388,6 +392,8 @@ class Plan:
             "unchanged": list(self.unchanged),
             "canary": self.canary,
             "pending_work": {kind: list(names) for kind, names in self.deferred_work.items()},
+            "api_proxies": list(self.api_proxies),
+            "pending_checks": list(self.pending_checks),
         }
 
 

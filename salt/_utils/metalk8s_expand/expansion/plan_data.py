@@ -111,6 +111,10 @@ class PlanContent(TypedDict):
     # Follow-up work that earlier runs left unfinished, such as a restart of CoreDNS: node names by
     # kind of work.
     pending_work: dict[str, list[str]]
+    # The nodes whose API proxy the run updates, if it is outdated after the nodes' steps.
+    api_proxies: list[str]
+    # The final checks that earlier runs have not passed.
+    pending_checks: list[str]
 
 
 class PlanData(PlanContent):

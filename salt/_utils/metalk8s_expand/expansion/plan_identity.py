@@ -8,6 +8,7 @@ must change if the run would do something else, and only then. So it leaves out:
 - The state of unhealthy nodes that the run only waits for. They count as unchanged.
 - How many deployments the Salt master can run at once, which varies. The requested ``max_parallel``
   is used instead.
+- ``api_proxies``, which follows from the nodes' steps and the pending work.
 
 A run is one execution of the ``expand`` command, which adds nodes to the cluster. A plan deploys
 its nodes in up to two groups, called waves: the control-plane nodes and the workers. Each wave has
@@ -19,6 +20,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TypedDict
 
+from metalk8s_expand.console.names import format_first_names
 from metalk8s_expand.expansion.plan_data import (
     DELAYED_WORKER_WAVE,
     WORKER_WAVE,
@@ -37,7 +39,12 @@ SSH_ANNOTATION_PATH_PREFIX = "metadata.annotations[metalk8s.scality.com/ssh-"
 NodeIdentity = dict[str, object]
 
 
-class PlanIdentity(TypedDict):
+class _OptionalIdentity(TypedDict, total=False):
+    # Absent if there is none, so that such a plan has the same digest in every release.
+    pending_work: dict[str, list[str]]
+
+
+class PlanIdentity(_OptionalIdentity):
     """The parts of a plan that determine what a run does. The plan's digest is a hash of them."""
 
     # The names of all nodes that the operator has selected, sorted.
@@ -56,7 +63,7 @@ def compute_identity(plan: PlanContent) -> PlanIdentity:
     node_plans = [*plan.get("control_plane", ()), *plan.get("workers", ())]
     names = {node_plan["node"] for node_plan in node_plans}
     names.update(plan.get("unchanged", ()))
-    return {
+    identity: PlanIdentity = {
         "nodes": sorted(names),
         "waves": [_normalize_wave(wave) for wave in plan.get("waves", ())],
         "changed": [
@@ -65,6 +72,9 @@ def compute_identity(plan: PlanContent) -> PlanIdentity:
             if _is_changed_or_rejected(node_plan)
         ],
     }
+    if work := plan.get("pending_work"):
+        identity["pending_work"] = {kind: sorted(nodes) for kind, nodes in work.items()}
+    return identity
 
 
 def describe_differences(old_plan: PlanContent, new_plan: PlanContent) -> list[str]:
@@ -80,7 +90,13 @@ def describe_differences(old_plan: PlanContent, new_plan: PlanContent) -> list[s
         return ["other nodes are selected or declared"]
     if old["waves"] != new["waves"]:
         return ["the waves changed"]
-    return []
+    # Work that is no longer needed does not invalidate the operator's approval.
+    approved = old.get("pending_work", {})
+    return [
+        f"{kind} is now needed for {format_first_names(added)}"
+        for kind, names in new.get("pending_work", {}).items()
+        if (added := sorted(set(names).difference(approved.get(kind, ()))))
+    ]
 
 
 def _normalize_wave(wave: WaveData) -> WaveData:

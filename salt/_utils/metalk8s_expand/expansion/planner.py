@@ -20,7 +20,6 @@ from metalk8s_expand.cluster import pod_subnets, verification
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.config.settings import Settings
 from metalk8s_expand.console.names import format_first_names
-from metalk8s_expand.expansion.adjustments.deferred_work import find_deferred_work
 from metalk8s_expand.expansion.adjustments.inspection import add_adjustments
 from metalk8s_expand.expansion.node_diagnosis import (
     diagnose_nodes,
@@ -40,7 +39,6 @@ from metalk8s_expand.preflight import cluster_checks
 from metalk8s_expand.preflight.hosts import find_missing_files
 from metalk8s_expand.preflight.optional_roles import find_role_blockers
 from metalk8s_expand.registration import node_registration
-from metalk8s_expand.runs.journal_reader import read_journal
 from metalk8s_expand.runs.steps import StepName
 
 log = logging.getLogger(__name__)
@@ -110,7 +108,6 @@ def compute_plan(
     plan = add_adjustments(cluster, settings, plan)
     plan = _add_pod_network(cluster, settings, plan)
     plan = _add_subnet_warning(cluster, plan)
-    plan = _add_deferred_work(cluster, selected, plan)
     plan = _limit_to_master_capacity(cluster, plan)
     plan = _add_late_results(last_deployments, plan)
     _log_plan(plan)
@@ -203,17 +200,6 @@ def _add_pod_network(cluster: ClusterContext, settings: Settings, plan: Plan) ->
     return plan
 
 
-def _add_deferred_work(cluster: ClusterContext, selected: Sequence[NodeSpec], plan: Plan) -> Plan:
-    """Return the plan with the follow-up work that earlier runs left, such as a CoreDNS restart.
-
-    Such work only arises from deployments that use MetalK8s's own Salt states.
-    """
-    versions = {node.version for node in selected}
-    if not any(cluster.uses_metalk8s(version) for version in versions):
-        return plan
-    return replace(plan, deferred_work=find_deferred_work(cluster.kube, read_journal(cluster.kube)))
-
-
 def _limit_to_master_capacity(cluster: ClusterContext, plan: Plan) -> Plan:
     """Lower ``max_parallel`` if the master cannot run that many deployments at once."""
     desired = plan.only(plan.deploying).concurrency
@@ -259,10 +245,9 @@ def _log_plan(plan: Plan) -> None:
     for steps, names in names_by_steps.items():
         log.debug("plan for %s: %s", format_first_names(names), steps)
     log.debug(
-        "plan: %d unchanged, max_parallel=%d, workers_wait=%s, canary=%s, deferred work: %s",
+        "plan: %d unchanged, max_parallel=%d, workers_wait=%s, canary=%s",
         len(plan.unchanged),
         plan.max_parallel,
         plan.workers_wait,
         plan.canary,
-        list(plan.deferred_work),
     )

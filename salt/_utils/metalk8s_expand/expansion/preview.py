@@ -23,6 +23,7 @@ from metalk8s_expand.etcd.snapshots.backup import predict_failure
 from metalk8s_expand.expansion import planner, voter_restarts
 from metalk8s_expand.expansion.minion_checks import check_ca_minion, describe_unresponsive_minions
 from metalk8s_expand.expansion.options import ExpandOptions
+from metalk8s_expand.expansion.pending_work import add_pending_work
 from metalk8s_expand.expansion.plan import Plan, SelectPlan, adds_etcd_member
 from metalk8s_expand.expansion.plan_data import PreviewData
 from metalk8s_expand.expansion.plan_warnings import find_warnings
@@ -110,6 +111,7 @@ def plan_and_check(
     )
 
     plan = planner.compute_plan(cluster, settings, names, ctx.clock, request.redeploy)
+    plan = add_pending_work(cluster, settings, plan)
     handle_check(find_plan_change(plan, options.digest, request.saved))
     if select_plan is not None:
         plan = select_plan(plan)

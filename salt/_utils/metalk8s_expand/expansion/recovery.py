@@ -26,15 +26,21 @@ from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.operation import build_node_error
 from metalk8s_expand.runs.reports.report import StepResult
 from metalk8s_expand.runs.steps import StepName
+from metalk8s_expand.runs.wait_notice import WaitNotice
 
 POLL_INTERVAL_S = 2.0
 
 
 def find_unready_pods(run: RunContext, plan: Plan) -> set[str]:
-    """Return the names of the control-plane Pods that are not Ready before any deployment."""
-    if not plan.deploying:
+    """Return the control-plane Pods that are not Ready, unless an earlier run took them down."""
+    pending = _list_pending_pods(run)
+    if not plan.deploying and not pending:
         return set()
-    return set(verification.find_unready_control_plane_pods(run.cluster.kube))
+    return set(verification.find_unready_control_plane_pods(run.cluster.kube)) - pending
+
+
+def _list_pending_pods(run: RunContext) -> set[str]:
+    return set(run.journal.record.pending_checks) - {verification.COREDNS}
 
 
 def wait_for_recovery(
@@ -51,16 +57,18 @@ def wait_for_recovery(
     waiting = [
         node_plan for node_plan in plan.waiting if not skip_if_stopped(expansion, node_plan.name)
     ]
-    if run.stop_requested() or not (waiting or plan.deploying):
+    checks_pods = bool(plan.deploying or _list_pending_pods(run))
+    if run.stop_requested() or not (waiting or checks_pods):
         return []
 
     started_at = run.clock.now()
     start_time = run.clock.monotonic()
     nodes = [node_plan.node for node_plan in waiting]
-    monitor = _RecoveryMonitor(expansion, nodes, bool(plan.deploying), already_unready)
+    monitor = _RecoveryMonitor(expansion, nodes, checks_pods, already_unready)
     wait = Wait("the cluster to recover", VERIFY_TIMEOUT_S, POLL_INTERVAL_S)
     with run.lock.renewing(VERIFY_TIMEOUT_S + FINAL_CHECKS_TIMEOUT_S), suppress(DeadlineError):
-        wait_until(wait, monitor.poll, run.clock)
+        notice = WaitNotice(run.progress, run.clock, "", StepName.VERIFY)
+        wait_until(wait, notice.watch(monitor.poll), run.clock)
     elapsed = run.clock.monotonic() - start_time
 
     for node_plan in waiting:
@@ -99,6 +107,8 @@ class _RecoveryMonitor:
             name: ["its state is unknown: the API requests did not all succeed"] for name in names
         }
         self.pod_problems: list[str] = []
+        if checks_pods:
+            self.pod_problems.append("cannot check the control-plane Pods: the API requests failed")
 
     def poll(self) -> list[str]:
         """Check the nodes and Pods once, and return the problems that may still go away.
@@ -177,3 +187,6 @@ class _RecoveryMonitor:
         for pod, problems in problems_by_pod.items():
             if pod not in self._ignored_pods:
                 self.pod_problems += problems
+        run = self._expansion.run
+        unready = set(problems_by_pod).difference(self._ignored_pods)
+        run.journal.update_checks(due=unready, passed=_list_pending_pods(run))

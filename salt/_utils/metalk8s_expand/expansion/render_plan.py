@@ -131,6 +131,9 @@ def render_confirmation(plan: PreviewData, verbose: bool = False) -> list[Block]
         blocks += _render_order(plan)
         blocks += _render_step_names(nodes)
     blocks += render_adjustments(nodes, plan.get("pending_work") or {}, verbose)
+    if checks := plan.get("pending_checks"):
+        title = Segment("To check again: ", "title")
+        blocks.append(build_text_block(title, format_names(checks), joined=True))
     warnings = load_problems(plan.get("warnings") or (), plan.get("warning_details"))
     blocks += render_warnings(warnings)
     summary = _render_summary(plan)
@@ -160,7 +163,7 @@ def _render_table(plan: PlanData, nodes: Sequence[NodePlanData]) -> Block:
     """Render the table of nodes, or one sentence if no node needs anything."""
     if nodes:
         return Block(header=TABLE_HEADER, rows=_build_rows(nodes, plan["unchanged"]), noun="rows")
-    if plan.get("pending_work"):
+    if plan.get("pending_work") or plan.get("pending_checks"):
         return build_text_block("Every declared node matches its declaration.")
     return build_text_block("Nothing to do: every declared node matches its declaration.")
 

@@ -63,8 +63,15 @@ def _convert_preview(name: str, plan: PreviewData) -> StateResult:
         for step in node["steps"]:
             if step["name"] in CHANGING_STEPS:
                 changes.setdefault(node["node"], []).append(step["name"])
+    _add_pending_work(changes, plan.get("pending_work") or {})
     result = None if changes else True
     return {"name": name, "result": result, "changes": changes, "comment": comment}
+
+
+def _add_pending_work(changes: dict[str, list[str]], work: Mapping[str, list[str]]) -> None:
+    for kind, names in work.items():
+        for node in names:
+            changes.setdefault(node, []).append(kind)
 
 
 def _convert_report(name: str, report: ReportData) -> StateResult:

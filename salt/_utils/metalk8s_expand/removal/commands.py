@@ -28,9 +28,9 @@ from metalk8s_expand.commands.request import parse_node_name
 from metalk8s_expand.config.settings import INVALID_ARGUMENTS_MESSAGE, Settings
 from metalk8s_expand.errors import SettingsError, raise_if_error
 from metalk8s_expand.nodes import roles
-from metalk8s_expand.removal import discovery, metalk8s_references, planner
+from metalk8s_expand.removal import cleanup, discovery, planner
 from metalk8s_expand.removal.drain.rules import AllowedLosses
-from metalk8s_expand.removal.final_notes import update_proxies_and_build_notes
+from metalk8s_expand.removal.final_notes import build_notes
 from metalk8s_expand.removal.operation import Removal
 from metalk8s_expand.removal.plan import RemovalOptions, RemovalPlan
 from metalk8s_expand.removal.render import render_removal_plan
@@ -38,7 +38,6 @@ from metalk8s_expand.removal.step_table import REMOVAL_STEPS
 from metalk8s_expand.runs import orphaned_jobs
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.plans import find_plan_change
-from metalk8s_expand.runs.reports.phases import PhaseName
 from metalk8s_expand.runs.reports.render import render_report
 from metalk8s_expand.runs.reports.report import NodeReport
 from metalk8s_expand.runs.reports.storage import read_cluster_state, save_report
@@ -51,7 +50,7 @@ log = logging.getLogger(__name__)
 JOBS_TIMEOUT_S = 60.0
 # The time limit for inspecting the cluster and the node, before anything is changed.
 PLANNING_TIMEOUT_S = 1800.0
-# The time limit for updating the other nodes after the removal.
+# The time limit for reading the cluster's state after the removal.
 CLEANUP_TIMEOUT_S = 900.0
 
 
@@ -76,7 +75,7 @@ def remove_or_preview(
         lambda: arguments.validate_flags(dry_run=dry_run, confirm=confirm),
     )
     if dry_run:
-        plan = planner.preview(ctx.cluster, ctx.settings(), name, removal_options, ctx.clock)
+        plan = _preview(ctx, name, removal_options)
         retcode = plan.rejection.retcode if plan.rejection else 0
         plan_data = plan.as_dict()
         data = {**plan_data, "dry_run": True, "retcode": retcode}
@@ -86,6 +85,12 @@ def remove_or_preview(
     confirmed_plan = confirm_removal(ctx, name, removal_options) if confirm else None
     report = remove_node(ctx, name, removal_options, lock_wait_s, confirmed_plan)
     return ctx.render(render_report, report)
+
+
+def _preview(ctx: CommandContext, node: str, options: RemovalOptions) -> RemovalPlan:
+    settings = ctx.settings()
+    plan = planner.preview(ctx.cluster, settings, node, options, ctx.clock)
+    return cleanup.add_pending_work(ctx.cluster, settings, plan)
 
 
 def confirm_removal(ctx: CommandContext, node: str, options: RemovalOptions) -> RemovalPlan:
@@ -99,9 +104,9 @@ def confirm_removal(ctx: CommandContext, node: str, options: RemovalOptions) -> 
     ctx.ensure_can_prompt(
         f"review the plan: {preview_command}; then remove the node without confirm=True"
     )
-    plan = planner.preview(ctx.cluster, ctx.settings(), node, options, ctx.clock)
+    plan = _preview(ctx, node, options)
     raise_if_error(plan.rejection)
-    if not plan.is_empty:
+    if plan.steps or plan.pending_work:
         ctx.confirm_plan(f"remove_node {node}", render_removal_plan(plan.as_dict()))
     return plan
 
@@ -155,23 +160,14 @@ def remove_node(
         # Run the steps of step_table.py.
         result = _run_steps(removal)
 
-        # Clean up. From here on an error becomes a note, because the report must list the changes.
+        # Clean up. From here on errors are recorded, because the report must list the changes.
         notes = removal.notes
+        notes += build_notes(removal, result)
         if result.ok:
-            # This forks, so it cannot run concurrently with the thread that renews the lock below.
-            update_node_lists = partial(
-                metalk8s_references.update_node_lists, run, settings, removal.inventory
-            )
-            with removal.phases.measure(PhaseName.REFERENCES):
-                notes += run.call_or_note_failure(
-                    "the update of MetalK8s's add-ons", update_node_lists, default=[], notes=notes
-                )
+            cleanup.clean_up(removal)
+            # Until now, a killed run needed this record to be resumed for an undeclared node.
+            run.journal.clear_unfinished(node)
         with run.lock.renewing(CLEANUP_TIMEOUT_S):
-            finish = partial(update_proxies_and_build_notes, removal, result)
-            with removal.phases.measure(PhaseName.PROXIES):
-                notes += run.call_or_note_failure(
-                    "the update of the API proxies", finish, default=[], notes=notes
-                )
             read_state = partial(read_cluster_state, run.cluster)
             state_after = run.call_or_note_failure(
                 "the collection of the cluster's final state", read_state, default=None, notes=notes
@@ -181,7 +177,7 @@ def remove_node(
         data = {
             **report.as_dict(),
             "plan": plan.as_dict(),
-            "unchanged": plan.is_empty,
+            "unchanged": plan.is_empty and not plan.pending_work,
             "command": options.format_command(node, wait_s=wait_s, confirm=False),
             "phases": removal.phases.as_list(),
             "blocked_pods": [pod.as_dict() for pod in removal.blocked_pods],
@@ -213,6 +209,7 @@ def _prepare_removal(
         running_operations.ensure_none_running(run.cluster, run.earlier_jobs)
         run.progress(node, "plan", "inspecting the cluster and the host")
         inventory, plan = planner.discover_and_plan(run.cluster, settings, node, options, run.clock)
+        plan = cleanup.add_pending_work(run.cluster, settings, plan)
         if roles.ETCD in plan.roles and not plan.is_empty:
             raise_if_error(orphaned_jobs.find_membership_conflict(run, node))
     raise_if_error(plan.rejection)
@@ -235,10 +232,8 @@ def _run_steps(removal: Removal) -> NodeReport:
         pass
     planned_steps = tuple(step.name for step in removal.plan.steps)
     report = replace(removal.build_node_report(name), planned_steps=planned_steps)
-    if report.ok:
-        removal.run.journal.clear_unfinished(name)
-        if removal.inventory.host_report:
-            former_hosts.delete_manifest(removal.run.cluster.opts, name)
+    if report.ok and removal.inventory.host_report:
+        former_hosts.delete_manifest(removal.run.cluster.opts, name)
     error_message = report.error["message"] if report.error else ""
     removal.run.journal.node_finished(name, error_message)
     return report

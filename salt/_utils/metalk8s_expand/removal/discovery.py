@@ -289,6 +289,9 @@ def _was_removed(cluster: ClusterContext, name: str) -> bool:
         return True
     for path in reversed(cache.list_reports(cluster.opts)):
         report = cache.load_report(path)
-        if report and report.get(REMOVED_NODE_KEY) == name and report.get("ok"):
+        if not report or report.get(REMOVED_NODE_KEY) != name:
+            continue
+        # The run as a whole may have failed in its cleanup.
+        if report.get("ok") or any(node.get("ok") for node in report.get("nodes", ())):
             return True
     return False

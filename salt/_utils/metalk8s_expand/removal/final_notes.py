@@ -1,17 +1,12 @@
-"""Update the API proxies after a node's removal, and tell the operator what remains to be done.
-
-An API proxy is the local load balancer through which a node reaches the API servers.
+"""Tell the operator what remains to be done after a node's removal.
 
 A removal, or run, is one execution of the ``remove_node`` command.
 """
 
 from __future__ import annotations
 
-from metalk8s_expand.cluster import standalone_proxies
-from metalk8s_expand.console.names import format_first_names
-from metalk8s_expand.errors import ExpandError
 from metalk8s_expand.hints import format_command
-from metalk8s_expand.nodes import roles, termination
+from metalk8s_expand.nodes import termination
 from metalk8s_expand.problems import Problem
 from metalk8s_expand.removal.credentials import advise_on_credentials
 from metalk8s_expand.removal.operation import Removal
@@ -19,20 +14,12 @@ from metalk8s_expand.runs.reports.report import NodeReport
 from metalk8s_expand.runs.steps import StepName
 
 
-def update_proxies_and_build_notes(removal: Removal, result: NodeReport) -> list[str]:
-    """Return the closing notes of a removal's report, and update the API proxies if needed.
-
-    Each node reaches the API servers through a local proxy. If a master was removed, this function
-    takes it out of those proxies, which may restart them.
-    """
+def build_notes(removal: Removal, result: NodeReport) -> list[str]:
+    """Return the closing notes of a removal's report."""
     name = removal.name
     plan = removal.plan
     if plan.is_empty:
-        notes = [f"{name} does not exist: nothing to do"]
-        if roles.MASTER in removal.inventory.roles:
-            # An earlier run may have been killed right after it deleted the Node.
-            notes += removal.run.update_metalk8s_proxies()
-        return notes
+        return [] if plan.pending_work else [f"{name} does not exist: nothing to do"]
     if not result.ok:
         return [_describe_failed_removal(removal, result)]
 
@@ -45,9 +32,6 @@ def update_proxies_and_build_notes(removal: Removal, result: NodeReport) -> list
             " To replace the host instead, update its address and SSH host key in the pillar, and"
             f" run: {format_command('expand', name)}"
         )
-    if roles.MASTER in plan.roles:
-        notes += _update_standalone_proxies(removal)
-        notes += removal.run.update_metalk8s_proxies()
     return notes
 
 
@@ -68,29 +52,3 @@ def _describe_failed_removal(removal: Removal, result: NodeReport) -> str:
     if name in removal.settings.nodes and not may_be_deleted:
         note += f", or add the node again: {format_command('expand', name)}"
     return Problem("node-partly-removed", note, name, prefix=f"{name} ")
-
-
-def _update_standalone_proxies(removal: Removal) -> list[str]:
-    """Take the removed master out of the API server proxies on nodes deployed without MetalK8s.
-
-    Return notes if any proxy may still list it. This is best effort, because the proxies skip
-    unhealthy servers. Nothing is updated while the node is still in the pillar, because the proxies
-    list every master that the pillar has.
-    """
-    cluster = removal.run.cluster
-    name = removal.name
-    reassurance = "they skip it while it does not respond"
-    try:
-        nodes = standalone_proxies.select_standalone_nodes(cluster, cluster.kube.nodes())
-        if nodes and name in removal.settings.nodes:
-            return [f"the API proxies list {name} as long as the pillar does; {reassurance}"]
-        result = standalone_proxies.update(cluster, nodes)
-    except ExpandError as error:
-        return [f"the API proxies may still list {name}: {error.message}; {reassurance}"]
-    if not result.stale:
-        return []
-    stale_nodes = format_first_names(result.stale)
-    return [
-        f"these API proxies may still list {name}: {stale_nodes}; {reassurance}; the next"
-        " expand updates those on nodes that are Ready and whose minions respond"
-    ]

@@ -11,7 +11,8 @@ A removal, or run, is one execution of the ``remove_node`` command.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from typing import cast
 from urllib.parse import urlsplit
@@ -24,13 +25,15 @@ from metalk8s_expand.clients.salt import orchestration_result, orchestrations, s
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.config.settings import Settings
 from metalk8s_expand.console.names import format_first_names
-from metalk8s_expand.errors import ExpandError
+from metalk8s_expand.errors import ExpandError, LockedError, StoppedError, UnreachableError
 from metalk8s_expand.nodes import health, roles
 from metalk8s_expand.nodes.manifest import VERSION_LABEL
 from metalk8s_expand.nodes.node_addresses import collect_node_addresses
 from metalk8s_expand.parsing.addresses import canonicalize
+from metalk8s_expand.problems import Problem
 from metalk8s_expand.removal.inventory import NodeInventory
 from metalk8s_expand.runs.context import RunContext
+from metalk8s_expand.runs.operation import Operation
 from metalk8s_expand.sanitize import sanitize
 
 log = logging.getLogger(__name__)
@@ -51,6 +54,10 @@ ORCHESTRATION_TIMEOUT_S = 300.0
 class NodeList:
     """A Kubernetes object in which MetalK8s lists nodes."""
 
+    # Identifies the update in a plan's ``pending_work``.
+    kind: str
+    # The role of the nodes that the object lists, or None for all nodes.
+    role: str | None
     # Names the object in notes for the operator.
     description: str
     # The SLS that rewrites the object from the existing Nodes.
@@ -98,11 +105,15 @@ def find_stale_problem_detector_nodes(kube: Kube, _settings: Settings) -> list[s
 
 NODE_LISTS = (
     NodeList(
+        "update-ingress",
+        roles.MASTER,
         "the control-plane ingress Service",
         saltenv.CONTROL_PLANE_INGRESS,
         find_stale_ingress_addresses,
     ),
     NodeList(
+        "update-problem-detector",
+        None,
         f"the ConfigMap {PEERS_NAMESPACE}/{PEERS_CONFIG_MAP}",
         saltenv.PROBLEM_DETECTOR_NODE_LIST_SLS,
         find_stale_problem_detector_nodes,
@@ -131,25 +142,42 @@ def find_ingress_address_warnings(cluster: ClusterContext, node: NodeInventory) 
     ]
 
 
-def update_node_lists(run: RunContext, settings: Settings, node: NodeInventory) -> list[str]:
+def plan_updates(
+    cluster: ClusterContext, settings: Settings, leaving: Mapping[str, Collection[str]]
+) -> dict[str, list[str]]:
+    """Return the entries to take out of each list, by kind. ``leaving`` has roles by node name."""
+    version = _find_metalk8s_version(cluster)
+    updates = {}
+    for node_list in NODE_LISTS:
+        if version is None or not _has_sls(cluster, node_list.sls, version):
+            continue
+        entries = [name for name in leaving if node_list.role in (None, *leaving[name])]
+        # A list that cannot be read must not prevent the removal of a node.
+        with suppress(UnreachableError) if leaving else nullcontext():
+            entries += node_list.find_stale_entries(cluster.kube, settings)
+        if entries:
+            updates[node_list.kind] = entries
+    return updates
+
+
+def update_node_lists(removal: Operation, node: NodeInventory, kinds: Collection[str]) -> None:
     """Take removed nodes out of the Kubernetes objects in which MetalK8s lists nodes.
 
-    The objects are those in ``NODE_LISTS``, and each is rewritten by a MetalK8s orchestration.
-    Return notes for the report, including one if API servers still have the node as an etcd
-    endpoint. Nothing is done in a cluster that MetalK8s does not deploy.
+    The objects are those in ``NODE_LISTS`` of the planned ``kinds``, and each is rewritten by a
+    MetalK8s orchestration. A note says if API servers still have the node as an etcd endpoint.
 
     No other thread may run during the call, because Salt forks to start an orchestration.
     """
-    cluster = run.cluster
+    cluster = removal.run.cluster
     version = _find_metalk8s_version(cluster)
     if version is None:
-        return []
-    notes = []
+        return
     for node_list in NODE_LISTS:
-        if _has_sls(cluster, node_list.sls, version):
-            notes += _update_list(run, settings, node_list, version)
+        if node_list.kind in kinds:
+            for failure in _update_list(removal, node_list, version):
+                removal.problems.append(Problem("node-list-outdated", failure))
     addresses = _find_released_addresses(node)
-    return notes + _describe_stale_etcd_endpoints(cluster.kube, node.name, addresses, version)
+    removal.notes += _describe_stale_etcd_endpoints(cluster.kube, node.name, addresses, version)
 
 
 def _find_released_addresses(node: NodeInventory) -> set[str]:
@@ -160,13 +188,13 @@ def _find_released_addresses(node: NodeInventory) -> set[str]:
     return addresses
 
 
-def _update_list(
-    run: RunContext, settings: Settings, node_list: NodeList, version: str
-) -> list[str]:
+def _update_list(removal: Operation, node_list: NodeList, version: str) -> list[str]:
     """Run the SLS that rewrites a Kubernetes object, if that object still lists removed nodes.
 
-    Return notes for the report that say whether this worked, or none if it was not needed.
+    Return the failures.
     """
+    run = removal.run
+    settings = removal.settings
     kube = run.cluster.kube
     command = _format_command(node_list.sls, version)
     try:
@@ -179,6 +207,8 @@ def _update_list(
             run.progress("", "references", f"updating {node_list.description}")
             problems = _orchestrate(run, node_list.sls, version)
         remaining = node_list.find_stale_entries(kube, settings)
+    except (StoppedError, LockedError):
+        raise
     except ExpandError as error:
         return [
             f"{node_list.description} may still list removed nodes: {error.as_problem}. To update"
@@ -190,10 +220,10 @@ def _update_list(
             f"{node_list.description} still lists {format_first_names(remaining)}: {reason}."
             f" To update it, fix the cause and run: {command}"
         ]
-    notes = [f"{node_list.description} no longer lists {format_first_names(stale)}"]
+    removal.notes.append(f"{node_list.description} no longer lists {format_first_names(stale)}")
     if problems:
-        notes.append(f"{node_list.sls} failed: {'; '.join(problems)}. To repeat it, run: {command}")
-    return notes
+        return [f"{node_list.sls} failed: {'; '.join(problems)}. To repeat it, run: {command}"]
+    return []
 
 
 def _find_upgrade_problems(kube: Kube, version: str) -> list[str]:

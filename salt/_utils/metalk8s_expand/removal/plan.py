@@ -66,6 +66,7 @@ class RemovalPlanData(TypedDict):
     warnings: list[str]
     warning_details: list[ProblemData]
     blocked_pods: list[BlockedPodData]
+    pending_work: dict[str, list[str]]
 
 
 @dataclass(frozen=True)
@@ -116,6 +117,8 @@ class RemovalPlan:
     # The Pods that would hold up the drain. They are only looked up for a dry run or a confirmation
     # prompt.
     blocked_pods: tuple[BlockedPod, ...] = ()
+    # The changes to the rest of the cluster after the steps: the affected names, by kind of work.
+    pending_work: Mapping[str, list[str]] = field(default_factory=dict)
 
     def has_step(self, name: str) -> bool:
         return any(step.name == name for step in self.steps)
@@ -195,6 +198,8 @@ class RemovalPlan:
             new_reason = new_reasons.get(name, "not necessary")
             if old_reason != new_reason:
                 messages.append(f"step {name}: {old_reason}, and now {new_reason}")
+        approved = before.get("pending_work", self.pending_work)
+        messages += [f"{kind} is now needed" for kind in self.pending_work if kind not in approved]
         return messages
 
     @property
@@ -217,6 +222,9 @@ class RemovalPlan:
             "steps": steps,
             "refused": [blocker.message for blocker in self.blockers],
         }
+        if self.pending_work and not self.steps:
+            # Otherwise, this work follows from the node's roles.
+            content["pending_work"] = sorted(self.pending_work)
         return compute_digest(content)
 
     def as_dict(self) -> RemovalPlanData:
@@ -233,4 +241,5 @@ class RemovalPlan:
             "warnings": serialize_texts(self.warnings),
             "warning_details": serialize_details(self.warnings),
             "blocked_pods": [pod.as_dict() for pod in self.blocked_pods],
+            "pending_work": dict(self.pending_work),
         }

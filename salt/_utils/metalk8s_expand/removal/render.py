@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from metalk8s_expand.console.formatting import format_count
 from metalk8s_expand.console.grouping import render_warnings
+from metalk8s_expand.console.names import format_first_names
 from metalk8s_expand.console.text import (
     Block,
     Segment,
@@ -18,6 +19,7 @@ from metalk8s_expand.console.text import (
 from metalk8s_expand.removal.drain.blocked_pods import BlockedPodData
 from metalk8s_expand.removal.plan import GuardData, RemovalPlanData
 from metalk8s_expand.removal.step_reasons import ONE_POD_MUST_MOVE
+from metalk8s_expand.runs.plans import UPDATE_PROXIES
 from metalk8s_expand.runs.reports.cluster_state import format_tolerance
 from metalk8s_expand.runs.steps import StepName
 
@@ -34,6 +36,11 @@ STEP_ACTIONS: dict[str, str] = {
     StepName.KEY: "delete its minion key",
     StepName.NODE: "delete its Node and this extension's records of it",
 }
+PENDING_ACTIONS = {
+    UPDATE_PROXIES: "update the API proxy on {names}; on MetalK8s, each restarts in about 20 s",
+    "update-ingress": "take {names} out of the control-plane ingress",
+    "update-problem-detector": "take {names} out of node-problem-detector's peers",
+}
 
 
 def render_removal_plan(plan: RemovalPlanData, command: str | None = None) -> list[Block]:
@@ -44,7 +51,8 @@ def render_removal_plan(plan: RemovalPlanData, command: str | None = None) -> li
     It ends with ``command``, if given, which performs the removal.
     """
     blocks = [build_text_block(Segment(f"Removal of {plan['node']}", "title"))]
-    if not plan["steps"] and not plan["refused"]:
+    pending_work = plan.get("pending_work") or {}
+    if not plan["steps"] and not plan["refused"] and not pending_work:
         blocks.append(build_text_block("Nothing to do: the node does not exist.", joined=True))
     if plan["refused"]:
         blocks.append(_render_blockers(plan["refused"]))
@@ -58,6 +66,7 @@ def render_removal_plan(plan: RemovalPlanData, command: str | None = None) -> li
             (step["name"], _describe_step(step["name"], step["reason"])) for step in plan["steps"]
         )
         blocks.append(Block(header=("step", "action"), rows=rows, complete=True))
+    blocks += [_render_cleanup(kind, names) for kind, names in pending_work.items()]
     blocked_pods = plan.get("blocked_pods") or []
     if blocked_pods:
         blocks.append(_render_blocked_pods(blocked_pods))
@@ -72,6 +81,11 @@ def render_removal_plan(plan: RemovalPlanData, command: str | None = None) -> li
         if command:
             blocks.append(build_text_block(Segment("To apply it: ", "title"), command, joined=True))
     return blocks
+
+
+def _render_cleanup(kind: str, names: list[str]) -> Block:
+    action = PENDING_ACTIONS[kind].format(names=format_first_names(names))
+    return build_text_block(Segment("Cleanup: ", "title"), action, joined=True)
 
 
 def _describe_step(name: str, reason: str) -> str:

@@ -7,20 +7,19 @@ time) and the journal (the ConfigMap that records the run's progress).
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from functools import partial
 from typing import TypeVar
 
 from metalk8s_expand.clients.clock import Clock, TickingClock
 from metalk8s_expand.clients.signals import SignalFlag
-from metalk8s_expand.cluster import etcd_snapshot, metalk8s_proxies, proxy_recovery
+from metalk8s_expand.cluster import etcd_snapshot
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.config.settings import Settings
-from metalk8s_expand.console.names import format_first_names
 from metalk8s_expand.errors import ExpandError, StoppedError
 from metalk8s_expand.etcd.snapshots.backup import COPY_TIMEOUT_S, SnapshotReport
+from metalk8s_expand.problems import Problem
 from metalk8s_expand.runs.journal import JournalWriter
 from metalk8s_expand.runs.lock import Lock
 from metalk8s_expand.runs.progress import Progress
@@ -93,19 +92,13 @@ class RunContext:
     ) -> T:
         """Call ``work``. If it fails, add the error to ``notes`` and return ``default``.
 
-        Use this once the run has changed the cluster: the report must list those changes whatever
-        fails afterwards. ``what`` names the work in the note.
+        This is only for work whose failure leaves nothing undone, such as collecting details for
+        the report. Changes and checks use ``Operation.require``. ``what`` names the work.
         """
         try:
             return work()
-        except StoppedError as error:
-            notes.append(f"{what} was left out: {error.message}")
-        except ExpandError as error:
-            notes.append(f"{what} failed: {error.as_problem}")
         except Exception as error:
-            log.exception("%s failed with an unexpected error", what)
-            note = f"{what} failed: unexpected {type(error).__name__}: {error}"
-            notes.append(escape_control_chars(note))
+            notes.append(describe_failure(what, error))
         return default
 
     @contextmanager
@@ -135,44 +128,13 @@ class RunContext:
         self.progress.tick()
         self.journal.flush_if_due()
 
-    def update_metalk8s_proxies(self, failed: Collection[str] = ()) -> list[str]:
-        """Update the API proxy on each MetalK8s node so that it lists every API server.
 
-        The proxy forwards the node's requests to the API servers, and an update restarts it.
-        ``failed`` names the nodes that failed in this run: no proxy is restarted just to add one of
-        their API servers. Wait for the nodes to recover, and return notes for the run's report.
-        """
-        restarted: list[str] = []
-
-        def may_restart(node: str) -> bool:
-            is_confirmed = self._confirm_proxy_restart(node)
-            if is_confirmed:
-                restarted.append(node)
-            return is_confirmed
-
-        with self.lock.renewing(metalk8s_proxies.UPDATE_TIMEOUT_S):
-            notes = metalk8s_proxies.update_stale(self.cluster, self.clock, may_restart, failed)
-        if restarted:
-            notes += self.call_or_note_failure(
-                "the check that the nodes recovered from the restart of their API proxies",
-                partial(self._wait_after_proxy_restarts, restarted),
-                default=[],
-                notes=notes,
-            )
-        return notes
-
-    def _wait_after_proxy_restarts(self, nodes: Sequence[str]) -> list[str]:
-        message = f"waiting for the system Pods on {format_first_names(nodes)} to be Ready"
-        self.progress("", "proxies", message)
-        return proxy_recovery.wait_for_nodes(self.cluster.kube, nodes, self.stoppable_clock)
-
-    def _confirm_proxy_restart(self, node: str) -> bool:
-        """Return whether a node's API proxy may be restarted, and print a progress line if so.
-
-        Return False if the run was asked to stop. Raises LockLostError if the lock is lost.
-        """
-        self.lock.check()
-        if self.stop_requested():
-            return False
-        self.progress("", "proxies", f"restarting the API proxy of {node}")
-        return True
+def describe_failure(what: str, error: Exception) -> Problem:
+    """Describe why some work failed. Call this in the ``except`` block, to log the traceback."""
+    if isinstance(error, StoppedError):
+        return Problem(error.code, f"{what} was left out: {error.message}")
+    if isinstance(error, ExpandError):
+        return Problem(error.code, f"{what} failed: {error.as_problem}", error.node)
+    log.exception("%s failed with an unexpected error", what)
+    message = f"{what} failed: unexpected {type(error).__name__}: {error}"
+    return Problem(ExpandError.code, escape_control_chars(message))

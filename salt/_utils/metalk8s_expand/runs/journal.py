@@ -18,6 +18,7 @@ import logging
 import math
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from typing import TypeVar
 
 from metalk8s_expand.clients.clock import Clock, retry_on_conflict
@@ -150,6 +151,14 @@ class JournalWriter:
         """Record that a follow-up task, such as restarting CoreDNS, is done for these nodes."""
         self.record = self.record.clear_deferred_work(kind, nodes)
         self._write_or_batch(self.try_save)
+
+    def update_checks(self, due: Collection[str] = (), passed: Collection[str] = ()) -> None:
+        """Record which final checks later runs have to repeat, and which have passed.
+
+        The change stays in memory until the journal is next written.
+        """
+        pending = set(self.record.pending_checks).difference(passed).union(due)
+        self.record = replace(self.record, pending_checks=tuple(sorted(pending)))
 
     def forget_created_node(self, node: str) -> None:
         """Record that a new Node needs no cleanup, because a kubelet uses it or it was deleted.

@@ -101,6 +101,8 @@ class JournalRecord:
     # The outstanding follow-up tasks ("deferred work"), by node. Each replaces a disruptive Salt
     # state that the node's deployment skipped, such as a restart of CoreDNS.
     deferred: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    # The final checks that are due and have not passed: "coredns", or a control-plane Pod's name.
+    pending_checks: tuple[str, ...] = ()
 
     @property
     def jobs(self) -> set[str]:
@@ -241,6 +243,7 @@ def build_next_record(previous: JournalRecord | None, new: JournalRecord) -> Jou
         unfinished=previous.unfinished,
         learners=previous.learners,
         deferred=previous.deferred,
+        pending_checks=previous.pending_checks,
     )
 
 
@@ -279,6 +282,7 @@ def _dump_json(record: JournalRecord) -> str:
         "unfinished": dict(record.unfinished),
         "learners": dict(record.learners),
         "deferred": dict(record.deferred),
+        "pending_checks": record.pending_checks,
     }
     return json.dumps(fields, separators=(",", ":"), sort_keys=True)
 
@@ -336,6 +340,7 @@ def _parse_fields(fields: Mapping[str, Any]) -> JournalRecord:
         unfinished=_parse_string_map(fields.get("unfinished", {})),
         learners=_parse_string_map(fields.get("learners", {})),
         deferred=deferred,
+        pending_checks=tuple(map(str, fields.get("pending_checks", ()))),
     )
 
 

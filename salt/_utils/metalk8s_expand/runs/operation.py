@@ -7,17 +7,24 @@ adds or removes nodes.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
 from metalk8s_expand.config.settings import Settings
-from metalk8s_expand.errors import INTERNAL_HINT, DeployError, ExpandError, StoppedError
+from metalk8s_expand.errors import (
+    INTERNAL_HINT,
+    DeployError,
+    ExpandError,
+    LockedError,
+    StoppedError,
+)
 from metalk8s_expand.hints import format_command
 from metalk8s_expand.problems import Problem
 from metalk8s_expand.runs import step_messages
-from metalk8s_expand.runs.context import RunContext
+from metalk8s_expand.runs.context import RunContext, describe_failure
 from metalk8s_expand.runs.events import StepState
 from metalk8s_expand.runs.reports.report import NodeReport, Report, StepResult, build_skip_note
 from metalk8s_expand.runs.steps import Step, StepOutcome
@@ -66,10 +73,32 @@ class Operation:
     jobs: dict[tuple[str, str], str] = field(default_factory=dict)
     # Anything else that the operator should know, such as effects on other nodes.
     notes: list[str] = field(default_factory=list)
+    # Planned work that is not done, and damage to the cluster. Any entry fails the run.
+    problems: list[str] = field(default_factory=list)
+    # What the run could not check.
+    untested: list[str] = field(default_factory=list)
     # The report's entry for the etcd snapshot taken before the first membership change.
     snapshot: Mapping[str, Any] | None = None
     # When each node started its first step, by the monotonic clock.
     _start_times: dict[str, float] = field(default_factory=dict, init=False)
+    # The exit code that ``problems`` cause.
+    _problem_retcode: int = field(default=DeployError.retcode, init=False)
+
+    @contextmanager
+    def require(self, what: str, is_check: bool = False) -> Iterator[None]:
+        """Run cluster-wide work in a ``with`` block, and fail the run if it raises.
+
+        The exception is recorded and not propagated, so that the remaining work is attempted and
+        the report lists the changes. A check that raises is also listed as untested.
+        """
+        try:
+            yield
+        except Exception as error:
+            self.problems.append(describe_failure(what, error))
+            if is_check:
+                self.untested.append(f"{what} was not completed")
+            if isinstance(error, (StoppedError, LockedError)):
+                self._problem_retcode = error.retcode
 
     def run_steps(self, node: str, steps: Iterable[Step], *args: object) -> Task:
         """Run a node's steps in order. If one fails, record the error and skip the rest.
@@ -146,13 +175,10 @@ class Operation:
             state=self.states.get(name),
         )
 
-    def build_report(
-        self, nodes: Sequence[NodeReport], problems: Sequence[str] = (), stopped: bool = False
-    ) -> Report:
+    def build_report(self, nodes: Sequence[NodeReport], stopped: bool = False) -> Report:
         """Build the report of the run from the reports of its nodes.
 
-        ``problems`` are the cluster-wide problems that the final checks found. ``stopped`` means
-        that the operator ended the run early, which never counts as a success.
+        ``stopped`` means that the operator ended the run early, which never counts as a success.
         """
         notes = list(self.notes)
         if stopped:
@@ -160,9 +186,11 @@ class Operation:
         for node in nodes:
             if node.skipped:
                 notes.append(build_skip_note(node.name, node.skipped))
-        notes += problems
+        notes += self.problems
 
-        retcode = _choose_exit_code(nodes, problems, stopped)
+        retcode = _choose_exit_code(nodes, stopped)
+        if retcode == 0 and self.problems:
+            retcode = self._problem_retcode
         progress = self.run.progress
         return Report(
             id=progress.run,
@@ -176,12 +204,8 @@ class Operation:
         )
 
 
-def _choose_exit_code(nodes: Sequence[NodeReport], problems: Sequence[str], stopped: bool) -> int:
-    """Return the exit code of a run, which is 0 if it succeeded.
-
-    The error of the first failed node takes precedence, then a stop request, and then the
-    ``problems`` that the final cluster-wide checks found.
-    """
+def _choose_exit_code(nodes: Sequence[NodeReport], stopped: bool) -> int:
+    """Return the exit code of the first failed node, or else that of a stop request, or else 0."""
     retcodes = [int(node.error["retcode"]) for node in nodes if node.error]
     for retcode in retcodes:
         if retcode != StoppedError.retcode:
@@ -189,6 +213,4 @@ def _choose_exit_code(nodes: Sequence[NodeReport], problems: Sequence[str], stop
     # A stopped run has skipped at least its final checks, so it never counts as a success.
     if retcodes or stopped:
         return StoppedError.retcode
-    if problems:
-        return DeployError.retcode
     return 0

@@ -17,6 +17,8 @@ from metalk8s_expand.errors import ConflictError, ExpandError
 EXPANSION_PLAN_COMMAND = "salt-run metalk8s_expand.plan, with the same nodes"
 # How many characters of a digest the terminal shows.
 SHORT_DIGEST_LENGTH = 12
+# A kind of work in the ``pending_work`` of both plans.
+UPDATE_PROXIES = "update-api-proxy"
 
 
 class AnyPlan(Protocol):

@@ -50,7 +50,7 @@ from metalk8s_expand.status.inspection import (
     read_nodes,
 )
 from metalk8s_expand.status.overview import Overview, Unknown, summarize_api_servers
-from metalk8s_expand.status.overview_reader import read_overview
+from metalk8s_expand.status.overview_reader import read_overview, read_proxies
 from metalk8s_expand.status.render import render_health
 from metalk8s_expand.status.report_command import list_recent_runs
 from metalk8s_expand.status.schema import HealthData
@@ -95,6 +95,8 @@ def health(
     problems += _check_declared_nodes(access, selected, observed, overview.members, unfinished)
     problems += _check_deployed_nodes(access, settings, deployed_names, observed)
     problems += _check_other_api_servers(overview, selected_names)
+    proxies, proxy_problems = read_proxies(ctx.cluster)
+    problems += proxy_problems + proxies.find_redundancy_problems(deployed_names)
 
     saltenvs = get_saltenvs(observed)
     certificates = read_certificates(ctx, deployed_names, saltenvs)
@@ -120,7 +122,7 @@ def health(
             *([] if probe else [nodes_health.UNTESTED_NOTE]),
             *_describe_unchecked_nodes(settings, observed, names),
         ],
-        "overview": overview.as_dict(),
+        "overview": overview.as_dict(proxies.outdated),
         "certificates": summarize_expiry(certificates, saltenvs),
         "history": list_recent_runs(cache.index_reports(ctx.opts), MAX_HISTORY_ENTRIES),
     }

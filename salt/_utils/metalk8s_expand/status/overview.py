@@ -5,7 +5,7 @@ The lock is the Lease that a command holds while it adds or removes nodes.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TypedDict, cast
 
@@ -83,10 +83,15 @@ class Overview:
         """The etcd members, or None if etcd did not respond."""
         return None if isinstance(self.etcd, Unknown) else list(self.etcd)
 
-    def as_dict(self) -> OverviewData:
-        """Return the JSON form, with all text made safe to print."""
+    def as_dict(self, outdated_proxies: Collection[str] = ()) -> OverviewData:
+        """Return the JSON form, with all text made safe to print.
+
+        ``outdated_proxies`` adds nodes to those whose label says that their proxy is outdated.
+        """
         stale_proxies = [
-            get_name(node) for node in self.nodes if STALE_PROXY_LABEL in get_labels(node)
+            get_name(node)
+            for node in self.nodes
+            if STALE_PROXY_LABEL in get_labels(node) or get_name(node) in outdated_proxies
         ]
         data: OverviewData = {
             "nodes": summarize_nodes(self.nodes),

@@ -18,7 +18,9 @@ from metalk8s_expand.clients.kubernetes.client import Kube
 from metalk8s_expand.clients.kubernetes.lease import LeaseClient
 from metalk8s_expand.clients.kubernetes.metadata import SYSTEM_NAMESPACE
 from metalk8s_expand.clients.kubernetes.types import NodeObject
+from metalk8s_expand.cluster import metalk8s_proxies
 from metalk8s_expand.cluster.access import ClusterAccess
+from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.verification import COREDNS
 from metalk8s_expand.errors import ExpandError, UnreachableError
 from metalk8s_expand.etcd.members import Member
@@ -54,6 +56,14 @@ def read_overview(
         lock=lease,
         is_holder_alive=not isinstance(lease, Unknown) and is_alive(lease, now),
     )
+
+
+def read_proxies(cluster: ClusterContext) -> tuple[metalk8s_proxies.Proxies, list[str]]:
+    """Return the state of MetalK8s's API proxies, and a problem if it cannot be read."""
+    proxies = _try_read("the API proxies", lambda: metalk8s_proxies.inspect(cluster))
+    if isinstance(proxies, Unknown):
+        return metalk8s_proxies.Proxies(), [f"cannot read the API proxies: {proxies.cause}"]
+    return proxies, []
 
 
 def _try_read(subject: str, read: Callable[[], T]) -> T | Unknown:

@@ -58,7 +58,7 @@ from metalk8s_expand.status.inspection import (
     read_certificates,
     read_nodes,
 )
-from metalk8s_expand.status.overview_reader import read_overview
+from metalk8s_expand.status.overview_reader import read_overview, read_proxies
 from metalk8s_expand.status.render import render_status
 from metalk8s_expand.status.report_command import list_recent_runs
 from metalk8s_expand.status.saltenvs import SaltenvInspector
@@ -110,14 +110,19 @@ def status(ctx: CommandContext, follow: bool = False, with_certificates: bool = 
         configuration["problems"] += find_queue_problems(ctx.opts, kube, ctx.clock.now())
         current_run = describe_current_run(kube, leases, ctx.clock.now())
         certificates = {}
+        outdated_proxies: set[str] = set()
+        # Without certificates, the command does not wait for any minion.
         if with_certificates:
+            proxies, proxy_problems = read_proxies(ctx.cluster)
+            outdated_proxies = proxies.outdated
+            configuration["problems"] += proxy_problems
             saltenvs = get_saltenvs(observed)
             by_node = read_certificates(ctx, list_deployed_nodes(observed), saltenvs)
             certificates = summarize_expiry(by_node, saltenvs)
         inspected_saltenvs = inspector.collect()
 
     data: StatusResult = {
-        "overview": overview.as_dict(),
+        "overview": overview.as_dict(outdated_proxies),
         "nodes": _describe_declared_nodes(settings, observed, current_run, certificates),
         "certificates": certificates,
         "undeclared": {

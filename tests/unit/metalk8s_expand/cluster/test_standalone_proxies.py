@@ -15,6 +15,8 @@ from metalk8s_expand.cluster.standalone_proxies import ProxyUpdate
 from metalk8s_expand.errors import UnreachableError
 from metalk8s_expand.nodes.manifest import STALE_PROXY_LABEL, VERSION_LABEL
 from metalk8s_expand.nodes.spec import NodeSpec
+from metalk8s_expand.runs import proxy_update
+from tests.fakes.cluster import FakeCluster
 from tests.fakes.kube import FakeKube
 from tests.fakes.minions import FakeMinions
 from tests.fakes.nodes import READY
@@ -43,6 +45,7 @@ def minions() -> Iterator[FakeMinions]:
         (THEIRS, saltenv.ORCHESTRATION), (OURS, saltenv.ORCHESTRATION), (OURS, saltenv.RENEWAL)
     )  # fmt: skip
     files = mock.Mock(**{"has_sls.side_effect": lambda sls, env: (env, sls) in trees})
+    files.saltenvs.return_value = [THEIRS, OURS]
     with (
         mock.patch.object(standalone_proxies.minions, "Minions", return_value=fake),
         mock.patch.object(context, "FileServer", return_value=files),
@@ -125,43 +128,19 @@ def test_marked_node_is_updated_even_if_its_file_lists_the_server(minions: FakeM
 def test_proxies_of_metalk8s_are_left_out(minions: FakeMinions) -> None:
     """MetalK8s's proxies need a restart instead. See test_metalk8s_proxies."""
     kube = FakeKube(node("a", "134.0", behind=True), node("b", behind=True))
-    assert standalone_proxies.update_stale(ClusterContext({}, kube)) == [
-        "updated the list of API servers in the API proxy on b"
-    ]
-    assert marked(kube) == ["a"]
+    assert proxy_update.find_pending(FakeCluster({}, kube, salt=minions)) == ["b"]
 
 
-def test_next_run_updates_marked_nodes_only_and_removes_the_mark(minions: FakeMinions) -> None:
+def test_only_marked_nodes_that_respond_are_pending(minions: FakeMinions) -> None:
     kube = FakeKube(node("a"), node("b", behind=True), node("c", behind=True))
-    minions.answers = {"c": NO_ANSWER}
-    notes = standalone_proxies.update_stale(ClusterContext({}, kube))
-    assert [names for names, *_ in minions.asked] == [["b", "c"]]
-    assert marked(kube) == ["c"]
-    assert notes[0] == "updated the list of API servers in the API proxy on b"
-    assert notes[1].startswith("the API proxy on c has an outdated list")
-    minions.answers = {}
-    assert len(standalone_proxies.update_stale(ClusterContext({}, kube))) == 1
-    assert marked(kube) == []
+    responding = FakeMinions({"a": True, "b": True})
+    assert proxy_update.find_pending(FakeCluster({}, kube, salt=responding)) == ["b"]
 
 
-def test_excluded_nodes_are_not_queried_again(minions: FakeMinions) -> None:
-    kube = FakeKube(node("b", behind=True), node("c", behind=True))
-    assert len(standalone_proxies.update_stale(ClusterContext({}, kube), {"c"})) == 1
-    assert [names for names, *_ in minions.asked] == [["b"]]
-    assert standalone_proxies.update_stale(ClusterContext({}, kube), {"c"}) == []
-    assert marked(kube) == ["c"]
-
-
-def test_run_without_marked_nodes_queries_no_minion(minions: FakeMinions) -> None:
+def test_plan_without_marked_nodes_queries_no_minion(minions: FakeMinions) -> None:
     kube = FakeKube(node("a"), node("b"))
-    assert standalone_proxies.update_stale(ClusterContext({}, kube)) == []
+    assert proxy_update.find_pending(FakeCluster({}, kube, salt=minions)) == []
     assert (minions.asked, kube.writes) == ([], [])
-
-
-def test_unreachable_master_becomes_a_note(minions: FakeMinions) -> None:
-    minions.limit = 0
-    notes = standalone_proxies.update_stale(ClusterContext({}, FakeKube(node("b", behind=True))))
-    assert notes == ["the outdated API proxies were not updated: no master"]
 
 
 def test_mark_is_repeatable_and_ignores_what_is_no_node() -> None:

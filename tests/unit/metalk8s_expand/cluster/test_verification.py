@@ -286,6 +286,8 @@ class TestCluster:
         ([infra("a"), infra("b", cordoned=True)], 2, 1, True),
         ([infra("a"), infra("b"), infra("c")], 2, 2, True),
         ([infra("a")], 2, None, False),
+        ([infra("a", cordoned=True)], 2, 0, False),
+        ([infra("a")], 0, 0, False),
     ],
 )
 def test_addons_run_on_enough_nodes(

@@ -91,7 +91,7 @@ class TestErrorAfterTheChanges:
         assert Path(report["log"]).is_file()
 
     @pytest.mark.parametrize("probe", [False, True])
-    def test_lost_lock_is_a_note(self, drifted: RunnerCalls, probe: bool) -> None:
+    def test_lost_lock_is_reported(self, drifted: RunnerCalls, probe: bool) -> None:
         """A requested probe that did not run is no success."""
         leases = drifted.cluster.leases()
 
@@ -104,7 +104,7 @@ class TestErrorAfterTheChanges:
         drifted.cluster.kube.fail = taken
         report = drifted.expand(probe=probe)
         assert (report["ok"], Path(report["log"]).is_file()) == (not probe, True)
-        assert any("probe=True was not completed" in note for note in report["notes"]) is probe
+        assert report["retcode"] == (9 if probe else 0)
 
     def test_signal_ends_the_last_wait_and_is_acknowledged(
         self, drifted: RunnerCalls, capsys: pytest.CaptureFixture[str]

@@ -33,7 +33,11 @@ def test_members_join_as_learners_after_the_snapshot(metalk8s):
     assert metalk8s.expand()["retcode"] == 0
 
     assert list_changes(metalk8s) == ["add", "promote", "add", "promote"]
-    assert metalk8s.events == [("snapshot", "1")]
+    assert metalk8s.events == [
+        ("snapshot", "1"),
+        ("proxy restarted", "cp-1"),
+        ("proxy restarted", "boot"),
+    ]
 
 
 @pytest.mark.parametrize(("max_parallel", "overlaps"), [(2, True), (1, False)])

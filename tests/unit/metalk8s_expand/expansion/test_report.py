@@ -5,11 +5,13 @@ from __future__ import annotations
 import mock
 import pytest
 
-from metalk8s_expand.cluster import etcd_snapshot, metalk8s_proxies
+from metalk8s_expand.cluster import etcd_snapshot
 from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.cluster.proxy_recovery import STATUS_DELAY_S
 from metalk8s_expand.console.text import render_text
 from metalk8s_expand.expansion import follow_up, planner
 from metalk8s_expand.preflight import hosts
+from metalk8s_expand.runs import proxy_update
 from metalk8s_expand.runs.reports.render import render_report
 from tests.fakes.metalk8s_cluster import VERSION, read_deployment
 
@@ -61,31 +63,24 @@ def test_phases_are_recorded_in_order(metalk8s, slow_down):
 
     with (
         slow_down(etcd_snapshot, "take_etcd_snapshot", 5),
-        slow_down(metalk8s_proxies, "update_stale", 9),
+        slow_down(proxy_update, "update_proxies", 9),
     ):
         report = metalk8s.expand()
 
     seconds = {phase["name"]: phase["elapsed"] for phase in report["phases"]}
     assert list(seconds) == ["planning", "snapshot", "coredns", "proxies", "final_checks"]
-    assert (seconds["snapshot"], seconds["proxies"]) == (5, 9)
+    assert (seconds["snapshot"], seconds["proxies"]) == (5, 9 + STATUS_DELAY_S)
 
 
 def test_proxies_phase_lasts_until_a_restarted_proxy_is_back(metalk8s):
     metalk8s.declare("cp-1")
 
-    def restart_proxy(cluster, clock, may_restart, failed):
-        assert may_restart("cp-1")
-        back_at = clock.now() + 30
+    def cut_off(name):
+        back_at = metalk8s.clock.now() + 30
+        metalk8s.on_tick = lambda: metalk8s.set_ready(name, metalk8s.clock.now() >= back_at)
 
-        def create_mirror_pod(request):
-            if clock.now() >= back_at:
-                cluster.kube.put_static_pods("cp-1", "apiserver-proxy")
-
-        cluster.kube.fail = create_mirror_pod
-        return []
-
-    with mock.patch.object(metalk8s_proxies, "update_stale", restart_proxy):
-        report = metalk8s.expand()
+    metalk8s.on_proxy_restart = cut_off
+    report = metalk8s.expand()
 
     seconds = {phase["name"]: phase["elapsed"] for phase in report["phases"]}
     assert report["retcode"] == 0

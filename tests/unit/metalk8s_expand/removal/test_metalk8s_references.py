@@ -12,10 +12,10 @@ import mock
 import pytest
 
 from metalk8s_expand.clients.salt import orchestrations, saltenv
-from metalk8s_expand.cluster import metalk8s_proxies
 from metalk8s_expand.errors import UnreachableError
 from metalk8s_expand.nodes.manifest import VERSION_LABEL
 from metalk8s_expand.removal import metalk8s_references
+from metalk8s_expand.runs import proxy_update
 from tests.fakes.clock import FakeClock
 from tests.fakes.kube import CONFIG_MAPS
 from tests.fakes.orchestrations import FAILURE, SUCCESS
@@ -52,9 +52,6 @@ class Metalk8s(RemovalCluster):
             is_dead=lambda job: self.job_is_dead,
         )
         patches.enter_context(mock.patch.object(orchestrations, "Orchestrations", lambda _: jobs))
-        self.update_proxies = patches.enter_context(
-            mock.patch.object(metalk8s_proxies, "update_stale", return_value=[])
-        )
 
     def set_ingress(self, *addresses: str) -> None:
         spec = {"externalIPs": list(addresses)}
@@ -104,7 +101,7 @@ def test_report_has_the_time_of_the_updates(cluster: Metalk8s) -> None:
 
     with (
         mock.patch.object(metalk8s_references, "update_node_lists", update_slowly),
-        mock.patch.object(metalk8s_proxies, "update_stale", update_slowly),
+        mock.patch.object(proxy_update, "update_proxies", update_slowly),
     ):
         report = cluster.remove("cp-1")
 
@@ -123,13 +120,14 @@ def test_repeated_removal_finishes_the_cleanup(cluster: Metalk8s) -> None:
     cluster.remove("cp-1")
     cluster.job_has_effect = True
     cluster.started.clear()
-    cluster.update_proxies.reset_mock()
+    plan = cluster.remove("cp-1", dry_run=True)
 
     report = cluster.remove("cp-1")
 
     assert (report["nodes"], suggested(report["notes"])) == ([], [])
     assert cluster.started == [(INGRESS, SALTENV), (PEERS, SALTENV)]
-    cluster.update_proxies.assert_called_once()
+    assert plan["pending_work"] == {"update-ingress": [CP_1], "update-problem-detector": ["cp-1"]}
+    assert report["unchanged"] is False
 
 
 def test_dry_run_and_failed_removal_start_nothing(cluster: Metalk8s) -> None:
@@ -190,7 +188,7 @@ def test_failed_update_is_reported_with_cause_and_command(
 
     report = cluster.remove("cp-1")
 
-    assert report["retcode"] == 0
+    assert report["retcode"] == 8
     assert suggested([note for note in report["notes"] if cause in note]) == [INGRESS, PEERS]
 
 
@@ -207,7 +205,7 @@ def test_add_ons_are_not_deployed_during_an_upgrade(cluster: Metalk8s) -> None:
 
 def test_stopped_run_starts_no_orchestration(cluster: Metalk8s) -> None:
     cluster.before_step("node", cluster.request_stop)
-    assert suggested(cluster.remove("cp-1")["notes"]) == [INGRESS, PEERS]
+    assert cluster.remove("cp-1")["retcode"] == 10
     assert cluster.started == []
 
 
@@ -220,7 +218,7 @@ def test_unreadable_service_prevents_neither_removal_nor_other_update(cluster: M
 
     report = cluster.remove("cp-1")
 
-    assert (report["retcode"], len(report["plan"]["warnings"])) == (0, 1)
+    assert (report["retcode"], len(report["plan"]["warnings"])) == (8, 1)
     assert suggested(report["notes"]) == [INGRESS]
     assert cluster.started == [(PEERS, SALTENV)]
 

@@ -2,6 +2,7 @@
 
 import math
 
+import mock
 import pytest
 
 from metalk8s_expand.clients.salt import saltenv
@@ -100,12 +101,12 @@ def test_node_that_does_not_recover_is_named(cluster, proxies, fault):
 
     report = cluster.remove("cp-1")
 
-    assert (report["retcode"], list_unrecovered(report)) == (0, ["cp-2"])
+    assert (report["retcode"], list_unrecovered(report)) == (8, ["cp-2"])
 
 
 def test_api_error_during_the_wait_is_reported(cluster, proxies):
     def reject_pod_lists(request):
-        if proxies.restarted_at and "/pods" in request:
+        if "w-1" in proxies.restarted_at and "/pods" in request:
             raise UnreachableError("no route to the API")
 
     cluster.kube.fail = reject_pod_lists
@@ -124,4 +125,42 @@ def test_stop_request_ends_the_wait(cluster, proxies):
 
     assert len(proxies.restarted_at) == 3
     assert proxies.seconds_since_last_restart < 60
-    assert (report["retcode"], list_unrecovered(report)) == (0, [])
+    assert (report["retcode"], list_unrecovered(report)) == (10, [])
+
+
+def test_pod_that_was_down_before_is_not_waited_for(cluster, proxies):
+    proxies.set_ready("kube-scheduler-cp-2", False)
+    assert cluster.remove("cp-1")["retcode"] == 0
+
+
+@pytest.mark.parametrize("is_declared", [True, False])
+def test_plan_lists_the_restarts(cluster, proxies, is_declared):
+    if not is_declared:
+        del cluster.pillar["nodes"]["cp-1"]
+    plan = cluster.remove("cp-1", dry_run=True)
+
+    assert cluster.remove("cp-1")["retcode"] == 0
+    assert list(proxies.restarted_at) == ["cp-2", "boot", "w-1"]
+    assert plan["pending_work"] == {"update-api-proxy": ["boot", "cp-2", "w-1"]}
+
+
+def test_api_that_never_returns_fails_the_removal(cluster, proxies):
+    def cut_off(request):
+        if "boot" in proxies.restarted_at:
+            raise UnreachableError("connection refused")
+
+    cluster.kube.fail = cut_off
+
+    assert cluster.remove("cp-1")["retcode"] == 8
+    assert "w-1" not in proxies.restarted_at
+
+
+def test_removal_of_an_undeclared_master_fails_until_the_minions_respond(cluster, proxies):
+    del cluster.pillar["nodes"]["cp-1"]
+    with mock.patch.object(cluster.minions, "every", None):
+        assert [cluster.remove("cp-1")["retcode"] for _ in range(2)] == [8, 8]
+
+    report = cluster.remove("cp-1")
+
+    assert (report["retcode"], report["unchanged"], len(proxies.restarted_at)) == (0, False, 3)
+    assert cluster.remove("cp-1")["unchanged"] is True

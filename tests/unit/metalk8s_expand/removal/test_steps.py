@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from metalk8s_expand.clients.salt import cache, saltenv
+from metalk8s_expand.clients.salt import cache
 from metalk8s_expand.clients.salt.running_jobs import RunnerProcess
 from metalk8s_expand.console.text import render_text
 from metalk8s_expand.etcd.members import Alarm
@@ -485,11 +485,11 @@ class TestApiProxies:
 
         report = cluster.remove("cp-1")
 
-        assert report["retcode"] == 0
-        [(minions, _, arguments)] = cluster.minions.asked
+        assert report["retcode"] == 8
+        minions, _, arguments = cluster.minions.asked[-1]
         assert minions == ["boot", "cp-2", "w-1"]
         assert arguments[0] == "metalk8s.roles.node.apiserver_proxy"
-        assert [note for note in report["notes"] if "may still list cp-1: cp-2;" in note]
+        assert "api-proxies-outdated" in [note["code"] for note in report["note_details"]]
         assert manifest.STALE_PROXY_LABEL in cluster.node("cp-2")["metadata"]["labels"]
 
     def test_standalone_proxies_keep_a_declared_master(self, cluster):
@@ -501,29 +501,6 @@ class TestApiProxies:
 
         assert cluster.remove("w-1")["retcode"] == 0
         assert cluster.minions.asked == []
-
-    @pytest.mark.parametrize("declared", [True, False])
-    def test_proxies_of_metalk8s_drop_a_master_one_after_another(self, cluster, declared):
-        """They list the registered nodes, whatever the pillar declares."""
-        cluster.sls = {saltenv.ORCHESTRATION}
-        for node in cluster.kube.nodes_by_name.values():
-            node["metadata"]["labels"][manifest.VERSION_LABEL] = "2.0"
-        endpoints = [{"addresses": ["192.0.2.2", "192.0.2.3"]}]
-        cluster.kube.put_slice("default", "kubernetes", {"endpoints": endpoints})
-        if not declared:
-            del cluster.pillar["nodes"]["cp-1"]
-
-        report = cluster.remove("cp-1")
-
-        assert report["retcode"] == 0
-        asked = [(names, function) for names, function, _ in cluster.minions.asked]
-        # cp-2 fails, so the proxy that the run itself uses stays as it is.
-        assert asked[:3] == [
-            (["boot", "cp-2", "w-1"], "file.grep"), (["cp-2"], "state.sls"), (["w-1"], "state.sls"),
-        ]  # fmt: skip
-        assert (["boot"], "state.sls") not in asked
-        assert [note for note in report["notes"] if "has an outdated list of API servers" in note]
-        assert not [note for note in report["notes"] if "as long as the pillar does" in note]
 
 
 @pytest.mark.parametrize(

@@ -37,7 +37,9 @@ def operation(*notes: str) -> Operation:
 def test_retcode_of_run_follows_from_its_nodes(
     nodes: tuple[NodeReport, ...], closing: tuple[str, ...], retcode: int
 ) -> None:
-    found = operation("a note").build_report(nodes, closing)
+    finished = operation("a note")
+    finished.problems += closing
+    found = finished.build_report(nodes)
     assert (found.retcode, found.ok) == (retcode, retcode == 0)
     assert found.notes[0] == "a note"
     assert set(closing) <= set(found.notes)

@@ -9,7 +9,7 @@ A run is one execution of the ``expand`` command, which adds nodes to the cluste
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from dataclasses import dataclass
 
 from metalk8s_expand.clients.clock import Wait, poll_problems, retry_on_conflict
@@ -22,6 +22,7 @@ from metalk8s_expand.errors import DeadlineError, DeployError, ExpandError, Unre
 from metalk8s_expand.expansion.adjustments import controller_manager, coredns, daemon_sets
 from metalk8s_expand.expansion.adjustments.rules import (
     CLEAN_UP_LEARNER,
+    RECHECK_DAEMON_SETS,
     RESTART_COREDNS,
     VERIFY_DAEMON_SETS,
 )
@@ -32,6 +33,7 @@ from metalk8s_expand.runs.journal_record import JournalRecord
 from metalk8s_expand.runs.operation import Task
 from metalk8s_expand.runs.reports.phases import PhaseLog, PhaseName
 from metalk8s_expand.runs.steps import StepName
+from metalk8s_expand.runs.wait_notice import WaitNotice
 
 # A working controller creates the Pods within a second. This also covers a leader election.
 CREATION_TIMEOUT_S = 60.0
@@ -39,12 +41,15 @@ POLL_INTERVAL_S = 1.0
 API_TIMEOUT_S = 20.0
 
 
-def find_deferred_work(kube: Kube, record: JournalRecord | None) -> dict[str, list[str]]:
+def find_deferred_work(
+    kube: Kube, record: JournalRecord | None, finishing: Container[str] = ()
+) -> dict[str, list[str]]:
     """Return the postponed work that can be done now, such as ``{"restart-coredns": ["node-1"]}``.
 
     ``record`` is the content of the journal, the ConfigMap in which runs record their progress. As
     in MetalK8s's own states, a node's work is due only once the node is deployed and uncordoned.
-    The cleanup of an etcd learner that a run has left behind is always due.
+    The cleanup of an etcd learner that a run has left behind is always due. ``finishing`` names
+    nodes that a plan is about to put in service.
     """
     if record is None:
         return {}
@@ -52,7 +57,7 @@ def find_deferred_work(kube: Kube, record: JournalRecord | None) -> dict[str, li
     if record.learners:
         nodes_by_kind[CLEAN_UP_LEARNER] = list(record.learners)
     for name, kinds in record.deferred.items():
-        if _is_in_service(kube.node(name)):
+        if name in finishing or _is_in_service(kube.node(name)):
             for kind in kinds:
                 nodes_by_kind.setdefault(kind, []).append(name)
     return nodes_by_kind
@@ -98,9 +103,17 @@ class DeferredWorkRunner:
                 yield from self._wait_for_pods(name, DeployError)
             except DeployError:
                 # Another restart by the next run would only disrupt the cluster again.
-                self.run.journal.clear_deferred_work(VERIFY_DAEMON_SETS, [name])
+                journal = self.run.journal
+                kinds = {*journal.record.deferred.get(name, ()), RECHECK_DAEMON_SETS}
+                journal.work_deferred(name, sorted(kinds))
+                journal.clear_deferred_work(VERIFY_DAEMON_SETS, [name])
                 raise
         self.run.journal.clear_deferred_work(VERIFY_DAEMON_SETS, [name])
+
+    def recheck_daemon_sets(self, name: str) -> Task:
+        """Wait for DaemonSet Pods that an earlier run found missing, or raise DeployError."""
+        yield from self._wait_for_pods(name, DeployError)
+        self.run.journal.clear_deferred_work(RECHECK_DAEMON_SETS, [name])
 
     def restart_dns(self, names: Sequence[str]) -> None:
         """Restart CoreDNS once on behalf of all these new infra nodes, if there are any."""
@@ -142,7 +155,9 @@ class DeferredWorkRunner:
             error=error,
             code="daemon-set-pods-missing",
         )
-        yield from poll_problems(wait, lambda: self._find_problems(name), self.run.clock)
+        run = self.run
+        notice = WaitNotice(run.progress, run.clock, name, StepName.VERIFY)
+        yield from poll_problems(wait, notice.watch(lambda: self._find_problems(name)), run.clock)
 
     def _find_problems(self, name: str) -> list[str]:
         """Return a message for each kube-system DaemonSet whose Pod is missing on this node.
@@ -179,10 +194,12 @@ class DeferredWorkRunner:
         if self._has_started_restart or not self._find_problems(name):
             return
 
+        masters: list[str] = []
+
         def announce(master: str) -> None:
             run.ensure_can_continue(f"restarting the controller manager on {master}")
             run.progress(name, StepName.VERIFY, f"restarting the controller manager on {master}")
-            self._note_once(f"restarted the controller managers: {name} had no DaemonSet Pods")
+            masters.append(master)
 
         self._has_started_restart = True
         self._is_restarting = True
@@ -190,6 +207,8 @@ class DeferredWorkRunner:
             yield from controller_manager.restart_all(run.cluster, run.clock, announce)
         finally:
             self._is_restarting = False
+        if masters:
+            self._note_once(f"restarted the controller managers: {name} had no DaemonSet Pods")
 
     def _note_once(self, note: str) -> None:
         if note not in self.notes:

@@ -18,6 +18,7 @@ import logging
 from collections.abc import Collection, Generator, Mapping, Sequence
 
 from metalk8s_expand.clients.clock import Pending, Wait, poll, poll_problems
+from metalk8s_expand.config.settings import Settings
 from metalk8s_expand.errors import (
     DeadlineError,
     ExpandError,
@@ -28,7 +29,7 @@ from metalk8s_expand.errors import (
 from metalk8s_expand.etcd import learner as etcd_learner
 from metalk8s_expand.etcd import quorum
 from metalk8s_expand.etcd.learner import GUARD_HINT, try_add, try_promote
-from metalk8s_expand.etcd.members import Member, find_by_peer_url
+from metalk8s_expand.etcd.members import Member, find_by_peer_url, format_peer_url
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.operation import Task
 from metalk8s_expand.runs.wait_notice import WaitNotice
@@ -45,6 +46,12 @@ ADD_TIMEOUT_S = 60.0
 REGISTRATION_TIMEOUT_S = 300.0
 # How long a learner that is already running gets to catch up.
 PROMOTION_TIMEOUT_S = 30.0
+
+
+def is_declared(settings: Settings, name: str, peer_url: str) -> bool:
+    """Return whether the declaration still has this etcd member. Only then may it be promoted."""
+    node = settings.nodes.get(name)
+    return node is not None and node.is_etcd and format_peer_url(node.address) == peer_url
 
 
 class Learner:
@@ -144,8 +151,8 @@ class Learner:
         except DeadlineError:
             return False
 
-    def promote_or_remove(self) -> Generator[object, None, str | None]:
-        """Promote the learner if it has started and catches up, and remove it otherwise.
+    def promote_or_remove(self, is_wanted: bool = True) -> Generator[object, None, str | None]:
+        """Promote the learner if it is wanted and catches up, and remove it otherwise.
 
         No deployment of the node may be running. Return a description of what was done, or None if
         there is no learner. Raises QuorumError if the removal would be unsafe for etcd's quorum.
@@ -153,6 +160,9 @@ class Learner:
         member = self.find_member()
         if member is None or not member.learner:
             outcome = None
+        elif not is_wanted:
+            self._reasons = ("it is no longer declared",)
+            outcome = self._remove()
         elif member.name and (yield from self.wait_for_promotion()):
             outcome = f"its etcd learner {member.display_name} was promoted"
         else:
@@ -231,15 +241,18 @@ class InheritedLearners:
     The interrupted run's Salt jobs may still be running, and cannot succeed without the promotion.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, settings: Settings) -> None:
+        self._settings = settings
         self._learners: dict[str, Learner] = {}
 
     def promote_if_ready(self, run: RunContext) -> None:
-        """Promote each etcd learner that an earlier run has recorded, if it has caught up.
+        """Promote each declared learner that an earlier run has recorded, if it has caught up.
 
         This is rate-limited and never raises.
         """
         for name, peer_url in run.journal.record.learners.items():
+            if not is_declared(self._settings, name, peer_url):
+                continue
             try:
                 if name not in self._learners:
                     self._learners[name] = Learner(run, name, peer_url)

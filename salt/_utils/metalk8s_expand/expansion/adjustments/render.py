@@ -20,15 +20,19 @@ from metalk8s_expand.console.text import (
 )
 from metalk8s_expand.expansion.adjustments.rules import (
     CLEAN_UP_LEARNER,
+    RECHECK_DAEMON_SETS,
     RESTART_COREDNS,
     VERIFY_DAEMON_SETS,
     EtcdJoin,
 )
 from metalk8s_expand.expansion.plan_data import AdjustmentsData, NodePlanData
+from metalk8s_expand.runs.plans import UPDATE_PROXIES
 
 DEFERRED_WORK_DESCRIPTIONS = {
-    CLEAN_UP_LEARNER: "promote the etcd learner if it has caught up, and remove it otherwise",
-    VERIFY_DAEMON_SETS: "verify the DaemonSet Pods",
+    CLEAN_UP_LEARNER: "promote the etcd learner if it is declared and caught up, or else remove it",
+    VERIFY_DAEMON_SETS: "verify the DaemonSet Pods, and restart the controller managers if needed",
+    RECHECK_DAEMON_SETS: "verify the DaemonSet Pods again",
+    UPDATE_PROXIES: "update the API proxy (on MetalK8s, this restarts it)",
     RESTART_COREDNS: "restart CoreDNS once",
 }
 

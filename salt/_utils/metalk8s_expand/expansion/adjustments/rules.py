@@ -60,6 +60,8 @@ ETCD_CLIENT_PATTERN = re.compile(r"metalk8s_etcd\.|etcdctl")
 # restart state. These values are stored in the journal, the ConfigMap that records a run's
 # progress.
 VERIFY_DAEMON_SETS = "verify-daemon-sets"
+# The same check, once a restart of the controller managers has not helped.
+RECHECK_DAEMON_SETS = "recheck-daemon-sets"
 RESTART_COREDNS = "restart-coredns"
 # A plan also lists this as deferred work if an earlier run has left a learner behind.
 CLEAN_UP_LEARNER = "promote-or-remove-learner"
