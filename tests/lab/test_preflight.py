@@ -139,6 +139,10 @@ FAULTS = [
           faults.all_of(faults.address("worker-1", f"{OTHER_ADDRESS}/32"), faults.address("infra-1", f"{OTHER_ADDRESS}/32"),
                         faults.declared({"nodes": {"worker-1": {"address": OTHER_ADDRESS, "ssh": {"host": WORKER}}}})),
           nodes=("infra-1", "worker-1"), on=("worker-1",)),
+    # infra-1 is not checked, so only the ARP probe can find it.
+    Fault("address", "also on the machine with the MAC",
+          faults.all_of(faults.address("worker-1", f"{OTHER_ADDRESS}/32"), faults.address("infra-1", f"{OTHER_ADDRESS}/32"),
+                        faults.declared({"nodes": {"worker-1": {"address": OTHER_ADDRESS, "ssh": {"host": WORKER}}}}))),
     Fault("address", "also on Node stale", faults.node("stale", {"addresses": [{"type": "InternalIP", "address": WORKER}]})),
     Fault("swap", "on", SWAP, "warning"),
     # Only the lab's kubelets accept swap.

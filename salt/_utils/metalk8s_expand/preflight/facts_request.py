@@ -111,6 +111,8 @@ class FactsRequest(TypedDict, total=False):
     connect: Sequence[tuple[str, int]]
     # (host, port) to keep trying for up to ``window`` seconds.
     retry: Sequence[tuple[str, int]]
+    # The host's own addresses in these networks are probed for duplicates.
+    arp: Sequence[str]
     # Addresses whose gateway and path MTU are tested.
     paths: Sequence[str]
     # The IP version whose firewall rules are listed.
@@ -171,6 +173,7 @@ def build_request(
         "seconds": thresholds.probe_timeout_s,
         "timeout": thresholds.connect_timeout_s,
         "connect": [(endpoint.host, endpoint.port) for endpoint in endpoints],
+        "arp": [node.address, *cluster.workload_plane],
         "paths": list(dict.fromkeys(api_addresses)),
         "filters": firewall.get_ip_version(node.address),
         "cluster_rules": {"tables": CLUSTER_TABLES, "chains": CLUSTER_CHAINS},

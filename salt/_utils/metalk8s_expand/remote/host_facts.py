@@ -106,8 +106,13 @@ WAL_WRITE_BYTES = 2300
 # Constants from the Linux headers that Python 3.6 does not provide.
 SIOCGIFFLAGS = 0x8913
 SIOCGIFMTU = 0x8921
+SIOCGIFHWADDR = 0x8927
 IFF_UP = 0x1
 IFF_RUNNING = 0x40
+ARPHRD_ETHER = 1
+ETH_P_IP = 0x0800
+ETH_P_ARP = 0x0806
+ARPOP_REQUEST = 1
 NLM_F_REQUEST = 0x1
 NLM_F_DUMP = 0x300
 NLMSG_DONE = 3
@@ -141,6 +146,8 @@ ICMP_HEADER_BYTES = {socket.AF_INET: 28, socket.AF_INET6: 48}
 # An arbitrary identifier for ICMP and DNS requests.
 REQUEST_ID = 0x4D38
 RECEIVE_BUFFER_BYTES = 1 << 16
+ARP_PROBE_COUNT = 3
+ARP_PROBE_INTERVAL_S = 0.1
 
 # Calico listens on this port of every node.
 BGP_PORT = 179
@@ -563,6 +570,72 @@ def parse_netlink_attributes(message, offset):
 
 def list_addresses(host):
     return sorted({address for _, address in query_netlink_addresses()})
+
+
+def find_address_conflicts(host):
+    """Return the MACs of the other machines that claim each of this host's addresses.
+
+    Only IPv4 addresses in the networks ``request["arp"]`` are probed. The kernel itself detects
+    duplicates of an IPv6 address, and does not use them.
+    """
+    if not host.get_requested("arp"):
+        return {}
+    import ipaddress
+
+    networks = [ipaddress.ip_network(cidr) for cidr in host.request["arp"]]
+    # Linux replies for any of its addresses on every interface, including the ports of a bond.
+    macs = {index: call_or_none(read_ethernet_mac, name) for index, name in socket.if_nameindex()}
+    tasks = {}
+    for index, address in query_netlink_addresses():
+        ip = ipaddress.ip_address(address)
+        if ip.version == 4 and macs.get(index) and any(ip in network for network in networks):
+            name = socket.if_indextoname(index)
+            if read_link(name)["carrier"]:
+                tasks[address] = functools.partial(find_other_owners, name, ip, set(macs.values()))
+    return run_in_parallel(tasks, host.deadline - DEADLINE_MARGIN_S)
+
+
+def read_ethernet_mac(name):
+    """Return an interface's MAC as bytes, or None if it is not an Ethernet interface."""
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
+        ifreq = fcntl.ioctl(sock, SIOCGIFHWADDR, struct.pack("16s24x", os.fsencode(name)))
+    hardware_type, mac = struct.unpack_from("=H6s", ifreq, 16)
+    return mac if hardware_type == ARPHRD_ETHER else None
+
+
+def find_other_owners(interface, ip, own_macs):
+    """Return the MACs of the other machines that claim an address, or None if only a proxy does."""
+    macs = {mac for mac, _ in send_arp_probes(interface, [ip.packed])} - own_macs
+    if not macs:
+        return []
+    # Some routers and virtual networks reply for every address, so also for the adjacent ones.
+    adjacent = [struct.pack(">L", int(ip) ^ bits) for bits in (1, 2, 3)]
+    responders = [mac for mac, _ in send_arp_probes(interface, adjacent)]
+    owners = sorted(mac for mac in macs if responders.count(mac) < 2)
+    return [":".join(f"{byte:02x}" for byte in mac) for mac in owners] or None
+
+
+def send_arp_probes(interface, addresses):
+    """Ask who has these packed IPv4 addresses, and return the set of (MAC, address) that claim one.
+
+    A probe has the sender address 0.0.0.0, so it changes no ARP cache (RFC 5227).
+    """
+    own_mac = read_ethernet_mac(interface)
+    header = struct.pack(">HHBBH6s10x", ARPHRD_ETHER, ETH_P_IP, 6, 4, ARPOP_REQUEST, own_mac)
+    broadcast = (interface, ETH_P_ARP, 0, 0, b"\xff" * 6)
+    claims = set()
+    with socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM) as sock:
+        sock.bind((interface, ETH_P_ARP))
+        for _ in range(ARP_PROBE_COUNT):
+            for address in addresses:
+                sock.sendto(header + address, broadcast)
+            time.sleep(ARP_PROBE_INTERVAL_S)
+            while select.select([sock], [], [], 0)[0]:
+                packet = sock.recv(RECEIVE_BUFFER_BYTES)
+                sender_mac, sender_address = packet[8:14], packet[14:18]
+                if sender_address in addresses:
+                    claims.add((sender_mac, sender_address))
+    return claims
 
 
 def read_socket_tables(host):
@@ -1652,6 +1725,7 @@ QUICK_FACTS = {
 }
 # These wait for a disk, a process or the network, so they run in parallel.
 SLOW_FACTS = {
+    "address_conflicts": find_address_conflicts,
     "connections": probe_connections,
     "listen": listen_for_peers,
     "resolve": resolve_names,
@@ -1681,6 +1755,7 @@ FACTS_SCHEMA = {
         None: {"mac": str, "addresses": [str], "up?": bool, "carrier?": bool, "mtu?": int}
     },
     "addresses": [str],
+    "address_conflicts": {None: [str]},
     "route": str,
     "cpus": int,
     "memory_mb": int,

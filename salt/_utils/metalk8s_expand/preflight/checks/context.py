@@ -33,6 +33,7 @@ RHEL_FAMILY = ("rhel", "rocky", "almalinux", "centos")
 DEBIAN_FAMILY = ("debian", "ubuntu")
 # What messages call the facts whose key does not speak for itself.
 FACT_DESCRIPTIONS: Mapping[str, str] = {
+    "address_conflicts": "address conflicts",
     "cgroups": "cgroup configuration",
     "connections": "connectivity to the cluster",
     "cpus": "number of CPUs",

@@ -155,6 +155,8 @@ class HostFacts(TypedDict, total=False):
     product_uuid: str | None
     interfaces: dict[str, InterfaceFacts] | None
     addresses: list[str] | None
+    # The MACs of other machines that reply to an ARP probe, by address of this host.
+    address_conflicts: dict[str, list[str] | None] | None
     # The result of a route lookup for the Service network: empty, or the error.
     route: str | None
     cpus: int | None

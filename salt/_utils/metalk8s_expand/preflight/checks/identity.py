@@ -123,7 +123,7 @@ def check_mac(host: CheckContext) -> CheckFailure | None:
 
 @check(CheckName.ADDRESS)
 def check_address(host: CheckContext) -> CheckFailure | None:
-    """Check that the host, and no other host or Node, has the node's address from the pillar."""
+    """Check that the host, and no other machine, has the node's address from the pillar."""
     declared = host.node.address
     addresses = require_fact(host.facts.get("addresses"), "addresses")
     if declared not in addresses:
@@ -146,10 +146,36 @@ def check_address(host: CheckContext) -> CheckFailure | None:
         )
     duplicates = host.find_duplicates(IdentifierKind.ADDRESS, [declared])
     if not duplicates:
-        return None
+        return _check_arp_replies(host)
     return CheckFailure(
         f"{declared}, also on {', '.join(duplicates)}",
         "a unique one",
         "give one of these machines another address; if it is this host, update the pillar too",
         code="address-duplicate",
     )
+
+
+def _check_arp_replies(host: CheckContext) -> CheckFailure | None:
+    """Report a machine on the host's link that claims the node's address in either plane."""
+    conflicts = require_fact(host.facts.get("address_conflicts"), "address_conflicts")
+    used = [host.node.address, *host.find_plane_addresses(host.cluster.workload_plane)[:1]]
+    probed = {address: conflicts[address] for address in used if address in conflicts}
+    duplicates = [
+        f"{address}, also on the machine with the MAC {', '.join(macs)}"
+        for address, macs in probed.items()
+        if macs
+    ]
+    if duplicates:
+        return CheckFailure(
+            "; ".join(duplicates),
+            "a unique one",
+            "give one of these machines another address; if it is this host, update the pillar too",
+            code="address-duplicate",
+        )
+    if untested := [address for address, macs in probed.items() if macs is None]:
+        raise UnknownFactError(
+            f"the ARP probe for {', '.join(untested)} failed or was answered by a proxy",
+            "make sure that no other machine has that address",
+            (CheckName.PRIVILEGE,),
+        )
+    return None

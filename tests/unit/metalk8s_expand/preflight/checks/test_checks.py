@@ -257,6 +257,7 @@ UNKNOWN: list[tuple[list[str], CheckContext]] = [
     (["kernel-modules"], host({"modules|overlay": None})),
     (["fsync"], host({"fsync": {"path": "/", "problem": "EIO"}})),
     (["dns"], host({"name_servers": {}}, hosts.node(node_roles=(roles.INFRA,)))),
+    (["address"], host({"address_conflicts": {ADDRESS: None}})),
     (["dns"], host({"name_servers": None})),
     (["api", "artifacts", "salt-master", "etcd-peers"], host({"connections": None})),
     (["api"], host({"connections|10.200.0.10:6443": None})),

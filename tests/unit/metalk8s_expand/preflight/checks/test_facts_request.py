@@ -154,7 +154,7 @@ def test_typed_dict_has_the_keys_of_the_schema() -> None:
 
 def test_facts_of_this_machine_match_the_schema() -> None:
     request = build_request(hosts.node(), hosts.CLUSTER, Thresholds())
-    request.update(listen=None, connect=[], retry=[], paths=[], seconds=5)
+    request.update(listen=None, connect=[], retry=[], paths=[], arp=[], seconds=5)
     request["sources"] = {"/etc/resolv.conf": os.devnull}
     facts = host_facts.gather_facts(request)  # type: ignore[no-untyped-call]
     assert find_schema_error(json.loads(json.dumps(facts)), host_facts.FACTS_SCHEMA) == ""
