@@ -26,6 +26,7 @@ INDEX = '<?xml version="1.0"?>\n<repomd xmlns="http://linux.duke.edu/metadata/re
 REPO_FILE = "/etc/yum.repos.d/os.repo"
 DNF_CONF = "/etc/dnf/dnf.conf"
 APPSTREAM = "[appstream]\nbaseurl={url}/8/x86_64\n"
+EXTRAS = "[extras]\nbaseurl={url}/8/x86_64\n"
 CREDENTIALS = "Basic " + base64.b64encode(b"ops:s3cret").decode()
 
 
@@ -103,7 +104,7 @@ def rocky(tmp_path: Path, mirror_url: str, monkeypatch: pytest.MonkeyPatch) -> R
 
 
 def baseos(options: str) -> dict[str, str]:
-    return {REPO_FILE: f"[baseos]\n{options}\n{APPSTREAM}"}
+    return {REPO_FILE: f"[baseos]\n{options}\n{APPSTREAM}{EXTRAS}"}
 
 
 @pytest.mark.parametrize(
@@ -167,7 +168,14 @@ def test_severity_depends_on_whether_dnf_would_certainly_fail(
 def test_every_python_probes_repositories(rocky: RockyHost, python: str) -> None:
     fact = rocky.probe(baseos("baseurl={closed}"), python)
     problems = {item["id"]: item["problem"] for item in fact["enabled"]}
-    assert problems == {"baseos": "connection refused", "appstream": ""}
+    assert problems == {"baseos": "connection refused", "appstream": "", "extras": ""}
+
+
+def test_extras_is_required_except_on_rhel(rocky: RockyHost) -> None:
+    files = {REPO_FILE: "[baseos]\nbaseurl={url}/8/x86_64\n" + APPSTREAM}
+    facts = {"repositories": rocky.probe(files)}
+    assert hosts.checks(hosts.metalk8s(facts)) == [("repositories", Severity.UNKNOWN)]
+    assert hosts.checks(hosts.metalk8s({**facts, "system": {"id": "rhel", "version": "9"}})) == []
 
 
 def test_silent_mirror_is_a_warning(rocky: RockyHost, silent_port: int) -> None:

@@ -1,7 +1,7 @@
 """Check the OS repositories of a host that MetalK8s deploys.
 
 MetalK8s serves only its own packages. Their dependencies, such as container-selinux, come from the
-host's BaseOS and AppStream repositories, which may have any name.
+host's BaseOS, AppStream and Extras repositories, which may have any name.
 """
 
 from __future__ import annotations
@@ -20,11 +20,13 @@ from metalk8s_expand.preflight.checks.facts import RepositoryStatus
 from metalk8s_expand.preflight.checks.registry import check
 
 # A repository is recognized by one of these keywords in its ID, name or URL.
-CHANNELS = ("baseos", "appstream")
+CHANNELS = ("baseos", "appstream", "extras")
+# RHEL has no Extras repository, so MetalK8s requires it only on the other systems.
+RHEL_CHANNELS = ("baseos", "appstream")
 # MetalK8s installs these from the OS repositories. A host that already has them may have been
 # prepared for an offline installation.
 OS_PACKAGES = ("yum-utils", "container-selinux")
-WANTED = "working BaseOS and AppStream repositories"
+WANTED = "working BaseOS and AppStream repositories, and Extras on Rocky Linux"
 MAX_LISTED_REPOSITORIES = 5
 
 
@@ -55,13 +57,14 @@ def check_repositories(host: CheckContext) -> CheckFailure | None:
         dnf_fails = required_repo_fails or (all_repos_fail and not dnf["is_prepared"])
         return _report_failed(host, failed, is_conclusive and dnf_fails)
     missing = []
-    for channel in CHANNELS:
+    for channel in RHEL_CHANNELS if host.distribution == "rhel" else CHANNELS:
         if not any(channel in repo["channels"] for repo in enabled):
             missing.append(channel)
     if missing:
         raise UnknownFactError(
             f"no enabled repository is recognizable as {' or '.join(missing)}",
-            f"check on the host that dnf finds these packages: dnf list {' '.join(OS_PACKAGES)}",
+            "enable what is missing, unless a mirror has it under another name; to list the"
+            " repositories, run on the host: dnf repolist --all",
         )
     return None
 

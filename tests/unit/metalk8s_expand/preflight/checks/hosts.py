@@ -45,7 +45,7 @@ EXT4 = {
 MASTER_KEY = "-----BEGIN PUBLIC KEY-----\nbWFzdGVy\n-----END PUBLIC KEY-----"
 MINION_KEY = "-----BEGIN PUBLIC KEY-----\nbWluaW9u\n-----END PUBLIC KEY-----"
 FILTERS = json.loads(firewalls.RECORDING.read_text(encoding="utf-8"))
-REPOSITORY = {"id": "os", "problem": "", "is_certain": True, "is_optional": False, "channels": ["baseos", "appstream"]}  # fmt: skip
+REPOSITORY = {"id": "os", "problem": "", "is_certain": True, "is_optional": False, "channels": ["baseos", "appstream", "extras"]}  # fmt: skip
 
 
 def interface(*addresses: str, **changes: Any) -> dict[str, Any]:
