@@ -31,7 +31,7 @@ DECLARED = {
         },
     },
 }
-# The hosts of the lab have no name server.
+# The lab has no upstream name server.
 UNKNOWN = {"dns"}
 
 BOOTSTRAP, CP_2, WORKER = "10.200.0.10", "10.200.0.12", "10.200.0.14"
@@ -200,6 +200,9 @@ FAULTS = [
     Fault("dns", BOOTSTRAP,
           faults.all_of(faults.service("worker-1", faults.NAME_SERVER),
                         faults.changed_file("worker-1", "/etc/resolv.conf", lambda _: f"nameserver 127.0.0.1\nnameserver {BOOTSTRAP}\n")), "warning"),
+    Fault("dns", "loopback: 127.0.0.53",
+          faults.all_of(faults.service("worker-1", faults.NAME_SERVER.replace("127.0.0.1", "127.0.0.53")),
+                        faults.changed_file("worker-1", "/etc/resolv.conf", lambda _: "nameserver 127.0.0.53\n")), "warning"),
     Fault("dns", "store.example.invalid", faults.configured({"artifacts": "http://store.example.invalid:8080"})),
     Fault("api", "6443", faults.firewall("worker-1", "output", output(6443))),
     Fault("artifacts", "8080: connection refused", faults.firewall("worker-1", "output", output(8080, "reject with tcp reset"))),
@@ -372,6 +375,19 @@ def test_fault_is_found_by_its_own_check_alone(fault: Fault) -> None:
         for name in fault.nodes
     }
     assert changed == []
+
+
+@pytest.mark.full
+def test_following_the_advice_on_dns_removes_the_finding() -> None:
+    [finding] = preflight(["infra-1"])[1]["findings"]
+    assert (finding["code"], finding["severity"]) == ("dns", "unknown")
+    assert "dns_upstream" in finding["remedy"]
+
+    def add_upstream(text: str) -> str:
+        return json.dumps({**json.loads(text), "dns_upstream": [BOOTSTRAP]})
+
+    with faults.changed_file("bootstrap", "/etc/metalk8s/cluster.json", add_upstream)():
+        assert preflight(["infra-1"])[1]["findings"] == []
 
 
 @pytest.mark.full

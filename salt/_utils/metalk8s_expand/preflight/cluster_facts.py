@@ -90,6 +90,8 @@ def collect_cluster_facts(
         unreadable_versions=unreadable_versions,
         architecture=_get_architecture(bootstrap_node) if bootstrap_node else "",
         workload_mtu=int(config.single(cluster_values.WORKLOAD_MTU) or 0) or None,
+        lacks_dns_upstream=bool(cluster_pillar) and not cluster_pillar.get("dns_upstream"),
+        resolv_conf=kubelet_options.get("resolvConf"),
         has_proxy=any(config.items(cluster_values.PROXIES[key]) for key in ("http", "https")),
     )
     log.debug(

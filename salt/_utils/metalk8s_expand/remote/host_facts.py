@@ -1120,16 +1120,20 @@ def resolve_names(host):
     return map_in_parallel(look_up, host.get_requested("resolve"), deadline)
 
 
+def read_name_servers(host, path):
+    """Return the name servers in a resolv.conf. The resolver uses only the first three."""
+    return re.findall(r"^\s*nameserver\s+(\S+)", host.read(path) or "", re.M)[:3]
+
+
 def probe_name_servers(host):
     """Return whether each name server in resolv.conf responds, with two attempts each."""
-    configured = re.findall(r"^\s*nameserver\s+(\S+)", host.read("/etc/resolv.conf") or "", re.M)
+    configured = read_name_servers(host, "/etc/resolv.conf")
     timeout = host.request["timeout"] / 2.0
 
     def probe(server):
         return any(query_name_server(server, timeout) for _ in range(2))
 
-    # The resolver uses only the first three.
-    return map_in_parallel(probe, configured[:3], host.compute_deadline(3 * timeout))
+    return map_in_parallel(probe, configured, host.compute_deadline(3 * timeout))
 
 
 def query_name_server(server, timeout, port=53):
@@ -1705,6 +1709,7 @@ QUICK_FACTS = {
     "interfaces": read_interfaces,
     "addresses": list_addresses,
     "route": probe_route,
+    "resolved_servers": lambda host: read_name_servers(host, "/run/systemd/resolve/resolv.conf"),
     "cpus": count_cpus,
     "memory_mb": read_memory_mb,
     "swap": has_swap,
@@ -1789,6 +1794,7 @@ FACTS_SCHEMA = {
     "listen": {None: {"problem": str, "heard": [str]}},
     "resolve": {None: str},
     "name_servers": {None: bool},
+    "resolved_servers": [str],
     "fsync": {"path": str, "problem": str, "writes?": int, "p99_ms?": float},
     "packages": [str],
     "missing_directories": [str],

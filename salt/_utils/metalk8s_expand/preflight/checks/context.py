@@ -56,6 +56,7 @@ FACT_DESCRIPTIONS: Mapping[str, str] = {
     "product_uuid": "product UUID",
     "python": "Python version",
     "resolve": "name resolution",
+    "resolved_servers": "name servers in systemd-resolved",
     "route": "route to the Service network",
     "selinux": "SELinux mode",
     "swap": "swap status",
@@ -209,6 +210,10 @@ class ClusterFacts:
     workload_mtu: int | None = None
     # Whether bootstrap.yaml, MetalK8s's configuration file, sets an HTTP or HTTPS proxy.
     has_proxy: bool = False
+    # Whether the pillar of the standalone deployment gives CoreDNS no name server to forward to.
+    lacks_dns_upstream: bool = False
+    # The kubelet's option resolvConf, if that pillar sets it.
+    resolv_conf: str | None = None
 
     def select_endpoints(self, check: CheckName) -> list[Endpoint]:
         """Return the endpoints tested by a preflight check, such as API servers for ``api``."""

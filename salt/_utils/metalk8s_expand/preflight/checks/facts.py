@@ -195,6 +195,8 @@ class HostFacts(TypedDict, total=False):
     resolve: dict[str, str | None] | None
     # Whether each name server responds.
     name_servers: dict[str, bool | None] | None
+    # The name servers to which systemd-resolved forwards.
+    resolved_servers: list[str] | None
     fsync: FsyncResult | None
     # The requested packages that are installed.
     packages: list[str] | None

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from metalk8s_expand.config.check_names import CheckName
 from metalk8s_expand.nodes import roles
-from metalk8s_expand.parsing.addresses import find_family_problem
+from metalk8s_expand.parsing.addresses import find_family_problem, parse_address
 from metalk8s_expand.preflight.checks.context import (
     CheckContext,
     CheckFailure,
@@ -29,6 +29,7 @@ VIRTUAL_INTERFACE_PREFIXES = (
     "cni", "flannel", "cali", "tunl", "vxlan", "kube-", "nodelocaldns", "docker", "veth", "lxc",
     "cilium", "lo",
 )  # fmt: skip
+RESOLVED_STUB = "127.0.0.53"
 PLANES_HINT = "read networks in /etc/metalk8s/bootstrap.yaml on the bootstrap node"
 
 
@@ -267,8 +268,8 @@ def check_dns(host: CheckContext) -> CheckFailure | None:
 
     A name server that does not respond is only a warning, because a cluster can run without one.
 
-    A node with the infra role should have at least one name server, because CoreDNS runs there and
-    forwards queries for external names to the node's name servers.
+    CoreDNS runs on infra nodes. On MetalK8s, it forwards queries for external names to the node's
+    name servers. In the standalone deployment, it forwards them only to ``dns_upstream``.
     """
     lookups = require_fact(host.facts.get("resolve"), "resolve")
     unresolved = [
@@ -292,6 +293,8 @@ def check_dns(host: CheckContext) -> CheckFailure | None:
             "check the spelling of the names; add them to your DNS, or to /etc/hosts on the host",
             code="dns-unresolved",
         )
+    if failure := _check_pod_name_servers(host, list(servers)):
+        return failure
     if unresponsive:
         return CheckFailure(
             f"no answer from {', '.join(unresponsive)}",
@@ -300,9 +303,44 @@ def check_dns(host: CheckContext) -> CheckFailure | None:
             Severity.WARNING,
             code="dns-server-unreachable",
         )
-    if not servers and roles.INFRA in host.node.roles:
+    if roles.INFRA not in host.node.roles:
+        return None
+    if not host.uses_metalk8s and host.cluster.lacks_dns_upstream:
+        raise UnknownFactError(
+            "CoreDNS has no upstream name server",
+            "if Pods must resolve names outside the cluster, set metalk8s:cluster:dns_upstream in"
+            " the pillar",
+        )
+    if host.uses_metalk8s and not servers:
         raise UnknownFactError(
             "/etc/resolv.conf has no name server",
             "add one if Pods must resolve names outside the cluster",
         )
     return None
+
+
+def _check_pod_name_servers(host: CheckContext, servers: Sequence[str]) -> CheckFailure | None:
+    """Report a host whose Pods would inherit only name servers on loopback.
+
+    In a Pod, such an address is the Pod itself. ``servers`` are those of /etc/resolv.conf.
+    """
+    if not host.uses_metalk8s:
+        if host.cluster.resolv_conf not in (None, "/etc/resolv.conf"):
+            return None
+        # The standalone deployment makes the kubelet bypass the stub of systemd-resolved.
+        if host.cluster.resolv_conf is None and RESOLVED_STUB in servers:
+            upstream = require_fact(host.facts.get("resolved_servers"), "resolved_servers")
+            servers = upstream or servers
+    addresses = [parse_address(server) for server in servers]
+    if not servers or not all(ip and (ip.is_loopback or ip.is_unspecified) for ip in addresses):
+        return None
+    # MetalK8s's CoreDNS would forward to itself, and it exits when it detects that loop.
+    breaks_coredns = host.uses_metalk8s and roles.INFRA in host.node.roles
+    return CheckFailure(
+        f"only name servers on loopback: {', '.join(servers)}",
+        "a name server that Pods can reach",
+        "make the host's /etc/resolv.conf list the upstream name servers; with systemd-resolved,"
+        " link it to /run/systemd/resolve/resolv.conf",
+        Severity.ERROR if breaks_coredns and not host.is_already_deployed else Severity.WARNING,
+        code="dns-loopback-only",
+    )

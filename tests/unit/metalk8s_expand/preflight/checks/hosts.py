@@ -105,6 +105,7 @@ FACTS: dict[str, Any] = {
     "listen": {"2379": {"problem": "", "heard": []}, "2380": {"problem": "", "heard": []}},
     "resolve": {},
     "name_servers": {"10.200.0.53": True},
+    "resolved_servers": [],
     "fsync": {"path": "/var/lib", "problem": "", "writes": 500, "p99_ms": 2.0},
     "packages": [],
     "missing_directories": [],
@@ -271,6 +272,8 @@ ROCKY: dict[str, Any] = {
     "swap": True,
 }  # fmt: skip
 
+BEHIND_STUB = {"name_servers": {"127.0.0.53": True}, "resolved_servers": ["10.200.0.53"]}
+
 # Check, severity, words of the finding, and a host with one fault.
 FAULTS: list[tuple[str, str, str, CheckContext]] = [
     ("os", W, "debian 11", host({"system|version": "11"})),
@@ -397,6 +400,10 @@ FAULTS: list[tuple[str, str, str, CheckContext]] = [
     ("dns", E, "no answer in time", host({"resolve": {"store.example.com": None}}, cluster=NAMED)),
     ("dns", W, "no answer from 10.200.0.53", host({"name_servers": {"10.200.0.53": False}})),
     ("dns", W, "no answer from 192.0.2.1", host({"name_servers": {"10.200.0.53": True, "192.0.2.1": False}})),
+    *(("dns", W, f"loopback: {server}", host({"name_servers": {server: True}})) for server in ("127.0.0.53", "::1", "0.0.0.0")),
+    ("dns", W, "loopback", metalk8s(BEHIND_STUB)),
+    ("dns", E, "loopback", metalk8s(BEHIND_STUB, roles.INFRA)),
+    ("dns", W, "loopback", host(BEHIND_STUB, cluster=cluster_with(resolv_conf="/etc/resolv.conf"))),
     ("api", E, "API server of bootstrap 10.200.0.10:6443: no answer", host({"connections|10.200.0.10:6443": "no answer"})),
     ("api", W, "B 10.200.0.12:6443", host({"connections|10.200.0.12:6443": "no answer"}, cluster=TWO_APIS)),
     ("artifacts", E, "8080: connection refused", host({"connections|10.200.0.10:8080": "connection refused"})),
