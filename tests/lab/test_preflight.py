@@ -152,6 +152,8 @@ FAULTS = [
     Fault("kernel-modules", "br_netfilter", faults.source(NO_BRIDGE)),
     Fault("sysctls", "net.ipv4.ip_forward = 0 in /etc/sysctl.d/99-router.conf",
           faults.new_file("worker-1", "/etc/sysctl.d/99-router.conf", "net.ipv4.ip_forward = 0\n")),
+    Fault("sysctls", "net.ipv4.conf.all.forwarding = 0",
+          faults.new_file("worker-1", "/etc/sysctl.d/99-hardening.conf", "net.ipv4.conf.all.forwarding = 0\n")),
     Fault("sysctls", "max_user_instances = 10", faults.source({"/proc/sys/fs/inotify/max_user_instances": "10"}), "warning"),
     Fault("cpu", "1", faults.source({"/sys/devices/system/cpu/online": "0"}, "cp-1"), nodes=("cp-1",)),
     Fault("memory", "512 MB", faults.source({"/proc/meminfo": "MemTotal:  524288 kB\n"})),

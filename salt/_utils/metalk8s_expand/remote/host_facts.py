@@ -83,6 +83,9 @@ SYSCTL_DIRECTORIES = (
     "/usr/lib/sysctl.d",
     "/lib/sysctl.d",
 )
+MODPROBE_DIRECTORIES = tuple(path.replace("sysctl", "modprobe") for path in SYSCTL_DIRECTORIES)
+# These services turn swap on without an entry in /etc/fstab.
+SWAP_SERVICES = ("dphys-swapfile.service", "zram-config.service", "zramswap.service")
 RPM_DATABASES = ("/var/lib/rpm", "/usr/lib/sysimage/rpm")
 # MetalK8s needs these directories, and only the installation of their package creates them.
 PACKAGE_DIRECTORIES = {"kubelet": "/etc/kubernetes/manifests"}
@@ -220,6 +223,10 @@ class InspectedHost:
             return False
         return True
 
+    def resolve(self, path):
+        """Return a path with its symbolic links resolved."""
+        return os.path.realpath(self.redirect(path))
+
     def list_directory(self, path):
         """Return the sorted names in a directory, or an empty list if it does not exist."""
         try:
@@ -314,9 +321,9 @@ def read_minion_id(host):
 
 
 def read_minion_options(host):
-    """Return [file, option, value] for each of the MINION_OPTIONS that a file in minion.d sets."""
+    """Return [file, option, value] for each of the MINION_OPTIONS in the minion's files."""
     options = []
-    for path in list_minion_drop_ins(host):
+    for path in [MINION_CONFIG, *list_minion_drop_ins(host)]:
         text = host.read(path) or ""
         for option, value in re.findall(r"^[\"']?(\w+)[\"']?[ \t]*:(.*)$", text, re.M):
             if option in MINION_OPTIONS:
@@ -355,6 +362,26 @@ def has_swap_at_boot(host):
     return bool(re.search(swap_entry, host.read("/etc/fstab") or "", re.M))
 
 
+def list_swap_units(host):
+    """Return the systemd units that turn swap on at the next boot, independently of /etc/fstab."""
+
+    def is_masked(unit):
+        return host.resolve("/etc/systemd/system/" + unit) == os.devnull
+
+    units = set()
+    for directory in (*UNIT_DIRECTORIES, "/run/systemd/generator"):
+        for name in host.list_directory(directory):
+            target, extension = os.path.splitext(name)
+            if extension not in (".wants", ".requires") or is_masked(target):
+                continue
+            for unit in host.list_directory(f"{directory}/{name}"):
+                if unit.endswith(".swap") or unit in SWAP_SERVICES:
+                    text = host.read(f"{directory}/{name}/{unit}")
+                    if text and "SourcePath=/etc/fstab" not in text and not is_masked(unit):
+                        units.add(unit)
+    return sorted(units)
+
+
 def read_cgroups(host):
     """Return the cgroup version and the enabled controllers."""
     unified = host.read("/sys/fs/cgroup/cgroup.controllers")
@@ -373,11 +400,36 @@ def read_selinux(host):
     """Return the current SELinux mode and the mode that is configured for the next boot."""
     modes = {"1": "enforcing", "0": "permissive", None: "disabled"}
     mode = modes[host.read("/sys/fs/selinux/enforce")]
-    configured = re.search(r"^\s*SELINUX=(\w+)", host.read("/etc/selinux/config") or "", re.M)
-    return {"mode": mode, "configured": configured.group(1) if configured else ""}
+    argument = dict(read_kernel_arguments(host)).get("enforcing")
+    if argument in ("0", "1"):
+        return {"mode": mode, "configured": modes[argument]}
+    text = host.read("/etc/selinux/config") or ""
+    configured = re.search(r"^\s*SELINUX=[ \t\"']*(\w+)", text, re.M)
+    return {"mode": mode, "configured": configured.group(1).lower() if configured else ""}
 
 
 # The kernel.
+
+
+def read_kernel_arguments(host):
+    """Return (name, value) for each argument on the kernel's command line that has a value."""
+    return re.findall(r"([^\s=]+)=(\S*)", host.read("/proc/cmdline") or "")
+
+
+def list_module_bans(host):
+    """Return [source, directive, module] for each setting that keeps a module from loading."""
+    bans = []
+    for path in list_config_files(host, MODPROBE_DIRECTORIES):
+        text = (host.read(path) or "").replace("\\\n", " ")
+        pattern = r"^[ \t]*(install|blacklist|alias)[ \t]+(\S+)[ \t]*(\S*)"
+        for directive, module, command in re.findall(pattern, text, re.M):
+            does_nothing = os.path.basename(command) in ("true", "false", "exit", "off", "null")
+            if directive == "blacklist" or does_nothing:
+                bans.append([path, directive, module])
+    for name, value in read_kernel_arguments(host):
+        if name in ("module_blacklist", "modprobe.blacklist"):
+            bans += [["the kernel command line", name, module] for module in value.split(",")]
+    return [[source, directive, module.replace("-", "_")] for source, directive, module in bans]
 
 
 def read_module_states(host):
@@ -426,22 +478,27 @@ def read_sysctls(host):
 
 
 def read_sysctl_files(host):
-    """Return [file, key, value] for each sysctl.d line that sets one of the requested sysctls.
+    """Return [file, key, value] for each line that may set one of the requested sysctls.
 
-    The entries are in the order in which they are applied at boot.
+    That includes globs and the forwarding of single interfaces. The entries are in the order in
+    which they are applied.
     """
+    paths = list_config_files(host, SYSCTL_DIRECTORIES)
+    # "sysctl --system" reads this file even if sysctl.d has no link to it.
+    if host.resolve("/etc/sysctl.conf") not in map(host.resolve, paths):
+        paths.append("/etc/sysctl.conf")
     settings = []
-    for path in list_sysctl_files(host, SYSCTL_DIRECTORIES):
+    for path in paths:
         text = host.read(path) or ""
-        for raw_key, value in re.findall(r"^\s*-?([\w./-]+)\s*=([^#;\n]*)", text, re.M):
+        for raw_key, value in re.findall(r"^\s*-?([\w./*?!\[\]-]+)\s*=([^#;\n]*)", text, re.M):
             key = raw_key.replace("/", ".")
-            if key in host.get_requested("sysctls"):
+            if key in host.get_requested("sysctls") or re.search(r"[*?\[]|\.forwarding$", key):
                 settings.append([path, key, " ".join(value.split())])
     return settings
 
 
-def list_sysctl_files(host, directories):
-    """Return the paths of the sysctl files in order. Of equal names, the first directory wins."""
+def list_config_files(host, directories):
+    """Return the paths of the .conf files in order. Of equal names, the first directory wins."""
     path_by_name: dict[str, str] = {}
     for directory in reversed(directories):
         for name in host.list_directory(directory):
@@ -458,7 +515,7 @@ def read_sysctl_ini(host):
     """
     if not host.request.get("sysctl_ini"):
         return {}
-    paths = list_sysctl_files(host, ("/run/sysctl.d", *SYSCTL_DIRECTORIES))
+    paths = list_config_files(host, ("/run/sysctl.d", *SYSCTL_DIRECTORIES))
     if host.exists("/etc/sysctl.conf"):
         paths.append("/etc/sysctl.conf")
     return {path: parse_sysctl_ini(host, path) for path in paths}
@@ -1363,7 +1420,7 @@ def is_disabled_ufw(host, name):
     """
     if name != "ufw":
         return False
-    return not re.search(r"^ENABLED=yes", host.read("/etc/ufw/ufw.conf") or "", re.M)
+    return not re.search(r"(?im)^\s*ENABLED=[\"']?yes", host.read("/etc/ufw/ufw.conf") or "")
 
 
 def read_output(arguments, seconds=5):
@@ -1714,9 +1771,11 @@ QUICK_FACTS = {
     "memory_mb": read_memory_mb,
     "swap": has_swap,
     "swap_at_boot": has_swap_at_boot,
+    "swap_units": list_swap_units,
     "systemd": lambda host: host.exists("/run/systemd/system"),
     "cgroups": read_cgroups,
     "modules": read_module_states,
+    "module_bans": list_module_bans,
     "sysctls": read_sysctls,
     "sysctl_files": read_sysctl_files,
     "sysctl_ini": read_sysctl_ini,
@@ -1766,9 +1825,11 @@ FACTS_SCHEMA = {
     "memory_mb": int,
     "swap": bool,
     "swap_at_boot": bool,
+    "swap_units": [str],
     "systemd": bool,
     "cgroups": {"version": int, "controllers": [str]},
     "modules": {None: str},
+    "module_bans": [(str, str, str)],
     "sysctls": {None: str},
     "sysctl_files": [(str, str, str)],
     "sysctl_ini": {None: {"problem": str, "values": {None: str}}},

@@ -163,10 +163,14 @@ class HostFacts(TypedDict, total=False):
     memory_mb: int | None
     swap: bool | None
     swap_at_boot: bool | None
+    # The systemd units that turn swap on at boot without /etc/fstab.
+    swap_units: list[str] | None
     systemd: bool | None
     cgroups: CgroupFacts | None
     # The state of each kernel module: loaded, builtin, loadable or missing.
     modules: dict[str, str | None] | None
+    # (source, directive, module) of the settings that keep a module from loading.
+    module_bans: list[tuple[str, str, str]] | None
     sysctls: dict[str, str | None] | None
     # (file, key, value) of the sysctls that are set at boot.
     sysctl_files: list[tuple[str, str, str]] | None
@@ -177,7 +181,7 @@ class HostFacts(TypedDict, total=False):
     # Which of the requested paths exist. They are usually signs of an earlier installation.
     leftovers: list[str] | None
     minion_id: str | None
-    # (file, option, value) of the options in /etc/salt/minion.d.
+    # (file, option, value) of the options in /etc/salt/minion and minion.d.
     minion_options: list[tuple[str, str, str]] | None
     # The minion's public key.
     minion_key: str | None

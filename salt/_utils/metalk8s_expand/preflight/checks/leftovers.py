@@ -23,6 +23,17 @@ MINION_KEY = "/etc/salt/pki/minion/minion.pem"
 # The minion configuration that MetalK8s writes. The standalone deployment (this project's states
 # for a master without MetalK8s) writes /etc/salt/minion instead.
 METALK8S_MINION_CONFIG = "/etc/salt/minion.d/99-metalk8s.conf"
+MAIN_MINION_CONFIG = "/etc/salt/minion"
+# Spelling out one of Salt's defaults changes nothing.
+DEFAULT_OPTIONS = {
+    "file_client": "remote",
+    "master_port": "4506",
+    "master_type": "str",
+    "pki_dir": "/etc/salt/pki/minion",
+    "publish_port": "4505",
+    "root_dir": "/",
+    "user": "root",
+}
 # The minion options that the deployment sets. A file that is read later would override them.
 DEPLOYED_OPTIONS = ("id", "master", "saltenv")
 # Interfaces of other Pod networks. The host would treat their addresses as its own.
@@ -144,6 +155,11 @@ def _is_harmless_option(host: CheckContext, path: str, option: str, value: str) 
     It can if it has the value that the new minion needs, or if MetalK8s's configuration file will
     overwrite or override it. A ``master_finger`` also passes if the right value is unknown.
     """
+    if DEFAULT_OPTIONS.get(option) == value:
+        return True
+    # The standalone deployment replaces this file, but MetalK8s keeps it.
+    if path == MAIN_MINION_CONFIG and (host.is_already_deployed or not host.uses_metalk8s):
+        return True
     if host.uses_metalk8s:
         # The minion reads the files in alphabetical order, and the last value wins.
         is_overridden = path < METALK8S_MINION_CONFIG and option in DEPLOYED_OPTIONS

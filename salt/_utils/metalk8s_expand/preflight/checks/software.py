@@ -54,6 +54,10 @@ SERVICES: Mapping[str, Sequence[str]] = {
     "k3s-agent": (),
     "rke2-server": (),
     "rke2-agent": (),
+    "k0scontroller": (),
+    "k0sworker": (),
+    "snap.docker.dockerd": (),
+    "snap.microk8s.daemon-kubelite": (),
 }
 # The deployment itself installs services with these names.
 DEPLOYED_SERVICES = ("containerd", "kubelet")
@@ -268,7 +272,8 @@ def check_selinux(host: CheckContext) -> CheckFailure | None:
         return None
     remedy = (
         "run as root on the host: setenforce 0"
-        " && sed -i 's/^SELINUX=enforcing/SELINUX=permissive/' /etc/selinux/config; if you have"
+        " && sed -i 's/^ *SELINUX=.*/SELINUX=permissive/' /etc/selinux/config; also remove any"
+        " enforcing=1 from the kernel command line; if you have"
         " installed a policy for Kubernetes, add selinux to preflight:skip instead"
     )
     if selinux["mode"] == "enforcing":

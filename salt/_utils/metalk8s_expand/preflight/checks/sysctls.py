@@ -7,8 +7,10 @@ and its deployment also fails if it cannot parse such a file.
 
 from __future__ import annotations
 
+import re
 import shlex
 from collections.abc import Mapping, Sequence
+from fnmatch import fnmatchcase
 from posixpath import basename
 
 from metalk8s_expand.clients.salt.saltenv import HostRequirements
@@ -28,6 +30,12 @@ STANDALONE_SYSCTLS: Mapping[str, str] = {
     "net.ipv4.ip_forward": "1",
     "net.bridge.bridge-nf-call-iptables": "1",
 }
+STANDALONE_IPV6_SYSCTLS: Mapping[str, str] = {
+    "net.ipv6.conf.all.forwarding": "1",
+    "net.bridge.bridge-nf-call-ip6tables": "1",
+}
+# The interfaces that Flannel and Calico create to forward the traffic of Pods.
+POD_INTERFACES = ("cni0", "tunl0", "cali0")
 STANDALONE_FILE = "/etc/sysctl.d/90-metalk8s.conf"
 METALK8S_FILE = "/etc/sysctl.d/60-metalk8s.conf"
 # MetalK8s ranks /run above /etc, so it considers its own file hidden by this one.
@@ -44,7 +52,7 @@ LIMITS_FILE = "/etc/sysctl.d/zz-kubernetes-limits.conf"
 
 def list_sysctls_to_query(requirements: HostRequirements | None) -> tuple[str, ...]:
     """Return the names of the sysctls to look for on a new host."""
-    return tuple(dict.fromkeys([*_get_deployed_values(requirements), *MIN_VALUES]))
+    return tuple({**_get_deployed_values(requirements), **STANDALONE_IPV6_SYSCTLS, **MIN_VALUES})
 
 
 @check(CheckName.SYSCTLS)
@@ -55,6 +63,8 @@ def check_sysctls(host: CheckContext) -> CheckFailure | None:
     A low limit alone is a warning.
     """
     deployed = _get_deployed_values(host.host_requirements)
+    if not host.uses_metalk8s and ":" in (host.cluster.pod_cidr or ""):
+        deployed = {**deployed, **STANDALONE_IPV6_SYSCTLS}
     overrides = _find_overrides(host, deployed)
     rejected = _find_rejected_files(host)
     # Raising a limit that the deployment sets would itself be an override.
@@ -132,9 +142,27 @@ def _find_overrides(host: CheckContext, deployed: Mapping[str, str]) -> dict[str
         settings += [(path, key, value) for key, value in file["values"].items()]
     overrides: dict[str, dict[str, str]] = {}
     for path, key, value in settings:
-        if _is_applied_later(host, path) and key in deployed and value != deployed[key]:
+        if key in deployed:
+            conflicts = value != deployed[key] and _is_applied_later(host, path)
+        else:
+            is_zero = re.fullmatch(r"(0x)?0+", value) is not None
+            conflicts = is_zero and _controls_forwarding(host, path, key)
+        if conflicts:
             overrides.setdefault(path, {})[key] = value
     return overrides
+
+
+def _controls_forwarding(host: CheckContext, path: str, pattern: str) -> bool:
+    """Return whether a key or glob in this file overrides net.ipv4.ip_forward for Pod traffic."""
+    addresses = {host.node.address, *host.find_plane_addresses(host.cluster.workload_plane)}
+    # udev applies an interface's settings when it appears, whatever the order of the files.
+    names = list(POD_INTERFACES)
+    for name, interface in (host.facts.get("interfaces") or {}).items():
+        if addresses.intersection(interface["addresses"]):
+            names.append(name)
+    if _is_applied_later(host, path):
+        names += ["all", "default"]
+    return any(fnmatchcase(f"net.ipv4.conf.{name}.forwarding", pattern) for name in names)
 
 
 def _find_rejected_files(host: CheckContext) -> list[str]:
@@ -150,7 +178,7 @@ def _find_rejected_files(host: CheckContext) -> list[str]:
 
 def _format_removal(path: str, keys: Sequence[str]) -> str:
     """Return the command that comments out these keys in a sysctl file."""
-    names = "|".join(key.replace(".", "[./]") for key in keys)
+    names = "|".join(re.sub(r"[*?\[]", r"[\g<0>]", key).replace(".", "[./]") for key in keys)
     script = shlex.quote(rf"s,^\s*-?({names})\s*[=:],#&,I")
     if path.startswith(("/etc/", "/run/")):
         # 99-sysctl.conf is usually a symlink to /etc/sysctl.conf, which sysctl also reads directly.

@@ -6,6 +6,7 @@ deployment", the states that this project provides for a Salt master without Met
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Mapping
 
 from metalk8s_expand.config.check_names import CheckName
@@ -38,6 +39,10 @@ METALK8S_ARCHITECTURE = "x86_64"
 MIN_PYTHON_VERSION = (3, 9)
 # The deployment loads these kernel modules.
 MODULES = ("overlay", "br_netfilter", "nf_conntrack")
+# br_netfilter cannot be loaded without these.
+BRIDGE_MODULES = ("bridge", "stp", "llc")
+# modprobe ignores these directives when it is given a module's name. systemd obeys them at boot.
+BOOT_ONLY_DIRECTIVES = ("blacklist", "modprobe.blacklist")
 CGROUP_CONTROLLERS = ("cpu", "cpuset", "memory", "pids")
 # Comments out the entries whose third field, the type, is swap.
 DISABLE_FSTAB_SWAP = r"sed -i.bak -E 's/^\s*[^#[:space:]]\S*\s+\S+\s+swap\b/#&/' /etc/fstab"
@@ -172,9 +177,21 @@ def check_clock(host: CheckContext) -> CheckFailure | None:
 def check_swap(host: CheckContext) -> CheckFailure | None:
     """Check that swap is off. The kubelet does not start with swap unless failSwapOn is false.
 
-    MetalK8s turns swap off during the deployment.
+    MetalK8s turns swap off during the deployment, and disables only the entries of /etc/fstab.
     """
     has_swap: bool = require_fact(host.facts.get("swap"), "swap")
+    units = host.facts.get("swap_units")
+    if units and not host.cluster.accepts_swap:
+        command = f"swapoff --all && systemctl mask {shlex.join(units)}"
+        if host.facts.get("swap_at_boot"):
+            command += f" && {DISABLE_FSTAB_SWAP}"
+        return CheckFailure(
+            f"turned on at each boot by {', '.join(units)}",
+            "off",
+            f"run as root on the host: {command}",
+            Severity.ERROR if has_swap and not host.uses_metalk8s else Severity.WARNING,
+            code="swap-on" if has_swap else "swap-at-boot",
+        )
     if has_swap and host.uses_metalk8s:
         return CheckFailure(
             "on",
@@ -194,6 +211,7 @@ def check_swap(host: CheckContext) -> CheckFailure | None:
         return None
     has_swap_at_boot: bool = require_fact(host.facts.get("swap_at_boot"), "swap_at_boot")
     if not has_swap_at_boot:
+        require_fact(units, "swap_units")
         return None
     return CheckFailure(
         "on after the next boot",
@@ -241,6 +259,8 @@ def check_kernel_modules(host: CheckContext) -> CheckFailure | None:
             "reboot the host if its kernel was upgraded since it started; otherwise install the"
             " package with the modules of the running kernel",
         )
+    if failure := _check_module_bans(host, states):
+        return failure
     unknown = [name for name in MODULES if states.get(name) is None]
     if unknown:
         raise UnknownFactError(
@@ -249,3 +269,29 @@ def check_kernel_modules(host: CheckContext) -> CheckFailure | None:
             f"run as root on the host: modprobe --all --dry-run {' '.join(unknown)}",
         )
     return None
+
+
+def _check_module_bans(host: CheckContext, states: Mapping[str, str | None]) -> CheckFailure | None:
+    """Report settings that disable a required module. It is a warning if only a reboot does."""
+    bans = []
+    severity = Severity.WARNING
+    for source, directive, module in require_fact(host.facts.get("module_bans"), "module_bans"):
+        required = "br_netfilter" if module in BRIDGE_MODULES else module
+        if required not in MODULES or states.get(required) == "builtin":
+            continue
+        if directive in BOOT_ONLY_DIRECTIVES:
+            # The other modules are loaded by name or as a dependency when they are needed.
+            if module != "br_netfilter":
+                continue
+        elif states.get(required) == "loadable":
+            severity = Severity.ERROR
+        bans.append(f"{directive} {module} in {source}")
+    if not bans:
+        return None
+    return CheckFailure(
+        "; ".join(bans),
+        "modules that can be loaded, also after a reboot",
+        "remove these settings on the host; a change of the kernel command line needs a reboot",
+        severity,
+        code="kernel-modules-disabled",
+    )

@@ -73,6 +73,8 @@ FACTS: dict[str, Any] = {
     "memory_mb": 4_000,
     "swap": False,
     "swap_at_boot": False,
+    "swap_units": [],
+    "module_bans": [],
     "systemd": True,
     "cgroups": {"version": 2, "controllers": ["cpuset", "cpu", "io", "memory", "pids"]},
     "modules": {"overlay": "loaded", "br_netfilter": "loadable", "nf_conntrack": "builtin"},
