@@ -56,6 +56,7 @@ class Rendered:
 
     def __init__(self, family: Family, site: Site) -> None:
         self.family = family
+        self.modules = site.minion("cp-1").modules
         self.chunks: dict[str, list[Chunk]] = {}
         for minion, sls_names in ROLES.items():
             for sls in sls_names:
@@ -120,6 +121,46 @@ def test_etcd_states_get_addresses_as_text(rendered: Rendered) -> None:
 def test_kubelet_reports_node_address(rendered: Rendered) -> None:
     unit = rendered.text("cp-1", "Install the kubelet's unit")
     assert f"--node-ip={rendered.family.node}\n" in unit
+
+
+@pytest.mark.parametrize(
+    ("resolv_conf", "has_resolved", "is_bypassed"),
+    [
+        ("# stub\nnameserver\t127.0.0.53\n", True, True),
+        ("nameserver 127.0.0.53\n", False, False),
+        ("#nameserver 127.0.0.53\nnameserver 192.0.2.53\n", True, False),
+        ("", True, False),
+    ],
+)
+def test_kubelet_bypasses_the_stub_of_systemd_resolved(
+    rendered: Rendered, tmp_path: Path, resolv_conf: str, has_resolved: bool, is_bypassed: bool
+) -> None:
+    stub, upstream = tmp_path / "stub.conf", tmp_path / "upstream.conf"
+    stub.write_text(resolv_conf)
+    if has_resolved:
+        upstream.write_text("nameserver 192.0.2.53\n")
+    template = (SALT / "roles/node/files/kubelet.yaml.j2").read_text()
+    template = template.replace("/etc/resolv.conf", str(stub))
+    template = template.replace("/run/systemd/resolve/resolv.conf", str(upstream))
+    context = rendered.chunk("cp-1", "Configure the kubelet")["context"]
+
+    text = rendered.modules.file.apply_template_on_contents(template, "jinja", context, {}, "base")
+
+    assert yaml.safe_load(text).get("resolvConf") == (str(upstream) if is_bypassed else None)
+
+
+def test_new_dns_upstream_replaces_the_pods_of_coredns(rendered: Rendered) -> None:
+    template = (SALT / "roles/addons/files/coredns.yaml.j2").read_text()
+    cluster = rendered.chunk("bootstrap", "Write the add-on coredns")["context"]["cluster"]
+    pods = set()
+    for upstream in ([], [rendered.family.bootstrap], [rendered.family.node]):
+        context = {"cluster": {**cluster, "dns_upstream": upstream}}
+        text = rendered.modules.file.apply_template_on_contents(
+            template, "jinja", context, {}, "base"
+        )
+        [deployment] = [item for item in yaml.safe_load_all(text) if item["kind"] == "Deployment"]
+        pods.add(json.dumps(deployment["spec"]["template"]))
+    assert len(pods) == 3
 
 
 def test_api_server_is_probed_at_its_own_address(rendered: Rendered) -> None:

@@ -386,7 +386,9 @@ def test_following_the_advice_on_dns_removes_the_finding() -> None:
     assert "dns_upstream" in finding["remedy"]
 
     def add_upstream(text: str) -> str:
-        return json.dumps({**json.loads(text), "dns_upstream": [BOOTSTRAP]})
+        pillar = json.loads(text)
+        pillar["metalk8s"]["cluster"]["dns_upstream"] = [BOOTSTRAP]
+        return json.dumps(pillar)
 
     with faults.changed_file("bootstrap", "/etc/metalk8s/cluster.json", add_upstream)():
         assert preflight(["infra-1"])[1]["findings"] == []

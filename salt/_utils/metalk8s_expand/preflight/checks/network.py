@@ -309,7 +309,7 @@ def check_dns(host: CheckContext) -> CheckFailure | None:
         raise UnknownFactError(
             "CoreDNS has no upstream name server",
             "if Pods must resolve names outside the cluster, set metalk8s:cluster:dns_upstream in"
-            " the pillar",
+            " the pillar, and apply metalk8s.roles.bootstrap on the bootstrap node",
         )
     if host.uses_metalk8s and not servers:
         raise UnknownFactError(
