@@ -21,6 +21,8 @@ import time
 MARK = "metalk8s-expand-clear-etcd:"
 MANIFEST = "/etc/kubernetes/manifests/etcd.yaml"
 DATA_DIRECTORY = "/var/lib/etcd"
+# This file is next to the manifest until the kubelet has restarted. The kubelet ignores dot files.
+UNFINISHED_MARKER_NAME = ".etcd-clearing"
 COMMAND_LINES_GLOB = "/proc/[0-9]*/cmdline"
 PEER_URL_FLAG = "--initial-advertise-peer-urls="
 RESTART_KUBELET = ("systemctl", "try-restart", "kubelet")
@@ -50,8 +52,8 @@ def is_etcd_running(peer_url: str) -> bool:
     return False
 
 
-def remove_manifest(peer_url: str) -> bool:
-    """Remove etcd's static Pod manifest, and return whether there was one.
+def has_manifest(peer_url: str) -> bool:
+    """Return whether etcd's static Pod manifest exists.
 
     Raises OtherMemberError if the manifest has a different peer URL.
     """
@@ -60,7 +62,6 @@ def remove_manifest(peer_url: str) -> bool:
     with open(MANIFEST, encoding="utf-8", errors="replace") as stream:
         if PEER_URL_FLAG + peer_url not in stream.read():
             raise OtherMemberError(MANIFEST + " belongs to a member with another peer URL")
-    os.unlink(MANIFEST)
     return True
 
 
@@ -80,13 +81,18 @@ def clear(peer_url: str, changes: "list[str]") -> None:
     """Stop this host's etcd Pod, move its data to a backup directory, and restart the kubelet.
 
     A description of each change is appended to ``changes``, so that it survives a later failure.
-    Nothing is done if there is neither a manifest nor data.
+    Nothing is done if there is no manifest, no data and no unfinished earlier call.
     """
-    if remove_manifest(peer_url):
-        changes.append("removed " + MANIFEST)
     member_directory = os.path.join(DATA_DIRECTORY, "member")
-    if not changes and not os.path.exists(member_directory):
+    marker = os.path.join(os.path.dirname(MANIFEST), UNFINISHED_MARKER_NAME)
+    has_pod = has_manifest(peer_url)
+    if not (has_pod or os.path.exists(member_directory) or os.path.exists(marker)):
         return
+    os.makedirs(os.path.dirname(marker), exist_ok=True)
+    os.close(os.open(marker, os.O_WRONLY | os.O_CREAT, 0o600))
+    if has_pod:
+        os.unlink(MANIFEST)
+        changes.append("removed " + MANIFEST)
     wait_for_exit(peer_url)
     if os.path.exists(member_directory):
         backup = os.path.join(DATA_DIRECTORY, "stale-" + str(int(time.time())))
@@ -96,6 +102,7 @@ def clear(peer_url: str, changes: "list[str]") -> None:
     # Restart the kubelet to reset its back-off. It tracks that by Pod UID, and the same manifest
     # gets the same UID.
     subprocess.run(RESTART_KUBELET, check=True, timeout=COMMAND_TIMEOUT_S, stdout=sys.stderr)
+    os.unlink(marker)
 
 
 def main(peer_url: str) -> None:

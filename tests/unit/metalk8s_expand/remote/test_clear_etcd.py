@@ -70,3 +70,12 @@ def test_data_stays_while_etcd_is_running(host, capfd):
     assert response["changes"] == [f"removed {host / 'etcd.yaml'}"]
     assert not response["is_other_member"]
     assert (host / "data" / "member").exists()
+
+
+def test_failed_restart_of_the_kubelet_is_repeated(host, capfd, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(clear_etcd, "RESTART_KUBELET", ("false",))
+        assert run(capfd)["error"]
+
+    assert run(capfd)["error"] == ""
+    assert (host / "restarted").exists()
