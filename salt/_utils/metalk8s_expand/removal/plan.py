@@ -190,13 +190,12 @@ class RemovalPlan:
 
         old_reasons = {step["name"]: step["reason"] for step in before["steps"]}
         new_reasons = {step.name: step.reason for step in self.steps}
+        old_decisions = _select_decisions(old_reasons)
+        new_decisions = _select_decisions(new_reasons)
         for name in StepName:
-            if name == StepName.RETIRE and name in old_reasons and name in new_reasons:
-                # The reason for wiping the host only has counts, which ``digest`` ignores too.
-                continue
-            old_reason = old_reasons.get(name, "not necessary")
-            new_reason = new_reasons.get(name, "not necessary")
-            if old_reason != new_reason:
+            if old_decisions.get(name) != new_decisions.get(name):
+                old_reason = old_reasons.get(name, "not necessary")
+                new_reason = new_reasons.get(name, "not necessary")
                 messages.append(f"step {name}: {old_reason}, and now {new_reason}")
         approved = before.get("pending_work", self.pending_work)
         messages += [f"{kind} is now needed" for kind in self.pending_work if kind not in approved]
@@ -204,23 +203,13 @@ class RemovalPlan:
 
     @property
     def digest(self) -> str:
-        """A hash of the plan's content, used to detect that a plan has changed since it was shown.
-
-        It omits the reason given for the step that wipes the host (``retire``). That text includes
-        the number of containers on the host, which can change at any time.
-        """
-        steps = []
-        for step in self.steps:
-            if step.name == StepName.RETIRE:
-                steps.append({"name": step.name})
-            else:
-                steps.append({"name": step.name, "reason": step.reason})
+        """A hash of what the operator decides on, to detect a change since the plan was shown."""
         content = {
             "node": self.name,
             "roles": list(self.roles),
             "given_up": self.host_abandoned,
-            "steps": steps,
-            "refused": [blocker.message for blocker in self.blockers],
+            "steps": _select_decisions({step.name: step.reason for step in self.steps}),
+            "refused": sorted({blocker.code.value for blocker in self.blockers}),
         }
         if self.pending_work and not self.steps:
             # Otherwise, this work follows from the node's roles.
@@ -243,3 +232,16 @@ class RemovalPlan:
             "blocked_pods": [pod.as_dict() for pod in self.blocked_pods],
             "pending_work": dict(self.pending_work),
         }
+
+
+def _select_decisions(reasons: Mapping[str, str]) -> dict[str, str]:
+    """Reduce the reasons for a plan's steps, by step name, to what does not change by itself.
+
+    etcd can elect another leader at any time, and most reasons describe a passing state, such as a
+    number of Pods. Only the reason that names the etcd member to remove is kept.
+    """
+    return {
+        name: reason if name == StepName.MEMBER else ""
+        for name, reason in reasons.items()
+        if name != StepName.LEADERSHIP
+    }

@@ -355,13 +355,28 @@ class TestConfirmation:
         assert cluster.changes == []
 
     def test_plan_that_changes_after_it_was_shown_is_refused(self, cluster):
-        operator = FakeOperator("yes", meddle=lambda: cluster.kube.put_pod(pod("db"), "w-1"))
+        operator = FakeOperator("yes", meddle=lambda: cluster.keys.known.pop("w-1"))
 
         error = error_of(cluster.confirm("w-1", operator))
 
         assert (error["retcode"], error["node"]) == (5, "w-1")
-        assert error["problems"] == ["step drain: 1 Pods must move, and now 2 Pods must move"]
-        assert cluster.changes == []
+        assert error["problems"] == [
+            "step key: the master has its key in minions, and now not necessary"
+        ]
+        assert cluster.changes == ["w-1"], "only the key that the test has deleted"
+
+    @pytest.mark.parametrize(("old_leader", "new_leader"), [(1, 2), (2, 1)])
+    def test_pods_and_leader_may_change(self, cluster, old_leader, new_leader):
+        def change():
+            cluster.kube.put_pod(pod("db"), "cp-1")
+            cluster.etcd.led_by = new_leader
+
+        cluster.etcd.led_by = old_leader
+        digest = cluster.remove("cp-1", dry_run=True)["digest"]
+
+        report = cluster.confirm("cp-1", FakeOperator("yes", meddle=change))
+
+        assert (report["retcode"], report["plan"]["digest"]) == (0, digest)
 
     def test_refusal_names_the_command_that_shows_this_plan(self, cluster):
         cluster.power_off("w-1")
