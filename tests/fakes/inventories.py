@@ -8,6 +8,7 @@ from typing import Any
 LIVES: dict[str, Any] = {
     "machine_id": "m", "names": ["cp-1"], "master_key": "key", "authority": False, "api_server": True,
     "services": ["kubelet"], "traces": ["/etc/kubernetes"], "containers": 4,
+    "servers": [], "identity": "hash", "salt_ssh": [], "kept": [],
 }  # fmt: skip
 
 # The same machine after a reset.

@@ -103,7 +103,8 @@ class FakeHost:
         if request["mode"] == host_reset.INSPECT:
             return self.facts
         self.requests.append(request)
-        changes = ["something"] if not self.refused and self.facts["services"] else []
+        has_work = self.facts["services"] or self.facts["traces"] or self.facts["salt_ssh"]
+        changes = ["something"] if has_work and not self.refused else []
         if changes and not self.failed:
             is_reset = request["mode"] == host_reset.RESET
             self.facts = dict(BLANK) if is_reset else {**self.facts, "api_server": False}
@@ -274,6 +275,7 @@ class RemovalCluster:
             (host_reset, "run_script", self._run_script),
             (context, "build_access", self._connect),
             (discovery, "build_access", self._connect),
+            (discovery, "find_api_server_problems", self._probe_api_server),
             (FakeCluster, "access", context.ClusterContext.access),
             (minions, "Minions", lambda opts: self.minions),
             (context, "FileServer", lambda opts: self),
@@ -296,6 +298,10 @@ class RemovalCluster:
             raise UnreachableError("SSH failed", cause="key-refused-or-user-unknown")
         response = host.respond(json.loads(argument))
         return CommandResult(0, reset_host.MARK + json.dumps(response), "", 0.1)
+
+    def _probe_api_server(self, address, authority):
+        host = self.hosts.get(address)
+        return [] if host and host.facts["api_server"] else ["connection refused"]
 
     def _connect(self, kube, nodes):
         etcd_role = roles.format_label_key(roles.ETCD)

@@ -112,6 +112,8 @@ def jobs_of(patches: ExitStack) -> Callable[[RunnerCalls], FakeOrchestrations]:
             (operation, "Orchestrations", jobs),
             (salt_ssh, "prepare_salt_ssh", None),
             (host_reset, "apply_action", ([], [])),
+            (discovery, "read_master_key", LIVES["master_key"]),
+            (discovery, "find_api_server_problems", []),
             (discovery, "connect_to_remaining_members", runner.cluster.etcd),
         ):
             patches.enter_context(mock.patch.object(owner, name, return_value=value))

@@ -127,6 +127,7 @@ def cluster(trio: list[Host], tmp_path: Path, request: pytest.FixtureRequest) ->
             status = {
                 "conditions": [{"type": "Ready", "status": "True"}],
                 "nodeInfo": {"machineID": "m"},
+                "addresses": [{"type": "InternalIP", "address": host.address}],
             }
             kube.merge_patch(f"/api/v1/nodes/{host.name}/status", {"status": status})
         eventually("kube-system", lambda: kube.get("/api/v1/namespaces/kube-system"))
@@ -147,9 +148,7 @@ def test_removal_executes_all_steps_and_second_removal_is_empty(
     leaving, others = trio[2], trio[:2]
     calls: list[str] = []
 
-    def ask(
-        world: Any, settings: Any, node: NodeSpec, mode: str, epoch: int | None = None
-    ) -> dict[str, Any]:
+    def ask(world: Any, settings: Any, node: NodeSpec, mode: str, *_: object) -> dict[str, Any]:
         if mode == host_reset.INSPECT:
             return (
                 SAID
@@ -172,6 +171,7 @@ def test_removal_executes_all_steps_and_second_removal_is_empty(
         with (
             mock.patch.object(ClusterContext, "files", no_files),
             mock.patch.object(ClusterContext, "keys", return_value=master_keys),
+            mock.patch.object(discovery, "find_api_server_problems", return_value=[]),
             mock.patch.object(
                 discovery,
                 "connect_to_remaining_members",

@@ -27,6 +27,7 @@ if __name__ == "__main__":
 import contextlib
 import fcntl
 import glob
+import hashlib
 import ipaddress
 import json
 import os
@@ -51,11 +52,17 @@ API_SERVER_PORT = 6443
 KUBELET_UNIT = "/etc/systemd/system/kubelet.service"
 # Where MetalK8s stores the kubelet's flags.
 KUBELET_FLAGS = "/var/lib/kubelet/kubeadm-flags.env"
+KUBELET_KUBECONFIG = "/etc/kubernetes/kubelet.conf"
 MINION_CONFIG = "/etc/salt/minion"
 MINION_CONFIG_DIRECTORY = "/etc/salt/minion.d"
 MINION_ID = "/etc/salt/minion_id"
 METALK8S_MINION_CONFIG = MINION_CONFIG_DIRECTORY + "/99-metalk8s.conf"
-MASTER_KEY = "/etc/salt/pki/minion/minion_master.pub"
+MINION_KEYS = "/etc/salt/pki/minion"
+MASTER_KEY = MINION_KEYS + "/minion_master.pub"
+REPOSITORY_FILES = "/etc/yum.repos.d/metalk8s-*.repo"
+# salt-ssh leaves the pillar here. On a control-plane node, that includes sa.key and the key that
+# encrypts Secrets. salt-ssh creates the directory again when it needs it.
+SALT_SSH_DIRECTORIES = "/var/tmp/.*_??????_salt"
 GRAINS = "/etc/salt/grains"
 FLANNEL_SUBNET_FILE = "/run/flannel/subnet.env"
 BACKUPS = "/var/lib/metalk8s/backups"
@@ -81,9 +88,7 @@ AMBIGUOUS_PATHS = (
     "/etc/containerd/certs.d",
     "/etc/metalk8s/crypt",
     "/run/fluent-bit",
-    # salt-ssh leaves the pillar here. On a control-plane node, that includes sa.key and the key
-    # that encrypts Secrets.
-    "/var/tmp/.*_??????_salt",
+    SALT_SSH_DIRECTORIES,
 )
 # Files that the role states of this project or of MetalK8s, or the programs they run, create on a
 # host. Programs, packages, archives and logs stay, since they hold no cluster data. Volumes stay:
@@ -119,7 +124,7 @@ PATHS = (
     "/etc/modules-load.d/metalk8s.conf",
     "/etc/sysctl.d/60-metalk8s.conf",
     "/etc/sysctl.d/90-metalk8s.conf",
-    "/etc/yum.repos.d/metalk8s-*.repo",
+    REPOSITORY_FILES,
     "/etc/yum/vars/metalk8s_osmajorrelease",
     "/var/cache/salt/minion",
     "/run/salt/minion",
@@ -137,9 +142,9 @@ PATHS = (
     "/etc/systemd/system/kubelet.service",
     "/etc/salt/minion",
 )
-# The files that ``read_node_names`` reads. They are kept if another path could not be wiped, so
-# that the next run can still identify the node.
-IDENTITY_FILES = (MINION_ID, METALK8S_MINION_CONFIG, KUBELET_UNIT, MINION_CONFIG)
+# These show which node this is, and of which cluster. They are kept if another path could not be
+# wiped, so that the next run can still identify the host.
+IDENTITY_FILES = (MINION_ID, MINION_KEYS, METALK8S_MINION_CONFIG, KUBELET_UNIT, MINION_CONFIG)
 # The packages that MetalK8s installs, and whose versions it locks.
 PACKAGES = (
     "containerd",
@@ -219,6 +224,8 @@ SERVICE_STOP_TIMEOUT_S = 60
 EPOCH_LOCK_TIMEOUT_S = 5
 PORT_CLOSE_TIMEOUT_S = 10
 KILL_TIMEOUT_S = 20
+# The kernel may need a moment to release an object after the last rule that used it is deleted.
+BUSY_TIMEOUT_S = 1
 
 DEFAULT_REQUEST = {
     "mode": "look",
@@ -228,6 +235,8 @@ DEFAULT_REQUEST = {
     "epoch": None,
     # The public key of the Salt master that sends the request.
     "master_key": "",
+    # The ``identity`` from the inspection in which the master recognized this host as its own.
+    "identity": "",
     # The cluster's Pod CIDRs, which the host may not know.
     "pod_networks": (),
     # A directory to use instead of /, for tests.
@@ -322,10 +331,25 @@ class Host:
             output = process.stderr.strip()
         return process.returncode, output.decode("utf-8", "replace").strip()
 
-    def try_run(self, *arguments):
-        """Run a program, and return whether it succeeded."""
-        code, _ = self.run(*arguments)
-        return code == 0
+    def try_delete(self, *arguments):
+        """Run a program that deletes a network object. Record a failure, and return False then."""
+        code, output = self.run(*arguments)
+        if code and not self.wait_until(lambda: self.run(*arguments)[0] == 0, BUSY_TIMEOUT_S):
+            command = " ".join(arguments)
+            self.failed.append(f"{command}: {truncate_output(output)}; a reboot also removes it")
+            return False
+        return True
+
+    def list_objects(self, *arguments):
+        """Run a program that lists network objects, and return its output or an empty string.
+
+        A failure is only noted, because the kernel may not support that kind of object.
+        """
+        code, output = self.run(*arguments)
+        if code not in (0, EXIT_NOT_FOUND):
+            command = " ".join(arguments)
+            self.left.append(f"anything that {command} failed to list: {truncate_output(output)}")
+        return "" if code else output
 
     def read_output(self, *arguments):
         """Run a program, and return its output, or an empty string if it fails."""
@@ -398,18 +422,51 @@ def inspect_host(host):
         "services": [name for name in SERVICES if is_running_or_enabled(host, name)],
         "traces": find_cluster_paths(host),
         "containers": len(list_containers(host)),
+        "servers": read_server_addresses(host),
+        "identity": compute_identity(host),
+        "salt_ssh": host.glob(SALT_SSH_DIRECTORIES),
+        "kept": predict_kept_data(host),
     }
+
+
+def compute_identity(host):
+    """Return a hash of the facts from which the master decides whether this host is its own."""
+    facts = [
+        host.read("/etc/machine-id"),
+        host.read(MASTER_KEY),
+        read_node_names(host),
+        read_server_addresses(host),
+    ]
+    return hashlib.sha256(json.dumps(facts).encode()).hexdigest()
+
+
+def read_minion_option(host, name):
+    """Return the value of a scalar option in the minion's configuration, or an empty string."""
+    paths = [MINION_CONFIG, *host.glob(MINION_CONFIG_DIRECTORY + "/*.conf")]
+    config = "\n".join(host.read(path) for path in paths)
+    values = re.findall(rf"^{name}:\s*[\"']?([^\s\"'#]+)", config, re.M)
+    return values[-1] if values else ""
+
+
+def read_server_addresses(host):
+    """Return the address of the minion's master, or else those of MetalK8s's repositories."""
+    master = read_minion_option(host, "master")
+    if master:
+        return [master]
+    repositories = "\n".join(host.read(path) for path in host.glob(REPOSITORY_FILES))
+    return sorted(set(re.findall(r"^baseurl\s*=\s*https?://([^\s:/]+)", repositories, re.M)))
 
 
 def read_node_names(host):
     """Return the kubelet's node name and the minion ID, without duplicates."""
-    kubelet_flags = host.read(KUBELET_UNIT) + "\n" + host.read(KUBELET_FLAGS)
+    kubelet_flags = host.read(KUBELET_UNIT)
+    # Behind a link, the flags outlive a reset.
+    is_linked = os.path.islink(host.add_root(os.path.dirname(KUBELET_FLAGS)))
+    if not is_linked or host.exists(KUBELET_KUBECONFIG):
+        kubelet_flags += "\n" + host.read(KUBELET_FLAGS)
     names = set(re.findall(r"--hostname-override[= ]([^\s\"'\\]+)", kubelet_flags))
 
-    config_paths = [MINION_CONFIG, *host.glob(MINION_CONFIG_DIRECTORY + "/*.conf")]
-    config = "\n".join(host.read(path) for path in config_paths)
-    configured_ids = re.findall(r"^id:\s*[\"']?([^\s\"'#]+)", config, re.M)
-    minion_id = configured_ids[-1] if configured_ids else host.read(MINION_ID)
+    minion_id = read_minion_option(host, "id") or host.read(MINION_ID)
     if minion_id:
         names.add(minion_id)
     return sorted(names)
@@ -421,7 +478,8 @@ def find_cluster_paths(host):
     These are the entries of ``PATHS`` that are not empty, except those that any host may have.
     """
     mounts = read_mount_points(host)
-    existing = [path for path in expand_paths(host, include_ambiguous=False) if host.exists(path)]
+    paths = expand_paths(host, include_ambiguous=False)
+    existing = [path for path in paths if host.exists(path) and not is_data_link(host, path)]
     return [path for path in existing if has_content(host, resolve_parent(host, path), mounts)]
 
 
@@ -469,7 +527,7 @@ def has_content(host, path, mounts):
     ``DATA_DIRECTORIES`` and those of packages. A newly created file system counts as empty.
     """
     if os.path.islink(path) or not os.path.isdir(path):
-        return path not in mounts and not is_link_to_empty_disk(host, path, mounts)
+        return path not in mounts
     try:
         entries = [os.path.join(path, name) for name in os.listdir(path)]
     except OSError:
@@ -481,17 +539,46 @@ def has_content(host, path, mounts):
     return any(entry not in mounts and has_content(host, entry, mounts) for entry in entries)
 
 
-def is_link_to_empty_disk(host, path, mounts):
-    """Return whether a data directory, such as /var/lib/etcd, is a symlink to an empty directory.
+def is_data_link(host, path):
+    """Return whether a data directory, such as /var/lib/etcd, is a symlink.
 
     An operator creates such a link to keep the data on a separate disk, so a wipe leaves it alone.
     """
-    if not (path.endswith(DATA_DIRECTORIES) and os.path.islink(path)):
-        return False
-    target = os.path.realpath(path)
-    if is_empty_directory(target):
-        return True
-    return target in mounts and not has_content(host, target, mounts)
+    full_path = host.add_root(path)
+    is_data = path.startswith(("/var/lib/", "/var/cache/"))
+    return is_data and os.path.islink(full_path) and not os.path.isfile(full_path)
+
+
+def describe_link_target(host, path, mounts):
+    """Return a list with a message if a path is a symlink to data, which a wipe keeps."""
+    if not os.path.islink(host.add_root(path)):
+        return []
+    target = os.path.realpath(host.add_root(path))
+    is_empty = not os.path.exists(target) or is_empty_directory(target)
+    if is_empty or not has_content(host, target, mounts):
+        return []
+    message = f"{target}, the target of the link {path}"
+    if is_data_link(host, path):
+        message += ". The link stays too, so empty that directory before you add the host again"
+    return [message]
+
+
+def predict_kept_data(host):
+    """Describe the link targets and the mounts that a wipe would leave in place."""
+    mounts = read_mount_points(host)
+    pod_parents = resolve_pod_mount_parents(host)
+    other_mounts = sorted(point for point in mounts if not point.startswith(pod_parents))
+    kept = []
+    for path in expand_paths(host, include_ambiguous=True):
+        kept += describe_link_target(host, path, mounts)
+        prefix = resolve_parent(host, path) + "/"
+        kept += [f"the mount {point}" for point in other_mounts if point.startswith(prefix)]
+    return kept
+
+
+def resolve_pod_mount_parents(host):
+    """Return the prefixes of the Pods' mounts, with symlinks resolved as in the mount table."""
+    return tuple(os.path.realpath(host.add_root(path)) + "/" for path in POD_MOUNT_PARENTS)
 
 
 def is_empty_lost_and_found(path, mounts):
@@ -550,10 +637,16 @@ def qualify_unit(name: str) -> str:
 
 
 def is_running_or_enabled(host, unit):
-    """Return whether a systemd service or timer is running or enabled."""
-    output = host.read_output(
+    """Return whether a systemd service or timer is running or enabled.
+
+    If systemd cannot tell, the failure is recorded and the unit counts as running.
+    """
+    code, output = host.run(
         "systemctl", "show", "--property=ActiveState,UnitFileState", qualify_unit(unit)
     )
+    if code not in (0, EXIT_NOT_FOUND):
+        host.failed.append(f"cannot tell whether {unit} is running: {truncate_output(output)}")
+        return True
     properties = dict(line.split("=", 1) for line in output.splitlines() if "=" in line)
     is_active = properties.get("ActiveState", "inactive") not in ("inactive", "failed")
     is_enabled = properties.get("UnitFileState") in ("enabled", "enabled-runtime")
@@ -603,7 +696,13 @@ def validate_request(host):
             "the minion here has another Salt master: this host belongs to another cluster"
         )
 
-    if not names:
+    identity = host.request["identity"]
+    if identity and identity != compute_identity(host):
+        raise RequestRejectedError("this host's identity has changed since it was inspected")
+    if names and requesting_key and not (trusted_key or identity):
+        raise RequestRejectedError("nothing shows that this host belongs to this cluster")
+
+    if not names and not (identity and read_server_addresses(host)):
         cluster_paths = find_cluster_paths(host)
         if cluster_paths:
             raise RequestRejectedError(
@@ -742,14 +841,13 @@ def reset(host):
     if not is_node and host.exists(BACKUPS):
         host.left.append(f"{BACKUPS}, because this host has no node name; backups hold the CA keys")
 
-    for name in IMAGE_CACHE_UNITS:
-        stop_service(host, name)
-    remove_static_pod_manifests(host)
-    stop_service(host, "kubelet")
-    stop_containers(host)
-    for name in SERVICES[1:]:
-        stop_service(host, name)
-    kill_cluster_processes(host)
+    for path in host.glob(SALT_SSH_DIRECTORIES):
+        wipe(host, path)
+    if not is_node and not has_cluster_parts(host):
+        # Any Pods and firewall rules on this host belong to something else.
+        return
+    if not stop_cluster(host):
+        return
     unmount_pod_mounts(host)
 
     remove_pod_network(host, networks)
@@ -761,6 +859,28 @@ def reset(host):
     remove_grains(host)
     wipe_cluster_files(host, include_ambiguous=is_node)
     report_remaining_packages(host)
+
+
+def has_cluster_parts(host):
+    """Return whether this host has any of a node's services, files or containers."""
+    has_services = any(is_running_or_enabled(host, name) for name in SERVICES)
+    return bool(has_services or find_cluster_paths(host) or list_containers(host))
+
+
+def stop_cluster(host):
+    """Stop the cluster's services and processes, and return whether all of them have stopped."""
+    earlier_failures = len(host.failed)
+    for name in IMAGE_CACHE_UNITS:
+        stop_service(host, name)
+    stop_service(host, "kubelet")
+    if len(host.failed) > earlier_failures:
+        return False
+    remove_static_pod_manifests(host)
+    stop_containers(host)
+    for name in SERVICES[1:]:
+        stop_service(host, name)
+    kill_cluster_processes(host)
+    return len(host.failed) == earlier_failures
 
 
 def remove_static_pod_manifests(host):
@@ -823,8 +943,7 @@ def unmount_pod_mounts(host):
 
     The data of those mounts is stored elsewhere, and is kept.
     """
-    # The kernel reports mount points with symlinks resolved.
-    parents = tuple(os.path.realpath(host.add_root(path)) + "/" for path in POD_MOUNT_PARENTS)
+    parents = resolve_pod_mount_parents(host)
     used_namespaces = {read_network_namespace(host, pid) for pid in host.list_pids()}
     used_namespaces.discard(None)
     points = []
@@ -886,9 +1005,9 @@ def remove_pod_network(host, networks):
         remove_interface(host, name)
     for network in networks:
         remove_routes(host, network)
-    tables = host.read_output("nft", "list", "tables")
+    tables = host.list_objects("nft", "list", "tables")
     for family, name in re.findall(r"^table (\S+) (\S+)$", tables, re.M):
-        if name in NFT_TABLES and host.try_run("nft", "delete", "table", family, name):
+        if name in NFT_TABLES and host.try_delete("nft", "delete", "table", family, name):
             host.changes.append(f"removed the table {family} {name}")
         if name == NFT_PORTMAP_TABLE:
             remove_host_port_rules(host, family, networks)
@@ -899,7 +1018,7 @@ def has_interface(host, name):
 
 
 def remove_interface(host, name):
-    if has_interface(host, name) and host.try_run("ip", "link", "delete", name):
+    if has_interface(host, name) and host.try_delete("ip", "link", "delete", name):
         host.changes.append("removed the interface " + name)
 
 
@@ -925,7 +1044,7 @@ def list_routes(host, network):
 
     Routes that the kernel creates for an address are skipped: they belong to interfaces that stay.
     """
-    output = host.read_output(
+    output = host.list_objects(
         "ip", f"-{network.version}", "-oneline", "route", "show", "root", str(network)
     )
     routes = []
@@ -940,8 +1059,8 @@ def list_routes(host, network):
 
 def remove_host_port_rules(host, family, networks):
     """Remove the nftables rules that forward host ports to Pods, and their table if unused."""
-    code, output = host.run("nft", "--handle", "list", "table", family, NFT_PORTMAP_TABLE)
-    if code:
+    output = host.list_objects("nft", "--handle", "list", "table", family, NFT_PORTMAP_TABLE)
+    if not output:
         return
     chain = ""
     removed_count = 0
@@ -957,13 +1076,13 @@ def remove_host_port_rules(host, family, networks):
         handle = rule.group(1)
         if not has_address_in(line, networks):
             has_other_rules = True
-        elif host.try_run(
+        elif host.try_delete(
             "nft", "delete", "rule", family, NFT_PORTMAP_TABLE, chain, "handle", handle
         ):
             removed_count += 1
 
     table = f"{family} {NFT_PORTMAP_TABLE}"
-    if not has_other_rules and host.try_run("nft", "delete", "table", family, NFT_PORTMAP_TABLE):
+    if not has_other_rules and host.try_delete("nft", "delete", "table", family, NFT_PORTMAP_TABLE):
         host.changes.append(f"removed the table {table}")
     elif removed_count:
         host.changes.append(f"removed {format_count(removed_count, 'rule')} of the table {table}")
@@ -986,7 +1105,7 @@ def remove_tunnel_addresses(host, networks):
         selector = ("dev", IPIP_INTERFACE, "to", str(network))
         if not host.read_output("ip", "-oneline", family, "address", "show", *selector):
             continue
-        if host.try_run("ip", family, "address", "flush", *selector):
+        if host.try_delete("ip", family, "address", "flush", *selector):
             host.run("ip", "link", "set", IPIP_INTERFACE, "down")
             host.changes.append("removed the addresses of the interface " + IPIP_INTERFACE)
 
@@ -997,7 +1116,7 @@ def remove_iptables_rules(host):
     Rules are deleted one by one, so that all others keep their place and their counters.
     """
     for program in ("iptables", "ip6tables"):
-        saved_rules = host.read_output(program + "-save").splitlines()
+        saved_rules = host.list_objects(program + "-save").splitlines()
         deletions, count = build_iptables_deletions(saved_rules)
         if not count:
             continue
@@ -1007,8 +1126,8 @@ def remove_iptables_rules(host):
             host.failed.append(f"{program} keeps rules of the cluster: {truncate_output(output)}")
         else:
             host.changes.append(f"removed {format_count(count, 'rule')} of {program}")
-    for name in IPSET_PATTERN.findall(host.read_output("ipset", "list", "-name")):
-        if host.try_run("ipset", "destroy", name):
+    for name in IPSET_PATTERN.findall(host.list_objects("ipset", "list", "-name")):
+        if host.try_delete("ipset", "destroy", name):
             host.changes.append("removed the set " + name)
 
 
@@ -1225,12 +1344,12 @@ def wipe_cluster_files(host, include_ambiguous: bool):
 def is_needed_for_retry(host, path):
     """Return whether to keep a path after deleting others has failed, so that a retry can finish.
 
-    That applies to the files that hold the node's name, and to data directories that are symlinks.
+    That applies to the files that identify the node or its Pod network.
     """
-    if path in IDENTITY_FILES:
+    if path in (*IDENTITY_FILES, CALICO_CONFIG, os.path.dirname(FLANNEL_SUBNET_FILE)):
         return True
-    # The next call can only find the mounts below a symlink through that symlink.
-    return path in DATA_DIRECTORIES and os.path.islink(host.add_root(path))
+    # Volumes may still be mounted below a link's target, so do not advise emptying it yet.
+    return is_data_link(host, path)
 
 
 def wipe(host, path):
@@ -1241,19 +1360,21 @@ def wipe(host, path):
     full_path = host.add_root(path)
     try:
         mode = os.lstat(full_path).st_mode
-    except OSError:
+    except (FileNotFoundError, NotADirectoryError):
+        return
+    except OSError as error:
+        host.failed.append(f"{path}: {error.strerror}")
         return
     mounts = read_mount_points(host)
     resolved_path = resolve_parent(host, path)
-    if is_link_to_empty_disk(host, resolved_path, mounts):
+    host.left += describe_link_target(host, path, mounts)
+    if is_data_link(host, path):
         return
 
     remover = FileRemover(host, mounts)
     if stat.S_ISDIR(mode):
         remover.remove_directory(resolved_path)
     else:
-        if os.path.islink(full_path) and os.path.exists(full_path):
-            host.left.append(f"{os.path.realpath(full_path)}, the target of the link {path}")
         remover.remove_entry(resolved_path, os.unlink)
     if remover.has_removed:
         host.changes.append("wiped " + path)

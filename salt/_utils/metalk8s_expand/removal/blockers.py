@@ -1,8 +1,7 @@
 """Find the blockers of a node's removal: the reasons to reject it before anything is changed.
 
 They are derived from the node's inventory (what was found about the node in Kubernetes, in etcd, on
-the Salt master and on its host). All blockers are reported together. Their messages are part of the
-plan's digest, the hash that identifies a plan.
+the Salt master and on its host). All blockers are reported together.
 """
 
 from __future__ import annotations
@@ -102,9 +101,11 @@ def _find_indispensable_blockers(inventory: NodeInventory) -> Iterator[Blocker]:
 
 def find_control_plane_blockers(inventory: NodeInventory) -> Iterator[Blocker]:
     """Yield the reasons why the Kubernetes API or etcd would not work without this node."""
-    is_master = roles.MASTER in inventory.roles and (inventory.node or inventory.member)
-    if is_master and not inventory.other_masters:
+    if inventory.may_serve_api and not inventory.other_masters:
         message = f"no other Node with an API server is Ready: {inventory.name} is the last one"
+        if inventory.api_server_problems:
+            problems = "; ".join(inventory.api_server_problems)
+            message = f"no other API server is ready, so repair one first: {problems}"
         yield Blocker(BlockerCode.INDISPENSABLE, message)
     for problem in _find_etcd_problems(inventory):
         yield Blocker(BlockerCode.QUORUM, problem, QuorumError)
@@ -201,11 +202,24 @@ def _describe_host_problem(inventory: NodeInventory) -> str:
     return mismatch or "the machine at its address is not a node of this cluster"
 
 
+def suggest_proof(inventory: NodeInventory) -> str | None:
+    """Return how to vouch for a host that has the node's name but no master's key, if it is one."""
+    report = inventory.host.report
+    if report is None or report.names != (inventory.name,) or report.master_key:
+        return None
+    return (
+        "If you are sure that it is the node's host, copy the Salt master's master.pub to"
+        " /etc/salt/pki/minion/minion_master.pub on it, and run the same command again"
+    )
+
+
 def _suggest_how_to_reach(inventory: NodeInventory) -> str:
     """Return advice on what to fix so that the removal can log in to the right host over SSH."""
     report = inventory.host_report
     if report is not None and report.names:
         return "If you have changed the machine ID, restart the kubelet"
+    if proof := suggest_proof(inventory):
+        return proof
 
     ssh_hint = inventory.host.hint
     address = get_internal_ip(inventory.node or {})

@@ -16,11 +16,12 @@ from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.clients.kubernetes.api import FORBIDDEN
 from metalk8s_expand.clients.kubernetes.client import Kube
 from metalk8s_expand.clients.kubernetes.metadata import get_labels, get_name
+from metalk8s_expand.clients.kubernetes.readiness import find_api_server_problems
 from metalk8s_expand.clients.kubernetes.types import NodeObject, PodObject
 from metalk8s_expand.clients.salt import cache
 from metalk8s_expand.clients.salt.master import get_master_node, read_master_key
 from metalk8s_expand.cluster import former_hosts
-from metalk8s_expand.cluster.access import build_access
+from metalk8s_expand.cluster.access import ClusterAccess, build_access
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.config.settings import Settings
 from metalk8s_expand.documentation import locate_document
@@ -28,7 +29,11 @@ from metalk8s_expand.errors import SettingsError, UnreachableError
 from metalk8s_expand.etcd.client import Etcd
 from metalk8s_expand.etcd.snapshots.backup import predict_failure
 from metalk8s_expand.nodes import health, roles, termination
-from metalk8s_expand.nodes.node_addresses import collect_node_addresses
+from metalk8s_expand.nodes.node_addresses import (
+    collect_node_addresses,
+    get_internal_ip,
+    list_internal_ips,
+)
 from metalk8s_expand.nodes.observed import infer_spec
 from metalk8s_expand.nodes.spec import NodeSpec
 from metalk8s_expand.registration.ownership_store import has_record
@@ -92,15 +97,16 @@ def discover_node(
         host=host,
         pods=tuple(pods),
         local_claims=find_local_claims(kube, name, pods, nodes),
-        other_masters=list_other_masters(nodes, name),
         volumes=tuple(list_storage_volumes(kube, name)),
         has_ownership_record=has_record(kube, name),
         is_salt_master=get_master_node(cluster.opts) == name,
         is_ca=settings.ca_minion == name,
         master_key=read_master_key(cluster.opts),
+        master_addresses=_list_master_addresses(cluster, nodes),
     )
     if not inventory.is_known:
         return replace(inventory, was_removed=_was_removed(cluster, name))
+    inventory = _add_api_servers(inventory, nodes)
     inventory = _add_pinned_volumes(kube, inventory, nodes)
     inventory = _add_registry(kube, inventory, nodes)
     warnings = metalk8s_references.find_ingress_address_warnings(cluster, inventory)
@@ -122,12 +128,12 @@ def discover_node(
 
 
 def refresh_control_plane(cluster: ClusterContext, inventory: NodeInventory) -> NodeInventory:
-    """Return a copy of ``inventory`` with the etcd members and other Ready masters read again."""
+    """Return a copy of ``inventory`` with the etcd members and other API servers read again."""
     name = inventory.name
     etcd = connect_to_remaining_members(cluster, name)
     masters = cluster.kube.nodes(roles.format_label_key(roles.MASTER))
     members = tuple(etcd.members()) if etcd else ()
-    return replace(inventory, members=members, other_masters=list_other_masters(masters, name))
+    return _add_api_servers(replace(inventory, members=members), masters)
 
 
 def connect_to_remaining_members(
@@ -145,16 +151,40 @@ def connect_to_remaining_members(
     return build_access(cluster.kube, other_nodes).etcd or cluster.access().etcd
 
 
-def list_other_masters(nodes: Sequence[NodeObject], name: str) -> tuple[str, ...]:
-    """Return the names of the Ready master Nodes, except ``name`` and those being deleted."""
-    return tuple(
-        get_name(node)
+def _add_api_servers(inventory: NodeInventory, nodes: Sequence[NodeObject]) -> NodeInventory:
+    """Return ``inventory`` with the masters that can serve the API without this node."""
+    masters = [
+        node
         for node in nodes
-        if get_name(node) != name
+        if get_name(node) != inventory.name
         and roles.format_label_key(roles.MASTER) in get_labels(node)
         and not health.find_ready_problems(node)
         and not termination.is_terminating(node)
-    )
+    ]
+    working = []
+    all_problems: list[str] = []
+    for master in masters:
+        # A Node stays Ready while its API server is down.
+        problems = _probe_api_server(master) if inventory.may_serve_api else []
+        all_problems += [sanitize(f"{get_name(master)}: {problem}") for problem in problems]
+        if not problems:
+            working.append(get_name(master))
+    return replace(inventory, other_masters=tuple(working), api_server_problems=tuple(all_problems))
+
+
+def _probe_api_server(master: NodeObject) -> list[str]:
+    address = get_internal_ip(master)
+    if not address:
+        return ["its Node reports no address"]
+    return find_api_server_problems(address, ClusterAccess.ca_path)
+
+
+def _list_master_addresses(cluster: ClusterContext, nodes: Sequence[NodeObject]) -> tuple[str, ...]:
+    """Return the addresses of the node that runs the Salt master and the package repositories."""
+    master = get_master_node(cluster.opts)
+    label = roles.format_label_key(roles.BOOTSTRAP)
+    hosts = [node for node in nodes if get_name(node) == master or label in get_labels(node)]
+    return tuple(address for node in hosts for address in list_internal_ips(node))
 
 
 def find_local_claims(

@@ -77,6 +77,10 @@ class InspectionResponse(TypedDict, total=False):
     services: list[str]
     traces: list[str]
     containers: int
+    servers: list[str]
+    identity: str
+    salt_ssh: list[str]
+    kept: list[str]
 
 
 class ChangeResponse(TypedDict):
@@ -100,6 +104,10 @@ _INSPECTION_SCHEMA: Schema = {
     "services": [str],
     "traces": [str],
     "containers": int,
+    "servers?": [str],
+    "identity?": str,
+    "salt_ssh?": [str],
+    "kept?": [str],
 }
 _CHANGE_SCHEMA: Schema = {"changes": [str], "left": [str], "failed": [str], "refused": str}
 # Completes the sentence "the host could not ...".
@@ -146,22 +154,34 @@ def parse_host_report(response: InspectionResponse) -> HostReport:
         services=tuple(response.get("services", ())),
         cluster_paths=tuple(response.get("traces", ())),
         container_count=response.get("containers", 0),
+        servers=tuple(response.get("servers", ())),
+        identity=response.get("identity", ""),
+        salt_ssh_paths=tuple(response.get("salt_ssh", ())),
+        kept=tuple(response.get("kept", ())),
     )
 
 
 def apply_action(
-    cluster: ClusterContext, settings: Settings, node: NodeSpec, mode: str, epoch: int | None
+    cluster: ClusterContext,
+    settings: Settings,
+    node: NodeSpec,
+    mode: str,
+    epoch: int | None,
+    identity: str = "",
 ) -> tuple[list[str], list[str]]:
     """Stop the API server on a node's host, or wipe the host, depending on ``mode``.
 
     ``mode`` is ``STOP_API_SERVER`` or ``RESET``. ``epoch`` is the fencing token of this run's lock,
-    with which the host rejects requests from older runs. Return two lists of messages: what was
-    changed, and what was deliberately left in place.
+    with which the host rejects requests from older runs. It also rejects them unless it still has
+    the ``identity`` from its inspection. Return two lists of messages: what was changed,
+    and what was deliberately left in place.
 
     Raises ConflictError if the host rejects the request, and DeployError if some changes fail.
     """
     try:
-        response = cast("ChangeResponse", run_action(cluster, settings, node, mode, epoch))
+        response = cast(
+            "ChangeResponse", run_action(cluster, settings, node, mode, epoch, identity)
+        )
     except ExpandError as error:
         error.hint = f"make the host reachable and run the same command again; {error.hint}"
         raise
@@ -187,7 +207,12 @@ def apply_action(
 
 
 def run_action(
-    cluster: ClusterContext, settings: Settings, node: NodeSpec, mode: str, epoch: int | None = None
+    cluster: ClusterContext,
+    settings: Settings,
+    node: NodeSpec,
+    mode: str,
+    epoch: int | None = None,
+    identity: str = "",
 ) -> Mapping[str, object]:
     """Run ``remote/reset_host.py`` on a host, and return its validated and sanitized response.
 
@@ -200,6 +225,7 @@ def run_action(
         "mode": mode,
         "node": node.name,
         "epoch": epoch,
+        "identity": identity,
         "master_key": read_master_key(cluster.opts),
         "pod_networks": _read_pod_networks(cluster, settings) if mode == RESET else [],
         "seconds": script_timeout_s,

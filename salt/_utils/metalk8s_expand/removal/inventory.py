@@ -21,6 +21,8 @@ from metalk8s_expand.removal.drain.volumes import PinnedVolume
 from metalk8s_expand.sanitize import sanitize
 
 MAX_MACHINE_ID_LENGTH = 64
+# Where MetalK8s writes before it gives the minion a name.
+EARLY_DEPLOYMENT_PATHS = ("/etc/yum", "/etc/salt/", "/var/cache/salt/", "/run/salt/")
 
 
 @dataclass(frozen=True)
@@ -43,6 +45,14 @@ class HostReport:
     cluster_paths: tuple[str, ...] = ()
     # The number of containers in containerd's Kubernetes namespace.
     container_count: int = 0
+    # The address of the minion's master, or else the addresses of MetalK8s's package repositories.
+    servers: tuple[str, ...] = ()
+    # A hash of the facts that identify the machine, which it compares again before any change.
+    identity: str = ""
+    # The directories of salt-ssh, which may hold a copy of the pillar.
+    salt_ssh_paths: tuple[str, ...] = ()
+    # Descriptions of the data that a reset would leave in place.
+    kept: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -102,8 +112,11 @@ class NodeInventory:
     archives: tuple[str, ...] | None = ()
     # Whether this is the only Node with the registry role.
     is_last_registry: bool = False
-    # The names of the other Ready Nodes that run an API server.
+    # The names of the other Ready masters. If this node is a master, only those whose API server
+    # has itself responded that it is ready.
     other_masters: tuple[str, ...] = ()
+    # Why the API servers of the remaining Ready masters do not count.
+    api_server_problems: tuple[str, ...] = ()
     # Whether a ConfigMap lists the labels and taints that this extension has set on the Node.
     has_ownership_record: bool = False
     # Whether an earlier run removed a node with this name.
@@ -113,6 +126,8 @@ class NodeInventory:
     is_ca: bool = False
     # The public key of this Salt master.
     master_key: str = ""
+    # The addresses of the node that runs this Salt master.
+    master_addresses: tuple[str, ...] = ()
     # Whether the operator has confirmed, with ``force``, that the host is permanently off.
     host_abandoned: bool = False
     # Why no snapshot can be saved before the node's etcd member is removed.
@@ -144,6 +159,13 @@ class NodeInventory:
         if self.member:
             node_roles.add(roles.ETCD)
         return tuple(role for role in roles.KNOWN if role in node_roles)
+
+    @property
+    def may_serve_api(self) -> bool:
+        """Whether the node is a master, or its host has an API server despite its roles."""
+        if self.host_report and self.host_report.has_api_server:
+            return True
+        return roles.MASTER in self.roles and bool(self.node or self.member)
 
     @property
     def has_registry_label(self) -> bool:
@@ -258,13 +280,16 @@ class NodeInventory:
         return signs
 
     @property
+    def _node_machine_id(self) -> str | None:
+        status = (self.node or {}).get("status") or {}
+        return (status.get("nodeInfo") or {}).get("machineID")
+
+    @property
     def machine_id_conflict(self) -> str | None:
         """A message if /etc/machine-id on the host differs from the Node's machineID, else None."""
         if self.node is None or self.host.report is None:
             return None
-        status = self.node.get("status") or {}
-        node_info = status.get("nodeInfo") or {}
-        expected = node_info.get("machineID")
+        expected = self._node_machine_id
         actual = self.host.report.machine_id
         if not expected or not actual or expected == actual:
             return None
@@ -275,13 +300,13 @@ class NodeInventory:
 
     @property
     def host_mismatch(self) -> str | None:
-        """Why the machine at the node's address cannot be this node, or None if it may be."""
+        """Why the machine at the node's address does not count as its host, or None."""
         if self.host.report is None:
             return self._find_mismatch_without_login()
         return self._find_mismatch_in_report(self.host.report)
 
     def _find_mismatch_in_report(self, report: HostReport) -> str | None:
-        """Return why the machine inspected over SSH cannot be this node, or None if it may be."""
+        """Return why the machine inspected over SSH must not be changed, or None."""
         other_names = [name for name in report.names if name != self.name]
         if other_names:
             return f"the host at its address is {', '.join(other_names)}"
@@ -291,29 +316,57 @@ class NodeInventory:
         if our_key and trusted_key and our_key != trusted_key:
             return "the minion of the host at its address has another Salt master"
 
-        if report.names:
-            # A host that has the node's name and trusts this master may just have a new machine ID.
+        if not report.names:
+            return self._find_mismatch_of_unnamed_host(report)
+        # A host that has the node's name and trusts this master may just have a new machine ID.
+        if (our_key and trusted_key) or self._is_ours_without_key(report):
             return None
-        return self._find_mismatch_of_unnamed_host(report)
+        reason = self.machine_id_conflict or "only the name of the host at its address matches"
+        return f"{reason}, and that host does not have this Salt master's public key"
+
+    def _is_ours_without_key(self, report: HostReport) -> bool:
+        """Return whether a machine belongs to this cluster although it lacks the master's key.
+
+        MetalK8s's minion only receives that key once it has been accepted.
+        """
+        if self.machine_id_conflict:
+            return False
+        if self._uses_our_servers(report):
+            return True
+        return report.machine_id == self._node_machine_id != "" and not self._has_other_address
+
+    def _uses_our_servers(self, report: HostReport) -> bool:
+        return bool(report.servers) and set(report.servers) <= set(self.master_addresses)
+
+    @property
+    def _has_other_address(self) -> bool:
+        """Whether the node is declared at an address that its kubelet does not report.
+
+        Clones of a template share their machine ID, so only the address tells them apart.
+        """
+        reported = list_internal_ips(self.node or {})
+        declared = self.declared.address if self.declared else None
+        return bool(declared and reported and declared not in reported)
 
     def _find_mismatch_of_unnamed_host(self, report: HostReport) -> str | None:
         """Return why a machine with no configured node name cannot be this node, or None.
 
         A wipe removes the name, so such a machine may be this node's host after an earlier wipe.
+        Its deployment may also have failed before the minion was configured.
         """
         if self.machine_id_conflict:
             return self.machine_id_conflict
-        if report.cluster_paths:
-            return (
-                f"the host at its address does not report the name {self.name}, "
-                f"but it holds {report.cluster_paths[0]}"
-            )
-
-        # Clones of a template share their machine ID, so only the address tells them apart.
-        reported = list_internal_ips(self.node or {})
-        declared = self.declared.address if self.declared else None
-        if declared and reported and declared not in reported:
-            return f"the machine at {declared} is not a node, and the Node has another address"
+        paths = list(report.cluster_paths)
+        if self._uses_our_servers(report):
+            paths = [path for path in paths if not path.startswith(EARLY_DEPLOYMENT_PATHS)]
+        unnamed = f"the host at its address does not report the name {self.name}"
+        if paths:
+            return f"{unnamed}, but it holds {paths[0]}"
+        if self.declared and self._has_other_address:
+            address = self.declared.address
+            return f"the machine at {address} is not a node, and the Node has another address"
+        if (report.services or report.container_count) and not self._is_ours_without_key(report):
+            return f"{unnamed}, but it runs {', '.join(report.services) or 'containers'}"
         return None
 
     def _find_mismatch_without_login(self) -> str | None:

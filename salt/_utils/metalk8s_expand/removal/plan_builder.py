@@ -12,6 +12,7 @@ from metalk8s_expand.removal.blockers import (
     describe_orphaned_volumes,
     find_blockers,
     find_control_plane_blockers,
+    suggest_proof,
 )
 from metalk8s_expand.removal.inventory import NodeInventory
 from metalk8s_expand.removal.plan import GuardData, RemovalOptions, RemovalPlan, ToleranceChangeData
@@ -70,11 +71,15 @@ def _collect_warnings(inventory: NodeInventory) -> Iterator[str]:
     name = inventory.name
     yield from inventory.warnings
     yield from find_registry_warnings(inventory)
+    yield from _warn_about_kept_data(inventory)
     if not inventory.exists:
         if inventory.host_mismatch:
-            yield (
-                f"the host of {name} was not wiped, because {inventory.host_mismatch}. To wipe a"
-                " host, declare it under the name that it has"
+            advice = (
+                suggest_proof(inventory) or "To wipe a host, declare it under the name that it has"
+            )
+            yield Problem(
+                "host-not-wiped",
+                f"the host of {name} was not wiped, because {inventory.host_mismatch}. {advice}",
             )
         elif inventory.contact and inventory.host.report is None:
             reason = "; ".join(filter(None, (inventory.host.failure, inventory.host.hint)))
@@ -97,4 +102,19 @@ def _collect_warnings(inventory: NodeInventory) -> Iterator[str]:
         yield (
             f"the Volumes {volumes} keep referring to {name}."
             f" {describe_orphaned_volumes(inventory.volumes)}"
+        )
+
+
+def _warn_about_kept_data(inventory: NodeInventory) -> Iterator[str]:
+    report = inventory.host.report
+    if report is None:
+        return
+    if not inventory.host_mismatch:
+        for item in report.kept:
+            yield Problem("host-data-kept", f"not wiped on the host of {inventory.name}: {item}")
+    elif report.salt_ssh_paths:
+        yield Problem(
+            "host-data-kept",
+            f"if a deployment of {inventory.name} was started on the machine at its address, delete"
+            f" salt-ssh's copy of the pillar there: {format_first_names(report.salt_ssh_paths)}",
         )

@@ -52,7 +52,9 @@ def discover_and_plan(
         attempts += 1
         plan = build_removal_plan(inventory, options)
         lacks_quorum = any(blocker.code is BlockerCode.QUORUM for blocker in plan.blockers)
-        if lacks_quorum and attempts < MAX_QUORUM_ATTEMPTS:
+        # API servers are not ready during an election either.
+        lacks_api = inventory.api_server_problems and not inventory.other_masters
+        if (lacks_quorum or lacks_api) and attempts < MAX_QUORUM_ATTEMPTS:
             log.debug("the quorum check failed on attempt %d, retrying", attempts)
             return Pending(("etcd has no healthy quorum at the moment",))
         return plan

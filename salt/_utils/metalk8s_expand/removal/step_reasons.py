@@ -3,9 +3,6 @@
 Each ``reason_to_*`` function examines the node's inventory (what was found about the node in
 Kubernetes, in etcd, on the Salt master and on its host). It returns the reason that the plan shows
 for the step, or None if the step is not needed.
-
-The reasons are part of the plan's digest, the hash that identifies a plan. Rewording a reason
-therefore changes the digest.
 """
 
 from __future__ import annotations
@@ -14,7 +11,7 @@ from metalk8s_expand.nodes import health
 from metalk8s_expand.removal.drain.rules import select_pods_to_evict
 from metalk8s_expand.removal.inventory import NodeInventory
 
-# The digest fixes this wording, so the renderer corrects it.
+# The JSON output keeps this wording, so the renderer corrects it.
 ONE_POD_MUST_MOVE = "1 Pods must move"
 
 
@@ -67,7 +64,12 @@ def reason_to_remove_member(inventory: NodeInventory) -> str | None:
 
 def reason_to_reset_host(inventory: NodeInventory) -> str | None:
     """Return a summary of what must be wiped from the host, or None if no wipe is planned."""
-    return None if inventory.host_abandoned else inventory.host_contents
+    report = inventory.host_report
+    if inventory.host_abandoned or report is None:
+        return None
+    if inventory.is_blank and report.salt_ssh_paths:
+        return "its host has files of salt-ssh, which may include the pillar"
+    return inventory.host_contents
 
 
 def reason_to_delete_minion_key(inventory: NodeInventory) -> str | None:

@@ -149,10 +149,12 @@ def _change_host(removal: Removal, mode: str) -> str:
     """
     run = removal.run
     contact = removal.inventory.contact
+    report = removal.inventory.host_report
     assert contact is not None, "steps that change a host are only planned if it has responded"
+    assert report is not None
     with run.lock.renewing(HOST_CALL_TIMEOUT_S):
         changes, leftovers = host_reset.apply_action(
-            run.cluster, removal.settings, contact, mode, run.lock.epoch
+            run.cluster, removal.settings, contact, mode, run.lock.epoch, report.identity
         )
     removal.notes += [f"left on the host of {removal.name}: {leftover}" for leftover in leftovers]
     return "; ".join(changes) or NOTHING_TO_DO

@@ -135,7 +135,7 @@ def test_identity_files_are_wiped_last() -> None:
     assert set(reset_host.IDENTITY_FILES) < set(reset_host.PATHS)
 
 
-def test_link_is_removed_and_its_target_is_kept(node: HostFiles) -> None:
+def test_data_link_and_the_targets_of_all_links_are_kept(node: HostFiles) -> None:
     node.write({"/data/etcd/member/wal": "kept", "/data/x": "kept"})
     link = node.at("/etc/kubernetes/link")
     link.symlink_to(node.at("/data"))
@@ -146,6 +146,7 @@ def test_link_is_removed_and_its_target_is_kept(node: HostFiles) -> None:
     assert node.files() - KEPT == {
         "/data/etcd/member/wal",
         "/data/x",
+        "/var/lib/etcd",
         "/var/lib/was/member/wal/0.wal",
     }
     assert len(response["left"]) == 1
@@ -366,7 +367,9 @@ def test_blank_host_keeps_its_new_disk(blank: HostFiles, disk: str) -> None:
     blank.mount(disk)
     assert by_command_line(blank) == {"changes": [], "left": [], "failed": [], "refused": ""}
     blank.write({f"{disk}/member": "data"})
-    assert "it holds /var/lib/etcd" in by_command_line(blank)["refused"]
+    response = by_command_line(blank)
+    assert (response["changes"], bool(response["refused"])) == ([], disk == "/var/lib/etcd")
+    assert blank.at("/var/lib/etcd/member").exists()
 
 
 def test_volume_below_a_link_that_stays_mounted_is_a_failure(node: HostFiles) -> None:
@@ -851,3 +854,71 @@ def test_real_mounts_are_never_entered(node: HostFiles) -> None:
         "/etc/salt/pki/minion/file",
         "/var/lib/etcd/member/wal/0.wal",
     }
+
+
+def test_linked_data_is_predicted_and_leaves_a_blank_host(blank: HostFiles) -> None:
+    blank.write(ROCKY)
+    blank.at("/var/lib/kubelet").rename(blank.at("/data"))
+    blank.at("/var/lib/kubelet").symlink_to(blank.at("/data"))
+    blank.at("/var/lib/etcd").symlink_to(blank.at("/unmounted/etcd"))
+    [kept] = blank.run_script(mode="look")["kept"]
+
+    assert by_command_line(blank)["left"] == [kept]
+
+    assert {"/var/lib/kubelet", "/var/lib/etcd", "/data/config.yaml"} <= blank.files()
+    after = blank.run_script(mode="look")
+    assert (after["names"], after["traces"]) == ([], [])
+
+
+def test_host_without_the_key_must_be_the_one_that_was_inspected(node: HostFiles) -> None:
+    node.at(reset_host.MASTER_KEY).unlink()
+    facts = node.run_script(mode="look")
+    assert facts["servers"] == ["192.0.2.1"]
+    assert node.run_script(master_key="key")["refused"]
+    node.write({"/etc/machine-id": "another"})
+    assert node.run_script(master_key="key", identity=facts["identity"])["refused"]
+    node.at("/etc/machine-id").unlink()
+
+    node.run_script(master_key="key", identity=facts["identity"])
+
+    assert node.files() == KEPT
+
+
+@pytest.mark.parametrize("command", ["systemctl show", "systemctl disable"])
+def test_nothing_is_wiped_while_a_service_may_be_running(node: HostFiles, command: str) -> None:
+    before = node.files()
+    outputs = {command: (1, "no bus"), "systemctl": (0, "ActiveState=active")}
+
+    assert node.run_script(outputs=outputs)["failed"]
+    assert node.files() == before
+
+
+def test_failed_network_deletions_are_reported_and_can_be_retried(node: HostFiles) -> None:
+    node.write({"/sys/class/net/cni0/x": ""})
+    outputs = {
+        "nft list tables": (0, "table ip kube-proxy"),
+        "ipset list": (0, "cali40"),
+        **dict.fromkeys(["nft delete", "ip link", "ipset destroy", "iptables-save"], (1, "busy")),
+    }
+    identity = node.run_script(mode="look")["identity"]
+
+    response = node.run_script(outputs=outputs, seconds=0)
+
+    assert (len(response["failed"]), len(response["left"])) == (3, 1)
+    assert node.run_script(mode="look")["identity"] == identity
+
+
+@pytest.mark.parametrize("has_repository", [False, True])
+def test_pillar_of_an_early_failure_is_wiped(blank: HostFiles, has_repository: bool) -> None:
+    blank.write({"/var/tmp/.root_1a2b3c_salt/salt_state.tgz": "secret"})
+    if has_repository:
+        blank.write({"/etc/yum.repos.d/metalk8s-a.repo": "baseurl=http://192.0.2.1:8080/a"})
+    facts = blank.run_script(mode="look")
+    assert facts["salt_ssh"] == ["/var/tmp/.root_1a2b3c_salt"]
+    assert facts["servers"] == (["192.0.2.1"] if has_repository else [])
+    host = blank.host(identity=facts["identity"])
+
+    reset_host.handle_request(host)
+
+    assert blank.files() == {"/etc/hostname"}
+    assert ("iptables-save" in host.commands) == has_repository

@@ -30,8 +30,10 @@ from tests.fakes.runner_scenarios import (
 
 
 def test_remove_node_dry_run_returns_steps(make_runner: MakeRunner) -> None:
-    report = HostReport(names=("w-1",), cluster_paths=("/etc/salt/minion",))
-    inventory = NodeInventory("w-1", key_directory="minions", host=HostInventory(report))
+    report = HostReport(names=("w-1",), cluster_paths=("/etc/salt/minion",), master_key="key")
+    inventory = NodeInventory(
+        "w-1", key_directory="minions", host=HostInventory(report), master_key="key"
+    )
     with mock.patch.object(discovery, "discover_node", return_value=inventory):
         runner = make_runner(node("w-1"))
         assert [step["name"] for step in runner.remove_node("w-1", dry_run=True)["steps"]] == [

@@ -163,7 +163,12 @@ def test_plan_of_absent_node_is_empty(gone: NodeInventory) -> None:
 
 def test_host_that_returns_after_removal_is_wiped() -> None:
     back = NodeInventory(
-        "w-1", declared=DECLARED, host=inspected(LIVES, names=["w-1"]), members=VOTERS
+        "w-1",
+        declared=DECLARED,
+        other_masters=("boot",),
+        master_key="key",
+        host=inspected(LIVES, names=["w-1"]),
+        members=VOTERS,
     )
     assert step_names(build_plan(back)) == ["guard", "api_server", "retire"]
 

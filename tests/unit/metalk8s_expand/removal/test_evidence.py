@@ -1,0 +1,100 @@
+"""Test the evidence that ``remove_node`` needs to wipe a host or to stop an API server."""
+
+import pytest
+
+from tests.fakes.removal_cluster import ADDRESSES, MASTER_KEY, FakeHost, step_names
+
+SALT_SSH = ["/var/tmp/.root_1a2b3c_salt"]
+REPOSITORY = "/etc/yum.repos.d/metalk8s-a.repo"
+OURS = [ADDRESSES["boot"]]
+
+
+def unregister(cluster, **facts):
+    """Leave w-1 only declared, with a machine at its address that is blank but for these facts."""
+    del cluster.kube.nodes_by_name["w-1"]
+    del cluster.keys.known["w-1"]
+    cluster.hosts[ADDRESSES["w-1"]] = FakeHost()
+    cluster.host("w-1").facts.update(facts)
+
+
+def warning_codes(plan):
+    return [warning["code"] for warning in plan["warning_details"]]
+
+
+@pytest.mark.parametrize("way_out", ["force", "key"])
+@pytest.mark.parametrize("servers", [[], OURS])
+def test_other_machine_with_the_same_name_is_refused(cluster, servers, way_out):
+    cluster.stop_kubelet("w-1")
+    host = cluster.host("w-1")
+    host.facts.update(machine_id="other", master_key="", servers=servers)
+
+    assert cluster.remove("w-1", dry_run=True)["refusal_codes"] == ["host-is-missing"]
+    assert (cluster.remove("w-1")["retcode"], cluster.changes) == (5, [])
+
+    if way_out == "key":
+        host.facts["master_key"] = MASTER_KEY
+    assert cluster.remove("w-1", force=way_out == "force")["retcode"] == 0
+    assert host.is_wiped == (way_out == "key")
+
+
+def test_machine_of_the_node_is_wiped_without_the_key(cluster):
+    cluster.host("w-1").facts["master_key"] = ""
+
+    assert cluster.remove("w-1")["retcode"] == 0
+    assert [request["identity"] for request in cluster.host("w-1").requests] == ["hash"]
+
+
+@pytest.mark.parametrize(
+    "facts",
+    [
+        {"names": ["w-1"], "traces": ["/etc/kubernetes"]},
+        {"names": ["w-1"], "traces": ["/etc/salt/minion"], "servers": ["192.0.2.99"]},
+        {"traces": [REPOSITORY], "servers": ["192.0.2.99"]},
+        {"traces": [REPOSITORY, "/var/lib/etcd"], "servers": OURS},
+        {"services": ["containerd"]},
+    ],
+)
+def test_declaration_alone_does_not_allow_a_wipe(cluster, facts):
+    unregister(cluster, salt_ssh=SALT_SSH, **facts)
+
+    report = cluster.remove("w-1")
+
+    assert warning_codes(report["plan"]) == ["host-data-kept", "host-not-wiped"]
+    assert cluster.host("w-1").requests == []
+
+
+@pytest.mark.parametrize(
+    "facts",
+    [
+        {"salt_ssh": SALT_SSH},
+        {"traces": [REPOSITORY, "/etc/salt/minion"], "servers": OURS},
+        {"names": ["w-1"], "traces": ["/etc/salt/minion"], "servers": OURS},
+    ],
+)
+def test_half_deployed_host_is_wiped(cluster, facts):
+    unregister(cluster, **facts)
+
+    assert step_names(cluster.remove("w-1")) == ["guard", "retire"]
+    assert cluster.remove("w-1")["unchanged"]
+
+
+def test_plan_says_which_data_stays(cluster):
+    cluster.host("w-1").facts["kept"] = ["/data, the target of the link /var/lib/kubelet"]
+
+    assert warning_codes(cluster.remove("w-1", dry_run=True)) == ["host-data-kept"]
+
+
+def test_only_working_api_server_is_kept(cluster):
+    cluster.host("boot").facts["api_server"] = False
+    assert cluster.remove("cp-1", dry_run=True)["guard"]["api_servers"] == ["cp-2"]
+    cluster.host("cp-2").facts["api_server"] = False
+
+    assert cluster.remove("cp-1", dry_run=True)["refusal_codes"] == ["indispensable"]
+    assert (cluster.remove("cp-1")["retcode"], cluster.changes) == (5, [])
+
+
+def test_api_servers_are_asked_again_before_one_is_stopped(cluster):
+    cluster.host("boot").facts["api_server"] = False
+    cluster.before_step("api_server", lambda: cluster.host("cp-2").facts.update(api_server=False))
+
+    assert (cluster.remove("cp-1")["retcode"], cluster.host("cp-1").modes) == (6, [])
