@@ -121,8 +121,10 @@ def _forward_signals(child: "subprocess.Popen[bytes]") -> Iterator[List[int]]:
     def forward(number: int, frame: Any) -> None:
         if os.getpid() != own_pid:
             # A job that Salt has forked inherits this handler, but the signal is meant for the job.
-            signal.signal(number, signal.SIG_DFL)
-            os.kill(os.getpid(), number)
+            # It must survive a hangup that comes before it has detached from the terminal.
+            if number != signal.SIGHUP:
+                signal.signal(number, signal.SIG_DFL)
+                os.kill(os.getpid(), number)
         elif number == signal.SIGTSTP:
             _suspend_with(child)
         else:

@@ -33,6 +33,7 @@ from metalk8s_expand.errors import (
     SettingsError,
 )
 from metalk8s_expand.salt_calls.master import parse_command_line
+from metalk8s_expand.salt_calls.streams import discard_unread_output
 from metalk8s_expand.salt_calls.terminal_logs import hide_logs_from_terminal, is_salt_run
 
 log = logging.getLogger(__name__)
@@ -82,6 +83,7 @@ def runner_boundary(
             opts = get_opts()
             if is_salt_run(opts):
                 hide_resource_warnings()
+                discard_unread_output()
             caller_kwargs = drop_salt_kwargs(kwargs)
             result = _call_runner_function(opts, function, *args, **caller_kwargs)
             retcode = result.get("retcode") if isinstance(result, Mapping) else None
