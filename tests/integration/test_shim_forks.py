@@ -1,4 +1,4 @@
-"""On Salt 3002, a Salt call that hangs in a child process blocks no other process."""
+"""On Salt 3002, a Salt call that hangs blocks no other process, thread or signal."""
 
 from __future__ import annotations
 
@@ -12,13 +12,15 @@ from tests.extension import ROOT
 from tests.timing import GENEROUS_S
 
 PLUGIN = """
-import time
+import logging, os, signal, threading, time
 from pathlib import Path
 
 import psutil
 
 from metalk8s_expand.clients.child_process import ChildCall
 from metalk8s_expand.clients.salt.sls_renderer import open_renderer
+from metalk8s_expand.clients.signals import handle_signals
+from metalk8s_expand.errors import StoppedError
 
 
 def render(sls):
@@ -36,18 +38,46 @@ def run():
     while fork.status() != psutil.STATUS_ZOMBIE:
         time.sleep(0.1)
     return states
+
+
+def interrupt():
+    def log_and_signal():
+        while not Path("started").exists():
+            time.sleep(0.1)
+        for number in range(1000):
+            logging.warning("renewal %d", number)
+        os.kill(os.getppid(), signal.SIGTERM)
+
+    threading.Thread(target=log_and_signal, daemon=True).start()
+    try:
+        with handle_signals(logging.warning) as flag, flag.interruptible():
+            render("hanging")
+    except StoppedError:
+        return render("working")
 """
 SALT_PROCESS = """
-import json, os
+import json, logging, os, sys
 import salt.config
 from metalk8s_expand_shim.forward import call_plugin
 
+logging.getLogger().handlers = [logging.FileHandler("log")]
 dunders = {"__opts__": salt.config.master_config(os.path.abspath("master")), "__context__": {}}
-print(json.dumps(call_plugin(os.getcwd(), "plugin.py", "run", (), {}, dunders)))
+print(json.dumps(call_plugin(os.getcwd(), "plugin.py", sys.argv[1], (), {}, dunders)))
 """
 
 
 def test_hanging_call_blocks_no_other_and_ends_when_it_is_canceled(tmp_path):
+    assert call_plugin(tmp_path, "run") == ["Works"]
+
+
+def test_hanging_call_blocks_neither_logging_nor_a_signal(tmp_path):
+    assert call_plugin(tmp_path, "interrupt") == ["Works"]
+    assert {"renewal 0", "renewal 999", "SIGTERM"} <= set(
+        (tmp_path / "log").read_text().split("\n")
+    )
+
+
+def call_plugin(tmp_path, function):
     options = {
         "id": "boot",
         "root_dir": str(tmp_path),
@@ -69,7 +99,7 @@ def test_hanging_call_blocks_no_other_and_ends_when_it_is_canceled(tmp_path):
     (tmp_path / "salt/_utils").symlink_to(ROOT / "salt/_utils")
 
     result = subprocess.run(
-        [old_salt.find_programs() / "python3.6", "-c", SALT_PROCESS],
+        [old_salt.find_programs() / "python3.6", "-c", SALT_PROCESS, function],
         cwd=tmp_path,
         env={"PYTHONPATH": "shim:salt/_utils", "PATH": "/usr/bin:/bin"},
         capture_output=True,
@@ -79,4 +109,4 @@ def test_hanging_call_blocks_no_other_and_ends_when_it_is_canceled(tmp_path):
     )
 
     assert result.returncode == 0, result.stderr
-    assert json.loads(result.stdout) == ["Works"]
+    return json.loads(result.stdout)

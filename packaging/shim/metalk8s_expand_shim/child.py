@@ -12,6 +12,7 @@ import os
 import signal
 import socket
 import sys
+import threading
 import types
 from collections import deque
 from collections.abc import Callable
@@ -28,6 +29,7 @@ from metalk8s_expand_shim import wire  # noqa: E402
 
 # See prctl(2).
 PR_SET_PDEATHSIG = 1
+MAX_QUEUED_LOGS = 10_000
 
 
 class SaltException(Exception):
@@ -53,6 +55,30 @@ class SaltProcess:
         self._control = control
         # The IDs of objects whose proxies are gone. They go along with the next request.
         self.released: deque[int] = deque()
+        self._reset()
+        os.register_at_fork(after_in_child=self._reset)
+
+    def _reset(self) -> None:
+        # Held during a request. It is reentrant for the sake of signal handlers.
+        self._lock = threading.RLock()
+        self._is_waiting = False
+        self._queued_logs: deque[tuple[Any, ...]] = deque(maxlen=MAX_QUEUED_LOGS)
+
+    def write_log(self, *args: Any) -> None:
+        """Call ``PluginCall.write_log``, or queue the message if Salt's process is busy.
+
+        Neither a signal handler nor the thread that renews the Lease can wait for a slow call.
+        """
+        self._queued_logs.append(args)
+        if self._lock.acquire(blocking=False):
+            try:
+                self._flush_logs()
+            finally:
+                self._lock.release()
+
+    def _flush_logs(self) -> None:
+        while self._queued_logs and not self._is_waiting:
+            self._exchange(wire.PLUGIN_CALL_ID, "write_log", self._queued_logs.popleft(), {})
 
     def call_target(self, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Call a function or class of ``salt_calls``."""
@@ -64,16 +90,28 @@ class SaltProcess:
         self, object_id: int | None, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> Any:
         """Call a method of an object in Salt's process, or a function if ``object_id`` is None."""
-        request = {"object": object_id, "name": name, "args": args, "kwargs": kwargs}
-        ours, theirs = socket.socketpair()
-        with Connection(ours.detach()) as connection:
-            with theirs:
-                socket.send_fds(self._control, [b"\1"], [theirs.fileno()])
-            wire.send(connection, {**request, "released": self._take_released()})
-            kind, value = wire.receive(connection)
+        with self._lock:
+            kind, value = self._exchange(object_id, name, args, kwargs)
+            self._flush_logs()
         if kind == wire.ERROR:
             raise wire.rebuild_error(value, sys.modules.get("salt.exceptions"))
         return Proxy(self, value) if kind == wire.OBJECT else value
+
+    def _exchange(
+        self, object_id: int | None, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> Any:
+        request = {"object": object_id, "name": name, "args": args, "kwargs": kwargs}
+        was_waiting = self._is_waiting
+        try:
+            self._is_waiting = True
+            ours, theirs = socket.socketpair()
+            with Connection(ours.detach()) as connection:
+                with theirs:
+                    socket.send_fds(self._control, [b"\1"], [theirs.fileno()])
+                wire.send(connection, {**request, "released": self._take_released()})
+                return wire.receive(connection)
+        finally:
+            self._is_waiting = was_waiting
 
     def _switch_to_fork(self) -> None:
         """Send a new control socket instead of a request, which makes Salt's process fork."""
@@ -121,17 +159,17 @@ class SaltLogHandler(logging.StreamHandler[TextIO]):
     to erase the progress display first. So there is one of these for each destination.
     """
 
-    def __init__(self, call: Proxy, level: int, to_terminal: bool) -> None:
+    def __init__(self, process: SaltProcess, level: int, to_terminal: bool) -> None:
         super().__init__()
         self.stream = sys.stderr if to_terminal else None  # type: ignore[assignment]
         self.setLevel(level)
-        self._call = call
+        self._process = process
         self._to_terminal = to_terminal
 
     def emit(self, record: logging.LogRecord) -> None:
         try:
             message = self.format(record)
-            self._call.write_log(record.name, record.levelno, message, self._to_terminal)
+            self._process.write_log(record.name, record.levelno, message, self._to_terminal)
         except (OSError, EOFError, AttributeError, TypeError, ValueError):
             self.handleError(record)
 
@@ -156,11 +194,11 @@ def install_salt_modules(salt_version: tuple[int, ...]) -> None:
     sys.modules.update({module.__name__: module for module in (package, exceptions, version)})
 
 
-def set_up_logging(call: Proxy, terminal_level: int, file_level: int) -> None:
+def set_up_logging(process: SaltProcess, terminal_level: int, file_level: int) -> None:
     root = logging.getLogger()
     root.setLevel(min(terminal_level, file_level))
-    root.addHandler(SaltLogHandler(call, terminal_level, to_terminal=True))
-    root.addHandler(SaltLogHandler(call, file_level, to_terminal=False))
+    root.addHandler(SaltLogHandler(process, terminal_level, to_terminal=True))
+    root.addHandler(SaltLogHandler(process, file_level, to_terminal=False))
 
 
 def call_function(call: Proxy, description: dict[str, Any]) -> dict[str, Any]:
@@ -206,7 +244,7 @@ def main(control_fd: int, parent_pid: int) -> None:
         description = call.describe()
         os.environ.update(description["environment"])
         install_salt_modules(description["salt_version"])
-        set_up_logging(call, description["terminal_log_level"], description["file_log_level"])
+        set_up_logging(process, description["terminal_log_level"], description["file_log_level"])
         call.finish(call_function(call, description))
     except Interrupted:
         # Die from the signal, so that Salt's process lets its own handler deal with it.

@@ -13,6 +13,7 @@ import salt.version
 from metalk8s_expand.salt_calls import dispatch
 from metalk8s_expand.salt_calls.terminal_logs import logs_to_terminal
 from metalk8s_expand_shim import wire
+from metalk8s_expand_shim.cancellation import Cancelled, cancel_on_hangup
 
 SALT_CALLS_PREFIX = "metalk8s_expand.salt_calls."
 
@@ -98,13 +99,16 @@ class Server:
         self._next_ids = itertools.count(wire.PLUGIN_CALL_ID + 1)
 
     def handle(self, connection: Connection) -> None:
-        """Read one request, and send the response. Do nothing if the child has given up on it."""
+        """Read one request, and send the response. Stop if the child gives up on it."""
         try:
             request = wire.receive(connection)
         except (EOFError, OSError):
             return
         try:
-            response = self._execute(request)
+            with cancel_on_hangup(connection.fileno()):
+                response = self._execute(request)
+        except Cancelled:
+            return
         except Exception as error:
             response = (wire.ERROR, wire.describe_error(error))
         try:

@@ -1,8 +1,9 @@
 """The messages between Salt's process and the child process.
 
 The two share a control socket. For each request, the child creates a socket pair and passes one end
-over the control socket. So threads need no lock, and a signal that interrupts a request cannot
-leave half a message for the next one to read. No other process can reach any of these sockets.
+over the control socket. So a signal that interrupts a request cannot leave half a message for the
+next one to read, and closing the socket cancels the request.
+No other process can reach any of these sockets.
 """
 
 import datetime

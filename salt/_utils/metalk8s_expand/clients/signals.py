@@ -55,6 +55,11 @@ class SignalFlag:
             if self.name:
                 raise self._build_error()
             yield
+        except Exception as error:
+            # Salt and its callers turn any exception, including ours, into errors of their own.
+            if self.name and not isinstance(error, StoppedError):
+                raise self._build_error() from error
+            raise
         finally:
             self._is_interruptible = was_interruptible
 

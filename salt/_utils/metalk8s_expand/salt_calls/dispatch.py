@@ -35,8 +35,7 @@ def is_outside_salt() -> bool:
 def fork_salt_process() -> None:
     """Send this process's further calls to a fork of Salt's process, which exits when it does.
 
-    Salt's process handles one call at a time, and cannot cancel it. This does nothing if the
-    library runs inside Salt.
+    Salt's process handles one call at a time. This does nothing if the library runs inside Salt.
     """
     if _transport is not None:
         _transport(FORK, (), {})
