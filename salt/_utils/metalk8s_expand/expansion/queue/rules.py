@@ -93,6 +93,10 @@ class Request:
         """
         return replace(self, attempts=self.attempts + 1, last=now, error=ATTEMPT_IN_PROGRESS)
 
+    def cancel_attempt(self, previous_start: float) -> Request:
+        """Return a copy that does not count the last attempt, which never got to the node."""
+        return replace(self, attempts=max(0, self.attempts - 1), last=previous_start)
+
     def with_error(self, error: str) -> Request:
         return replace(self, error=_shorten_error(error))
 

@@ -10,8 +10,8 @@ expansion, or run, is one execution of ``expand``, and holds a cluster-wide lock
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from typing import Any, TypedDict
 
 from metalk8s_expand.clients.clock import Clock
@@ -19,7 +19,7 @@ from metalk8s_expand.clients.kubernetes.client import Kube
 from metalk8s_expand.clients.kubernetes.lease import LeaseClient
 from metalk8s_expand.config.settings import Settings
 from metalk8s_expand.errors import ExpandError, LockedError
-from metalk8s_expand.expansion.plan import Plan, SelectPlan
+from metalk8s_expand.expansion.plan import NodePlan, Plan, SelectPlan
 from metalk8s_expand.expansion.queue.rules import Request, RequestData
 from metalk8s_expand.expansion.queue.store import (
     Requests,
@@ -37,6 +37,12 @@ log = logging.getLogger(__name__)
 # Added to the Lease duration when the worker waits for the lock of a run that appears to be dead.
 LEASE_MARGIN_S = 15.0
 MAX_LOGGED_NAMES = 10
+# These errors keep a node from starting because of the state of other nodes.
+HELD_BACK_CODES = (
+    "control-plane-unhealthy",
+    "membership-change-in-progress",
+    "pod-network-unconfirmed",
+)
 
 ReportData = dict[str, Any]
 # Runs an expansion. The arguments are the node names, the seconds to wait for the lock, and a
@@ -118,9 +124,12 @@ class QueueWorker:
 
     def _expand_nodes(self, names: Sequence[str], requests_before: Requests) -> WorkerResult:
         """Run the expansion, and update the queue with the outcome for each node."""
-        report = self.expand(
-            names, self._choose_lock_timeout(), self._record_attempts_and_select_nodes
-        )
+
+        def select_nodes(plan: Plan) -> Plan:
+            return _put_failed_last(self._record_attempts_and_select_nodes(plan), requests_before)
+
+        report = self.expand(names, self._choose_lock_timeout(), select_nodes)
+        held_back = {node["name"] for node in report.get("nodes", ()) if _was_held_back(node)}
         succeeded = []
         errors = {}
         for node in report.get("nodes", ()):
@@ -129,8 +138,14 @@ class QueueWorker:
             else:
                 message = (node["error"] or {}).get("message")
                 errors[node["name"]] = str(message or node["skipped"] or "it failed")
+
+        def record_error(request: Request) -> Request:
+            if request.node in held_back:
+                request = request.cancel_attempt(requests_before[request.node].last)
+            return request.with_error(errors[request.node])
+
         try:
-            self._update(errors, lambda request: request.with_error(errors[request.node]))
+            self._update(errors, record_error)
             self._remove(succeeded)
             return self._build_result(report)
         except ExpandError as error:
@@ -215,3 +230,20 @@ class QueueWorker:
             "queue": list_requests(self.kube) if queue is None else queue,
             "retcode": int(report.get("retcode", 0)) if report else 0,
         }
+
+
+def _put_failed_last(plan: Plan, requests: Requests) -> Plan:
+    """Order the nodes by their attempts, because early failures make a run skip the rest."""
+
+    def rank(node_plan: NodePlan) -> tuple[bool, int]:
+        return not node_plan.node.is_control_plane, requests[node_plan.name].attempts
+
+    return replace(plan, nodes=tuple(sorted(plan.nodes, key=rank)))
+
+
+def _was_held_back(node: Mapping[str, Any]) -> bool:
+    """Return whether a node's report shows that it was left out through no fault of its own."""
+    if node["error"]:
+        return node["error"]["code"] in HELD_BACK_CODES
+    # A host that fails its checks is skipped too.
+    return bool(node["skipped"]) and all(step["ok"] for step in node["steps"])

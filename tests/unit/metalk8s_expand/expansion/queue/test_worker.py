@@ -92,11 +92,16 @@ class Site:
         reason = self.failing.get(name)
         if reason is None:
             self.there.add(name)
-        error = {"message": reason} if reason and not reason.startswith("skipped") else None
+        error = (
+            {"code": "failed", "message": reason}
+            if reason and not reason.startswith("skipped")
+            else None
+        )
         return {
             "name": name,
             "ok": reason is None,
             "error": error,
+            "steps": [{"ok": reason is None}],
             "skipped": reason if reason and not error else None,
         }
 
