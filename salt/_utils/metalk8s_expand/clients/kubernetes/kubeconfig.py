@@ -51,21 +51,17 @@ def find_kubeconfig(opts: Mapping[str, Any]) -> Kubeconfig:
     https://docs.saltproject.io/en/latest/ref/modules/all/salt.modules.kubernetesmod.html
     """
     options = read_extension_options(opts)
+    context = _to_optional_str(options.get("context"))
     if options.get("kubeconfig"):
-        return Kubeconfig(
-            str(options["kubeconfig"]),
-            _to_optional_str(options.get("context")),
-            EXTENSION_OPTION,
-            opts,
-        )
+        return Kubeconfig(str(options["kubeconfig"]), context, EXTENSION_OPTION, opts)
     if opts.get(SALT_OPTION):
         return Kubeconfig(
             str(opts[SALT_OPTION]),
-            _to_optional_str(opts.get("kubernetes.context")),
+            context or _to_optional_str(opts.get("kubernetes.context")),
             SALT_OPTION,
             opts,
         )
-    return Kubeconfig(DEFAULT_PATH, None, "the default", opts)
+    return Kubeconfig(DEFAULT_PATH, context, "the default", opts)
 
 
 def _to_optional_str(value: Any) -> str | None:

@@ -43,6 +43,12 @@ def test_context_belongs_to_kubeconfig_of_same_option() -> None:
     assert find_kubeconfig({**opts, **ours}).context == "ours"
 
 
+def test_our_context_applies_to_any_kubeconfig() -> None:
+    ours = {"metalk8s_expand": {"context": "ours"}}
+    assert find_kubeconfig(ours).context == "ours"
+    assert find_kubeconfig({**METALK8S, "kubernetes.context": "theirs", **ours}).context == "ours"
+
+
 def test_unknown_context_is_not_blamed_on_the_kubeconfig(tmp_path: Path) -> None:
     path = tmp_path / "kubeconfig"
     path.write_text("contexts: [{name: admin, context: {cluster: one}}]")
