@@ -161,6 +161,8 @@ class ExpandError(Exception):
     def __str__(self) -> str:
         lines = [f"{self._prefix}{self.message}"]
         lines += [f"  - {problem}" for problem in self.problems]
+        if self.hint:
+            lines.append(f"  do next: {self.hint}")
         lines += [f"  {detail}" for detail in self._format_details()]
         return "\n".join(lines)
 
@@ -173,7 +175,8 @@ class ExpandError(Exception):
     @property
     def as_problem(self) -> Problem:
         """Return the whole error as a one-line message, to include in another error or a note."""
-        message = "; ".join([self.summary, *self._format_details()])
+        # The label "do next" belongs to the error that contains this one.
+        message = "; ".join(filter(None, [self.summary, self.hint, *self._format_details()]))
         return Problem(self.code, message, self.node, self._prefix)
 
     @property
@@ -182,8 +185,8 @@ class ExpandError(Exception):
         return f"node {self.node}: " if self.node else ""
 
     def _format_details(self) -> list[str]:
-        """Return a labeled line for each of the hint, the job ID and the log, if set."""
-        details = {"do next": self.hint, "job": self.job, "log": self.log}
+        """Return a labeled line for each of the job ID and the log, if set."""
+        details = {"job": self.job, "log": self.log}
         return [f"{label}: {value}" for label, value in details.items() if value]
 
     def as_dict(self) -> ErrorData:

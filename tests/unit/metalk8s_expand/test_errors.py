@@ -76,7 +76,7 @@ def test_error_is_one_line_as_a_problem_of_another() -> None:
     inner = errors.UnreachableError(
         "no route", node="w-1", hint="check the address", log="sshd's log"
     )
-    assert inner.as_problem == "node w-1: no route; do next: check the address; log: sshd's log"
+    assert inner.as_problem == "node w-1: no route; check the address; log: sshd's log"
     assert "\\n" not in str(errors.UnreachableError("not every host", problems=[inner.as_problem]))
     assert errors.UnreachableError("no route", problems=["a", "b"]).as_problem == "no route: a; b"
 

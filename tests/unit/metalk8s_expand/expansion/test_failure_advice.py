@@ -98,7 +98,7 @@ def test_hint_of_our_own_state_is_printed_once() -> None:
     problem = "state 'Deploy': cannot import: /var is full"
     assert explain_failure(result, "w-1", "7") == ([problem], "free space: df")
     # Other callers have no place for a hint but the message.
-    assert orchestration_result.find_problems(result) == [f"{problem}; do next: free space: df"]
+    assert orchestration_result.find_problems(result) == [f"{problem}; free space: df"]
 
 
 @pytest.mark.parametrize(

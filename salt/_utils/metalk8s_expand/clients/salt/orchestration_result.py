@@ -144,7 +144,7 @@ def find_first_failure(job_return: object) -> Failure | None:
 
 def format_inline_hint(hint: str) -> str:
     """Return a state's hint in the form in which it follows the state's error in a message."""
-    return f"; do next: {hint}"
+    return f"; {hint}"
 
 
 def find_replaced_members(job_return: object) -> list[str]:
