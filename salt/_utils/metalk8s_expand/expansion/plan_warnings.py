@@ -10,23 +10,21 @@ from metalk8s_expand.clients.kubernetes.metadata import get_name
 from metalk8s_expand.clients.salt import capacity
 from metalk8s_expand.cluster import unverified_hosts
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.config.settings import Settings, describe_even_member_count
+from metalk8s_expand.config.settings import PILLAR, Settings
 from metalk8s_expand.console.names import format_names
+from metalk8s_expand.errors import ExpandError
+from metalk8s_expand.etcd.members import find_by_peer_url, format_peer_url
 from metalk8s_expand.expansion.minion_checks import list_metalk8s_deployments
-from metalk8s_expand.expansion.plan import Plan
+from metalk8s_expand.expansion.plan import Plan, adds_etcd_member
 from metalk8s_expand.nodes import health, roles, termination
 from metalk8s_expand.nodes.cordon import describe_external_cordon
-from metalk8s_expand.nodes.node_addresses import get_internal_ip
 from metalk8s_expand.problems import Problem, label_with_node, to_problem
 from metalk8s_expand.runs.reports import current_notes
 
 
 def find_warnings(cluster: ClusterContext, settings: Settings, plan: Plan) -> list[str]:
     """Return all warnings about the plan and the cluster, in the order in which they are shown."""
-    warnings: list[str] = []
-    undeclared_count = _count_undeclared_etcd_nodes(cluster, settings)
-    if even_members_warning := describe_even_member_count(undeclared_count, settings):
-        warnings.append(Problem(current_notes.EVEN_MEMBERS_CODE, even_members_warning))
+    warnings = _describe_even_member_count(cluster, settings, plan)
     warnings += _describe_external_cordons(cluster, settings, plan)
     warnings += _describe_late_failures(settings, plan)
     warnings += _describe_disruptions(cluster, plan)
@@ -39,15 +37,35 @@ def find_warnings(cluster: ClusterContext, settings: Settings, plan: Plan) -> li
     return warnings
 
 
-def _count_undeclared_etcd_nodes(cluster: ClusterContext, settings: Settings) -> int:
-    """Count the Nodes with the etcd role that the pillar lists neither by name nor by address."""
-    # A renamed node is not declared under its old name, but it is still the same member.
-    declared_addresses = {node.address for node in settings.nodes.values() if node.is_etcd}
-    return sum(
-        get_name(node_obj) not in settings.nodes
-        and get_internal_ip(node_obj) not in declared_addresses
-        for node_obj in cluster.kube.nodes(roles.format_label_key(roles.ETCD))
+def _describe_even_member_count(
+    cluster: ClusterContext, settings: Settings, plan: Plan
+) -> list[str]:
+    """Warn if the members that this plan adds to etcd make their number even."""
+    etcd = cluster.access().etcd if adds_etcd_member(plan) else None
+    if etcd is None:
+        return []
+    try:
+        members = etcd.list_members()
+    except ExpandError:
+        # The check of the cluster's health reports this.
+        return []
+    voters = [member for member in members if not member.learner]
+    missing = {
+        node.name
+        for node in settings.nodes.values()
+        if node.is_etcd and find_by_peer_url(voters, format_peer_url(node.address)) is None
+    }.difference(voter.name for voter in voters)
+    joining = missing & plan.deploying
+    total = len(voters) + len(joining)
+    # An operator who adds the declared nodes one by one has to pass through an even number.
+    is_temporary = (len(voters) + len(missing)) % 2 == 1
+    if not joining or total % 2 or is_temporary:
+        return []
+    message = (
+        f"etcd will have {total} members, which tolerate no more failures than {total - 1}:"
+        f" declare one etcd node more or fewer in {PILLAR}:nodes"
     )
+    return [Problem(current_notes.EVEN_MEMBERS_CODE, message)]
 
 
 def _describe_external_cordons(

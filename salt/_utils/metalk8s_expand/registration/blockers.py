@@ -45,12 +45,14 @@ def _explain_mismatch(
         bool(internal_ips and node.address) and canonicalize(node.address) not in internal_ips
     )
     if has_moved and not health.find_ready_problems(node_obj):
-        # After a host changes its address, its Node stays Ready for a while. The caller may have
+        # After a host changes its address, its kubelet keeps the Node Ready. The caller may have
         # recognized that case from the node's etcd member, and then passes a better message.
+        repair = node.replace_commands() if node.is_etcd else node.command(redeploy=True)
         return known_blocker or (
             f"{node.name} is deployed and Ready at {', '.join(internal_ips)}, but declared at"
-            f" {node.address}: correct the address, or choose another name for a new node; if its"
-            " kubelet has just stopped there, wait a minute until the Node is not Ready"
+            f" {node.address}: correct the address, or choose another name for a new node; if the"
+            " host's address has changed, run on that host: systemctl stop kubelet; wait a minute"
+            f" until the Node is not Ready, and then run: {repair}"
         )
     keeps_roles = roles.select_core_roles(observed_roles) == roles.select_core_roles(node.roles)
     if keeps_roles or manifest.is_self_registered(node_obj):

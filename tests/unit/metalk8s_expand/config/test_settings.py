@@ -53,7 +53,6 @@ def test_example_matches_architecture_in_metalk8s_docs() -> None:
         "infra-1": (("infra",), "10.200.0.13"),
         "worker-1": (("node",), "10.200.0.14"),
     }
-    assert settings.describe_even_member_count(1, parsed) is None
     SCHEMA.validate(EXAMPLE)
 
 
@@ -507,19 +506,6 @@ def test_invalid_arguments_are_reported_with_their_paths(
 def test_declared_node_without_arguments_is_unchanged() -> None:
     parsed = settings.parse(pillar())
     assert settings.with_node(parsed, "w-1", {"profile": None}).node("w-1") is parsed.nodes["w-1"]
-
-
-@pytest.mark.parametrize(
-    ("existing", "declared", "warns"),
-    [(1, 0, False), (1, 1, True), (1, 2, False), (1, 3, True), (0, 2, True), (2, 0, False)],
-)
-def test_even_number_of_members_is_a_warning(existing: int, declared: int, warns: bool) -> None:
-    nodes = {
-        f"c-{n}": {"profile": "control-plane", "address": f"192.0.2.{n + 1}"}
-        for n in range(declared)
-    }
-    parsed = settings.parse({"defaults": {"version": "1"}, "nodes": nodes})
-    assert (settings.describe_even_member_count(existing, parsed) is not None) is warns
 
 
 # The full run uses 5000 pillars of each kind.

@@ -1,0 +1,47 @@
+"""A plan's warnings and advice apply to the selected nodes and to the actual cluster."""
+
+import pytest
+
+from tests.fakes.etcd_members import voter
+from tests.fakes.metalk8s_cluster import read_deployment
+
+
+def warns_of_even_members(plan):
+    return "etcd-even-members" in [warning["code"] for warning in plan["warning_details"]]
+
+
+@pytest.mark.parametrize(
+    ("declared", "selected", "warns"),
+    [
+        ("cp-1", "*", True),
+        ("cp-1 w-1", "w-1", False),
+        ("cp-1 cp-2", "*", False),
+        ("cp-1 cp-2", "cp-1", False),
+        ("cp-1 cp-2 cp-3", "*", True),
+        ("cp-1 cp-2 cp-3", "cp-1,cp-2", False),
+    ],
+)
+def test_even_member_count_concerns_the_selected_nodes(metalk8s, declared, selected, warns):
+    metalk8s.declare(*declared.split())
+
+    assert warns_of_even_members(metalk8s.plan(selected)) == warns
+
+
+def test_member_without_a_node_is_counted(metalk8s):
+    metalk8s.etcd.put(voter(50))
+    metalk8s.declare("cp-1")
+
+    assert not warns_of_even_members(metalk8s.plan())
+
+
+def test_advice_for_a_changed_address_leads_to_a_deployment(metalk8s):
+    metalk8s.add("w-1")
+    metalk8s.pillar["nodes"]["w-1"]["address"] = "192.0.2.99"
+
+    advice = read_deployment(metalk8s.plan(), "w-1")["refused"]
+
+    assert "systemctl stop kubelet" in advice
+    assert advice.endswith("expand w-1 redeploy=True")
+    metalk8s.node("w-1")["status"]["conditions"][0]["status"] = "Unknown"
+    steps = read_deployment(metalk8s.plan("w-1", redeploy=True), "w-1")["steps"]
+    assert "deploy" in [step["name"] for step in steps]
