@@ -83,6 +83,8 @@ metalk8s_expand:
   max_parallel: 10
   # Timeout in seconds for deploying one node.
   deploy_timeout: 1800
+  # How many of those seconds a new etcd member on MetalK8s may take to start and receive the database.
+  learner_timeout: 300
   # Set to false to run MetalK8s's deploy_node unchanged. It then kills the controller managers after each node,
   # restarts CoreDNS after each infra node, and adds each etcd member as a voter.
   adjust_deployment: true

@@ -79,7 +79,8 @@ def member_promoted(name, address, endpoints, timeout=120, epoch=None):
     name, address, endpoints, epoch
         As for ``member_added``.
     timeout
-        Seconds to wait until the member has started and caught up with the leader.
+        Seconds to wait until the member has started and caught up with the leader. The wait is
+        extended for as long as the member keeps receiving the database.
     """
     fence_changes = _check_fence(epoch)
     files = _build_member_files(address)

@@ -69,12 +69,14 @@ class Wait:
     timeout: float
     # The seconds between two attempts, or a function that returns them.
     interval: float | Callable[[], float] = 0.5
-    # The remaining fields describe the error that is raised on timeout.
+    # The next five fields describe the error that is raised on timeout.
     node: str | None = None
     hint: str | None = None
     log: str | None = None
     error: type[ExpandError] = DeadlineError
     code: str | None = None
+    # Called after each unsuccessful attempt. If it returns True, the timeout starts again.
+    has_progressed: Callable[[], bool] | None = None
 
 
 @dataclass(frozen=True)
@@ -96,7 +98,7 @@ def poll(
     either sleep or advance other work. On timeout, it raises ``wait.error`` with the most recent
     reasons.
     """
-    started = clock.monotonic()
+    started = progressed_at = clock.monotonic()
     is_first_attempt = True
     while True:
         result = attempt()
@@ -105,10 +107,13 @@ def poll(
         if is_first_attempt:
             log.debug("waiting up to %.0f s for %s", wait.timeout, sanitize(wait.what))
             is_first_attempt = False
-        elapsed = clock.monotonic() - started
+        now = clock.monotonic()
+        if wait.has_progressed and wait.has_progressed():
+            progressed_at = now
+        elapsed = now - progressed_at
         if elapsed >= wait.timeout:
             raise result.error or wait.error(
-                f"waited {elapsed:.0f} s for {wait.what}",
+                f"waited {now - started:.0f} s for {wait.what}",
                 code=wait.code,
                 node=wait.node,
                 hint=wait.hint,

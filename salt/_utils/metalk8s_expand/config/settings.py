@@ -61,6 +61,8 @@ class Settings:
     max_parallel: int = 10
     # Seconds allowed for deploying one node.
     deploy_timeout: int = 1800
+    # Seconds for a new etcd member on MetalK8s to start and receive the database.
+    learner_timeout: int = 300
     # Whether to skip or replace the states of MetalK8s's deploy_node orchestration that would
     # disrupt the running cluster.
     adjust_deployment: bool = True
@@ -189,6 +191,9 @@ def parse_with_problems(pillar: object) -> tuple[Settings, Problems]:
         deploy_timeout=reader.take(
             "deploy_timeout", scalars.integer(1, 86400), Settings.deploy_timeout
         ),
+        learner_timeout=reader.take(
+            "learner_timeout", scalars.integer(300, 86400), Settings.learner_timeout
+        ),
         adjust_deployment=reader.take(
             "adjust_deployment", scalars.boolean, Settings.adjust_deployment
         ),
@@ -260,21 +265,6 @@ def with_max_parallel(settings: Settings, value: object) -> Settings:
     number = reader.try_parse(reader.path, value, scalars.integer(1, MAX_PARALLEL_LIMIT), 1)
     raise_problems(INVALID_ARGUMENTS_MESSAGE, problems, code="invalid-argument")
     return dataclasses.replace(settings, max_parallel=number)
-
-
-def describe_even_member_count(existing_members: int, settings: Settings) -> str | None:
-    """Return a warning if adding the pillar's etcd nodes gives an even member count, else None.
-
-    ``existing_members`` counts the current etcd members that the pillar does not list.
-    """
-    declared = sum(node.is_etcd for node in settings.nodes.values())
-    total = existing_members + declared
-    if not declared or total % 2:
-        return None
-    return (
-        f"etcd will have {total} members, which tolerate no more failures than {total - 1}: declare"
-        f" {declared + 1} or {declared - 1} etcd nodes in {PILLAR}:nodes instead of {declared}"
-    )
 
 
 def _parse_networks(reader: Reader) -> tuple[str | None, str | None]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Mapping, Sequence
 
+from metalk8s_expand.clients.salt.minions import MAX_PING_ATTEMPTS, PING
 from metalk8s_expand.cluster import verification
 from metalk8s_expand.errors import ExpandError
 from metalk8s_expand.nodes import health
@@ -21,6 +22,14 @@ FIRST_LINE_S = 60.0
 JOIN_STATE_ID = "Join {node} to the cluster"
 # How often a node that is slow to join is checked for the reason.
 CHECK_INTERVAL_S = 30.0
+# How often the minion is pinged while one state keeps running, if only one node is being deployed.
+PING_INTERVAL_S = 20.0
+PING_TIMEOUT_S = 3.0
+PUBLISH_TIMEOUT_S = 300.0
+UNRESPONSIVE_MINION = (
+    "its minion does not respond: the host may be down, restarting or overloaded; waiting for"
+    " Salt's result"
+)
 # For a state that calls a function or a runner, Salt's event has that name instead of the state ID.
 FUNCTION_ACTIVITIES: Mapping[str, str] = {
     "metalk8s.check_pillar_keys": "waiting for the minion to respond with its pillar",
@@ -49,6 +58,9 @@ class JobActivity:
         self._state = ""
         self._activity = "starting the orchestration"
         self._checked_at = run.clock.monotonic()
+        self._step = step
+        self._pinged_at = self._checked_at
+        self._missed_pings = 0
 
     def update(self, started_states: Sequence[str]) -> None:
         """Take the states that have started since the last call. Call this on every poll."""
@@ -57,7 +69,8 @@ class JobActivity:
             log.debug("node %s: state started: %s", self._node.name, state)
             self._state = state
             self._activity = _describe_state(state, self._node.name)
-            self._checked_at = now
+            self._checked_at = self._pinged_at = now
+            self._missed_pings = 0
         is_joining = self._state == JOIN_STATE_ID.format(node=self._node.name)
         if is_joining and now - self._checked_at >= CHECK_INTERVAL_S:
             problems = self._find_join_problems()
@@ -66,7 +79,38 @@ class JobActivity:
             else:
                 self._activity = _describe_state(self._state, self._node.name)
             self._checked_at = self._run.clock.monotonic()
-        self._notice.update(self._activity)
+        if self._state:
+            self._ping_if_due()
+        is_unresponsive = self._missed_pings >= MAX_PING_ATTEMPTS
+        self._notice.update(UNRESPONSIVE_MINION if is_unresponsive else self._activity)
+
+    def _ping_if_due(self) -> None:
+        """Tell the operator when the minion stops responding, which Salt takes minutes to report.
+
+        This never fails the step, because a slow or restarting host is as silent as a dead one.
+        """
+        run, name = self._run, self._node.name
+        # A missed ping holds up all nodes for a few seconds, so they share one rate.
+        interval_s = PING_INTERVAL_S * max(1, len(run.journal.record.current_steps))
+        if run.clock.monotonic() - self._pinged_at < interval_s:
+            return
+        try:
+            minions = run.cluster.minions()
+            if not minions.accepted([name]):
+                return
+            # An overloaded master can take much longer to publish the job.
+            with run.lock.renewing(PUBLISH_TIMEOUT_S):
+                is_missed = not minions.run_job([name], PING, [], limit_s=PING_TIMEOUT_S)
+        except ExpandError as error:
+            log.debug("node %s: cannot ping its minion: %s", name, error.message)
+            return
+        finally:
+            self._pinged_at = run.clock.monotonic()
+        if not is_missed and self._missed_pings >= MAX_PING_ATTEMPTS:
+            run.progress(name, self._step, "its minion responds again")
+        self._missed_pings = self._missed_pings + 1 if is_missed else 0
+        if self._missed_pings == MAX_PING_ATTEMPTS:
+            run.progress(name, self._step, UNRESPONSIVE_MINION)
 
     def _find_join_problems(self) -> list[str]:
         """Return what the node still lacks, using only requests about this one node."""

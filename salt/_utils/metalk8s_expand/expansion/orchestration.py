@@ -20,7 +20,7 @@ from metalk8s_expand.errors import (
     LockedError,
     UnreachableError,
 )
-from metalk8s_expand.expansion.adjustments.learners import REGISTRATION_TIMEOUT_S
+from metalk8s_expand.expansion.adjustments.learners import PROGRESS_LABEL
 from metalk8s_expand.expansion.failure_advice import explain_failure
 from metalk8s_expand.expansion.job_activity import JobActivity
 from metalk8s_expand.expansion.operation import MINION_LOG, Expansion, ensure_not_terminating
@@ -31,6 +31,7 @@ from metalk8s_expand.runs.events import StepState
 from metalk8s_expand.runs.operation import Task
 from metalk8s_expand.runs.orphaned_jobs import JobWatch
 from metalk8s_expand.runs.reports.report import StepResult
+from metalk8s_expand.runs.wait_notice import WaitNotice
 from metalk8s_expand.sanitize import sanitize
 
 log = logging.getLogger(__name__)
@@ -43,6 +44,10 @@ PROXY_STATE_ID = "Let every API proxy know {node}"
 CONFLICTING_JOB_PATTERN = re.compile(
     r'on (?P<minion>\S+): The function "(?P<function>state\.\w+)" is running as PID \d+ and was'
     r" started at .*? with jid (?P<job>\d+)"
+)
+SLOW_LEARNER_HINT = (
+    "if etcd's log on the node shows that it was still receiving the database, raise"
+    " metalk8s_expand:learner_timeout in the pillar, and keep deploy_timeout above it"
 )
 
 
@@ -76,7 +81,7 @@ def run_orchestration(
         job = _start_job(expansion, node, step, sls, options)
         result = yield from _wait_for_result(expansion, node, step, sls, deadline)
         if not has_retried_for_learner and (
-            yield from _recover_from_learner_race(expansion, node, result)
+            yield from _recover_from_learner_race(expansion, node, result, deadline)
         ):
             has_retried_for_learner = True
             run.ensure_step_can_start(step)
@@ -93,12 +98,15 @@ def run_orchestration(
     if problems:
         _raise_if_terminating(expansion, node, step, problems, job)
         explanation = explain_failure(result, node.name, job)
+        hint = explanation.hint
+        if not has_retried_for_learner and _find_failed_registration(expansion, node, result):
+            hint = f"{SLOW_LEARNER_HINT}; otherwise, {hint}"
         raise DeployError(
             f"{sls} failed",
             code="orchestration-failed",
             node=node.name,
             problems=explanation.problems,
-            hint=explanation.hint,
+            hint=hint,
             job=job,
         )
 
@@ -153,7 +161,8 @@ def _ensure_job_is_running(
             node=node.name,
             hint=(
                 "check whether it is still running: salt-run jobs.active; if not, read its result:"
-                f" salt-run jobs.lookup_jid {job}"
+                f" salt-run jobs.lookup_jid {job}; if the host or its network is just slow, raise"
+                " metalk8s_expand:deploy_timeout in the pillar"
             ),
             job=job,
         )
@@ -172,7 +181,7 @@ def _ensure_job_is_running(
 
 
 def _recover_from_learner_race(
-    expansion: Expansion, node: NodeSpec, result: object
+    expansion: Expansion, node: NodeSpec, result: object, deadline: float
 ) -> Generator[object, None, bool]:
     """If the job failed only because of the node's etcd learner, wait for its promotion.
 
@@ -180,17 +189,31 @@ def _recover_from_learner_race(
     node that responds, and does not retry. If that is the new node, the request fails between the
     learner's start and its promotion.
     """
-    learner = expansion.learners.get(node.name)
+    registration = _find_failed_registration(expansion, node, result)
+    if registration is None:
+        return False
+    run = expansion.run
+    remaining_s = min(
+        expansion.settings.learner_timeout - registration.elapsed, deadline - run.clock.monotonic()
+    )
+    learner = expansion.learners[node.name]
+    notice = WaitNotice(run.progress, run.clock, node.name, PROGRESS_LABEL)
+    for pause in learner.wait_for_promotion(remaining_s):
+        notice.update("waiting for the learner to start and catch up")
+        yield pause
+    return learner.is_voter
+
+
+def _find_failed_registration(
+    expansion: Expansion, node: NodeSpec, result: object
+) -> orchestration_result.State | None:
+    """Return the failed state that waited for the node's learner, unless others failed too."""
     states = orchestration_result.parse_states(result)
     failed_states = [state for state in states if state.ran and not state.ok]
-    if learner is None or not failed_states:
-        return False
+    if node.name not in expansion.learners or not failed_states:
+        return None
     registration = expansion.plans[node.name].adjustments.registration
-    if any(state.name not in registration for state in failed_states):
-        return False
-    # Give the learner the rest of the time that MetalK8s would have waited.
-    remaining_s = REGISTRATION_TIMEOUT_S - failed_states[0].elapsed
-    return (yield from learner.wait_for_promotion(remaining_s))
+    return failed_states[0] if all(state.name in registration for state in failed_states) else None
 
 
 def _find_conflicting_job(problems: Sequence[str]) -> ConflictingJob | None:

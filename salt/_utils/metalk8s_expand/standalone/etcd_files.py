@@ -41,6 +41,17 @@ class MemberFiles:
         """Return whether the member has a write-ahead log, that is, whether it has ever started."""
         return self._wal_directory.is_dir() and any(self._wal_directory.iterdir())
 
+    def measure_database(self) -> int:
+        """Return the bytes written to the database, and to a snapshot that is being received."""
+        size = 0
+        for path in self.data.glob("member/snap/*"):
+            # etcd renames a snapshot once it is complete.
+            with suppress(OSError):
+                status = path.stat()
+                # etcd extends the file in advance, and XFS allocates blocks in advance.
+                size += min(status.st_size, status.st_blocks * 512)
+        return size
+
     def read_identity(self) -> MemberIdentity | None:
         """Return the member and cluster IDs in the write-ahead log, or None if it is unreadable."""
         for path in sorted(self._wal_directory.glob("*.wal")):

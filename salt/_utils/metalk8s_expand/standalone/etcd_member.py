@@ -44,6 +44,8 @@ log = logging.getLogger(__name__)
 # Every host has this address, even in an IPv6 network.
 LOOPBACK = "127.0.0.1"
 STOP_TIMEOUT_S = 60
+# A database that grows more slowly is not being copied: it only gets the cluster's usual writes.
+MIN_COPY_BYTES_PER_S = 4096
 
 # The changes of a Salt state: what was done, and a description.
 Changes = dict[str, str | None]
@@ -64,7 +66,7 @@ class DesiredMember:
     new_cluster: bool = False
     # How long to wait for the cluster to accept the learner, in seconds.
     timeout: float = 60.0
-    # How long to wait for the learner to start and be promoted, in seconds.
+    # How long to wait for the learner to be promoted while it receives no data, in seconds.
     start_timeout: float = 120.0
     # How many Raft entries the learner may lag behind the leader when it is promoted.
     max_lag: int = 1000
@@ -209,6 +211,7 @@ def promote_learner(
         log=LOG_LOCATION,
         error=QuorumError,
         code="etcd-promotion-timeout",
+        has_progressed=_watch_copy(files, desired.start_timeout),
     )
     try:
         retry_until(wait, try_promote_once, clock)
@@ -227,6 +230,24 @@ def promote_learner(
     if files.read_config() != previous_config:
         changes["sealed"] = "etcd can no longer start this member with an empty data directory"
     return changes
+
+
+def _watch_copy(files: MemberFiles, timeout_s: float) -> Callable[[], bool]:
+    """Return a function that tells whether the learner has received more of the database.
+
+    Only a new maximum counts, so a transfer that keeps starting over still times out.
+    """
+    largest_size = files.measure_database()
+
+    def has_grown() -> bool:
+        nonlocal largest_size
+        size = files.measure_database()
+        if size <= largest_size + MIN_COPY_BYTES_PER_S * timeout_s:
+            return False
+        largest_size = size
+        return True
+
+    return has_grown
 
 
 def _has_started(member: Member) -> bool:

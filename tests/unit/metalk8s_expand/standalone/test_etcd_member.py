@@ -692,3 +692,38 @@ def test_configuration_uses_declared_address() -> None:
     for side in ("client-transport-security", "peer-transport-security"):
         assert base[side]["client-cert-auth"] is True
         assert base[side]["trusted-ca-file"] == "/etc/kubernetes/pki/etcd/ca.crt"
+
+
+def receive_database(host: Scenario, size_at: Callable[[float], int]) -> None:
+    """Let the learner receive a snapshot, and start after ten minutes."""
+    snapshot = host.files.data / "member" / "snap" / "tmp1"
+    snapshot.parent.mkdir(parents=True)
+    began, sleep = host.clock.monotonic(), host.clock.sleep
+
+    def receive(seconds: float) -> None:
+        sleep(30)
+        elapsed = host.clock.monotonic() - began
+        snapshot.write_bytes(b"x" * size_at(elapsed))
+        if elapsed >= 600 and not host.files.has_data():
+            host.started()
+
+    host.clock.sleep = receive  # type: ignore[method-assign]
+
+
+def test_promotion_waits_while_the_database_arrives(one: Scenario) -> None:
+    one.added()
+    receive_database(one, lambda elapsed: int(elapsed * 10_000))
+    assert "promoted" in one.promoted()
+
+
+@pytest.mark.parametrize(
+    "size_at",
+    [lambda _: 1_000_000, lambda elapsed: int(elapsed % 90 * 10_000), int],
+    ids=["stalled", "starting over", "usual writes"],
+)
+def test_promotion_times_out_without_progress(one: Scenario, size_at: Any) -> None:
+    one.added()
+    receive_database(one, size_at)
+    with pytest.raises(QuorumError) as error:
+        one.promoted()
+    assert error.value.code == "etcd-promotion-timeout"
