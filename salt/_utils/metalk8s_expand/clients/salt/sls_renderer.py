@@ -8,7 +8,7 @@ from contextlib import closing, contextmanager
 from typing import Any
 
 from metalk8s_expand.clients.salt.orchestration_result import summarize_return
-from metalk8s_expand.errors import DeployError, UnreachableError
+from metalk8s_expand.errors import DeployError, StoppedError, UnreachableError
 from metalk8s_expand.salt_calls.states import StateRenderer
 
 log = logging.getLogger(__name__)
@@ -59,7 +59,7 @@ def open_renderer(
                     code="pillar-incomplete",
                 )
             yield SlsRenderer(renderer, saltenv)
-    except (DeployError, UnreachableError):
+    except (DeployError, StoppedError, UnreachableError):
         raise
     # Salt passes on whatever a template, a module or an external pillar raises.
     except Exception as error:
