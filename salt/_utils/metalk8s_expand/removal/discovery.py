@@ -11,6 +11,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
+from functools import partial
 
 from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.clients.kubernetes.api import FORBIDDEN
@@ -37,13 +38,14 @@ from metalk8s_expand.nodes.node_addresses import (
 from metalk8s_expand.nodes.observed import infer_spec
 from metalk8s_expand.nodes.spec import NodeSpec
 from metalk8s_expand.registration.ownership_store import has_record
-from metalk8s_expand.removal import host_reset, metalk8s_references
+from metalk8s_expand.removal import host_reset, metalk8s_references, queued_request
 from metalk8s_expand.removal.drain.api import (
     get_bound_volumes,
     list_persistent_volumes,
     list_pods,
     list_storage_volumes,
 )
+from metalk8s_expand.removal.drain.placement import find_unschedulable
 from metalk8s_expand.removal.drain.rules import Claim, list_claims, select_pods_to_evict
 from metalk8s_expand.removal.drain.volumes import (
     PersistentVolumeObject,
@@ -84,6 +86,7 @@ def discover_node(
     etcd = connect_to_remaining_members(cluster, name, nodes)
     other_addresses = collect_node_addresses(settings.nodes, nodes)
     other_addresses.pop(name, None)
+    other_nodes = [other for other in nodes if other is not node]
     inventory = NodeInventory(
         name=name,
         declared=settings.nodes.get(name),
@@ -96,9 +99,11 @@ def discover_node(
         contact_file=str(contact_file) if contact_file.exists() else None,
         host=host,
         pods=tuple(pods),
+        unschedulable_pods=find_unschedulable(pods, other_nodes, partial(list_pods, kube)),
         local_claims=find_local_claims(kube, name, pods, nodes),
         volumes=tuple(list_storage_volumes(kube, name)),
         has_ownership_record=has_record(kube, name),
+        is_queued=queued_request.has_request(kube, name),
         is_salt_master=get_master_node(cluster.opts) == name,
         is_ca=settings.ca_minion == name,
         master_key=read_master_key(cluster.opts),

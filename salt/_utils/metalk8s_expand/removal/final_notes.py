@@ -42,7 +42,7 @@ def _describe_failed_removal(removal: Removal, result: NodeReport) -> str:
     if started_steps <= {StepName.GUARD}:
         return f"this run has not changed {name}"
 
-    if started_steps <= {StepName.GUARD, StepName.LEAVE_REGISTRY}:
+    if started_steps <= {StepName.GUARD, StepName.DEQUEUE, StepName.LEAVE_REGISTRY}:
         note = "is partly removed; run the same command again to finish"
     else:
         note = "is partly removed and stays cordoned; run the same command again to finish"

@@ -16,6 +16,7 @@ from metalk8s_expand.etcd.members import Member, find_by_node, find_unclaimed
 from metalk8s_expand.nodes import roles
 from metalk8s_expand.nodes.node_addresses import list_internal_ips
 from metalk8s_expand.nodes.spec import NodeSpec
+from metalk8s_expand.removal.drain.placement import UnschedulablePod
 from metalk8s_expand.removal.drain.rules import Claim
 from metalk8s_expand.removal.drain.volumes import PinnedVolume
 from metalk8s_expand.sanitize import sanitize
@@ -101,6 +102,8 @@ class NodeInventory:
     last_renewal: str = ""
     # The Pods that are bound to the node.
     pods: tuple[PodObject, ...] = ()
+    # Those of them whose replacements no other node can take.
+    unschedulable_pods: tuple[UnschedulablePod, ...] = ()
     # The PersistentVolumeClaims of those Pods whose volumes are on the node's disks.
     local_claims: Collection[Claim] = frozenset()
     # The bound PersistentVolumes that no other node can mount.
@@ -119,6 +122,8 @@ class NodeInventory:
     api_server_problems: tuple[str, ...] = ()
     # Whether a ConfigMap lists the labels and taints that this extension has set on the Node.
     has_ownership_record: bool = False
+    # Whether the queue has a request to add the node.
+    is_queued: bool = False
     # Whether an earlier run removed a node with this name.
     was_removed: bool = False
     is_salt_master: bool = False
@@ -147,7 +152,9 @@ class NodeInventory:
     @property
     def is_known(self) -> bool:
         """Whether the name belongs to a current or former node, rather than being a typo."""
-        return self.exists or self.was_removed or bool(self.declared or self.contact)
+        return (
+            self.exists or self.was_removed or self.is_queued or bool(self.declared or self.contact)
+        )
 
     @property
     def roles(self) -> tuple[str, ...]:

@@ -14,6 +14,7 @@ from metalk8s_expand.hints import format_command
 from metalk8s_expand.problems import ProblemData, serialize_details, serialize_texts
 from metalk8s_expand.removal.blockers import Blocker, BlockerCode
 from metalk8s_expand.removal.drain.blocked_pods import BlockedPod, BlockedPodData
+from metalk8s_expand.removal.drain.placement import UnschedulablePod
 from metalk8s_expand.removal.drain.rules import AllowedLosses
 from metalk8s_expand.runs.plans import build_rejection, compute_digest
 from metalk8s_expand.runs.steps import PlannedStep, StepName
@@ -67,6 +68,7 @@ class RemovalPlanData(TypedDict):
     warning_details: list[ProblemData]
     blocked_pods: list[BlockedPodData]
     pending_work: dict[str, list[str]]
+    unschedulable_pods: list[UnschedulablePod]
 
 
 @dataclass(frozen=True)
@@ -119,6 +121,8 @@ class RemovalPlan:
     blocked_pods: tuple[BlockedPod, ...] = ()
     # The changes to the rest of the cluster after the steps: the affected names, by kind of work.
     pending_work: Mapping[str, list[str]] = field(default_factory=dict)
+    # The Pods whose replacements no other node can take.
+    unschedulable_pods: tuple[UnschedulablePod, ...] = ()
 
     def has_step(self, name: str) -> bool:
         return any(step.name == name for step in self.steps)
@@ -231,6 +235,7 @@ class RemovalPlan:
             "warning_details": serialize_details(self.warnings),
             "blocked_pods": [pod.as_dict() for pod in self.blocked_pods],
             "pending_work": dict(self.pending_work),
+            "unschedulable_pods": list(self.unschedulable_pods),
         }
 
 

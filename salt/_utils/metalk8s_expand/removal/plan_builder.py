@@ -14,6 +14,7 @@ from metalk8s_expand.removal.blockers import (
     find_control_plane_blockers,
     suggest_proof,
 )
+from metalk8s_expand.removal.drain.placement import CAUSES
 from metalk8s_expand.removal.inventory import NodeInventory
 from metalk8s_expand.removal.plan import GuardData, RemovalOptions, RemovalPlan, ToleranceChangeData
 from metalk8s_expand.removal.registry.rules import find_registry_warnings
@@ -44,6 +45,7 @@ def build_removal_plan(inventory: NodeInventory, options: RemovalOptions) -> Rem
         guard=_evaluate_guard(inventory) if inventory.exists else None,
         options=options,
         warnings=warnings,
+        unschedulable_pods=inventory.unschedulable_pods,
     )
 
 
@@ -85,6 +87,7 @@ def _collect_warnings(inventory: NodeInventory) -> Iterator[str]:
             reason = "; ".join(filter(None, (inventory.host.failure, inventory.host.hint)))
             yield f"the host of {name} could not be checked, and may not be wiped: {reason}"
         return
+    yield from _warn_about_unschedulable_pods(inventory)
     if inventory.finalizers:
         finalizers = sanitize(", ".join(inventory.finalizers))
         yield Problem(
@@ -118,3 +121,15 @@ def _warn_about_kept_data(inventory: NodeInventory) -> Iterator[str]:
             f"if a deployment of {inventory.name} was started on the machine at its address, delete"
             f" salt-ssh's copy of the pillar there: {format_first_names(report.salt_ssh_paths)}",
         )
+
+
+def _warn_about_unschedulable_pods(inventory: NodeInventory) -> Iterator[str]:
+    for cause, explanation in CAUSES.items():
+        pods = [entry["pod"] for entry in inventory.unschedulable_pods if entry["cause"] == cause]
+        if pods:
+            yield Problem(
+                "pods-unschedulable",
+                f"no other node can take these Pods, because {explanation}:"
+                f" {format_first_names(pods)}. Add a suitable node or change their workloads, or"
+                " Pods will stay Pending",
+            )

@@ -26,6 +26,7 @@ from metalk8s_expand.runs.steps import StepName
 # What each step does. Only some reasons add anything to that; the JSON has them all.
 STEP_ACTIONS: dict[str, str] = {
     StepName.GUARD: "check that the cluster keeps working without the node",
+    StepName.DEQUEUE: "delete the queued request to add the node",
     StepName.LEAVE_REGISTRY: "take the node out of the image registry",
     StepName.CORDON: "stop scheduling Pods on the node",
     StepName.DRAIN: "evict its Pods ({reason})",

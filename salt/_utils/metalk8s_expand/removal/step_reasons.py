@@ -15,6 +15,10 @@ from metalk8s_expand.removal.inventory import NodeInventory
 ONE_POD_MUST_MOVE = "1 Pods must move"
 
 
+def reason_to_dequeue(inventory: NodeInventory) -> str | None:
+    return "a request to add it is queued" if inventory.is_queued else None
+
+
 def reason_to_leave_registry(inventory: NodeInventory) -> str | None:
     """Return why the node must be taken out of MetalK8s's image registry, or None."""
     if inventory.has_registry_label:

@@ -30,6 +30,12 @@ REMOVAL_STEPS = (
         changes=False,
     ),
     Step(
+        name=StepName.DEQUEUE,
+        purpose="no queued request adds the node again, even if the removal is interrupted",
+        reason=step_reasons.reason_to_dequeue,
+        run=steps.dequeue,
+    ),
+    Step(
         name=StepName.LEAVE_REGISTRY,
         purpose="its registry agent has released its archives, before the drain evicts that agent",
         reason=step_reasons.reason_to_leave_registry,

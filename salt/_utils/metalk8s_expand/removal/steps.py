@@ -1,4 +1,4 @@
-"""The removal steps that change the node's host, or delete its minion key or its Node object.
+"""The removal steps that change the node's host, or delete its request, minion key or Node.
 
 Each step reads the current state, checks its preconditions again, and returns a summary of what it
 did for the report. ``step_table.py`` lists these steps along with those from other modules.
@@ -16,7 +16,7 @@ from metalk8s_expand.cluster import former_hosts
 from metalk8s_expand.errors import ConflictError
 from metalk8s_expand.nodes import roles, termination
 from metalk8s_expand.registration.ownership_store import delete_record
-from metalk8s_expand.removal import etcd_steps, host_reset
+from metalk8s_expand.removal import etcd_steps, host_reset, queued_request
 from metalk8s_expand.removal.drain.steps import cordon_node, drain_node
 from metalk8s_expand.removal.operation import Removal
 from metalk8s_expand.removal.safety_checks import (
@@ -31,6 +31,14 @@ log = logging.getLogger(__name__)
 # How long the lock is renewed in the background during a blocking SSH call to the host.
 HOST_CALL_TIMEOUT_S = 400.0
 NODE_DELETION_TIMEOUT_S = 20.0
+
+
+def dequeue(removal: Removal) -> str:
+    """Delete the queued request to add the node."""
+    run = removal.run
+    run.lock.check()
+    queued_request.delete_request(run.cluster.kube, removal.name, run.clock)
+    return "deleted"
 
 
 def stop_api_server(removal: Removal) -> str:

@@ -28,6 +28,7 @@ class StepName(StrEnum):
     UNCORDON = "uncordon"
     # Removing a node
     GUARD = "guard"
+    DEQUEUE = "dequeue"
     LEAVE_REGISTRY = "leave_registry"
     CORDON = "cordon"
     DRAIN = "drain"

@@ -96,7 +96,11 @@ def build_plan(inventory: NodeInventory, options: RemovalOptions | None = None) 
     return build_removal_plan(inventory, options or RemovalOptions())
 
 
-CONTROL_PLANE_STEPS = [step.name for step in REMOVAL_STEPS if step.name != StepName.LEAVE_REGISTRY]
+CONTROL_PLANE_STEPS = [
+    step.name
+    for step in REMOVAL_STEPS
+    if step.name not in (StepName.DEQUEUE, StepName.LEAVE_REGISTRY)
+]
 
 
 def test_plan_of_etcd_leader_has_every_step_in_order() -> None:

@@ -29,7 +29,11 @@ from tests.fakes.removal_cluster import (
     wrap_step,
 )
 
-ALL_STEPS = [step.name for step in REMOVAL_STEPS if step.name != StepName.LEAVE_REGISTRY]
+ALL_STEPS = [
+    step.name
+    for step in REMOVAL_STEPS
+    if step.name not in (StepName.DEQUEUE, StepName.LEAVE_REGISTRY)
+]
 
 
 def test_control_plane_node_is_removed_in_order(cluster):

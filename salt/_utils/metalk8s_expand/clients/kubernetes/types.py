@@ -81,6 +81,7 @@ class NodeObjectSpec(TypedDict, total=False):
 
 class NodeStatus(TypedDict, total=False):
     addresses: list[NodeAddress]
+    allocatable: dict[str, str]
     conditions: list[Condition]
     images: list[object]
     nodeInfo: NodeSystemInfo
@@ -112,8 +113,25 @@ class NodeAffinity(TypedDict, total=False):
     requiredDuringSchedulingIgnoredDuringExecution: NodeSelector
 
 
+class LabelSelector(TypedDict, total=False):
+    matchLabels: dict[str, str]
+    matchExpressions: list[NodeSelectorRequirement]
+
+
+class PodAffinityTerm(TypedDict, total=False):
+    labelSelector: LabelSelector
+    namespaces: list[str]
+    namespaceSelector: LabelSelector
+    topologyKey: str
+
+
+class PodAffinity(TypedDict, total=False):
+    requiredDuringSchedulingIgnoredDuringExecution: list[PodAffinityTerm]
+
+
 class Affinity(TypedDict, total=False):
     nodeAffinity: NodeAffinity
+    podAntiAffinity: PodAffinity
 
 
 class Toleration(TypedDict, total=False):
@@ -134,10 +152,16 @@ class PodVolume(TypedDict, total=False):
     persistentVolumeClaim: ClaimVolumeSource
 
 
+class ResourceRequirements(TypedDict, total=False):
+    requests: dict[str, str]
+
+
 class Container(TypedDict, total=False):
     name: str
     command: list[str]
     args: list[str]
+    resources: ResourceRequirements
+    restartPolicy: str
 
 
 class PodSpec(TypedDict, total=False):
@@ -146,6 +170,8 @@ class PodSpec(TypedDict, total=False):
     initContainers: list[Container]
     nodeName: str
     nodeSelector: dict[str, str]
+    overhead: dict[str, str]
+    resources: ResourceRequirements
     terminationGracePeriodSeconds: int
     tolerations: list[Toleration]
     volumes: list[PodVolume]

@@ -4,16 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from metalk8s_expand.clients.kubernetes.metadata import get_labels, get_name
+from metalk8s_expand.clients.kubernetes.metadata import get_name
 from metalk8s_expand.clients.kubernetes.types import (
     DaemonSetObject,
     NodeObject,
     PodObject,
     PodSpec,
-    TaintData,
-    Toleration,
 )
-from metalk8s_expand.nodes.selectors import COMPARISONS, compare_numbers, matches_any_term
+from metalk8s_expand.nodes.selectors import list_blocking_taints, selects_node
 from metalk8s_expand.nodes.termination import is_terminating
 
 # The DaemonSet controller adds tolerations for these taints to each of its Pods.
@@ -55,34 +53,7 @@ def _can_run_on(pod_spec: PodSpec, node: NodeObject) -> bool:
     """Return whether the Pod's node name, selector, affinity and tolerations allow this Node."""
     if pod_spec.get("nodeName") not in (None, get_name(node)):
         return False
-    if not (pod_spec.get("nodeSelector") or {}).items() <= get_labels(node).items():
-        return False
-    affinity = (pod_spec.get("affinity") or {}).get("nodeAffinity") or {}
-    required = affinity.get("requiredDuringSchedulingIgnoredDuringExecution")
-    if required and not matches_any_term(node, required.get("nodeSelectorTerms") or ()):
-        return False
-    tolerations = pod_spec.get("tolerations") or ()
-    taints = (node.get("spec") or {}).get("taints") or ()
-    return all(_is_tolerated(taint, tolerations) for taint in taints)
-
-
-def _is_tolerated(taint: TaintData, tolerations: Iterable[Toleration]) -> bool:
-    key = taint.get("key")
-    effect = taint.get("effect")
-    if effect == "PreferNoSchedule" or (key, effect) in _ALWAYS_TOLERATED:
-        return True
-    for toleration in tolerations:
-        matches_key = toleration.get("key") in (None, "", key)
-        matches_effect = toleration.get("effect") in (None, "", effect)
-        if matches_key and matches_effect and _matches_value(toleration, taint.get("value", "")):
-            return True
-    return False
-
-
-def _matches_value(toleration: Toleration, taint_value: str) -> bool:
-    operator_name = toleration.get("operator", "Equal")
-    value = toleration.get("value", "")
-    # Tolerations can have these operators since Kubernetes 1.35, behind a feature gate.
-    if operator_name in COMPARISONS:
-        return compare_numbers(taint_value, operator_name, value)
-    return operator_name == "Exists" or value == taint_value
+    taints = {
+        (taint.get("key"), taint.get("effect")) for taint in list_blocking_taints(pod_spec, node)
+    }
+    return selects_node(pod_spec, node) and taints <= _ALWAYS_TOLERATED

@@ -14,17 +14,14 @@ from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, replace
 from typing import TypedDict
 
-from metalk8s_expand.clients.kubernetes.metadata import SYSTEM_NAMESPACE
 from metalk8s_expand.errors import SettingsError
 from metalk8s_expand.hints import format_command
 from metalk8s_expand.parsing import scalars
 from metalk8s_expand.parsing.scalars import InvalidValueError
 from metalk8s_expand.problems import MessageList, label_with_node
 from metalk8s_expand.runs.journal_record import parse_timestamp
+from metalk8s_expand.runs.queue_location import CONFIG_MAP_NAME, NAMESPACE
 
-# The ConfigMap that stores the queue.
-NAMESPACE = SYSTEM_NAMESPACE
-CONFIG_MAP_NAME = "metalk8s-expand-queue"
 # After this many attempts, a request is "parked": it is ignored until an operator retries it.
 MAX_ATTEMPTS = 5
 # Retries back off for 1, 2, 4 and 8 minutes, because a host may still be booting.

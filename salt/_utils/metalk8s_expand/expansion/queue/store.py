@@ -15,8 +15,6 @@ from metalk8s_expand.clients.clock import Clock, retry_on_conflict
 from metalk8s_expand.clients.kubernetes.client import Kube, store_config_map
 from metalk8s_expand.config.settings import Settings
 from metalk8s_expand.expansion.queue.rules import (
-    CONFIG_MAP_NAME,
-    NAMESPACE,
     Request,
     RequestData,
     add_request,
@@ -25,6 +23,7 @@ from metalk8s_expand.expansion.queue.rules import (
     parse_request,
     serialize_requests,
 )
+from metalk8s_expand.runs.queue_location import CONFIG_MAP_NAME, NAMESPACE
 
 log = logging.getLogger(__name__)
 

@@ -176,7 +176,9 @@ class QueueWorker:
         """
         self._remove(plan.unchanged)
         blockers = {node_plan.name: node_plan.blocker or "" for node_plan in plan.rejected}
-        remaining = plan.without(blockers)
+        # A removal may have deleted a request before this run took the lock.
+        withdrawn = {node_plan.name for node_plan in plan.nodes} - read_requests(self.kube).keys()
+        remaining = plan.without({*blockers, *withdrawn})
         names = [node_plan.name for node_plan in remaining.nodes]
         now = self.clock.now()
 

@@ -64,6 +64,12 @@ def select_pods_to_evict(pods: Iterable[PodObject]) -> list[PodObject]:
     return [pod for pod in pods if _must_be_evicted(pod)]
 
 
+def will_be_replaced(pod: PodObject) -> bool:
+    """Return whether a controller creates a new Pod for another node once this one is gone."""
+    is_active = not has_finished(pod) and not is_terminating(pod)
+    return is_active and _must_be_evicted(pod) and _find_controller(pod) is not None
+
+
 def _must_be_evicted(pod: PodObject) -> bool:
     annotations = get_annotations(pod)
     if MIRROR_ANNOTATION in annotations:
