@@ -121,18 +121,22 @@ MISTAKES: dict[str, tuple[dict[str, Any], str, int | None]] = {
     "broken include": ({DECLARATION: VALID + "include: [rack]\n", "rack.sls": "a: b: c"}, "rack.sls", 1),
     "include is no list": ({DECLARATION: VALID + "include: rack\n"}, DECLARATION, None),
     "include of a number": ({DECLARATION: VALID + "include: [12]\n"}, DECLARATION, None),
-    "broken second file": ({TOP: TOP_TEXT + "    - rack\n", "rack.sls": "a: b: c"}, "rack.sls", 1),
+    "broken second file": ({TOP: TOP_TEXT + "    - rack\n", "rack.sls": "metalk8s_expand: b: c"}, "rack.sls", 1),
     "alias bomb": ({DECLARATION: nest_aliases("[%s]")}, DECLARATION, 7),
     "merge key bomb": ({DECLARATION: nest_aliases("{<<: [%s]}")}, DECLARATION, 7),
     "recursive alias": ({DECLARATION: "metalk8s_expand: &a\n  nodes: *a\n"}, DECLARATION, 1),
+    "top has MetalK8s's saltenv": ({TOP: TOP_TEXT.replace("base", SALTENV)}, TOP, None),
+    "top is missing": ({TOP: None}, TOP, None),
+}  # fmt: skip
+# These are not in the declaration, so Salt reports them too: see test_pillar_transparency.py.
+OTHER_MISTAKES: dict[str, tuple[dict[str, Any], str, int | None]] = {
+    "broken other file": ({TOP: TOP_TEXT + "    - ntp\n", "ntp.sls": "a: b: c"}, "ntp.sls", 1),
     "top is no YAML": ({TOP: TOP_TEXT + "  a: b: c\n"}, TOP, 4),
     "top has a Jinja error": ({TOP: TOP_TEXT + "{% endfor %}\n"}, TOP, 4),
     "top is a string": ({TOP: "base\n"}, TOP, None),
     "top has an empty target": ({TOP: f"base:\n  {MASTER}:\n"}, TOP, None),
     "top has an unknown saltenv": ({TOP: TOP_TEXT.replace("base", "bsae")}, TOP, None),
-    "top has MetalK8s's saltenv": ({TOP: TOP_TEXT.replace("base", SALTENV)}, TOP, None),
-    "top is missing": ({TOP: None}, TOP, None),
-}  # fmt: skip
+}
 
 
 @pytest.mark.parametrize("mistake", MISTAKES)
@@ -142,6 +146,18 @@ def test_mistake_fails_only_our_commands(site: Site, mistake: str) -> None:
 
     assert site.compile() == METALK8S
     assert site.compile("w-1") == METALK8S
+    assert_mistake_is_reported(site, culprit, line)
+
+
+@pytest.mark.parametrize("mistake", OTHER_MISTAKES)
+def test_our_commands_locate_a_mistake_outside_the_declaration(site: Site, mistake: str) -> None:
+    files, culprit, line = OTHER_MISTAKES[mistake]
+    site.write(files)
+
+    assert_mistake_is_reported(site, culprit, line)
+
+
+def assert_mistake_is_reported(site: Site, culprit: str, line: int | None) -> None:
     with pytest.raises(SettingsError) as error:
         read_declared_pillar(site.opts)
     problem = str(error.value.problems[0])
@@ -200,6 +216,19 @@ def test_deployment_of_a_large_fleet_still_sees_only_its_own_node(site: Site) ->
     options = PillarOverlay(site.opts, MIN_NODES).options("w-1")
 
     assert site.compile(**options)["metalk8s_expand"] == DECLARED
+
+
+def test_file_that_imports_the_declaration_sees_all_nodes_of_a_large_fleet(site: Site) -> None:
+    site.write({
+        TOP: TOP_TEXT + "    - hosts\n",
+        DECLARATION: VALID + NODE.replace("1", "2"),
+        "hosts.sls": "{% import_yaml 'metalk8s_expand.sls' as d %}\n"
+        "hosts: {{ d.metalk8s_expand.nodes | length }}\n",
+    })  # fmt: skip
+
+    options = PillarOverlay(site.opts, MIN_NODES).options("w-1")
+
+    assert site.compile(**options)["hosts"] == 2
 
 
 @pytest.mark.parametrize("mistake", ["    a: b: c", "{{ nope.nope }}", "{% endfor %}"])

@@ -1,14 +1,14 @@
-"""Render the operator's pillar files so that their mistakes stay out of the master's pillar.
+"""Keep mistakes in the declaration out of the master's pillar, and change nothing else.
 
 One file that does not render puts ``_errors`` into the pillar, and Salt then refuses to run any
 orchestration, including MetalK8s's upgrades and certificate renewal.
 
-This directory, the pillar guard, precedes the operator's in ``pillar_roots``, so Salt finds the
-guard's ``top.sls`` and ``metalk8s_expand.sls`` first. They render the operator's files and pass on
-what is safe. The ``metalk8s_expand`` runner compiles the pillar without this directory, and so sees
-and reports every mistake.
+This directory precedes the operator's in ``pillar_roots``, so Salt renders the guard's ``top.sls``,
+or its ``metalk8s_expand.sls`` if an earlier root has a top file. Either one removes this directory
+from the compilation in progress, and wraps the rendering of the declaration. Salt itself still
+matches, includes and merges every file, which a separate compilation could only approximate.
 
-"The declaration" is the operator's node list and settings under the pillar key ``metalk8s_expand``.
+The ``metalk8s_expand`` runner compiles the pillar without the guard, and reports every mistake.
 
 The SLS files load this module by its path, and it imports nothing else of the library: a sync may
 remove the library at any time, for example during an upgrade of MetalK8s.
@@ -16,19 +16,23 @@ remove the library at any time, for example during an upgrade of MetalK8s.
 It runs in the master's own process, so it must work on Python 3.6.
 """
 
+import inspect
 import logging
 import re
 import threading
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
-from typing import Any, Dict, Iterator, List, Mapping, Optional, Sequence, Tuple
+from typing import Any, Callable, Dict, Iterator, List, Mapping, Optional, Sequence, Tuple
 
 log = logging.getLogger("metalk8s_expand.pillar_guard")
 
 PILLAR_KEY = "metalk8s_expand"
+# The guard's metalk8s_expand.sls includes these two. The first attaches the guard. The second has
+# no file, and stands for the operator's metalk8s_expand.sls.
 ISOLATED_SLS = "metalk8s_expand_isolated"
+ORIGINAL_SLS = "metalk8s_expand_original"
 MASTER_SUFFIX = "_master"
-BASE = "base"
 # MetalK8s and Salt read these keys. A mistake in a declaration's indentation or first line can
 # produce them, which would override the cluster's own configuration.
 RESERVED_KEYS = ("_errors", "certificates", "metalk8s", "networks")
@@ -39,6 +43,8 @@ MAX_VALUES = 100_000
 MAX_EXPANSION = 50
 # A long string counts as one more value for each of this many characters.
 CHARACTERS_PER_VALUE = 100
+# The key at the start of a line, in YAML or JSON, even if its colon is missing.
+_DECLARATION_KEY = re.compile(r"""^(\{\s*)?["']?metalk8s_expand["':\s]""", re.MULTILINE)
 _ANCHOR = re.compile(r"&[\w-]")
 
 
@@ -58,135 +64,137 @@ def remove_guard(pillar_roots: Mapping[str, Sequence[str]]) -> Dict[str, List[st
     }
 
 
-def render_top(opts: Mapping[str, Any], functions: Any) -> Dict[str, Any]:
-    """Render the operator's pillar top file, and return its well-formed entries.
-
-    A top file that does not render counts as empty. For the master's pillar, the ``base`` entries
-    are replaced with one SLS, ``metalk8s_expand_isolated``, which renders the operator's files
-    through ``render_pillar``. Missing SLS files of other saltenvs are ignored.
-    """
-    try:
-        top = _read_top(opts, functions)
-    except Exception as error:
-        log.warning("the pillar's top file is ignored: it raised %s", type(error).__name__)
-        top = {}
-    if str(opts["id"]).endswith(MASTER_SUFFIX):
-        # The operator may have listed the declaration's SLS under one of MetalK8s's saltenvs, where
-        # that file does not exist.
-        for targets in top.values():
-            for target, sls_entries in targets.items():
-                targets[target] = [*sls_entries, {"ignore_missing": True}]
-        top[BASE] = {opts["id"]: [ISOLATED_SLS]}
-    return top
-
-
-def render_pillar(
-    opts: Mapping[str, Any], grains: Any, pillar: Any, functions: Any
-) -> Dict[str, Any]:
-    """Render the operator's pillar files and return their data, without passing errors to Salt.
-
-    If any file fails to render, log a warning and also omit the key ``metalk8s_expand``.
-
-    ``pillar`` is what Salt has compiled so far: with ``ext_pillar_first``, the external pillar.
-    """
-    try:
-        # Salt exposes ``opts["pillar"]`` to the execution functions, which all pillar files share,
-        # so MetalK8s's own files read it too.
-        data, errors = _compile_operator_pillar({**opts, "pillar": dict(pillar)}, grains, functions)
-    except Exception as error:
-        data, errors = {}, [type(error).__name__]
-    if errors:
-        log.warning(
-            "the pillar of %s lacks the files that do not render, and the key %s; to see why, run"
-            " salt-run metalk8s_expand.status",
-            opts["id"],
-            PILLAR_KEY,
-        )
-        data.pop(PILLAR_KEY, None)
-    # Salt leaves a malformed include in the data, and would reject it again in our SLS.
-    data.pop("include", None)
-    return data
-
-
-def _list_operator_roots(opts: Mapping[str, Any]) -> List[str]:
-    return remove_guard(opts["pillar_roots"])[BASE]
-
-
-def _is_top_guarded(opts: Mapping[str, Any]) -> bool:
-    """Return whether Salt will use this package's ``top.sls`` as the ``base`` pillar top file.
-
-    Salt reads only the first ``top.sls`` in the pillar roots. If an earlier root has a top file,
-    ``render_top`` is never called.
-    """
-    roots = opts["pillar_roots"][BASE]
-    return is_guard(next(root for root in roots if (Path(root) / "top.sls").is_file()))
-
-
-def _read_top(opts: Mapping[str, Any], functions: Any) -> Dict[str, Any]:
-    """Render the operator's top file, and drop unknown saltenvs and malformed entries."""
-    import salt.loader
+def render_top() -> Any:
+    """Attach the guard, and render the top file that Salt would have read without it."""
     import salt.template
 
-    candidates = [Path(root) / "top.sls" for root in _list_operator_roots(opts)]
-    path = next((path for path in candidates if path.is_file()), None)
-    if path is None:
+    compiler, saltenv = attach_guard()
+    opts = compiler.opts
+    path = compiler.client.cache_file(opts["state_top"], saltenv)
+    if not path:
         return {}
-    with suppress_render_error_logs():
-        top = salt.template.compile_template(
-            str(path),
-            BoundedRenderers(salt.loader.render(opts, functions)),
-            opts["renderer"],
-            opts["renderer_blacklist"],
-            opts["renderer_whitelist"],
-            saltenv=BASE,
-            _pillar_rend=True,
-        )
-    valid: Dict[str, Any] = {}
-    for saltenv, targets in top.items():
-        if saltenv in opts["pillar_roots"] and isinstance(targets, Mapping):
-            valid[saltenv] = {
-                target: sls_entries
-                for target, sls_entries in targets.items()
-                if isinstance(sls_entries, list)
-            }
-    # Salt would render included top files without protection. For the master, they are left to
-    # _compile_operator_pillar.
-    if isinstance(top.get("include"), list) and not str(opts["id"]).endswith(MASTER_SUFFIX):
-        valid["include"] = top["include"]
-    return valid
+    return salt.template.compile_template(
+        path,
+        compiler.rend,
+        opts["renderer"],
+        opts["renderer_blacklist"],
+        opts["renderer_whitelist"],
+        saltenv=saltenv,
+        _pillar_rend=True,
+    )
 
 
-def _compile_operator_pillar(
-    opts: Mapping[str, Any], grains: Any, functions: Any
-) -> Tuple[Dict[str, Any], List[str]]:
-    """Compile only the operator's pillar roots, without external pillars.
+def attach_guard() -> Tuple[Any, str]:
+    """Guard the compilation in progress, and return its ``Pillar`` object and current saltenv.
 
-    Return the pillar data and Salt's render errors.
+    Only that object changes. It has its own copy of the options, and serves a single minion.
     """
-    import salt.pillar
+    compiler, saltenv = _find_compiler()
+    roots = remove_guard(compiler.opts["pillar_roots"])
+    renderer_loader = compiler.rend._dict
+    for opts in (compiler.opts, compiler.client.opts, renderer_loader.opts):
+        opts["pillar_roots"] = roots
+    # A renderer that is already loaded would still search the guard for imports.
+    renderer_loader.clear()
+    compiler.avail[saltenv] = compiler.client.list_states(saltenv)
+    compiler.__class__ = _build_guarded_class(type(compiler))
+    return compiler, saltenv
 
-    class IsolatedPillar(salt.pillar.Pillar):  # type: ignore[misc]
-        def render_pstate(self, sls: str, *args: Any) -> Any:
-            content, rendered, errors = super().render_pstate(sls, *args)
-            if isinstance(content, dict) and (sls == PILLAR_KEY or PILLAR_KEY in content):
-                _drop_reserved_keys(content)
-            return content, rendered, errors
 
-    isolated_opts = {**opts, "pillar_roots": {BASE: _list_operator_roots(opts)}, "ext_pillar": []}
-    with suppress_render_error_logs():
-        compiler = IsolatedPillar(
-            isolated_opts, dict(grains), opts["id"], BASE, functions=functions, pillarenv=BASE
-        )
-        compiler.rend = BoundedRenderers(compiler.rend)
-        if _is_top_guarded(opts):
-            top, errors = compiler.get_top()
-            matches = compiler.top_matches(top)
-        else:
-            # Salt reads the operator's top file directly, and renders its other entries itself.
-            errors = []
-            matches = {BASE: [PILLAR_KEY]}
-        data, errors = compiler.render_pillar(matches, errors)
-    return dict(data), errors
+def _find_compiler() -> Tuple[Any, str]:
+    """Find the ``Pillar`` object on the call stack, since Salt does not pass it to a template."""
+    frame = inspect.currentframe()
+    while frame is not None:
+        if frame.f_globals.get("__name__") == "salt.pillar":
+            return frame.f_locals["self"], frame.f_locals["saltenv"]
+        frame = frame.f_back
+    raise RuntimeError("the pillar guard only works as a directory in pillar_roots")
+
+
+def _build_guarded_class(pillar_class: Any) -> Any:
+    class GuardedPillar(pillar_class):  # type: ignore[misc]
+        is_declaration_broken = False
+
+        def render_pillar(self, *args: Any, **kwargs: Any) -> Any:
+            self.is_declaration_broken = False
+            data, errors = super().render_pillar(*args, **kwargs)
+            if self.is_declaration_broken:
+                # The files that did render are an incomplete list of nodes.
+                data.pop(PILLAR_KEY, None)
+            return data, errors
+
+        def render_pstate(self, sls: str, saltenv: str, mods: Any, defaults: Any = None) -> Any:
+            if sls == ISOLATED_SLS:
+                # A glob matched it before the guard was attached.
+                return None, mods, []
+            if sls == ORIGINAL_SLS:
+                data, mods, errors = self.render_pstate(PILLAR_KEY, saltenv, mods, defaults)
+                # Salt crashes if an included file is not a mapping.
+                return (data if isinstance(data, dict) else None), mods, errors
+            render = partial(super().render_pstate, sls, saltenv, mods, defaults)
+            is_in_declaration = isinstance(self.rend, _DeclarationRenderers)
+            if not is_in_declaration and _is_master(self) and _is_declaration(self, sls, saltenv):
+                return _render_declaration(self, render, sls, mods), mods, []
+            return render()
+
+    return GuardedPillar
+
+
+def _render_declaration(compiler: Any, render: Callable[[], Any], sls: str, mods: Any) -> Any:
+    """Return the data of a file and its includes, and log a warning if any is broken."""
+    renderers = compiler.rend
+    compiler.rend = _DeclarationRenderers(renderers)
+    try:
+        with suppress_render_error_logs():
+            data, _, errors = render()
+    except Exception as error:
+        data, errors = None, [error]
+    finally:
+        compiler.rend = renderers
+    if not errors:
+        return data
+    log.warning(
+        "the pillar of %s lacks the key %s, because the SLS %s does not render; to see"
+        " why, run salt-run metalk8s_expand.status",
+        compiler.minion_id,
+        PILLAR_KEY,
+        sls,
+    )
+    compiler.is_declaration_broken = True
+    # Salt 3006 and later reuse this data when another file includes the SLS.
+    if isinstance(mods, dict):
+        mods[sls] = _omit_declaration(mods.get(sls))
+    return _omit_declaration(data)
+
+
+def _is_master(compiler: Any) -> bool:
+    """Return whether this is the master's own pillar. A minion's ID can have its suffix too."""
+    # Salt replaces the ID in all other copies of the options with that of the minion.
+    master_id = str(compiler.ext_pillars._dict.opts.get("id"))
+    if not master_id.endswith(MASTER_SUFFIX):
+        master_id += MASTER_SUFFIX
+    return bool(compiler.minion_id == master_id)
+
+
+def _is_declaration(compiler: Any, sls: str, saltenv: str) -> bool:
+    """Recognize a file of the declaration by its name or its text, since it may not render."""
+    if sls.partition(".")[0] == PILLAR_KEY:
+        return True
+    path = compiler.client.get_state(sls, saltenv).get("dest")
+    if not path:
+        return False
+    try:
+        text = Path(path).read_text(encoding="utf-8-sig", errors="replace")
+    except OSError:
+        return False  # Salt reports this error itself.
+    return _DECLARATION_KEY.search(text) is not None
+
+
+def _omit_declaration(data: Any) -> Optional[Dict[str, Any]]:
+    """Return the other keys of a broken file, without the malformed include that Salt leaves."""
+    if not isinstance(data, dict):
+        return None
+    return {key: value for key, value in data.items() if key not in (PILLAR_KEY, "include")}
 
 
 def _drop_reserved_keys(content: Dict[str, Any]) -> None:
@@ -240,6 +248,21 @@ class BoundedRenderers:
             return render(text, *args, **kwargs)
 
         return render_yaml
+
+
+class _DeclarationRenderers(BoundedRenderers):
+    """Also drops reserved keys, before Salt merges in those of the included files."""
+
+    def __getitem__(self, name: str) -> Any:
+        render = super().__getitem__(name)
+
+        def render_declaration(source: Any, saltenv: str, sls: str, **kwargs: Any) -> Any:
+            content = render(source, saltenv, sls, **kwargs)
+            if isinstance(content, dict) and (sls == PILLAR_KEY or PILLAR_KEY in content):
+                _drop_reserved_keys(content)
+            return content
+
+        return render_declaration
 
 
 def check_aliases(text: str) -> None:

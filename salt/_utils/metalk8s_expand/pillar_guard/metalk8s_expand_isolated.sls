@@ -1,5 +1,8 @@
 #!py
-"""Stand in for the operator's pillar files, which may not render. See isolation.py."""
+"""Attach the pillar guard for metalk8s_expand.sls, which cannot be written in Python.
+
+Salt registers a Python SLS in sys.modules under its file name, where it would replace the library.
+"""
 
 import os
 import runpy
@@ -7,4 +10,5 @@ import runpy
 
 def run():
     isolation = runpy.run_path(os.path.join(os.path.dirname(__file__), "isolation.py"))
-    return isolation["render_pillar"](__opts__, __grains__, __pillar__, __salt__)
+    isolation["attach_guard"]()
+    return {}

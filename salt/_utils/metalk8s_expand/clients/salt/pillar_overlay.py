@@ -63,8 +63,9 @@ class PillarOverlay:
             return {}
         if self._versions is None or _read_file_versions(self._versions) != self._versions:
             self._reload()
-        if not self._files:
-            return {}
+        return self._build_options(node) if self._files else {}
+
+    def _build_options(self, node: str | None) -> dict[str, Any]:
         texts = []
         for content in self._files:
             declared = content[PILLAR_KEY]
@@ -83,7 +84,12 @@ class PillarOverlay:
                     replaceable[path] = content
         self._files = list(replaceable.values())
         self._roots = _create_overlay_roots(self._opts, list(replaceable))
-        log.debug("pillar overlay: replacing %d of %d files", len(replaceable), len(compiled.files))
+        # A file that imports a replaced one may derive its own keys from the complete node list.
+        if self._files and compiled.data.keys() != {PILLAR_KEY}:
+            reduced = compile_pillar({**self._opts, **self._build_options(None)})
+            if {**reduced.data, PILLAR_KEY: None} != {**compiled.data, PILLAR_KEY: None}:
+                self._files = []
+        log.debug("pillar overlay: replacing %d of %d files", len(self._files), len(compiled.files))
 
 
 def _has_only_declarations(content: Any) -> bool:
