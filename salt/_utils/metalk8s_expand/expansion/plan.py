@@ -338,6 +338,7 @@ class Plan:
                 nodes_by_change.setdefault(change, []).append(plan.name)
         return {
             "unchanged_nodes": list(self.unchanged),
+            "planned_work": {kind: list(names) for kind, names in self.deferred_work.items()},
             "changes": [
                 {**_serialize_change(change), "nodes": names}
                 for change, names in nodes_by_change.items()

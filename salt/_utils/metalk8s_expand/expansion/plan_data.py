@@ -152,4 +152,6 @@ class PlanSummaryData(TypedDict):
     """The part of a plan that is copied into the report of its run."""
 
     unchanged_nodes: list[str]
+    # The plan's ``pending_work``.
+    planned_work: dict[str, list[str]]
     changes: list[SharedChangeData]

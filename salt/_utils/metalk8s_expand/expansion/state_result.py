@@ -39,7 +39,9 @@ def build_state_result(name: str, runner_result: object) -> StateResult:
         if runner_result.get("dry_run"):
             return _convert_preview(name, cast(PreviewData, runner_result))
         if "nodes" in runner_result:
-            return _convert_report(name, cast(ReportData, runner_result))
+            return _convert_report(
+                name, cast(ReportData, runner_result), runner_result.get("planned_work") or {}
+            )
     quoted = str(runner_result)[:MAX_QUOTED_RESULT_LENGTH]
     return _build_failure(name, f"the runner returned no report: {quoted}")
 
@@ -74,7 +76,7 @@ def _add_pending_work(changes: dict[str, list[str]], work: Mapping[str, list[str
             changes.setdefault(node, []).append(kind)
 
 
-def _convert_report(name: str, report: ReportData) -> StateResult:
+def _convert_report(name: str, report: ReportData, work: Mapping[str, list[str]]) -> StateResult:
     changes: dict[str, list[str]] = {}
     for node in report["nodes"]:
         for step in node["steps"]:
@@ -83,6 +85,8 @@ def _convert_report(name: str, report: ReportData) -> StateResult:
             # A failed step is listed too, because it may have made changes before it failed.
             label = step["name"] if step.get("ok", True) else f"{step['name']}: failed"
             changes.setdefault(node["name"], []).append(label)
+    if report.get("retcode") == 0:
+        _add_pending_work(changes, work)
     return {
         "name": name,
         "result": report.get("retcode") == 0,

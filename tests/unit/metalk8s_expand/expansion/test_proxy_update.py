@@ -3,6 +3,7 @@
 import pytest
 
 from metalk8s_expand.clients.kubernetes.client import NODES_PATH
+from metalk8s_expand.expansion.state_result import build_state_result
 from metalk8s_expand.nodes import manifest
 from tests.fakes.removal_cluster import ready_node
 
@@ -152,3 +153,17 @@ def test_nodes_that_were_down_are_updated_after_their_return(metalk8s):
     metalk8s.set_ready("w-00", True)
     metalk8s.silent_minions.clear()
     assert metalk8s.plan()["pending_work"] == {WORK: ["w-00", "w-01"]}
+
+
+@pytest.mark.parametrize("dry_run", [True, False])
+def test_state_lists_the_update_as_a_change(cluster, dry_run):
+    cluster.proxies["boot"] = [BOOT]
+    state = build_state_result("nodes", cluster.expand(dry_run=dry_run))
+    assert (state["result"], state["changes"]) == (None if dry_run else True, {"boot": [WORK]})
+
+
+def test_saved_plan_still_runs_if_its_work_has_shrunk(cluster):
+    add_outdated_workers(cluster, 2)
+    digest = cluster.plan()["digest"]
+    cluster.proxies["w-00"] = cluster.proxies["boot"]
+    assert (cluster.expand(plan=digest)["retcode"], list_restarts(cluster)) == (0, ["w-01"])
