@@ -210,11 +210,10 @@ def _rank_by_role(node_obj: NodeObject) -> int:
 def restart(cluster: ClusterContext, node_obj: NodeObject, clock: Clock) -> object:
     """Apply the proxy's state on a node. Return the job return, or None if there is no response.
 
-    The Node stays annotated until ``confirm_recovery``. Raises DeadlineError if this process
+    Call ``set_restarting`` first. Raises DeadlineError if this process
     reaches the API through that proxy, and the API does not return.
     """
     name = get_name(node_obj)
-    _annotate(cluster.kube, name, "true")
     arguments = [saltenv.METALK8S_PROXY, {"__kwarg__": True, "saltenv": _get_saltenv(node_obj)}]
     returns = cluster.minions().run_job([name], "state.sls", arguments, RESTART_TIMEOUT_S)
     job_return = returns.get(name)
@@ -228,13 +227,8 @@ def restart(cluster: ClusterContext, node_obj: NodeObject, clock: Clock) -> obje
         )
         wait_until(wait, lambda: find_api_problems(cluster.kube), clock)
     if was_rejected(job_return) and not is_restarting(node_obj):
-        _annotate(cluster.kube, name, None)
+        set_restarting(cluster.kube, name, False)
     return job_return
-
-
-def confirm_recovery(kube: Kube, name: str) -> None:
-    """Record that a node works after the restart of its proxy."""
-    _annotate(kube, name, None)
 
 
 def was_rejected(job_return: object) -> bool:
@@ -258,7 +252,8 @@ def is_bootstrap(node_obj: NodeObject) -> bool:
     return _has_role(node_obj, roles.BOOTSTRAP)
 
 
-def _annotate(kube: Kube, name: str, value: str | None) -> None:
+def set_restarting(kube: Kube, name: str, is_set: bool) -> None:
+    value = "true" if is_set else None
     kube.merge_patch_node(name, {"metadata": {"annotations": {RESTART_ANNOTATION: value}}})
 
 

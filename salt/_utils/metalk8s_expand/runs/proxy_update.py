@@ -7,7 +7,9 @@ its Node keeps the stale label, so that a later plan lists it.
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
+from functools import partial
 
+from metalk8s_expand.clients.clock import retry_on_conflict
 from metalk8s_expand.clients.kubernetes.metadata import get_name
 from metalk8s_expand.clients.salt import orchestration_result
 from metalk8s_expand.cluster import (
@@ -33,6 +35,8 @@ UPDATE_TIMEOUT_S = RESTART_BUDGET_S + 3 * RESTART_TIMEOUT_S + proxy_recovery.REA
 MAX_FAILURES = 2
 # A node that is cut off stays Ready for up to a minute, which is fewer restarts than this.
 WATCHED_RESTARTS = 5
+# A slow kubelet may replace the bootstrap node's proxy only after the state has returned.
+API_TIMEOUT_S = 45.0
 
 
 def find_pending(cluster: ClusterContext) -> list[str]:
@@ -132,12 +136,13 @@ class _Restarts:
             node_obj = self._proxies.nodes[name]
             if failures and metalk8s_proxies.is_bootstrap(node_obj):
                 continue
-            if failures == MAX_FAILURES or run.clock.monotonic() >= deadline or self._has_outage():
+            if failures == MAX_FAILURES or run.clock.monotonic() >= deadline:
                 return
-            run.ensure_can_continue(f"restarting the API proxy of {name}")
-            unready: Collection[str] = ()
-            if not metalk8s_proxies.is_restarting(node_obj):
-                unready = verification.find_unready_essential_pods(run.cluster.kube, node_obj)
+            unready = retry_on_conflict(
+                partial(self._prepare, name), API_TIMEOUT_S, lambda: 1.0, run.clock
+            )
+            if unready is None:
+                return
             run.progress("", "proxies", f"restarting the API proxy of {name}")
             self.returns[name] = metalk8s_proxies.restart(run.cluster, node_obj, run.clock)
             if metalk8s_proxies.was_rejected(self.returns[name]):
@@ -164,14 +169,25 @@ class _Restarts:
         for name in recovered:
             if not standalone_proxies.has_succeeded(self.returns[name]):
                 continue
-            metalk8s_proxies.confirm_recovery(kube, name)
+            metalk8s_proxies.set_restarting(kube, name, False)
             if self._proxies.is_current(servers_by_node.get(name, frozenset())):
                 self.updated.append(name)
         standalone_proxies.unmark_stale(kube, self.updated)
 
-    def _has_outage(self) -> bool:
-        recent = map(self._run.cluster.kube.node, list(self._restarted)[-WATCHED_RESTARTS:])
-        return any(health.find_ready_problems(node_obj) for node_obj in recent if node_obj)
+    def _prepare(self, name: str) -> Collection[str] | None:
+        """Annotate a Node and return its unready Pods. Return None if a restarted node is down."""
+        kube = self._run.cluster.kube
+        recent = map(kube.node, list(self._restarted)[-WATCHED_RESTARTS:])
+        if any(health.find_ready_problems(node_obj) for node_obj in recent if node_obj):
+            return None
+        self._run.ensure_can_continue(f"restarting the API proxy of {name}")
+        node_obj = self._proxies.nodes[name]
+        if metalk8s_proxies.is_restarting(node_obj):
+            # An earlier restart may be the reason why its Pods are not Ready.
+            return ()
+        unready = verification.find_unready_essential_pods(kube, node_obj)
+        metalk8s_proxies.set_restarting(kube, name, True)
+        return unready
 
 
 def _record(

@@ -164,3 +164,14 @@ def test_removal_of_an_undeclared_master_fails_until_the_minions_respond(cluster
 
     assert (report["retcode"], report["unchanged"], len(proxies.restarted_at)) == (0, False, 3)
     assert cluster.remove("cp-1")["unchanged"] is True
+
+
+def test_late_restart_of_the_proxy_that_the_run_uses_is_tolerated(cluster, proxies):
+    def cut_off(request):
+        elapsed = cluster.clock.time - proxies.restarted_at.get("boot", math.inf)
+        if 0 <= elapsed < 13 and "/nodes/" in request:
+            raise UnreachableError("connection refused")
+
+    cluster.kube.fail = cut_off
+
+    assert (cluster.remove("cp-1")["retcode"], len(proxies.restarted_at)) == (0, 3)
