@@ -72,7 +72,7 @@ def test_yes_runs_the_shown_plan(master: ExpandingMaster) -> None:
     assert (session.code, session.result["ok"], master.label("w-1")) == (0, True, "2.0")
     assert "\033[1mPlan:" in session.shown, "the operator sees colors"
     assert "\033[33m~ change\033[0m" in session.shown
-    assert session.result["command"] == "salt-run metalk8s_expand.add_node w-1"
+    assert session.result["command"] == "salt-run metalk8s_expand.expand w-1"
 
 
 def test_prompt_without_colors_shows_the_plan(master: ExpandingMaster) -> None:

@@ -49,6 +49,8 @@ class ExpandRequest:
     redeploy: bool = False
     # The previously saved plan whose digest (ID) the caller has passed, if any.
     saved: Mapping[str, Any] | None = field(default=None, compare=False)
+    # Whether the command takes exactly one node, as ``add_node`` does.
+    takes_one_node: bool = False
 
     @classmethod
     def parse(
@@ -133,7 +135,7 @@ def build_single_node_request(
     ``overrides`` holds the node's settings that are given as arguments instead of in the pillar.
     Raises SettingsError if ``node`` is a glob or several names.
     """
-    return ExpandRequest(selection.select_single_node(node), overrides or {})
+    return ExpandRequest(selection.select_single_node(node), overrides or {}, takes_one_node=True)
 
 
 def parse_node_name(node: object) -> str:

@@ -76,7 +76,9 @@ def expand_or_preview(
             ctx.confirm_plan(f"expand {request.selection}", blocks)
         # Run only the plan that the operator has seen.
         options = replace(options, digest=preview.plan.digest)
-    return ctx.render(render_report, expand(ctx, request, options))
+    return ctx.render(
+        partial(render_report, confirm=options.confirm), expand(ctx, request, options)
+    )
 
 
 def expand(

@@ -104,6 +104,7 @@ def format_apply_command(digest: str, options: ExpandOptions) -> str:
         skip_failed=options.skip_failed or None,
         probe=options.probe,
         wait_s=options.wait_s or None,
+        confirm=options.confirm or None,
     )
 
 
@@ -130,6 +131,8 @@ def format_resume_command(request: ExpandRequest, options: ExpandOptions) -> str
         batch_arguments["skip_failed"] = True
 
     selection = request.selection
-    if request.overrides or (selection.single and not batch_arguments):
+    if request.overrides or (request.takes_one_node and not batch_arguments):
         return format_command("add_node", selection.single, **request.overrides, **common_arguments)
+    if selection.single and not batch_arguments:
+        return format_command("expand", selection.single, **common_arguments)
     return format_command("expand", **selection.arguments(), **batch_arguments, **common_arguments)

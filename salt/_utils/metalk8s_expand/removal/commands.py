@@ -74,17 +74,17 @@ def remove_or_preview(
         lambda: arguments.parse_seconds("wait_s", wait_s),
         lambda: arguments.validate_flags(dry_run=dry_run, confirm=confirm),
     )
+    # An operator who asked for a prompt expects one from any command that an error suggests, too.
+    removal_options = replace(removal_options, confirm=confirm)
     if dry_run:
         plan = _preview(ctx, name, removal_options)
         retcode = plan.rejection.retcode if plan.rejection else 0
         plan_data = plan.as_dict()
         data = {**plan_data, "dry_run": True, "retcode": retcode}
         return ctx.render(lambda _: render_removal_plan(plan_data, plan.format_command()), data)
-    # An operator who asked for a prompt expects one from any command that an error suggests, too.
-    removal_options = replace(removal_options, confirm=confirm)
     confirmed_plan = confirm_removal(ctx, name, removal_options) if confirm else None
     report = remove_node(ctx, name, removal_options, lock_wait_s, confirmed_plan)
-    return ctx.render(render_report, report)
+    return ctx.render(partial(render_report, confirm=confirm), report)
 
 
 def _preview(ctx: CommandContext, node: str, options: RemovalOptions) -> RemovalPlan:

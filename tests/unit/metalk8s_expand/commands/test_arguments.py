@@ -29,7 +29,8 @@ W_9 = {"profile": "worker", "address": "192.0.2.9"}
     ("asked", "options", "words"),
     [
         (ExpandRequest.parse(), {}, "salt-run metalk8s_expand.expand"),
-        (ExpandRequest.parse("w-1"), {}, "salt-run metalk8s_expand.add_node w-1"),
+        (ExpandRequest.parse("w-1"), {}, "salt-run metalk8s_expand.expand w-1"),
+        (build_single_node_request("w-1"), {}, "salt-run metalk8s_expand.add_node w-1"),
         (ExpandRequest.parse("w-1,w-2"), {}, "salt-run metalk8s_expand.expand nodes=w-1,w-2"),
         (
             ExpandRequest.parse("w-*", "worker"),
@@ -50,7 +51,7 @@ W_9 = {"profile": "worker", "address": "192.0.2.9"}
         (
             ExpandRequest.parse("0012"),
             {"probe": True},
-            """salt-run metalk8s_expand.add_node "'0012'" probe=True""",
+            """salt-run metalk8s_expand.expand "'0012'" probe=True""",
         ),
         (
             ExpandRequest.parse(

@@ -215,7 +215,7 @@ class TestStatus:
         report = runner.expand("w-1")
         [row] = runner.status()["history"]
         assert row == {
-            "id": report["id"], "command": "salt-run metalk8s_expand.add_node w-1", "ok": True,
+            "id": report["id"], "command": "salt-run metalk8s_expand.expand w-1", "ok": True,
             "retcode": 0, "nodes": 0, "failed": 0, "elapsed": report["elapsed"],
         }  # fmt: skip
         failed = {"id": "30000101000000", "ok": False, "retcode": 8, "elapsed": 61.2, "notes": [],

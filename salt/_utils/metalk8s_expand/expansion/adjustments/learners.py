@@ -42,8 +42,6 @@ PROGRESS_LABEL = "etcd"
 POLL_INTERVAL_S = 0.3
 # etcd rejects a new member for five seconds after the previous one has connected.
 ADD_TIMEOUT_S = 60.0
-# MetalK8s waits this long for the new member.
-REGISTRATION_TIMEOUT_S = 300.0
 # How long a learner that is already running gets to catch up.
 PROMOTION_TIMEOUT_S = 30.0
 

@@ -82,7 +82,7 @@ class FailureGroup:
         return group_messages(list_problems(self.error))
 
 
-def render_report(data: Mapping[str, Any]) -> list[Block]:
+def render_report(data: Mapping[str, Any], confirm: bool = False) -> list[Block]:
     """Render a report: the outcome, failures with their hints, a row per node, and what is left."""
     report = load_report(data)
     nodes = sorted(report["nodes"], key=_rank_node)
@@ -93,7 +93,9 @@ def render_report(data: Mapping[str, Any]) -> list[Block]:
         title = build_paragraph(Segment("Failures:", "bad"))
         blocks.append(Block(title, entries=failures, noun="causes"))
     if report["command"] and not report["ok"]:
-        blocks.append(build_text_block(Segment("Continue with:", "title"), f" {report['command']}"))
+        # The stored command is also for programs, which cannot answer a prompt.
+        command = report["command"] + (" confirm=True" if confirm else "")
+        blocks.append(build_text_block(Segment("Continue with:", "title"), f" {command}"))
     if nodes:
         blocks.append(_render_table(nodes))
     if report["snapshot"]:
