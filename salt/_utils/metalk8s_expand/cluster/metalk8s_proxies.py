@@ -39,7 +39,7 @@ _SERVER_PATTERN = re.compile(r"\bserver\s+([^\s;{]+:\d+)")
 # MetalK8s's state gives the kubelet 10 s to restart the proxy, and the proxy 300 s to be healthy.
 RESTART_TIMEOUT_S = 330.0
 # Set from just before a restart until the node has recovered. It tells a node that the restart took
-# down from one that was down anyway.
+# down from one that was down anyway. Its value lists the Pods that were not Ready before.
 RESTART_ANNOTATION = "metalk8s-expand.scality.com/api-proxy-restarting"
 
 NodesByName = Mapping[str, NodeObject]
@@ -210,7 +210,7 @@ def _rank_by_role(node_obj: NodeObject) -> int:
 def restart(cluster: ClusterContext, node_obj: NodeObject, clock: Clock) -> object:
     """Apply the proxy's state on a node. Return the job return, or None if there is no response.
 
-    Call ``set_restarting`` first. Raises DeadlineError if this process
+    Call ``mark_restarting`` first. Raises DeadlineError if this process
     reaches the API through that proxy, and the API does not return.
     """
     name = get_name(node_obj)
@@ -227,7 +227,7 @@ def restart(cluster: ClusterContext, node_obj: NodeObject, clock: Clock) -> obje
         )
         wait_until(wait, lambda: find_api_problems(cluster.kube), clock)
     if was_rejected(job_return) and not is_restarting(node_obj):
-        set_restarting(cluster.kube, name, False)
+        unmark_restarting(cluster.kube, name)
     return job_return
 
 
@@ -252,8 +252,20 @@ def is_bootstrap(node_obj: NodeObject) -> bool:
     return _has_role(node_obj, roles.BOOTSTRAP)
 
 
-def set_restarting(kube: Kube, name: str, is_set: bool) -> None:
-    value = "true" if is_set else None
+def get_unready_before_restart(node_obj: NodeObject) -> list[str]:
+    """Return the Pods that ``mark_restarting`` has recorded."""
+    return [pod for pod in get_annotations(node_obj)[RESTART_ANNOTATION].split(",") if pod]
+
+
+def mark_restarting(kube: Kube, name: str, unready_pods: Collection[str]) -> None:
+    _annotate(kube, name, ",".join(unready_pods))
+
+
+def unmark_restarting(kube: Kube, name: str) -> None:
+    _annotate(kube, name, None)
+
+
+def _annotate(kube: Kube, name: str, value: str | None) -> None:
     kube.merge_patch_node(name, {"metadata": {"annotations": {RESTART_ANNOTATION: value}}})
 
 

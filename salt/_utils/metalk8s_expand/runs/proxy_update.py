@@ -103,7 +103,9 @@ def _restart_metalk8s(operation: Operation, planned: set[str], required: set[str
         hint = metalk8s_proxies.advise_on_repair(proxies.nodes[name])
         message = (
             "it is not Ready since the restart of its API proxy, so no other proxy is restarted;"
-            f" {hint}"
+            f" {hint}; if the node is down for another reason, run this on the bootstrap node, then"
+            f" the same command again: kubectl annotate node {name}"
+            f" {metalk8s_proxies.RESTART_ANNOTATION}-"
         )
         operation.problems.append(label_with_node("proxy-restart-unrecovered", name, message))
     if not proxies.broken:
@@ -166,12 +168,22 @@ class _Restarts:
         self._operation.problems += unrecovered.values()
         recovered = [name for name in self._restarted if name not in unrecovered]
         servers_by_node = metalk8s_proxies.read_servers(run.cluster.minions(), recovered)
+        still_outdated = []
         for name in recovered:
             if not standalone_proxies.has_succeeded(self.returns[name]):
                 continue
-            metalk8s_proxies.set_restarting(kube, name, False)
+            metalk8s_proxies.unmark_restarting(kube, name)
             if self._proxies.is_current(servers_by_node.get(name, frozenset())):
                 self.updated.append(name)
+            elif servers_by_node.get(name):
+                still_outdated.append(name)
+        if still_outdated:
+            message = (
+                f"MetalK8s wrote the wrong API servers to the API proxy on"
+                f" {format_first_names(still_outdated)}; it reads their addresses from the Salt"
+                " mine, which is probably outdated; refresh it first: salt '*' mine.update"
+            )
+            self._operation.problems.append(Problem("api-proxies-outdated", message))
         standalone_proxies.unmark_stale(kube, self.updated)
 
     def _prepare(self, name: str) -> Collection[str] | None:
@@ -183,10 +195,10 @@ class _Restarts:
         self._run.ensure_can_continue(f"restarting the API proxy of {name}")
         node_obj = self._proxies.nodes[name]
         if metalk8s_proxies.is_restarting(node_obj):
-            # An earlier restart may be the reason why its Pods are not Ready.
-            return ()
+            # An earlier restart may be the reason why any other Pod is not Ready.
+            return metalk8s_proxies.get_unready_before_restart(node_obj)
         unready = verification.find_unready_essential_pods(kube, node_obj)
-        metalk8s_proxies.set_restarting(kube, name, True)
+        metalk8s_proxies.mark_restarting(kube, name, unready)
         return unready
 
 

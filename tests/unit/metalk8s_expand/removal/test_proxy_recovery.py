@@ -175,3 +175,35 @@ def test_late_restart_of_the_proxy_that_the_run_uses_is_tolerated(cluster, proxi
     cluster.kube.fail = cut_off
 
     assert (cluster.remove("cp-1")["retcode"], len(proxies.restarted_at)) == (0, 3)
+
+
+def test_pod_that_was_down_before_an_incomplete_update_is_not_waited_for(cluster, proxies):
+    proxies.set_ready("kube-scheduler-cp-2", False)
+    proxies.disrupt("cp-2", "apiserver-proxy-cp-2", for_s=math.inf)
+    assert cluster.remove("cp-1")["retcode"] == 8
+
+    proxies.disrupt("cp-2", "apiserver-proxy-cp-2", for_s=0)
+
+    assert cluster.remove("cp-1")["retcode"] == 0
+    assert not metalk8s_proxies.is_restarting(cluster.node("cp-2"))
+
+
+def test_proxy_that_stays_outdated_points_to_the_mine(cluster, proxies):
+    cluster.kube.fail = lambda request: proxies.restarted_at.clear()
+
+    report = cluster.remove("cp-1")
+
+    assert report["retcode"] == 8
+    assert any("mine.update" in note for note in report["notes"])
+
+
+def test_hint_unblocks_the_update_if_a_restarted_node_is_dead(cluster, proxies):
+    annotation = metalk8s_proxies.RESTART_ANNOTATION
+    metalk8s_proxies.mark_restarting(cluster.kube, "w-1", ())
+    cluster.power_off("w-1")
+    notes = cluster.remove("cp-1")["notes"]
+    assert any(f"annotate node w-1 {annotation}-" in note for note in notes)
+
+    del cluster.node("w-1")["metadata"]["annotations"][annotation]
+
+    assert (cluster.remove("cp-1")["retcode"], list(proxies.restarted_at)) == (0, ["cp-2", "boot"])
