@@ -29,7 +29,7 @@ def expanded(name, dry_run=False, **kwargs):
         Show what would be done, as test=True does.
     kwargs
         The arguments of the runner's ``expand``: ``nodes``, ``profiles``, ``max_parallel``,
-        ``skip_failed``, ``probe`` (run a test Pod on each worker), ``plan`` (the hash that the
+        ``skip_failed``, ``probe`` (require or skip the Pod test), ``plan`` (the hash that the
         runner's ``plan`` returned; the state fails if the planned changes differ from those) and
         ``wait_s`` (seconds to wait for the cluster-wide lock).
 

@@ -11,7 +11,7 @@ class FakePodNetwork:
     """``faults`` maps a node name, or "*" for all nodes, to what does not work there.
 
     The faults are "kubelet", "full", "image", "slow-pull", "tools", "sandbox", "forwarding",
-    "inbound" and "dns".
+    "runtime", "inbound" and "dns".
     """
 
     def __init__(self):
@@ -49,7 +49,8 @@ class FakePodNetwork:
             events = [{"type": "Warning", "message": f"{'x' * 999} {SANDBOX_ERROR}"}]
             if self._get_fault(pod) == "slow-pull":
                 events.append({"type": "Normal", "reason": "Pulling"})
-            return {"items": events}
+            events.append({"type": "Normal", "reason": "SandboxChanged"})
+            return {"items": [] if self._get_fault(pod) == "runtime" else events}
         if not path.startswith(PODS_PATH):
             return self.namespace
         pod = self.pods.get(path.rpartition("/")[2])
@@ -68,6 +69,7 @@ class FakePodNetwork:
             "image": {"waiting": {"reason": "ErrImagePull"}},
             "sandbox": {"waiting": {"reason": "ContainerCreating"}},
             "slow-pull": {"waiting": {"reason": "ContainerCreating"}},
+            "runtime": {"terminated": {"exitCode": 128, "reason": "StartError"}},
             "tools": {"terminated": {"exitCode": 127}},
         }.get(fault)
         statuses = []

@@ -191,7 +191,7 @@ def events(
     smoke_test = SmokeTest(kube, lambda node: "busybox", clock, deletes_leftovers=True)
     [error] = smoke_test.test_nodes(["plan-w"], clock).values()
     assert "no kubelet reports" in str(error)
-    assert probe_pods.PodPair(kube, "plan-w", "boot").read_start_failure() is None
+    assert probe_pods.PodPair(kube, "plan-w", "boot", 0.0).read_start_failure() is None
     assert admin.pods(PROBE) == []
     take_back(master)
     empty(admin, kube)

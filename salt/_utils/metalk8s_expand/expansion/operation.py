@@ -64,6 +64,8 @@ class Expansion(Operation):
     probe: bool | None = None
     # The result of each node's latest smoke test, which is None if it passed.
     probe_results: dict[str, DeployError | None] = field(default_factory=dict)
+    # The nodes that failed the Pod test in an earlier run.
+    earlier_probe_failures: set[str] = field(default_factory=set)
 
     @classmethod
     def create(cls, run: RunContext, settings: Settings, probe: bool | None = None) -> Expansion:

@@ -5,6 +5,7 @@ waiting for this very node, it is tested again at the end of the run.
 
 An annotation marks the Node from its deployment until the test is over, so that the next run tests
 it after a failure or a kill. The cordon cannot serve as that mark, because MetalK8s removes it.
+The annotation also records a failure, which only a passed test or ``probe=False`` clears.
 """
 
 from __future__ import annotations
@@ -20,7 +21,12 @@ from metalk8s_expand.expansion.operation import RETRY_HINT, Expansion
 from metalk8s_expand.expansion.plan import Plan
 from metalk8s_expand.expansion.rollback import describe_final_state
 from metalk8s_expand.expansion.smoke_test import is_node_at_fault
-from metalk8s_expand.nodes.cordon import SMOKE_TEST_ANNOTATION
+from metalk8s_expand.nodes import roles
+from metalk8s_expand.nodes.cordon import (
+    SMOKE_TEST_ANNOTATION,
+    SMOKE_TEST_FAILED,
+    has_failed_smoke_test,
+)
 from metalk8s_expand.nodes.health import UNTESTED_NOTE
 from metalk8s_expand.problems import Problem
 from metalk8s_expand.registration import node_registration
@@ -31,6 +37,10 @@ from metalk8s_expand.runs.wait_notice import WaitNotice
 WRITE_TIMEOUT_S = 120.0
 # The controller manager assigns a subnet within a second, unless it is restarting.
 SUBNET_TIMEOUT_S = 60.0
+
+RELEASE_HINT = (
+    "the node stays cordoned until it passes the test, or you run expand with probe=False"
+)
 
 Polling = Generator[float, None, object]
 
@@ -67,15 +77,50 @@ def verify_pods(expansion: Expansion, name: str, notice: WaitNotice) -> Task:
             notice.update("waiting for the test Pods")
             yield pause
     error = expansion.probe_results.get(name)
-    if error and is_node_at_fault(error):
-        yield from _cordon(expansion, name)
-        raise error
+    if error and _must_hold(expansion, name, error) and not _may_restore_dns(expansion, name):
+        yield from _hold(expansion, name)
+        raise _explain_hold(error)
     if not _needs_second_test(expansion, name):
-        yield from mark_pending(expansion, name, is_pending=False)
+        yield from _annotate(expansion, name, None)
 
 
 def _test_node(expansion: Expansion, name: str) -> Task:
-    expansion.probe_results[name] = yield from expansion.smoke_test.test_node(name)
+    yield from _read_earlier_failure(expansion, name)
+    test = expansion.smoke_test.test_node(name, _is_optional(expansion, name))
+    expansion.probe_results[name] = yield from test
+
+
+def _is_optional(expansion: Expansion, name: str) -> bool:
+    return not expansion.probe and name not in expansion.earlier_probe_failures
+
+
+def _must_hold(expansion: Expansion, name: str, error: DeployError) -> bool:
+    return is_node_at_fault(error) or name in expansion.earlier_probe_failures
+
+
+def _may_restore_dns(expansion: Expansion, name: str) -> bool:
+    """Return whether CoreDNS may be waiting for this node, which then cannot pass cordoned."""
+    is_infra = roles.INFRA in expansion.plans[name].node.roles
+    return is_infra and name in expansion.smoke_test.blocked_by_dns
+
+
+def _explain_hold(error: DeployError) -> DeployError:
+    message = error.message
+    if not is_node_at_fault(error):
+        message = f"the node failed an earlier test, and {message}"
+    return _build_failure(error, message, f"{RELEASE_HINT}; {error.hint}")
+
+
+def _build_failure(error: DeployError, message: str, hint: str | None) -> DeployError:
+    return DeployError(
+        message,
+        code="probe-failed",
+        node=error.node,
+        problems=error.problems,
+        hint=hint,
+        log=error.log,
+        retry=error.retry,
+    )
 
 
 def _needs_second_test(expansion: Expansion, name: str) -> bool:
@@ -101,19 +146,27 @@ def verify_remaining_nodes(expansion: Expansion, plan: Plan, names: Sequence[str
         return
     run.progress("", "probe", f"starting a test Pod on {format_first_names(selected)}")
     run.lock.check()
-    expansion.smoke_test.forget_peers()
-    results = expansion.smoke_test.test_nodes(selected, run.stoppable_clock)
+    expansion.smoke_test.start_new_round()
+    optional = {name for name in selected if _is_optional(expansion, name)}
+    results = expansion.smoke_test.test_nodes(selected, run.stoppable_clock, optional)
     expansion.probe_results.update(results)
     for name, error in results.items():
-        if error and (expansion.probe or is_node_at_fault(error)):
+        if error is None:
+            continue
+        if name in repeated and _must_hold(expansion, name, error):
+            expansion.errors[name] = _explain_hold(error)
+        elif expansion.probe and error.code == "probe-inconclusive":
+            # Callers of probe=True rely on one code for a test that did not pass.
+            expansion.errors[name] = _build_failure(error, error.message, error.hint)
+        elif expansion.probe:
             expansion.errors[name] = error
     for name in sorted(repeated):
         error = results[name]
-        if error and is_node_at_fault(error):
-            run_polling(_cordon(expansion, name), run.clock)
+        if error and _must_hold(expansion, name, error):
+            run_polling(_hold(expansion, name), run.clock)
             expansion.states[name] = describe_final_state(run, expansion.plans[name].node)
         else:
-            run_polling(mark_pending(expansion, name, is_pending=False), run.clock)
+            run_polling(_annotate(expansion, name, None), run.clock)
 
 
 def _select_other_nodes(expansion: Expansion, plan: Plan, names: Sequence[str] | None) -> list[str]:
@@ -142,9 +195,32 @@ def list_untested(expansion: Expansion, plan: Plan) -> list[str]:
     ]
 
 
-def mark_pending(expansion: Expansion, name: str, is_pending: bool) -> Polling:
-    """Record on the Node whether it still has to be tested."""
-    patch = {"metadata": {"annotations": {SMOKE_TEST_ANNOTATION: "true" if is_pending else None}}}
+def mark_pending(expansion: Expansion, name: str) -> Task:
+    """Record on the Node that it has to be tested, without overwriting a failure."""
+    yield from _read_earlier_failure(expansion, name)
+    if name not in expansion.earlier_probe_failures:
+        yield from _annotate(expansion, name, "true")
+
+
+def _read_earlier_failure(expansion: Expansion, name: str) -> Task:
+    def read() -> list[str]:
+        if has_failed_smoke_test(expansion.run.cluster.kube.node(name) or {}):
+            expansion.earlier_probe_failures.add(name)
+        return []
+
+    if expansion.plans[name].is_deployed:
+        wait = Wait("the API to return the Node", WRITE_TIMEOUT_S, hint=RETRY_HINT)
+        yield from poll_problems(wait, read, expansion.run.clock)
+
+
+def _hold(expansion: Expansion, name: str) -> Generator[float, None, None]:
+    """Keep a node that has failed the test out of service."""
+    yield from _annotate(expansion, name, SMOKE_TEST_FAILED)
+    yield from _cordon(expansion, name)
+
+
+def _annotate(expansion: Expansion, name: str, value: str | None) -> Polling:
+    patch = {"metadata": {"annotations": {SMOKE_TEST_ANNOTATION: value}}}
     return _update_node(expansion, lambda: expansion.run.cluster.kube.merge_patch_node(name, patch))
 
 

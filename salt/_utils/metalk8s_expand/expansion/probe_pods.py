@@ -64,6 +64,8 @@ POD_LIFETIME_S = 600
 # The resolver's own retries would hide lost queries.
 DNS_OPTIONS = [{"name": "attempts", "value": "1"}, {"name": "timeout", "value": "2"}]
 IMAGE_ERRORS = ("ErrImagePull", "ImagePullBackOff", "ErrImageNeverPull", "InvalidImageName")
+# Other Normal events, such as SandboxChanged and Pulled, also accompany each failed attempt.
+PROGRESS_EVENTS = ("Pulling", "Created", "Started")
 
 
 class Stage(IntEnum):
@@ -80,10 +82,11 @@ class Stage(IntEnum):
 class PodPair:
     """A Pod on a node and one on its peer, each with a Service."""
 
-    def __init__(self, kube: Kube, node: str, peer: str) -> None:
+    def __init__(self, kube: Kube, node: str, peer: str, created_at: float) -> None:
         self._kube = kube
         self.node = node
         self.peer = peer
+        self.created_at = created_at
         self._id = secrets.token_hex(5)
         self._node_pod = f"node-{self._id}"
         self._peer_pod = f"peer-{self._id}"
@@ -92,6 +95,8 @@ class PodPair:
         self.is_acknowledged = False
         # Why a Pod cannot run, by node name, if the reason is not a fault of that node.
         self.obstacles: dict[str, str] = {}
+        self._node_states: JsonObject = {}
+        self._peer_states: JsonObject = {}
 
     def create(self, select_image: Callable[[str], str], external_target: str = "") -> None:
         """Create the objects. The node's Pod must also reach ``external_target``, if given."""
@@ -114,25 +119,46 @@ class PodPair:
         """Read the Pods, and update ``stage``, ``is_acknowledged`` and ``obstacles``."""
         node_states = self._read_container_states(self._node_pod, self.node)
         peer_states = self._read_container_states(self._peer_pod, self.peer)
+        self._node_states, self._peer_states = node_states, peer_states
         self.is_acknowledged = bool(node_states or peer_states)
         self.stage = Stage.UNKNOWN if self.obstacles else _find_stage(node_states, peer_states)
 
+    @property
+    def fails_external_check(self) -> bool:
+        """Whether the node's Pod is still trying to reach its external target."""
+        return "running" in self._node_states.get("external", {})
+
+    def is_starting(self) -> bool:
+        """Return whether a Pod has yet to start, and nothing indicates that it will not."""
+        if self.stage > Stage.START or self.obstacles or not self.is_acknowledged:
+            return False
+        return self.read_start_failure() is None
+
     def read_start_failure(self) -> str | None:
-        """Return the kubelet's reason for not starting the node's Pod, or None if it gave none."""
-        query = {"fieldSelector": f"involvedObject.name={self._node_pod}"}
+        """Return the kubelet's reason, if any, for not starting the Pod that the pair waits for."""
+        if self.stage == Stage.START:
+            pod, states = self._node_pod, self._node_states
+        else:
+            pod, states = self._peer_pod, self._peer_states
+        for state in states.values():
+            if _is_start_error(state):
+                return _format_failure(state["terminated"])
+        query = {"fieldSelector": f"involvedObject.name={pod}"}
         try:
             events = self._kube.list_all(EVENTS_PATH, query)
         except UnreachableError:
             # The RBAC role of an earlier release does not allow listing events.
             return None
+        events = [
+            event
+            for event in events
+            if event.get("type") == "Warning" or event.get("reason") in PROGRESS_EVENTS
+        ]
         events.sort(key=lambda event: event.get("lastTimestamp") or event.get("eventTime") or "")
         # A warning is outdated if the kubelet has moved on, for example to a slow image pull.
         if not events or events[-1].get("type") != "Warning":
             return None
-        message = str(events[-1].get("message") or "")
-        if len(message) > MAX_EVENT_LENGTH:
-            message = f"…{message[-MAX_EVENT_LENGTH:]}"
-        return f"{events[-1].get('reason')}: {message}"
+        return _format_failure(events[-1])
 
     def _build_metadata(self, name: str) -> JsonObject:
         return {"name": name, "labels": {"probe": self._id, "pod": name}}
@@ -167,6 +193,18 @@ class PodPair:
         return states
 
 
+def _format_failure(failure: JsonObject) -> str:
+    message = str(failure.get("message") or "")
+    if len(message) > MAX_EVENT_LENGTH:
+        message = f"…{message[-MAX_EVENT_LENGTH:]}"
+    return f"{failure.get('reason')}: {message}"
+
+
+def _is_start_error(state: JsonObject) -> bool:
+    """Return whether the runtime has created a container, but failed to start it."""
+    return (state.get("terminated") or {}).get("reason") == "StartError"
+
+
 def _find_obstacle(status: JsonObject, states: JsonObject) -> str | None:
     if status.get("phase") == "Failed" and status.get("reason"):
         return f"{status['reason']}: {status.get('message')}"
@@ -175,14 +213,20 @@ def _find_obstacle(status: JsonObject, states: JsonObject) -> str | None:
         if waiting.get("reason") in IMAGE_ERRORS:
             return f"{waiting['reason']}: {waiting.get('message')}"
         terminated = state.get("terminated")
-        if terminated and (terminated["exitCode"] or name == "server"):
+        if (
+            terminated
+            and not _is_start_error(state)
+            and (terminated["exitCode"] or name == "server")
+        ):
             return f"its container {name} exited with {terminated['exitCode']}; check probe_image"
     return None
 
 
 def _find_stage(node_states: JsonObject, peer_states: JsonObject) -> Stage:
     for states, stage in ((node_states, Stage.START), (peer_states, Stage.UNKNOWN)):
-        if not states or any("waiting" in state for state in states.values()):
+        if not states or any(
+            "waiting" in state or _is_start_error(state) for state in states.values()
+        ):
             return stage
     running = {
         name

@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Callable, Container, Generator, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from functools import cached_property
+from itertools import chain, islice
 
 from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.clients.kubernetes.client import Kube
@@ -37,6 +38,9 @@ log = logging.getLogger(__name__)
 POLL_INTERVAL_S = 0.5
 # How long a pair of Pods may go without passing another check.
 STALL_TIMEOUT_S = 30.0
+# How long Pods may take to start on a busy host, unless their kubelet reports a failure.
+START_TIMEOUT_S = 120.0
+EVENT_POLL_INTERVAL_S = 5.0
 # How much longer the node gets after the control has passed. The cluster may only just have
 # recovered, and CoreDNS caches a negative response for 30 seconds.
 GRACE_PERIOD_S = 45.0
@@ -44,6 +48,8 @@ GRACE_PERIOD_S = 45.0
 NAMESPACE_TIMEOUT_S = 5.0
 # A test puts up to four Pods on a peer, and a small cluster has only one peer.
 MAX_CONCURRENT_TESTS = 10
+# This many failed controls in a row indicate a cluster-wide obstacle, such as a network policy.
+MAX_FAILED_CONTROLS = 3
 
 SYMPTOMS = {
     Stage.UNKNOWN: "the test Pod on {peer} does not start",
@@ -84,8 +90,14 @@ class SmokeTest:
         self._active_tests = 0
         self._is_admitted = False
         self._namespace_deadline: float | None = None
+        self._failed_controls = 0
+        self._suspect_peers: set[str] = set()
+        # The nodes that have passed every check except DNS, which failed without them too.
+        self.blocked_by_dns: set[str] = set()
 
-    def test_nodes(self, names: Sequence[str], clock: Clock) -> dict[str, DeployError | None]:
+    def test_nodes(
+        self, names: Sequence[str], clock: Clock, optional: Container[str] = ()
+    ) -> dict[str, DeployError | None]:
         """Test the nodes concurrently, sleeping on ``clock``, and return each one's result."""
         results: dict[str, DeployError | None] = {}
         queued = deque(names)
@@ -94,7 +106,8 @@ class SmokeTest:
             while queued or active:
                 while queued and len(active) < MAX_CONCURRENT_TESTS:
                     name = queued.popleft()
-                    active[name] = cleanup.enter_context(closing(self.test_node(name)))
+                    test = self.test_node(name, is_optional=name in optional)
+                    active[name] = cleanup.enter_context(closing(test))
                 for name, test in list(active.items()):
                     try:
                         next(test)
@@ -105,10 +118,16 @@ class SmokeTest:
                     clock.sleep(POLL_INTERVAL_S)
         return {name: results[name] for name in names}
 
-    def test_node(self, name: str) -> NodeTest:
-        """Test one node. An inconclusive result has ``retry`` set if a later test may differ."""
+    def test_node(self, name: str, is_optional: bool = False) -> NodeTest:
+        """Test one node. An inconclusive result has ``retry`` set if a later test may differ.
+
+        An optional test is skipped after too many failed controls.
+        """
         while self._active_tests >= MAX_CONCURRENT_TESTS:
             yield
+        if is_optional and self._failed_controls >= MAX_FAILED_CONTROLS:
+            reason = "it was skipped, because it keeps failing between other nodes"
+            return _build_inconclusive(name, [reason], retry=True)
         self._active_tests += 1
         try:
             peers = self._choose_peers(name)
@@ -128,6 +147,8 @@ class SmokeTest:
             return _build_inconclusive(name, [error.summary], error.retry, error.hint)
         finally:
             self._active_tests -= 1
+        if result is None or is_node_at_fault(result):
+            self._failed_controls = 0
         if result is None and name not in self._peers:
             self._peers.append(name)
         return result
@@ -136,13 +157,16 @@ class SmokeTest:
     def _peers(self) -> deque[str]:
         return deque(get_name(node) for node in self._kube.nodes() if _can_be_peer(node))
 
-    def forget_peers(self) -> None:
-        """Make the next test list the Nodes again."""
+    def start_new_round(self) -> None:
+        """Make the next test list the Nodes again, and run even if controls have failed."""
+        self._failed_controls = 0
         vars(self).pop("_peers", None)
 
     def _choose_peers(self, name: str) -> list[str]:
         """Return up to two other nodes. They take turns, because a node runs only so many Pods."""
-        candidates = [self._peers[index] for index in range(min(3, len(self._peers)))]
+        trusted = (peer for peer in self._peers if peer not in self._suspect_peers)
+        suspect = (peer for peer in self._peers if peer in self._suspect_peers)
+        candidates = list(islice(chain(trusted, suspect), 3))
         self._peers.rotate(-1)
         return [peer for peer in candidates if peer != name][:2]
 
@@ -181,18 +205,25 @@ class SmokeTest:
                     name, ["no kubelet reports on the test Pods"], retry=True
                 )
 
-            # The control of a single peer stays on that peer, so it must also show that traffic
-            # from its Pods can leave the host.
-            external_target = self._locate_kubelet(name) if len(peers) == 1 else ""
+            # The control of a single peer stays on that peer. To tell the two hosts apart, a Pod on
+            # each must also reach the other's kubelet.
+            node_kubelet = self._locate_kubelet(name) if len(peers) == 1 else ""
+            peer_kubelet = self._locate_kubelet(peers[0]) if len(peers) == 1 else ""
             with (
-                self._run_pair(name, peers[-1]) as second,
-                self._run_pair(peers[0], peers[-1], external_target) as control,
+                self._run_pair(name, peers[-1], peer_kubelet) as second,
+                self._run_pair(peers[0], peers[-1], node_kubelet) as control,
             ):
                 pairs = [first, second]
                 yield from self._watch([*pairs, control], STALL_TIMEOUT_S)
                 if control.stage > max(first.stage, second.stage):
                     yield from self._watch(pairs, GRACE_PERIOD_S)
-                return _judge(max(pairs, key=lambda pair: pair.stage), control)
+                best = max(pairs, key=lambda pair: pair.stage)
+                if control.stage <= best.stage < Stage.PASSED:
+                    self._failed_controls += 1
+                    self._suspect_peers.update(_list_suspects(control))
+                if control.stage == best.stage == Stage.DNS:
+                    self.blocked_by_dns.add(name)
+                return _judge(best, control, second.fails_external_check)
 
     def _locate_kubelet(self, name: str) -> str:
         address = get_internal_ip(self._kube.node(name) or {})
@@ -200,7 +231,7 @@ class SmokeTest:
 
     @contextmanager
     def _run_pair(self, node: str, peer: str, external_target: str = "") -> Iterator[PodPair]:
-        pair = PodPair(self._kube, node, peer)
+        pair = PodPair(self._kube, node, peer, self._clock.monotonic())
         try:
             pair.create(self._select_image, external_target)
             yield pair
@@ -223,8 +254,13 @@ class SmokeTest:
             if sum(stages) > best_progress:
                 best_progress = sum(stages)
                 deadline = now + timeout
-            if Stage.PASSED in stages or all(pair.obstacles for pair in pairs) or now >= deadline:
+            if Stage.PASSED in stages or all(pair.obstacles for pair in pairs):
                 return
+            if now >= deadline:
+                recent = [pair for pair in pairs if now < pair.created_at + START_TIMEOUT_S]
+                if not any(pair.is_starting() for pair in recent):
+                    return
+                deadline = now + EVENT_POLL_INTERVAL_S
             yield from self._pause()
 
     def _pause(self) -> Iterator[None]:
@@ -244,7 +280,14 @@ def _can_be_peer(node_obj: NodeObject) -> bool:
     )
 
 
-def _judge(pair: PodPair, control: PodPair) -> DeployError | None:
+def _list_suspects(control: PodPair) -> list[str]:
+    """Return the nodes that may have caused a control to fail."""
+    if control.stage == Stage.UNKNOWN:
+        return list(control.obstacles) or [control.peer]
+    return [control.node, control.peer] if control.stage == Stage.TRAFFIC else [control.node]
+
+
+def _judge(pair: PodPair, control: PodPair, fails_external_check: bool) -> DeployError | None:
     """Compare the node's most successful pair of Pods with the control."""
     name = pair.node
     if pair.stage == Stage.PASSED:
@@ -253,6 +296,9 @@ def _judge(pair: PodPair, control: PodPair) -> DeployError | None:
         return _build_inconclusive(name, [_describe(pair)], retry=True)
     if control.stage <= pair.stage:
         reasons = [_describe(pair), f"the test also fails without this node: {_describe(control)}"]
+        return _build_inconclusive(name, reasons, retry=True)
+    if pair.stage == Stage.TRAFFIC and control.node == control.peer and not fails_external_check:
+        reasons = [_describe(pair), "there is no third node to show which of them is at fault"]
         return _build_inconclusive(name, reasons, retry=True)
 
     control_nodes = " and ".join(dict.fromkeys([control.node, control.peer]))

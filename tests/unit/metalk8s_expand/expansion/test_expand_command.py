@@ -128,7 +128,7 @@ class TestExpand:
         report = runner.expand(None, probe=True)
         failed = {item["name"]: item["error"]["code"] for item in report["nodes"]}
         assert (report["ok"], report["retcode"], list(failed)) == (False, 8, ["w-1", "i-1"])
-        assert failed["w-1"] == "probe-inconclusive"
+        assert failed["w-1"] == "probe-failed"
         assert [note for note in report["notes"] if "w-2 is cordoned, so probe=True" in note]
 
     def test_unhealthy_cluster_is_not_changed(self, make_runner: MakeRunner) -> None:

@@ -69,7 +69,7 @@ def test_each_deployed_node_costs_two_pods_once(cluster: MetalK8sCluster) -> Non
 
 @pytest.mark.parametrize(
     ("name", "fault"),
-    [("w-1", "sandbox"), ("w-1", "inbound"), ("infra-1", "dns"), ("cp-1", "forwarding")],
+    [("w-1", "sandbox"), ("w-1", "runtime"), ("infra-1", "dns"), ("cp-1", "forwarding")],
 )
 def test_broken_node_stays_cordoned_until_it_passes(
     cluster: MetalK8sCluster, faults: dict[str, str], name: str, fault: str
@@ -89,7 +89,7 @@ def test_broken_node_stays_cordoned_until_it_passes(
     assert len(cluster.jobs_of(name)) == 1
 
 
-def check_inconclusive(cluster: MetalK8sCluster, code: str = "probe-inconclusive") -> None:
+def check_inconclusive(cluster: MetalK8sCluster, code: str = "probe-failed") -> None:
     report = cluster.expand()
     assert (list_failures(report), len(report["untested"])) == ({}, 1)
     assert cluster.expand()["unchanged"]
@@ -102,7 +102,7 @@ def check_inconclusive(cluster: MetalK8sCluster, code: str = "probe-inconclusive
     ("name", "fault"),
     [
         *(("w-1", fault) for fault in ("image", "slow-pull", "tools", "full")),
-        *(("boot", fault) for fault in ("forwarding", "sandbox", "image")),
+        *(("boot", fault) for fault in ("forwarding", "inbound", "sandbox", "runtime", "image")),
         *(("*", fault) for fault in ("dns", "forwarding", "sandbox", "kubelet")),
     ],
 )
@@ -153,6 +153,82 @@ def test_node_is_tested_again_once_dns_runs(
     report = cluster.expand()
     assert list_failures(report) == ({"w-1": "probe-failed"} if is_broken else {})
     assert (report["untested"], is_cordoned(cluster)) == ([], is_broken)
+
+
+@pytest.mark.parametrize("peer_fault", ["full", "forwarding"])
+def test_broken_peer_does_not_hide_a_broken_node(
+    cluster: MetalK8sCluster, faults: dict[str, str], peer_fault: str
+) -> None:
+    cluster.declare("w-2", "w-3", "w-4")
+    cluster.expand("w-2,w-3,w-4")
+    faults.update({"boot": peer_fault, "w-1": "inbound"})
+    assert list_failures(cluster.expand()) == {"w-1": "probe-failed"}
+
+
+@pytest.mark.parametrize("redeploy", [False, True])
+def test_inconclusive_test_does_not_release_a_failed_node(
+    cluster: MetalK8sCluster, faults: dict[str, str], redeploy: bool
+) -> None:
+    faults["w-1"] = "forwarding"
+    cluster.expand()
+    faults["boot"] = "full"
+    assert list_failures(cluster.expand("w-1", redeploy=redeploy)) == {"w-1": "probe-failed"}
+    assert is_cordoned(cluster)
+
+
+@pytest.mark.parametrize("dns_starts", [False, True])
+def test_repaired_infra_node_may_start_dns(
+    cluster: MetalK8sCluster, faults: dict[str, str], dns_starts: bool
+) -> None:
+    cluster.declare("infra-1")
+    faults.update({"*": "dns", "infra-1": "sandbox"})
+    assert list_failures(cluster.expand("infra-1"))
+    del faults["infra-1"]
+
+    def start_dns(request: str) -> None:
+        if dns_starts and not is_cordoned(cluster, "infra-1"):
+            faults.clear()
+
+    cluster.kube.fail = start_dns
+    failures = list_failures(cluster.expand("infra-1"))
+    assert failures == ({} if dns_starts else {"infra-1": "probe-failed"})
+    assert is_cordoned(cluster, "infra-1") != dns_starts
+
+
+@pytest.mark.parametrize(("probe", "tested"), [(None, 3), (True, 5)])
+def test_cluster_wide_obstacle_ends_optional_tests(
+    cluster: MetalK8sCluster,
+    faults: dict[str, str],
+    monkeypatch: pytest.MonkeyPatch,
+    probe: bool | None,
+    tested: int,
+) -> None:
+    monkeypatch.setattr("metalk8s_expand.expansion.smoke_test.MAX_CONCURRENT_TESTS", 1)
+    cluster.declare("w-2", "w-3", "w-4", "w-5")
+    faults["*"] = "dns"
+    report = cluster.expand(probe=probe)
+    assert bool(list_failures(report)) == bool(probe)
+    assert "w-5" in str(report["untested"])
+    assert len(cluster.kube.pod_network.created_pods) == 2 * 6 * tested
+
+
+@pytest.mark.parametrize("name", ["w-1", "boot"])
+def test_slow_start_needs_no_further_pods(
+    cluster: MetalK8sCluster, faults: dict[str, str], name: str
+) -> None:
+    faults[name] = "slow-pull"
+    pods = cluster.kube.pod_network.created_pods
+    created_at = 0.0
+
+    def finish_pull(request: str) -> None:
+        nonlocal created_at
+        if not pods:
+            created_at = cluster.clock.monotonic()
+        elif cluster.clock.monotonic() > created_at + 100:
+            faults.clear()
+
+    cluster.kube.fail = finish_pull
+    assert (list_failures(cluster.expand(probe=True)), len(pods)) == ({}, 2)
 
 
 def test_probe_false_releases_a_failed_node(
