@@ -30,6 +30,8 @@ READ_ONLY_FUNCTIONS = (
 )
 # The parameter through which a function accepts the declaration of one node.
 _DECLARATION = "kwargs"
+# Flags whose default may be None, which does not show that they are booleans.
+_OPTIONAL_FLAGS = ("probe",)
 
 
 def parse_call(
@@ -40,7 +42,10 @@ def parse_call(
     Named booleans and numbers are unquoted. The function itself validates their values. Raises
     SettingsError if the arguments do not match the signature.
     """
-    defaults = {key: parameter.default for key, parameter in signature.parameters.items()}
+    defaults = {
+        key: False if key in _OPTIONAL_FLAGS else parameter.default
+        for key, parameter in signature.parameters.items()
+    }
     named = {key: _unquote(value, defaults.get(key)) for key, value in kwargs.items()}
     test = _unquote(named.pop("test", False), default=False)
     problems = [
