@@ -130,6 +130,10 @@ class QueueWorker:
 
         report = self.expand(names, self._choose_lock_timeout(), select_nodes)
         held_back = {node["name"] for node in report.get("nodes", ()) if _was_held_back(node)}
+        if held_back.issuperset(self._attempted):
+            # No other node took their turn. Unless this pass counts, it repeats forever, and its
+            # etcd snapshots replace the older ones.
+            held_back.clear()
         succeeded = []
         errors = {}
         for node in report.get("nodes", ()):

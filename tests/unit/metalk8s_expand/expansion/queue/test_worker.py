@@ -45,6 +45,7 @@ class Site:
         self.there: set[str] = set()
         self.refused: dict[str, str] = {}
         self.failing: dict[str, str] = {}
+        self.failure_code = "failed"
         self.error: BaseException | None = None
         self.killed = False
         self.expansions: list[tuple[str, ...]] = []
@@ -93,7 +94,7 @@ class Site:
         if reason is None:
             self.there.add(name)
         error = (
-            {"code": "failed", "message": reason}
+            {"code": self.failure_code, "message": reason}
             if reason and not reason.startswith("skipped")
             else None
         )
@@ -305,3 +306,20 @@ def test_result_is_rendered_as_text(site: Site) -> None:
     assert "w-1: attempt 1 of 5: it broke" in render_text(
         render_requests({**site.work(), "report": None})
     )
+
+
+@pytest.mark.parametrize("code", ["control-plane-unhealthy", "pod-network-unconfirmed"])
+@pytest.mark.parametrize("names", [NAMES[:1], NAMES])
+def test_requests_that_are_all_held_back_get_parked(
+    site: Site, code: str, names: Sequence[str]
+) -> None:
+    site.failing = dict.fromkeys(names, "held back")
+    site.failure_code = code
+    site.ask(*names)
+
+    for _ in range(MAX_ATTEMPTS + 1):
+        site.work()
+        site.clock.sleep(3600)
+
+    assert len(site.expansions) == MAX_ATTEMPTS
+    assert site.asked == dict.fromkeys(names, (MAX_ATTEMPTS, "held back"))
