@@ -338,8 +338,9 @@ class NodeInventory:
         """
         if self.machine_id_conflict:
             return False
-        if self._uses_our_servers(report):
-            return True
+        if report.servers:
+            # A clone may have the Node's machine ID and address, but belong to another cluster.
+            return self._uses_our_servers(report)
         return report.machine_id == self._node_machine_id != "" and not self._has_other_address
 
     def _uses_our_servers(self, report: HostReport) -> bool:
@@ -372,7 +373,7 @@ class NodeInventory:
         if self.declared and self._has_other_address:
             address = self.declared.address
             return f"the machine at {address} is not a node, and the Node has another address"
-        if (report.services or report.container_count) and not self._is_ours_without_key(report):
+        if (report.services or report.container_count) and not self._uses_our_servers(report):
             return f"{unnamed}, but it runs {', '.join(report.services) or 'containers'}"
         return None
 

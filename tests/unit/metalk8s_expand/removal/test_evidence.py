@@ -98,3 +98,21 @@ def test_api_servers_are_asked_again_before_one_is_stopped(cluster):
     cluster.before_step("api_server", lambda: cluster.host("cp-2").facts.update(api_server=False))
 
     assert (cluster.remove("cp-1")["retcode"], cluster.host("cp-1").modes) == (6, [])
+
+
+@pytest.mark.parametrize(
+    "facts",
+    [
+        {"servers": ["192.0.2.99"]},
+        {"servers": [*OURS, "192.0.2.99"]},
+        {"names": [], "traces": [], "services": [], "containers": 2},
+        {"names": [], "traces": [], "services": ["containerd"], "containers": 0},
+    ],
+)
+def test_clone_with_the_machine_id_of_a_dead_node_is_not_wiped(cluster, facts):
+    cluster.stop_kubelet("w-1")
+    cluster.host("w-1").facts.update(master_key="", **facts)
+
+    assert cluster.remove("w-1", dry_run=True)["refusal_codes"] == ["host-is-missing"]
+    assert cluster.remove("w-1", force=True)["retcode"] == 0
+    assert cluster.host("w-1").requests == []
