@@ -239,6 +239,8 @@ DEFAULT_REQUEST = {
     "identity": "",
     # The cluster's Pod CIDRs, which the host may not know.
     "pod_networks": (),
+    # The directories that the master's salt-ssh uses for the node's SSH user.
+    "thin_directories": (),
     # A directory to use instead of /, for tests.
     "root": "",
     # The time limit for all waits together.
@@ -424,9 +426,20 @@ def inspect_host(host):
         "containers": len(list_containers(host)),
         "servers": read_server_addresses(host),
         "identity": compute_identity(host),
-        "salt_ssh": host.glob(SALT_SSH_DIRECTORIES),
+        "salt_ssh": find_salt_ssh_directories(host),
         "kept": predict_kept_data(host),
     }
+
+
+def find_salt_ssh_directories(host):
+    """Return the directories of salt-ssh that a reset wipes.
+
+    A host without a node name may not be ours, so those of other users and masters stay there.
+    """
+    paths = host.glob(SALT_SSH_DIRECTORIES)
+    if read_node_names(host):
+        return paths
+    return [path for path in paths if path in host.request["thin_directories"]]
 
 
 def compute_identity(host):
@@ -841,7 +854,7 @@ def reset(host):
     if not is_node and host.exists(BACKUPS):
         host.left.append(f"{BACKUPS}, because this host has no node name; backups hold the CA keys")
 
-    for path in host.glob(SALT_SSH_DIRECTORIES):
+    for path in find_salt_ssh_directories(host):
         wipe(host, path)
     if not is_node and not has_cluster_parts(host):
         # Any Pods and firewall rules on this host belong to something else.

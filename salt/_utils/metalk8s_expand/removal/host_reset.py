@@ -34,6 +34,7 @@ from metalk8s_expand.parsing.schema import Schema, find_schema_error
 from metalk8s_expand.preflight.ssh import check_ssh
 from metalk8s_expand.remote import host_facts, reset_host
 from metalk8s_expand.removal.inventory import HostInventory, HostReport
+from metalk8s_expand.salt_calls.ssh import list_thin_directories
 from metalk8s_expand.sanitize import sanitize, sanitize_json
 
 log = logging.getLogger(__name__)
@@ -221,6 +222,7 @@ def run_action(
     if there is no valid response.
     """
     script_timeout_s = SCRIPT_TIMEOUTS_S[mode]
+    target = build_target(cluster, settings, node)
     request = {
         "mode": mode,
         "node": node.name,
@@ -228,11 +230,11 @@ def run_action(
         "identity": identity,
         "master_key": read_master_key(cluster.opts),
         "pod_networks": _read_pod_networks(cluster, settings) if mode == RESET else [],
+        "thin_directories": list_thin_directories(target.user),
         "seconds": script_timeout_s,
     }
     source = Path(reset_host.__file__).read_text(encoding="utf-8")
     timeout_s = settings.ssh_timeout + script_timeout_s + SSH_MARGIN_S
-    target = build_target(cluster, settings, node)
 
     log.debug("running reset_host.py on %s: mode %s, epoch %s", sanitize(node.name), mode, epoch)
     result = run_script(target, source, json.dumps(request), timeout_s)

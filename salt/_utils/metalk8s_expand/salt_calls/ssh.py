@@ -1,5 +1,7 @@
 """Prepare salt-ssh, and inspect the archive (the thin) that it sends to hosts."""
 
+import re
+import uuid
 from pathlib import Path
 from typing import Any, Dict, List, Set, Tuple
 
@@ -52,3 +54,14 @@ def list_thin_requirements() -> List[Tuple[str, str, str]]:
         for library in map(metadata.metadata, sorted(bundled))
         if "Requires-Python" in library
     ]
+
+
+@runs_in_salt
+def list_thin_directories(user: str) -> List[str]:
+    """Return where this master's salt-ssh may unpack the thin when it logs in as ``user``."""
+    import salt.utils.network
+
+    master_hash = uuid.uuid3(uuid.NAMESPACE_DNS, salt.utils.network.get_fqhostname()).hex[:6]
+    # Only newer releases of Salt replace special characters in the user's name.
+    spellings = {user, re.sub(r"[^\w.@-]", "_", user, flags=re.ASCII)}
+    return [f"/var/tmp/.{spelling}_{master_hash}_salt" for spelling in sorted(spellings)]

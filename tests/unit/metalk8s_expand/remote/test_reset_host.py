@@ -913,12 +913,15 @@ def test_pillar_of_an_early_failure_is_wiped(blank: HostFiles, has_repository: b
     blank.write({"/var/tmp/.root_1a2b3c_salt/salt_state.tgz": "secret"})
     if has_repository:
         blank.write({"/etc/yum.repos.d/metalk8s-a.repo": "baseurl=http://192.0.2.1:8080/a"})
-    facts = blank.run_script(mode="look")
-    assert facts["salt_ssh"] == ["/var/tmp/.root_1a2b3c_salt"]
+    others = {"/var/tmp/.alice_1a2b3c_salt/version", "/var/tmp/.root_ffffff_salt/version"}
+    blank.write(dict.fromkeys(others, "kept"))
+    ours = ["/var/tmp/.root_1a2b3c_salt"]
+    facts = blank.run_script(mode="look", thin_directories=ours)
+    assert facts["salt_ssh"] == ours
     assert facts["servers"] == (["192.0.2.1"] if has_repository else [])
-    host = blank.host(identity=facts["identity"])
+    host = blank.host(identity=facts["identity"], thin_directories=ours)
 
     reset_host.handle_request(host)
 
-    assert blank.files() == {"/etc/hostname"}
+    assert blank.files() == {"/etc/hostname", *others}
     assert ("iptables-save" in host.commands) == has_repository

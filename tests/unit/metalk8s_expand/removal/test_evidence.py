@@ -116,3 +116,11 @@ def test_clone_with_the_machine_id_of_a_dead_node_is_not_wiped(cluster, facts):
     assert cluster.remove("w-1", dry_run=True)["refusal_codes"] == ["host-is-missing"]
     assert cluster.remove("w-1", force=True)["retcode"] == 0
     assert cluster.host("w-1").requests == []
+
+
+def test_host_is_told_the_directory_of_this_masters_salt_ssh(cluster, monkeypatch):
+    monkeypatch.setattr("salt.utils.network.get_fqhostname", lambda: "boot.example")
+
+    cluster.remove("w-1")
+
+    assert cluster.host("w-1").requests[0]["thin_directories"] == ["/var/tmp/.root_a49e20_salt"]
