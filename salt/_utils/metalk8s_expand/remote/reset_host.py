@@ -942,7 +942,10 @@ def kill_cluster_processes(host):
         host.changes.append("killed " + format_count(len(pids), "process", "processes"))
     else:
         survivors = host.find_processes(is_cluster_process)
-        host.failed.append(f"these processes did not exit after SIGKILL: {survivors}")
+        host.failed.append(
+            f"these processes did not exit after SIGKILL: {survivors}; reboot the host, and run the"
+            " same command again"
+        )
 
 
 def kill_all(pids):

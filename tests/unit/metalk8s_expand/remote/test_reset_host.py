@@ -925,3 +925,13 @@ def test_pillar_of_an_early_failure_is_wiped(blank: HostFiles, has_repository: b
 
     assert blank.files() == {"/etc/hostname", *others}
     assert ("iptables-save" in host.commands) == has_repository
+
+
+def test_process_that_survives_sigkill_needs_a_reboot(node: HostFiles) -> None:
+    node.write({"/proc/99999999/cgroup": "0::/kubepods/pod"})
+
+    with mock.patch("os.kill"):
+        (failure,) = node.run_script(seconds=0)["failed"]
+
+    assert "reboot" in failure
+    assert "/var/lib/etcd/member/wal/0.wal" in node.files()
