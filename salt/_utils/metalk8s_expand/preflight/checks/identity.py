@@ -169,7 +169,8 @@ def _check_arp_replies(host: CheckContext) -> CheckFailure | None:
         return CheckFailure(
             "; ".join(duplicates),
             "a unique one",
-            "give one of these machines another address; if it is this host, update the pillar too",
+            "give one of these machines another address; if it is this host, update the pillar too."
+            " If that MAC is a router with proxy ARP, add address to preflight:skip in the pillar",
             code="address-duplicate",
         )
     if untested := [address for address, macs in probed.items() if macs is None]:

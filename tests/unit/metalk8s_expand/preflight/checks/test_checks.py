@@ -637,3 +637,9 @@ def test_facts_of_all_hosts_are_read_once_for_all() -> None:
     ]
     findings.run_checks(contexts)
     assert len(read) <= len(names)
+
+
+def test_arp_duplicate_says_how_to_skip_the_check() -> None:
+    (finding,) = hosts.run_checks(host({"address_conflicts": {ADDRESS: ["52:54:00:00:00:99"]}}))
+
+    assert f"add {finding.check} to preflight:skip" in repr(finding)
