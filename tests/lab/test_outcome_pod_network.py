@@ -14,15 +14,17 @@ from tests.lab.hosts import get, kubectl, lab, on, runner
 pytestmark = pytest.mark.full
 
 POD_NETWORK = ip_network("10.233.0.0/16")
+# Not ip_forward, which the CNI bridge plugin turns on again whenever a Pod starts.
+BRIDGE_FORWARDING = "/proc/sys/net/ipv4/conf/cni0/forwarding"
 
 
 @contextmanager
-def disable(host: str, sysctl: str) -> Iterator[None]:
-    on(host, "tee", f"/proc/sys/net/ipv4/{sysctl}", stdin="0")
+def disable_forwarding(host: str) -> Iterator[None]:
+    on(host, "tee", BRIDGE_FORWARDING, stdin="0")
     try:
         yield
     finally:
-        on(host, "tee", f"/proc/sys/net/ipv4/{sysctl}", stdin="1")
+        on(host, "tee", BRIDGE_FORWARDING, stdin="1")
 
 
 def list_unhealthy_nodes(problem_code: str, *arguments: str) -> list[str]:
@@ -33,7 +35,7 @@ def list_unhealthy_nodes(problem_code: str, *arguments: str) -> list[str]:
 
 
 def test_health_finds_the_control_plane_node_that_does_not_forward() -> None:
-    with disable("cp-1", "ip_forward"):
+    with disable_forwarding("cp-1"):
         assert list_unhealthy_nodes("probe-failed", "probe=True") == ["cp-1"]
     code, result, _ = runner("health", "probe=True")
     assert (code, result["untested"]) == (0, []), result
@@ -41,13 +43,12 @@ def test_health_finds_the_control_plane_node_that_does_not_forward() -> None:
 
 def test_node_that_loses_half_of_the_lookups_is_the_only_one_to_fail() -> None:
     """infra-1 runs one of the two CoreDNS Pods, so lookups fail on all nodes."""
-    with disable("infra-1", "ip_forward"):
+    with disable_forwarding("infra-1"):
         assert list_unhealthy_nodes("probe-failed", "infra-1,worker-1", "probe=True") == ["infra-1"]
 
 
 def test_deployed_node_stays_cordoned_until_its_pods_work() -> None:
-    # The deployment would turn ip_forward on again, but it leaves the bridge's own setting alone.
-    with disable("worker-1", "conf/cni0/forwarding"):
+    with disable_forwarding("worker-1"):
         code, report, _ = runner("expand", "worker-1", "redeploy=True")
     was_cordoned = get("node", "worker-1")["spec"].get("unschedulable")
     retry_code, retry, _ = runner("expand", "worker-1")
