@@ -75,7 +75,7 @@ def parse_count(name: str, value: object, maximum: int) -> int:
 def validate_flags(**flags: object) -> None:
     """Raise SettingsError unless every keyword argument is a boolean.
 
-    Otherwise a string from the command line, such as a mistyped ``flase``, would count as true.
+    Otherwise a string from the command line, such as a misspelled ``False``, would count as true.
     """
     problems = find_flag_problems(flags)
     if problems:
