@@ -18,7 +18,7 @@ def test_infra_node_that_is_off_does_not_hold_up_another_node():
         coredns = ("deployment", "coredns", "--namespace=kube-system")
         until("DNS works", lambda: get(*coredns)["status"].get("availableReplicas"), timeout=420)
         # Restoring an annotation is the cheapest change that is followed by the final checks.
-        kubectl("annotate", "node", "worker-1", "metalk8s.scality.com/ssh-user-")
+        kubectl("annotate", "node", "worker-1", "metalk8s.scality.com/ssh-key-path-")
         code, report, _ = runner("expand", "worker-1")
     finally:
         lab("start", "infra-1")
