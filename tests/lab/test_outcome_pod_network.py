@@ -10,6 +10,7 @@ from ipaddress import ip_network
 import pytest
 
 from tests.lab.hosts import get, kubectl, lab, on, runner
+from tests.lab.removals import succeeded
 
 pytestmark = pytest.mark.full
 
@@ -88,5 +89,5 @@ def test_full_pod_network_is_predicted_and_fails_the_node() -> None:
         assert list_unhealthy_nodes("pod-cidr-missing") == ["worker-2"]
     finally:
         kubectl("delete", "nodes", "--selector=filler")
-        runner("remove_node", "worker-2", "force=True")
+        succeeded("remove_node", "worker-2")
         lab("reset", "worker-2")
