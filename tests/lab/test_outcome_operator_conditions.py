@@ -75,7 +75,7 @@ def test_learner_joins_over_a_slow_link() -> None:
         f" match ip dst {ADDRESS} match ip $port 2380 0xffff flowid 1:3; done"
     )
     slow_links = [faults.shell(host, throttle, "tc qdisc del dev host0 root") for host in members]
-    # These 8 MB alone take more than two minutes.
+    # These 19 MB alone take more than five minutes, which also outlasts etcd's startup probe.
     ballast = {
         "apiVersion": "v1",
         "kind": "ConfigMap",
@@ -83,11 +83,11 @@ def test_learner_joins_over_a_slow_link() -> None:
         "data": {"text": "x" * 100_000},
     }
     try:
-        kubectl("create", "--filename=-", stdin=json.dumps(ballast) * 80)
+        kubectl("create", "--filename=-", stdin=json.dumps(ballast) * 190)
         with faults.all_of(*slow_links)():
             arguments = ("roles=[etcd]", "taints=[etcd]", f"address={ADDRESS}", "probe=False")
             report = succeeded("add_node", BLANK, *arguments)
-        assert report["elapsed"] > 120
+        assert report["elapsed"] > 300
         assert voters() == sorted([*members, BLANK])
     finally:
         kubectl("delete", "configmaps", "--selector=test=ballast", "--wait=false")

@@ -4,6 +4,10 @@
 {%- set peers = pillar.metalk8s.etcd_members | rejectattr("name", "equalto", node.name) | list %}
 {%- set ca_peer = peers | selectattr("name", "equalto", pillar.metalk8s.ca_server) | list %}
 {%- set ordered_peers = ca_peer + (peers | rejectattr("name", "equalto", pillar.metalk8s.ca_server) | list) %}
+{#- A learner is not ready while it receives the database, so a startup probe on /readyz would kill it during a long copy.
+    A member from 0.2.0 or earlier keeps that probe, because a changed manifest would restart it. #}
+{%- set manifest = "/etc/kubernetes/manifests/etcd.yaml" %}
+{%- set has_old_probe = salt["file.file_exists"](manifest) and salt["file.read"](manifest).count("/readyz") == 2 %}
 include:
   - metalk8s.roles.node
 {%- if in_prepare_phase %}
@@ -34,7 +38,8 @@ Add the etcd member as a learner:
 {%- endif %}
 {%- endif %}
 
-{{ static_pod("etcd", "salt://metalk8s/roles/etcd/files/etcd.yaml.j2", {"image": cluster.images.etcd},
+{{ static_pod("etcd", "salt://metalk8s/roles/etcd/files/etcd.yaml.j2",
+              {"image": cluster.images.etcd, "startup_path": "/readyz" if has_old_probe else "/livez"},
               join_requires=[{"metalk8s_expand_etcd": "Add the etcd member as a learner"}]) }}
 {%- if in_join_phase %}
 

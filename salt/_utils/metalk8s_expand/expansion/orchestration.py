@@ -47,7 +47,9 @@ CONFLICTING_JOB_PATTERN = re.compile(
 )
 SLOW_LEARNER_HINT = (
     "if etcd's log on the node shows that it was still receiving the database, raise"
-    " metalk8s_expand:learner_timeout in the pillar, and keep deploy_timeout above it"
+    " metalk8s_expand:learner_timeout in the pillar, and keep deploy_timeout above it; a copy that"
+    " takes over four minutes needs a faster link or a smaller database, because MetalK8s's startup"
+    " probe restarts it"
 )
 
 
