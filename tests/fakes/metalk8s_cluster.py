@@ -406,7 +406,7 @@ class MetalK8sCluster:
     def _has_role(self, name, role):
         return roles.format_label_key(role) in self.node(name)["metadata"]["labels"]
 
-    def _ask_minions(self, names, function, arguments, limit_s=60.0):
+    def _ask_minions(self, names, function, arguments, limit_s=60.0, waits_if_silent=False):
         names = [name for name in names if name not in self.silent_minions]
         if function == metalk8s_proxies.READ_FUNCTION:
             return {
@@ -414,7 +414,9 @@ class MetalK8sCluster:
                 for name in names
             }
         if function == "state.sls":
-            return {name: self._restart_proxy(name) for name in names}
+            returns = {name: self._restart_proxy(name) for name in names}
+            # During a restart, the minion is too busy to confirm that the job is still running.
+            return returns if waits_if_silent else {}
         if function == "ps.pkill":
             [name] = names
             self.events.append(("controller manager stopped", name))

@@ -44,6 +44,7 @@ class FakeMinions:
         function: str,
         arguments: Sequence[Any],
         limit_s: float = 60.0,
+        waits_if_silent: bool = False,
     ) -> dict[str, Any]:
         names = list(minions)
         self.asked.append((names, function, list(arguments)))

@@ -215,7 +215,10 @@ def restart(cluster: ClusterContext, node_obj: NodeObject, clock: Clock) -> obje
     """
     name = get_name(node_obj)
     arguments = [saltenv.METALK8S_PROXY, {"__kwarg__": True, "saltenv": _get_saltenv(node_obj)}]
-    returns = cluster.minions().run_job([name], "state.sls", arguments, RESTART_TIMEOUT_S)
+    # A busy minion can miss Salt's query for the running job, although the state goes on.
+    returns = cluster.minions().run_job(
+        [name], "state.sls", arguments, RESTART_TIMEOUT_S, waits_if_silent=True
+    )
     job_return = returns.get(name)
     if is_bootstrap(node_obj):
         wait = Wait(

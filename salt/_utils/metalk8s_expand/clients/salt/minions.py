@@ -65,6 +65,7 @@ class Minions:
         function: str,
         arguments: Sequence[Any],
         limit_s: float = JOB_TIMEOUT_S,
+        waits_if_silent: bool = False,
     ) -> dict[str, Any]:
         """Run a Salt execution function on these minions, and return the results by minion name.
 
@@ -74,6 +75,8 @@ class Minions:
         Salt gives up on an unresponsive minion after a few seconds, so the call takes about as long
         as the function does, and never more than ``limit_s`` seconds. A job that hangs keeps
         running on its minion. Raises UnreachableError if the master cannot publish the job.
+
+        With ``waits_if_silent``, an unresponsive minion also gets ``limit_s`` seconds.
         """
         accepted = self.accepted()
         targets = [minion for minion in minions if minion in accepted]
@@ -109,7 +112,7 @@ class Minions:
                 targets,
                 function,
                 list(arguments),
-                RESPONSE_TIMEOUT_S,
+                int(limit_s) if waits_if_silent else RESPONSE_TIMEOUT_S,
                 GATHER_JOB_TIMEOUT_S,
             )
             with closing(job), suppress(DeadlineError):
