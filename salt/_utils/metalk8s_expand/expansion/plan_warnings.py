@@ -9,10 +9,10 @@ from __future__ import annotations
 from metalk8s_expand.clients.kubernetes.metadata import get_name
 from metalk8s_expand.clients.salt import capacity
 from metalk8s_expand.cluster import unverified_hosts
+from metalk8s_expand.cluster.access import list_members
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.config.settings import PILLAR, Settings
 from metalk8s_expand.console.names import format_names
-from metalk8s_expand.errors import ExpandError
 from metalk8s_expand.etcd.members import find_by_peer_url, format_peer_url
 from metalk8s_expand.expansion.minion_checks import list_metalk8s_deployments
 from metalk8s_expand.expansion.plan import Plan, adds_etcd_member
@@ -41,13 +41,9 @@ def _describe_even_member_count(
     cluster: ClusterContext, settings: Settings, plan: Plan
 ) -> list[str]:
     """Warn if the members that this plan adds to etcd make their number even."""
-    etcd = cluster.access().etcd if adds_etcd_member(plan) else None
-    if etcd is None:
-        return []
-    try:
-        members = etcd.list_members()
-    except ExpandError:
-        # The check of the cluster's health reports this.
+    members = list_members(cluster.access()) if adds_etcd_member(plan) else None
+    # If etcd is unavailable, the check of the cluster's health reports that.
+    if members is None:
         return []
     voters = [member for member in members if not member.learner]
     missing = {
