@@ -3,6 +3,7 @@
 import mock
 import pytest
 
+from metalk8s_expand.clients.salt.orchestration_result import NO_RESPONSE
 from metalk8s_expand.expansion.job_activity import UNRESPONSIVE_MINION
 from metalk8s_expand.runs.progress import Progress
 
@@ -43,3 +44,27 @@ def test_silent_minion_is_reported_early_and_does_not_fail(metalk8s, silence_s, 
         assert metalk8s.expand()["retcode"] == 0
 
     assert progress.mock_calls.count(mock.call("w-1", "deploy", UNRESPONSIVE_MINION)) == reports
+
+
+def test_dead_host_fails_when_salt_gives_up_and_the_same_command_resumes(metalk8s):
+    metalk8s.declare("w-1", install_s=270, fails_in_highstate="Run failed on minions: w-1")
+
+    def lose_host():
+        for job in metalk8s.jobs_of("w-1"):
+            metalk8s.silent_minions.add("w-1")
+            if job.result:
+                # Salt substitutes False for the return of a minion that it gave up on.
+                [state] = job.result["data"]["boot_master"].values()
+                state["changes"] = {"out": "highstate", "ret": {"w-1": False}}
+
+    with mock.patch.object(metalk8s, "on_tick", lose_host):
+        report = metalk8s.expand()
+
+    error = report["nodes"][0]["error"]
+    assert (report["retcode"], error["code"]) == (8, "orchestration-failed")
+    assert f"on w-1: {NO_RESPONSE}" in error["problems"][0]
+    assert "journalctl --unit salt-minion" in error["hint"]
+
+    metalk8s.silent_minions.clear()
+    metalk8s.declare("w-1")
+    assert (metalk8s.expand()["retcode"], len(metalk8s.jobs_of("w-1"))) == (0, 2)

@@ -19,7 +19,7 @@ from metalk8s_expand.sanitize import sanitize
 
 # If a runner raises TypeError, Salt returns this text and gives no other sign of failure.
 INVALID_ARGUMENTS = "Passed invalid arguments"
-NO_RESPONSE = "it did not return, or returned False"
+NO_RESPONSE = "it did not return (the host or its minion stopped responding), or returned False"
 # Salt's comment on a state that it skipped because a requisite failed. Before Salt 3008, nothing
 # else indicates this.
 REQUISITE_FAILED = "One or more requisite failed: "

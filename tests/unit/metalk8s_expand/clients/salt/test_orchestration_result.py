@@ -237,7 +237,7 @@ def test_runner_that_succeeded_is_no_problem(returned: Any) -> None:
 @pytest.mark.parametrize(
     ("returned", "words"),
     [
-        pytest.param({"w-1": False}, "on w-1: it did not return, or returned False", id="no return"),
+        pytest.param({"w-1": False}, "on w-1: it did not return", id="no return"),
         pytest.param({"w-1": "The minion function caused an exception: Traceback (most recent call last):\nKeyError: 'x'"}, "on w-1: KeyError: 'x'", id="raised"),
         pytest.param({"w-1": "'metalk8s.check_pillar_keys' is not available."}, "is not available", id="no such function"),
         pytest.param({"w-1": True, "w-2": False}, "on w-2: it did not return", id="one of two"),
