@@ -42,7 +42,7 @@ ARCHIVE := tests/functional/test_bundle.py
 # The archive's tests never use the wheel, so they would only repeat the synced run. A file named in TESTS still runs.
 WHEEL_TESTS = --ignore=$(ARCHIVE) $(TESTS)
 OTHER_SALT_TESTS := -m 'not full' $(ARCHIVE) tests/functional/test_boundary.py tests/functional/test_loader.py \
-	tests/unit/metalk8s_expand/clients/salt
+	tests/unit/metalk8s_expand/platform/salt
 
 SALT_TARGETS := $(foreach series,3006 3007 3008,salt-$(series)-synced salt-$(series)-installed)
 # The suites of `make test`. The two lanes run in parallel, because both spend much of their time waiting. Within a

@@ -29,11 +29,11 @@ from bench.nodes import (
 from bench.raw_http import RawHttpClient
 from bench.rows import ComparisonRow, MeasurementRow, Row, time_alternately, time_call
 from bench.simulated_nodes import open_kubelet_ports
-from metalk8s_expand.cluster import roster
-from metalk8s_expand.config import settings
-from metalk8s_expand.errors import QuorumError
-from metalk8s_expand.nodes.spec import NodeSpec
-from metalk8s_expand.registration import node_registration
+from metalk8s_expand.cluster.config import settings
+from metalk8s_expand.cluster.hosts import roster
+from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.operations.registration import node_registration
+from metalk8s_expand.platform.errors import QuorumError
 from tests.integration import metrics
 
 # The number of nodes in each scenario.
@@ -266,7 +266,7 @@ def _measure_pillar(master: SaltMasterFiles) -> Row:
     """
     import salt.config
 
-    from metalk8s_expand.clients.salt.pillar import read_declared_pillar
+    from metalk8s_expand.platform.salt.pillar.compilation import read_declared_pillar
 
     master.write_pillar(build_pillar(DECLARED_NODES))
     opts = salt.config.master_config(str(master.base / "master"))

@@ -28,21 +28,22 @@ import urllib3
 
 from bench.master import EMPTY_SLS, SALTENV
 from bench.planning import FakeMinionsContext
-from metalk8s_expand.clients.clock import Clock
-from metalk8s_expand.clients.kubernetes.lease import LeaseClient
-from metalk8s_expand.clients.salt import cache, running_jobs
-from metalk8s_expand.clients.salt.minions import GATHER_JOB_TIMEOUT_S, RESPONSE_TIMEOUT_S
-from metalk8s_expand.clients.salt.pillar import read_declared_pillar
-from metalk8s_expand.clients.salt.pillar_overlay import PillarOverlay
-from metalk8s_expand.clients.salt.saltenv import ORCHESTRATION
 from metalk8s_expand.cluster.access import ClusterAccess, build_access
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.errors import StoppedError
-from metalk8s_expand.etcd.client import Credentials
-from metalk8s_expand.expansion import node_diagnosis, operation, planner
-from metalk8s_expand.nodes import roles
-from metalk8s_expand.preflight import hosts
-from metalk8s_expand.preflight.findings import PreflightResult
+from metalk8s_expand.cluster.etcd.client import Credentials
+from metalk8s_expand.cluster.nodes import roles
+from metalk8s_expand.operations.expansion import operation
+from metalk8s_expand.operations.expansion.planning import node_diagnosis, planner
+from metalk8s_expand.operations.preflight import hosts
+from metalk8s_expand.operations.preflight.findings import PreflightResult
+from metalk8s_expand.platform.clock import Clock
+from metalk8s_expand.platform.errors import StoppedError
+from metalk8s_expand.platform.kubernetes.lease import LeaseClient
+from metalk8s_expand.platform.salt import cache, running_jobs
+from metalk8s_expand.platform.salt.minions import GATHER_JOB_TIMEOUT_S, RESPONSE_TIMEOUT_S
+from metalk8s_expand.platform.salt.pillar.compilation import read_declared_pillar
+from metalk8s_expand.platform.salt.pillar.overlay import PillarOverlay
+from metalk8s_expand.platform.salt.saltenv import ORCHESTRATION
 from tests.fakes.minions import live_minions
 from tests.fakes.orchestrations import SUCCESS
 from tests.fakes.runner import RunnerCalls

@@ -17,7 +17,7 @@ from collections.abc import Iterator
 from bench.cluster import run_api_server
 from bench.rows import ComparisonRow, MeasurementRow, Row
 from bench.simulated_nodes import SimulatedNodes, simulate_nodes
-from metalk8s_expand.runs.lock_rules import DURATION_S, SAFE_DURATION_FRACTION
+from metalk8s_expand.runs.locking.rules import DURATION_S, SAFE_DURATION_FRACTION
 
 DEFAULT_NODE_COUNT = 5000
 ROUNDS = 3

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from bench.nodes import VERSION
-from metalk8s_expand.clients.salt import saltenv
+from metalk8s_expand.platform.salt import saltenv
 
 ROOT = Path(__file__).resolve().parents[1]
 MODULE_TYPES = ("modules", "output", "pillar", "roster", "runners", "states", "utils")

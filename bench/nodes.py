@@ -10,17 +10,17 @@ import json
 from typing import Any
 
 from bench.raw_http import Request
-from metalk8s_expand.clients.kubernetes.api import MERGE_PATCH
-from metalk8s_expand.clients.kubernetes.timestamps import format_micro_time
-from metalk8s_expand.nodes import manifest
-from metalk8s_expand.nodes.health import (
+from metalk8s_expand.cluster.nodes import manifest
+from metalk8s_expand.cluster.nodes.health import (
     METALK8S_NODE_DAEMONS,
     NODE_DAEMON_LABEL,
     list_static_pod_components,
 )
-from metalk8s_expand.nodes.heartbeats import LEASES_PATH
-from metalk8s_expand.nodes.spec import NodeSpec
-from metalk8s_expand.registration import ownership_record
+from metalk8s_expand.cluster.nodes.heartbeats import LEASES_PATH
+from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.operations.registration import ownership_record
+from metalk8s_expand.platform.kubernetes.api import MERGE_PATCH
+from metalk8s_expand.platform.kubernetes.timestamps import format_micro_time
 
 NODES_PATH = "/api/v1/nodes"
 PROFILES = ("control-plane", "infra", "worker", "worker-infra")

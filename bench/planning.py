@@ -15,11 +15,11 @@ from pathlib import Path
 
 import salt.config
 
-from metalk8s_expand.clients.clock import Clock
-from metalk8s_expand.clients.kubernetes.client import Kube
+from metalk8s_expand.cluster.config import settings
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.config import settings
-from metalk8s_expand.expansion import planner
+from metalk8s_expand.operations.expansion.planning import planner
+from metalk8s_expand.platform.clock import Clock
+from metalk8s_expand.platform.kubernetes.client import Kube
 from tests.fakes.minions import FakeMinions, live_minions
 
 

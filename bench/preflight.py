@@ -10,15 +10,15 @@ from collections.abc import Iterator, Sequence
 
 from bench.rows import ComparisonRow, time_alternately
 from bench.sshd import SimulatedHosts, simulate_hosts
-from metalk8s_expand.clients.clock import Clock
-from metalk8s_expand.clients.ssh.target import Target
-from metalk8s_expand.config.check_names import CheckName
-from metalk8s_expand.config.settings import Settings
-from metalk8s_expand.nodes.roles import PROFILES
-from metalk8s_expand.nodes.spec import NodeSpec, SshSpec
-from metalk8s_expand.preflight.checks.context import ClusterFacts, Endpoint
-from metalk8s_expand.preflight.hosts import gather_facts_and_check_hosts
-from metalk8s_expand.preflight.ssh import ReachableHost, check_ssh
+from metalk8s_expand.cluster.config.check_names import CheckName
+from metalk8s_expand.cluster.config.settings import Settings
+from metalk8s_expand.cluster.nodes.roles import PROFILES
+from metalk8s_expand.cluster.nodes.spec import NodeSpec, SshSpec
+from metalk8s_expand.operations.preflight.checks.context import ClusterFacts, Endpoint
+from metalk8s_expand.operations.preflight.hosts import gather_facts_and_check_hosts
+from metalk8s_expand.operations.preflight.ssh import ReachableHost, check_ssh
+from metalk8s_expand.platform.clock import Clock
+from metalk8s_expand.platform.ssh.target import Target
 
 HOST_COUNT = 100
 PARALLELISM = 32

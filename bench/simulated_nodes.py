@@ -37,11 +37,11 @@ from bench.nodes import (
     build_status_report,
 )
 from bench.raw_http import RawHttpClient, Request
-from metalk8s_expand.clients.kubernetes.api import MERGE_PATCH
-from metalk8s_expand.clients.kubernetes.readiness import KUBELET_PORT
-from metalk8s_expand.config import settings
-from metalk8s_expand.nodes import roles
-from metalk8s_expand.nodes.spec import NodeSpec, SshSpec
+from metalk8s_expand.cluster.config import settings
+from metalk8s_expand.cluster.nodes import roles
+from metalk8s_expand.cluster.nodes.spec import NodeSpec, SshSpec
+from metalk8s_expand.platform.kubernetes.api import MERGE_PATCH
+from metalk8s_expand.platform.kubernetes.readiness import KUBELET_PORT
 from tests.integration.apiserver import ADVERTISED
 
 ROOT = Path(__file__).resolve().parents[1]

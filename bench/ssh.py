@@ -18,9 +18,9 @@ import yaml
 from bench import ansible
 from bench.rows import ComparisonRow, time_alternately, time_call
 from bench.sshd import SimulatedHosts, simulate_hosts
-from metalk8s_expand.clients.ssh.target import Target
-from metalk8s_expand.errors import UnreachableError
-from metalk8s_expand.preflight.ssh import ReachableHost, build_script, check_ssh
+from metalk8s_expand.operations.preflight.ssh import ReachableHost, build_script, check_ssh
+from metalk8s_expand.platform.errors import UnreachableError
+from metalk8s_expand.platform.ssh.target import Target
 
 HOST_COUNT = 500
 UNRESPONSIVE_HOST_COUNT = 50

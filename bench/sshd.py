@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from metalk8s_expand.clients.ssh.target import Target
+from metalk8s_expand.platform.ssh.target import Target
 
 SSHD = "/usr/sbin/sshd"
 # A part of 127/8 that tests and resolvers do not use.

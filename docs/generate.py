@@ -26,23 +26,16 @@ PLUGINS_OUTSIDE_LIBRARY = (
 )
 sys.path.insert(0, str(SALT / "_utils"))
 
-from metalk8s_expand.clients.ssh.failures import HINTS
-from metalk8s_expand.config.check_names import CHECK_NAMES
-from metalk8s_expand.config.thresholds import (
-    DESCRIPTIONS,
-    RANGES,
-    Thresholds,
-)
-from metalk8s_expand.expansion.step_table import EXPANSION_STEPS
-from metalk8s_expand.nodes.roles import (
-    PROFILES,
-    format_label_key,
-)
-from metalk8s_expand.preflight import findings
-from metalk8s_expand.remote import reset_host
-from metalk8s_expand.removal.step_table import REMOVAL_STEPS
-from metalk8s_expand.runs import events
-from metalk8s_expand.runs.events import StepState
+from metalk8s_expand.cluster.config.check_names import CHECK_NAMES
+from metalk8s_expand.cluster.config.thresholds import DESCRIPTIONS, RANGES, Thresholds
+from metalk8s_expand.cluster.nodes.roles import PROFILES, format_label_key
+from metalk8s_expand.operations.expansion.step_table import EXPANSION_STEPS
+from metalk8s_expand.operations.preflight import findings
+from metalk8s_expand.operations.removal.step_table import REMOVAL_STEPS
+from metalk8s_expand.platform.remote import reset_host
+from metalk8s_expand.platform.ssh.failures import HINTS
+from metalk8s_expand.runs.output import events
+from metalk8s_expand.runs.output.events import StepState
 
 PAGE = ROOT / "docs" / "reference.md"
 SCHEMA = ROOT / "pillar" / "metalk8s_expand.schema.json"
@@ -369,7 +362,7 @@ def _ssh() -> str:
 
 def _errors() -> str:
     codes, retries, rows = {"Exception": "1"}, {"Exception": "no"}, []
-    for path in dict.fromkeys([LIBRARY / "errors.py", *sorted(LIBRARY.rglob("*.py"))]):
+    for path in dict.fromkeys([LIBRARY / "platform" / "errors.py", *sorted(LIBRARY.rglob("*.py"))]):
         for item in ast.walk(_tree(path)):
             base = (
                 ast.unparse(item.bases[0]) if isinstance(item, ast.ClassDef) and item.bases else ""

@@ -76,10 +76,12 @@ def patches() -> Iterator[ExitStack]:
 @pytest.fixture(autouse=True, scope="session")
 def _one_extension() -> Iterator[None]:
     """Check that the extension is only imported from the path shown in the report header."""
-    import metalk8s_expand.errors
+    import metalk8s_expand.platform.errors
 
     assert (
-        Path(metalk8s_expand.errors.__file__).resolve().is_relative_to(extension.PACKAGE.resolve())
+        Path(metalk8s_expand.platform.errors.__file__)
+        .resolve()
+        .is_relative_to(extension.PACKAGE.resolve())
     )
     yield
     assert extension.strangers() == []

@@ -10,10 +10,10 @@ from __future__ import annotations
 import json
 import sys
 
-from metalk8s_expand.clients.clock import Clock
-from metalk8s_expand.etcd.client import Credentials, Etcd
-from metalk8s_expand.etcd.snapshots import backup as snapshots_backup
-from metalk8s_expand.etcd.snapshots.snapshot_policy import SnapshotSettings
+from metalk8s_expand.cluster.etcd.client import Credentials, Etcd
+from metalk8s_expand.cluster.etcd.snapshots import backup as snapshots_backup
+from metalk8s_expand.cluster.etcd.snapshots.snapshot_policy import SnapshotSettings
+from metalk8s_expand.platform.clock import Clock
 
 
 def main(url: str, directory: str, ca: str, cert: str, key: str) -> None:

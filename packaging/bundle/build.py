@@ -47,10 +47,10 @@ PACKED_LIBRARY_TEMPLATE = "packaging/bundle/packed_library.py"
 # These modules remain files, because they are read by their path.
 UNPACKED_MODULES = (
     "pillar_guard/isolation.py",
-    "remote/host_facts.py",
-    "remote/read_logs.py",
-    "remote/reset_host.py",
-    "standalone/minion_script.py",
+    "platform/remote/host_facts.py",
+    "platform/remote/read_logs.py",
+    "platform/remote/reset_host.py",
+    "deployments/standalone/minion_script.py",
 )
 # This is part of each plugin, because the library of an earlier release cannot replace itself.
 PLUGIN_PRELUDE = """

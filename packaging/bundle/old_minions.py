@@ -19,8 +19,8 @@ REMOTE_MODULES = ("host_facts", "read_certificates", "read_logs", "redact_logs")
 _PRINT_DEFAULTS = """
 import json, sys
 sys.path.insert(0, sys.argv[1])
-from metalk8s_expand.certificates.inspection import build_locations
-from metalk8s_expand.preflight.facts_request import DEFAULT_REQUEST
+from metalk8s_expand.cluster.certificates.inspection import build_locations
+from metalk8s_expand.operations.preflight.facts_request import DEFAULT_REQUEST
 defaults = {"certificate_locations": build_locations(), "facts_request": DEFAULT_REQUEST}
 print(json.dumps(defaults, indent=2))
 """
@@ -47,7 +47,7 @@ def collect_files(root: Path) -> dict[str, bytes]:
         f"{TREE}/_utils/metalk8s_expand_defaults.py": _generate_defaults_module(utils),
     }
     for name in REMOTE_MODULES:
-        source = utils / "metalk8s_expand" / "remote" / f"{name}.py"
+        source = utils / "metalk8s_expand" / "platform" / "remote" / f"{name}.py"
         files[f"{TREE}/_utils/metalk8s_expand_{name}.py"] = source.read_bytes()
     return files
 

@@ -62,9 +62,9 @@ def manifest(node, **kwargs):
         {% set labels = salt["metalk8s_expand.manifest"]("worker-1").metadata.labels %}
     """
     _ensure_on_master("manifest")
-    from metalk8s_expand.boundary import drop_salt_kwargs, module_boundary
+    from metalk8s_expand.commands import register as commands
+    from metalk8s_expand.commands.boundary import drop_salt_kwargs, module_boundary
     from metalk8s_expand.commands.request import parse_node_name
-    from metalk8s_expand.registration import commands
 
     with module_boundary():
         name = parse_node_name(node)
@@ -94,10 +94,10 @@ def register(node, dry_run=False, **kwargs):
         salt-run salt.cmd metalk8s_expand.register worker-1 dry_run=True
     """
     _ensure_on_master("register")
-    from metalk8s_expand.boundary import drop_salt_kwargs, module_boundary
+    from metalk8s_expand.commands import register as commands
+    from metalk8s_expand.commands.boundary import drop_salt_kwargs, module_boundary
+    from metalk8s_expand.commands.call_arguments import parse_call
     from metalk8s_expand.commands.request import parse_node_name
-    from metalk8s_expand.config.call_arguments import parse_call
-    from metalk8s_expand.registration import commands
 
     with module_boundary():
         named = {**drop_salt_kwargs(kwargs), "dry_run": dry_run}
@@ -126,8 +126,8 @@ def check_ssh(nodes=None, profiles=None):
         salt-run salt.cmd metalk8s_expand.check_ssh 'worker-*'
     """
     _ensure_on_master("check_ssh")
-    from metalk8s_expand.boundary import module_boundary
-    from metalk8s_expand.preflight import commands
+    from metalk8s_expand.commands import preflight as commands
+    from metalk8s_expand.commands.boundary import module_boundary
 
     with module_boundary():
         result = commands.check_ssh(_context(), nodes, profiles)

@@ -2,7 +2,7 @@
 Sign the certificates of nodes, on the minion that holds the CAs.
 """
 
-from metalk8s_expand.certificates import signing
+from metalk8s_expand.cluster.certificates import signing
 from metalk8s_expand.loader import detect_mixed_installation
 
 __virtualname__ = "metalk8s_expand_ca"

@@ -6,9 +6,9 @@ API proxy is the local load balancer through which it reaches the API servers.
 """
 
 from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.deployments.standalone import orchestration_data
+from metalk8s_expand.deployments.standalone.cluster_description import ClusterDescription
 from metalk8s_expand.loader import detect_mixed_installation
-from metalk8s_expand.standalone import orchestration_data
-from metalk8s_expand.standalone.cluster_description import ClusterDescription
 
 __virtualname__ = "metalk8s_expand_cluster"
 

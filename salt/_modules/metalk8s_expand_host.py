@@ -6,13 +6,13 @@ The module needs the library on the minion (synced, or installed by pip), so it 
 over salt-ssh.
 """
 
-from metalk8s_expand.certificates import inspection
-from metalk8s_expand.clients.clock import Clock
+from metalk8s_expand.cluster.certificates import inspection
+from metalk8s_expand.deployments.standalone.host.apiserver_proxy import read_servers
 from metalk8s_expand.loader import detect_mixed_installation
-from metalk8s_expand.preflight.facts_request import DEFAULT_REQUEST
-from metalk8s_expand.remote import host_facts, read_logs
-from metalk8s_expand.standalone.apiserver_proxy import read_servers
-from metalk8s_expand.status import node_logs
+from metalk8s_expand.operations.preflight.facts_request import DEFAULT_REQUEST
+from metalk8s_expand.operations.status import node_logs
+from metalk8s_expand.platform.clock import Clock
+from metalk8s_expand.platform.remote import host_facts, read_logs
 
 __virtualname__ = "metalk8s_expand_host"
 

@@ -15,8 +15,8 @@ from the pillar of ``master_id``, and the Node objects come from the API. The mi
 never read, because a minion can override it.
 """
 
+from metalk8s_expand.deployments.standalone.node_pillar import compile_pillar
 from metalk8s_expand.loader import detect_mixed_installation
-from metalk8s_expand.standalone.node_pillar import compile_pillar
 
 __virtualname__ = "metalk8s_expand"
 

@@ -6,8 +6,8 @@ This file has the same name as MetalK8s's own roster, so that MetalK8s's takes p
 MetalK8s tree.
 """
 
-from metalk8s_expand.boundary import roster_boundary
-from metalk8s_expand.cluster import roster
+from metalk8s_expand.cluster.hosts import roster
+from metalk8s_expand.commands.boundary import roster_boundary
 from metalk8s_expand.loader import detect_mixed_installation
 
 __virtualname__ = "kubernetes"

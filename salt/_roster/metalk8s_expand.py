@@ -6,8 +6,8 @@ The runner uses this roster. ``kubernetes_nodes.py`` offers it under the name th
 documentation uses.
 """
 
-from metalk8s_expand.boundary import roster_boundary
-from metalk8s_expand.cluster import roster
+from metalk8s_expand.cluster.hosts import roster
+from metalk8s_expand.commands.boundary import roster_boundary
 from metalk8s_expand.loader import detect_mixed_installation
 
 __virtualname__ = "metalk8s_expand"

@@ -59,23 +59,26 @@ if _UNSUPPORTED_REASON:
         return lambda function: function
 
 else:
-    from metalk8s_expand.boundary import runner_boundary
     from metalk8s_expand.commands import arguments
+    from metalk8s_expand.commands import expand as expansion_commands
+    from metalk8s_expand.commands import health as health_command
+    from metalk8s_expand.commands import logs as logs_command
+    from metalk8s_expand.commands import preflight as preflight_commands
+    from metalk8s_expand.commands import queue as queue_commands
+    from metalk8s_expand.commands import register as registration_commands
+    from metalk8s_expand.commands import report as report_command
+    from metalk8s_expand.commands import status as status_command
+    from metalk8s_expand.commands.boundary import runner_boundary
     from metalk8s_expand.commands.context import CommandContext
+    from metalk8s_expand.commands.expand import expand_or_preview
+    from metalk8s_expand.commands.remove_node import remove_or_preview
     from metalk8s_expand.commands.request import (
         ExpandRequest,
         build_single_node_request,
         parse_node_name,
     )
-    from metalk8s_expand.expansion import commands as expansion_commands
-    from metalk8s_expand.expansion.commands import expand_or_preview
-    from metalk8s_expand.expansion.options import ExpandOptions
-    from metalk8s_expand.expansion.queue import commands as queue_commands
     from metalk8s_expand.loader import detect_mixed_installation
-    from metalk8s_expand.preflight import commands as preflight_commands
-    from metalk8s_expand.registration import commands as registration_commands
-    from metalk8s_expand.removal.commands import remove_or_preview
-    from metalk8s_expand.status import health_command, logs_command, report_command, status_command
+    from metalk8s_expand.operations.expansion.options import ExpandOptions
 
 __virtualname__ = "metalk8s_expand"
 

@@ -5,7 +5,7 @@ These states call the ``metalk8s_expand`` runner, so they run on the master. Unl
 they perform a dry run when called with test=True.
 """
 
-from metalk8s_expand.expansion.state_result import build_state_result
+from metalk8s_expand.commands.state_result import build_state_result
 from metalk8s_expand.loader import detect_mixed_installation
 
 __virtualname__ = "metalk8s_expand"

@@ -2,9 +2,9 @@
 Install archives and container images from the artifact store, the cluster's HTTP download server.
 """
 
-from metalk8s_expand.boundary import state_boundary
+from metalk8s_expand.commands.boundary import state_boundary
+from metalk8s_expand.deployments.standalone.host import artifacts
 from metalk8s_expand.loader import detect_mixed_installation
-from metalk8s_expand.standalone import artifacts
 
 __virtualname__ = "metalk8s_expand_artifacts"
 

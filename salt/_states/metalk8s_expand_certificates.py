@@ -2,10 +2,10 @@
 Issue and renew the certificates of a node, and make sure that its ports serve them.
 """
 
-from metalk8s_expand.boundary import state_boundary
-from metalk8s_expand.certificates import inspection, signing
-from metalk8s_expand.clients.clock import Clock
+from metalk8s_expand.cluster.certificates import inspection, signing
+from metalk8s_expand.commands.boundary import state_boundary
 from metalk8s_expand.loader import detect_mixed_installation
+from metalk8s_expand.platform.clock import Clock
 
 __virtualname__ = "metalk8s_expand_certificates"
 

@@ -7,14 +7,14 @@ Before each change, which can come minutes into the job, the states also check t
 taken over the lock and worked on this host.
 """
 
-from metalk8s_expand.boundary import state_boundary
-from metalk8s_expand.clients.clock import Clock
-from metalk8s_expand.etcd.client import Etcd
-from metalk8s_expand.etcd.members import format_client_url
+from metalk8s_expand.cluster.etcd.client import Etcd
+from metalk8s_expand.cluster.etcd.members import format_client_url
+from metalk8s_expand.commands.boundary import state_boundary
+from metalk8s_expand.deployments.standalone.host import etcd_member, fence
+from metalk8s_expand.deployments.standalone.host.etcd_files import MemberFiles
+from metalk8s_expand.deployments.standalone.host.etcd_startup import LocalServer
 from metalk8s_expand.loader import detect_mixed_installation
-from metalk8s_expand.standalone import etcd_member, fence
-from metalk8s_expand.standalone.etcd_files import MemberFiles
-from metalk8s_expand.standalone.etcd_startup import LocalServer
+from metalk8s_expand.platform.clock import Clock
 
 __virtualname__ = "metalk8s_expand_etcd"
 

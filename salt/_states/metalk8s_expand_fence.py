@@ -4,9 +4,9 @@ Prevent the Salt jobs of a run that has lost the cluster-wide lock from changing
 A run is one invocation of a runner function such as ``metalk8s_expand.expand``.
 """
 
-from metalk8s_expand.boundary import state_boundary
+from metalk8s_expand.commands.boundary import state_boundary
+from metalk8s_expand.deployments.standalone.host import fence
 from metalk8s_expand.loader import detect_mixed_installation
-from metalk8s_expand.standalone import fence
 
 __virtualname__ = "metalk8s_expand_fence"
 

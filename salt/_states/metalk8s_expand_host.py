@@ -2,10 +2,10 @@
 Host states for which Salt has no equivalent, or only a slow one.
 """
 
-from metalk8s_expand.boundary import state_boundary
-from metalk8s_expand.clients.clock import Clock
+from metalk8s_expand.commands.boundary import state_boundary
+from metalk8s_expand.deployments.standalone.host import kubelet, secret_files, shell
 from metalk8s_expand.loader import detect_mixed_installation
-from metalk8s_expand.standalone import kubelet, secret_files, shell
+from metalk8s_expand.platform.clock import Clock
 
 __virtualname__ = "metalk8s_expand_host"
 

@@ -2,13 +2,13 @@
 Accept a minion's key. An orchestration applies this state on the master.
 """
 
-from metalk8s_expand.boundary import state_boundary
-from metalk8s_expand.clients.clock import Clock
-from metalk8s_expand.clients.salt.keys import Keys
-from metalk8s_expand.clients.salt.minions import Minions
-from metalk8s_expand.clients.ssh.target import Target
-from metalk8s_expand.cluster import minion_key, roster
+from metalk8s_expand.cluster.hosts import minion_key, roster
+from metalk8s_expand.commands.boundary import state_boundary
 from metalk8s_expand.loader import detect_mixed_installation
+from metalk8s_expand.platform.clock import Clock
+from metalk8s_expand.platform.salt.keys import Keys
+from metalk8s_expand.platform.salt.minions import Minions
+from metalk8s_expand.platform.ssh.target import Target
 
 __virtualname__ = "metalk8s_expand_key"
 

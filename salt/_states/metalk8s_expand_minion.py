@@ -2,12 +2,12 @@
 Install a Salt minion over SSH. An orchestration applies this state on the master.
 """
 
-from metalk8s_expand.boundary import state_boundary
-from metalk8s_expand.clients.clock import Clock
-from metalk8s_expand.clients.ssh.target import Target
-from metalk8s_expand.cluster import roster
+from metalk8s_expand.cluster.hosts import roster
+from metalk8s_expand.commands.boundary import state_boundary
+from metalk8s_expand.deployments.standalone import minion_install
 from metalk8s_expand.loader import detect_mixed_installation
-from metalk8s_expand.standalone import minion_install
+from metalk8s_expand.platform.clock import Clock
+from metalk8s_expand.platform.ssh.target import Target
 
 __virtualname__ = "metalk8s_expand_minion"
 

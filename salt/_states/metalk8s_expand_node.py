@@ -2,12 +2,13 @@
 Create, verify and uncordon Node objects. An orchestration applies these states on the master.
 """
 
-from metalk8s_expand.boundary import state_boundary
-from metalk8s_expand.clients.clock import Clock
-from metalk8s_expand.cluster import context, standalone_proxies, verification
-from metalk8s_expand.errors import ExpandError
+from metalk8s_expand.cluster import context, verification
+from metalk8s_expand.commands.boundary import state_boundary
+from metalk8s_expand.deployments.standalone import proxies
 from metalk8s_expand.loader import detect_mixed_installation
-from metalk8s_expand.registration import node_registration
+from metalk8s_expand.operations.registration import node_registration
+from metalk8s_expand.platform.clock import Clock
+from metalk8s_expand.platform.errors import ExpandError
 
 __virtualname__ = "metalk8s_expand_node"
 
@@ -96,7 +97,7 @@ def known_to_proxies(name):
         return {}
     cluster = context.ClusterContext.from_opts(__opts__)
     try:
-        outcome = standalone_proxies.add_api_server_to_proxies(cluster, cluster.node(name))
+        outcome = proxies.add_api_server_to_proxies(cluster, cluster.node(name))
     except ExpandError as error:
         return {"ret": {"*": error.message}}
     changes = {"updated": list(outcome.updated)} if outcome.updated else {}

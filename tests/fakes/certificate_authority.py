@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.x509.oid import NameOID
 from salt.modules import x509_v2
 
-from metalk8s_expand.certificates import signing_policies
+from metalk8s_expand.cluster.certificates import signing_policies
 
 
 class CertificateAuthority:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from metalk8s_expand.clients.clock import Clock
+from metalk8s_expand.platform.clock import Clock
 
 
 class FakeClock(Clock):

@@ -6,8 +6,8 @@ from dataclasses import dataclass, field
 
 from metalk8s_expand.cluster.access import ClusterAccess
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.etcd import members as etcd_members
-from metalk8s_expand.nodes import roles, ssh_annotations
+from metalk8s_expand.cluster.etcd import members as etcd_members
+from metalk8s_expand.cluster.nodes import roles, ssh_annotations
 from tests.fakes.etcd_members import FakeEtcd, voter
 from tests.fakes.keys import FakeKeys
 from tests.fakes.kube import FakeKube

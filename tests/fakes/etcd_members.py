@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from metalk8s_expand.clients.clock import Clock
-from metalk8s_expand.errors import ConflictError, UnreachableError
-from metalk8s_expand.etcd.members import Member
+from metalk8s_expand.cluster.etcd.members import Member
+from metalk8s_expand.platform.clock import Clock
+from metalk8s_expand.platform.errors import ConflictError, UnreachableError
 from tests.fakes.clock import FakeClock
 
 NAME, ADDRESS, URL = "cp-1", "192.0.2.9", "https://192.0.2.9:2380"

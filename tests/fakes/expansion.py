@@ -11,15 +11,15 @@ from typing import Any
 import mock
 import salt.config
 
-from metalk8s_expand.clients.salt import running_jobs, salt_ssh
-from metalk8s_expand.clients.ssh.command import CommandResult
-from metalk8s_expand.clients.ssh.target import Target
 from metalk8s_expand.cluster import verification
-from metalk8s_expand.errors import UnreachableError
-from metalk8s_expand.expansion import operation
-from metalk8s_expand.preflight import hosts
-from metalk8s_expand.remote import host_facts
-from metalk8s_expand.status.status_command import DEPLOY_NODE_SLS_PATH
+from metalk8s_expand.commands.status import DEPLOY_NODE_SLS_PATH
+from metalk8s_expand.operations.expansion import operation
+from metalk8s_expand.operations.preflight import hosts
+from metalk8s_expand.platform.errors import UnreachableError
+from metalk8s_expand.platform.remote import host_facts
+from metalk8s_expand.platform.salt import running_jobs, salt_ssh
+from metalk8s_expand.platform.ssh.command import CommandResult
+from metalk8s_expand.platform.ssh.target import Target
 from tests.fakes.clock import FakeClock
 from tests.fakes.cluster import FakeCluster
 from tests.fakes.kube import FakeKube

@@ -1,4 +1,4 @@
-"""Responses of ``remote/reset_host.py`` to an inspection."""
+"""Responses of ``platform/remote/reset_host.py`` to an inspection."""
 
 from __future__ import annotations
 

@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 
-from metalk8s_expand.runs.journal import JournalWriter
-from metalk8s_expand.runs.journal_record import JournalRecord
+from metalk8s_expand.runs.journal.record import JournalRecord
+from metalk8s_expand.runs.journal.writer import JournalWriter
 from tests.fakes.kube import FakeKube
 
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from metalk8s_expand.clients.clock import Clock
-from metalk8s_expand.cluster.minion_key import ACCEPTED, PENDING
+from metalk8s_expand.cluster.hosts.minion_key import ACCEPTED, PENDING
+from metalk8s_expand.platform.clock import Clock
 from tests.fakes.clock import FakeClock
 
 

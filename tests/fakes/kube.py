@@ -8,19 +8,19 @@ from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from metalk8s_expand.clients.clock import Clock
-from metalk8s_expand.clients.kubernetes.api import MERGE_PATCH
-from metalk8s_expand.clients.kubernetes.client import NODES_PATH, Kube
-from metalk8s_expand.clients.kubernetes.timestamps import format_micro_time
-from metalk8s_expand.errors import ConflictError, UnreachableError
-from metalk8s_expand.nodes.heartbeats import LEASES_PATH
-from metalk8s_expand.registration.ownership_record import (
+from metalk8s_expand.cluster.nodes.heartbeats import LEASES_PATH
+from metalk8s_expand.operations.registration.ownership_record import (
     EMPTY_RECORD,
     KEY,
     LEGACY_CONFIG_MAP,
     NAMESPACE,
 )
-from metalk8s_expand.removal.drain.api import PODS as ALL_PODS
+from metalk8s_expand.operations.removal.drain.api import PODS as ALL_PODS
+from metalk8s_expand.platform.clock import Clock
+from metalk8s_expand.platform.errors import ConflictError, UnreachableError
+from metalk8s_expand.platform.kubernetes.api import MERGE_PATCH
+from metalk8s_expand.platform.kubernetes.client import NODES_PATH, Kube
+from metalk8s_expand.platform.kubernetes.timestamps import format_micro_time
 from tests.fakes.clock import FakeClock
 from tests.fakes.nodes import READY
 from tests.fakes.pod_network import FakePodNetwork

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from metalk8s_expand.clients.kubernetes.client import NODES_PATH
-from metalk8s_expand.clients.kubernetes.timestamps import format_micro_time
-from metalk8s_expand.nodes.heartbeats import LEASES_PATH
+from metalk8s_expand.cluster.nodes.heartbeats import LEASES_PATH
+from metalk8s_expand.platform.kubernetes.client import NODES_PATH
+from metalk8s_expand.platform.kubernetes.timestamps import format_micro_time
 from tests.fakes.kube import PODS, FakeKube
 
 NAMESPACE = "ns"

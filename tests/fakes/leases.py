@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from metalk8s_expand.clients.clock import Clock
-from metalk8s_expand.clients.kubernetes.lease import LeaseClient
-from metalk8s_expand.clients.kubernetes.metadata import LEASE_NAME, LEASE_NAMESPACE
-from metalk8s_expand.runs.lock import Lock, acquire
-from metalk8s_expand.runs.lock_rules import LeaseHolder
+from metalk8s_expand.platform.clock import Clock
+from metalk8s_expand.platform.kubernetes.lease import LeaseClient
+from metalk8s_expand.platform.kubernetes.metadata import LEASE_NAME, LEASE_NAMESPACE
+from metalk8s_expand.runs.locking.lock import Lock, acquire
+from metalk8s_expand.runs.locking.rules import LeaseHolder
 from tests.fakes.clock import FakeClock
 from tests.fakes.kube import DOWN, FakeKube
 from tests.timing import eventually

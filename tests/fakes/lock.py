@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 
-from metalk8s_expand.clients.clock import Clock
-from metalk8s_expand.runs.lock_rules import LockLostError
+from metalk8s_expand.platform.clock import Clock
+from metalk8s_expand.runs.locking.rules import LockLostError
 
 
 @dataclass

@@ -15,30 +15,26 @@ from dataclasses import dataclass, field, replace
 import mock
 import salt.config
 
-from metalk8s_expand.clients.kubernetes.client import NODES_PATH
-from metalk8s_expand.clients.salt import (
-    capacity,
-    minions,
-    running_jobs,
-    salt_ssh,
-    sls_renderer,
-)
-from metalk8s_expand.clients.ssh.command import CommandResult
-from metalk8s_expand.cluster import etcd_snapshot, metalk8s_proxies, verification
+from metalk8s_expand.cluster import etcd_snapshot, verification
+from metalk8s_expand.cluster.config import settings
+from metalk8s_expand.cluster.etcd import members as etcd_members
+from metalk8s_expand.cluster.etcd.members import find_by_peer_url
+from metalk8s_expand.cluster.nodes import manifest, pod_network, roles
 from metalk8s_expand.commands.context import CommandContext
-from metalk8s_expand.config import settings
-from metalk8s_expand.etcd import members as etcd_members
-from metalk8s_expand.etcd.members import find_by_peer_url
-from metalk8s_expand.expansion import node_diagnosis, operation, planner
-from metalk8s_expand.expansion.adjustments import inspection as adjustments_inspection
-from metalk8s_expand.expansion.adjustments import stale_etcd
-from metalk8s_expand.nodes import manifest, pod_network, roles
-from metalk8s_expand.preflight import hosts
-from metalk8s_expand.preflight.findings import PreflightResult
-from metalk8s_expand.remote import clear_etcd
-from metalk8s_expand.runs import journal_record
-from metalk8s_expand.runs.lock_rules import STOP_ANNOTATION
-from metalk8s_expand.runs.progress import Progress
+from metalk8s_expand.deployments.metalk8s import proxies
+from metalk8s_expand.deployments.metalk8s.adjustments import inspection as adjustments_inspection
+from metalk8s_expand.deployments.metalk8s.adjustments import stale_etcd
+from metalk8s_expand.operations.expansion import operation
+from metalk8s_expand.operations.expansion.planning import node_diagnosis, planner
+from metalk8s_expand.operations.preflight import hosts
+from metalk8s_expand.operations.preflight.findings import PreflightResult
+from metalk8s_expand.platform.kubernetes.client import NODES_PATH
+from metalk8s_expand.platform.remote import clear_etcd
+from metalk8s_expand.platform.salt import capacity, minions, running_jobs, salt_ssh, sls_renderer
+from metalk8s_expand.platform.ssh.command import CommandResult
+from metalk8s_expand.runs.journal import record
+from metalk8s_expand.runs.locking.rules import STOP_ANNOTATION
+from metalk8s_expand.runs.output.progress import Progress
 from tests.extension import ROOT
 from tests.fakes.clock import FakeClock
 from tests.fakes.cluster import FakeCluster
@@ -211,7 +207,7 @@ class MetalK8sCluster:
             self.expand()
         except Killed as killed:
             # A killed process does not write its journal again.
-            self.kube.put(CONFIG_MAPS.format(journal_record.NAMESPACE), killed.args[0])
+            self.kube.put(CONFIG_MAPS.format(record.NAMESPACE), killed.args[0])
         else:
             raise AssertionError("the run has ended before the condition held")
         for job in self.jobs.values() if with_jobs else ():
@@ -288,7 +284,7 @@ class MetalK8sCluster:
         self.on_tick()
         if self.kill_runner_when and self.kill_runner_when():
             self.kill_runner_when = None
-            raise Killed(self.kube.config_map(journal_record.NAMESPACE, journal_record.NAME))
+            raise Killed(self.kube.config_map(record.NAMESPACE, record.NAME))
 
     def _pause(self, seconds):
         until = self.clock.time + seconds
@@ -408,7 +404,7 @@ class MetalK8sCluster:
 
     def _ask_minions(self, names, function, arguments, limit_s=60.0, waits_if_silent=False):
         names = [name for name in names if name not in self.silent_minions]
-        if function == metalk8s_proxies.READ_FUNCTION:
+        if function == proxies.READ_FUNCTION:
             return {
                 name: " ".join(f"server {each}:6443;" for each in self.proxies.get(name, ()))
                 for name in names

@@ -6,9 +6,9 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from metalk8s_expand.cluster.minion_key import ACCEPTED, PENDING
-from metalk8s_expand.errors import UnreachableError
-from metalk8s_expand.sanitize import sanitize_json
+from metalk8s_expand.cluster.hosts.minion_key import ACCEPTED, PENDING
+from metalk8s_expand.platform.errors import UnreachableError
+from metalk8s_expand.platform.sanitize import sanitize_json
 from tests.fakes.keys import FakeKeys
 
 

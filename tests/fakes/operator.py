@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 
-from metalk8s_expand.console.terminal import OperatorTerminal
+from metalk8s_expand.platform.console.terminal import OperatorTerminal
 
 
 class FakeOperator(OperatorTerminal):

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
-from metalk8s_expand.clients.salt.saltenv import PREPARATION
+from metalk8s_expand.platform.salt.saltenv import PREPARATION
 from tests.fakes.clock import FakeClock
 
 SUCCESS: Any = {

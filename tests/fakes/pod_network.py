@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
-from metalk8s_expand.expansion.probe_pods import EVENTS_PATH, NAMESPACE, PODS_PATH, SERVICES_PATH
+from metalk8s_expand.operations.pod_test.pods import (
+    EVENTS_PATH,
+    NAMESPACE,
+    PODS_PATH,
+    SERVICES_PATH,
+)
 
 SANDBOX_ERROR = '"cni0" already has an IP address'
 

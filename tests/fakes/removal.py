@@ -6,8 +6,8 @@ from collections.abc import Callable, Sequence
 from types import SimpleNamespace
 from typing import Any
 
-from metalk8s_expand.clients.clock import Clock
-from metalk8s_expand.etcd.members import Member
+from metalk8s_expand.cluster.etcd.members import Member
+from metalk8s_expand.platform.clock import Clock
 
 
 def _allow_change() -> None:

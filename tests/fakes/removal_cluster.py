@@ -14,19 +14,20 @@ from functools import partial
 import mock
 import salt.utils.args
 
-from metalk8s_expand.clients.salt import minions, running_jobs, saltenv
-from metalk8s_expand.clients.ssh.command import CommandResult
 from metalk8s_expand.cluster import context, etcd_snapshot
 from metalk8s_expand.cluster.access import ClusterAccess
+from metalk8s_expand.cluster.config import settings
+from metalk8s_expand.cluster.nodes import manifest, roles, ssh_annotations
+from metalk8s_expand.commands import remove_node as removal_commands
 from metalk8s_expand.commands.context import CommandContext
-from metalk8s_expand.config import settings
-from metalk8s_expand.errors import UnreachableError
-from metalk8s_expand.nodes import manifest, roles, ssh_annotations
-from metalk8s_expand.remote import reset_host
-from metalk8s_expand.removal import commands as removal_commands
-from metalk8s_expand.removal import discovery, host_reset
-from metalk8s_expand.runs.lock_rules import STOP_ANNOTATION
-from metalk8s_expand.runs.progress import Progress
+from metalk8s_expand.operations.removal import host_reset
+from metalk8s_expand.operations.removal.planning import discovery
+from metalk8s_expand.platform.errors import UnreachableError
+from metalk8s_expand.platform.remote import reset_host
+from metalk8s_expand.platform.salt import minions, running_jobs, saltenv
+from metalk8s_expand.platform.ssh.command import CommandResult
+from metalk8s_expand.runs.locking.rules import STOP_ANNOTATION
+from metalk8s_expand.runs.output.progress import Progress
 from tests.fakes.cluster import FakeCluster
 from tests.fakes.etcd_members import FakeEtcd, voter
 from tests.fakes.inventories import BLANK, LIVES

@@ -2,9 +2,9 @@
 
 import math
 
-from metalk8s_expand.clients.salt import saltenv
-from metalk8s_expand.cluster import metalk8s_proxies
-from metalk8s_expand.nodes import health, manifest, roles
+from metalk8s_expand.cluster.nodes import health, manifest, roles
+from metalk8s_expand.deployments.metalk8s import proxies
+from metalk8s_expand.platform.salt import saltenv
 from tests.fakes.kube import PODS
 
 # The kubelet retries a failed status update after this many seconds.
@@ -51,7 +51,7 @@ class Proxies:
 
     def _run_job(self, name):
         _, function, _ = self.cluster.minions.asked[-1]
-        if function == metalk8s_proxies.READ_FUNCTION:
+        if function == proxies.READ_FUNCTION:
             numbers = (2, 3) if name in self.restarted_at else (1, 2, 3)
             return " ".join(f"server 192.0.2.{number}:6443;" for number in numbers)
         self.restarted_at[name] = self.cluster.clock.time

@@ -9,11 +9,11 @@ from typing import Any
 
 import mock
 
-from metalk8s_expand import boundary
+from metalk8s_expand.cluster.config import settings
+from metalk8s_expand.cluster.nodes import manifest
+from metalk8s_expand.commands import boundary
 from metalk8s_expand.commands.context import CommandContext, Connect
-from metalk8s_expand.config import settings
-from metalk8s_expand.nodes import manifest
-from metalk8s_expand.runs.progress import Progress
+from metalk8s_expand.runs.output.progress import Progress
 from tests.extension import ROOT
 from tests.fakes.minions import FakeMinions
 from tests.fakes.nodes import READY

@@ -14,12 +14,14 @@ import pytest
 import salt.config
 import salt.pillar
 
-from metalk8s_expand.clients.salt import running_jobs, salt_ssh
-from metalk8s_expand.expansion import node_diagnosis, operation, planner
-from metalk8s_expand.preflight import hosts as preflight_hosts
-from metalk8s_expand.preflight.findings import PreflightResult
-from metalk8s_expand.removal import discovery, host_reset
-from metalk8s_expand.status.status_command import DEPLOY_NODE_SLS_PATH
+from metalk8s_expand.commands.status import DEPLOY_NODE_SLS_PATH
+from metalk8s_expand.operations.expansion import operation
+from metalk8s_expand.operations.expansion.planning import node_diagnosis, planner
+from metalk8s_expand.operations.preflight import hosts as preflight_hosts
+from metalk8s_expand.operations.preflight.findings import PreflightResult
+from metalk8s_expand.operations.removal import host_reset
+from metalk8s_expand.operations.removal.planning import discovery
+from metalk8s_expand.platform.salt import running_jobs, salt_ssh
 from tests.fakes.clock import FakeClock
 from tests.fakes.cluster import FakeCluster
 from tests.fakes.inventories import LIVES

@@ -10,10 +10,10 @@ from typing import Any
 
 import mock
 
-from metalk8s_expand.clients.salt import running_jobs
 from metalk8s_expand.cluster.context import VERSION_ANNOTATION, ClusterContext
-from metalk8s_expand.expansion import workflow
-from metalk8s_expand.preflight.findings import PreflightResult
+from metalk8s_expand.operations.expansion import workflow
+from metalk8s_expand.operations.preflight.findings import PreflightResult
+from metalk8s_expand.platform.salt import running_jobs
 from metalk8s_expand.runs.reports.report import NodeReport
 from tests.fakes.runner import PILLAR, RunnerCalls, node
 

@@ -13,7 +13,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from metalk8s_expand.certificates import inspection as certificates_inspection
+from metalk8s_expand.cluster.certificates import inspection as certificates_inspection
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.commands.context import CommandContext
 from tests.fakes.cluster import FakeCluster

@@ -14,7 +14,8 @@ from saltfactories.manager import FactoriesManager
 from saltfactories.utils.functional import Loaders
 
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.standalone import fence, node_pillar, orchestration_data, secret_files
+from metalk8s_expand.deployments.standalone import node_pillar, orchestration_data
+from metalk8s_expand.deployments.standalone.host import fence, secret_files
 from tests import extension, masters
 
 ROOT = Path(__file__).resolve().parents[2]

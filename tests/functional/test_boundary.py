@@ -18,8 +18,8 @@ from saltfactories.manager import FactoriesManager
 from tests import extension, masters
 
 RUNNER = """
-from metalk8s_expand.boundary import runner_boundary
-from metalk8s_expand.errors import QuorumError
+from metalk8s_expand.commands.boundary import runner_boundary
+from metalk8s_expand.platform.errors import QuorumError
 
 boundary = runner_boundary(lambda: __context__, lambda: __opts__)
 

@@ -18,9 +18,9 @@ from typing import Any
 
 import pytest
 
-from metalk8s_expand.clients.ssh.failures import HINTS
-from metalk8s_expand.config.check_names import CHECK_NAMES
-from metalk8s_expand.nodes.roles import PROFILES
+from metalk8s_expand.cluster.config.check_names import CHECK_NAMES
+from metalk8s_expand.cluster.nodes.roles import PROFILES
+from metalk8s_expand.platform.ssh.failures import HINTS
 from metalk8s_expand.runs.steps import StepName
 from tests import extension, releases
 from tests.extension import ROOT
@@ -66,7 +66,7 @@ for kind, loader in loaders.items():
     for name in list(loader):
         if name.startswith("metalk8s_expand") or (kind == "roster" and name == "kubernetes.targets"):
             functions[kind + "/" + name] = arguments(loader[name])
-from metalk8s_expand import errors
+from metalk8s_expand.platform import errors
 codes = {
     name: item.retcode for name, item in vars(errors).items()
     if isinstance(item, type) and issubclass(item, errors.ExpandError)

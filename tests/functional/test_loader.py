@@ -197,8 +197,8 @@ def test_old_master_prints_reason_once(
 
 
 OUTCOMES = """
-from metalk8s_expand.boundary import state_boundary
-from metalk8s_expand.errors import QuorumError
+from metalk8s_expand.commands.boundary import state_boundary
+from metalk8s_expand.platform.errors import QuorumError
 
 @state_boundary
 def nothing(name): return {}

@@ -19,7 +19,7 @@ import pytest
 import salt.config
 from saltfactories.manager import FactoriesManager
 
-from metalk8s_expand.clients.salt.pillar import read_declared_pillar
+from metalk8s_expand.platform.salt.pillar.compilation import read_declared_pillar
 from tests import extension, masters
 from tests.functional import metalk8s_tree
 
@@ -67,12 +67,12 @@ CHAIN = (
     + """
 import time
 import salt.client
-from metalk8s_expand.clients.salt import orchestrations
-from metalk8s_expand.clients.salt.file_server import FileServer
-from metalk8s_expand.nodes.spec import NodeSpec
-from metalk8s_expand.clients.salt import orchestration_result
-from metalk8s_expand.clients.salt.saltenv import ORCHESTRATION
-from metalk8s_expand.preflight.cluster_checks import find_saltenv_blockers
+from metalk8s_expand.platform.salt import orchestrations
+from metalk8s_expand.platform.salt.file_server import FileServer
+from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.platform.salt import orchestration_result
+from metalk8s_expand.platform.salt.saltenv import ORCHESTRATION
+from metalk8s_expand.operations.preflight.cluster_checks import find_saltenv_blockers
 
 class Wire:
     '''Instead of the master and its minions; what they return is what those return.'''

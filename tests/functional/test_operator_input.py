@@ -17,8 +17,8 @@ from cryptography.hazmat.primitives.asymmetric import ed25519, rsa
 from saltfactories.daemons.master import SaltMaster
 from saltfactories.manager import FactoriesManager
 
-from metalk8s_expand.config import settings
-from metalk8s_expand.errors import MAX_PROBLEMS
+from metalk8s_expand.cluster.config import settings
+from metalk8s_expand.platform.errors import MAX_PROBLEMS
 from tests import masters
 
 NODE = {"profile": "worker", "address": "192.0.2.1"}

@@ -18,11 +18,11 @@ from tests import extension, masters
 
 KINDS = ("runners", "utils")
 RUNNER = """
-from metalk8s_expand.boundary import runner_boundary
-from metalk8s_expand.console.salt_output import build_printable_result
-from metalk8s_expand.console.text import Block, Segment, build_paragraph
-from metalk8s_expand.errors import UnreachableError
-from metalk8s_expand.problems import Problem
+from metalk8s_expand.commands.boundary import runner_boundary
+from metalk8s_expand.platform.console.salt_output import build_printable_result
+from metalk8s_expand.platform.console.text import Block, Segment, build_paragraph
+from metalk8s_expand.platform.errors import UnreachableError
+from metalk8s_expand.platform.problems import Problem
 
 def failed():
     document = [Block(build_paragraph("run 1 ", Segment("FAILED", "bad"), ": " + "word " * 20))]

@@ -19,12 +19,16 @@ import salt.pillar
 from salt.utils import x509
 from saltfactories.manager import FactoriesManager
 
-from metalk8s_expand.clients.kubernetes.client import Kube
-from metalk8s_expand.clients.salt.pillar import PILLAR_KEY, read_declared_pillar, read_master_pillar
-from metalk8s_expand.config import settings
-from metalk8s_expand.errors import SettingsError
-from metalk8s_expand.nodes import roles
-from metalk8s_expand.standalone import secret_files
+from metalk8s_expand.cluster.config import settings
+from metalk8s_expand.cluster.nodes import roles
+from metalk8s_expand.deployments.standalone.host import secret_files
+from metalk8s_expand.platform.errors import SettingsError
+from metalk8s_expand.platform.kubernetes.client import Kube
+from metalk8s_expand.platform.salt.pillar.compilation import (
+    PILLAR_KEY,
+    read_declared_pillar,
+    read_master_pillar,
+)
 from tests import masters
 from tests.fakes.kube import FakeKube
 

@@ -15,10 +15,10 @@ import salt.pillar
 from saltfactories.daemons.master import SaltMaster
 from saltfactories.manager import FactoriesManager
 
-from metalk8s_expand.clients.salt.pillar import read_declared_pillar
-from metalk8s_expand.clients.salt.pillar_overlay import MIN_NODES, PillarOverlay
-from metalk8s_expand.errors import SettingsError
 from metalk8s_expand.pillar_guard.isolation import remove_guard
+from metalk8s_expand.platform.errors import SettingsError
+from metalk8s_expand.platform.salt.pillar.compilation import read_declared_pillar
+from metalk8s_expand.platform.salt.pillar.overlay import MIN_NODES, PillarOverlay
 from tests import extension, masters
 
 MASTER = "lab_master"

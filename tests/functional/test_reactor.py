@@ -22,9 +22,9 @@ from hypothesis import strategies as st
 from saltfactories.daemons.master import SaltMaster
 from saltfactories.manager import FactoriesManager
 
-from metalk8s_expand.clients.salt.event_bus import EventBus
-from metalk8s_expand.runs import events
-from metalk8s_expand.runs.events import StepState
+from metalk8s_expand.platform.salt.event_bus import EventBus
+from metalk8s_expand.runs.output import events
+from metalk8s_expand.runs.output.events import StepState
 from tests import extension, masters
 from tests.timing import GENEROUS_S, does_not_hang
 

@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 from saltfactories.manager import FactoriesManager
 
-from metalk8s_expand.certificates import signing_policies, x509
-from metalk8s_expand.standalone import fence
+from metalk8s_expand.cluster.certificates import signing_policies, x509
+from metalk8s_expand.deployments.standalone.host import fence
 from tests import extension, masters
 from tests.functional.sls_site import CLUSTER, Chunk, Site, documented
 
@@ -51,7 +51,7 @@ class Node:
             library / "certificates" / "signing_policies.py",
         ):
             path.write_text(path.read_text().replace(signing_policies.PKI, str(self.pki)))
-        epoch = library / "standalone" / "fence.py"
+        epoch = library / "deployments" / "standalone" / "host" / "fence.py"
         epoch.write_text(epoch.read_text().replace(fence.PATH, str(site.epoch)))
         # Keep the test away from this machine's salt-api and its files.
         api = roles / "bootstrap" / "salt_api.sls"

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from saltfactories.manager import FactoriesManager
 
-from metalk8s_expand.clients.salt import salt_ssh
+from metalk8s_expand.platform.salt import salt_ssh
 from tests import masters
 
 

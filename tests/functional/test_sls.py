@@ -19,7 +19,7 @@ import yaml
 from saltfactories.manager import FactoriesManager
 from saltfactories.utils.functional import MultiStateResult
 
-from metalk8s_expand.certificates import signing_policies
+from metalk8s_expand.cluster.certificates import signing_policies
 from tests import extension
 from tests.functional.sls_site import Chunk, Site, documented
 from tests.timing import GENEROUS_S

@@ -13,9 +13,9 @@ from typing import Any
 import jinja2
 import yaml
 
-from metalk8s_expand.clients.kubernetes.client import Kube
-from metalk8s_expand.etcd.members import format_client_url
-from metalk8s_expand.parsing import addresses
+from metalk8s_expand.cluster.etcd.members import format_client_url
+from metalk8s_expand.platform.kubernetes.client import Kube
+from metalk8s_expand.platform.parsing import addresses
 from tests.integration.daemons import Daemon
 from tests.integration.etcd_host import Host
 from tests.integration.pki import Authority, write_rsa_key

@@ -14,14 +14,14 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from metalk8s_expand.clients.clock import Clock
-from metalk8s_expand.etcd import members as etcd_members
-from metalk8s_expand.etcd.client import Credentials, Etcd
-from metalk8s_expand.etcd.members import Member, format_client_url
-from metalk8s_expand.parsing import addresses
-from metalk8s_expand.standalone import etcd_member
-from metalk8s_expand.standalone.etcd_files import MemberFiles
-from metalk8s_expand.standalone.etcd_member import DesiredMember
+from metalk8s_expand.cluster.etcd import members as etcd_members
+from metalk8s_expand.cluster.etcd.client import Credentials, Etcd
+from metalk8s_expand.cluster.etcd.members import Member, format_client_url
+from metalk8s_expand.deployments.standalone.host import etcd_member
+from metalk8s_expand.deployments.standalone.host.etcd_files import MemberFiles
+from metalk8s_expand.deployments.standalone.host.etcd_member import DesiredMember
+from metalk8s_expand.platform.clock import Clock
+from metalk8s_expand.platform.parsing import addresses
 from tests.integration.daemons import Daemon
 from tests.timing import GENEROUS_S, eventually
 

@@ -18,13 +18,13 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from metalk8s_expand.clients.clock import Clock
-from metalk8s_expand.clients.kubernetes.client import Kube
-from metalk8s_expand.clients.kubernetes.lease import LeaseClient
-from metalk8s_expand.errors import ExpandError
-from metalk8s_expand.runs.lock import Lock, acquire
-from metalk8s_expand.runs.lock_holder import describe_this_process
-from metalk8s_expand.standalone import fence
+from metalk8s_expand.deployments.standalone.host import fence
+from metalk8s_expand.platform.clock import Clock
+from metalk8s_expand.platform.errors import ExpandError
+from metalk8s_expand.platform.kubernetes.client import Kube
+from metalk8s_expand.platform.kubernetes.lease import LeaseClient
+from metalk8s_expand.runs.locking.holder import describe_this_process
+from metalk8s_expand.runs.locking.lock import Lock, acquire
 
 Options = dict[str, Any]
 

@@ -8,8 +8,8 @@ from typing import Any
 
 from saltfactories.manager import FactoriesManager
 
-from metalk8s_expand.clients.clock import Clock
 from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.platform.clock import Clock
 from tests import masters
 from tests.fakes.runner import RunnerCalls
 from tests.integration.apiserver import ApiServer

@@ -14,9 +14,9 @@ from pathlib import Path
 from bench import nodes as requests
 from bench.raw_http import RawHttpClient
 from bench.simulated_nodes import open_kubelet_ports
-from metalk8s_expand.clients.kubernetes.client import Kube
-from metalk8s_expand.nodes import roles
-from metalk8s_expand.nodes.spec import NodeSpec, SshSpec
+from metalk8s_expand.cluster.nodes import roles
+from metalk8s_expand.cluster.nodes.spec import NodeSpec, SshSpec
+from metalk8s_expand.platform.kubernetes.client import Kube
 from tests.integration.apiserver import ADVERTISED, ApiServer
 from tests.integration.etcd_host import Host, Site
 from tests.integration.pki import Authority

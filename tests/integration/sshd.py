@@ -21,7 +21,7 @@ from typing import Any
 
 import pytest
 
-from metalk8s_expand.clients.ssh.target import Target
+from metalk8s_expand.platform.ssh.target import Target
 from tests.timing import GENEROUS_S
 
 SSHD = "/usr/sbin/sshd"

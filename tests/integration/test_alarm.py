@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from metalk8s_expand.clients.kubernetes.client import Kube
-from metalk8s_expand.errors import QuorumError, UnreachableError
-from metalk8s_expand.etcd import quorum
-from metalk8s_expand.etcd.members import Alarm
+from metalk8s_expand.cluster.etcd import quorum
+from metalk8s_expand.cluster.etcd.members import Alarm
+from metalk8s_expand.platform.errors import QuorumError, UnreachableError
+from metalk8s_expand.platform.kubernetes.client import Kube
 from tests.integration.apiserver import ApiServer
 from tests.integration.etcd_host import Host, is_up, voters
 from tests.timing import eventually

@@ -19,10 +19,10 @@ import pytest
 import yaml
 from saltfactories.manager import FactoriesManager
 
-from metalk8s_expand import documentation
-from metalk8s_expand.clients.kubernetes import diagnosis, repairs, retries
-from metalk8s_expand.clients.kubernetes.client import Kube
-from metalk8s_expand.errors import UnreachableError
+from metalk8s_expand.platform import documentation
+from metalk8s_expand.platform.errors import UnreachableError
+from metalk8s_expand.platform.kubernetes import diagnosis, repairs, retries
+from metalk8s_expand.platform.kubernetes.client import Kube
 from tests.extension import ROOT
 from tests.integration.advice import SALTENV, Operator, extract_command
 from tests.integration.apiserver import ApiServer

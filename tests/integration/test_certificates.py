@@ -9,10 +9,10 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from metalk8s_expand.certificates import inspection as certificates_inspection
-from metalk8s_expand.certificates import x509
-from metalk8s_expand.clients.clock import Clock
-from metalk8s_expand.remote import read_certificates
+from metalk8s_expand.cluster.certificates import inspection as certificates_inspection
+from metalk8s_expand.cluster.certificates import x509
+from metalk8s_expand.platform.clock import Clock
+from metalk8s_expand.platform.remote import read_certificates
 from tests.integration.apiserver import ApiServer
 from tests.integration.etcd_host import Site
 from tests.integration.pki import Authority

@@ -14,11 +14,11 @@ from typing import Any
 import mock
 import pytest
 
-from metalk8s_expand.clients.ssh import command, process
-from metalk8s_expand.clients.ssh.failures import HINTS
-from metalk8s_expand.clients.ssh.target import Target
-from metalk8s_expand.errors import UnreachableError
-from metalk8s_expand.preflight.ssh import ReachableHost, check_ssh
+from metalk8s_expand.operations.preflight.ssh import ReachableHost, check_ssh
+from metalk8s_expand.platform.errors import UnreachableError
+from metalk8s_expand.platform.ssh import command, process
+from metalk8s_expand.platform.ssh.failures import HINTS
+from metalk8s_expand.platform.ssh.target import Target
 from tests.integration.sshd import Server, free_port, in_namespace, keygen, trusting
 from tests.timing import GENEROUS_S, HANG_S, does_not_hang
 
@@ -299,9 +299,9 @@ def test_missing_route_and_name_service_are_reported(tmp_path: Path) -> None:
     setup = [f"mount --bind {tmp_path}/{name} /etc/{name}" for name in ("resolv.conf", "hosts")]
     code = """
 import json, socket
-from metalk8s_expand.clients.ssh import command
-from metalk8s_expand.clients.ssh.command import Target
-from metalk8s_expand.preflight.ssh import check_ssh
+from metalk8s_expand.platform.ssh import command
+from metalk8s_expand.platform.ssh.command import Target
+from metalk8s_expand.operations.preflight.ssh import check_ssh
 # The diagnosis starts `ssh -G`, which must not time out on a busy machine.
 command.DIAGNOSIS_TIMEOUT_S = 60
 name_server = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)

@@ -16,7 +16,7 @@ from tests.timing import GENEROUS_S
 PLUGIN = """
 import logging, sys
 
-from metalk8s_expand.boundary import runner_boundary
+from metalk8s_expand.commands.boundary import runner_boundary
 
 
 @runner_boundary(lambda: __context__, lambda: __opts__)

@@ -8,12 +8,12 @@ from dataclasses import replace
 
 import pytest
 
-from metalk8s_expand.clients.kubernetes.client import Kube
-from metalk8s_expand.errors import ConflictError
-from metalk8s_expand.nodes import manifest
-from metalk8s_expand.nodes.cordon import is_cordoned, is_cordoned_by_us
-from metalk8s_expand.removal.drain import api as drain_api
-from metalk8s_expand.removal.drain.api import PERSISTENT_VOLUMES
+from metalk8s_expand.cluster.nodes import manifest
+from metalk8s_expand.cluster.nodes.cordon import is_cordoned, is_cordoned_by_us
+from metalk8s_expand.operations.removal.drain import api as drain_api
+from metalk8s_expand.operations.removal.drain.api import PERSISTENT_VOLUMES
+from metalk8s_expand.platform.errors import ConflictError
+from metalk8s_expand.platform.kubernetes.client import Kube
 from tests import manifests
 from tests.fakes.clock import FakeClock
 from tests.fakes.removal_cluster import RemovalCluster, error_of, ready_node

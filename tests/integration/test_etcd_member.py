@@ -14,14 +14,14 @@ from typing import Any
 import mock
 import pytest
 
-from metalk8s_expand.clients.clock import Clock
-from metalk8s_expand.errors import DeployError, QuorumError, UnreachableError
-from metalk8s_expand.etcd.client import Etcd
-from metalk8s_expand.expansion.repair_rules import ETCD_WAL_DIRECTORY
-from metalk8s_expand.nodes.member_health import PANIC_EXIT_CODE
-from metalk8s_expand.runs.lock_rules import LockLostError
-from metalk8s_expand.standalone import etcd_member, fence
-from metalk8s_expand.standalone.etcd_files import MemberFiles
+from metalk8s_expand.cluster.etcd.client import Etcd
+from metalk8s_expand.cluster.nodes.member_health import PANIC_EXIT_CODE
+from metalk8s_expand.deployments.standalone.host import etcd_member, fence
+from metalk8s_expand.deployments.standalone.host.etcd_files import MemberFiles
+from metalk8s_expand.operations.expansion.planning.repair_rules import ETCD_WAL_DIRECTORY
+from metalk8s_expand.platform.clock import Clock
+from metalk8s_expand.platform.errors import DeployError, QuorumError, UnreachableError
+from metalk8s_expand.runs.locking.rules import LockLostError
 from tests.integration.conftest import Growth, Hosts
 from tests.integration.etcd_host import Host, is_up, voters
 from tests.timing import eventually

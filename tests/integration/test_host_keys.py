@@ -11,8 +11,8 @@ from typing import Any
 import mock
 import pytest
 
-from metalk8s_expand.config import settings
-from metalk8s_expand.preflight.commands import host_keys
+from metalk8s_expand.cluster.config import settings
+from metalk8s_expand.commands.preflight import host_keys
 from tests.integration.sshd import free_port, keygen
 from tests.integration.test_ssh_proxy import JumpHost, jump, server, silent_port
 from tests.timing import GENEROUS_S

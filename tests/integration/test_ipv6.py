@@ -11,19 +11,22 @@ from typing import Any
 
 import pytest
 
-from metalk8s_expand.clients.clock import Clock, Wait, retry_until
-from metalk8s_expand.clients.kubernetes.client import Kube
-from metalk8s_expand.clients.kubernetes.readiness import find_api_problems, find_api_server_problems
 from metalk8s_expand.cluster import verification
 from metalk8s_expand.cluster.access import build_access
-from metalk8s_expand.config import settings
-from metalk8s_expand.etcd import members as etcd_members
-from metalk8s_expand.etcd.members import find_by_peer_url
-from metalk8s_expand.etcd.snapshots import gateway_download, grpc_download
-from metalk8s_expand.etcd.snapshots.gateway_download import is_local
-from metalk8s_expand.nodes import roles
-from metalk8s_expand.nodes.node_addresses import get_internal_ip
-from metalk8s_expand.registration import node_registration
+from metalk8s_expand.cluster.config import settings
+from metalk8s_expand.cluster.etcd import members as etcd_members
+from metalk8s_expand.cluster.etcd.members import find_by_peer_url
+from metalk8s_expand.cluster.etcd.snapshots import gateway_download, grpc_download
+from metalk8s_expand.cluster.etcd.snapshots.gateway_download import is_local
+from metalk8s_expand.cluster.nodes import roles
+from metalk8s_expand.cluster.nodes.node_addresses import get_internal_ip
+from metalk8s_expand.operations.registration import node_registration
+from metalk8s_expand.platform.clock import Clock, Wait, retry_until
+from metalk8s_expand.platform.kubernetes.client import Kube
+from metalk8s_expand.platform.kubernetes.readiness import (
+    find_api_problems,
+    find_api_server_problems,
+)
 from tests.integration.apiserver import ApiServer
 from tests.integration.daemons import wait_for_ports
 from tests.integration.etcd_host import PORTS, Host, Site, is_up, voters

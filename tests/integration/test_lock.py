@@ -19,16 +19,16 @@ from typing import Any
 import mock
 import pytest
 
-from metalk8s_expand.clients.clock import Clock
-from metalk8s_expand.clients.kubernetes.client import Kube
-from metalk8s_expand.clients.kubernetes.lease import LeaseClient
-from metalk8s_expand.clients.kubernetes.metadata import LEASE_NAME, LEASE_NAMESPACE
-from metalk8s_expand.errors import LockedError
-from metalk8s_expand.runs import lock
-from metalk8s_expand.runs.lock import Lock, acquire
-from metalk8s_expand.runs.lock_holder import describe_this_process
-from metalk8s_expand.runs.lock_rules import ANNOTATION_PREFIX, DURATION_S
-from metalk8s_expand.standalone import fence
+from metalk8s_expand.deployments.standalone.host import fence
+from metalk8s_expand.platform.clock import Clock
+from metalk8s_expand.platform.errors import LockedError
+from metalk8s_expand.platform.kubernetes.client import Kube
+from metalk8s_expand.platform.kubernetes.lease import LeaseClient
+from metalk8s_expand.platform.kubernetes.metadata import LEASE_NAME, LEASE_NAMESPACE
+from metalk8s_expand.runs.locking import lock
+from metalk8s_expand.runs.locking.holder import describe_this_process
+from metalk8s_expand.runs.locking.lock import Lock, acquire
+from metalk8s_expand.runs.locking.rules import ANNOTATION_PREFIX, DURATION_S
 from tests.fakes.clock import FakeClock
 from tests.integration.apiserver import ApiServer
 from tests.timing import GENEROUS_S, eventually

@@ -13,15 +13,15 @@ from pathlib import Path
 import pytest
 from saltfactories.manager import FactoriesManager
 
-from metalk8s_expand.clients.kubernetes.client import NODES_PATH, Kube
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.errors import ConflictError
-from metalk8s_expand.registration import node_registration
+from metalk8s_expand.operations.registration import node_registration
+from metalk8s_expand.platform.errors import ConflictError
+from metalk8s_expand.platform.kubernetes.client import NODES_PATH, Kube
 from tests.fakes.expansion import patch_host_facts
 from tests.integration.apiserver import ApiServer
 from tests.integration.master import Master
 from tests.timing import GENEROUS_S
-from tests.unit.metalk8s_expand.preflight.checks import hosts
+from tests.unit.metalk8s_expand.operations.preflight.checks import hosts
 
 pytestmark = pytest.mark.full
 

@@ -20,9 +20,9 @@ from saltfactories.manager import FactoriesManager
 from metalk8s_expand.cluster import verification
 from metalk8s_expand.cluster.access import ClusterAccess
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.errors import ConflictError, UnreachableError
-from metalk8s_expand.etcd.members import Member
-from metalk8s_expand.nodes import manifest
+from metalk8s_expand.cluster.etcd.members import Member
+from metalk8s_expand.cluster.nodes import manifest
+from metalk8s_expand.platform.errors import ConflictError, UnreachableError
 from tests.fakes.etcd_members import FakeEtcd
 from tests.integration.apiserver import ApiServer
 from tests.integration.master import DECLARED, ROOT, Master

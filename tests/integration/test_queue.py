@@ -8,10 +8,10 @@ from threading import Barrier
 
 import pytest
 
-from metalk8s_expand.clients.clock import Clock
-from metalk8s_expand.clients.kubernetes.client import Kube
-from metalk8s_expand.expansion.queue.rules import CONFIG_MAP_NAME, NAMESPACE
-from metalk8s_expand.expansion.queue.store import change_requests, read_requests, store_request
+from metalk8s_expand.operations.queue.rules import CONFIG_MAP_NAME, NAMESPACE
+from metalk8s_expand.operations.queue.store import change_requests, read_requests, store_request
+from metalk8s_expand.platform.clock import Clock
+from metalk8s_expand.platform.kubernetes.client import Kube
 from tests.integration.apiserver import ApiServer
 from tests.timing import eventually
 

@@ -18,28 +18,28 @@ import pytest
 import yaml
 from kubernetes import client, config
 
-from metalk8s_expand.clients.kubernetes.api import PAGE_SIZE
-from metalk8s_expand.clients.kubernetes.client import NODES_PATH, Kube
-from metalk8s_expand.errors import ConflictError, UnreachableError
-from metalk8s_expand.nodes import manifest, roles
-from metalk8s_expand.nodes.cordon import (
+from metalk8s_expand.cluster.nodes import manifest, roles
+from metalk8s_expand.cluster.nodes.cordon import (
     CORDON_ANNOTATION,
     describe_external_cordon,
     has_our_cordon_mark,
     is_cordoned_by_deployment,
     is_cordoned_by_us,
 )
-from metalk8s_expand.nodes.manifest import OwnedFields
-from metalk8s_expand.nodes.roles import Taint
-from metalk8s_expand.nodes.spec import NodeSpec, SshSpec
-from metalk8s_expand.registration import node_registration, ownership_record
-from metalk8s_expand.registration.conflicts import MAX_ATTEMPTS
+from metalk8s_expand.cluster.nodes.manifest import OwnedFields
+from metalk8s_expand.cluster.nodes.roles import Taint
+from metalk8s_expand.cluster.nodes.spec import NodeSpec, SshSpec
+from metalk8s_expand.operations.registration import node_registration, ownership_record
+from metalk8s_expand.operations.registration.conflicts import MAX_ATTEMPTS
+from metalk8s_expand.platform.errors import ConflictError, UnreachableError
+from metalk8s_expand.platform.kubernetes.api import PAGE_SIZE
+from metalk8s_expand.platform.kubernetes.client import NODES_PATH, Kube
 from tests.integration import metrics
 from tests.integration.apiserver import ApiServer
 from tests.integration.etcd_host import Host, Site
 from tests.timing import GENEROUS_S
 
-GOLDEN = Path(__file__).resolve().parents[1] / "unit/metalk8s_expand/nodes/golden"
+GOLDEN = Path(__file__).resolve().parents[1] / "unit/metalk8s_expand/cluster/nodes/golden"
 MANY = 1200
 NOT_READY = {"key": "node.kubernetes.io/not-ready", "effect": "NoSchedule"}
 FOREIGN = {"key": "example.com/gpu", "value": "a100", "effect": "NoExecute"}

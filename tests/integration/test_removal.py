@@ -10,26 +10,27 @@ from typing import Any
 import mock
 import pytest
 
-from metalk8s_expand.clients.clock import Clock, Wait, wait_until
-from metalk8s_expand.clients.kubernetes.client import Kube
+from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.cluster.etcd import quorum
+from metalk8s_expand.cluster.etcd.snapshots.snapshot_policy import SnapshotSettings
+from metalk8s_expand.cluster.nodes import roles
+from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.commands import remove_node as removal_commands
 from metalk8s_expand.commands.context import CommandContext
-from metalk8s_expand.config.settings import Settings
-from metalk8s_expand.errors import ConflictError, QuorumError
-from metalk8s_expand.etcd import quorum
-from metalk8s_expand.etcd.snapshots.snapshot_policy import SnapshotSettings
-from metalk8s_expand.nodes import roles
-from metalk8s_expand.nodes.spec import NodeSpec
-from metalk8s_expand.registration import node_registration, ownership_record
-from metalk8s_expand.registration.ownership_store import has_record
-from metalk8s_expand.removal import commands as removal_commands
-from metalk8s_expand.removal import discovery, etcd_steps, host_reset
-from metalk8s_expand.removal.commands import remove_node
-from metalk8s_expand.removal.plan import RemovalOptions
+from metalk8s_expand.commands.remove_node import remove_node
+from metalk8s_expand.operations.registration import node_registration, ownership_record
+from metalk8s_expand.operations.registration.ownership_store import has_record
+from metalk8s_expand.operations.removal import etcd_steps, host_reset
+from metalk8s_expand.operations.removal.planning import discovery
+from metalk8s_expand.operations.removal.planning.plan import RemovalOptions
+from metalk8s_expand.platform.clock import Clock, Wait, wait_until
+from metalk8s_expand.platform.errors import ConflictError, QuorumError
+from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.runs import context
 from metalk8s_expand.runs.context import RunContext
-from metalk8s_expand.runs.progress import Progress
-from metalk8s_expand.runs.step_messages import NOTHING_TO_DO
+from metalk8s_expand.runs.output.progress import Progress
+from metalk8s_expand.runs.output.step_messages import NOTHING_TO_DO
 from tests.fakes.journal import FakeJournal
 from tests.fakes.keys import FakeKeys
 from tests.fakes.lock import FakeLock

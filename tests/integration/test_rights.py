@@ -17,35 +17,36 @@ import pytest
 import yaml
 from saltfactories.manager import FactoriesManager
 
-from metalk8s_expand.clients.clock import Clock
-from metalk8s_expand.clients.kubernetes.client import Kube
-from metalk8s_expand.cluster import roster, verification
+from metalk8s_expand.cluster import verification
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.errors import DeployError, SettingsError, UnreachableError
-from metalk8s_expand.expansion import probe_pods
-from metalk8s_expand.expansion.queue.store import change_requests
-from metalk8s_expand.expansion.smoke_test import SmokeTest
-from metalk8s_expand.nodes import roles
-from metalk8s_expand.preflight import cluster_checks, cluster_facts
-from metalk8s_expand.registration import node_registration, ownership_record
-from metalk8s_expand.registration.ownership_store import delete_record
-from metalk8s_expand.removal import metalk8s_references
-from metalk8s_expand.removal.drain import api as drain_api
-from metalk8s_expand.removal.drain.api import (
+from metalk8s_expand.cluster.hosts import roster
+from metalk8s_expand.cluster.nodes import roles
+from metalk8s_expand.deployments.metalk8s import references
+from metalk8s_expand.deployments.metalk8s.registry.api import list_archives
+from metalk8s_expand.deployments.standalone import orchestration_data
+from metalk8s_expand.operations.pod_test import pods
+from metalk8s_expand.operations.pod_test.runner import SmokeTest
+from metalk8s_expand.operations.preflight import cluster_checks, cluster_facts
+from metalk8s_expand.operations.queue.store import change_requests
+from metalk8s_expand.operations.registration import node_registration, ownership_record
+from metalk8s_expand.operations.registration.ownership_store import delete_record
+from metalk8s_expand.operations.removal.drain import api as drain_api
+from metalk8s_expand.operations.removal.drain.api import (
     get_bound_volumes,
     list_attachments,
     list_persistent_volumes,
     list_pods,
     list_storage_volumes,
 )
-from metalk8s_expand.removal.registry.api import list_archives
-from metalk8s_expand.runs import journal
-from metalk8s_expand.runs.journal_reader import read_journal
-from metalk8s_expand.runs.journal_record import JournalRecord
-from metalk8s_expand.runs.lock import MAX_LEASE_AGE_S, acquire
-from metalk8s_expand.runs.lock_holder import describe_this_process
-from metalk8s_expand.runs.stop import request_stop
-from metalk8s_expand.standalone import orchestration_data
+from metalk8s_expand.platform.clock import Clock
+from metalk8s_expand.platform.errors import DeployError, SettingsError, UnreachableError
+from metalk8s_expand.platform.kubernetes.client import Kube
+from metalk8s_expand.runs.journal import writer as journal
+from metalk8s_expand.runs.journal.reader import read_journal
+from metalk8s_expand.runs.journal.record import JournalRecord
+from metalk8s_expand.runs.locking.holder import describe_this_process
+from metalk8s_expand.runs.locking.lock import MAX_LEASE_AGE_S, acquire
+from metalk8s_expand.runs.locking.stop import request_stop
 from tests.fakes.clock import FakeClock
 from tests.integration.apiserver import ApiServer
 from tests.integration.etcd_host import Host, Site
@@ -55,7 +56,7 @@ from tests.timing import eventually
 ROOT = Path(__file__).resolve().parents[2]
 TEMPLATE = ROOT / "salt" / "roles" / "addons" / "files" / "expand-rbac.yaml.j2"
 USER = "metalk8s-expand"
-PROBE = probe_pods.NAMESPACE
+PROBE = pods.NAMESPACE
 READY = {
     "status": {
         "conditions": [
@@ -191,7 +192,7 @@ def events(
     smoke_test = SmokeTest(kube, lambda node: "busybox", clock, deletes_leftovers=True)
     [error] = smoke_test.test_nodes(["plan-w"], clock).values()
     assert "no kubelet reports" in str(error)
-    assert probe_pods.PodPair(kube, "plan-w", "boot", 0.0).read_start_failure() is None
+    assert pods.PodPair(kube, "plan-w", "boot", 0.0).read_start_failure() is None
     assert admin.pods(PROBE) == []
     take_back(master)
     empty(admin, kube)
@@ -230,7 +231,7 @@ def look(master: Master) -> None:
         with contextlib.suppress(DeployError):
             verification.wait_until_healthy(access, node, 0, Clock())
     assert verification.find_addon_problems(access)
-    for node_list in metalk8s_references.NODE_LISTS:
+    for node_list in references.NODE_LISTS:
         assert node_list.find_stale_entries(cluster.kube, declared) == []
     master.commands.status()
     assert master.commands.health(None)["retcode"] == DeployError.retcode

@@ -19,19 +19,24 @@ from typing import Any
 import mock
 import pytest
 
-from metalk8s_expand.clients.clock import Clock
-from metalk8s_expand.errors import ConflictError, ExpandError, PreflightError, UnreachableError
-from metalk8s_expand.etcd.client import Etcd
-from metalk8s_expand.etcd.snapshots import backup as snapshots_backup
-from metalk8s_expand.etcd.snapshots import directory as snapshots_directory
-from metalk8s_expand.etcd.snapshots import (
+from metalk8s_expand.cluster.etcd.client import Etcd
+from metalk8s_expand.cluster.etcd.snapshots import backup as snapshots_backup
+from metalk8s_expand.cluster.etcd.snapshots import directory as snapshots_directory
+from metalk8s_expand.cluster.etcd.snapshots import (
     gateway_download,
     grpc_download,
     grpc_stream,
     snapshot_policy,
 )
-from metalk8s_expand.etcd.snapshots.bbolt import verify_snapshot
-from metalk8s_expand.etcd.snapshots.snapshot_policy import SnapshotSettings
+from metalk8s_expand.cluster.etcd.snapshots.bbolt import verify_snapshot
+from metalk8s_expand.cluster.etcd.snapshots.snapshot_policy import SnapshotSettings
+from metalk8s_expand.platform.clock import Clock
+from metalk8s_expand.platform.errors import (
+    ConflictError,
+    ExpandError,
+    PreflightError,
+    UnreachableError,
+)
 from tests.documented import steps
 from tests.fakes.clock import FakeClock
 from tests.integration.apiserver import ApiServer

@@ -19,10 +19,10 @@ from typing import Any
 import mock
 import pytest
 
-from metalk8s_expand.clients.ssh import command
-from metalk8s_expand.clients.ssh.target import Target
-from metalk8s_expand.errors import UnreachableError
-from metalk8s_expand.preflight.ssh import ReachableHost, check_ssh
+from metalk8s_expand.operations.preflight.ssh import ReachableHost, check_ssh
+from metalk8s_expand.platform.errors import UnreachableError
+from metalk8s_expand.platform.ssh import command
+from metalk8s_expand.platform.ssh.target import Target
 from tests.integration.sshd import Server, free_port, keygen, trusting
 from tests.timing import GENEROUS_S
 

@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 from saltfactories.manager import FactoriesManager
 
-from metalk8s_expand.clients.kubernetes.client import Kube
-from metalk8s_expand.nodes import manifest
+from metalk8s_expand.cluster.nodes import manifest
+from metalk8s_expand.platform.kubernetes.client import Kube
 from tests.integration.apiserver import ApiServer
 from tests.integration.master import ROOT, Master
 from tests.timing import eventually

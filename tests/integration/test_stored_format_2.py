@@ -12,7 +12,7 @@ import shutil
 import pytest
 import yaml
 
-from metalk8s_expand.clients.kubernetes.client import Kube
+from metalk8s_expand.platform.kubernetes.client import Kube
 from tests import releases
 from tests.integration.master import Master
 from tests.timing import eventually

@@ -13,7 +13,7 @@ import time
 
 import pytest
 
-from metalk8s_expand.clients.salt.untitled_jobs import MIN_AGE_S
+from metalk8s_expand.platform.salt.untitled_jobs import MIN_AGE_S
 from tests.advice import extract_command
 from tests.lab.hosts import (
     get,

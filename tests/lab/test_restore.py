@@ -26,8 +26,8 @@ PATIENCE_S = 300
 SAVE = r"""
 import json, sys, time
 sys.path.insert(0, "/etc/salt/metalk8s-expand/salt/_utils")
-from metalk8s_expand.config.settings import Settings
-from metalk8s_expand.clients.clock import Clock
+from metalk8s_expand.cluster.config.settings import Settings
+from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.cluster import context, etcd_snapshot
 run = time.strftime("%Y%m%d%H%M%S", time.gmtime())
 taken = etcd_snapshot.take_etcd_snapshot(context.ClusterContext.from_opts({}), Settings(), run, Clock())

@@ -20,9 +20,9 @@ PLUGINS = sorted(
 )
 # The scripts are sent to bare hosts, where the library is not installed.
 PROBES = (
-    LIBRARY / "standalone" / "minion_script.py",
+    LIBRARY / "deployments" / "standalone" / "minion_script.py",
     *(
-        LIBRARY / "remote" / f"{name}.py"
+        LIBRARY / "platform" / "remote" / f"{name}.py"
         for name in ("clear_etcd", "host_facts", "read_logs", "reset_host")
     ),
 )
@@ -79,7 +79,7 @@ def imported_by(program: str) -> set[str]:
 
 def test_start_of_a_command_imports_nothing_slow() -> None:
     """Each ``salt-run`` would pay for it; they are imported where they are used."""
-    modules = imported_by("import metalk8s_expand.expansion.commands")
+    modules = imported_by("import metalk8s_expand.commands.expand")
     assert {"kubernetes", "statistics", "urllib3", "yaml"}.isdisjoint(modules)
 
 
@@ -87,8 +87,8 @@ def test_module_of_minions_imports_no_deployment() -> None:
     """Each process that a minion starts for a job loads it."""
     path = SALT / "_modules" / "metalk8s_expand_host.py"
     modules = imported_by(f"import runpy; runpy.run_path({str(path)!r})")
-    assert "metalk8s_expand.preflight.facts_request" in modules
-    assert {"http.client", "metalk8s_expand.remote.reset_host"}.isdisjoint(modules)
+    assert "metalk8s_expand.operations.preflight.facts_request" in modules
+    assert {"http.client", "metalk8s_expand.platform.remote.reset_host"}.isdisjoint(modules)
 
 
 @pytest.mark.parametrize("kind", ["modules", "pillar", "roster", "runners", "states"])

@@ -10,8 +10,8 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parent / "_utils"))
 
-from metalk8s_expand.clients.kubernetes.metadata import get_name
-from metalk8s_expand.standalone import node_pillar, pillar_hosts
+from metalk8s_expand.deployments.standalone import node_pillar, pillar_hosts
+from metalk8s_expand.platform.kubernetes.metadata import get_name
 
 CLUSTER = Path("/etc/metalk8s/cluster.json")
 MASTER_PUBLIC_KEY = Path("/etc/salt/pki/master/master.pub")

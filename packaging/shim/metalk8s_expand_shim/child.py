@@ -24,7 +24,7 @@ from typing import Any, NoReturn, TextIO
 TREE = Path(__file__).resolve().parents[2]
 sys.path[:0] = [str(TREE / "shim"), str(TREE / "salt" / "_utils")]
 
-from metalk8s_expand.salt_calls import dispatch  # noqa: E402
+from metalk8s_expand.platform.salt_calls import dispatch  # noqa: E402
 from metalk8s_expand_shim import wire  # noqa: E402
 
 # See prctl(2).

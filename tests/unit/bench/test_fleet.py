@@ -14,8 +14,8 @@ from bench.command import ApiCallRecorder, CommandCosts
 from bench.nodes import build_pillar, build_status_report
 from bench.rows import ComparisonRow
 from bench.simulated_nodes import ExpansionCost
-from metalk8s_expand.config import settings
-from metalk8s_expand.nodes.node_addresses import get_internal_ip, list_internal_ips
+from metalk8s_expand.cluster.config import settings
+from metalk8s_expand.cluster.nodes.node_addresses import get_internal_ip, list_internal_ips
 
 
 class FakeSimulatedNodes:

@@ -13,7 +13,7 @@ import mock
 import pytest
 
 from bundle import api_runner, build
-from metalk8s_expand.errors import ExpandError
+from metalk8s_expand.platform.errors import ExpandError
 
 ROOT = Path(__file__).resolve().parents[3]
 

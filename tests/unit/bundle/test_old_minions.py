@@ -17,17 +17,17 @@ import yaml
 from cryptography.hazmat.primitives import serialization
 
 from bundle import build, old_minions
-from metalk8s_expand import redaction
-from metalk8s_expand.certificates import inspection
-from metalk8s_expand.certificates.collection import collect_certificates
-from metalk8s_expand.clients.clock import Clock
-from metalk8s_expand.preflight.facts_request import DEFAULT_REQUEST
-from metalk8s_expand.remote import read_logs, redact_logs
-from metalk8s_expand.sanitize import sanitize_json
-from metalk8s_expand.status.node_logs import sanitize_logs
+from metalk8s_expand.cluster.certificates import inspection
+from metalk8s_expand.cluster.certificates.collection import collect_certificates
+from metalk8s_expand.operations.preflight.facts_request import DEFAULT_REQUEST
+from metalk8s_expand.operations.status.node_logs import sanitize_logs
+from metalk8s_expand.platform import redaction
+from metalk8s_expand.platform.clock import Clock
+from metalk8s_expand.platform.remote import read_logs, redact_logs
+from metalk8s_expand.platform.sanitize import sanitize_json
 from tests import extension, old_python
-from tests.unit.metalk8s_expand.certificates import test_inspection, test_kubeconfig
-from tests.unit.metalk8s_expand.certificates.test_collection import ANSWER, FakeMinions
+from tests.unit.metalk8s_expand.cluster.certificates import test_inspection, test_kubeconfig
+from tests.unit.metalk8s_expand.cluster.certificates.test_collection import ANSWER, FakeMinions
 from tests.unit.metalk8s_expand.conftest import free_port
 
 PYTHON = old_python.python_3_6() or Path(sys.executable)

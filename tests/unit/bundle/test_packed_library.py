@@ -55,7 +55,7 @@ for name, path in {paths!r}.items():
     assert inspect.getsource(module).endswith(pathlib.Path(path).read_text("utf-8")), name
 """
     run_python(tree, code)
-    assert list((tree / build.LIBRARY).glob("__pycache__/errors.*.pyc"))
+    assert list((tree / build.LIBRARY).glob("__pycache__/platform.errors.*.pyc"))
 
 
 def test_files_that_are_read_by_path_remain_files(tree: Path) -> None:
@@ -74,7 +74,7 @@ def test_reloaded_plugin_replaces_an_earlier_library_once(
     shutil.copytree(build.ROOT / "salt", root / "salt", ignore=shutil.ignore_patterns("*.pyc"))
     for name in ("packaging", "pillar", "LICENSE"):
         (root / name).symlink_to(build.ROOT / name)
-    with (root / "salt" / build.LIBRARY / "errors.py").open("a") as file:
+    with (root / "salt" / build.LIBRARY / "platform" / "errors.py").open("a") as file:
         file.write("IS_EARLIER = True\n")
     synced = write_salt_tree(root, tmp_path / "packed") if was_packed else root / "salt"
     # The earlier files and their bytecode stay, as with ``clean_dynamic_modules: false``.
@@ -84,7 +84,7 @@ def load_plugin():
     plugin = runpy.run_path({str(synced / "_states/metalk8s_expand_fence.py")!r})
     assert plugin["__doc__"]
     assert plugin["__virtual__"]() == "metalk8s_expand_fence"
-    return sys.modules["metalk8s_expand.errors"]
+    return sys.modules["metalk8s_expand.platform.errors"]
 assert load_plugin().IS_EARLIER
 shutil.copytree({str(tree)!r}, {str(synced)!r}, dirs_exist_ok=True)
 errors = load_plugin()

@@ -10,7 +10,7 @@ from pathlib import Path
 import mock
 import pytest
 
-from metalk8s_expand.config import settings
+from metalk8s_expand.cluster.config import settings
 from tests.chaos import __main__ as program
 from tests.chaos import cases as schedule
 from tests.chaos import network_faults, paths

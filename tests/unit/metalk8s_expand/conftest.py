@@ -16,7 +16,7 @@ from typing import Any
 import mock
 import pytest
 
-from metalk8s_expand.clients.ssh.target import Target
+from metalk8s_expand.platform.ssh.target import Target
 from tests.fakes.clock import FakeClock
 from tests.fakes.runner_fixtures import jobs_of, make_runner, missing_files, no_other_runners  # noqa: F401
 from tests.timing import GENEROUS_S

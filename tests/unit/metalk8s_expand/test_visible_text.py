@@ -9,26 +9,32 @@ from typing import Any
 import mock
 import pytest
 
-from metalk8s_expand.clients.kubernetes import api
-from metalk8s_expand.clients.kubernetes.client import Kube
-from metalk8s_expand.clients.salt import cache, minions, orchestration_result
-from metalk8s_expand.clients.salt.keys import Keys
-from metalk8s_expand.clients.ssh import command, host_keys
+from metalk8s_expand.cluster.config import cluster_values, settings
+from metalk8s_expand.cluster.etcd.client import Etcd
+from metalk8s_expand.cluster.nodes import health, manifest, ssh_annotations
+from metalk8s_expand.cluster.nodes.cordon import describe_external_cordon
+from metalk8s_expand.commands import report
 from metalk8s_expand.commands.context import CommandContext
-from metalk8s_expand.config import cluster_values, settings
-from metalk8s_expand.errors import DeployError, InvalidField, SettingsError, UnreachableError
-from metalk8s_expand.etcd.client import Etcd
-from metalk8s_expand.nodes import health, manifest, ssh_annotations
-from metalk8s_expand.nodes.cordon import describe_external_cordon
-from metalk8s_expand.preflight import hosts
-from metalk8s_expand.preflight.findings import Finding
-from metalk8s_expand.preflight.ssh import check_ssh
-from metalk8s_expand.removal import host_reset
-from metalk8s_expand.runs import journal_record, lock_rules
-from metalk8s_expand.runs.log_lines import LogLine
-from metalk8s_expand.runs.progress import Progress
-from metalk8s_expand.sanitize import escape_control_chars, escape_lines, sanitize_json
-from metalk8s_expand.status import report_command
+from metalk8s_expand.operations.preflight import hosts
+from metalk8s_expand.operations.preflight.findings import Finding
+from metalk8s_expand.operations.preflight.ssh import check_ssh
+from metalk8s_expand.operations.removal import host_reset
+from metalk8s_expand.platform.errors import (
+    DeployError,
+    InvalidField,
+    SettingsError,
+    UnreachableError,
+)
+from metalk8s_expand.platform.kubernetes import api
+from metalk8s_expand.platform.kubernetes.client import Kube
+from metalk8s_expand.platform.salt import cache, minions, orchestration_result
+from metalk8s_expand.platform.salt.keys import Keys
+from metalk8s_expand.platform.sanitize import escape_control_chars, escape_lines, sanitize_json
+from metalk8s_expand.platform.ssh import command, host_keys
+from metalk8s_expand.runs.journal import record as journal_record
+from metalk8s_expand.runs.locking import rules
+from metalk8s_expand.runs.output.log_lines import LogLine
+from metalk8s_expand.runs.output.progress import Progress
 from tests.fakes.clock import FakeClock
 from tests.unit.metalk8s_expand.conftest import Sshd
 
@@ -230,10 +236,10 @@ def test_manager_of_cordon_is_escaped() -> None:
 
 def test_lease_of_lock_is_escaped() -> None:
     annotations = {
-        f"{lock_rules.ANNOTATION_PREFIX}{key}": HOSTILE for key in ("host", "user", "doing", "stop")
+        f"{rules.ANNOTATION_PREFIX}{key}": HOSTILE for key in ("host", "user", "doing", "stop")
     }
     spec = {"holderIdentity": HOSTILE}
-    lease = lock_rules.Lease.from_stored({"metadata": {"annotations": annotations}, "spec": spec})
+    lease = rules.Lease.from_stored({"metadata": {"annotations": annotations}, "spec": spec})
     assert is_clean([lease.description, lease.stop, lease.host, lease.holder])
 
 
@@ -264,7 +270,7 @@ def test_report_that_is_read_back_is_escaped(tmp_path: Path) -> None:
     }  # fmt: skip
     cache.save_report(opts, data)
     ctx = CommandContext(opts, FakeClock(), None, None, None, lambda opts: None)  # type: ignore[arg-type,return-value]
-    text = report_command.report(ctx, None)["text"]
+    text = report.report(ctx, None)["text"]
     # The name of the node is in the table and in front of its failure.
     assert text.count(r"\x1b") == 5
     assert "\x1b" not in text

@@ -12,9 +12,13 @@ import pytest
 from cryptography import x509
 from salt.modules import x509_v2
 
-from metalk8s_expand.certificates import signing_policies
-from metalk8s_expand.certificates.x509 import derive_public_key, generate_key, parse_certificate
-from metalk8s_expand.nodes import roles
+from metalk8s_expand.cluster.certificates import signing_policies
+from metalk8s_expand.cluster.certificates.x509 import (
+    derive_public_key,
+    generate_key,
+    parse_certificate,
+)
+from metalk8s_expand.cluster.nodes import roles
 from tests import extension
 from tests.fakes.certificate_authority import CertificateAuthority
 

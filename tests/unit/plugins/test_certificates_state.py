@@ -10,9 +10,9 @@ from typing import Any
 import mock
 import pytest
 
-from metalk8s_expand.certificates import inspection as certificates_inspection
-from metalk8s_expand.certificates import signing, signing_policies, x509
-from metalk8s_expand.nodes import roles
+from metalk8s_expand.cluster.certificates import inspection as certificates_inspection
+from metalk8s_expand.cluster.certificates import signing, signing_policies, x509
+from metalk8s_expand.cluster.nodes import roles
 from tests import extension
 from tests.fakes.certificate_authority import CertificateAuthority
 

@@ -7,11 +7,13 @@ from typing import Any
 import mock
 import pytest
 
-from metalk8s_expand.clients.salt.keys import Keys
-from metalk8s_expand.cluster import context, minion_key, standalone_proxies, verification
-from metalk8s_expand.cluster.standalone_proxies import ProxyUpdate
-from metalk8s_expand.errors import UnreachableError
-from metalk8s_expand.nodes.cordon import CORDON_ANNOTATION
+from metalk8s_expand.cluster import context, verification
+from metalk8s_expand.cluster.hosts import minion_key
+from metalk8s_expand.cluster.nodes.cordon import CORDON_ANNOTATION
+from metalk8s_expand.deployments.standalone import proxies
+from metalk8s_expand.deployments.standalone.proxies import ProxyUpdate
+from metalk8s_expand.platform.errors import UnreachableError
+from metalk8s_expand.platform.salt.keys import Keys
 from tests import extension
 from tests.fakes.kube import FakeKube
 from tests.fakes.reports import PLAN, REPORT, planned
@@ -94,9 +96,7 @@ def test_runner_without_result_fails(answer: Any) -> None:
 def test_stale_proxies_do_not_fail_the_state(told: Any, changes: dict[str, Any]) -> None:
     cluster = mock.Mock(**{"node.side_effect": lambda name: name})
     with (
-        mock.patch.object(
-            standalone_proxies, "add_api_server_to_proxies", side_effect=[told]
-        ) as tell,
+        mock.patch.object(proxies, "add_api_server_to_proxies", side_effect=[told]) as tell,
         mock.patch.object(context.ClusterContext, "from_opts", return_value=cluster),
     ):
         result = load("metalk8s_expand_node", False).known_to_proxies("cp-1")

@@ -11,10 +11,10 @@ from typing import Any
 import mock
 import pytest
 
-from metalk8s_expand.clients.clock import Clock
-from metalk8s_expand.standalone import etcd_member, fence
-from metalk8s_expand.standalone.etcd_files import MemberFiles
-from metalk8s_expand.standalone.etcd_member import DesiredMember
+from metalk8s_expand.deployments.standalone.host import etcd_member, fence
+from metalk8s_expand.deployments.standalone.host.etcd_files import MemberFiles
+from metalk8s_expand.deployments.standalone.host.etcd_member import DesiredMember
+from metalk8s_expand.platform.clock import Clock
 from tests import extension
 from tests.fakes.clock import FakeClock
 from tests.fakes.etcd_members import FakeEtcd, voter

@@ -10,10 +10,10 @@ import pytest
 import yaml
 from salt.exceptions import CommandExecutionError
 
+from metalk8s_expand.cluster.config import settings
 from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.commands import preflight as preflight_commands
 from metalk8s_expand.commands.context import CommandContext
-from metalk8s_expand.config import settings
-from metalk8s_expand.preflight import commands as preflight_commands
 from tests import extension
 from tests.fakes.cluster import FakeCluster
 from tests.fakes.kube import FakeKube

@@ -11,8 +11,8 @@ from typing import Any
 import mock
 import pytest
 
-from metalk8s_expand.preflight.facts_request import DEFAULT_REQUEST
-from metalk8s_expand.remote import host_facts
+from metalk8s_expand.operations.preflight.facts_request import DEFAULT_REQUEST
+from metalk8s_expand.platform.remote import host_facts
 from tests import extension
 from tests.timing import does_not_hang
 from tests.unit.metalk8s_expand.conftest import free_port

@@ -3,7 +3,7 @@
 from pathlib import Path
 from typing import Any
 
-from metalk8s_expand.errors import ExpandError
+from metalk8s_expand.platform.errors import ExpandError
 from metalk8s_expand_shim.forward import call_plugin
 
 

@@ -6,14 +6,14 @@ import logging
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from metalk8s_expand.clients.kubernetes.client import Kube
-from metalk8s_expand.clients.kubernetes.metadata import get_labels
-from metalk8s_expand.clients.kubernetes.types import NodeObject
-from metalk8s_expand.errors import ExpandError
-from metalk8s_expand.etcd.client import Credentials, Etcd
-from metalk8s_expand.etcd.members import Member, format_client_url
-from metalk8s_expand.nodes import roles
-from metalk8s_expand.nodes.node_addresses import get_internal_ip
+from metalk8s_expand.cluster.etcd.client import Credentials, Etcd
+from metalk8s_expand.cluster.etcd.members import Member, format_client_url
+from metalk8s_expand.cluster.nodes import roles
+from metalk8s_expand.cluster.nodes.node_addresses import get_internal_ip
+from metalk8s_expand.platform.errors import ExpandError
+from metalk8s_expand.platform.kubernetes.client import Kube
+from metalk8s_expand.platform.kubernetes.metadata import get_labels
+from metalk8s_expand.platform.kubernetes.types import NodeObject
 
 log = logging.getLogger(__name__)
 

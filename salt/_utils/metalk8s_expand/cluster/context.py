@@ -9,37 +9,40 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
 
-from metalk8s_expand.clients.kubernetes.api import FORBIDDEN
-from metalk8s_expand.clients.kubernetes.client import Kube
-from metalk8s_expand.clients.kubernetes.kubeconfig import find_kubeconfig
-from metalk8s_expand.clients.kubernetes.lease import LeaseClient
-from metalk8s_expand.clients.kubernetes.metadata import (
+from metalk8s_expand.cluster.access import ClusterAccess, build_access
+from metalk8s_expand.cluster.config import settings
+from metalk8s_expand.cluster.config.cluster_defaults import complete_settings
+from metalk8s_expand.cluster.config.cluster_values import SourcedValue
+from metalk8s_expand.cluster.config.settings import Settings
+from metalk8s_expand.cluster.config.sources import (
+    read_cluster_configuration,
+    read_complete_declaration,
+)
+from metalk8s_expand.cluster.etcd.members import Member
+from metalk8s_expand.cluster.nodes import roles
+from metalk8s_expand.cluster.nodes.manifest import VERSION_LABEL
+from metalk8s_expand.cluster.nodes.observed import infer_spec
+from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.platform.errors import SettingsError, UnreachableError
+from metalk8s_expand.platform.hints import format_command
+from metalk8s_expand.platform.kubernetes.api import FORBIDDEN
+from metalk8s_expand.platform.kubernetes.client import Kube
+from metalk8s_expand.platform.kubernetes.kubeconfig import find_kubeconfig
+from metalk8s_expand.platform.kubernetes.lease import LeaseClient
+from metalk8s_expand.platform.kubernetes.metadata import (
     SYSTEM_NAMESPACE,
     get_annotations,
     get_labels,
     get_name,
 )
-from metalk8s_expand.clients.kubernetes.repairs import Repairs
-from metalk8s_expand.clients.kubernetes.types import NodeObject
-from metalk8s_expand.clients.salt import saltenv
-from metalk8s_expand.clients.salt.file_server import FileServer
-from metalk8s_expand.clients.salt.keys import Keys
-from metalk8s_expand.clients.salt.minions import Minions
-from metalk8s_expand.clients.salt.pillar import PILLAR_KEY, read_master_pillar
-from metalk8s_expand.cluster.access import ClusterAccess, build_access
-from metalk8s_expand.config import settings
-from metalk8s_expand.config.cluster_defaults import complete_settings
-from metalk8s_expand.config.cluster_values import SourcedValue
-from metalk8s_expand.config.settings import Settings
-from metalk8s_expand.config.sources import read_cluster_configuration, read_complete_declaration
-from metalk8s_expand.errors import SettingsError, UnreachableError
-from metalk8s_expand.etcd.members import Member
-from metalk8s_expand.hints import format_command
-from metalk8s_expand.nodes import roles
-from metalk8s_expand.nodes.manifest import VERSION_LABEL
-from metalk8s_expand.nodes.observed import infer_spec
-from metalk8s_expand.nodes.spec import NodeSpec
-from metalk8s_expand.sanitize import sanitize
+from metalk8s_expand.platform.kubernetes.repairs import Repairs
+from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.salt import saltenv
+from metalk8s_expand.platform.salt.file_server import FileServer
+from metalk8s_expand.platform.salt.keys import Keys
+from metalk8s_expand.platform.salt.minions import Minions
+from metalk8s_expand.platform.salt.pillar.compilation import PILLAR_KEY, read_master_pillar
+from metalk8s_expand.platform.sanitize import sanitize
 
 log = logging.getLogger(__name__)
 

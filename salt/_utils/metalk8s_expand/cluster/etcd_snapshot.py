@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from metalk8s_expand.clients.clock import Clock
+from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.config.settings import Settings
-from metalk8s_expand.etcd.snapshots import backup
-from metalk8s_expand.etcd.snapshots.backup import ProgressCallback, SnapshotReport
+from metalk8s_expand.cluster.etcd.snapshots import backup
+from metalk8s_expand.cluster.etcd.snapshots.backup import ProgressCallback, SnapshotReport
+from metalk8s_expand.platform.clock import Clock
 
 
 def take_etcd_snapshot(

@@ -9,13 +9,13 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from ipaddress import ip_network
 
-from metalk8s_expand.clients.kubernetes.api import JsonObject
-from metalk8s_expand.clients.kubernetes.client import Kube
-from metalk8s_expand.clients.kubernetes.metadata import SYSTEM_NAMESPACE, get_name
-from metalk8s_expand.clients.kubernetes.types import NodeObject
-from metalk8s_expand.console.names import format_first_names
-from metalk8s_expand.nodes.health import NODE_DAEMON_LABEL
-from metalk8s_expand.problems import Problem, describe_node
+from metalk8s_expand.cluster.nodes.health import NODE_DAEMON_LABEL
+from metalk8s_expand.platform.console.names import format_first_names
+from metalk8s_expand.platform.kubernetes.api import JsonObject
+from metalk8s_expand.platform.kubernetes.client import Kube
+from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE, get_name
+from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.problems import Problem, describe_node
 
 ADVICE = "free a subnet by removing an unused Node, or enlarge the Pod network"
 

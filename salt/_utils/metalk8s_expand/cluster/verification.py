@@ -12,34 +12,34 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
-from metalk8s_expand.clients.clock import Clock, Wait, wait_until
-from metalk8s_expand.clients.kubernetes.client import Kube
-from metalk8s_expand.clients.kubernetes.metadata import SYSTEM_NAMESPACE, get_labels, get_name
-from metalk8s_expand.clients.kubernetes.readiness import (
-    find_api_problems,
-    find_api_server_problems,
-    find_unreachable_kubelets,
-)
-from metalk8s_expand.clients.kubernetes.types import NodeObject
 from metalk8s_expand.cluster.access import ClusterAccess, list_members
-from metalk8s_expand.errors import DeployError, ExpandError, QuorumError
-from metalk8s_expand.etcd import members as etcd_members
-from metalk8s_expand.etcd import quorum
-from metalk8s_expand.etcd.client import Etcd
-from metalk8s_expand.etcd.members import Member, find_by_node
-from metalk8s_expand.nodes import health, roles, termination
-from metalk8s_expand.nodes.cordon import is_cordoned
-from metalk8s_expand.nodes.heartbeats import watch_kubelet
-from metalk8s_expand.nodes.member_health import (
+from metalk8s_expand.cluster.etcd import members as etcd_members
+from metalk8s_expand.cluster.etcd import quorum
+from metalk8s_expand.cluster.etcd.client import Etcd
+from metalk8s_expand.cluster.etcd.members import Member, find_by_node
+from metalk8s_expand.cluster.nodes import health, roles, termination
+from metalk8s_expand.cluster.nodes.cordon import is_cordoned
+from metalk8s_expand.cluster.nodes.heartbeats import watch_kubelet
+from metalk8s_expand.cluster.nodes.member_health import (
     describe_address_change,
     describe_data_mismatch,
     describe_panic,
     find_member_problems,
     has_panicked,
 )
-from metalk8s_expand.nodes.node_addresses import collect_node_addresses, get_internal_ip
-from metalk8s_expand.nodes.spec import NodeSpec
-from metalk8s_expand.problems import Problem, describe_node
+from metalk8s_expand.cluster.nodes.node_addresses import collect_node_addresses, get_internal_ip
+from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.platform.clock import Clock, Wait, wait_until
+from metalk8s_expand.platform.errors import DeployError, ExpandError, QuorumError
+from metalk8s_expand.platform.kubernetes.client import Kube
+from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE, get_labels, get_name
+from metalk8s_expand.platform.kubernetes.readiness import (
+    find_api_problems,
+    find_api_server_problems,
+    find_unreachable_kubelets,
+)
+from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.problems import Problem, describe_node
 
 # The name of the cluster's DNS Deployment.
 COREDNS = "coredns"

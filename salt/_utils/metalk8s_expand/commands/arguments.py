@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
-from metalk8s_expand.config.settings import INVALID_ARGUMENTS_MESSAGE
-from metalk8s_expand.errors import InvalidField, SettingsError
+from metalk8s_expand.cluster.config.settings import INVALID_ARGUMENTS_MESSAGE
+from metalk8s_expand.platform.errors import InvalidField, SettingsError
 
 # Node or profile names: a comma-separated string, a list, or None for all.
 Names = str | Iterable[str] | None

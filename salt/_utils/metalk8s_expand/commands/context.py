@@ -14,25 +14,25 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any, TypeVar
 
-from metalk8s_expand.boundary import is_called_by_operator, prints_for_terminal
-from metalk8s_expand.clients.clock import Clock, TickingClock
-from metalk8s_expand.clients.salt import saltenv
-from metalk8s_expand.clients.salt.event_bus import EventBus
-from metalk8s_expand.clients.salt.minions import Minions
+from metalk8s_expand.cluster.config.settings import Settings
+from metalk8s_expand.cluster.config.sources import read_complete_declaration, read_raw_declaration
 from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.commands.boundary import is_called_by_operator, prints_for_terminal
 from metalk8s_expand.commands.request import ExpandRequest
-from metalk8s_expand.config.address_families import ensure_families_supported
-from metalk8s_expand.config.settings import Settings
-from metalk8s_expand.config.sources import read_complete_declaration, read_raw_declaration
-from metalk8s_expand.config.standalone_roles import ensure_roles_supported
-from metalk8s_expand.console import terminal
-from metalk8s_expand.console.salt_output import build_printable_result, render_with_colors
-from metalk8s_expand.console.terminal import OperatorTerminal
-from metalk8s_expand.console.text import Block
-from metalk8s_expand.errors import SettingsError, StoppedError
-from metalk8s_expand.runs.progress import Progress
-from metalk8s_expand.salt_calls.terminal_logs import hide_routine_logs
-from metalk8s_expand.sanitize import escape_lines
+from metalk8s_expand.deployments.metalk8s.address_families import ensure_families_supported
+from metalk8s_expand.deployments.standalone.roles import ensure_roles_supported
+from metalk8s_expand.platform.clock import Clock, TickingClock
+from metalk8s_expand.platform.console import terminal
+from metalk8s_expand.platform.console.salt_output import build_printable_result, render_with_colors
+from metalk8s_expand.platform.console.terminal import OperatorTerminal
+from metalk8s_expand.platform.console.text import Block
+from metalk8s_expand.platform.errors import SettingsError, StoppedError
+from metalk8s_expand.platform.salt import saltenv
+from metalk8s_expand.platform.salt.event_bus import EventBus
+from metalk8s_expand.platform.salt.minions import Minions
+from metalk8s_expand.platform.salt_calls.terminal_logs import hide_routine_logs
+from metalk8s_expand.platform.sanitize import escape_lines
+from metalk8s_expand.runs.output.progress import Progress
 
 # What a runner function returns to Salt. The keys depend on the command.
 Result = dict[str, Any]

@@ -14,20 +14,21 @@ from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 
-from metalk8s_expand.clients import signals
-from metalk8s_expand.clients.clock import TickingClock
-from metalk8s_expand.clients.signals import SignalFlag
 from metalk8s_expand.cluster import verification
 from metalk8s_expand.commands.context import CommandContext
-from metalk8s_expand.errors import StoppedError
-from metalk8s_expand.runs import events, orphaned_jobs
+from metalk8s_expand.platform import signals
+from metalk8s_expand.platform.clock import TickingClock
+from metalk8s_expand.platform.errors import StoppedError
+from metalk8s_expand.platform.signals import SignalFlag
+from metalk8s_expand.runs import orphaned_jobs
 from metalk8s_expand.runs.context import RunContext
-from metalk8s_expand.runs.journal import JournalWriter
-from metalk8s_expand.runs.journal_record import JournalRecord
-from metalk8s_expand.runs.lock import FOLLOW_HINT, Lock, acquire
-from metalk8s_expand.runs.lock_holder import describe_this_process
-from metalk8s_expand.runs.progress import Progress
-from metalk8s_expand.runs.wait_notice import WaitNotice
+from metalk8s_expand.runs.journal.record import JournalRecord
+from metalk8s_expand.runs.journal.writer import JournalWriter
+from metalk8s_expand.runs.locking.holder import describe_this_process
+from metalk8s_expand.runs.locking.lock import FOLLOW_HINT, Lock, acquire
+from metalk8s_expand.runs.output import events
+from metalk8s_expand.runs.output.progress import Progress
+from metalk8s_expand.runs.output.wait_notice import WaitNotice
 
 log = logging.getLogger(__name__)
 

@@ -12,13 +12,13 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, TypedDict
 
+from metalk8s_expand.cluster.config import selection, settings
+from metalk8s_expand.cluster.config.node_entry import NODE_KEYS
+from metalk8s_expand.cluster.config.selection import Selection
+from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.commands.arguments import parse_all, validate_flags
-from metalk8s_expand.config import selection, settings
-from metalk8s_expand.config.call_arguments import find_unknown_arguments
-from metalk8s_expand.config.node_entry import NODE_KEYS
-from metalk8s_expand.config.selection import Selection
-from metalk8s_expand.config.settings import Settings
-from metalk8s_expand.errors import SettingsError
+from metalk8s_expand.commands.call_arguments import find_unknown_arguments
+from metalk8s_expand.platform.errors import SettingsError
 
 
 class SavedRequest(TypedDict):

@@ -12,18 +12,18 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import TypeVar
 
-from metalk8s_expand.clients.clock import Clock, TickingClock
-from metalk8s_expand.clients.signals import SignalFlag
 from metalk8s_expand.cluster import etcd_snapshot
+from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.config.settings import Settings
-from metalk8s_expand.errors import ExpandError, StoppedError
-from metalk8s_expand.etcd.snapshots.backup import COPY_TIMEOUT_S, SnapshotReport
-from metalk8s_expand.problems import Problem
-from metalk8s_expand.runs.journal import JournalWriter
-from metalk8s_expand.runs.lock import Lock
-from metalk8s_expand.runs.progress import Progress
-from metalk8s_expand.sanitize import escape_control_chars
+from metalk8s_expand.cluster.etcd.snapshots.backup import COPY_TIMEOUT_S, SnapshotReport
+from metalk8s_expand.platform.clock import Clock, TickingClock
+from metalk8s_expand.platform.errors import ExpandError, StoppedError
+from metalk8s_expand.platform.problems import Problem
+from metalk8s_expand.platform.sanitize import escape_control_chars
+from metalk8s_expand.platform.signals import SignalFlag
+from metalk8s_expand.runs.journal.writer import JournalWriter
+from metalk8s_expand.runs.locking.lock import Lock
+from metalk8s_expand.runs.output.progress import Progress
 
 log = logging.getLogger(__name__)
 

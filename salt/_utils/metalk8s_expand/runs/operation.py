@@ -13,19 +13,19 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
-from metalk8s_expand.config.settings import Settings
-from metalk8s_expand.errors import (
+from metalk8s_expand.cluster.config.settings import Settings
+from metalk8s_expand.platform.errors import (
     INTERNAL_HINT,
     DeployError,
     ExpandError,
     LockedError,
     StoppedError,
 )
-from metalk8s_expand.hints import format_command
-from metalk8s_expand.problems import Problem
-from metalk8s_expand.runs import step_messages
+from metalk8s_expand.platform.hints import format_command
+from metalk8s_expand.platform.problems import Problem
 from metalk8s_expand.runs.context import RunContext, describe_failure
-from metalk8s_expand.runs.events import StepState
+from metalk8s_expand.runs.output import step_messages
+from metalk8s_expand.runs.output.events import StepState
 from metalk8s_expand.runs.reports.report import NodeReport, Report, StepResult, build_skip_note
 from metalk8s_expand.runs.steps import Step, StepOutcome
 

@@ -15,16 +15,16 @@ import shlex
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any
 
-from metalk8s_expand.clients.clock import Pending, Wait, poll_until
-from metalk8s_expand.clients.kubernetes.client import Kube
-from metalk8s_expand.clients.kubernetes.metadata import get_name
-from metalk8s_expand.clients.salt import running_jobs
-from metalk8s_expand.cluster import running_operations
-from metalk8s_expand.errors import LockedError
-from metalk8s_expand.hints import format_command
-from metalk8s_expand.nodes import roles
+from metalk8s_expand.cluster.nodes import roles
+from metalk8s_expand.deployments.metalk8s import running_operations
+from metalk8s_expand.platform.clock import Pending, Wait, poll_until
+from metalk8s_expand.platform.errors import LockedError
+from metalk8s_expand.platform.hints import format_command
+from metalk8s_expand.platform.kubernetes.client import Kube
+from metalk8s_expand.platform.kubernetes.metadata import get_name
+from metalk8s_expand.platform.salt import running_jobs
+from metalk8s_expand.platform.sanitize import sanitize
 from metalk8s_expand.runs.context import RunContext
-from metalk8s_expand.sanitize import sanitize
 
 log = logging.getLogger(__name__)
 

@@ -12,7 +12,7 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import Any, Protocol
 
-from metalk8s_expand.errors import ConflictError, ExpandError
+from metalk8s_expand.platform.errors import ConflictError, ExpandError
 
 EXPANSION_PLAN_COMMAND = "salt-run metalk8s_expand.plan, with the same nodes"
 # How many characters of a digest the terminal shows.

@@ -10,7 +10,7 @@ from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from metalk8s_expand.enums import StrEnum
+from metalk8s_expand.platform.enums import StrEnum
 
 
 class StepName(StrEnum):

@@ -7,9 +7,14 @@ from typing import Any
 import mock
 import pytest
 
-from metalk8s_expand.clients.salt.fingerprint import compute_fingerprint
-from metalk8s_expand.cluster import minion_key
-from metalk8s_expand.errors import ConflictError, DeadlineError, DeployError, UnreachableError
+from metalk8s_expand.cluster.hosts import minion_key
+from metalk8s_expand.platform.errors import (
+    ConflictError,
+    DeadlineError,
+    DeployError,
+    UnreachableError,
+)
+from metalk8s_expand.platform.salt.fingerprint import compute_fingerprint
 from tests.fakes.clock import FakeClock
 from tests.fakes.keys import FakeKeys
 from tests.fakes.minions import FakeMinions

@@ -9,13 +9,13 @@ from typing import Any
 import mock
 import pytest
 
-from metalk8s_expand.clients.kubernetes.client import Kube
-from metalk8s_expand.clients.ssh.target import Target
-from metalk8s_expand.cluster import roster
-from metalk8s_expand.config.settings import Settings
-from metalk8s_expand.errors import SettingsError
-from metalk8s_expand.nodes import manifest
-from metalk8s_expand.nodes.spec import NodeSpec, SshSpec
+from metalk8s_expand.cluster.config.settings import Settings
+from metalk8s_expand.cluster.hosts import roster
+from metalk8s_expand.cluster.nodes import manifest
+from metalk8s_expand.cluster.nodes.spec import NodeSpec, SshSpec
+from metalk8s_expand.platform.errors import SettingsError
+from metalk8s_expand.platform.kubernetes.client import Kube
+from metalk8s_expand.platform.ssh.target import Target
 from tests.fakes.kube import FakeKube
 
 ACCESS = roster.RosterSettings(

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from metalk8s_expand.cluster import salt_targets
+from metalk8s_expand.cluster.hosts import salt_targets
 
 KNOWN = {"w-1": ("node",), "w-10": ("node",), "cp-1": ("master", "etcd")}
 

@@ -8,14 +8,15 @@ from typing import Any
 import mock
 import pytest
 
-from metalk8s_expand.clients.salt import saltenv
-from metalk8s_expand.cluster import context, standalone_proxies
+from metalk8s_expand.cluster import context
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.cluster.standalone_proxies import ProxyUpdate
-from metalk8s_expand.errors import UnreachableError
-from metalk8s_expand.nodes.manifest import STALE_PROXY_LABEL, VERSION_LABEL
-from metalk8s_expand.nodes.spec import NodeSpec
-from metalk8s_expand.runs import proxy_update
+from metalk8s_expand.cluster.nodes.manifest import STALE_PROXY_LABEL, VERSION_LABEL
+from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.deployments import proxy_update
+from metalk8s_expand.deployments.standalone import proxies
+from metalk8s_expand.deployments.standalone.proxies import ProxyUpdate
+from metalk8s_expand.platform.errors import UnreachableError
+from metalk8s_expand.platform.salt import saltenv
 from tests.fakes.cluster import FakeCluster
 from tests.fakes.kube import FakeKube
 from tests.fakes.minions import FakeMinions
@@ -47,7 +48,7 @@ def minions() -> Iterator[FakeMinions]:
     files = mock.Mock(**{"has_sls.side_effect": lambda sls, env: (env, sls) in trees})
     files.saltenvs.return_value = [THEIRS, OURS]
     with (
-        mock.patch.object(standalone_proxies.minions, "Minions", return_value=fake),
+        mock.patch.object(proxies.minions, "Minions", return_value=fake),
         mock.patch.object(context, "FileServer", return_value=files),
     ):
         yield fake
@@ -64,7 +65,7 @@ def marked(kube: FakeKube) -> list[str]:
 def test_ready_nodes_are_updated_in_one_job_and_others_are_marked(minions: FakeMinions) -> None:
     kube = FakeKube(node("a"), node("b"), node("c", ready=False), node("d"))
     minions.answers = {"b": NO_ANSWER, "d": {"state": {"result": False}}}
-    result = standalone_proxies.update(ClusterContext({}, kube), list(kube.nodes()))
+    result = proxies.update(ClusterContext({}, kube), list(kube.nodes()))
     assert result == ProxyUpdate(("a",), ("c", "b", "d"))
     [(names, function, arguments)] = minions.asked
     assert (names, function) == (["a", "b", "d"], "state.sls")
@@ -75,7 +76,7 @@ def test_ready_nodes_are_updated_in_one_job_and_others_are_marked(minions: FakeM
 
 
 def tell_of_new(kube: FakeKube) -> ProxyUpdate:
-    return standalone_proxies.add_api_server_to_proxies(ClusterContext({}, kube), NEW)
+    return proxies.add_api_server_to_proxies(ClusterContext({}, kube), NEW)
 
 
 def test_new_node_and_hosts_without_kubelet_are_not_updated(minions: FakeMinions) -> None:
@@ -100,7 +101,7 @@ def test_proxy_that_lists_the_server_is_left_alone(
     minions.answers = {"a": answer}
     tell_of_new(FakeKube(node("a")))
     assert [function for _, function, _ in minions.asked] == [
-        standalone_proxies.LIST_SERVERS_FUNCTION,
+        proxies.LIST_SERVERS_FUNCTION,
         *(["state.sls"] if is_updated else []),
     ]
 
@@ -119,7 +120,7 @@ def test_marked_node_is_updated_even_if_its_file_lists_the_server(minions: FakeM
     kube = FakeKube(node("a", behind=True))
     assert tell_of_new(kube) == ProxyUpdate(("a",))
     assert [(names, function) for names, function, _ in minions.asked] == [
-        ([], standalone_proxies.LIST_SERVERS_FUNCTION),
+        ([], proxies.LIST_SERVERS_FUNCTION),
         (["a"], "state.sls"),
     ]
     assert marked(kube) == []
@@ -146,7 +147,7 @@ def test_plan_without_marked_nodes_queries_no_minion(minions: FakeMinions) -> No
 def test_mark_is_repeatable_and_ignores_what_is_no_node() -> None:
     kube = FakeKube(node("a"))
     for _ in range(2):
-        standalone_proxies.mark_stale(kube, ["a", "gone", "../b", "x\x1b[2J"])
+        proxies.mark_stale(kube, ["a", "gone", "../b", "x\x1b[2J"])
     assert marked(kube) == ["a"]
 
 
@@ -158,9 +159,9 @@ def test_marking_fails_if_the_api_is_unreachable() -> None:
 
     kube.fail = fail
     with pytest.raises(UnreachableError):
-        standalone_proxies.mark_stale(kube, ["a"])
+        proxies.mark_stale(kube, ["a"])
 
 
 def test_note_names_few_of_many_nodes() -> None:
     names = [f"w-{number}" for number in range(12)]
-    assert "w-0, w-1, w-2, w-3, w-4 and 7 more has an" in standalone_proxies.describe_stale(names)
+    assert "w-0, w-1, w-2, w-3, w-4 and 7 more has an" in proxies.describe_stale(names)

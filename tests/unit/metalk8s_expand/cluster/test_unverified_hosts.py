@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from metalk8s_expand.cluster.unverified_hosts import find_warnings
-from metalk8s_expand.config import settings
+from metalk8s_expand.cluster.config import settings
+from metalk8s_expand.cluster.hosts.unverified_hosts import find_warnings
 
 KEY = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIOMqqnkVzrm0SdG6UOoqKLsabgH5C9okWi0dh2l9GKJl"
 NODES = {

@@ -12,10 +12,10 @@ import pytest
 
 from metalk8s_expand.cluster import verification
 from metalk8s_expand.cluster.access import ClusterAccess, build_access
-from metalk8s_expand.errors import DeployError, QuorumError
-from metalk8s_expand.etcd.members import Alarm, Member
-from metalk8s_expand.nodes import manifest, roles
-from metalk8s_expand.nodes.spec import NodeSpec, SshSpec
+from metalk8s_expand.cluster.etcd.members import Alarm, Member
+from metalk8s_expand.cluster.nodes import manifest, roles
+from metalk8s_expand.cluster.nodes.spec import NodeSpec, SshSpec
+from metalk8s_expand.platform.errors import DeployError, QuorumError
 from tests.fakes.clock import FakeClock
 from tests.fakes.etcd_members import FakeEtcd, dead_etcd, voter
 from tests.fakes.kube import FakeKube

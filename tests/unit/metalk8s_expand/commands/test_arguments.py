@@ -6,11 +6,15 @@ from typing import Any
 
 import pytest
 
+from metalk8s_expand.cluster.config import settings
 from metalk8s_expand.commands import arguments
 from metalk8s_expand.commands.request import ExpandRequest, build_single_node_request
-from metalk8s_expand.config import settings
-from metalk8s_expand.errors import SettingsError
-from metalk8s_expand.expansion.options import ExpandOptions, format_resume_command, parse_digest
+from metalk8s_expand.operations.expansion.options import (
+    ExpandOptions,
+    format_resume_command,
+    parse_digest,
+)
+from metalk8s_expand.platform.errors import SettingsError
 
 DECLARED = settings.parse(
     {

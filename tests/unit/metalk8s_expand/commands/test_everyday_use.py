@@ -14,14 +14,14 @@ import mock
 import pytest
 import salt.config
 
-from metalk8s_expand.clients.salt import cache, running_jobs
-from metalk8s_expand.errors import SettingsError
-from metalk8s_expand.expansion import node_diagnosis, planner
-from metalk8s_expand.preflight import hosts as preflight_hosts
-from metalk8s_expand.preflight.checks.context import ClusterFacts
-from metalk8s_expand.registration.ownership_record import KEY, NAMESPACE
-from metalk8s_expand.remote import host_facts
-from metalk8s_expand.status.status_command import DEPLOY_NODE_SLS_PATH
+from metalk8s_expand.commands.status import DEPLOY_NODE_SLS_PATH
+from metalk8s_expand.operations.expansion.planning import node_diagnosis, planner
+from metalk8s_expand.operations.preflight import hosts as preflight_hosts
+from metalk8s_expand.operations.preflight.checks.context import ClusterFacts
+from metalk8s_expand.operations.registration.ownership_record import KEY, NAMESPACE
+from metalk8s_expand.platform.errors import SettingsError
+from metalk8s_expand.platform.remote import host_facts
+from metalk8s_expand.platform.salt import cache, running_jobs
 from tests import extension
 from tests.fakes import journal
 from tests.fakes.clock import FakeClock
@@ -30,7 +30,7 @@ from tests.fakes.kube import FakeKube
 from tests.fakes.nodes import infra
 from tests.fakes.runner import PILLAR, RunnerCalls, drifted, node
 from tests.timing import assert_scales_linearly
-from tests.unit.metalk8s_expand.preflight.checks import hosts
+from tests.unit.metalk8s_expand.operations.preflight.checks import hosts
 
 Make = Callable[..., RunnerCalls]
 TEXT = """\

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import json
 
-from metalk8s_expand.errors import DeployError
-from metalk8s_expand.runs import events
-from metalk8s_expand.runs.events import StepState
+from metalk8s_expand.platform.errors import DeployError
+from metalk8s_expand.runs.output import events
+from metalk8s_expand.runs.output.events import StepState
 
 
 def test_step_event_has_tag_and_payload() -> None:

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from metalk8s_expand.config.settings import Settings
+from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.runs.operation import Operation
-from metalk8s_expand.runs.progress import Progress
+from metalk8s_expand.runs.output.progress import Progress
 from metalk8s_expand.runs.reports.report import NodeReport
 from tests.fakes.clock import FakeClock
 from tests.fakes.runner_scenarios import (

@@ -7,10 +7,11 @@ from typing import Any
 import mock
 import pytest
 
-from metalk8s_expand.errors import UnreachableError
-from metalk8s_expand.runs import journal, journal_record
-from metalk8s_expand.runs.journal_reader import read_journal
-from metalk8s_expand.runs.lock_rules import LockLostError
+from metalk8s_expand.platform.errors import UnreachableError
+from metalk8s_expand.runs.journal import record as journal_record
+from metalk8s_expand.runs.journal import writer as journal
+from metalk8s_expand.runs.journal.reader import read_journal
+from metalk8s_expand.runs.locking.rules import LockLostError
 from tests.fakes.journal import writer
 from tests.fakes.kube import CONFIG_MAPS, FakeKube, down
 

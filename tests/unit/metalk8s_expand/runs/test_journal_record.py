@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from metalk8s_expand.runs import journal_record
-from metalk8s_expand.runs.journal_record import JournalRecord, StepInProgress
-from metalk8s_expand.runs.log_lines import LogLine, NodeUpdate
+from metalk8s_expand.runs.journal import record as journal_record
+from metalk8s_expand.runs.journal.record import JournalRecord, StepInProgress
+from metalk8s_expand.runs.output.log_lines import LogLine, NodeUpdate
 
 LINE = LogLine("[   0.9 s] w-1 deploy: job 42", NodeUpdate("w-1", "job 42"))
 EMPTY = JournalRecord("20260101000000", "expand w-1", "boot", 7, 100.0)

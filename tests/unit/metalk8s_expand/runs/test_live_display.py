@@ -11,13 +11,13 @@ from typing import Any
 import mock
 import pytest
 
-from metalk8s_expand.clients.clock import TickingClock
-from metalk8s_expand.console.terminal import RedrawnLines
-from metalk8s_expand.runs import live_display, progress
-from metalk8s_expand.runs.events import StepState
-from metalk8s_expand.runs.journal_record import JournalRecord
-from metalk8s_expand.runs.log_lines import LogLine, NodeUpdate
-from metalk8s_expand.runs.progress import Progress
+from metalk8s_expand.platform.clock import TickingClock
+from metalk8s_expand.platform.console.terminal import RedrawnLines
+from metalk8s_expand.runs.journal.record import JournalRecord
+from metalk8s_expand.runs.output import live_display, progress
+from metalk8s_expand.runs.output.events import StepState
+from metalk8s_expand.runs.output.log_lines import LogLine, NodeUpdate
+from metalk8s_expand.runs.output.progress import Progress
 from tests.fakes.clock import FakeClock
 
 

@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from metalk8s_expand.console.formatting import format_duration
-from metalk8s_expand.runs.live_view import (
+from metalk8s_expand.platform.console.formatting import format_duration
+from metalk8s_expand.runs.output.live_view import (
     MAX_LINES,
     MIN_HEIGHT,
     MIN_WIDTH,

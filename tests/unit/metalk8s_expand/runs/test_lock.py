@@ -10,11 +10,11 @@ from collections.abc import Callable
 import mock
 import pytest
 
-from metalk8s_expand.clients.clock import Clock
-from metalk8s_expand.errors import ConflictError, LockedError, UnreachableError
-from metalk8s_expand.runs import lock
-from metalk8s_expand.runs.lock import Lock, acquire
-from metalk8s_expand.runs.lock_holder import describe_this_process
+from metalk8s_expand.platform.clock import Clock
+from metalk8s_expand.platform.errors import ConflictError, LockedError, UnreachableError
+from metalk8s_expand.runs.locking import lock
+from metalk8s_expand.runs.locking.holder import describe_this_process
+from metalk8s_expand.runs.locking.lock import Lock, acquire
 from tests.fakes.clock import FakeClock, OffsetClock
 from tests.fakes.kube import DOWN
 from tests.fakes.leases import FakeLeases, hold, outlast_lease, who

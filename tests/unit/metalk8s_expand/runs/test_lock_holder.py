@@ -9,15 +9,15 @@ from typing import Any
 import mock
 import pytest
 
-from metalk8s_expand.clients.kubernetes.lease import LeaseClient
-from metalk8s_expand.clients.kubernetes.timestamps import format_micro_time
-from metalk8s_expand.runs.lock_holder import (
+from metalk8s_expand.platform.kubernetes.lease import LeaseClient
+from metalk8s_expand.platform.kubernetes.timestamps import format_micro_time
+from metalk8s_expand.runs.locking.holder import (
     choose_run_id,
     describe_this_process,
     format_run_id,
     has_ended,
 )
-from metalk8s_expand.runs.lock_rules import Lease, LeaseHolder, build_acquired
+from metalk8s_expand.runs.locking.rules import Lease, LeaseHolder, build_acquired
 
 LEASES = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases"
 

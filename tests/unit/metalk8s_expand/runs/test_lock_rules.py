@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from metalk8s_expand.runs import lock_rules
-from metalk8s_expand.runs.lock_rules import EPOCH_ORIGIN, Lease, LeaseHolder, RenewalWatch
+from metalk8s_expand.runs.locking import rules
+from metalk8s_expand.runs.locking.rules import EPOCH_ORIGIN, Lease, LeaseHolder, RenewalWatch
 
 CLAIM = LeaseHolder("bootstrap_42_ab", "bootstrap", "root", "20261122194700", "expand nodes=cp-1")
 STAMP = "2026-11-22T19:47:00.000000Z"
@@ -52,7 +52,7 @@ def test_empty_lease_has_no_holder(item: dict[str, Any]) -> None:
 
 
 def test_new_lease_has_higher_epoch_than_deleted_lease() -> None:
-    body = lock_rules.build_acquired(None, CLAIM, STAMP, NOW, 60)
+    body = rules.build_acquired(None, CLAIM, STAMP, NOW, 60)
     assert (body["metadata"]["name"], body["metadata"]["namespace"]) == (
         "metalk8s-expand",
         "kube-system",
@@ -61,15 +61,13 @@ def test_new_lease_has_higher_epoch_than_deleted_lease() -> None:
         "holderIdentity": CLAIM.identity, "leaseDurationSeconds": 60, "acquireTime": STAMP, "renewTime": STAMP,
         "leaseTransitions": 1000,
     }  # fmt: skip
-    assert (
-        lock_rules.build_acquired(None, CLAIM, STAMP, 5.0, 60)["spec"]["leaseTransitions"] == 1
-    ), "a clock that was never set"
+    assert rules.build_acquired(None, CLAIM, STAMP, 5.0, 60)["spec"]["leaseTransitions"] == 1, (
+        "a clock that was never set"
+    )
 
 
 def test_takeover_raises_epoch_and_preserves_unknown_fields() -> None:
-    body = lock_rules.build_acquired(
-        lease(strategy="OldestEmulationVersion"), CLAIM, STAMP, NOW, 60
-    )
+    body = rules.build_acquired(lease(strategy="OldestEmulationVersion"), CLAIM, STAMP, NOW, 60)
     assert body["spec"] == {
         "holderIdentity": CLAIM.identity, "leaseDurationSeconds": 60, "acquireTime": STAMP, "renewTime": STAMP,
         "leaseTransitions": 8, "strategy": "OldestEmulationVersion",
@@ -86,18 +84,18 @@ def test_takeover_raises_epoch_and_preserves_unknown_fields() -> None:
 
 
 def test_own_lease_is_renewed_and_not_taken_again() -> None:
-    body = lock_rules.build_acquired(lease(holderIdentity=CLAIM.identity), CLAIM, STAMP, NOW, 60)
+    body = rules.build_acquired(lease(holderIdentity=CLAIM.identity), CLAIM, STAMP, NOW, 60)
     assert body == stored(holderIdentity=CLAIM.identity, renewTime=STAMP)
 
 
 def test_released_lease_has_no_holder_and_keeps_epoch() -> None:
-    held = Lease.from_stored(lock_rules.build_acquired(lease(), CLAIM, STAMP, NOW, 60))
-    body = lock_rules.build_released(held, "t9")
+    held = Lease.from_stored(rules.build_acquired(lease(), CLAIM, STAMP, NOW, 60))
+    body = rules.build_released(held, "t9")
     assert (body["spec"]["holderIdentity"], body["spec"]["leaseTransitions"]) == (None, 8)
     last = {"metalk8s-expand.scality.com/run": "20261122194700"}
     assert annotations(body) == {"x": "y", **last}, "the next run gets a greater ID"
     assert (
-        lock_rules.build_acquired(Lease.from_stored(body), CLAIM, STAMP, NOW, 60)["spec"][
+        rules.build_acquired(Lease.from_stored(body), CLAIM, STAMP, NOW, 60)["spec"][
             "leaseTransitions"
         ]
         == 9
@@ -107,15 +105,15 @@ def test_released_lease_has_no_holder_and_keeps_epoch() -> None:
 def test_written_lease_does_not_change_read_object() -> None:
     item = stored()
     for body in (
-        lock_rules.build_acquired(Lease.from_stored(item), CLAIM, STAMP, NOW, 60),
-        lock_rules.build_renewed(Lease.from_stored(item), "t9"),
+        rules.build_acquired(Lease.from_stored(item), CLAIM, STAMP, NOW, 60),
+        rules.build_renewed(Lease.from_stored(item), "t9"),
     ):
         assert body["spec"] != item["spec"]
     assert item == stored()
 
 
 def test_holder_title_names_run_user_and_host() -> None:
-    held = Lease.from_stored(lock_rules.build_acquired(lease(), CLAIM, STAMP, NOW, 60))
+    held = Lease.from_stored(rules.build_acquired(lease(), CLAIM, STAMP, NOW, 60))
     assert held.description == (
         f"expand nodes=cp-1 (run 20261122194700 of root on bootstrap, bootstrap_42_ab), since {STAMP}, last renewed {STAMP}"
     )
@@ -180,4 +178,4 @@ def test_duration_of_holder_applies() -> None:
     ("now", "expired"), [(10.0, False), (63.9, False), (64.0, True), (1e9, True)]
 )
 def test_holder_stops_before_lease_expires(now: float, expired: bool) -> None:
-    assert lock_rules.has_expired(10.0, 60.0, now) is expired
+    assert rules.has_expired(10.0, 60.0, now) is expired

@@ -9,11 +9,11 @@ from typing import Any
 import mock
 import pytest
 
-from metalk8s_expand.clients.salt.running_jobs import RunnerProcess
-from metalk8s_expand.errors import LockedError, StoppedError
+from metalk8s_expand.platform.errors import LockedError, StoppedError
+from metalk8s_expand.platform.salt.running_jobs import RunnerProcess
 from metalk8s_expand.runs import orphaned_jobs
-from metalk8s_expand.runs.journal_record import JournalRecord
-from metalk8s_expand.runs.lock import acquire
+from metalk8s_expand.runs.journal.record import JournalRecord
+from metalk8s_expand.runs.locking.lock import acquire
 from tests.fakes.clock import FakeClock
 from tests.fakes.leases import FakeLeases, outlast_lease, who
 from tests.fakes.minions import FakeMinions

@@ -6,12 +6,12 @@ from typing import Any
 
 import pytest
 
-from metalk8s_expand.clients.clock import Clock
-from metalk8s_expand.errors import DeadlineError
-from metalk8s_expand.runs.journal_reader import describe_current_run, follow_run, render_current_run
-from metalk8s_expand.runs.lock import acquire
-from metalk8s_expand.runs.log_lines import LogLine
-from metalk8s_expand.runs.stop import render_stop, request_stop
+from metalk8s_expand.platform.clock import Clock
+from metalk8s_expand.platform.errors import DeadlineError
+from metalk8s_expand.runs.journal.reader import describe_current_run, follow_run, render_current_run
+from metalk8s_expand.runs.locking.lock import acquire
+from metalk8s_expand.runs.locking.stop import render_stop, request_stop
+from metalk8s_expand.runs.output.log_lines import LogLine
 from tests.fakes.clock import FakeClock
 from tests.fakes.journal import writer
 from tests.fakes.kube import FakeKube

@@ -8,14 +8,14 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, cast
 
-from metalk8s_expand.clients.kubernetes.metadata import get_labels, get_name
-from metalk8s_expand.clients.kubernetes.types import NodeObject
-from metalk8s_expand.console.formatting import format_count
-from metalk8s_expand.etcd.members import Member
-from metalk8s_expand.nodes import health, roles, termination
-from metalk8s_expand.nodes.cordon import CORDON_TAINT
+from metalk8s_expand.cluster.etcd.members import Member
+from metalk8s_expand.cluster.nodes import health, roles, termination
+from metalk8s_expand.cluster.nodes.cordon import CORDON_TAINT
+from metalk8s_expand.platform.console.formatting import format_count
+from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_name
+from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.sanitize import sanitize_json
 from metalk8s_expand.runs.reports.schema import ClusterStateData, MemberData, NodeStateData
-from metalk8s_expand.sanitize import sanitize_json
 
 READY = "ready"
 NOT_READY = "not ready"

@@ -8,8 +8,8 @@ A run is one execution of a command that adds or removes nodes.
 
 from __future__ import annotations
 
-from metalk8s_expand.console.formatting import format_count
-from metalk8s_expand.problems import Problem
+from metalk8s_expand.platform.console.formatting import format_count
+from metalk8s_expand.platform.problems import Problem
 from metalk8s_expand.runs.reports.schema import LoadedReport, list_notes
 
 DRAIN_CODE = "deployment-drains-nodes"

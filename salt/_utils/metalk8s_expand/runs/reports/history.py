@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, TypedDict
 
-from metalk8s_expand.console.text import Block, Row, Segment, build_text_block
+from metalk8s_expand.platform.console.text import Block, Row, Segment, build_text_block
+from metalk8s_expand.platform.sanitize import escape_control_chars
 from metalk8s_expand.runs.reports.render import OUTCOME_LABELS
 from metalk8s_expand.runs.reports.report import RunOutcome, classify_run
-from metalk8s_expand.sanitize import escape_control_chars
 
 COMMAND_PREFIX = "salt-run metalk8s_expand."
 

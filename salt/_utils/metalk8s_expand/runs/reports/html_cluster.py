@@ -9,10 +9,10 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from metalk8s_expand.console.formatting import format_count
-from metalk8s_expand.enums import StrEnum
-from metalk8s_expand.etcd import quorum
-from metalk8s_expand.nodes import roles
+from metalk8s_expand.cluster.etcd import quorum
+from metalk8s_expand.cluster.nodes import roles
+from metalk8s_expand.platform.console.formatting import format_count
+from metalk8s_expand.platform.enums import StrEnum
 from metalk8s_expand.runs.reports.cluster_state import READY
 from metalk8s_expand.runs.reports.node_outcomes import NodeOutcome
 from metalk8s_expand.runs.reports.schema import (

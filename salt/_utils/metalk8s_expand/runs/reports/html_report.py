@@ -18,11 +18,16 @@ from typing import Any
 import jinja2
 from markupsafe import Markup
 
-from metalk8s_expand.console.formatting import format_count, format_duration
-from metalk8s_expand.console.grouping import format_group_label, group_by_cause, group_messages
-from metalk8s_expand.console.names import format_names
-from metalk8s_expand.etcd.snapshots.snapshot_policy import format_size
-from metalk8s_expand.problems import Problem
+from metalk8s_expand.cluster.etcd.snapshots.snapshot_policy import format_size
+from metalk8s_expand.platform.console.formatting import format_count, format_duration
+from metalk8s_expand.platform.console.grouping import (
+    format_group_label,
+    group_by_cause,
+    group_messages,
+)
+from metalk8s_expand.platform.console.names import format_names
+from metalk8s_expand.platform.problems import Problem
+from metalk8s_expand.platform.sanitize import escape_control_chars
 from metalk8s_expand.runs.reports import html_cluster, html_timeline
 from metalk8s_expand.runs.reports.cluster_state import READY
 from metalk8s_expand.runs.reports.current_notes import list_current_notes
@@ -46,7 +51,6 @@ from metalk8s_expand.runs.reports.timeline import (
     build_spans,
     select_step_spans,
 )
-from metalk8s_expand.sanitize import escape_control_chars
 
 # Every outcome has a symbol, so that the report does not rely on color alone.
 SYMBOLS = {

@@ -5,8 +5,8 @@ A run is one execution of a command that adds or removes nodes.
 
 from __future__ import annotations
 
-from metalk8s_expand.enums import StrEnum
-from metalk8s_expand.errors import StoppedError
+from metalk8s_expand.platform.enums import StrEnum
+from metalk8s_expand.platform.errors import StoppedError
 from metalk8s_expand.runs.reports.schema import LoadedReport, NodeData
 
 

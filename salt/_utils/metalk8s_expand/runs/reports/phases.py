@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from metalk8s_expand.enums import StrEnum
+from metalk8s_expand.platform.enums import StrEnum
 from metalk8s_expand.runs.reports.schema import PhaseData
 
 

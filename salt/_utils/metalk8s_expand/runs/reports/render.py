@@ -11,16 +11,21 @@ from dataclasses import dataclass
 from enum import IntEnum
 from typing import Any
 
-from metalk8s_expand.console.error_text import get_error_message, list_problems, render_next_steps
-from metalk8s_expand.console.formatting import format_count, format_duration
-from metalk8s_expand.console.grouping import (
+from metalk8s_expand.cluster.etcd.snapshots.snapshot_policy import format_size
+from metalk8s_expand.platform.console.error_text import (
+    get_error_message,
+    list_problems,
+    render_next_steps,
+)
+from metalk8s_expand.platform.console.formatting import format_count, format_duration
+from metalk8s_expand.platform.console.grouping import (
     group_by_cause,
     group_messages,
     group_rows,
     render_warnings,
 )
-from metalk8s_expand.console.names import format_names
-from metalk8s_expand.console.text import (
+from metalk8s_expand.platform.console.names import format_names
+from metalk8s_expand.platform.console.text import (
     WARNING,
     Block,
     Entry,
@@ -30,9 +35,8 @@ from metalk8s_expand.console.text import (
     build_paragraph,
     build_text_block,
 )
-from metalk8s_expand.errors import ErrorData
-from metalk8s_expand.etcd.snapshots.snapshot_policy import format_size
-from metalk8s_expand.problems import Problem
+from metalk8s_expand.platform.errors import ErrorData
+from metalk8s_expand.platform.problems import Problem
 from metalk8s_expand.runs.reports.current_notes import list_current_notes
 from metalk8s_expand.runs.reports.node_outcomes import is_stopped
 from metalk8s_expand.runs.reports.node_steps import format_step_count, list_steps

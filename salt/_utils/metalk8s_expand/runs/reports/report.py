@@ -9,9 +9,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, cast
 
-from metalk8s_expand.enums import StrEnum
-from metalk8s_expand.errors import ErrorData, StoppedError
-from metalk8s_expand.problems import Problem, serialize_details, serialize_texts
+from metalk8s_expand.platform.enums import StrEnum
+from metalk8s_expand.platform.errors import ErrorData, StoppedError
+from metalk8s_expand.platform.problems import Problem, serialize_details, serialize_texts
 from metalk8s_expand.runs.reports.schema import (
     SKIPPED_CODE,
     NodeData,

@@ -10,9 +10,9 @@ import re
 from collections.abc import Mapping
 from typing import Any, TypedDict
 
-from metalk8s_expand.console.error_text import format_problems
-from metalk8s_expand.errors import ErrorData, ExpandError
-from metalk8s_expand.problems import (
+from metalk8s_expand.platform.console.error_text import format_problems
+from metalk8s_expand.platform.errors import ErrorData, ExpandError
+from metalk8s_expand.platform.problems import (
     GENERAL_CODE,
     Problem,
     ProblemData,

@@ -13,16 +13,16 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from metalk8s_expand.clients.salt import cache
 from metalk8s_expand.cluster.access import list_members
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.errors import ExpandError
-from metalk8s_expand.problems import Problem
+from metalk8s_expand.platform.errors import ExpandError
+from metalk8s_expand.platform.problems import Problem
+from metalk8s_expand.platform.salt import cache
+from metalk8s_expand.platform.sanitize import escape_control_chars
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.reports.cluster_state import describe_cluster
 from metalk8s_expand.runs.reports.html_report import render_html
 from metalk8s_expand.runs.reports.schema import ClusterStateData, add_note
-from metalk8s_expand.sanitize import escape_control_chars
 
 log = logging.getLogger(__name__)
 

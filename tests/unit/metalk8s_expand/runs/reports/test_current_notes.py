@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from metalk8s_expand.console.text import render_text
+from metalk8s_expand.platform.console.text import render_text
 from metalk8s_expand.runs.reports import current_notes
 from metalk8s_expand.runs.reports.html_report import render_html
 from metalk8s_expand.runs.reports.render import render_report

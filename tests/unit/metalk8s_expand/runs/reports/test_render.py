@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import json
 
-from metalk8s_expand.console.text import render_text
-from metalk8s_expand.errors import DeployError
+from metalk8s_expand.platform.console.text import render_text
+from metalk8s_expand.platform.errors import DeployError
 from metalk8s_expand.runs.reports.render import render_report
 from metalk8s_expand.runs.reports.report import NodeReport, Report, StepResult
 from tests.fakes import run_reports

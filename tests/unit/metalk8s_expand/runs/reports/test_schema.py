@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from metalk8s_expand.console.text import render_text
+from metalk8s_expand.platform.console.text import render_text
 from metalk8s_expand.runs.reports.html_report import render_html
 from metalk8s_expand.runs.reports.node_outcomes import NodeOutcome, classify_nodes
 from metalk8s_expand.runs.reports.render import render_report

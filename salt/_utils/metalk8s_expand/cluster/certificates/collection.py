@@ -1,0 +1,96 @@
+"""Query the minions of many nodes for their certificates, in parallel and with a timeout."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping, Sequence
+
+from metalk8s_expand.cluster.certificates import expiry, material
+from metalk8s_expand.cluster.certificates.entries import find_format_error
+from metalk8s_expand.cluster.certificates.expiry import (
+    CertificatesByNode,
+    ExpirySummary,
+    NodeCertificates,
+    SaltenvsByNode,
+)
+from metalk8s_expand.platform.errors import UnreachableError
+from metalk8s_expand.platform.salt import orchestration_result
+from metalk8s_expand.platform.salt.minions import BATCH_SIZE, NO_KEY, NO_RESPONSE, Minions
+from metalk8s_expand.platform.sanitize import sanitize_json
+
+log = logging.getLogger(__name__)
+
+FUNCTION = "metalk8s_expand_host.certificates"
+
+
+def collect_certificates(
+    minions: Minions, names: Sequence[str], saltenvs: SaltenvsByNode
+) -> dict[str, NodeCertificates | str]:
+    """Return the certificates of each node, or the reason why they are unknown.
+
+    If some minions are down, this takes about ten seconds per thousand nodes.
+    """
+    log.debug("Requesting the certificates of %d nodes", len(names))
+    results: dict[str, NodeCertificates | str] = {}
+    for start in range(0, len(names), BATCH_SIZE):
+        batch = names[start : start + BATCH_SIZE]
+        try:
+            responses = minions.run_job(batch, FUNCTION, [])
+        except UnreachableError as error:
+            remaining = names[start:]
+            log.debug("Skipping the certificates of %d nodes: %s", len(remaining), error.message)
+            results.update(dict.fromkeys(remaining, error.message))
+            break
+        accepted = minions.accepted(batch)
+        for name in batch:
+            results[name] = _parse_response(name, responses.get(name), name in accepted, saltenvs)
+    return results
+
+
+def summarize_expiry(
+    certificates_by_node: CertificatesByNode, saltenvs: SaltenvsByNode
+) -> dict[str, ExpirySummary]:
+    """Return, for each node, the certificate that expires first, or why that is not known."""
+    return {
+        name: _summarize_node(name, certificates, saltenvs)
+        for name, certificates in certificates_by_node.items()
+    }
+
+
+def _summarize_node(
+    name: str, certificates: NodeCertificates | str, saltenvs: SaltenvsByNode
+) -> ExpirySummary:
+    if isinstance(certificates, str):
+        return {"unknown": certificates}
+    summary = expiry.find_first_to_expire(certificates)
+    if summary is None:
+        return {"unknown": "it has no readable certificate"}
+    if reasons := expiry.describe_unreadable(name, certificates, saltenvs):
+        summary["unknown"] = "; ".join(reasons)
+    return summary
+
+
+def _parse_response(
+    name: str, response: object, has_accepted_key: bool, saltenvs: SaltenvsByNode
+) -> NodeCertificates | str:
+    """Return the certificates in a minion's response, or why it contains none."""
+    if response is None or response is False:
+        return NO_RESPONSE if has_accepted_key else NO_KEY
+    if isinstance(response, Mapping) and list(response) == [material.RESPONSE_KEY]:
+        try:
+            # Parsing yields new text from the host, such as the subjects of its certificates.
+            response = sanitize_json(material.interpret_material(response[material.RESPONSE_KEY]))
+        except Exception as error:
+            # A minion can return anything, and the certificate parser has errors of its own. One
+            # malformed response must not abort the check of the other nodes.
+            log.debug("Cannot interpret the certificates of %s: %r", name, error)
+            return "its minion returned an invalid response: its certificates are malformed"
+    if isinstance(response, Mapping):
+        if problem := find_format_error(response):
+            return f"its minion returned an invalid response: {problem}"
+        return response
+    summary = orchestration_result.summarize_return(response) or "nothing"
+    if "is not available" in summary:
+        command = expiry.format_sync_command(name, saltenvs.get(name))
+        return f"its minion has an older library; update it: {command}"
+    return f"its minion returned: {summary}"

@@ -1,0 +1,339 @@
+"""Parse the declaration strictly, returning valid settings or reporting all problems.
+
+The declaration is what the operator writes under the pillar key ``metalk8s_expand``: the list of
+nodes and the settings for adding them. ``completion.py`` then fills in omitted values from the
+cluster's own configuration.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import ipaddress
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+
+from metalk8s_expand.cluster.certificates import expiry
+from metalk8s_expand.cluster.certificates.expiry import ExpiryThresholds
+from metalk8s_expand.cluster.config import thresholds
+from metalk8s_expand.cluster.config.cluster_values import ClusterConfiguration
+from metalk8s_expand.cluster.config.node_entry import (
+    NodeDefaults,
+    parse_defaults,
+    parse_node,
+    parse_skipped_checks,
+)
+from metalk8s_expand.cluster.config.thresholds import Thresholds
+from metalk8s_expand.cluster.etcd.snapshots import snapshot_policy
+from metalk8s_expand.cluster.etcd.snapshots.snapshot_policy import SnapshotSettings
+from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.platform.errors import InvalidField, SettingsError
+from metalk8s_expand.platform.parsing import addresses, scalars
+from metalk8s_expand.platform.parsing.reader import Problems, Reader
+from metalk8s_expand.platform.parsing.suggestions import suggest
+
+PILLAR = "metalk8s_expand"
+INVALID_ARGUMENTS_MESSAGE = "the arguments are invalid; nothing was changed"
+
+MISSING_VERSION_HINT = (
+    f"set it here or in {PILLAR}:defaults:version: the cluster reports no version"
+)
+_FIX_HINT = "fix these problems, then run the same command again"
+MAX_PARALLEL_LIMIT = 100
+# Policy for a host without a declared host key: known_hosts must contain the key (known), or SSH
+# adds it there at the first connection (accept-new).
+HOST_KEYS_KNOWN = "known"
+HOST_KEYS_ACCEPT_NEW = "accept-new"
+
+
+@dataclass(frozen=True)
+class Settings:
+    """The parsed declaration: the nodes and options under the pillar key ``metalk8s_expand``.
+
+    pillar/metalk8s_expand.schema.json describes each key in full.
+    """
+
+    # The nodes by name, in declaration order. Until ``complete_settings`` has run, a node's version
+    # is empty unless the declaration sets one.
+    nodes: Mapping[str, NodeSpec] = field(default_factory=dict)
+    defaults: NodeDefaults = field(default_factory=NodeDefaults)
+    # How many hosts are prepared, or workers deployed, at a time.
+    max_parallel: int = 10
+    # Seconds allowed for deploying one node.
+    deploy_timeout: int = 1800
+    # Seconds for a new etcd member on MetalK8s to start and receive the database.
+    learner_timeout: int = 300
+    # Whether to skip or replace the states of MetalK8s's deploy_node orchestration that would
+    # disrupt the running cluster.
+    adjust_deployment: bool = True
+    # Whether one node joins alone, as a test of the Pod network, before the remaining new nodes.
+    # This applies when the new nodes outnumber the existing ones.
+    canary: bool = True
+    # Seconds allowed for one SSH connection.
+    ssh_timeout: int = 10
+    # How many hosts are contacted over SSH at a time.
+    ssh_parallel: int = 32
+    # How to treat an unknown SSH host key: HOST_KEYS_KNOWN or HOST_KEYS_ACCEPT_NEW.
+    host_keys: str = HOST_KEYS_KNOWN
+    pod_cidr: str | None = None
+    service_cidr: str | None = None
+    # The minion that signs the cluster's certificates. Set by ``complete_settings``.
+    ca_minion: str = ""
+    # The cluster's configuration according to the master's files. Set by ``complete_settings``.
+    cluster: ClusterConfiguration | None = None
+    # The image of the test Pods that the argument ``probe=True`` starts, or None to use an image
+    # that is already on the nodes.
+    probe_image: str | None = None
+    # The preflight checks to skip on all nodes.
+    skip: tuple[str, ...] = ()
+    thresholds: Thresholds = field(default_factory=Thresholds)
+    # Additional preflight checks to skip, by node name.
+    node_skip: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    etcd_snapshot: SnapshotSettings = field(default_factory=SnapshotSettings)
+    # How close to expiry a certificate may get before ``health`` warns or fails.
+    certificates: ExpiryThresholds = field(default_factory=ExpiryThresholds)
+
+    @property
+    def key_directory(self) -> str:
+        return self.defaults.key_directory
+
+    def get_skipped_checks(self, name: str) -> frozenset[str]:
+        """Return the preflight checks that this node skips."""
+        return frozenset((*self.skip, *self.node_skip.get(name, ())))
+
+    def node(self, name: str) -> NodeSpec:
+        """Return the node of this name. Raises SettingsError if the pillar does not list it."""
+        return self.select_nodes([name])[0]
+
+    def select_nodes(self, names: Iterable[str] | None) -> list[NodeSpec]:
+        """Return the named nodes in declaration order, or all nodes if ``names`` is None.
+
+        Raises SettingsError that lists the names that are not declared.
+        """
+        if names is None:
+            return list(self.nodes.values())
+        requested = dict.fromkeys(names)
+        unknown = [name for name in requested if name not in self.nodes]
+        if unknown:
+            problems = [
+                InvalidField(f"{PILLAR}:nodes", name, "is not declared", suggest(name, self.nodes))
+                for name in unknown
+            ]
+            subject = "this node" if len(unknown) == 1 else "these nodes"
+            raise SettingsError(
+                f"the pillar does not declare {subject}",
+                code="node-not-declared",
+                node=", ".join(unknown),
+                problems=problems,
+            )
+        return [node for name, node in self.nodes.items() if name in requested]
+
+
+def parse(pillar: object) -> Settings:
+    """Parse the value of the pillar key ``metalk8s_expand``.
+
+    Raises SettingsError that lists all problems.
+    """
+    settings, problems = parse_with_problems(pillar)
+    if error := build_pillar_error(problems):
+        raise error
+    return settings
+
+
+def parse_valid_nodes(pillar: object) -> tuple[Settings, Problems]:
+    """Parse the pillar key ``metalk8s_expand``, drop invalid nodes, and also return all problems.
+
+    This is for commands that must work despite a mistake in the pillar, since one bad entry says
+    nothing about the others. Two nodes with the same address are both dropped.
+    """
+    settings, problems = parse_with_problems(pillar)
+    if not problems:
+        return settings, problems
+    # The second and third parts of a path identify the entry, for example ("nodes", "worker-1").
+    invalid_entries = {tuple(problem.path.split(":")[1:3]) for problem in problems}
+    address_counts = Counter(node.address for node in settings.nodes.values())
+    valid = {}
+    for name, node in settings.nodes.items():
+        if ("nodes", name) in invalid_entries or ("profiles", node.profile) in invalid_entries:
+            continue
+        if address_counts[node.address] == 1:
+            valid[name] = node
+    return dataclasses.replace(settings, nodes=valid), problems
+
+
+def parse_with_problems(pillar: object) -> tuple[Settings, Problems]:
+    """Parse the pillar key ``metalk8s_expand``, and return the settings and all problems found.
+
+    Nothing is raised: invalid values are replaced with defaults.
+    """
+    problems: Problems = []
+    reader = Reader(pillar, PILLAR, problems)
+    defaults = parse_defaults(reader)
+    pod_cidr, service_cidr = _parse_networks(reader.section("networks"))
+    entries = reader.section("nodes")
+    nodes = {}
+    node_skip = {}
+    for name in entries.keys(scalars.node_name):
+        node, skipped_checks = parse_node(entries.section(name), name, defaults)
+        nodes[name] = node
+        if skipped_checks:
+            node_skip[name] = skipped_checks
+    preflight = reader.section("preflight")
+    skip = parse_skipped_checks(preflight)
+    limits = thresholds.parse_thresholds(preflight.section("thresholds"))
+    preflight.finish()
+    settings = Settings(
+        nodes=nodes,
+        defaults=defaults,
+        max_parallel=reader.take(
+            "max_parallel", scalars.integer(1, MAX_PARALLEL_LIMIT), Settings.max_parallel
+        ),
+        deploy_timeout=reader.take(
+            "deploy_timeout", scalars.integer(1, 86400), Settings.deploy_timeout
+        ),
+        learner_timeout=reader.take(
+            "learner_timeout", scalars.integer(300, 86400), Settings.learner_timeout
+        ),
+        adjust_deployment=reader.take(
+            "adjust_deployment", scalars.boolean, Settings.adjust_deployment
+        ),
+        canary=reader.take("canary", scalars.boolean, Settings.canary),
+        ssh_timeout=reader.take("ssh_timeout", scalars.integer(1, 600), Settings.ssh_timeout),
+        ssh_parallel=reader.take("ssh_parallel", scalars.integer(1, 256), Settings.ssh_parallel),
+        host_keys=reader.take(
+            "host_keys", scalars.one_of(HOST_KEYS_KNOWN, HOST_KEYS_ACCEPT_NEW), HOST_KEYS_KNOWN
+        ),
+        pod_cidr=pod_cidr,
+        service_cidr=service_cidr,
+        probe_image=reader.take("probe_image", scalars.text, None),
+        skip=skip,
+        thresholds=limits,
+        node_skip=node_skip,
+        etcd_snapshot=snapshot_policy.parse_settings(reader.section("etcd_snapshot")),
+        certificates=expiry.parse_expiry_thresholds(reader.section("certificates")),
+    )
+    reader.finish()
+    _validate_addresses(settings, f"{PILLAR}:nodes", settings.nodes, problems)
+    return settings, problems
+
+
+def with_node(settings: Settings, name: str, overrides: Mapping[str, object]) -> Settings:
+    """Return the settings plus a node that ``add_node`` defines through command-line arguments.
+
+    ``overrides`` has the same keys as a node entry in the pillar, and None values are ignored. If
+    the pillar already declares the node, passing any override raises SettingsError.
+    """
+    given = {key: value for key, value in overrides.items() if value is not None}
+    if name in settings.nodes and not given:
+        return settings
+    problems: Problems = []
+    reader = Reader(given, f"add_node:{name}", problems)
+    reader.try_parse("add_node", name, scalars.node_name, "")
+    node, skip = parse_node(reader, name, settings.defaults)
+    if not node.version and "version" not in reader:
+        reader.reject("version", "is missing", MISSING_VERSION_HINT)
+    if name in settings.nodes:
+        hint = "change it there, or omit the arguments"
+        duplicate = InvalidField(f"{PILLAR}:nodes", name, "is declared in the pillar", hint)
+        # Do not report missing keys, which the pillar provides. Invalid ones may be typos.
+        invalid_arguments = [problem for problem in problems if problem.value is not None]
+        raise_problems(
+            INVALID_ARGUMENTS_MESSAGE,
+            [duplicate, *invalid_arguments],
+            name,
+            code="node-already-declared",
+        )
+    extended = dataclasses.replace(
+        settings,
+        nodes={**settings.nodes, name: dataclasses.replace(node, arguments=given)},
+        node_skip={**settings.node_skip, name: skip},
+    )
+    _validate_addresses(extended, "add_node", [name], problems)
+    raise_problems(INVALID_ARGUMENTS_MESSAGE, problems, name, code="invalid-argument")
+    return extended
+
+
+def with_max_parallel(settings: Settings, value: object) -> Settings:
+    """Return the settings with ``max_parallel`` set to ``value``, or unchanged if that is None.
+
+    ``value`` is a command-line argument. Raises SettingsError unless it is an integer in range.
+    """
+    if value is None:
+        return settings
+    problems: Problems = []
+    reader = Reader({}, "max_parallel", problems)
+    number = reader.try_parse(reader.path, value, scalars.integer(1, MAX_PARALLEL_LIMIT), 1)
+    raise_problems(INVALID_ARGUMENTS_MESSAGE, problems, code="invalid-argument")
+    return dataclasses.replace(settings, max_parallel=number)
+
+
+def _parse_networks(reader: Reader) -> tuple[str | None, str | None]:
+    """Return the Pod CIDR and the Service CIDR that the pillar sets, with None for an unset one."""
+    pod_cidr = reader.take("pod_cidr", scalars.cidr, None)
+    service_cidr = reader.take("service_cidr", scalars.cidr, None)
+    if pod_cidr and service_cidr:
+        pod_family = addresses.get_family(pod_cidr)
+        service_family = addresses.get_family(service_cidr)
+        if pod_family != service_family:
+            message = f"is {service_family}, but pod_cidr {pod_cidr} is {pod_family}"
+            hint = "write networks of one family"
+            reader.add_problem(reader.get_path("service_cidr"), service_cidr, message, hint)
+    reader.finish()
+    return pod_cidr, service_cidr
+
+
+def _validate_addresses(
+    settings: Settings, path: str, names: Iterable[str], problems: Problems
+) -> None:
+    """Append a problem for each named node whose address or SSH endpoint is not usable.
+
+    Both must be unique. The address must also be outside the Pod and Service networks, and of the
+    same IP family.
+    """
+    names_to_check = set(names)
+    node_addresses = {name: node.address for name, node in settings.nodes.items()}
+    # An SSH host that equals the node's address is already covered by the address check.
+    ssh_endpoints = {
+        name: f"{node.ssh.host} port {node.ssh.port}"
+        for name, node in settings.nodes.items()
+        if node.ssh.host != node.address
+    }
+    for key, values in (("address", node_addresses), ("ssh:host", ssh_endpoints)):
+        first_user: dict[str, str] = {}
+        for name, value in values.items():
+            owner = first_user.setdefault(value, name)
+            if value and owner != name and name in names_to_check:
+                hint = f"{owner} already uses it: give each node its own"
+                problems.append(InvalidField(f"{path}:{name}:{key}", value, "is not unique", hint))
+    for name, node in settings.nodes.items():
+        if name in names_to_check:
+            problems.extend(find_network_problems(settings, f"{path}:{name}:address", node))
+
+
+def find_network_problems(settings: Settings, path: str, node: NodeSpec) -> Iterator[InvalidField]:
+    """Yield problems if a node's IP is in the Pod or Service network, or of another IP family."""
+    for label, network in (("Pod", settings.pod_cidr), ("Service", settings.service_cidr)):
+        if not network or not node.address:
+            continue
+        if problem := addresses.find_family_problem(node.address, label, network):
+            hint = "use the host's address of that family, or correct metalk8s_expand:networks"
+            yield InvalidField(path, node.address, problem, hint)
+        if ipaddress.ip_address(node.address) in ipaddress.ip_network(network):
+            message = f"is inside the {label} network {network}"
+            yield InvalidField(path, node.address, message, "use the host's control-plane address")
+
+
+def raise_problems(
+    message: str, problems: Problems, node: str | None = None, *, code: str | None = None
+) -> None:
+    """Raise a SettingsError with ``message`` that lists ``problems``, unless there are none."""
+    if problems:
+        raise SettingsError(message, code=code, node=node, problems=problems, hint=_FIX_HINT)
+
+
+def build_pillar_error(problems: Problems) -> SettingsError | None:
+    """Return the error for these problems in the pillar, or None if there are none."""
+    if not problems:
+        return None
+    message = "the pillar is invalid; nothing was changed"
+    return SettingsError(message, code="invalid-declaration", problems=problems, hint=_FIX_HINT)

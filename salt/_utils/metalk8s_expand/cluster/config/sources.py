@@ -1,0 +1,160 @@
+"""Read the declaration and the cluster's configuration from the Salt master.
+
+The declaration is the operator's node list and settings under the pillar key ``metalk8s_expand``.
+
+Each value of the cluster's configuration comes from the first of these that has it: MetalK8s's
+pillar for the master, the BootstrapConfiguration file, and ``metalk8s:cluster`` in the pillar of a
+master without MetalK8s.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+from metalk8s_expand.cluster.config import cluster_values, settings
+from metalk8s_expand.cluster.config.cluster_defaults import complete_settings
+from metalk8s_expand.cluster.config.cluster_values import ClusterConfiguration, SourcedValue
+from metalk8s_expand.cluster.config.settings import Settings
+from metalk8s_expand.platform.errors import SettingsError
+from metalk8s_expand.platform.salt.master import get_pillar_id
+from metalk8s_expand.platform.salt.pillar.compilation import (
+    PILLAR_KEY,
+    compile_pillar,
+    read_master_pillar,
+)
+from metalk8s_expand.platform.sanitize import sanitize
+
+log = logging.getLogger(__name__)
+
+# MetalK8s mounts its BootstrapConfiguration read-only into its Salt master.
+DEFAULT_BOOTSTRAP_FILE = "/etc/metalk8s/bootstrap.yaml"
+# The external pillar of MetalK8s that serves this file; its argument is the path.
+EXT_PILLAR = "metalk8s"
+
+
+def read_cluster_configuration(
+    opts: Mapping[str, Any], pillar: Mapping[str, Any] | None = None
+) -> ClusterConfiguration:
+    """Read the cluster's networks, proxies, CA minion and version from this Salt master.
+
+    Only the master's pillar and files are read, not the Kubernetes API. Pass the master's
+    ``pillar`` if it is already compiled.
+    """
+    pillar_id = get_pillar_id(opts)
+    if pillar is None:
+        pillar = read_master_pillar(opts)
+    configuration = cluster_values.parse_pillar(pillar, pillar_id)
+    configuration = configuration.with_fallback(_read_bootstrap_file(_locate_bootstrap_file(opts)))
+    description = (pillar.get("metalk8s") or {}).get("cluster")
+    if isinstance(description, Mapping):
+        standalone = cluster_values.parse_description(description, pillar_id)
+        configuration = configuration.with_fallback(standalone)
+    log.debug(
+        "Read the cluster's configuration: keys %s, %d problems",
+        list(configuration.values),
+        len(configuration.problems),
+    )
+    return configuration
+
+
+def _locate_bootstrap_file(opts: Mapping[str, Any]) -> str:
+    """Return the BootstrapConfiguration's path from the ``ext_pillar`` option, or the default."""
+    for entry in opts.get("ext_pillar") or ():
+        argument = entry.get(EXT_PILLAR) if isinstance(entry, Mapping) else None
+        if isinstance(argument, Mapping):
+            argument = argument.get("bootstrap_config")
+        if isinstance(argument, list) and argument:
+            argument = argument[0]
+        if isinstance(argument, str) and argument:
+            return argument
+    return DEFAULT_BOOTSTRAP_FILE
+
+
+def _read_bootstrap_file(path: str) -> ClusterConfiguration:
+    """Read the cluster's configuration from MetalK8s's BootstrapConfiguration file.
+
+    A missing or empty file gives an empty result. Other failures are listed in its ``problems``.
+    """
+    import yaml
+
+    log.debug("Reading the BootstrapConfiguration from %s", sanitize(path))
+    try:
+        document = yaml.safe_load(Path(path).read_text(encoding="utf-8"))
+    except FileNotFoundError:
+        return ClusterConfiguration()
+    except yaml.YAMLError as error:
+        # The parser's own message would quote the line, which may contain a password.
+        mark = getattr(error, "problem_mark", None)
+        location = f" at line {mark.line + 1}" if mark else ""
+        return _describe_unreadable_file(path, f"it is not YAML{location}")
+    except OSError as error:
+        return _describe_unreadable_file(path, error.strerror)
+    except ValueError as error:
+        return _describe_unreadable_file(path, error)
+    if document is None:
+        return ClusterConfiguration()
+    return cluster_values.parse_bootstrap_file(document, path)
+
+
+def _describe_unreadable_file(path: str, reason: object) -> ClusterConfiguration:
+    return ClusterConfiguration(problems=(f"{path} cannot be read: {sanitize(reason)}",))
+
+
+def read_raw_declaration(opts: Mapping[str, Any]) -> tuple[Settings, dict[str, Any]]:
+    """Return the parsed pillar key ``metalk8s_expand``, and each node's unparsed entry by name.
+
+    Omitted values are not filled in from the cluster. Raises SettingsError if the key is missing or
+    invalid.
+    """
+    pillar = read_master_pillar(opts)
+    declared = _parse_declaration(pillar, opts)
+    entries = (pillar[PILLAR_KEY] or {}).get("nodes") or {}
+    return declared, {str(name): entry for name, entry in entries.items()}
+
+
+def read_valid_declaration(
+    opts: Mapping[str, Any], master_id: str | None = None
+) -> tuple[Settings, Mapping[str, Any], SettingsError | None]:
+    """Read the pillar key ``metalk8s_expand``, leaving out invalid nodes instead of raising.
+
+    Return the settings, the master's whole pillar, and the error from rendering or parsing it (None
+    if there is none). This is for commands that must work despite a mistake in the pillar.
+    """
+    compiled = compile_pillar(opts, master_id)
+    valid, problems = settings.parse_valid_nodes(compiled.data.get(PILLAR_KEY))
+    return valid, compiled.data, compiled.error or settings.build_pillar_error(problems)
+
+
+def build_missing_declaration_error(opts: Mapping[str, Any]) -> SettingsError:
+    """Return the error to raise if the master's pillar lacks the key ``metalk8s_expand``."""
+    return SettingsError(
+        f"the pillar of {get_pillar_id(opts)} has no key {PILLAR_KEY}",
+        code="declaration-missing",
+        hint="declare the nodes there; the example pillar/metalk8s_expand.sls has every key",
+    )
+
+
+def read_complete_declaration(
+    opts: Mapping[str, Any], read_version: Callable[[], SourcedValue | None]
+) -> Settings:
+    """Return the settings under the pillar key ``metalk8s_expand``, with the cluster's defaults.
+
+    An omitted version or network is filled in from the cluster's own configuration.
+    ``read_version`` gets the cluster's version from the API. Raises SettingsError if the key is
+    missing, is invalid or contradicts the cluster.
+    """
+    pillar = read_master_pillar(opts)
+    declared = _parse_declaration(pillar, opts)
+    cluster = read_cluster_configuration(opts, pillar)
+    return complete_settings(declared, cluster, read_version)
+
+
+def _parse_declaration(pillar: Mapping[str, Any], opts: Mapping[str, Any]) -> Settings:
+    if PILLAR_KEY not in pillar:
+        raise build_missing_declaration_error(opts)
+    declared = settings.parse(pillar[PILLAR_KEY])
+    log.debug("The pillar declares %d nodes", len(declared.nodes))
+    return declared

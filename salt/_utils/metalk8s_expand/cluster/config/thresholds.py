@@ -1,0 +1,166 @@
+"""The preflight thresholds and timeouts that an operator can set, with their defaults.
+
+Preflight is the set of checks that a host must pass before it is added to the cluster.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, fields
+from typing import Any
+
+from metalk8s_expand.cluster.nodes.roles import DECLARABLE, ETCD, INFRA, MASTER, NODE, REGISTRY
+from metalk8s_expand.platform.parsing import scalars
+from metalk8s_expand.platform.parsing.reader import Reader
+
+MAX_SIZE = 1_000_000_000
+
+
+def _define_threshold(default: int, minimum: int, maximum: int, description: str) -> int:
+    """Return a dataclass field for a number that the pillar may set within this range.
+
+    ``description`` is the text for the generated documentation. The result is annotated as ``int``,
+    the type of the attribute, so that type checkers accept it as the attribute's default.
+    """
+    return field(
+        default=default, metadata={"range": (minimum, maximum), "description": description}
+    )
+
+
+def _define_role_threshold(
+    defaults: Mapping[str, int], minimum: int, maximum: int, description: str
+) -> Mapping[str, int]:
+    """Return a dataclass field for a threshold that has one number per node role.
+
+    A node with several roles must meet the largest of their numbers.
+    """
+    return field(
+        default_factory=lambda: dict(defaults),
+        metadata={"range": (minimum, maximum), "description": description},
+    )
+
+
+@dataclass(frozen=True)
+class Thresholds:
+    """The limits for the preflight checks of a host, from ``preflight:thresholds`` in the pillar.
+
+    Each name ends with its unit. ``docs/generate.py`` copies the fields into the JSON schema, the
+    example pillar and the reference documentation.
+    """
+
+    clock_skew_s: int = _define_threshold(
+        5,
+        1,
+        3_600,
+        "Maximum seconds by which a host's clock may differ from the master's, and from the median"
+        " of all hosts.",
+    )
+    cpus: Mapping[str, int] = _define_role_threshold(
+        {MASTER: 2, ETCD: 2, INFRA: 1, NODE: 1, REGISTRY: 1}, 1, 4_096, "Minimum CPUs, by role."
+    )
+    memory_mb: Mapping[str, int] = _define_role_threshold(
+        {MASTER: 1_700, ETCD: 900, INFRA: 900, NODE: 900, REGISTRY: 900},
+        0,
+        MAX_SIZE,
+        "Minimum memory in megabytes, by role.",
+    )
+    disk_mb: Mapping[str, int] = _define_role_threshold(
+        dict.fromkeys(DECLARABLE, 5_000),
+        0,
+        MAX_SIZE,
+        "Minimum free space in megabytes for images, Pods and etcd data, by role.",
+    )
+    disk_inodes: int = _define_threshold(
+        50_000, 0, MAX_SIZE, "Minimum free inodes, on file systems that report them."
+    )
+    fsync_warning_ms: int = _define_threshold(
+        10,
+        1,
+        60_000,
+        "99th percentile of fsync latency, in milliseconds, above which preflight warns."
+        " etcd recommends 10.",
+    )
+    fsync_error_ms: int = _define_threshold(
+        100,
+        1,
+        60_000,
+        "The same latency above which preflight fails. 100 is etcd's heartbeat interval."
+        " Must be at least `fsync_warning_ms`.",
+    )
+    connect_timeout_s: int = _define_threshold(
+        3,
+        1,
+        60,
+        "Timeout in seconds for each connection of the checks `dns`, `api`, `artifacts`,"
+        " `salt-master` and `etcd-peers`.",
+    )
+    etcd_window_s: int = _define_threshold(
+        10,
+        1,
+        60,
+        "Seconds that a new etcd host listens for the other members in the check `etcd-inbound`.",
+    )
+    probe_timeout_s: int = _define_threshold(
+        20,
+        5,
+        120,
+        "Timeout in seconds for the facts of one host. Must exceed `connect_timeout_s` and"
+        " `etcd_window_s`.",
+    )
+
+
+# The smallest and the largest value that the pillar may set for each number.
+RANGES: Mapping[str, tuple[int, int]] = {
+    threshold.name: threshold.metadata["range"] for threshold in fields(Thresholds)
+}
+DESCRIPTIONS: Mapping[str, str] = {
+    threshold.name: threshold.metadata["description"] for threshold in fields(Thresholds)
+}
+
+
+def parse_thresholds(reader: Reader) -> Thresholds:
+    """Parse ``preflight:thresholds``, using the defaults for missing keys."""
+    defaults = Thresholds()
+    values: dict[str, Any] = {}
+    for key, limits in RANGES.items():
+        default = getattr(defaults, key)
+        if isinstance(default, Mapping):
+            section = reader.section(key)
+            values[key] = {
+                role: section.take(role, scalars.integer(*limits), number)
+                for role, number in default.items()
+            }
+            section.finish()
+        else:
+            values[key] = reader.take(key, scalars.integer(*limits), default)
+    reader.finish()
+    thresholds = Thresholds(**values)
+    _validate_consistency(thresholds, reader)
+    return thresholds
+
+
+def _validate_consistency(thresholds: Thresholds, reader: Reader) -> None:
+    """Record a problem for thresholds that contradict each other."""
+    if thresholds.fsync_error_ms < thresholds.fsync_warning_ms:
+        reader.add_problem(
+            reader.get_path("fsync_error_ms"),
+            thresholds.fsync_error_ms,
+            "is smaller than fsync_warning_ms",
+            f"write at least {thresholds.fsync_warning_ms}, the value of fsync_warning_ms",
+        )
+    # The fact-gathering script on the host must stop waiting for connections early enough to send
+    # its response within ``probe_timeout_s``.
+    for key in ("connect_timeout_s", "etcd_window_s"):
+        timeout_s = getattr(thresholds, key)
+        if timeout_s >= thresholds.probe_timeout_s:
+            reader.add_problem(
+                reader.get_path(key),
+                timeout_s,
+                "is not shorter than probe_timeout_s",
+                f"write less than {thresholds.probe_timeout_s}, the value of probe_timeout_s",
+            )
+
+
+def get_largest(by_role: Mapping[str, int], roles: Iterable[str]) -> int:
+    """Return the largest value among these roles. A role without a value counts as 0."""
+    return max((by_role.get(role, 0) for role in roles), default=0)

@@ -1,0 +1,360 @@
+"""A client for etcd's gRPC gateway (JSON over HTTPS).
+
+It depends only on the standard library, so it works on a freshly installed minion.
+"""
+
+from __future__ import annotations
+
+import base64
+import http.client
+import json
+import logging
+import ssl
+import time
+from collections.abc import Callable, Mapping, Sequence, Set
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from http import HTTPStatus
+from typing import TypeVar, cast
+from urllib.parse import urlsplit
+
+from metalk8s_expand.cluster.etcd import responses
+from metalk8s_expand.cluster.etcd.members import CLIENT_PORT, Member, format_client_url
+from metalk8s_expand.cluster.etcd.responses import MemberList, Response, quote
+from metalk8s_expand.platform.errors import ConflictError, ExpandError, UnreachableError
+
+__all__ = ["Credentials", "Etcd", "MemberList"]
+
+log = logging.getLogger(__name__)
+
+# Why a request has failed although etcd may be running.
+_BAD_CREDENTIALS = "credentials-unreadable"
+_TLS_FAILURE = "tls-failed"
+
+T = TypeVar("T")
+RequestBody = Mapping[str, object]
+
+PKI_DIRECTORY = "/etc/kubernetes/pki/etcd"
+MEMBER_LIST_PATH = "/v3/cluster/member/list"
+STATUS_PATH = "/v3/maintenance/status"
+# Learners reject a linearizable member list, and so does a voter that has lost its leader.
+SERIALIZABLE_READ = {"linearizable": False}
+# The gRPC codes DEADLINE_EXCEEDED and UNAVAILABLE. The member is running but cannot serve the
+# request (it has no leader, is a learner, is stopping or is too slow), so it counts as unreachable.
+UNAVAILABLE_CODES = (4, 14)
+MAX_RESPONSE_BYTES = 4 * 1024 * 1024
+MAX_PARALLEL_REQUESTS = 8
+
+
+@dataclass(frozen=True)
+class Credentials:
+    """The paths of etcd's CA certificate, and of a client certificate and its key."""
+
+    ca: str = f"{PKI_DIRECTORY}/ca.crt"
+    cert: str = f"{PKI_DIRECTORY}/healthcheck-client.crt"
+    key: str = f"{PKI_DIRECTORY}/healthcheck-client.key"
+
+
+class Etcd:
+    """A client for one etcd cluster. It tries the endpoints in ``urls`` in order."""
+
+    def __init__(
+        self, urls: Sequence[str], credentials: Credentials | None = None, timeout: float = 5.0
+    ) -> None:
+        self.urls = tuple(urls)
+        self.timeout = timeout
+        # A cache for members(), disabled if None. Etcd objects that share the same list query etcd
+        # only once between them.
+        self.member_cache: list[Member] | None = None
+        self._credentials = credentials or Credentials()
+        self._context: ssl.SSLContext | None = None
+        # The ID of the etcd cluster that members() last queried, or 0. The caller's decisions are
+        # based on that result, so changes are sent only to endpoints of the same cluster.
+        self._cluster_id = 0
+
+    def members(self) -> list[Member]:
+        """Return all members with their health. ``healthy`` is None for an unresponsive member.
+
+        This fetches the member list from one endpoint and then queries every member. A voter counts
+        as unhealthy if it reports a different member list, or if it belongs to another cluster. If
+        ``member_cache`` is filled, its contents are returned without any request.
+        """
+        if self.member_cache:
+            return list(self.member_cache)
+        member_list = self._fetch_member_list()
+        self._cluster_id = member_list.cluster_id
+        with ThreadPoolExecutor(max_workers=MAX_PARALLEL_REQUESTS) as pool:
+            members = list(
+                pool.map(
+                    lambda member: self._fetch_status(member, member_list), member_list.members
+                )
+            )
+        if self.member_cache is not None:
+            self.member_cache[:] = members
+        return members
+
+    def list_members(self) -> list[Member]:
+        """Return the members without their health. This takes one request."""
+        return list(self._fetch_member_list().members)
+
+    def without(self, peer_url: str) -> Etcd:
+        """Return a client that does not use the member at this peer URL as an endpoint.
+
+        Use this while a member joins: as long as it is copying the database, it accepts connections
+        but does not respond, so each request to it would have to time out.
+        """
+        excluded_url = format_client_url(urlsplit(peer_url).hostname or "")
+        urls = [url for url in self.urls if url != excluded_url]
+        return Etcd(urls, self._credentials, self.timeout)
+
+    def add_learner(self, peer_url: str) -> int:
+        """Add a learner and return its ID. Raises ConflictError if etcd rejects it."""
+        log.debug("etcd: adding a learner at %s", quote(peer_url))
+        body = {"peerURLs": [peer_url], "isLearner": True}
+        member_id = self._request_any(
+            "/v3/cluster/member/add", body, responses.parse_added_member_id
+        )
+        log.debug("etcd: added learner %x", member_id)
+        return member_id
+
+    def promote(self, member_id: int) -> None:
+        """Promote a learner to a voter. Raises ConflictError if it has not caught up yet."""
+        log.debug("etcd: promoting learner %x", member_id)
+        self._request_any("/v3/cluster/member/promote", {"ID": str(member_id)}, dict)
+        log.debug("etcd: promoted member %x", member_id)
+
+    def remove(self, member_id: int) -> None:
+        """Remove a member. Raises ConflictError if etcd rejects the removal."""
+        log.debug("etcd: removing member %x", member_id)
+        self._request_any("/v3/cluster/member/remove", {"ID": str(member_id)}, dict)
+        log.debug("etcd: removed member %x", member_id)
+
+    def wait_until_caught_up(self, url: str) -> None:
+        """Block until the member at this URL has applied all acknowledged writes.
+
+        This is a linearizable read, so it raises UnreachableError if etcd has no quorum.
+        """
+        self._post(url, "/v3/kv/range", {"key": base64.b64encode(b"health").decode()})
+
+    def leader(self) -> int:
+        """Return the member ID of etcd's leader, or 0 if no voter reports one.
+
+        The voters are queried in turn, and the first leader that one of them reports is returned.
+        """
+        for member in self._fetch_member_list().members:
+            if member.learner or not member.client_url:
+                continue
+            with suppress(ExpandError):
+                leader_id = self._request(
+                    member.client_url, STATUS_PATH, {}, responses.parse_leader_id
+                )
+                if leader_id:
+                    return leader_id
+        return 0
+
+    def move_leader(self, leader_id: int, target_id: int) -> None:
+        """Ask the leader to transfer leadership to another voter.
+
+        Raises ConflictError if ``leader_id`` is no longer the leader.
+        """
+        log.debug("etcd: transferring leadership from %x to %x", leader_id, target_id)
+        for member in self._fetch_member_list().members:
+            if member.id == leader_id and member.client_url:
+                body = {"targetID": str(target_id)}
+                self._post(member.client_url, "/v3/maintenance/transfer-leadership", body)
+                return
+        raise ConflictError(
+            f"etcd has no started member {leader_id:x} that can transfer the leadership",
+            code="etcd-leader-not-found",
+        )
+
+    def get_tls_context(self) -> ssl.SSLContext:
+        """Return the TLS context that all requests share. It is created on first use."""
+        if self._context is None:
+            self._context = self.create_tls_context()
+        return self._context
+
+    def create_tls_context(self) -> ssl.SSLContext:
+        """Return a new context with the client certificate, which the caller may modify."""
+        context = ssl.create_default_context(cafile=self._credentials.ca)
+        context.load_cert_chain(self._credentials.cert, self._credentials.key)
+        return context
+
+    def _fetch_member_list(self) -> MemberList:
+        """Fetch the member list from the first endpoint that serves it."""
+        return self._request_any(MEMBER_LIST_PATH, SERIALIZABLE_READ, responses.parse_member_list)
+
+    def _fetch_status(self, member: Member, reference: MemberList) -> Member:
+        """Query one member and return a copy of ``member`` with its health filled in.
+
+        The member is marked unhealthy if it reports another cluster ID or other members than
+        ``reference``. If the query fails, its health stays unknown and ``error`` says why.
+        """
+        url = member.client_url
+        if not url:
+            return replace(member, error="it has not started: it has no client URL")
+        try:
+            observed = self._request(
+                url, STATUS_PATH, {}, lambda status: responses.apply_status(member, status)
+            )
+            if member.learner:
+                # Learners do not serve the member list.
+                reported = reference
+            else:
+                reported = self._request(
+                    url, MEMBER_LIST_PATH, SERIALIZABLE_READ, responses.parse_member_list
+                )
+        except ExpandError as exc:
+            return replace(member, error=exc.message)
+
+        if reference.cluster_id and observed.cluster_id != reference.cluster_id:
+            error = f"it belongs to another etcd cluster, {observed.cluster_id:x}"
+        elif reported.identities != reference.identities:
+            error = "its member list differs from that of the first voter that was asked"
+        else:
+            return observed
+        return replace(observed, healthy=False, error=error)
+
+    def _request_any(self, path: str, body: RequestBody, parse: Callable[[Response], T]) -> T:
+        """Send a request to each endpoint in turn, and parse the first successful response.
+
+        A rejection is not final, because a learner rejects requests that a voter would serve.
+        Raises ConflictError if every endpoint that responded rejected the request, and
+        UnreachableError if none responded.
+        """
+        rejections: list[str] = []
+        failures: list[str] = []
+        causes: set[str | None] = set()
+        for url in self.urls:
+            try:
+                if path != MEMBER_LIST_PATH:
+                    self._ensure_same_cluster(url)
+                return self._request(url, path, body, parse)
+            except ConflictError as exc:
+                rejections.append(exc.message)
+            except UnreachableError as exc:
+                failures.append(exc.message)
+                causes.add(exc.cause)
+        if rejections:
+            raise ConflictError("; ".join(rejections + failures), code="etcd-request-rejected")
+        reasons = "; ".join(failures) or "no endpoint is known"
+        raise UnreachableError(
+            f"no etcd member answers {path}: {reasons}",
+            code="etcd-unreachable",
+            hint=self._advise(causes),
+            log="/var/log/pods/kube-system_etcd-*/etcd/*.log on the control-plane nodes",
+        )
+
+    def _ensure_same_cluster(self, url: str) -> None:
+        """Raise UnreachableError if this endpoint's cluster ID is not the one ``members`` last saw.
+
+        That can happen after etcd has been restored from a snapshot, for example.
+        """
+        if not self._cluster_id:
+            return
+        cluster_id = self._request(url, STATUS_PATH, {}, responses.parse_cluster_id)
+        if cluster_id != self._cluster_id:
+            raise UnreachableError(
+                f"etcd at {url} belongs to another cluster, {cluster_id:x}",
+                code="etcd-cluster-mismatch",
+            )
+
+    def _request(self, url: str, path: str, body: RequestBody, parse: Callable[[Response], T]) -> T:
+        """Send a request to one endpoint. Raises UnreachableError for a malformed response."""
+        response = self._post(url, path, body)
+        try:
+            return parse(response)
+        except responses.PARSE_ERRORS as exc:
+            raise UnreachableError(
+                f"etcd at {url} answers {path} with {quote(json.dumps(response))}",
+                code="etcd-invalid-response",
+            ) from exc
+
+    def _advise(self, causes: Set[str | None]) -> str:
+        """Return what to check after every endpoint has failed for one of these causes."""
+        credentials = self._credentials
+        if causes == {_BAD_CREDENTIALS}:
+            return (
+                f"check that the Salt master can read {credentials.ca}, {credentials.cert} and"
+                f" {credentials.key}"
+            )
+        if causes == {_TLS_FAILURE}:
+            return (
+                f"check that {credentials.ca} is the CA of this etcd, and that neither"
+                f" {credentials.cert} nor etcd's server certificates have expired"
+            )
+        if not causes:
+            return (
+                "check that the etcd Nodes have an internal IP address, on the bootstrap node:"
+                " kubectl get nodes --output wide"
+            )
+        return (
+            "check the etcd containers; on a control-plane node, run: crictl ps --all --name etcd"
+        )
+
+    def _post(self, url: str, path: str, body: RequestBody) -> Response:
+        """Send a request to one endpoint and decode the JSON response.
+
+        Raises ConflictError if etcd rejects the request, and UnreachableError if it is unavailable.
+        """
+        started = time.monotonic()
+        try:
+            status, text = self._send(url, path, body)
+        except (OSError, ValueError, http.client.HTTPException) as exc:
+            elapsed = time.monotonic() - started
+            log.debug("etcd: POST %s%s failed in %.3f s: %s", quote(url), path, elapsed, quote(exc))
+            raise UnreachableError(
+                f"etcd at {url} does not answer: {exc}",
+                code="etcd-unreachable",
+                cause=self._find_cause(exc),
+            ) from exc
+        elapsed = time.monotonic() - started
+        log.debug("etcd: POST %s%s returned %s in %.3f s", quote(url), path, status, elapsed)
+
+        try:
+            payload = json.loads(text)
+        except (ValueError, RecursionError):
+            payload = {}
+        if not isinstance(payload, dict):
+            raise UnreachableError(
+                f"etcd at {url} cannot serve {path}: {quote(text)}", code="etcd-invalid-response"
+            )
+        if status == HTTPStatus.OK:
+            return cast(Response, payload)
+        reason = quote(payload.get("message") or text)
+        if payload.get("code") in UNAVAILABLE_CODES:
+            raise UnreachableError(
+                f"etcd at {url} cannot serve {path}: {reason}", code="etcd-unreachable"
+            )
+        raise ConflictError(f"etcd at {url} refuses {path}: {reason}", code="etcd-request-rejected")
+
+    def _find_cause(self, error: Exception) -> str | None:
+        """Return the cause of a failed request, if it is not that etcd is down."""
+        # A malformed URL raises ValueError before the credentials are loaded.
+        if self._context is None and isinstance(error, OSError):
+            return _BAD_CREDENTIALS
+        # A member that stops during the handshake causes an SSLError too.
+        if isinstance(error, ssl.SSLError) and not isinstance(error, ssl.SSLEOFError):
+            return _TLS_FAILURE
+        return None
+
+    def _send(self, url: str, path: str, body: RequestBody) -> tuple[int, str]:
+        """Return the HTTP status and the body of the response.
+
+        Raises ValueError for a malformed URL: a kubelet can report any string as its address.
+        """
+        endpoint = urlsplit(url)
+        connection = http.client.HTTPSConnection(
+            endpoint.hostname or "",
+            endpoint.port or CLIENT_PORT,
+            timeout=self.timeout,
+            context=self.get_tls_context(),
+        )
+        try:
+            connection.request("POST", path, json.dumps(body), {"Content-Type": "application/json"})
+            response = connection.getresponse()
+            text = response.read(MAX_RESPONSE_BYTES).decode("utf-8", "replace")
+        finally:
+            connection.close()
+        return response.status, text

@@ -1,0 +1,83 @@
+"""Add and promote etcd learners, but only when ``etcd.quorum`` finds the change safe.
+
+The same code serves MetalK8s clusters and clusters that this project deploys without MetalK8s.
+
+Each function makes one attempt, and returns ``Pending`` if the caller should retry. Every attempt
+starts by reading the members: an earlier command may have been killed at any point, and etcd may
+have applied a change whose response was lost.
+
+``before_change`` is called immediately before the change is sent to etcd. It should raise if the
+caller is no longer allowed to make the change, for example because it has lost the cluster-wide
+lock that keeps two commands from changing the cluster at once.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from metalk8s_expand.cluster.etcd import quorum
+from metalk8s_expand.cluster.etcd.client import Etcd
+from metalk8s_expand.cluster.etcd.members import Member, find_by_peer_url
+from metalk8s_expand.platform.clock import Pending
+from metalk8s_expand.platform.errors import ConflictError, UnreachableError
+
+LOG_LOCATION = "/var/log/pods/kube-system_etcd-*/etcd/*.log on the node"
+# The problems name their own fixes: an alarm or a leftover learner is not a matter of health.
+GUARD_HINT = "fix these problems with etcd, then run the same command again"
+
+
+def try_add(
+    etcd: Etcd, name: str, peer_url: str, before_change: Callable[[], object]
+) -> bool | Pending:
+    """Make one attempt to add an etcd learner at this peer URL.
+
+    Return True if the learner was added or a member already has this peer URL. Return ``Pending``
+    with the reasons if the change would risk quorum or etcd rejects it; the caller should retry.
+    ``before_change`` is called just before the request is sent, and may raise to prevent it.
+    """
+    members = etcd.members()
+    if find_by_peer_url(members, peer_url) is not None:
+        return True
+    problems = quorum.find_add_problems(members, name, peer_url)
+    if problems:
+        return Pending(problems)
+    before_change()
+    try:
+        etcd.add_learner(peer_url)
+    except ConflictError as error:
+        return Pending((error.message,))
+    return True
+
+
+def try_promote(
+    etcd: Etcd,
+    peer_url: str,
+    before_change: Callable[[], object],
+    max_lag: int = quorum.MAX_LAG,
+    validate: Callable[[Sequence[Member], Member], object] = lambda members, member: None,
+) -> bool | Pending:
+    """Make one attempt to promote the etcd learner at this peer URL to a voter.
+
+    Return True once etcd reports the member as a started voter. Otherwise return ``Pending`` with
+    the reasons, even if the promotion has just been requested; the caller should retry.
+
+    ``before_change`` is called just before the request is sent, and may raise to prevent it.
+    ``validate`` is called on each attempt with all members and the member to promote. It should
+    raise if retrying cannot succeed.
+    """
+    members = etcd.members()
+    member = find_by_peer_url(members, peer_url)
+    if member is None:
+        return Pending(("it is not a member of the cluster",))
+    validate(members, member)
+    if not member.learner and member.name:
+        return True
+    problems = quorum.find_promote_problems(members, member.id, max_lag=max_lag)
+    if problems:
+        return Pending(problems)
+    before_change()
+    try:
+        etcd.promote(member.id)
+    except (ConflictError, UnreachableError) as error:
+        return Pending((error.message,))
+    return Pending(("the promotion was requested and is not visible yet",))

@@ -1,0 +1,401 @@
+"""Take an etcd snapshot before a command first adds or removes an etcd member.
+
+The snapshot is the operator's last resort for restoring the cluster. One that cannot be restored is
+worthless, so the command stops before the change unless a snapshot was both saved and verified. A
+"run" is one execution of such a command, and saves at most one snapshot.
+
+These functions may run in a forked child process. They open new connections, keep no global state
+and leave no threads running.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TypedDict
+
+from metalk8s_expand.cluster.etcd import quorum
+from metalk8s_expand.cluster.etcd.client import Etcd
+from metalk8s_expand.cluster.etcd.members import Member
+from metalk8s_expand.cluster.etcd.snapshots import gateway_download, grpc_download, snapshot_policy
+from metalk8s_expand.cluster.etcd.snapshots.bbolt import VerifiedSnapshot, verify_snapshot
+from metalk8s_expand.cluster.etcd.snapshots.directory import SnapshotDirectory, read_chunks
+from metalk8s_expand.cluster.etcd.snapshots.gateway_download import is_local
+from metalk8s_expand.cluster.etcd.snapshots.snapshot_policy import SnapshotSettings, format_size
+from metalk8s_expand.platform.clock import Clock
+from metalk8s_expand.platform.errors import (
+    ConflictError,
+    PreflightError,
+    QuorumError,
+    UnreachableError,
+)
+
+log = logging.getLogger(__name__)
+
+# The step name in progress messages.
+STEP = "snapshot"
+# The time allowed for verifying and copying a snapshot, in addition to the download timeout.
+COPY_TIMEOUT_S = 300.0
+# The time between two messages about a running download.
+PROGRESS_INTERVAL_S = 15.0
+# The pillar path of the snapshot settings.
+PILLAR_PATH = "metalk8s_expand:etcd_snapshot"
+LOG_LOCATION = "/var/log/pods/kube-system_etcd-*/etcd/*.log on the control-plane nodes"
+
+# Called with the node name ("" for the whole cluster), the step name and a message.
+ProgressCallback = Callable[[str, str, str], object]
+
+
+class _OptionalReportFields(TypedDict, total=False):
+    # Present if the second copy was written to the root file system, which suggests that nothing is
+    # mounted at the ``copy_to`` directory.
+    warning: str
+
+
+class SnapshotReport(_OptionalReportFields):
+    """A saved snapshot, as it appears in JSON output and in reports."""
+
+    path: str
+    bytes: int
+    sha256: str
+    # The revision of the last write that the snapshot contains.
+    revision: int
+    # The name of the etcd member that provided the snapshot. Empty if the file had already been
+    # saved earlier in the same run.
+    member: str
+    # The path of the second copy, if ``copy_to`` is set.
+    copied_to: str | None
+
+
+def ignore_progress(node: str, step: str, message: str) -> None:
+    """Discard a progress message."""
+
+
+def predict_failure(settings: SnapshotSettings, members: Sequence[Member]) -> PreflightError | None:
+    """Return the error that storing an etcd snapshot would raise, without writing anything.
+
+    This checks the permissions and the free space of the snapshot directory and of the directory
+    for the second copy. Return None if they are usable, if snapshots are disabled, or if no member
+    reports its cluster ID or its database size.
+    """
+    cluster_ids = [member.cluster_id for member in members if member.cluster_id is not None]
+    size = snapshot_policy.estimate_size(members)
+    if not settings.enabled or not cluster_ids or size is None:
+        return None
+    cluster_id = cluster_ids[0]
+    storage = SnapshotDirectory(settings.directory, "directory")
+    try:
+        existing = storage.nearest_existing()
+        file_names = []
+        if existing.directory == storage.directory:
+            storage.prepare(create=True)
+            file_names = storage.list_names()
+        _ensure_snapshot_would_fit(existing, cluster_id, size, snapshot_policy.SPARE_BYTES)
+        if settings.copy_to:
+            earlier = snapshot_policy.select_expired(file_names, cluster_id, keep=1, newest="")
+            copy_storage, _ = _open_copy_directory(existing, settings, earlier)
+            _ensure_snapshot_would_fit(copy_storage, cluster_id, size, spare=0)
+    except PreflightError as error:
+        return error
+    return None
+
+
+def take_snapshot(
+    etcd: Etcd,
+    settings: SnapshotSettings,
+    run_id: str,
+    clock: Clock,
+    progress: ProgressCallback = ignore_progress,
+) -> SnapshotReport:
+    """Save and verify an etcd snapshot, copy it if configured, and delete expired snapshots.
+
+    ``run_id`` identifies this execution of the command and is part of the file name. If a valid
+    snapshot with that name already exists, it is reused.
+
+    Raises PreflightError if the snapshot cannot be stored, UnreachableError if no member provides a
+    valid one, and QuorumError if etcd has an alarm or its members are not a single cluster.
+    """
+    members = etcd.members()
+    problems = quorum.find_cluster_problems(members)
+    if problems:
+        raise QuorumError("cannot take a snapshot of etcd", problems=problems, log=LOG_LOCATION)
+    sources = snapshot_policy.rank_members_for_download(members, is_local)
+    if not sources or sources[0].cluster_id is None:
+        raise _build_no_source_error(members)
+    cluster_id = sources[0].cluster_id
+
+    storage = SnapshotDirectory(settings.directory, "directory")
+    storage.prepare(create=True)
+    storage.remove(snapshot_policy.select_partial_files(storage.list_names(), cluster_id))
+    name = snapshot_policy.format_snapshot_name(cluster_id, run_id)
+    snapshot = _verify_existing(storage, name)
+    source_name = ""
+    if snapshot is None:
+        _ensure_free_space(storage, _require_size(members), snapshot_policy.SPARE_BYTES)
+        deadline = clock.monotonic() + settings.timeout_s
+        download = _Download(etcd, storage, name, deadline, clock, progress)
+        snapshot, source_name = download.try_members(sources)
+    else:
+        log.debug("etcd snapshot: reusing %s", storage.path(name))
+
+    report: SnapshotReport = {
+        "path": str(storage.path(name)),
+        "bytes": snapshot.size,
+        "sha256": snapshot.sha256,
+        "revision": snapshot.revision,
+        "member": source_name,
+        "copied_to": None,
+    }
+    if settings.copy_to:
+        copy_path, warning = _copy_snapshot(storage, name, snapshot, settings, cluster_id, progress)
+        report["copied_to"] = str(copy_path)
+        if warning:
+            report["warning"] = warning
+    _remove_expired(storage, cluster_id, settings.keep, name)
+    return report
+
+
+@dataclass(frozen=True)
+class _Download:
+    """The download of one snapshot file, which may be attempted from several members."""
+
+    etcd: Etcd
+    storage: SnapshotDirectory
+    file_name: str
+    # The monotonic time by which all attempts together must finish.
+    deadline: float
+    clock: Clock
+    progress: ProgressCallback
+
+    def try_members(self, sources: Sequence[Member]) -> tuple[VerifiedSnapshot, str]:
+        """Download a snapshot from each member in turn until one is saved and passes verification.
+
+        Return the snapshot and that member's name. Raises UnreachableError if all members fail.
+        """
+        path = self.storage.path(self.file_name)
+        problems = []
+        for member in sources:
+            if self._compute_time_left() <= 0:
+                problems.append(
+                    f"{member.display_name}: skipped because the time limit was reached"
+                )
+                continue
+            self.progress("", STEP, f"saving a snapshot of etcd member {member.name}")
+            try:
+                snapshot = self._save_from(member)
+            except (UnreachableError, ConflictError) as exc:
+                log.debug("etcd snapshot: member %x failed with %s", member.id, exc.code)
+                problems.append(f"{member.display_name}: {exc.message}")
+            else:
+                log.debug("etcd snapshot: saved %s bytes from member %x", snapshot.size, member.id)
+                self.progress("", STEP, f"saved {format_size(snapshot.size)} to {path}")
+                return snapshot, member.name
+        raise UnreachableError(
+            "no etcd member delivers a valid snapshot, so no member is added or removed",
+            code="snapshot-failed",
+            problems=problems,
+            hint=(
+                f"fix these problems; to continue without a snapshot, set {PILLAR_PATH}:enabled:"
+                " false"
+            ),
+            log=LOG_LOCATION,
+        )
+
+    def _save_from(self, member: Member) -> VerifiedSnapshot:
+        """Save and verify one member's snapshot. Use gRPC, and fall back to the JSON gateway.
+
+        The gateway is slower, but it needs only HTTP/1.1 and reports etcd's errors as text.
+        """
+        url = member.client_url
+        self.etcd.wait_until_caught_up(url)
+        try:
+            chunks = grpc_download.download(self.etcd, url, self._compute_time_left(), self.clock)
+            return self._save(chunks, member)
+        except (UnreachableError, ConflictError) as exc:
+            if self._compute_time_left() <= 0:
+                raise
+            self.progress("", STEP, f"retrying through etcd's slower JSON gateway: {exc.message}")
+        # If the member hangs, this fails within seconds, which leaves time for the other members.
+        self.etcd.wait_until_caught_up(url)
+        chunks = gateway_download.download(self.etcd, url, self._compute_time_left(), self.clock)
+        return self._save(chunks, member)
+
+    def _save(self, chunks: Iterable[bytes], member: Member) -> VerifiedSnapshot:
+        reported_chunks = self._report_download(chunks, member.db_size or 0)
+        return self.storage.save(self.file_name, reported_chunks, verify_snapshot)
+
+    def _report_download(self, chunks: Iterable[bytes], total: int) -> Iterator[bytes]:
+        """Pass the chunks on, and report regularly how much of ``total`` bytes has arrived."""
+        received = 0
+        is_slow = False
+        reported_at = self.clock.monotonic()
+        for chunk in chunks:
+            yield chunk
+            received += len(chunk)
+            if self.clock.monotonic() - reported_at >= PROGRESS_INTERVAL_S:
+                is_slow = True
+                self.progress("", STEP, _describe_download(received, total))
+                reported_at = self.clock.monotonic()
+        if is_slow:
+            self.progress("", STEP, "downloaded; verifying the file")
+
+    def _compute_time_left(self) -> float:
+        return self.deadline - self.clock.monotonic()
+
+
+def _describe_download(received: int, total: int) -> str:
+    # The database may have grown since the member reported its size.
+    if received > total:
+        return f"downloaded {format_size(received)}"
+    percent = 100 * received // max(total, 1)
+    return f"downloaded {percent}% ({format_size(received)} of {format_size(total)})"
+
+
+def _build_no_source_error(members: Sequence[Member]) -> UnreachableError:
+    problems = [
+        f"{voter.display_name}: {voter.error or 'not healthy'}"
+        for voter in quorum.list_voters(members)
+    ]
+    return UnreachableError(
+        "no voting etcd member is healthy, so no snapshot can be taken",
+        code="snapshot-no-healthy-member",
+        problems=problems,
+        log=LOG_LOCATION,
+    )
+
+
+def _require_size(members: Sequence[Member]) -> int:
+    """Return the estimated snapshot size in bytes. Raises UnreachableError if it is unknown."""
+    size = snapshot_policy.estimate_size(members)
+    if size is None:
+        raise UnreachableError(
+            "no etcd member reports the size of its store, so the free space for a snapshot"
+            " cannot be checked",
+            code="snapshot-size-unknown",
+            log=LOG_LOCATION,
+        )
+    return size
+
+
+def _verify_existing(storage: SnapshotDirectory, name: str) -> VerifiedSnapshot | None:
+    """Verify an existing snapshot file. Return None if it is missing or invalid."""
+    if name not in storage.list_names():
+        return None
+    try:
+        return verify_snapshot(storage.path(name))
+    except (ConflictError, OSError):
+        return None
+
+
+def _ensure_snapshot_would_fit(
+    storage: SnapshotDirectory, cluster_id: int, size: int, spare: int
+) -> None:
+    """Raise PreflightError unless ``size`` bytes can be written with ``spare`` bytes left free.
+
+    Incomplete files from interrupted downloads count as free space, because they are deleted before
+    a snapshot is written.
+    """
+    storage.ensure_writable()
+    partial_files = snapshot_policy.select_partial_files(storage.list_names(), cluster_id)
+    _ensure_free_space(storage, size, spare, reclaimable=storage.total_size(partial_files))
+
+
+def _ensure_free_space(
+    storage: SnapshotDirectory, size: int, spare: int, reclaimable: int = 0
+) -> None:
+    """Raise PreflightError unless ``spare`` bytes stay free after ``size`` bytes are written."""
+    available = storage.get_free_bytes() + reclaimable
+    if available >= size + spare:
+        return
+    message = (
+        f"{storage.directory} has {format_size(available)} free, but the snapshot of etcd needs"
+        f" {format_size(size)}"
+    )
+    if spare:
+        message += f", and {format_size(spare)} must stay free"
+    raise PreflightError(
+        message,
+        code="snapshot-no-space",
+        hint=(
+            f"free space there, name another directory in {PILLAR_PATH}:{storage.setting}, or keep"
+            f" fewer ({PILLAR_PATH}:keep)"
+        ),
+    )
+
+
+def _remove_expired(storage: SnapshotDirectory, cluster_id: int, keep: int, newest: str) -> None:
+    storage.remove(snapshot_policy.select_expired(storage.list_names(), cluster_id, keep, newest))
+
+
+def _copy_snapshot(
+    storage: SnapshotDirectory,
+    name: str,
+    original: VerifiedSnapshot,
+    settings: SnapshotSettings,
+    cluster_id: int,
+    progress: ProgressCallback,
+) -> tuple[Path, str | None]:
+    """Copy a snapshot to the ``copy_to`` directory, verify the copy, and delete expired copies.
+
+    Return the path of the copy, and a warning if the directory's file system seems to be unmounted.
+    """
+    earlier = snapshot_policy.select_expired(storage.list_names(), cluster_id, keep=1, newest=name)
+    destination, warning = _open_copy_directory(storage, settings, earlier)
+    destination.remove(snapshot_policy.select_partial_files(destination.list_names(), cluster_id))
+    if _verify_existing(destination, name) != original:
+        progress("", STEP, f"copying the snapshot to {destination.directory}")
+        _ensure_free_space(destination, original.size, spare=0)
+        chunks = read_chunks(storage.path(name))
+        destination.save(name, chunks, lambda path: _verify_copy(path, original))
+    _remove_expired(destination, cluster_id, settings.keep, name)
+    return destination.path(name), warning
+
+
+def _open_copy_directory(
+    storage: SnapshotDirectory, settings: SnapshotSettings, earlier: Sequence[str]
+) -> tuple[SnapshotDirectory, str | None]:
+    """Validate and return the directory for the second copy of a snapshot, with a warning or None.
+
+    Raises PreflightError if the directory, ``settings.copy_to``, is inaccessible or on the same
+    file system as ``storage``. It also raises if the directory should be a mount but is on the root
+    file system. That last case is only a warning if the previous snapshot was copied there too.
+    ``earlier`` lists the file names of the previous snapshots, oldest first.
+    """
+    destination = SnapshotDirectory(settings.copy_to or "", "copy_to")
+    destination.prepare(create=False)
+    if destination.is_on_same_filesystem(storage):
+        raise PreflightError(
+            f"{destination.directory} is on the same file system as {settings.directory}, "
+            "so a copy there gives no protection",
+            code="snapshot-copy-same-filesystem",
+            hint=(
+                f"mount another file system there, or set {PILLAR_PATH}:copy_to to another"
+                " directory"
+            ),
+        )
+    is_mount_missing = settings.copy_to_is_mount and destination.is_on_root()
+    if not is_mount_missing:
+        return destination, None
+
+    problem = f"{destination.directory} is on the root file system: its mount is missing"
+    hint = (
+        f"mount it. If a plain directory is what you want: set {PILLAR_PATH}:copy_to_is_mount to"
+        " false"
+    )
+    # Fail unless the previous snapshot was also copied here. If it was, the operator may have
+    # chosen a plain directory before copy_to_is_mount existed. The mount may also have been
+    # missing then, so still warn.
+    if not earlier or earlier[-1] not in destination.list_names():
+        raise PreflightError(problem, code="snapshot-copy-not-mounted", hint=hint)
+    return destination, f"{problem}, so the copy is lost with this host; {hint}"
+
+
+def _verify_copy(path: Path, original: VerifiedSnapshot) -> None:
+    if verify_snapshot(path) != original:
+        raise ConflictError(
+            f"{path} differs from the snapshot that was copied there",
+            code="snapshot-copy-mismatch",
+            hint="check the file system there",
+        )

@@ -1,0 +1,199 @@
+"""Store snapshot files in a directory."""
+
+from __future__ import annotations
+
+import errno
+import logging
+import os
+import stat
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import TypeVar
+
+from metalk8s_expand.cluster.etcd.snapshots import snapshot_policy
+from metalk8s_expand.cluster.etcd.snapshots.bbolt import CHUNK_BYTES
+from metalk8s_expand.platform.errors import PreflightError
+from metalk8s_expand.platform.sanitize import escape_control_chars
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+# Files are flushed to disk in increments of this size. One large flush at the end would stall the
+# writes of an etcd member on the same disk.
+_WRITEBACK_BYTES = 8 * 1024 * 1024
+# Paths on the root file system. In a container, "/" is not the host's root, but MetalK8s mounts
+# /etc/salt from the host into the Salt master's container.
+ROOT_FILESYSTEM_PATHS = ("/", "/etc/salt")
+_ACCESS_HINT = "make this directory accessible:"
+
+
+class SnapshotDirectory:
+    """A directory of snapshot files. File system errors are raised as PreflightError."""
+
+    def __init__(self, directory: str, setting: str) -> None:
+        self.directory = Path(directory)
+        # The key under etcd_snapshot in the pillar that configures this directory. Error messages
+        # name it.
+        self.setting = setting
+
+    def prepare(self, create: bool) -> None:
+        """Check that the directory exists.
+
+        With ``create``, create it if needed and check that other users cannot replace its files.
+        Do not pass ``create`` for a mount point: if the mount is missing, that would create a
+        directory on the local disk.
+        """
+        with self._translate_errors("be accessed"):
+            if create:
+                self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+            status = self.directory.stat()
+        if not create:
+            return
+        if status.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
+            mode = stat.S_IMODE(status.st_mode)
+            raise self._build_error(
+                f"is writable by other users than its owner (mode {mode:04o})",
+                "chmod go-w",
+                code="snapshot-directory-insecure",
+            )
+        if status.st_uid not in (0, os.geteuid()):
+            raise self._build_error(
+                f"belongs to the user {status.st_uid}",
+                "chown root",
+                code="snapshot-directory-insecure",
+            )
+
+    def nearest_existing(self) -> SnapshotDirectory:
+        """Return this directory if it exists, and otherwise its closest existing ancestor."""
+        with self._translate_errors("be accessed"):
+            candidates = (self.directory, *self.directory.parents)
+            existing = next(path for path in candidates if path.exists())
+        return SnapshotDirectory(str(existing), self.setting)
+
+    def ensure_writable(self) -> None:
+        """Raise PreflightError if files cannot be created here. Nothing is written."""
+        if not self.directory.is_dir() or not os.access(self.directory, os.W_OK):
+            raise self._build_error(
+                "is not a writable directory", _ACCESS_HINT, code="snapshot-directory-inaccessible"
+            )
+
+    def total_size(self, names: Iterable[str]) -> int:
+        """Return the combined size of these files in bytes."""
+        with self._translate_errors("be accessed"):
+            return sum(self.path(name).stat().st_size for name in names)
+
+    def get_free_bytes(self) -> int:
+        """Return the available space on the file system in bytes."""
+        with self._translate_errors("report its free space"):
+            space = os.statvfs(self.directory)
+            return space.f_bavail * space.f_frsize
+
+    def is_on_same_filesystem(self, other: SnapshotDirectory) -> bool:
+        """Return whether both directories are on the same file system."""
+        with self._translate_errors("be accessed"):
+            return self.directory.stat().st_dev == other.directory.stat().st_dev
+
+    def is_on_root(self) -> bool:
+        """Return whether the directory is on the root file system of this host."""
+        with self._translate_errors("be accessed"):
+            device = self.directory.stat().st_dev
+        root_devices = {
+            path.stat().st_dev for path in map(Path, ROOT_FILESYSTEM_PATHS) if path.exists()
+        }
+        return device in root_devices
+
+    def path(self, name: str) -> Path:
+        return self.directory / name
+
+    def list_names(self) -> list[str]:
+        """Return the sorted names of all files in the directory, including unrelated ones."""
+        with self._translate_errors("be listed"):
+            return sorted(path.name for path in self.directory.iterdir())
+
+    def save(self, name: str, chunks: Iterable[bytes], verify: Callable[[Path], T]) -> T:
+        """Write a file under a temporary name, call ``verify`` on it, then rename it atomically.
+
+        Return the result of ``verify``. If ``chunks`` or ``verify`` raises, no file is left behind.
+        """
+        partial = self.path(snapshot_policy.format_partial_name(name))
+        try:
+            with self._translate_errors("be written to"):
+                _write_file(partial, chunks)
+            with self._translate_errors("be read again"):
+                result = verify(partial)
+            with self._translate_errors("be written to"):
+                os.replace(partial, self.path(name))
+                _sync_directory(self.directory)
+            return result
+        finally:
+            with suppress(OSError):
+                partial.unlink(missing_ok=True)
+
+    def remove(self, names: Iterable[str]) -> None:
+        """Delete these files, ignoring any that another process has already deleted."""
+        with self._translate_errors("be cleaned up"):
+            for name in names:
+                log.debug("etcd snapshot: deleting %s", escape_control_chars(self.path(name)))
+                self.path(name).unlink(missing_ok=True)
+
+    @contextmanager
+    def _translate_errors(self, action: str) -> Iterator[None]:
+        """Convert an OSError to a PreflightError that says "the directory cannot <action>"."""
+        try:
+            yield
+        except OSError as exc:
+            raise self._build_error(
+                f"cannot {action}: {exc.strerror or exc}",
+                _ACCESS_HINT,
+                code="snapshot-directory-inaccessible",
+            ) from exc
+
+    def _build_error(self, problem: str, fix: str, code: str) -> PreflightError:
+        return PreflightError(
+            f"the directory of etcd's snapshots, {self.directory}, {problem}",
+            code=code,
+            hint=(
+                f"{fix} {self.directory}, or set metalk8s_expand:etcd_snapshot:{self.setting} to"
+                " another directory"
+            ),
+        )
+
+
+def read_chunks(path: Path) -> Iterator[bytes]:
+    """Yield the contents of a file in chunks."""
+    with path.open("rb") as stream:
+        while chunk := stream.read(CHUNK_BYTES):
+            yield chunk
+
+
+def _write_file(path: Path, chunks: Iterable[bytes]) -> None:
+    """Write a new file that only its owner can read, and flush it to disk."""
+    path.unlink(missing_ok=True)
+    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW, 0o600)
+    with os.fdopen(descriptor, "wb") as stream:
+        pending_bytes = 0
+        for chunk in chunks:
+            pending_bytes += stream.write(chunk)
+            if pending_bytes >= _WRITEBACK_BYTES:
+                # On Linux this starts writing the data to disk, without waiting for it.
+                os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
+                pending_bytes = 0
+        stream.flush()
+        os.fsync(descriptor)
+        # Drop the file from the page cache, so that verification reads what is on the disk.
+        os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
+
+
+def _sync_directory(directory: Path) -> None:
+    """Flush a directory's entries to disk, so that a rename survives a crash."""
+    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        os.fsync(descriptor)
+    except OSError as exc:
+        # Some network file systems do not support fsync on a directory.
+        if exc.errno not in (errno.EINVAL, errno.ENOTSUP):
+            raise
+    finally:
+        os.close(descriptor)

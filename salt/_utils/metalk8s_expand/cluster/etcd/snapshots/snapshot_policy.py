@@ -1,0 +1,136 @@
+"""Settings and rules for etcd snapshots: which member provides one, file names and retention."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+
+from metalk8s_expand.cluster.etcd import quorum
+from metalk8s_expand.cluster.etcd.members import Member
+from metalk8s_expand.platform.parsing import scalars
+from metalk8s_expand.platform.parsing.reader import Reader
+
+# MetalK8s mounts /var/cache/salt into its Salt master, so the directory outlives the container. It
+# is not in etcd's data directory, which is deleted with the member, and not in the master's cache,
+# /var/cache/salt/master, which may be cleared.
+DEFAULT_DIRECTORY = "/var/cache/salt/metalk8s-expand/snapshots"
+ETCD_DATA_DIRECTORY = "/var/lib/etcd"
+PARTIAL_SUFFIX = ".partial"
+MIB = 1024 * 1024
+# A snapshot must leave this much space free, because etcd often writes to the same file system.
+SPARE_BYTES = 512 * MIB
+
+
+@dataclass(frozen=True)
+class SnapshotSettings:
+    """The operator's settings for etcd snapshots, from the ``etcd_snapshot`` pillar section."""
+
+    enabled: bool = True
+    directory: str = DEFAULT_DIRECTORY
+    # How many snapshots to retain for each cluster.
+    keep: int = 5
+    # The timeout for the download, shared by the attempts on all members.
+    timeout_s: int = 600
+    # A directory on another file system that receives a second copy.
+    copy_to: str | None = None
+    # Whether to reject a ``copy_to`` on the root file system, which suggests a missing mount.
+    copy_to_is_mount: bool = True
+
+
+def parse_settings(reader: Reader) -> SnapshotSettings:
+    """Parse the ``etcd_snapshot`` section of the pillar.
+
+    ``reader`` wraps the section's raw values, and collects the validation errors for the caller to
+    report.
+    """
+    settings = SnapshotSettings(
+        enabled=reader.take("enabled", scalars.boolean, True),
+        directory=reader.take("directory", scalars.absolute_path, DEFAULT_DIRECTORY),
+        keep=reader.take("keep", scalars.integer(1, 1000), 5),
+        timeout_s=reader.take("timeout_s", scalars.integer(10, 86400), 600),
+        copy_to=reader.take("copy_to", scalars.absolute_path, None),
+        copy_to_is_mount=reader.take("copy_to_is_mount", scalars.boolean, True),
+    )
+    reader.finish()
+    for key, path in (("directory", settings.directory), ("copy_to", settings.copy_to)):
+        if path and _is_inside(path, ETCD_DATA_DIRECTORY):
+            reader.reject(
+                key,
+                "is inside etcd's data directory",
+                f"write a path outside {ETCD_DATA_DIRECTORY}",
+            )
+    if settings.copy_to and (
+        _is_inside(settings.copy_to, settings.directory)
+        or _is_inside(settings.directory, settings.copy_to)
+    ):
+        hint = "write a directory on another file system, such as an NFS mount"
+        reader.reject("copy_to", "is inside directory, or contains it", hint)
+    return settings
+
+
+def format_snapshot_name(cluster_id: int, run_id: str) -> str:
+    """Return a snapshot's file name, ``etcd-CLUSTER_ID-RUN_ID.db``.
+
+    ``run_id`` identifies the execution of the command that takes the snapshot. The name contains
+    the cluster ID because several clusters may copy their snapshots to the same directory.
+    """
+    return f"etcd-{cluster_id:016x}-{run_id}.db"
+
+
+def select_expired(names: Iterable[str], cluster_id: int, keep: int, newest: str) -> list[str]:
+    """Return this cluster's snapshot files that exceed the retention limit, oldest first.
+
+    The file ``newest`` is always retained, and counts toward ``keep``.
+    """
+    pattern = re.compile(rf"etcd-{cluster_id:016x}-[0-9A-Za-z_.-]+\.db")
+    older = sorted(name for name in names if pattern.fullmatch(name) and name != newest)
+    expired_count = max(0, len(older) + 1 - keep)
+    return older[:expired_count]
+
+
+def select_partial_files(names: Iterable[str], cluster_id: int) -> list[str]:
+    """Return the file names among ``names`` that are incomplete snapshots of this etcd cluster.
+
+    Interrupted commands leave such files behind. Only one command writes snapshots at a time, so no
+    other process is writing them.
+    """
+    prefix = f".etcd-{cluster_id:016x}-"
+    return [name for name in names if name.startswith(prefix) and name.endswith(PARTIAL_SUFFIX)]
+
+
+def format_partial_name(name: str) -> str:
+    """Return the temporary name that a file has while it is being written."""
+    return f".{name}{PARTIAL_SUFFIX}"
+
+
+def rank_members_for_download(
+    members: Sequence[Member], is_local: Callable[[str], bool]
+) -> list[Member]:
+    """Return the healthy voters that can provide a snapshot, in order of preference.
+
+    The leader comes last because it has the most load. A voter on this host comes first.
+    """
+    reachable = [voter for voter in quorum.list_healthy_voters(members) if voter.client_url]
+    return sorted(reachable, key=lambda voter: (voter.is_leader, not is_local(voter.client_url)))
+
+
+def estimate_size(members: Iterable[Member]) -> int | None:
+    """Estimate a snapshot's size in bytes. Return None if no member reports its database size.
+
+    The estimate is the largest database plus 10% for data written in the meantime.
+    """
+    sizes = [member.db_size for member in members if member.db_size is not None]
+    return max(sizes) * 11 // 10 if sizes else None
+
+
+def format_size(size_bytes: float) -> str:
+    """Format a size in MiB or GiB."""
+    mebibytes = size_bytes / MIB
+    if mebibytes >= 1024:
+        return f"{mebibytes / 1024:.2f} GiB"
+    return f"{mebibytes:.1f} MiB"
+
+
+def _is_inside(path: str, directory: str) -> bool:
+    return f"{path}/".startswith(f"{directory}/")

@@ -1,0 +1,1 @@
+"""Reach and identify the cluster's hosts."""

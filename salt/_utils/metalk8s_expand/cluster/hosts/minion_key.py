@@ -1,0 +1,280 @@
+"""Accept a minion's key only if it matches the key that is read from the host over SSH."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Generator
+from dataclasses import replace
+
+from metalk8s_expand.platform.clock import Clock, Pending, Wait, poll, retry_until, wait_until
+from metalk8s_expand.platform.errors import (
+    ConflictError,
+    DeadlineError,
+    DeployError,
+    UnreachableError,
+)
+from metalk8s_expand.platform.hints import format_command
+from metalk8s_expand.platform.salt.fingerprint import compute_fingerprint
+from metalk8s_expand.platform.salt.keys import Keys
+from metalk8s_expand.platform.salt.minions import Minions
+from metalk8s_expand.platform.ssh import command as ssh_command
+from metalk8s_expand.platform.ssh.target import Target
+
+log = logging.getLogger(__name__)
+
+# With --no-block, the command returns before the minion has restarted.
+RESTART_COMMAND = ("systemctl", "--no-block", "restart", "salt-minion")
+# How long a restarted minion may take to start and respond.
+RECONNECT_TIMEOUT_S = 120.0
+# How long a new minion may take to respond after systemd reports it as started. With thirty new
+# minions, a master with two cores needs more than 90 seconds.
+RESPONSE_TIMEOUT_S = 240.0
+# A minion that has not sent its key to the master within this time is restarted.
+KEY_ARRIVAL_TIMEOUT_S = 20.0
+PUBLIC_KEY_PATH = "/etc/salt/pki/minion/minion.pub"
+# The directories in which the master stores accepted and pending keys.
+ACCEPTED = "minions"
+PENDING = "minions_pre"
+LOG_LOCATION = (
+    "/var/log/salt/minion and journalctl --unit salt-minion on the node; /var/log/salt/master"
+)
+CONNECTION_HINT = (
+    "check that the host can reach the master on ports 4505 and 4506, and that the minion runs"
+    " there: systemctl status salt-minion"
+)
+
+
+def read_fingerprint(target: Target) -> str:
+    """Read the minion's public key over SSH and return its fingerprint.
+
+    Raises UnreachableError if the key cannot be read.
+    """
+    result = ssh_command.run(target, ["cat", PUBLIC_KEY_PATH])
+    if result.returncode or not result.stdout.strip():
+        reason = result.stderr.strip() or f"{PUBLIC_KEY_PATH} is empty"
+        raise UnreachableError(
+            f"the minion's public key cannot be read over SSH: {reason}",
+            code="minion-key-unreadable",
+            node=target.name,
+            hint="check on the host that the minion has started: systemctl status salt-minion",
+            log=LOG_LOCATION,
+        )
+    return compute_fingerprint(result.stdout)
+
+
+def predict_change(keys: Keys, name: str) -> str | None:
+    """Describe what accepting this minion's key would change, for a state run with test=True.
+
+    Return None if the master has already accepted a key for this name.
+    """
+    stored_key = keys.public_key(name)
+    if stored_key is not None and stored_key[0] == ACCEPTED:
+        return None
+    return "the key will be accepted if its fingerprint matches the key on the host, read over SSH"
+
+
+def accept(
+    keys: Keys, minions: Minions, target: Target, timeout: float, clock: Clock
+) -> dict[str, str]:
+    """Wait for the minion's key, verify it over SSH, accept it, and wait for the minion to respond.
+
+    The minion is restarted once if its key does not arrive. Return ``{"accepted": FINGERPRINT}``,
+    or ``{}`` if the key was already accepted, for use as the ``changes`` of a Salt state. Raises
+    ConflictError if the key on the master is not the host's, which means that it belongs to an
+    impostor or to an earlier installation.
+
+    The key is accepted again on each attempt until the minion responds. A master that is handling
+    the minion's next request at that moment may write it back as pending (seen with Salt 3008.3).
+    """
+    name = target.name
+    key_arrival = Wait(
+        "the minion to present its key to the master",
+        timeout,
+        node=name,
+        hint=CONNECTION_HINT,
+        log=LOG_LOCATION,
+        code="minion-key-missing",
+    )
+    _wait_for_key(keys, target, key_arrival, clock)
+
+    # The key on the master may be an impostor's that arrived before the minion created its own.
+    key_creation = replace(
+        key_arrival,
+        what="the minion to create its key",
+        interval=2.0,
+        error=UnreachableError,
+        code="minion-key-unreadable",
+    )
+    fingerprint = retry_until(key_creation, lambda: read_fingerprint(target), clock)
+    was_accepted = _verify_stored_key(keys, name, fingerprint) == ACCEPTED
+
+    response = replace(key_arrival, what="the minion to respond", code="minion-unresponsive")
+    retry_until(response, lambda: _accept_and_ping(keys, minions, name, fingerprint), clock)
+    return {} if was_accepted else {"accepted": fingerprint}
+
+
+def preaccept(keys: Keys, name: str, public_key: str) -> bool:
+    """Accept a key that was read over SSH, without waiting for the minion to send it.
+
+    Return whether the key was newly accepted. Raises ConflictError if it has been rejected or
+    denied, or if the master has a different key for this name, which belongs to an impostor or to
+    an earlier installation.
+    """
+    if keys.public_key(name) is None:
+        log.debug("minion %s: adding its key as accepted", name)
+        keys.add(name, public_key)
+        return True
+    directory = _verify_stored_key(keys, name, compute_fingerprint(public_key))
+    if directory == ACCEPTED:
+        return False
+    if directory != PENDING:
+        raise ConflictError(
+            f"the minion's key is in {directory} and not accepted",
+            code="minion-key-rejected",
+            node=name,
+            hint=(
+                "find out why the key was rejected or denied, then delete it on the master:"
+                f" salt-key --delete {name}"
+            ),
+            log="/var/log/salt/master",
+        )
+    log.debug("minion %s: accepting its pending key", name)
+    keys.accept(name)
+    return True
+
+
+def wait_for_response(
+    keys: Keys, minions: Minions, name: str, public_key: str, clock: Clock
+) -> None:
+    """Wait until the minion responds, accepting its key again if it reverts to pending.
+
+    Raises DeployError after ``RESPONSE_TIMEOUT_S``.
+    """
+    wait = Wait(
+        "the minion to respond",
+        RESPONSE_TIMEOUT_S,
+        interval=0.2,
+        node=name,
+        hint=CONNECTION_HINT,
+        log=LOG_LOCATION,
+        error=DeployError,
+        code="minion-unresponsive",
+    )
+    fingerprint = compute_fingerprint(public_key)
+    retry_until(wait, lambda: _accept_and_ping(keys, minions, name, fingerprint), clock)
+
+
+def reconnect(
+    keys: Keys, minions: Minions, target: Target, clock: Clock
+) -> Generator[float, None, None]:
+    """Restart the minion, accept its key if it matches the host's, and poll until it responds.
+
+    The restart makes a minion whose key was deleted send it again. The generator yields the number
+    of seconds to sleep between attempts.
+
+    Raises ConflictError if the key on the master is not the host's, and DeployError if the minion
+    cannot be started or does not respond.
+    """
+    restart(target)
+    wait = Wait(
+        "the minion to respond",
+        RECONNECT_TIMEOUT_S,
+        interval=2.0,
+        node=target.name,
+        hint=_format_redeploy_hint(target.name),
+        log=LOG_LOCATION,
+        error=DeployError,
+        code="minion-unresponsive",
+    )
+
+    def attempt() -> Pending | None:
+        try:
+            return _accept_and_ping(keys, minions, target.name, read_fingerprint(target))
+        except UnreachableError as error:
+            return Pending([error.summary])
+
+    yield from poll(wait, attempt, clock)
+
+
+def restart(target: Target) -> None:
+    """Start or restart the minion over SSH.
+
+    Raises DeployError if the command fails, for example because the minion is not installed.
+    """
+    log.debug("minion %s: restarting it over SSH", target.name)
+    result = ssh_command.run(target, RESTART_COMMAND)
+    if result.returncode:
+        reason = result.stderr.strip() or "no reason given"
+        raise DeployError(
+            f"the minion cannot be restarted over SSH: {reason}",
+            code="minion-restart-failed",
+            node=target.name,
+            hint=_format_redeploy_hint(target.name),
+            log=LOG_LOCATION,
+        )
+
+
+def _wait_for_key(keys: Keys, target: Target, wait: Wait, clock: Clock) -> None:
+    """Wait until the master has a key for this minion, restarting the minion once if necessary.
+
+    A running minion whose key was deleted does not send it again until it restarts.
+    """
+
+    def check_key() -> list[str]:
+        return [] if keys.public_key(target.name) else ["no key of this name has arrived"]
+
+    before_restart = replace(wait, timeout=min(KEY_ARRIVAL_TIMEOUT_S, wait.timeout))
+    after_restart = replace(wait, timeout=max(0.0, wait.timeout - KEY_ARRIVAL_TIMEOUT_S))
+    try:
+        wait_until(before_restart, check_key, clock)
+    except DeadlineError:
+        restart(target)
+        wait_until(after_restart, check_key, clock)
+
+
+def _format_redeploy_hint(name: str) -> str:
+    command = format_command("expand", name, redeploy=True)
+    return (
+        f"add the node to the pillar if it is not there, and redeploy it on the master: {command}"
+    )
+
+
+def _accept_and_ping(keys: Keys, minions: Minions, name: str, fingerprint: str) -> Pending | None:
+    """Accept the key if it is pending, then ping the minion. Return None once it responds."""
+    directory = _verify_stored_key(keys, name, fingerprint)
+    is_accepted = directory == ACCEPTED
+    if directory == PENDING:
+        log.debug("minion %s: accepting its pending key", name)
+        is_accepted = keys.accept(name)
+    if not is_accepted:
+        return Pending(
+            [f"its key is in {directory} and not accepted; show it with: salt-key --print {name}"]
+        )
+    if not minions.ping(name):
+        return Pending(["the minion does not respond to test.ping"])
+    return None
+
+
+def _verify_stored_key(keys: Keys, name: str, host_fingerprint: str) -> str:
+    """Raise ConflictError if the master's key for this minion differs from the one on the host.
+
+    Otherwise, return the key's state as the name of the directory in which Salt keeps it, such as
+    ``minions`` (accepted) or ``minions_pre`` (pending). If the master has no key, return the text
+    "no directory", which callers insert into the message "its key is in ...".
+    """
+    directory, public_key = keys.public_key(name) or ("no directory", "")
+    stored_fingerprint = compute_fingerprint(public_key)
+    if not public_key or stored_fingerprint == host_fingerprint:
+        return directory
+    raise ConflictError(
+        f"the key in {directory} has the fingerprint {stored_fingerprint}, but the host shows"
+        f" {host_fingerprint} over SSH",
+        code="minion-key-mismatch",
+        node=name,
+        hint=(
+            "if the host was reinstalled, delete the old key on the master:"
+            f" salt-key --delete {name}; then run the same command again; otherwise find out which"
+            " other machine uses this minion ID"
+        ),
+        log="/var/log/salt/master",
+    )

@@ -1,0 +1,268 @@
+"""Build the salt-ssh roster from the nodes in the pillar and the annotations of all other Nodes.
+
+A Node with unusable SSH settings is left out of the roster, and the remaining Nodes can still be
+reached. If it is targeted by its exact name, however, that is an error: given an empty roster,
+salt-ssh would connect to any host of that name with default credentials.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, TypedDict
+
+from metalk8s_expand.cluster.config import settings
+from metalk8s_expand.cluster.config.settings import Settings
+from metalk8s_expand.cluster.hosts import salt_targets
+from metalk8s_expand.cluster.nodes import roles, ssh_annotations
+from metalk8s_expand.cluster.nodes.spec import DEFAULT_KEY_DIRECTORY, NodeSpec, SshSpec
+from metalk8s_expand.platform.errors import SettingsError
+from metalk8s_expand.platform.hints import format_command
+from metalk8s_expand.platform.kubernetes.client import Kube
+from metalk8s_expand.platform.kubernetes.kubeconfig import find_kubeconfig
+from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_name
+from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.salt import cache
+from metalk8s_expand.platform.salt.pillar.compilation import read_declared_pillar
+from metalk8s_expand.platform.ssh.host_keys import DECLARED_ALIAS_PREFIX
+from metalk8s_expand.platform.ssh.target import Target
+
+log = logging.getLogger(__name__)
+
+KNOWN_HOSTS = "known_hosts"
+PRE_FLIGHT_SCRIPT = "ssh-preflight.sh"
+# The value of OpenSSH's StrictHostKeyChecking for each host key policy in the pillar.
+STRICT_HOST_KEY_CHECKING = {
+    settings.HOST_KEYS_KNOWN: "yes",
+    settings.HOST_KEYS_ACCEPT_NEW: "accept-new",
+}
+
+
+class _OptionalEntryFields(TypedDict, total=False):
+    ssh_pre_flight: str
+    ssh_pre_flight_args: str
+
+
+class RosterEntry(_OptionalEntryFields):
+    """The connection settings of one host, in salt-ssh's roster format."""
+
+    host: str
+    port: int
+    user: str
+    # The path of the private key.
+    priv: str
+    sudo: bool
+    ssh_options: list[str]
+
+
+@dataclass(frozen=True)
+class RosterSettings:
+    """The settings that all salt-ssh roster entries share, such as where SSH keys are stored."""
+
+    # The directory of the master's private SSH keys.
+    key_directory: str = DEFAULT_KEY_DIRECTORY
+    known_hosts: str = f"{DEFAULT_KEY_DIRECTORY}/{KNOWN_HOSTS}"
+    # The host key policy: whether to accept the key of a host that is not in ``known_hosts``.
+    host_keys: str = settings.HOST_KEYS_KNOWN
+    # The directory to which host keys from the pillar are written, for OpenSSH to read.
+    declared_keys: str = ""
+    # The file that receives host keys accepted on first contact. If empty, ``known_hosts`` does.
+    accepted_keys: str = ""
+    # The path of the script that salt-ssh runs first on each host, or "" if there is none.
+    pre_flight: str = ""
+    # The nodegroups in the master's configuration.
+    nodegroups: Mapping[str, Any] = field(default_factory=dict)
+
+
+def resolve_entries(
+    opts: Mapping[str, Any], tgt: str | Iterable[str], tgt_type: str = "glob"
+) -> dict[str, RosterEntry]:
+    """Return the roster entries for a Salt target, using the master's pillar and kubeconfig."""
+    if option := find_option_that_skips_host_keys(opts):
+        log.warning(
+            "%s is set for the master, so salt-ssh verifies no host key; expand verifies them"
+            " first, and so does: salt-run metalk8s_expand.check_ssh",
+            option,
+        )
+    declared, problems = settings.parse_valid_nodes(read_declared_pillar(opts))
+    for problem in problems:
+        log.warning("%s", problem)
+    names = salt_targets.list_literal_names(tgt, tgt_type)
+    target_problems = [problem for problem in problems if _parse_node_name(problem.path) in names]
+    settings.raise_problems(
+        "the declaration of this node is invalid", target_problems, ", ".join(names)
+    )
+    access = build_settings(opts, declared)
+    return build_entries(lambda: find_kubeconfig(opts).connect(), declared, tgt, tgt_type, access)
+
+
+def build_entries(
+    connect: Callable[[], Kube],
+    declared: Settings,
+    tgt: str | Iterable[str],
+    tgt_type: str,
+    access: RosterSettings,
+) -> dict[str, RosterEntry]:
+    """Return the salt-ssh roster entries for a Salt target, by node name.
+
+    ``declared`` is the parsed ``metalk8s_expand`` pillar, and ``access`` holds the SSH settings
+    that all hosts share. ``connect`` creates a Kubernetes client, and is called only if Node
+    objects are needed. Raises SettingsError if a node that is targeted by its exact name does not
+    exist or has invalid SSH settings.
+    """
+    literal_names = salt_targets.list_literal_names(tgt, tgt_type)
+    nodes = {get_name(obj): obj for obj in _fetch_nodes(connect, declared, literal_names)}
+    roles_by_node = {name: roles.parse_roles(get_labels(obj)) for name, obj in nodes.items()}
+    for name, node in declared.nodes.items():
+        roles_by_node[name] = node.roles
+
+    entries = {}
+    for name in salt_targets.match_target(tgt, tgt_type, roles_by_node, access.nodegroups):
+        try:
+            ssh = _resolve_ssh(name, nodes, declared.nodes, access.key_directory)
+        except SettingsError as error:
+            if name in literal_names:
+                raise
+            log.warning("left out of the roster: %s", error)
+        else:
+            entries[name] = build_entry(name, ssh, access)
+    log.debug("roster: the target matches %s hosts", len(entries))
+    return entries
+
+
+def _fetch_nodes(
+    connect: Callable[[], Kube], declared: Settings, literal_names: Sequence[str]
+) -> list[NodeObject]:
+    """Fetch the Node objects that are needed to resolve a Salt target, with at most one query.
+
+    ``literal_names`` are the exact names in the target, and empty for a pattern. Nothing is fetched
+    if all of them are in the pillar. If just one is not, only that Node is fetched. Otherwise all
+    Nodes are listed.
+    """
+    undeclared = [name for name in literal_names if name not in declared.nodes]
+    if literal_names and not undeclared:
+        return []
+    if len(undeclared) == 1:
+        node_obj = connect().node(undeclared[0])
+        return [] if node_obj is None else [node_obj]
+    return connect().nodes()
+
+
+def _resolve_ssh(
+    name: str,
+    nodes: Mapping[str, NodeObject],
+    declared: Mapping[str, NodeSpec],
+    key_directory: str,
+) -> SshSpec:
+    """Return a node's SSH settings from the pillar, or else from its Node's annotations."""
+    if name in declared:
+        return declared[name].ssh
+    if name not in nodes:
+        raise SettingsError(
+            "no Node of this name exists, and the pillar does not declare it",
+            code="node-not-found",
+            node=name,
+            hint=f"list the known nodes on the master: {format_command('status')}",
+        )
+    annotations = nodes[name]["metadata"].get("annotations")
+    return ssh_annotations.parse_annotations(name, annotations, key_directory)
+
+
+def _parse_node_name(pillar_path: str) -> str | None:
+    """Return NAME from a pillar path of the form ``metalk8s_expand:nodes:NAME:KEY``."""
+    parts = pillar_path.split(":")
+    return parts[2] if len(parts) > 2 else None
+
+
+def build_settings(opts: Mapping[str, Any], declared: Settings) -> RosterSettings:
+    """Build the shared roster settings from the master's configuration and the pillar."""
+    known_hosts = opts.get("known_hosts_file") or f"{declared.key_directory}/{KNOWN_HOSTS}"
+    nodegroups = dict(opts.get("nodegroups") or {})
+    nodegroups.update(opts.get("ssh_list_nodegroups") or {})
+    accepted_keys = ""
+    if declared.host_keys == settings.HOST_KEYS_ACCEPT_NEW and not opts.get("known_hosts_file"):
+        # MetalK8s mounts the key directory read-only into its Salt master.
+        accepted_keys = str(cache.ensure_configuration_directory(opts) / KNOWN_HOSTS)
+    return RosterSettings(
+        key_directory=declared.key_directory,
+        known_hosts=str(known_hosts),
+        host_keys=declared.host_keys,
+        declared_keys=str(cache.locate_directory(opts) / "host_keys"),
+        accepted_keys=accepted_keys,
+        pre_flight=locate_pre_flight_script(opts),
+        nodegroups=nodegroups,
+    )
+
+
+def locate_pre_flight_script(opts: Mapping[str, Any]) -> str:
+    """Return the path of MetalK8s's script that installs Python for salt-ssh, or "" if absent.
+
+    MetalK8s 134 and newer put it next to the Salt master's configuration file.
+    """
+    script = Path(opts.get("conf_file") or "/etc/salt/master").parent / PRE_FLIGHT_SCRIPT
+    return str(script) if script.is_file() else ""
+
+
+def build_ssh_targets(nodes: Iterable[NodeSpec], access: RosterSettings) -> list[Target]:
+    """Return SSH targets that connect to these nodes the same way that salt-ssh would."""
+    return [
+        Target.from_roster(node.name, build_entry(node.name, node.ssh, access)) for node in nodes
+    ]
+
+
+def build_entry(name: str, ssh: SshSpec, access: RosterSettings) -> RosterEntry:
+    """Return the salt-ssh roster entry of one host.
+
+    If the pillar gives the host's public SSH key, it is also written to a file in the master's
+    cache, for OpenSSH to read. With this entry, SSH always rejects a changed host key, and rejects
+    an unknown one unless the pillar's host key policy accepts new keys.
+    """
+    entry: RosterEntry = {
+        "host": ssh.host,
+        "port": ssh.port,
+        "user": ssh.user,
+        "priv": ssh.key_path,
+        "sudo": ssh.sudo,
+        "ssh_options": _build_host_key_options(name, ssh, access),
+    }
+    if access.pre_flight:
+        entry["ssh_pre_flight"] = access.pre_flight
+        # The script calls sudo itself if it gets this argument.
+        entry["ssh_pre_flight_args"] = "sudo" if ssh.sudo else ""
+    return entry
+
+
+def _build_host_key_options(name: str, ssh: SshSpec, access: RosterSettings) -> list[str]:
+    """Return the OpenSSH options that verify the host's key.
+
+    If the pillar gives the key (``ssh.host_key``), it is written to a file that is passed as
+    GlobalKnownHostsFile. UserKnownHostsFile would not do: OpenSSH uses the first value of an
+    option, and Salt may already have set that one.
+    """
+    if not ssh.host_key:
+        strict = f"StrictHostKeyChecking={STRICT_HOST_KEY_CHECKING[access.host_keys]}"
+        if not access.accepted_keys:
+            return [strict, f"UserKnownHostsFile={access.known_hosts}"]
+        return [
+            strict,
+            f"UserKnownHostsFile={access.accepted_keys}",
+            f"GlobalKnownHostsFile={access.known_hosts}",
+        ]
+    alias = DECLARED_ALIAS_PREFIX + name
+    key_file = cache.store_file(access.declared_keys, name, f"{alias} {ssh.host_key}\n")
+    return [
+        "StrictHostKeyChecking=yes",
+        "UserKnownHostsFile=/dev/null",
+        f"GlobalKnownHostsFile={key_file}",
+        f"HostKeyAlias={alias}",
+    ]
+
+
+def find_option_that_skips_host_keys(opts: Mapping[str, Any]) -> str | None:
+    """Return the master option that stops salt-ssh from verifying host keys, if one is set.
+
+    Salt puts its StrictHostKeyChecking=no before the roster's options, and the first value wins.
+    """
+    return next((name for name in ("no_host_keys", "ignore_host_keys") if opts.get(name)), None)

@@ -1,0 +1,126 @@
+"""Advice for the operator when a new node's host or address belongs to a differently named Node.
+
+There are two common causes: the node was renamed in the pillar, or a freshly installed host has
+taken over the address of a dead node. Planning and the preflight checks of hosts can both detect
+the conflict, and use this module to give the same advice.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import dataclass
+
+from metalk8s_expand.cluster.nodes import health, roles, termination
+from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.platform.hints import format_command
+from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_name
+from metalk8s_expand.platform.kubernetes.types import NodeObject
+
+
+@dataclass(frozen=True)
+class Termination:
+    """The text that tells the operator that a Node is being deleted, and how to finish that."""
+
+    # Says that the Node is terminating, and names its finalizers.
+    problem: str
+    # How to finish the deletion.
+    advice: str
+
+    def __str__(self) -> str:
+        return f"{self.problem}: {self.advice}"
+
+
+@dataclass(frozen=True)
+class ConflictingNode:
+    """The existing Node that already has the host or the address intended for a new node."""
+
+    name: str
+    ready: bool = True
+    # Whether the pillar declares a node with this name.
+    declared: bool = False
+    # Whether it is the bootstrap node.
+    bootstrap: bool = False
+    # Set if the Node is being deleted.
+    termination: Termination | None = None
+
+    @classmethod
+    def from_node(cls, node_obj: NodeObject, declared_names: Collection[str]) -> ConflictingNode:
+        """Describe a Node object. ``declared_names`` are the names of all nodes in the pillar."""
+        deletion = None
+        if termination.is_terminating(node_obj):
+            deletion = Termination(termination.describe(node_obj), termination.advise(node_obj))
+        return cls(
+            name=get_name(node_obj),
+            ready=not health.find_ready_problems(node_obj),
+            declared=get_name(node_obj) in declared_names,
+            bootstrap=roles.format_label_key(roles.BOOTSTRAP) in get_labels(node_obj),
+            termination=deletion,
+        )
+
+    @property
+    def may_be_replaced(self) -> bool:
+        """Whether this Node may be a dead one whose address a new host has taken over.
+
+        This is true if it is not Ready or is being deleted, unless it is the bootstrap node or is
+        still listed in the pillar.
+        """
+        if self.bootstrap or self.declared:
+            return False
+        return not self.ready or self.termination is not None
+
+
+def advise_rename(node: NodeSpec, existing: ConflictingNode, has_moved: bool = False) -> str:
+    """Say what to do if the new node's host is already in the cluster as ``existing``.
+
+    A node cannot be renamed in place, so the usual advice is to remove it and add it again.
+    ``has_moved`` means that the host's address has changed since it joined as ``existing``.
+    """
+    if existing.bootstrap:
+        return f"{existing.name} is the bootstrap node: correct the address of {node.name}"
+    if has_moved:
+        # remove_node would look for the host at its old address, and leave it unwiped.
+        return (
+            f"a node cannot be renamed in place, so declare this host as {existing.name} again and"
+            f" remove it: {format_command('remove_node', existing.name)}; then declare it as"
+            f" {node.name} and add it: {node.command()}"
+        )
+    if existing.termination:
+        return f"{existing.termination}; then run: {node.command()}"
+    return (
+        f"a node cannot be renamed in place, so remove {existing.name} first:"
+        f" {format_command('remove_node', existing.name)} && {node.command()}; if"
+        f" {node.name} is meant to be another host, correct its address"
+    )
+
+
+def advise_replacement(node: NodeSpec, existing: ConflictingNode) -> str:
+    """Tell the operator how to remove the dead Node ``existing``, whose address ``node`` reuses."""
+    if existing.termination:
+        return f"{existing.termination}; then run: {node.command()}"
+    return (
+        f"if the host of {existing.name} was reinstalled or is gone for good, remove that node"
+        f" first: {format_command('remove_node', existing.name, force=True)} &&"
+        f" {node.command()}"
+    )
+
+
+def explain_conflict(node: NodeSpec, existing: ConflictingNode, is_blank: bool | None) -> str:
+    """Return a message saying that ``node`` has the address of ``existing``, and how to fix that.
+
+    ``is_blank`` is True if the host at that address has none of the cluster's software installed,
+    False if it has some, and None if the host was not inspected.
+    """
+    conflict = f"the address {node.address} of {node.name} belongs to Node {existing.name}"
+    if existing.declared and not existing.termination:
+        return (
+            f"{conflict}, which is declared at another address: correct the addresses; if"
+            f" {existing.name} has moved, first run: {format_command('expand', existing.name)}"
+        )
+    if not existing.may_be_replaced or is_blank is False:
+        return f"{conflict}, so this host is node {existing.name}: {advise_rename(node, existing)}"
+    if is_blank or existing.termination:
+        return f"{conflict}: {advise_replacement(node, existing)}"
+    return (
+        f"{conflict}, which is not Ready and has to be removed first:"
+        f" {format_command('remove_node', existing.name)}; {advise_replacement(node, existing)}"
+    )

@@ -1,0 +1,105 @@
+"""Determine whether a Node is cordoned, and by whom."""
+
+from __future__ import annotations
+
+from metalk8s_expand.platform.kubernetes.metadata import FIELD_MANAGER, get_annotations
+from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.sanitize import sanitize
+
+# Marks a Node that this project has cordoned.
+CORDON_ANNOTATION = "metalk8s-expand.scality.com/cordoned"
+# Marks a Node that this project has deployed, until the Pod test no longer keeps it out of service.
+SMOKE_TEST_ANNOTATION = "metalk8s-expand.scality.com/probe-pending"
+# Its value changes from "true" to this when the node fails the test.
+SMOKE_TEST_FAILED = "failed"
+# Kubernetes adds this taint to a cordoned Node.
+CORDON_TAINT = "node.kubernetes.io/unschedulable"
+# The default field manager of the Python Kubernetes client, which MetalK8s's states use.
+METALK8S_MANAGER = "OpenAPI-Generator"
+
+
+def is_cordoned(node_obj: NodeObject) -> bool:
+    """Return whether the Node is marked unschedulable."""
+    spec = node_obj.get("spec") or {}
+    return spec.get("unschedulable") is True
+
+
+def has_our_cordon_mark(node_obj: NodeObject) -> bool:
+    """Return whether the Node has the annotation that this project sets when it cordons a Node.
+
+    The Node may be schedulable anyway, because ``kubectl uncordon`` does not remove the annotation.
+    """
+    return get_annotations(node_obj).get(CORDON_ANNOTATION) == "true"
+
+
+def awaits_smoke_test(node_obj: NodeObject) -> bool:
+    """Return whether the Pod test of the Node's last deployment has failed or has yet to run."""
+    return get_annotations(node_obj).get(SMOKE_TEST_ANNOTATION) in ("true", SMOKE_TEST_FAILED)
+
+
+def has_failed_smoke_test(node_obj: NodeObject) -> bool:
+    """Return whether the Node has failed the Pod test, and has not been released since."""
+    return get_annotations(node_obj).get(SMOKE_TEST_ANNOTATION) == SMOKE_TEST_FAILED
+
+
+def is_cordoned_by_us(node_obj: NodeObject) -> bool:
+    """Return whether the Node's current cordon was set by this project.
+
+    The annotation alone is no proof: an operator may have uncordoned the Node and cordoned it again
+    for another reason. The API server records who manages each field, so the cordon is ours only if
+    managedFields lists no other manager for ``spec.unschedulable``.
+    """
+    if not is_cordoned(node_obj) or not has_our_cordon_mark(node_obj):
+        return False
+    return not _find_other_managers(node_obj)
+
+
+def is_cordoned_by_deployment(node_obj: NodeObject) -> bool:
+    """Return whether this project or MetalK8s's deployment states cordoned the Node."""
+    if is_cordoned_by_us(node_obj):
+        return True
+    return is_cordoned(node_obj) and set(_find_other_managers(node_obj)) == {METALK8S_MANAGER}
+
+
+def describe_external_cordon(node_obj: NodeObject) -> str | None:
+    """Say who cordoned the Node and when, for example "kubectl cordon at 2026-01-01T00:00:00Z".
+
+    Return None if the Node is schedulable or this project cordoned it.
+    """
+    if not is_cordoned(node_obj) or is_cordoned_by_us(node_obj):
+        return None
+    descriptions = []
+    for manager, timestamp in sorted(_find_other_managers(node_obj).items()):
+        if not manager:
+            continue
+        description = _describe_manager(manager)
+        if timestamp:
+            description += f" at {timestamp}"
+        descriptions.append(description)
+    return " and ".join(descriptions) or "another client"
+
+
+def _describe_manager(manager: str) -> str:
+    """Return a readable name for a field manager, such as "kubectl cordon" for "kubectl-cordon"."""
+    if manager == METALK8S_MANAGER:
+        return "MetalK8s's deployment"
+    if manager.partition("-")[0] == "kubectl":
+        # Some versions and commands of kubectl append the subcommand, as in "kubectl-cordon".
+        return manager.replace("-", " ")
+    return f"the client {manager}"
+
+
+def _find_other_managers(node_obj: NodeObject) -> dict[str, str]:
+    """Map each manager of ``spec.unschedulable``, except this project, to its last write time.
+
+    One manager may have several entries in managedFields.
+    """
+    metadata = node_obj.get("metadata") or {}
+    managers = {}
+    for entry in metadata.get("managedFields") or ():
+        fields = entry.get("fieldsV1") or {}
+        spec_fields = fields.get("f:spec") or {}
+        manager = sanitize(entry.get("manager") or "")
+        if "f:unschedulable" in spec_fields and manager != FIELD_MANAGER:
+            managers[manager] = sanitize(entry.get("time") or "")
+    return managers

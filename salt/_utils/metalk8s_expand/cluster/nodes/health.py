@@ -1,0 +1,264 @@
+"""Evaluate the health of a deployed node from Kubernetes API objects. This module does no I/O.
+
+Each ``find_*_problems`` function returns messages for the operator, and none if the check passes.
+A missing or unknown value counts as a problem.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any
+
+from metalk8s_expand.cluster.nodes import manifest, pod_network
+from metalk8s_expand.cluster.nodes.cordon import (
+    describe_external_cordon,
+    is_cordoned,
+    is_cordoned_by_deployment,
+)
+from metalk8s_expand.cluster.nodes.roles import ETCD, MASTER
+from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.platform.hints import format_command
+from metalk8s_expand.platform.kubernetes.metadata import (
+    SYSTEM_NAMESPACE,
+    get_annotations,
+    get_labels,
+    get_name,
+)
+from metalk8s_expand.platform.kubernetes.types import Condition, NodeObject, PodObject
+from metalk8s_expand.platform.parsing.addresses import canonicalize
+from metalk8s_expand.platform.problems import Problem, describe_node
+from metalk8s_expand.platform.sanitize import sanitize
+
+JsonMapping = Mapping[str, Any]
+
+# The static Pods that each role runs.
+STATIC_PODS: Mapping[str, tuple[str, ...]] = {
+    MASTER: ("kube-apiserver", "kube-controller-manager", "kube-scheduler"),
+    ETCD: ("etcd",),
+}
+
+# Agents are the Pods that every node needs. This label identifies them.
+NODE_DAEMON_LABEL = "k8s-app"
+# On MetalK8s, they are the proxy to the API servers and the Pod network.
+METALK8S_NODE_DAEMONS = ("apiserver-proxy", "calico-node")
+# On clusters without MetalK8s, this project's states write the CNI configuration themselves, so a
+# Node can be Ready while flannel is failing.
+NODE_DAEMONS = (*METALK8S_NODE_DAEMONS, "flannel")
+NODE_DAEMON_SELECTOR = f"{NODE_DAEMON_LABEL} in ({','.join(NODE_DAEMONS)})"
+# A Node with one of these conditions stays Ready, but no new Pods are scheduled on it.
+BLOCKING_CONDITIONS = ("DiskPressure", "PIDPressure", "NetworkUnavailable")
+# Tells the operator what these checks leave untested, because it would take starting a Pod.
+UNTESTED_NOTE = (
+    f"whether the nodes start new Pods; test it with {format_command('health', probe=True)}"
+)
+
+
+def is_deployed(node_obj: NodeObject) -> bool:
+    """Return whether a kubelet has ever reported the status of this Node."""
+    status = node_obj.get("status") or {}
+    node_info = status.get("nodeInfo") or {}
+    return bool(node_info.get("kubeletVersion"))
+
+
+def find_node_problems(node: NodeSpec, node_obj: NodeObject | None) -> list[str]:
+    """Check that the Node is Ready and has the roles, labels and taints that ``node`` declares.
+
+    Labels and taints that others have added to the Node are ignored. ``node_obj`` is None if the
+    Node does not exist, which is reported as a problem.
+    """
+    if node_obj is None:
+        return [describe_node("node-not-registered", node.name, "is not registered")]
+    problems = find_ready_problems(node_obj)
+    for change in manifest.find_drift(node, node_obj):
+        if not change.path.startswith("metadata.annotations"):
+            message = (
+                f"{change.path} is {_format_value(change.found)},"
+                f" declared {_format_value(change.wanted)}"
+            )
+            problems.append(Problem("node-drift", message, node.name, f"Node {node.name}: "))
+    return problems
+
+
+def find_ready_problems(node_obj: NodeObject | PodObject) -> list[str]:
+    """Check that the Node's Ready condition is True."""
+    reason = _explain_not_ready(node_obj)
+    if reason is None:
+        return []
+    return [describe_node("node-not-ready", get_name(node_obj), f"is not Ready: {reason}")]
+
+
+def find_scheduling_problems(node_obj: NodeObject) -> list[str]:
+    """Check for conditions that keep new Pods off the Node or disconnect them from the network."""
+    problems = pod_network.find_problems(node_obj)
+    for condition in _get_conditions(node_obj):
+        if condition.get("type") in BLOCKING_CONDITIONS and condition.get("status") == "True":
+            reason = sanitize(condition.get("message") or "no reason given")
+            message = f"has {condition['type']} and takes no Pods: {reason}"
+            problems.append(describe_node("node-rejects-pods", get_name(node_obj), message))
+    return problems
+
+
+def observe_pod_network(nodes: Iterable[NodeObject]) -> pod_network.PodNetworkStatus | None:
+    """Return the state of the Pod network among the Ready Nodes, or None if it is not monitored."""
+    ready = []
+    not_ready = []
+    for node in nodes:
+        if not find_ready_problems(node):
+            ready.append(node)
+        elif is_deployed(node) or manifest.IN_PROGRESS_ANNOTATION in get_annotations(node):
+            not_ready.append(get_name(node))
+    return pod_network.observe(ready, not_ready)
+
+
+def find_cordon_problems(node_obj: NodeObject, declared: bool = True) -> list[str]:
+    """Return a message if the Node is cordoned, saying who cordoned it and what to run next.
+
+    ``declared`` says whether the node is in the pillar. If it is not, a cordon set by this project
+    comes from an unfinished ``remove_node``, or from an ``add_node`` that was given arguments.
+    """
+    if not is_cordoned(node_obj):
+        return []
+    name = get_name(node_obj)
+    cordoned_by = describe_external_cordon(node_obj)
+    if cordoned_by is None and not declared:
+        cordoned_by = "this project until its addition or removal has ended"
+        hint = (
+            f"repeat its add_node, or {format_command('remove_node', name)}, or to keep the node:"
+            f" kubectl uncordon {name}"
+        )
+    elif cordoned_by is None:
+        cordoned_by = "this project until its deployment has succeeded"
+        hint = format_command("expand", name)
+    elif is_cordoned_by_deployment(node_obj):
+        prerequisite = "" if declared else "declare the node and "
+        command = format_command("expand", name, redeploy=True)
+        hint = f"if it has failed, {prerequisite}finish it with {command}"
+    else:
+        hint = f"kubectl uncordon {name}"
+    return [describe_node("node-cordoned", name, f"is cordoned by {cordoned_by}: {hint}")]
+
+
+def list_static_pod_components(node: NodeSpec) -> tuple[str, ...]:
+    """Return the components that the node's roles run as static Pods, such as "etcd"."""
+    components: list[str] = []
+    for role in node.roles:
+        components.extend(STATIC_PODS.get(role, ()))
+    return tuple(components)
+
+
+def find_unready_static_pods(node: NodeSpec, pods: Iterable[PodObject]) -> dict[str, list[str]]:
+    """Return the problems of the node's static Pods that are missing or not Ready, by Pod name."""
+    pods_by_name = {}
+    for pod in pods:
+        metadata = pod.get("metadata") or {}
+        if metadata.get("namespace", SYSTEM_NAMESPACE) == SYSTEM_NAMESPACE:
+            pods_by_name[get_name(pod)] = pod
+    unready = {}
+    for component in list_static_pod_components(node):
+        name = f"{component}-{node.name}"
+        if name not in pods_by_name:
+            unready[name] = [f"Pod {SYSTEM_NAMESPACE}/{name} does not exist"]
+        elif problems := _check_ready_condition(f"Pod {name}", pods_by_name[name]):
+            unready[name] = problems
+    return unready
+
+
+def find_node_daemon_problems(pods: Iterable[PodObject]) -> list[str]:
+    """Return a message for each per-node system Pod among ``pods`` that is not Ready.
+
+    These are ``calico-node``, ``flannel`` and ``apiserver-proxy``, the local load balancer through
+    which a node reaches the API servers. All other Pods are ignored.
+
+    A missing Pod is not reported, because which ones a node needs depends on how it was deployed.
+    Terminating Pods are skipped, because newer ones are replacing them.
+    """
+    problems = []
+    for pod in pods:
+        metadata = pod.get("metadata") or {}
+        if get_labels(pod).get(NODE_DAEMON_LABEL) in NODE_DAEMONS and not metadata.get(
+            "deletionTimestamp"
+        ):
+            spec = pod.get("spec") or {}
+            subject = f"Pod {get_name(pod)} on {spec.get('nodeName')}"
+            problems += _check_ready_condition(subject, pod)
+    return problems
+
+
+def find_deployment_problems(deployment: JsonMapping | None, minimum: int = 1) -> list[str]:
+    """Check that all of a Deployment's replicas, and at least ``minimum``, are available."""
+    if deployment is None:
+        return ["the Deployment does not exist"]
+    desired, available = count_replicas(deployment)
+    desired = max(minimum, desired)
+    if available >= desired:
+        return []
+    return [f"Deployment {get_name(deployment)}: {available} of {desired} replicas available"]
+
+
+def count_replicas(deployment: JsonMapping) -> tuple[int, int]:
+    """Return a Deployment's numbers of desired and available replicas."""
+    spec = deployment.get("spec") or {}
+    status = deployment.get("status") or {}
+    return int(spec.get("replicas", 1)), status.get("availableReplicas") or 0
+
+
+def find_endpoint_problems(addresses: Sequence[str], endpoints: JsonMapping | None) -> list[str]:
+    """Check that each address is a ready endpoint of a Service.
+
+    ``endpoints`` is an Endpoints object, an EndpointSlice or an EndpointSliceList.
+    """
+    endpoints = endpoints or {}
+    ready_addresses = set(list_ready_addresses(endpoints))
+    name = get_name(endpoints) or "of the Service"
+    ready_list = ", ".join(sorted(ready_addresses)) or "none"
+    return [
+        f"endpoints {name} lack {address}: the ready addresses are {ready_list}"
+        for address in map(canonicalize, addresses)
+        if address not in ready_addresses
+    ]
+
+
+def list_ready_addresses(endpoints: JsonMapping) -> Iterator[str]:
+    """Yield the ready addresses of an Endpoints object, an EndpointSlice or a list of slices.
+
+    As the EndpointSlice API specifies, an endpoint without a ready condition counts as ready.
+    """
+    for endpoint_slice in endpoints.get("items") or ():
+        yield from list_ready_addresses(endpoint_slice)
+    for subset in endpoints.get("subsets") or ():
+        for address in subset.get("addresses") or ():
+            yield canonicalize(address["ip"])
+    for endpoint in endpoints.get("endpoints") or ():
+        conditions = endpoint.get("conditions") or {}
+        if conditions.get("ready") is not False:
+            yield from map(canonicalize, endpoint.get("addresses") or ())
+
+
+def _get_conditions(obj: NodeObject | PodObject) -> Sequence[Condition]:
+    status = obj.get("status")
+    if not status:
+        return ()
+    return status.get("conditions") or ()
+
+
+def _check_ready_condition(subject: str, obj: NodeObject | PodObject) -> list[str]:
+    """Return a message that starts with ``subject`` unless the Ready condition is True."""
+    reason = _explain_not_ready(obj)
+    return [] if reason is None else [f"{subject} is not Ready: {reason}"]
+
+
+def _explain_not_ready(obj: NodeObject | PodObject) -> str | None:
+    """Return why the object is not Ready, or None if it is."""
+    conditions = _get_conditions(obj)
+    ready = next((condition for condition in conditions if condition.get("type") == "Ready"), None)
+    if ready is None:
+        return "it has never reported its status"
+    if ready.get("status") == "True":
+        return None
+    details = [sanitize(text) for text in (ready.get("reason"), ready.get("message")) if text]
+    reason = ": ".join(details) or "no reason given"
+    return f"{sanitize(ready.get('status'))}, {reason}"
+
+
+def _format_value(value: str | None) -> str:
+    return "absent" if value is None else repr(value)

@@ -1,0 +1,296 @@
+"""Build the Node object for a node in the pillar, and the smallest patch for an existing Node.
+
+A node's "declaration" is its desired state from the pillar (a ``NodeSpec``), and "registration"
+means creating or updating its Node object to match. Registration changes only the fields that this
+project owns:
+
+- always: the SSH annotations, the version label, and the labels and NoSchedule taints of the core
+  roles (``roles.CORE``);
+- any other label or taint that is declared;
+- any label or taint that an earlier registration set (see ``OwnedFields``), so that it is removed
+  once it is no longer declared.
+
+As in MetalK8s's Node template, the ssh-key-path and ssh-host annotations are always present. The
+other SSH annotations are written only if they differ from the default.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from metalk8s_expand.cluster.nodes import roles, ssh_annotations
+from metalk8s_expand.cluster.nodes.cordon import CORDON_ANNOTATION, has_our_cordon_mark
+from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.platform.kubernetes.metadata import get_annotations, get_labels, get_uid
+from metalk8s_expand.platform.kubernetes.types import NodeObject, NodeObjectSpec, TaintData
+from metalk8s_expand.platform.sanitize import sanitize
+
+VERSION_LABEL = "metalk8s.scality.com/version"
+# The annotation that marks a Node as created by this project.
+OWNED_ANNOTATION = "metalk8s-expand.scality.com/owned"
+# Marks a Node whose API proxy (the local load balancer through which it reaches the API servers)
+# has an outdated list of API servers. It is a label so that one request can find all such Nodes.
+STALE_PROXY_LABEL = "metalk8s-expand.scality.com/api-proxy-behind"
+# A kubelet sets this label and this annotation when it creates its own Node. Without them, Pods
+# that select the node by hostname do not start, and volumes are not attached.
+HOSTNAME_LABEL = "kubernetes.io/hostname"
+ATTACH_DETACH_ANNOTATION = "volumes.kubernetes.io/controller-managed-attach-detach"
+# The label that excludes a Node from the node controller's count of unhealthy Nodes.
+EXCLUDE_DISRUPTION_LABEL = "node.kubernetes.io/exclude-disruption"
+# MetalK8s sets this on a Node when its deployment starts, and removes it at the end.
+IN_PROGRESS_ANNOTATION = "metalk8s.scality.com/version-in-progress"
+
+# A taint's key and effect, which together identify it on a Node.
+TaintIdentity = tuple[str, str]
+# New values for labels or annotations, by key. None removes the key.
+_Updates = dict[str, str | None]
+
+_SSH_ANNOTATIONS = frozenset(ssh_annotations.KEYS)
+_ROLE_LABELS = frozenset(roles.format_label_keys(roles.CORE))
+_ROLE_TAINTS = frozenset((taint.key, taint.effect) for taint in roles.build_taints(roles.CORE))
+
+
+@dataclass(frozen=True)
+class OwnedFields:
+    """The custom labels and taints that this project has previously set on one Node.
+
+    They are recorded so that they can be removed from the Node once they are removed from the
+    pillar, without touching labels and taints that others have set. The fields that this project
+    always manages, such as role labels, are not recorded.
+    """
+
+    # Label keys.
+    labels: frozenset[str] = frozenset()
+    taints: frozenset[TaintIdentity] = frozenset()
+    # The Node's UID. Empty if the command that was creating the Node was interrupted.
+    uid: str = ""
+
+    def restrict_to(self, node_obj: NodeObject) -> OwnedFields:
+        """Return ``self`` if it was recorded for this Node, or else an empty ``OwnedFields``.
+
+        The labels and taints may have been recorded for a deleted Node that had the same name.
+        """
+        is_same_node = get_uid(node_obj) == self.uid if self.uid else is_created_by_us(node_obj)
+        return self if is_same_node else NOTHING_OWNED
+
+
+NOTHING_OWNED = OwnedFields()
+
+
+@dataclass(frozen=True)
+class Change:
+    """One label, annotation or taint in which a Node differs from what the pillar declares."""
+
+    # For example "metadata.labels[KEY]" or "spec.taints[KEY:EFFECT]".
+    path: str
+    # The value on the Node, or None if the field is absent.
+    found: str | None
+    # The declared value, or None if the field should be removed.
+    wanted: str | None
+
+    def __post_init__(self) -> None:
+        # These come from the Node, whose annotations can hold arbitrary text.
+        object.__setattr__(self, "path", sanitize(self.path))
+        if self.found is not None:
+            object.__setattr__(self, "found", sanitize(self.found))
+
+    def as_dict(self) -> dict[str, str | None]:
+        return {"path": self.path, "found": self.found, "wanted": self.wanted}
+
+
+def build_manifest(node: NodeSpec) -> NodeObject:
+    """Build a node's Node manifest, with the same fields as MetalK8s's template for new Nodes.
+
+    These are the name, labels, taints and SSH annotations. kubectl accepts it as YAML or JSON.
+    """
+    node_obj: NodeObject = {
+        "apiVersion": "v1",
+        "kind": "Node",
+        "metadata": {
+            "name": node.name,
+            "annotations": ssh_annotations.build_annotations(node.ssh, node.name),
+            "labels": build_desired_labels(node),
+        },
+    }
+    if node.taints:
+        node_obj["spec"] = {"taints": [taint.as_dict() for taint in node.taints]}
+    return node_obj
+
+
+def build_new_node_object(node: NodeSpec) -> NodeObject:
+    """Build the Node object to create in the API before the node is deployed.
+
+    This is the result of ``build_manifest``, plus the fields that make the Node safe until its
+    kubelet runs: it is cordoned, marked as created by this project, and excluded from the node
+    controller's count of unhealthy Nodes. It also gets the fields that a kubelet sets when it
+    creates its Node, because a kubelet that is already running does not register again.
+    """
+    node_obj = build_manifest(node)
+    metadata = node_obj["metadata"]
+    metadata["annotations"][OWNED_ANNOTATION] = "true"
+    metadata["annotations"][CORDON_ANNOTATION] = "true"
+    metadata["annotations"][ATTACH_DETACH_ANNOTATION] = "true"
+    metadata["labels"][EXCLUDE_DISRUPTION_LABEL] = ""
+    metadata["labels"][HOSTNAME_LABEL] = node.name
+    spec: NodeObjectSpec = {"unschedulable": True}
+    spec.update(node_obj.get("spec", {}))
+    node_obj["spec"] = spec
+    return node_obj
+
+
+def build_desired_labels(node: NodeSpec) -> dict[str, str]:
+    """Return the version label, the role labels and the custom labels of a declared node."""
+    role_labels = dict.fromkeys(roles.format_label_keys(node.roles), "")
+    return {VERSION_LABEL: node.version, **role_labels, **node.labels}
+
+
+def find_drift(
+    node: NodeSpec, node_obj: NodeObject, owned: OwnedFields = NOTHING_OWNED
+) -> tuple[Change, ...]:
+    """Return the labels, annotations and taints in which a Node differs from the desired ``node``.
+
+    Fields that others have set are ignored. ``owned`` lists the custom labels and taints that this
+    project set earlier, which count as differences if ``node`` no longer has them.
+    """
+    owned = owned.restrict_to(node_obj)
+    changes = []
+    annotations = get_annotations(node_obj)
+    for key, desired in _diff_annotations(node, node_obj).items():
+        changes.append(Change(f"metadata.annotations[{key}]", annotations.get(key), desired))
+    labels = get_labels(node_obj)
+    for key, desired in _diff_labels(node, node_obj, owned).items():
+        changes.append(Change(f"metadata.labels[{key}]", labels.get(key), desired))
+    changes += _diff_taints(node, node_obj, owned)
+    return tuple(changes)
+
+
+def build_merge_patch(
+    node: NodeSpec, node_obj: NodeObject, owned: OwnedFields = NOTHING_OWNED
+) -> dict[str, Any] | None:
+    """Build a JSON merge patch that gives a Node the annotations and labels of ``node``.
+
+    Return None if it already has them. Labels in ``owned``, which this project set earlier, are
+    removed if ``node`` no longer has them.
+    """
+    metadata = {}
+    if annotations := _diff_annotations(node, node_obj):
+        metadata["annotations"] = annotations
+    if labels := _diff_labels(node, node_obj, owned.restrict_to(node_obj)):
+        metadata["labels"] = labels
+    return {"metadata": metadata} if metadata else None
+
+
+def build_taints_patch(
+    node: NodeSpec, node_obj: NodeObject, owned: OwnedFields = NOTHING_OWNED
+) -> list[dict[str, Any]] | None:
+    """Build a JSON Patch that gives a Node the taints of ``node``. Return None if it has them.
+
+    Taints that others have set are kept. Those in ``owned``, which this project set earlier, are
+    removed if ``node`` no longer has them.
+
+    Taints are one atomic list that controllers also write to. The patch therefore first tests that
+    the list is unchanged, where null means that the Node has no taints.
+    """
+    owned = owned.restrict_to(node_obj)
+    if not _diff_taints(node, node_obj, owned):
+        return None
+    current = _get_taints(node_obj)
+    declared = _index_declared_taints(node)
+    desired = [taint for taint in current or () if not _is_owned_taint(taint, declared, owned)]
+    desired += [taint.as_dict() for taint in node.taints]
+    test = {"op": "test", "path": "/spec/taints", "value": current}
+    if desired:
+        return [test, {"op": "add", "path": "/spec/taints", "value": desired}]
+    return [test, {"op": "remove", "path": "/spec/taints"}]
+
+
+def is_self_registered(node_obj: NodeObject) -> bool:
+    """Return whether a kubelet created this Node by itself, so it has no version or role label.
+
+    This happens if a running kubelet's Node is deleted, as in the rollback of a failed deployment.
+    """
+    labels = get_labels(node_obj)
+    return VERSION_LABEL not in labels and not roles.parse_roles(labels)
+
+
+def is_created_by_us(node_obj: NodeObject) -> bool:
+    return get_annotations(node_obj).get(OWNED_ANNOTATION) == "true"
+
+
+def _diff_labels(node: NodeSpec, node_obj: NodeObject, owned: OwnedFields) -> _Updates:
+    removable = _ROLE_LABELS | owned.labels
+    return _diff_mapping(get_labels(node_obj), build_desired_labels(node), removable)
+
+
+def _diff_annotations(node: NodeSpec, node_obj: NodeObject) -> _Updates:
+    """Return the SSH annotations to change on the Node. A value of None removes the annotation."""
+    current = get_annotations(node_obj)
+    desired = ssh_annotations.build_annotations(node.ssh, node.name)
+    differences = _diff_mapping(current, desired, removable=_SSH_ANNOTATIONS)
+    if ssh_annotations.HOST not in current:
+        return differences
+    # An existing Node may omit a default value or spell it out, as MetalK8s's UI does.
+    updates = {
+        key: value
+        for key, value in differences.items()
+        if not ssh_annotations.are_equivalent(key, current.get(key), value)
+    }
+    # Earlier releases wrote ssh-sudo: "false", which MetalK8s treats as true. Remove it before the
+    # deployment or along with another change, but do not modify a healthy node just for this.
+    may_clean_up = is_created_by_us(node_obj) and (updates or has_our_cordon_mark(node_obj))
+    if may_clean_up and ssh_annotations.SUDO in differences:
+        updates[ssh_annotations.SUDO] = None
+    return updates
+
+
+def _diff_mapping(
+    current: Mapping[str, str], desired: Mapping[str, str], removable: frozenset[str]
+) -> _Updates:
+    """Return the changes that make ``current`` contain ``desired``, in the form of a merge patch.
+
+    A key that is not in ``desired`` is deleted (mapped to None) only if it is in ``removable``.
+    """
+    updates: _Updates = {key: value for key, value in desired.items() if current.get(key) != value}
+    for key in sorted(removable):
+        if key in current and key not in desired:
+            updates[key] = None
+    return updates
+
+
+def _diff_taints(node: NodeSpec, node_obj: NodeObject, owned: OwnedFields) -> list[Change]:
+    """Return the taints to add, change or remove, among those that this project manages."""
+    desired = _index_declared_taints(node)
+    current = {}
+    for taint in _get_taints(node_obj) or ():
+        if _is_owned_taint(taint, desired, owned):
+            current[_identify_taint(taint)] = taint.get("value") or ""
+    changes = []
+    for identity in current | desired:
+        if current.get(identity) != desired.get(identity):
+            key, effect = identity
+            path = f"spec.taints[{key}:{effect}]"
+            changes.append(Change(path, current.get(identity), desired.get(identity)))
+    return changes
+
+
+def _get_taints(node_obj: NodeObject) -> list[TaintData] | None:
+    spec = node_obj.get("spec") or {}
+    return spec.get("taints")
+
+
+def _index_declared_taints(node: NodeSpec) -> dict[TaintIdentity, str]:
+    """Map the key and effect of each declared taint to its value."""
+    return {(taint.key, taint.effect): taint.value for taint in node.taints}
+
+
+def _is_owned_taint(
+    taint: TaintData, declared: Mapping[TaintIdentity, str], owned: OwnedFields
+) -> bool:
+    identity = _identify_taint(taint)
+    return identity in _ROLE_TAINTS or identity in declared or identity in owned.taints
+
+
+def _identify_taint(taint: TaintData) -> TaintIdentity:
+    return str(taint.get("key")), str(taint.get("effect"))

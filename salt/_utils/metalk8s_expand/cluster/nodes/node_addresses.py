@@ -1,0 +1,42 @@
+"""Read the IP addresses that kubelets report in the status of their Nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.platform.kubernetes.metadata import get_name
+from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.parsing.addresses import canonicalize
+from metalk8s_expand.platform.sanitize import sanitize
+
+
+def list_internal_ips(node_obj: NodeObject) -> list[str]:
+    """Return the InternalIP addresses that the Node's kubelet reports, the primary one first."""
+    status = node_obj.get("status") or {}
+    return [
+        canonicalize(sanitize(entry.get("address", "")))
+        for entry in status.get("addresses") or ()
+        if entry.get("type") == "InternalIP"
+    ]
+
+
+def get_internal_ip(node_obj: NodeObject) -> str:
+    """Return the Node's primary InternalIP, or "" if its kubelet has not reported one yet."""
+    addresses = list_internal_ips(node_obj)
+    return addresses[0] if addresses else ""
+
+
+def collect_node_addresses(
+    declared: Mapping[str, NodeSpec], nodes: Iterable[NodeObject]
+) -> dict[str, list[str]]:
+    """Return all known addresses of each node by name, for matching nodes with etcd members.
+
+    Each list starts with the node's address in the pillar (``declared``), or "" if it is not in the
+    pillar. The InternalIPs of its Node follow. ``etcd.members.find_by_node`` expects this form.
+    """
+    addresses = {name: [node.address] for name, node in declared.items()}
+    for node_obj in nodes:
+        node_addresses = addresses.setdefault(get_name(node_obj), [""])
+        node_addresses.extend(list_internal_ips(node_obj))
+    return addresses

@@ -1,0 +1,126 @@
+"""Interpret what MetalK8s's node-problem-detector reports about the Pod network.
+
+The detector sets a condition on each node that can reach Pods on fewer than half of the other
+nodes, and a minute later the node gets a NoExecute taint. This makes adding many nodes at once
+risky: if the new nodes cannot reach the existing ones and outnumber them, it is the existing nodes
+that are tainted, and their workloads are evicted.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+
+from metalk8s_expand.platform.kubernetes.metadata import get_name
+from metalk8s_expand.platform.kubernetes.types import Condition, NodeObject
+from metalk8s_expand.platform.problems import Problem, describe_node, to_problem
+from metalk8s_expand.platform.sanitize import sanitize
+
+CONDITION = "PodNetworkUnavailable"
+# Its name before MetalK8s 133.0.15. That detector takes its peers from the Salt mine, which has a
+# node long before its Pod network runs.
+LEGACY_CONDITION = "WorkloadPlaneNetworkUnavailable"
+ANY_CONDITION = f"{CONDITION} or {LEGACY_CONDITION}"
+TAINT = "node.scality.com/workload-plane-unreachable"
+
+
+@dataclass(frozen=True)
+class PodNetworkStatus:
+    """Which Ready nodes have a working Pod network, according to node-problem-detector."""
+
+    # The names of the nodes that report a working Pod network.
+    connected: frozenset[str]
+    # For each remaining Ready node, by name: what is wrong, or that it has not reported yet.
+    problems: Mapping[str, str]
+    # Whether the detector counts nodes that are still being deployed as unreachable peers.
+    counts_unfinished: bool = False
+    # The nodes that are not Ready, although their deployment has at least begun.
+    not_ready: frozenset[str] = frozenset()
+
+    def includes(self, name: str) -> bool:
+        """Return whether this node was Ready when the status was read, and so is covered by it."""
+        return name in self.connected or name in self.problems
+
+    def is_outnumbered_by(self, new_nodes: int) -> bool:
+        """Return whether adding this many nodes could leave the working nodes in the minority.
+
+        This assumes the worst case, in which no new node can reach the existing Pod network.
+        node-problem-detector would then taint the working nodes, and their Pods would be evicted.
+        """
+        return new_nodes + len(self.problems) > len(self.connected)
+
+    def tolerates_unfinished(self, count: int) -> bool:
+        """Return whether this many more nodes can be unfinished without causing any taint."""
+        unreachable = count + len(self.problems) + len(self.not_ready)
+        return not self.counts_unfinished or unreachable < len(self.connected)
+
+
+def observe(
+    ready_nodes: Iterable[NodeObject], not_ready: Iterable[str] = ()
+) -> PodNetworkStatus | None:
+    """Return which of these Nodes report a working Pod network in their conditions.
+
+    Return None if no Node has the detector's condition, so nothing monitors the network.
+    """
+    nodes = list(ready_nodes)
+    conditions = [condition for condition in map(_find_condition, nodes) if condition]
+    if not conditions:
+        return None
+    connected = set()
+    problems: dict[str, str] = {}
+    for node in nodes:
+        name = get_name(node)
+        if not has_network_condition(node):
+            problems[name] = describe_missing_report(name)
+        elif node_problems := find_problems(node):
+            first, *others = node_problems
+            problems[name] = to_problem(first).extend("".join(f"; {other}" for other in others))
+        else:
+            connected.add(name)
+    counts_unfinished = any(condition["type"] == LEGACY_CONDITION for condition in conditions)
+    return PodNetworkStatus(frozenset(connected), problems, counts_unfinished, frozenset(not_ready))
+
+
+def has_network_condition(node: NodeObject) -> bool:
+    """Return whether the Node has the detector's condition, whatever its status.
+
+    node-problem-detector adds the condition after its first network check.
+    """
+    return _find_condition(node) is not None
+
+
+def describe_missing_report(name: str) -> Problem:
+    """Return a message that node-problem-detector has not reported on this Node's Pod network."""
+    return describe_node("pod-network-unreported", name, f"has not reported {ANY_CONDITION} yet")
+
+
+def find_problems(node: NodeObject) -> list[str]:
+    """Check the Node for the condition and the taint that indicate a broken Pod network."""
+    name = get_name(node)
+    problems: list[str] = []
+    condition = _find_condition(node)
+    if condition is not None and condition.get("status") != "False":
+        # An isolated node often reports Unknown, because it needs DNS to find the other nodes.
+        message = (
+            f"has {condition['type']}={sanitize(condition.get('status'))}:"
+            f" {sanitize(condition.get('message') or 'no reason given')}; check its workload-plane"
+            " network and firewall"
+        )
+        problems.append(describe_node("pod-network-unavailable", name, message))
+    spec = node.get("spec") or {}
+    taints = spec.get("taints") or ()
+    if any(taint.get("key") == TAINT for taint in taints):
+        message = f"has the taint {TAINT}, which evicts its Pods"
+        problems.append(describe_node("pod-network-taint", name, message))
+    return problems
+
+
+def _find_condition(node: NodeObject) -> Condition | None:
+    """Return the condition that the detector has updated last.
+
+    After an upgrade or a downgrade, a stale condition of the other name can remain on the Node.
+    """
+    status = node.get("status") or {}
+    by_type = {condition.get("type"): condition for condition in status.get("conditions") or ()}
+    found = [by_type[name] for name in (CONDITION, LEGACY_CONDITION) if name in by_type]
+    return max(found, key=lambda each: str(each.get("lastHeartbeatTime") or ""), default=None)

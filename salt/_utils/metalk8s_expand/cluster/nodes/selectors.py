@@ -1,0 +1,102 @@
+"""Evaluate selectors and tolerations as the scheduler does."""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Iterable, Mapping
+
+from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_name
+from metalk8s_expand.platform.kubernetes.types import (
+    LabelSelector,
+    NodeObject,
+    NodeSelectorRequirement,
+    NodeSelectorTerm,
+    PodSpec,
+    TaintData,
+    Toleration,
+)
+
+COMPARISONS = {"Gt": operator.gt, "Lt": operator.lt}
+
+
+def matches_any_term(node: NodeObject, terms: Iterable[NodeSelectorTerm]) -> bool:
+    """Return whether the Node matches at least one of a NodeSelector's terms."""
+    return any(_matches_term(node, term) for term in terms)
+
+
+def selects_node(pod_spec: PodSpec, node: NodeObject) -> bool:
+    """Return whether a Pod's node selector and required node affinity allow this Node."""
+    if not (pod_spec.get("nodeSelector") or {}).items() <= get_labels(node).items():
+        return False
+    affinity = (pod_spec.get("affinity") or {}).get("nodeAffinity") or {}
+    required = affinity.get("requiredDuringSchedulingIgnoredDuringExecution")
+    return not required or matches_any_term(node, required.get("nodeSelectorTerms") or ())
+
+
+def matches_labels(selector: LabelSelector, labels: Mapping[str, str]) -> bool:
+    if not (selector.get("matchLabels") or {}).items() <= labels.items():
+        return False
+    return all(_satisfies(labels, each) for each in selector.get("matchExpressions") or ())
+
+
+def list_blocking_taints(pod_spec: PodSpec, node: NodeObject) -> list[TaintData]:
+    """Return the Node's taints that keep the scheduler from binding this Pod to it."""
+    tolerations = pod_spec.get("tolerations") or ()
+    taints = (node.get("spec") or {}).get("taints") or ()
+    return [taint for taint in taints if not _is_tolerated(taint, tolerations)]
+
+
+def compare_numbers(left: str, operator_name: str, right: str) -> bool:
+    """Apply the operator ``Gt`` or ``Lt``. The result is False unless both sides are integers."""
+    try:
+        return bool(COMPARISONS[operator_name](int(left), int(right)))
+    except ValueError:
+        return False
+
+
+def _matches_term(node: NodeObject, term: NodeSelectorTerm) -> bool:
+    """Return whether the Node meets all of a term's requirements. An empty term matches no Node."""
+    results = []
+    for requirement in term.get("matchExpressions") or ():
+        results.append(_satisfies(get_labels(node), requirement))
+    for requirement in term.get("matchFields") or ():
+        results.append(_satisfies({"metadata.name": get_name(node)}, requirement))
+    return bool(results) and all(results)
+
+
+def _satisfies(attributes: Mapping[str, str], requirement: NodeSelectorRequirement) -> bool:
+    """Evaluate one requirement against a Node's labels or fields."""
+    actual = attributes.get(requirement["key"])
+    values = requirement.get("values") or []
+    operator_name = requirement["operator"]
+    if operator_name in COMPARISONS:
+        return bool(values) and compare_numbers(actual or "", operator_name, values[0])
+    result_by_operator = {
+        "In": actual in values,
+        "NotIn": actual not in values,  # codespell:ignore notin
+        "Exists": actual is not None,
+        "DoesNotExist": actual is None,
+    }
+    return result_by_operator.get(operator_name, False)
+
+
+def _is_tolerated(taint: TaintData, tolerations: Iterable[Toleration]) -> bool:
+    key = taint.get("key")
+    effect = taint.get("effect")
+    if effect == "PreferNoSchedule":
+        return True
+    for toleration in tolerations:
+        matches_key = toleration.get("key") in (None, "", key)
+        matches_effect = toleration.get("effect") in (None, "", effect)
+        if matches_key and matches_effect and _matches_value(toleration, taint.get("value", "")):
+            return True
+    return False
+
+
+def _matches_value(toleration: Toleration, taint_value: str) -> bool:
+    operator_name = toleration.get("operator", "Equal")
+    value = toleration.get("value", "")
+    # Tolerations can have these operators since Kubernetes 1.35, behind a feature gate.
+    if operator_name in COMPARISONS:
+        return compare_numbers(taint_value, operator_name, value)
+    return operator_name == "Exists" or value == taint_value

@@ -1,0 +1,98 @@
+"""Recognize a terminating Node: one that has been deleted but is held back by a finalizer.
+
+A deletion cannot be undone. Such a Node may be Ready, but it disappears as soon as its last
+finalizer is removed, so nothing is deployed to it and it is never reported as healthy.
+"""
+
+from __future__ import annotations
+
+from metalk8s_expand.cluster.nodes import roles
+from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.platform.console.names import format_first_names
+from metalk8s_expand.platform.errors import ConflictError, ExpandError
+from metalk8s_expand.platform.hints import format_command
+from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_name
+from metalk8s_expand.platform.kubernetes.types import ApiObject, NodeObject
+from metalk8s_expand.platform.problems import Problem, describe_node
+from metalk8s_expand.platform.sanitize import sanitize
+
+# The state that the ``status`` command and reports show for such a node.
+STATE = "terminating"
+# The ``cause`` of an error about a terminating Node.
+CAUSE = "node-terminating"
+# The arguments of ``kubectl patch`` that remove all finalizers.
+CLEAR_FINALIZERS = """--type=merge --patch '{"metadata":{"finalizers":null}}'"""
+# The longest qualified name that the API server accepts.
+MAX_FINALIZER_LENGTH = 317
+
+
+def is_terminating(node_obj: ApiObject | None) -> bool:
+    """Return whether the Node exists and has a deletion timestamp."""
+    if node_obj is None:
+        return False
+    metadata = node_obj.get("metadata") or {}
+    return bool(metadata.get("deletionTimestamp"))
+
+
+def describe(node_obj: NodeObject) -> Problem:
+    """Return a message that says that the Node is terminating and lists its finalizers."""
+    finalizers = node_obj["metadata"].get("finalizers") or ()
+    names = format_first_names([sanitize(name, MAX_FINALIZER_LENGTH) for name in finalizers])
+    message = f"is terminating (finalizers: {names or 'none'})"
+    return describe_node("node-terminating", get_name(node_obj), message)
+
+
+def advise(node_obj: NodeObject, declared: NodeSpec | None = None) -> str:
+    """Return advice for the operator on how to finish deleting a terminating Node.
+
+    If ``declared``, the node's desired configuration, is given, the advice includes the command
+    that adds the node again. For the bootstrap node, the advice is to save and recreate the Node.
+    """
+    name = get_name(node_obj)
+    if roles.format_label_key(roles.BOOTSTRAP) in get_labels(node_obj):
+        # remove_node rejects this node, and the cluster needs its labels and annotations.
+        return (
+            "it is the bootstrap node, so create it again once it is gone; save it now, on its"
+            f" host: kubectl get node {name} --output yaml"
+        )
+    hint = (
+        f"finish its removal: {format_command('remove_node', name)}; if the Node remains, check"
+        " the finalizer's controller; if that no longer exists, on the bootstrap node:"
+        f" kubectl patch node {name} {CLEAR_FINALIZERS}"
+    )
+    if declared:
+        hint += f"; then add the node again: {declared.command()}"
+    return hint
+
+
+def explain(node_obj: NodeObject, declared: NodeSpec | None = None) -> str:
+    """Return one line that says that the Node is terminating and what to do about it."""
+    return describe(node_obj).extend(f": {advise(node_obj, declared)}")
+
+
+def ensure_not_terminating(
+    node_obj: NodeObject | None, operation: str, declared: NodeSpec | None = None
+) -> None:
+    """Raise ConflictError if the Node is terminating. ``operation`` is a verb, such as "deploy"."""
+    if node_obj is not None and is_terminating(node_obj):
+        raise build_error(node_obj, operation, declared)
+
+
+def build_error(
+    node_obj: NodeObject, operation: str, declared: NodeSpec | None = None
+) -> ConflictError:
+    """Build the error for an operation that is rejected because the Node is terminating."""
+    error = ConflictError(
+        f"cannot {operation} the node: {describe(node_obj)}",
+        code="node-terminating",
+        node=get_name(node_obj),
+        hint=advise(node_obj, declared),
+        retry=False,
+    )
+    error.cause = CAUSE
+    return error
+
+
+def is_cause_of(error: ExpandError | None) -> bool:
+    """Return whether this error was raised because a Node is terminating (being deleted)."""
+    return error is not None and error.cause == CAUSE

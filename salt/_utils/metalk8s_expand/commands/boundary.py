@@ -1,0 +1,265 @@
+"""Translate the library's results and errors into what Salt expects from each kind of plugin.
+
+Runners need the most care. Salt reports a runner's TypeError as "invalid arguments" and counts the
+call as a success. Salt also detects failure in two ways: the ``retcode`` key of the result becomes
+the exit code of salt-run, while ``__context__["retcode"]`` decides whether the call succeeded
+inside an orchestration. Every public runner function goes through this module so that the two
+values agree. A result must not contain the key ``data``, which Salt would interpret as state
+results.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import logging
+from collections.abc import Callable, Iterator, Mapping, MutableMapping
+from contextlib import contextmanager
+from typing import Any, ParamSpec, TypedDict, TypeVar
+
+from salt.exceptions import CommandExecutionError, SaltClientError, SaltException
+
+from metalk8s_expand.platform.console.error_text import render_error
+from metalk8s_expand.platform.console.salt_output import (
+    build_printable_result,
+    hide_resource_warnings,
+    uses_default_outputter,
+)
+from metalk8s_expand.platform.errors import (
+    INTERNAL_HINT,
+    ErrorData,
+    ExpandError,
+    InvalidField,
+    SettingsError,
+)
+from metalk8s_expand.platform.salt_calls.master import parse_command_line
+from metalk8s_expand.platform.salt_calls.streams import discard_unread_output
+from metalk8s_expand.platform.salt_calls.terminal_logs import hide_logs_from_terminal, is_salt_run
+
+log = logging.getLogger(__name__)
+
+P = ParamSpec("P")
+R = TypeVar("R")
+ContextGetter = Callable[[], MutableMapping[str, Any]]
+OptsGetter = Callable[[], Mapping[str, Any]]
+
+FUNCTION_PREFIX = "metalk8s_expand."
+
+
+class StateResult(TypedDict):
+    """The return value that Salt expects from a state function."""
+
+    name: str
+    changes: dict[str, Any]
+    # None means that the state would make changes (test=True).
+    result: bool | None
+    comment: str
+
+
+class FailedStateResult(StateResult):
+    """The return value of a failed state. Salt passes the additional key on to the caller."""
+
+    error: ErrorData
+
+
+def runner_boundary(
+    get_context: ContextGetter, get_opts: OptsGetter = dict
+) -> Callable[[Callable[P, R]], Callable[P, R | dict[str, Any]]]:
+    """Return a decorator that gives a runner function uniform error handling and exit codes.
+
+    Use it as ``@runner_boundary(lambda: __context__, lambda: __opts__)``. The arguments are
+    functions because Salt's loader injects the dunders only after it has executed the module.
+
+    The decorated function returns its usual result, or ``{"retcode": n, "error": {...}}`` if it
+    raises. In both cases, the exit code is also stored in ``__context__["retcode"]``. When an
+    operator calls it with ``salt-run``, the error is rendered as text.
+    """
+
+    def decorate(function: Callable[P, R]) -> Callable[P, R | dict[str, Any]]:
+        @functools.wraps(function)
+        def wrapper(*args: P.args, **kwargs: P.kwargs) -> R | dict[str, Any]:
+            # Clear the exit code of any earlier call in this process.
+            get_context()["retcode"] = 0
+            opts = get_opts()
+            if is_salt_run(opts):
+                hide_resource_warnings()
+                discard_unread_output()
+            caller_kwargs = drop_salt_kwargs(kwargs)
+            result = _call_runner_function(opts, function, *args, **caller_kwargs)
+            retcode = result.get("retcode") if isinstance(result, Mapping) else None
+            get_context()["retcode"] = retcode if isinstance(retcode, int) else 0
+            if (
+                prints_for_terminal(opts)
+                and isinstance(result, dict)
+                and isinstance(result.get("error"), dict)
+            ):
+                document = render_error(result["error"])
+                return {**result, **build_printable_result(opts, "error", document)}
+            return result
+
+        wrapper.__signature__ = _build_open_signature(function)  # type: ignore[attr-defined]
+        # Otherwise Salt would inspect the signature of the wrapped function.
+        del wrapper.__wrapped__
+        return wrapper
+
+    return decorate
+
+
+def _build_open_signature(function: Callable[..., object]) -> inspect.Signature:
+    """Return the function's signature, extended to accept any keyword argument.
+
+    Otherwise Salt would reject an unknown keyword itself, with its own exit code.
+    """
+    signature = inspect.signature(function)
+    parameters = list(signature.parameters.values())
+    if all(parameter.kind is not parameter.VAR_KEYWORD for parameter in parameters):
+        parameters.append(inspect.Parameter("kwargs", inspect.Parameter.VAR_KEYWORD))
+    return signature.replace(parameters=parameters)
+
+
+def drop_salt_kwargs(kwargs: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the keyword arguments without the job metadata that Salt adds (``__pub_jid``, …)."""
+    return {key: value for key, value in kwargs.items() if not key.startswith("__")}
+
+
+def prints_for_terminal(opts: Mapping[str, Any]) -> bool:
+    """Return whether to render the result as text for an operator instead of returning data.
+
+    That is the case if ``salt-run`` called one of our runner functions directly, and ``--out``
+    selects no other format, such as JSON.
+    """
+    return uses_default_outputter(opts) and is_called_by_operator(opts)
+
+
+def is_called_by_operator(opts: Mapping[str, Any]) -> bool:
+    """Return whether ``salt-run`` was started with one of our runner functions.
+
+    This is False if an orchestration, a reactor or Salt's API called the runner function.
+    """
+    # ``fun`` is the function on the command line. If it is an orchestration, the orchestration
+    # consumes the results of the runners that it calls.
+    typed_function = str(opts.get("fun") or FUNCTION_PREFIX)
+    return is_salt_run(opts) and typed_function.startswith(FUNCTION_PREFIX)
+
+
+@contextmanager
+def module_boundary() -> Iterator[None]:
+    """Re-raise the library's errors as the exception that Salt expects from execution modules.
+
+    This includes invalid input, because ``salt.cmd`` would treat a SaltInvocationError as a
+    mistake in its own arguments, print its own usage, and count the call as a success.
+    """
+    try:
+        yield
+    except ExpandError as error:
+        raise CommandExecutionError(str(error)) from error
+
+
+def roster_boundary(function: Callable[P, R]) -> Callable[P, R]:
+    """Decorate a roster's ``targets`` so that expected errors are raised as SaltClientError.
+
+    salt-ssh prints a SaltClientError as a message and any other error as a traceback. After an
+    OSError it would even carry on without targets, and connect to the name with default
+    credentials.
+    """
+
+    @functools.wraps(function)
+    def wrapper(*args: P.args, **kwargs: P.kwargs) -> R:
+        try:
+            return function(*args, **kwargs)
+        except (ExpandError, OSError) as error:
+            raise SaltClientError(str(error)) from error
+
+    return wrapper
+
+
+def state_boundary(function: Callable[..., Any]) -> Callable[..., StateResult]:
+    """Turn a function that returns its changes into a Salt state function.
+
+    The function returns a mapping, a list or a message, or something empty if nothing changed.
+    With test=True it returns the changes that it would make. An ExpandError fails the state.
+    """
+
+    @functools.wraps(function)
+    def wrapper(name: str, *args: Any, **kwargs: Any) -> StateResult:
+        try:
+            changes = function(name, *args, **kwargs)
+        except ExpandError as error:
+            log.error("%s: %s", function.__name__, error)
+            return FailedStateResult(
+                name=name, changes={}, result=False, comment=str(error), error=error.as_dict()
+            )
+        if not changes:
+            return StateResult(name=name, changes={}, result=True, comment="Nothing to change.")
+        changes = dict(changes) if isinstance(changes, Mapping) else {"changes": changes}
+        # Salt's loader injects __opts__ into the module that defines the state function.
+        opts = function.__globals__.get("__opts__", {})
+        if opts.get("test"):
+            return StateResult(
+                name=name, changes=changes, result=None, comment="This would change."
+            )
+        return StateResult(name=name, changes=changes, result=True, comment="Changed.")
+
+    return wrapper
+
+
+def build_failure_result(error: ExpandError) -> dict[str, int | ErrorData]:
+    """Return the result of a runner function that failed with this error."""
+    return {"retcode": error.retcode, "error": error.as_dict()}
+
+
+def _reject_null_arguments(
+    opts: Mapping[str, Any], name: str, signature: inspect.Signature
+) -> None:
+    """Raise SettingsError if any argument on the command line of ``salt-run`` is ``null``.
+
+    This protects shell scripts: ``jq`` prints ``null`` for a missing key, and Salt turns that into
+    None, which selects the argument's default. ``plan=null`` would skip the check that the plan is
+    still the one that the operator reviewed, and ``nodes=null`` would select every node. Python
+    callers pass None deliberately, so only the command line is checked.
+    """
+    if not is_salt_run(opts) or opts.get("fun") != FUNCTION_PREFIX + name:
+        return
+    positional, named = parse_command_line(opts.get("arg") or [])
+    arguments = dict(zip(signature.parameters, positional, strict=False))
+    arguments.update(named)
+    problems = [
+        InvalidField(key, None, "is null", "give it a value, or omit it to use the default")
+        for key, value in arguments.items()
+        if value is None
+    ]
+    if problems:
+        hint = "if a script supplies the value, check that the command before this one succeeded"
+        message = f"{name}: invalid arguments; nothing was changed"
+        raise SettingsError(message, code="invalid-argument", problems=problems, hint=hint)
+
+
+def _call_runner_function(
+    opts: Mapping[str, Any], function: Callable[..., R], /, *args: object, **kwargs: object
+) -> R | dict[str, Any]:
+    """Validate the arguments and call the function. Turn any exception into a failure result."""
+    # Imported here because minions load this module too, and do not parse declarations.
+    from metalk8s_expand.commands.call_arguments import parse_call
+
+    name = function.__name__
+    signature = inspect.signature(function)
+    try:
+        _reject_null_arguments(opts, name, signature)
+        arguments = parse_call(name, signature, args, kwargs)
+        log.debug("Calling runner function %s", name)
+        return function(**arguments)
+    except ExpandError as error:
+        with hide_logs_from_terminal(opts):
+            log.error("%s: %s", name, error)
+        return build_failure_result(error)
+    except SaltException as error:
+        with hide_logs_from_terminal(opts):
+            log.error("%s: %s", name, error, exc_info=True)
+        message = f"{name}: Salt failed with {type(error).__name__}: {error}"
+        return build_failure_result(
+            ExpandError(message, code="salt-error", hint="read the master's log")
+        )
+    except Exception as error:
+        log.exception("%s: unexpected %s", name, type(error).__name__)
+        message = f"{name}: unexpected {type(error).__name__}: {error}"
+        return build_failure_result(ExpandError(message, hint=INTERNAL_HINT))

@@ -1,0 +1,138 @@
+"""Match the arguments of a call to the parameters of a Salt function, before it runs."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
+from inspect import Signature
+from typing import Any
+
+from metalk8s_expand.cluster.config.node_entry import NODE_KEYS
+from metalk8s_expand.cluster.config.settings import INVALID_ARGUMENTS_MESSAGE
+from metalk8s_expand.platform.errors import InvalidField, SettingsError
+from metalk8s_expand.platform.hints import format_command
+from metalk8s_expand.platform.parsing import addresses, scalars
+from metalk8s_expand.platform.parsing.suggestions import suggest
+
+# These change neither the cluster nor a host, so they ignore ``test=True``.
+READ_ONLY_FUNCTIONS = (
+    "check_ssh",
+    "declare",
+    "health",
+    "host_keys",
+    "logs",
+    "manifest",
+    "plan",
+    "preflight",
+    "report",
+    "status",
+    "trees",
+)
+# The parameter through which a function accepts the declaration of one node.
+_DECLARATION = "kwargs"
+# Flags whose default may be None, which does not show that they are booleans.
+_OPTIONAL_FLAGS = ("probe",)
+
+
+def parse_call(
+    name: str, signature: Signature, args: Sequence[object], kwargs: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Return a call's arguments by name, with ``test`` translated into ``dry_run``.
+
+    Named booleans and numbers are unquoted. The function itself validates their values. Raises
+    SettingsError if the arguments do not match the signature.
+    """
+    defaults = {
+        key: False if key in _OPTIONAL_FLAGS else parameter.default
+        for key, parameter in signature.parameters.items()
+    }
+    named = {key: _unquote(value, defaults.get(key)) for key, value in kwargs.items()}
+    test = _unquote(named.pop("test", False), default=False)
+    problems = [
+        *_find_misplaced_arguments(name, defaults, args),
+        *_find_unknown_keywords(defaults, named),
+        *_find_test_problems(name, defaults, test),
+    ]
+    message = f"{name}: {INVALID_ARGUMENTS_MESSAGE}"
+    hint = f"show its arguments: salt-run -d metalk8s_expand.{name}"
+    try:
+        arguments = dict(signature.bind(*args, **named).arguments)
+    except TypeError as error:
+        message = f"{name}: invalid arguments: {error}"
+        raise SettingsError(
+            message, code="invalid-argument", problems=problems, hint=hint
+        ) from None
+    if problems:
+        raise SettingsError(message, code="invalid-argument", problems=problems, hint=hint)
+    arguments.update(arguments.pop(_DECLARATION, {}))
+    if test and "dry_run" in defaults:
+        arguments["dry_run"] = arguments.get("dry_run") or True
+    return arguments
+
+
+def find_unknown_arguments(given: Iterable[str], known: Collection[str]) -> list[InvalidField]:
+    return [
+        InvalidField(key, key, "is an unknown argument", suggest(key, known))
+        for key in given
+        if key not in known
+    ]
+
+
+def _unquote(value: object, default: object) -> object:
+    """Convert a string to a boolean or a number if the parameter's default is one."""
+    if isinstance(default, bool):
+        with suppress(scalars.InvalidValueError):
+            return scalars.boolean(value)
+    elif isinstance(default, (int, float)):
+        return scalars.unquote_number(value)
+    return value
+
+
+def _find_unknown_keywords(
+    parameters: Collection[str], given: Collection[str]
+) -> list[InvalidField]:
+    if _DECLARATION not in parameters:
+        return find_unknown_arguments(given, parameters)
+    if any(key in NODE_KEYS for key in given):
+        # They are reported later, together with the other mistakes in the node's declaration.
+        return []
+    options = [key for key in parameters if key != _DECLARATION]
+    return find_unknown_arguments(given, dict.fromkeys([*options, *NODE_KEYS]))
+
+
+def _find_test_problems(name: str, parameters: Collection[str], test: object) -> list[InvalidField]:
+    if not isinstance(test, bool):
+        return [InvalidField("test", test, "is not a boolean", "write True or False")]
+    if test and "dry_run" not in parameters and name not in READ_ONLY_FUNCTIONS:
+        hint = f"to see the active run and the queue instead: {format_command('status')}"
+        return [InvalidField("test", test, f"is not supported: {name} has no dry run", hint)]
+    return []
+
+
+def _find_misplaced_arguments(
+    name: str, defaults: Mapping[str, object], args: Sequence[object]
+) -> list[InvalidField]:
+    """Return a problem for each word after the node that was given without an argument's name."""
+    problems = []
+    positional_defaults = [value for key, value in defaults.items() if key != _DECLARATION]
+    for index, value in enumerate(args[1:], 1):
+        is_surplus = index >= len(positional_defaults)
+        if isinstance(value, str) and (is_surplus or isinstance(positional_defaults[index], int)):
+            hint = _advise_on_word(name, defaults, value)
+            problems.append(InvalidField(f"argument {index + 1}", value, "has no name", hint))
+    return problems
+
+
+def _advise_on_word(name: str, parameters: Collection[str], word: str) -> str:
+    if addresses.parse_address(word) and _DECLARATION in parameters:
+        return f"write address={word}, and select the node's roles with profile=PROFILE"
+    if addresses.parse_address(word):
+        return "declare the address in the pillar, or pass it to add_node as address=ADDRESS"
+    if "nodes" in parameters:
+        return (
+            "write several nodes as one argument, separated by commas; quote a glob, or the shell"
+            " expands it"
+        )
+    if "node" in parameters:
+        return f"{name} takes one node; write its other arguments as NAME=VALUE"
+    return "write it as NAME=VALUE"

@@ -1,0 +1,328 @@
+"""Implement ``health``: check the cluster and report all of its problems at once.
+
+A node is "declared" if the ``metalk8s_expand`` pillar lists it, "registered" if it has a Node
+object, and "deployed" once its kubelet has reported its status.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Collection, Mapping, Sequence
+from itertools import chain
+
+from metalk8s_expand.cluster import pod_subnets, verification
+from metalk8s_expand.cluster.access import ClusterAccess
+from metalk8s_expand.cluster.certificates import expiry
+from metalk8s_expand.cluster.certificates.collection import summarize_expiry
+from metalk8s_expand.cluster.certificates.expiry import CertificatesByNode
+from metalk8s_expand.cluster.config.settings import Settings
+from metalk8s_expand.cluster.etcd.members import Member
+from metalk8s_expand.cluster.nodes import health as nodes_health
+from metalk8s_expand.cluster.nodes import termination
+from metalk8s_expand.cluster.nodes.health import (
+    find_cordon_problems,
+    find_ready_problems,
+    is_deployed,
+)
+from metalk8s_expand.cluster.nodes.heartbeats import watch_heartbeats
+from metalk8s_expand.cluster.nodes.node_addresses import get_internal_ip
+from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.commands.arguments import Names, parse_all, validate_flags
+from metalk8s_expand.commands.context import CommandContext, Result
+from metalk8s_expand.commands.report import list_recent_runs
+from metalk8s_expand.commands.request import ExpandRequest
+from metalk8s_expand.operations.expansion.planning.node_diagnosis import (
+    find_unfinished_deployments,
+    read_unfinished_deployments,
+)
+from metalk8s_expand.operations.pod_test.image import SmokeTestImages
+from metalk8s_expand.operations.pod_test.runner import SmokeTest, is_node_at_fault
+from metalk8s_expand.operations.preflight import cluster_checks
+from metalk8s_expand.operations.status.inspection import (
+    get_saltenvs,
+    list_deployed_nodes,
+    read_certificates,
+    read_nodes,
+)
+from metalk8s_expand.operations.status.overview import Overview, Unknown, summarize_api_servers
+from metalk8s_expand.operations.status.overview_reader import read_overview, read_proxies
+from metalk8s_expand.operations.status.render import render_health
+from metalk8s_expand.operations.status.schema import HealthData
+from metalk8s_expand.platform.console.names import MAX_FIRST_NAMES, format_first_names
+from metalk8s_expand.platform.documentation import locate_document
+from metalk8s_expand.platform.errors import DeployError
+from metalk8s_expand.platform.hints import format_command
+from metalk8s_expand.platform.kubernetes.metadata import get_name
+from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.problems import (
+    Problem,
+    describe_node,
+    serialize_details,
+    serialize_texts,
+)
+from metalk8s_expand.platform.salt import cache, minions, saltenv
+from metalk8s_expand.platform.salt.master import get_master_node
+from metalk8s_expand.platform.salt_calls.terminal_logs import hide_logs_from_terminal
+
+log = logging.getLogger(__name__)
+
+MAX_HISTORY_ENTRIES = 3
+# What is reported instead of a node's certificates if the master cannot reach its minion.
+UNREACHABLE_REASONS = (minions.NO_KEY, minions.NO_RESPONSE)
+
+
+def health(
+    ctx: CommandContext, nodes: Names = None, profiles: Names = None, probe: bool = False
+) -> Result:
+    """Check the cluster and its nodes against the pillar, and return a ``HealthData``.
+
+    ``nodes`` and ``profiles`` limit which nodes are checked. If there are problems, the result
+    lists them all in its ``error`` key and sets the exit code. Raises UnreachableError if the
+    Kubernetes API does not respond.
+    """
+    request, _ = parse_all(
+        lambda: ExpandRequest.parse(nodes, profiles), lambda: validate_flags(probe=probe)
+    )
+    settings, names = request.resolve(ctx.settings())
+    access = ctx.cluster.access()
+    heartbeats = watch_heartbeats(access.kube)
+    observed = read_nodes(ctx)
+    overview = read_overview(access, ctx.cluster.leases(), list(observed.values()), ctx.clock.now())
+    selected = settings.select_nodes(names)
+    selected_names = {node.name for node in selected}
+    deployed_names = list_deployed_nodes(observed, names)
+    log.debug("Checking %d declared and %d deployed nodes", len(selected), len(deployed_names))
+
+    problems = verification.find_cluster_problems(access, overview.members)
+    problems += _find_terminating_nodes(settings, observed, names)
+    problems += verification.find_addon_problems(access, observed.values())
+    # Check the Pods of other nodes too: the bootstrap node is not declared, but its controllers
+    # serve all nodes.
+    restarting_pods = verification.find_unready_control_plane_pods(access.kube, selected_names)
+    problems += chain.from_iterable(restarting_pods.values())
+    unfinished = _read_unfinished_deployments(ctx, selected, deployed_names, observed)
+    problems += _check_declared_nodes(access, selected, observed, overview.members, unfinished)
+    problems += _check_deployed_nodes(access, settings, deployed_names, observed)
+    problems += _check_other_api_servers(overview, selected_names)
+    proxies, proxy_problems = read_proxies(ctx.cluster)
+    problems += proxy_problems + proxies.find_redundancy_problems(deployed_names)
+
+    saltenvs = get_saltenvs(observed)
+    certificates = read_certificates(ctx, deployed_names, saltenvs)
+    renewal = _read_renewal_method(ctx)
+    problems += expiry.find_problems(certificates, settings.certificates, renewal)
+    problems += expiry.find_missing_certificates(certificates, saltenvs)
+
+    # The API reports a dead host as Ready for a while, so wait for a heartbeat from each Ready
+    # node. This comes last because most kubelets will have renewed their Leases by now.
+    ready_names = [name for name in deployed_names if not find_ready_problems(observed[name])]
+    problems += heartbeats.wait(ready_names, ctx.clock).values()
+    if probe:
+        problems += _run_smoke_test(ctx, settings, ready_names)
+
+    warnings = expiry.find_warnings(certificates, settings.certificates, renewal)
+    data: HealthData = {
+        "healthy": not problems,
+        "nodes": len(settings.nodes),
+        "checked": len(selected),
+        "warnings": serialize_texts(warnings),
+        "warning_details": serialize_details(warnings),
+        "untested": [
+            *([] if probe else [nodes_health.UNTESTED_NOTE]),
+            *_describe_unchecked_nodes(settings, observed, names),
+        ],
+        "overview": overview.as_dict(proxies.outdated),
+        "certificates": summarize_expiry(certificates, saltenvs),
+        "history": list_recent_runs(cache.index_reports(ctx.opts), MAX_HISTORY_ENTRIES),
+    }
+    if problems:
+        # Remove duplicates: an unhealthy etcd member is reported for etcd and for its node.
+        problems = list(dict.fromkeys(problems))
+        unregistered = [node.name for node in selected if node.name not in observed]
+        error = DeployError(
+            "the cluster is unhealthy or does not match its declaration",
+            code="cluster-unhealthy",
+            problems=problems,
+            hint=_build_hint(settings, certificates, unregistered, len(problems)),
+            log=verification.LOG_LOCATION,
+        )
+        with hide_logs_from_terminal(ctx.opts):
+            log.error("health: %s", error)
+        data["retcode"] = error.retcode
+        data["error"] = error.as_dict()
+    return ctx.render(render_health, data)
+
+
+def _run_smoke_test(ctx: CommandContext, settings: Settings, names: Sequence[str]) -> list[str]:
+    """Return a problem for each node that does not pass, starting with those that are at fault."""
+    images = SmokeTestImages(ctx.cluster, settings)
+    test = SmokeTest(ctx.cluster.kube, images.select, ctx.clock, deletes_leftovers=False)
+    errors = [error for error in test.test_nodes(names, ctx.clock).values() if error]
+    errors.sort(key=is_node_at_fault, reverse=True)
+    return [error.as_problem for error in errors]
+
+
+def _find_terminating_nodes(
+    settings: Settings, observed: Mapping[str, NodeObject], names: Sequence[str] | None
+) -> list[str]:
+    """Return a problem for each terminating Node among ``names``, or among all Nodes if None."""
+    candidates = list(observed) if names is None else names
+    return [
+        termination.explain(observed[name], settings.nodes.get(name))
+        for name in candidates
+        if termination.is_terminating(observed.get(name))
+    ]
+
+
+def _read_unfinished_deployments(
+    ctx: CommandContext,
+    selected: Sequence[NodeSpec],
+    deployed_names: Collection[str],
+    observed: Mapping[str, NodeObject],
+) -> Mapping[str, str]:
+    """Return the selected nodes whose last deployment did not finish, each with an explanation.
+
+    Only nodes in ``deployed_names``, whose kubelet has reported its status, are considered.
+    """
+    deployed = set(deployed_names)
+    nodes = [node for node in selected if node.name in deployed]
+    last_deployments = read_unfinished_deployments(ctx.cluster, [node.name for node in nodes])
+    return find_unfinished_deployments(ctx.cluster, nodes, observed, last_deployments)
+
+
+def _check_declared_nodes(
+    access: ClusterAccess,
+    nodes: Sequence[NodeSpec],
+    observed: Mapping[str, NodeObject],
+    members: Sequence[Member] | None,
+    unfinished: Mapping[str, str],
+) -> list[str]:
+    """Check that each node exists, is healthy and matches the pillar, and return the problems.
+
+    ``unfinished`` maps the names of nodes with an unfinished deployment to the reason.
+    """
+    problems: list[str] = []
+    for node in nodes:
+        node_obj = observed.get(node.name)
+        if node_obj is None:
+            message = "is declared and not registered"
+            problems.append(describe_node("node-not-registered", node.name, message))
+            continue
+        if termination.is_terminating(node_obj):
+            # It has already been reported, and no other advice applies to it.
+            continue
+        problems += verification.find_node_problems(access, node, members, node_obj)
+        if node.name in unfinished:
+            # A cordon is not worth reporting here: finishing the deployment removes it.
+            message = f"{unfinished[node.name]}; finish it: {node.command()}"
+            prefix = f"Node {node.name}: "
+            problems.append(Problem("deployment-unfinished", message, node.name, prefix))
+        else:
+            problems += find_cordon_problems(node_obj)
+    return problems
+
+
+def _check_deployed_nodes(
+    access: ClusterAccess,
+    settings: Settings,
+    names: Sequence[str],
+    observed: Mapping[str, NodeObject],
+) -> list[str]:
+    """Return the problems with the kubelets and the essential Pods of the named nodes.
+
+    Those Pods are the API proxy, which forwards a node's requests to the API servers, and the
+    network Pods, such as Calico's. For nodes that the pillar does not list, also check that they
+    are Ready.
+    """
+    without_subnet = pod_subnets.find_missing_subnets(observed[name] for name in names)
+    problems = without_subnet if without_subnet and pod_subnets.are_used(access.kube) else []
+    problems += verification.find_node_daemon_problems(access, names)
+    kubelet_problems = verification.find_kubelet_problems(observed[name] for name in names)
+    problems += chain.from_iterable(kubelet_problems.values())
+    for name in names:
+        if name not in settings.nodes:
+            problems += find_ready_problems(observed[name])
+    return problems
+
+
+def _check_other_api_servers(overview: Overview, already_checked: Collection[str]) -> list[str]:
+    """Return a problem for each API server that is missing from the ``kubernetes`` Service.
+
+    The nodes in ``already_checked`` are skipped.
+    """
+    if isinstance(overview.endpoints, Unknown):
+        return [f"the state of the API servers is unknown: {overview.endpoints.cause}"]
+    other_nodes = [
+        node_obj
+        for node_obj in overview.nodes
+        if get_name(node_obj) not in already_checked
+        and is_deployed(node_obj)
+        and get_internal_ip(node_obj)
+        and not termination.is_terminating(node_obj)
+    ]
+    missing = summarize_api_servers(other_nodes, overview.endpoints)["missing"]
+    return [
+        f"the API server of {name} is not an endpoint of the kubernetes Service; see its log:"
+        f" {format_command('logs', name)}"
+        for name in missing
+    ]
+
+
+def _describe_unchecked_nodes(
+    settings: Settings, observed: Mapping[str, NodeObject], names: Sequence[str] | None
+) -> list[str]:
+    """Return a message that names the nodes that were not checked, or no message if all were."""
+    if names is not None:
+        label = "the nodes that were not selected"
+        unchecked = sorted({*settings.nodes, *observed} - set(names))
+    else:
+        label = "the Nodes that are neither declared nor deployed"
+        unchecked = [
+            name
+            for name, node_obj in observed.items()
+            if name not in settings.nodes and not is_deployed(node_obj)
+        ]
+    if not unchecked:
+        return []
+    return [f"{label}: {format_first_names(unchecked)}"]
+
+
+def _read_renewal_method(ctx: CommandContext) -> expiry.Renewal:
+    """Determine how this cluster's certificates are renewed, so that hints can give the command."""
+    sourced_version = ctx.cluster.version()
+    if sourced_version is None:
+        return expiry.Renewal(locate_document=locate_document)
+    version = sourced_version.items[0]
+    uses_metalk8s = ctx.cluster.uses_metalk8s(version)
+    return expiry.Renewal(
+        saltenv.format_saltenv(version),
+        uses_metalk8s,
+        get_master_node(ctx.opts),
+        locate_document=locate_document,
+    )
+
+
+def _build_hint(
+    settings: Settings,
+    certificates: CertificatesByNode,
+    unregistered: Sequence[str],
+    problem_count: int,
+) -> str:
+    """Return the advice that ``health`` prints below its list of problems.
+
+    It includes commands for the ``unregistered`` nodes, which have no Node object, and for minions
+    that did not respond when ``certificates`` were read.
+    """
+    hints = []
+    # An unregistered node causes no other problem.
+    if problem_count - len(unregistered) > 1:
+        hints.append("start with the first problem, which often causes the others")
+    if len(unregistered) > MAX_FIRST_NAMES:
+        hints.append(f"add all unregistered nodes: {format_command('expand')}")
+    elif unregistered:
+        subject = "node" if len(unregistered) == 1 else "nodes"
+        command = format_command("expand", ",".join(unregistered))
+        hints.append(f"add the unregistered {subject}: {command}")
+    unreachable = [name for name, result in certificates.items() if result in UNREACHABLE_REASONS]
+    hints += cluster_checks.format_minion_hints(settings.nodes, unreachable)
+    return "; ".join(hints) or "fix these problems, then run the same command again"

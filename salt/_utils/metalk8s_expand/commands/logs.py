@@ -1,0 +1,148 @@
+"""Implement ``logs``: read a node's logs over Salt, or over SSH if its minion does not respond."""
+
+from __future__ import annotations
+
+import json
+import logging
+from collections.abc import Callable
+from pathlib import Path
+
+from metalk8s_expand.cluster.config.settings import INVALID_ARGUMENTS_MESSAGE, Settings
+from metalk8s_expand.cluster.hosts import roster
+from metalk8s_expand.cluster.nodes.observed import infer_spec
+from metalk8s_expand.commands import arguments
+from metalk8s_expand.commands.context import CommandContext, Result
+from metalk8s_expand.commands.request import parse_node_name
+from metalk8s_expand.operations.status.node_logs import LogPart, LogsData, Transport, sanitize_logs
+from metalk8s_expand.operations.status.render import render_logs
+from metalk8s_expand.platform.errors import (
+    ExpandError,
+    InvalidField,
+    SettingsError,
+    UnreachableError,
+)
+from metalk8s_expand.platform.parsing.suggestions import suggest
+from metalk8s_expand.platform.remote import host_facts, read_logs
+from metalk8s_expand.platform.salt import orchestration_result
+from metalk8s_expand.platform.salt.minions import Minions
+from metalk8s_expand.platform.ssh.command import (
+    build_no_output_error,
+    format_check_hint,
+    run_script,
+)
+from metalk8s_expand.platform.ssh.target import Target
+
+log = logging.getLogger(__name__)
+
+MINION_FUNCTION = "metalk8s_expand_host.logs"
+# How long ``remote/read_logs.py`` may spend reading logs on the host.
+SCRIPT_TIMEOUT_S = 10.0
+# Extra time for the script to start and to send its output.
+SCRIPT_OVERHEAD_S = 5
+MAX_LINES = 1000
+
+
+def logs(ctx: CommandContext, node: object, lines: object) -> Result:
+    """Return the last lines of a node's logs as a ``LogsData``.
+
+    For a node that the pillar declares, this works even if the Kubernetes API is down. Raises
+    SettingsError if the node is unknown, and UnreachableError if its host cannot be reached.
+    """
+    name = parse_node_name(node)
+    max_lines = arguments.parse_count("lines", lines, MAX_LINES)
+    settings = ctx.declaration()
+    _ensure_node_exists(ctx, settings, name)
+    data = fetch_node_logs(
+        name,
+        max_lines,
+        ctx.minions,
+        lambda: _build_ssh_target(ctx, settings, name),
+        settings.ssh_timeout,
+    )
+    return ctx.render(render_logs, data)
+
+
+def _ensure_node_exists(ctx: CommandContext, settings: Settings, name: str) -> None:
+    # The Kubernetes API is queried last, because it may be down.
+    if name in settings.nodes or ctx.minions.accepted([name]) or ctx.cluster.kube.node(name):
+        return
+    hint = suggest(name, [*settings.nodes, *sorted(ctx.minions.accepted())])
+    problem = InvalidField("node", name, "is not a declared node, a Node or a minion", hint)
+    raise SettingsError(INVALID_ARGUMENTS_MESSAGE, problems=[problem])
+
+
+def _build_ssh_target(ctx: CommandContext, settings: Settings, name: str) -> Target:
+    """Return a node's SSH connection settings, from the pillar or else from its Node object."""
+    node = settings.nodes.get(name)
+    if node is None:
+        node_obj = ctx.cluster.kube.node(name)
+        if node_obj is None:
+            raise ExpandError(
+                "neither the pillar nor a Node has its address",
+                node=name,
+                hint="start salt-minion on its host, or declare the node in the pillar",
+            )
+        node = infer_spec(node_obj)
+    return roster.build_ssh_targets([node], roster.build_settings(ctx.opts, settings))[0]
+
+
+def fetch_node_logs(
+    node: str,
+    max_lines: int,
+    minions: Minions,
+    get_ssh_target: Callable[[], Target],
+    ssh_timeout_s: float,
+) -> LogsData:
+    """Read a node's logs over Salt, falling back to SSH.
+
+    ``get_ssh_target`` is called only for the fallback. If both fail, raises UnreachableError with
+    both reasons.
+    """
+    try:
+        parts = _fetch_over_salt(node, max_lines, minions)
+    except UnreachableError as error:
+        salt_failure = error.message
+    else:
+        return LogsData(
+            node=node, lines=max_lines, over=Transport.SALT.value, parts=parts, notes=[]
+        )
+
+    log.debug("Cannot read the logs of %s over Salt; trying SSH", node)
+    try:
+        parts = _fetch_over_ssh(node, max_lines, get_ssh_target(), ssh_timeout_s)
+    except ExpandError as error:
+        raise UnreachableError(
+            "cannot read its logs over Salt or SSH",
+            code="logs-unavailable",
+            node=node,
+            problems=[f"Salt: {salt_failure}", f"SSH: {error.summary}"],
+            hint=error.hint or format_check_hint(node),
+            log=error.log,
+            cause=error.cause,
+        ) from error
+    note = f"Salt could not be used: {salt_failure}"
+    return LogsData(node=node, lines=max_lines, over=Transport.SSH.value, parts=parts, notes=[note])
+
+
+def _fetch_over_salt(node: str, max_lines: int, minions: Minions) -> list[LogPart]:
+    """Request the logs from the node's minion. Raises UnreachableError if it sends none."""
+    responses = minions.run_job([node], MINION_FUNCTION, [max_lines, node])
+    if node not in responses:
+        raise UnreachableError("the minion has no accepted key, or does not respond")
+    parts = sanitize_logs(responses[node], max_lines)
+    if parts is None:
+        summary = orchestration_result.summarize_return(responses[node])
+        raise UnreachableError(f"the minion returned: {summary}")
+    return parts
+
+
+def _fetch_over_ssh(node: str, max_lines: int, target: Target, timeout_s: float) -> list[LogPart]:
+    """Run ``remote/read_logs.py`` on the host and return the logs that it prints."""
+    script = Path(read_logs.__file__).read_text(encoding="utf-8")
+    request = json.dumps({"lines": max_lines, "node": node, "seconds": SCRIPT_TIMEOUT_S})
+    process = run_script(target, script, request, timeout_s + SCRIPT_TIMEOUT_S + SCRIPT_OVERHEAD_S)
+    response = host_facts.parse_output(process.stdout, read_logs.OUTPUT_MARKER)  # type: ignore[no-untyped-call]
+    parts = sanitize_logs((response or {}).get("parts"), max_lines)
+    if parts is None:
+        raise build_no_output_error(node, "the script", process)
+    return parts

@@ -1,0 +1,187 @@
+"""The read-only commands ``check_ssh``, ``preflight`` and ``host_keys``.
+
+They examine the hosts of declared nodes. ``check_ssh`` and ``host_keys`` also accept the name of an
+undeclared Node, because a removal logs in to its host too.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import math
+from collections.abc import Mapping
+from dataclasses import asdict, replace
+from typing import Any, Literal
+
+from metalk8s_expand.cluster.config.selection import is_glob
+from metalk8s_expand.cluster.config.settings import Settings
+from metalk8s_expand.cluster.hosts import roster, undeclared_nodes, unverified_hosts
+from metalk8s_expand.cluster.nodes import roles
+from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.commands.arguments import Names
+from metalk8s_expand.commands.context import CommandContext, Result
+from metalk8s_expand.commands.request import ExpandRequest
+from metalk8s_expand.operations.preflight import ssh
+from metalk8s_expand.operations.preflight.hosts import run_host_preflight
+from metalk8s_expand.operations.preflight.render import (
+    render_host_keys,
+    render_preflight,
+    render_ssh,
+)
+from metalk8s_expand.operations.preflight.results import CheckSshData, HostKeysData, ScannedHostData
+from metalk8s_expand.platform.errors import ExpandError, UnreachableError
+from metalk8s_expand.platform.hints import format_command
+from metalk8s_expand.platform.problems import serialize_details, serialize_texts
+from metalk8s_expand.platform.sanitize import sanitize
+from metalk8s_expand.platform.ssh import key_scan
+from metalk8s_expand.platform.ssh.process import run_on_all
+from metalk8s_expand.platform.ssh.target import Target
+
+log = logging.getLogger(__name__)
+
+# How many lines of output from ssh and its proxy an error includes.
+MAX_OUTPUT_LINES = 5
+
+
+def check_ssh(ctx: CommandContext, nodes: Names = None, profiles: Names = None) -> Result:
+    """Check that salt-ssh will work on each host, and report the cause where it will not."""
+    settings, names = _select_hosts(ctx, ExpandRequest.parse(nodes, profiles), ctx.declaration())
+    targets = roster.build_ssh_targets(
+        settings.select_nodes(names), roster.build_settings(ctx.opts, settings)
+    )
+    # The logins may add keys to known_hosts, so look at it first.
+    warnings = unverified_hosts.find_warnings(ctx.opts, settings, settings.select_nodes(names))
+    reached = {}
+    unreachable = {}
+    results = ssh.check_ssh(targets, settings.ssh_timeout, settings.ssh_parallel)
+    for name, result in results.items():
+        if isinstance(result, ExpandError):
+            unreachable[name] = result.as_dict()
+        else:
+            reached[name] = result.as_dict()
+    data: CheckSshData = {
+        "reached": reached,
+        "unreachable": unreachable,
+        "warnings": serialize_texts(warnings),
+        "warning_details": serialize_details(warnings),
+        "retcode": UnreachableError.retcode if unreachable else 0,
+    }
+    return ctx.render(render_ssh, data)
+
+
+def preflight(ctx: CommandContext, nodes: Names = None, profiles: Names = None) -> Result:
+    """Check whether the selected hosts are fit to become nodes, and report every problem found."""
+    settings, names = ExpandRequest.parse(nodes, profiles).resolve(ctx.settings())
+    result = run_host_preflight(
+        ctx.cluster, settings.select_nodes(names), settings, ctx.clock, ctx.progress
+    )
+    data = result.as_dict()
+    return ctx.render(render_preflight, data)
+
+
+def host_keys(ctx: CommandContext, nodes: Names = None, profiles: Names = None) -> Result:
+    """Fetch each host's SSH host keys and compare them with the key in the pillar, if any."""
+    declaration, pillar_entries = ctx.read_raw_declaration()
+    settings, names = _select_hosts(ctx, ExpandRequest.parse(nodes, profiles), declaration)
+
+    def scan(node: NodeSpec) -> ScannedHostData:
+        entry = pillar_entries.get(node.name) or _build_pillar_entry(node)
+        return _scan_host(node, entry, settings.ssh_timeout)
+
+    hosts = {}
+    unreachable = {}
+    for name, result in run_on_all(
+        settings.select_nodes(names), scan, settings.ssh_parallel
+    ).items():
+        if isinstance(result, UnreachableError):
+            unreachable[name] = result.as_dict()
+        else:
+            hosts[name] = result
+    data: HostKeysData = {
+        "verified": False,
+        "hosts": hosts,
+        "unreachable": unreachable,
+        "retcode": UnreachableError.retcode if unreachable else 0,
+    }
+    return ctx.render(render_host_keys, data)
+
+
+def _select_hosts(
+    ctx: CommandContext, request: ExpandRequest, declared: Settings
+) -> tuple[Settings, tuple[str, ...] | None]:
+    """Resolve a request that may name undeclared Nodes. Only those need the Kubernetes API."""
+    names = request.selection.nodes or ()
+    undeclared = [name for name in names if name not in declared.nodes and not is_glob(name)]
+    if undeclared:
+        try:
+            found = undeclared_nodes.find_nodes(ctx.cluster, declared, undeclared)
+        except ExpandError as error:
+            # The names are reported as undeclared below. Declaring them works without the API.
+            log.warning("cannot read the undeclared Nodes: %s", error)
+        else:
+            declared = replace(declared, nodes={**declared.nodes, **found})
+    return request.resolve(declared)
+
+
+def _build_pillar_entry(node: NodeSpec) -> dict[str, Any]:
+    """Return the pillar entry that declares an existing node."""
+    return {
+        "roles": node.roles or [roles.NODE],
+        "taints": [taint.as_dict() for taint in node.taints],
+        "address": node.address,
+        "ssh": asdict(node.ssh),
+    }
+
+
+def _scan_host(node: NodeSpec, pillar_entry: Mapping[str, Any], timeout: float) -> ScannedHostData:
+    """Fetch the SSH host keys of one node's host. Raise UnreachableError if it presents none."""
+    # The user is needed because ssh_config may choose a proxy or jump host based on the user.
+    target = Target(
+        node.name, node.ssh.host.strip("[]"), node.ssh.port, node.ssh.user, node.ssh.key_path
+    )
+    scan = key_scan.scan(target, timeout)
+    keys = scan.keys
+    if not keys:
+        raise _build_scan_error(target, scan)
+    declared: Literal["same", "other"] | None = None
+    if node.ssh.host_key:
+        declared = "same" if any(key.line == node.ssh.host_key for key in keys) else "other"
+    return {
+        "host": target.host,
+        "port": scan.port,
+        "declared": declared,
+        "keys": [
+            {"type": key.kind, "key": key.line, "fingerprint": key.fingerprint} for key in keys
+        ],
+        "line": _format_pillar_entry(node.name, pillar_entry, keys[0].line),
+    }
+
+
+def _build_scan_error(target: Target, scan: key_scan.Scan) -> UnreachableError:
+    route = f" through {scan.proxy}" if scan.proxy else ""
+    message = f"no SSH server offers a host key at {scan.host} port {scan.port}{route}"
+    failure = scan.failure
+    if failure and failure.message:
+        message += f": {failure.message}"
+    diagnose = f"find the cause on the master: {format_command('check_ssh', target.name)}"
+    return UnreachableError(
+        message,
+        code="host-key-scan-failed",
+        cause=failure.cause if failure else None,
+        node=target.name,
+        problems=[sanitize(line) for line in scan.output.splitlines()[-MAX_OUTPUT_LINES:]],
+        hint=failure.format_hint(target) if failure else diagnose,
+    )
+
+
+def _format_pillar_entry(name: str, entry: Mapping[str, Any], host_key: str) -> str:
+    """Return a node's pillar entry, with the host key filled in, as one line of YAML."""
+    # Imported here so that commands which write no YAML start faster.
+    import yaml
+
+    ssh_options = {**(entry.get("ssh") or {}), "host_key": host_key}
+    # The pillar uses ordered mappings, which YAML would tag with their type.
+    plain_entry = json.loads(json.dumps({**entry, "ssh": ssh_options}))
+    value = yaml.safe_dump(plain_entry, default_flow_style=True, width=math.inf, sort_keys=False)
+    quoted_name = yaml.safe_dump(name).splitlines()[0]
+    return f"{quoted_name}: {value.strip()}"

@@ -1,0 +1,51 @@
+"""Implement the runner functions ``request`` (queue a node) and ``work`` (add the queued nodes).
+
+A request asks for one node to be added to the cluster. A Salt reactor stores it in the queue (a
+ConfigMap) when an event names the node, and the runner function ``work`` later adds the queued
+nodes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from metalk8s_expand.commands import expand as expansion_commands
+from metalk8s_expand.commands.context import CommandContext, Result
+from metalk8s_expand.commands.request import ExpandRequest
+from metalk8s_expand.operations.expansion.options import ExpandOptions
+from metalk8s_expand.operations.expansion.planning import planner
+from metalk8s_expand.operations.expansion.planning.plan import SelectPlan
+from metalk8s_expand.operations.queue.render import render_requests
+from metalk8s_expand.operations.queue.store import submit_request
+from metalk8s_expand.operations.queue.worker import QueueWorker
+
+
+def request(ctx: CommandContext, node: object, retry: bool = False) -> Result:
+    """Queue a request to add a node. Raises SettingsError unless the pillar declares the node.
+
+    ``retry=True`` resets the count of failed attempts if the node is already queued.
+    """
+    return dict(submit_request(ctx.cluster.kube, ctx.settings, node, retry is True, ctx.clock))
+
+
+def work(ctx: CommandContext) -> Result:
+    """Add the queued nodes to the cluster, and return the report and the remaining requests.
+
+    A request that has failed before is skipped until its retry delay has passed, or for good once
+    it has used all its attempts.
+    """
+
+    def expand_nodes(names: Sequence[str], wait_s: float, select_plan: SelectPlan) -> Result:
+        options = ExpandOptions(skip_failed=True, wait_s=wait_s)
+        return expansion_commands.expand(ctx, ExpandRequest.parse(names), options, select_plan)
+
+    worker = QueueWorker(
+        ctx.cluster.kube,
+        ctx.cluster.leases(),
+        ctx.settings,
+        lambda settings, names: planner.compute_plan(ctx.cluster, settings, names, ctx.clock),
+        expand_nodes,
+        ctx.clock,
+    )
+    result = worker.process()
+    return ctx.render(render_requests, result)

@@ -1,0 +1,159 @@
+"""The ``manifest``, ``register`` and ``declare`` commands.
+
+``manifest`` prints the Node object for a node in the pillar, and ``register`` creates or updates
+that object. ``declare`` does the reverse: it generates the declaration (the node list in the
+pillar) from existing Nodes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
+
+from metalk8s_expand.cluster.config import selection
+from metalk8s_expand.cluster.config import settings as config_settings
+from metalk8s_expand.cluster.nodes import termination
+from metalk8s_expand.cluster.nodes.manifest import build_manifest
+from metalk8s_expand.commands import arguments
+from metalk8s_expand.commands.arguments import Names
+from metalk8s_expand.commands.context import CommandContext, Result
+from metalk8s_expand.commands.request import build_single_node_request
+from metalk8s_expand.operations.registration import node_registration
+from metalk8s_expand.operations.registration.blockers import find_blocker
+from metalk8s_expand.operations.registration.description import (
+    GeneratedPillar,
+    describe_nodes,
+    select_names,
+)
+from metalk8s_expand.platform.errors import ConflictError, raise_if_error
+from metalk8s_expand.platform.problems import label_with_node
+from metalk8s_expand.platform.salt.master import get_pillar_id
+from metalk8s_expand.platform.salt.pillar.compilation import PILLAR_KEY, read_declared_pillar
+from metalk8s_expand.runs.plans import EXPANSION_PLAN_COMMAND, build_rejection
+
+
+def build_node_manifest(ctx: CommandContext, name: str, overrides: Mapping[str, Any]) -> Result:
+    """Return the Node manifest of the node ``name`` as a dictionary.
+
+    The node is either declared in the pillar or described by ``overrides``, the node settings given
+    as command arguments.
+    """
+    settings, _ = ctx.resolve(build_single_node_request(name, overrides))
+    return dict(build_manifest(settings.node(name)))
+
+
+def manifest(ctx: CommandContext, name: str, overrides: Mapping[str, Any] | None = None) -> str:
+    """Return the Node manifest, as YAML, of a node described by the pillar or by ``overrides``."""
+    import yaml
+
+    node_manifest = build_node_manifest(ctx, name, overrides or {})
+    return str(yaml.safe_dump(node_manifest, sort_keys=False, default_flow_style=False))
+
+
+def register(
+    ctx: CommandContext,
+    name: str,
+    overrides: Mapping[str, Any] | None = None,
+    dry_run: bool = False,
+) -> Result:
+    """Create or patch a node's Node object, and return the changes.
+
+    With ``dry_run``, nothing is written. Raises ConflictError if the existing Node must not be
+    changed, for example because the roles of a deployed node would change.
+    """
+    arguments.validate_flags(dry_run=dry_run)
+    settings, _ = ctx.resolve(build_single_node_request(name, overrides))
+    kube = ctx.cluster.kube
+    observation = node_registration.observe(kube, [name])
+    node = settings.node(name)
+    node_obj = observation.nodes.get(name)
+    if node_obj is not None and (blocker := find_blocker(node, node_obj)):
+        raise build_rejection(EXPANSION_PLAN_COMMAND, ConflictError, name, [blocker])
+    changes = node_registration.register(kube, node, test=dry_run)
+    result: Result = {"node": name, "changes": changes}
+    if dry_run:
+        result["dry_run"] = True
+    return result
+
+
+def declare(ctx: CommandContext, nodes: Names = None) -> Result | str:
+    """Generate pillar data that declares the existing Nodes as they are. Changes nothing.
+
+    Raises SettingsError for a name that matches no Node, and ConflictError if a Node that was named
+    explicitly cannot be expressed as a pillar entry.
+    """
+    selected = selection.parse_selection(nodes)
+    requested_names = selected.nodes or ()
+    observation = node_registration.observe(ctx.cluster.kube)
+    names = select_names(selected, observation.nodes)
+    for name in requested_names:
+        raise_if_error(observation.record_errors.get(name))
+    description = _describe_observed_nodes(ctx, observation, names)
+    rejected = [name for name in requested_names if name in description.undescribed]
+    if rejected:
+        raise ConflictError(
+            "no declaration can describe these Nodes as they are",
+            code="node-not-describable",
+            node=", ".join(rejected),
+            problems=[
+                label_with_node("node-not-describable", name, description.undescribed[name])
+                for name in rejected
+            ],
+            hint="fix these problems, or leave the Nodes out: salt-run metalk8s_expand.declare",
+        )
+    text = render_declaration(description, get_pillar_id(ctx.opts))
+    if ctx.renders_text:
+        return text
+    return {
+        "declaration": {PILLAR_KEY: description.pillar},
+        "yaml": text,
+        "undescribed": description.undescribed,
+        "left_out": description.left_out,
+    }
+
+
+def _describe_observed_nodes(
+    ctx: CommandContext, observation: node_registration.Observation, names: list[str]
+) -> GeneratedPillar:
+    """Generate pillar data for the named Nodes.
+
+    A Node is listed as ``undescribed`` instead if it is terminating, or if its ownership record
+    (the ConfigMap that lists the labels and taints this project has set on it) is corrupt.
+    """
+    excluded = {
+        name: observation.describe_record_error(name)
+        for name in names
+        if name in observation.record_errors
+    }
+    for name in names:
+        if termination.is_terminating(observation.nodes[name]):
+            excluded[name] = str(termination.explain(observation.nodes[name]))
+    included = {name: observation.nodes[name] for name in names if name not in excluded}
+    api_version = ctx.cluster.version(list(observation.nodes.values()))
+    cluster_version = api_version.items[0] if api_version else ""
+    # Use the pillar's profiles and key directory, or the built-in ones if there is no pillar.
+    defaults = config_settings.parse(read_declared_pillar(ctx.opts)).defaults
+    description = describe_nodes(included, observation.owned, defaults, cluster_version)
+    return replace(description, undescribed={**description.undescribed, **excluded})
+
+
+def render_declaration(description: GeneratedPillar, master_id: str) -> str:
+    """Render generated pillar data as the text of a YAML file.
+
+    Comments at the top list the Nodes, labels and taints that the pillar cannot express.
+    """
+    import yaml
+
+    count = len(description.pillar["nodes"])
+    noun = "Node" if count == 1 else "Nodes"
+    lines = [f"# {count} {noun} as the cluster has them, for the pillar of {master_id}."]
+    for name, reason in description.undescribed.items():
+        lines.append(f"# {name} is not described: {reason}")
+    for name, omitted in description.left_out.items():
+        lines.append(f"# {name} keeps what no declaration can state: {', '.join(omitted)}")
+    # The width keeps long values, such as host keys, on one line.
+    body = yaml.safe_dump(
+        {PILLAR_KEY: description.pillar}, sort_keys=False, default_flow_style=False, width=10_000
+    )
+    return "\n".join([*lines, body]).rstrip("\n")

@@ -1,0 +1,116 @@
+"""Implement ``report``, and list past runs for ``status`` and ``health``.
+
+A run is one execution of a command that adds or removes nodes.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+from collections.abc import Mapping
+from pathlib import Path
+
+from metalk8s_expand.cluster.config.settings import INVALID_ARGUMENTS_MESSAGE
+from metalk8s_expand.commands import arguments
+from metalk8s_expand.commands.context import CommandContext, Result
+from metalk8s_expand.platform.enums import StrEnum
+from metalk8s_expand.platform.errors import ExpandError, SettingsError
+from metalk8s_expand.platform.parsing import scalars
+from metalk8s_expand.platform.salt import cache
+from metalk8s_expand.runs.reports.history import HistoryEntry, summarize_run
+from metalk8s_expand.runs.reports.render import render_report
+from metalk8s_expand.runs.reports.storage import save_html_report
+from metalk8s_expand.runs.reports.timeline import build_trace
+
+log = logging.getLogger(__name__)
+
+LIST_RUNS_HINT = "list the recent runs: salt-run metalk8s_expand.status"
+
+
+class ReportFormat(StrEnum):
+    """The values of the ``format`` argument."""
+
+    TEXT = "text"
+    HTML = "html"
+    # A timeline that Perfetto can open.
+    TRACE = "trace"
+
+
+def report(
+    ctx: CommandContext, run: str | None, format_name: object = None, content: bool = False
+) -> Result | str:
+    """Return the report of a run, by default the latest one.
+
+    For the HTML format, return the path of the file, or with ``content`` the HTML itself. Raises
+    SettingsError if an argument is invalid or the report does not exist.
+    """
+    arguments.validate_flags(content=content)
+    report_format = _parse_format(format_name)
+    if content and report_format is not ReportFormat.HTML:
+        raise SettingsError(INVALID_ARGUMENTS_MESSAGE, problems=["content=True needs format=html"])
+
+    run_id, data = _read_report(ctx, run)
+    if report_format is ReportFormat.HTML:
+        return _load_or_create_html_report(ctx, run_id, data, content)
+    if report_format is ReportFormat.TRACE:
+        trace = build_trace(data)
+        # Perfetto needs JSON, even if the operator did not pass --out=json.
+        return json.dumps(trace) if ctx.renders_text else trace
+    return ctx.render(render_report, data, exit_code=False)
+
+
+def list_recent_runs(report_paths: Mapping[str, Path], limit: int) -> list[HistoryEntry]:
+    """Summarize the last ``limit`` runs. ``report_paths`` is keyed by run ID, oldest first."""
+    entries = []
+    for run_id in list(report_paths)[-limit:]:
+        stored_report = cache.load_report(report_paths[run_id])
+        entries.append(summarize_run(run_id, stored_report))
+    return entries
+
+
+def _parse_format(value: object) -> ReportFormat:
+    names = [report_format.value for report_format in ReportFormat]
+    name = scalars.find_word(value or ReportFormat.TEXT.value, names)
+    if name is None:
+        problem = f"format is {value!r}: use {', '.join(names[:-1])} or {names[-1]}"
+        raise SettingsError(INVALID_ARGUMENTS_MESSAGE, problems=[problem])
+    return ReportFormat(name)
+
+
+def _read_report(ctx: CommandContext, run: str | None) -> tuple[str, Result]:
+    """Return the ID and the stored report of the given run, or of the latest one."""
+    report_paths = cache.index_reports(ctx.opts)
+    # Salt's command line turns a run ID into an integer.
+    run_id = str(run) if run else next(reversed(report_paths), "")
+    if not report_paths and not run:
+        raise SettingsError(
+            "there is no report yet",
+            code="report-not-found",
+            hint="expand, add_node and remove_node each save a report on the master that runs them",
+        )
+    if run_id not in report_paths:
+        raise SettingsError(
+            f"there is no report {run_id!r}", code="report-not-found", hint=LIST_RUNS_HINT
+        )
+    path = report_paths[run_id]
+    log.debug("Reading the report %s", path)
+    data = cache.load_report(path)
+    if data is None:
+        raise ExpandError(
+            f"the report {path} cannot be read",
+            code="report-unreadable",
+            hint=f"choose another run; {LIST_RUNS_HINT}",
+        )
+    return run_id, data
+
+
+def _load_or_create_html_report(
+    ctx: CommandContext, run_id: str, data: Result, content: bool
+) -> Result | str:
+    """Return the path or the content of a run's HTML report, creating the file if it is missing."""
+    path = cache.locate_html_report(ctx.opts, run_id)
+    if not path.is_file():
+        path = save_html_report(ctx.opts, run_id, data)
+    if content:
+        return path.read_text(encoding="utf-8")
+    return ctx.render(lambda _: str(path), {"page": str(path)})

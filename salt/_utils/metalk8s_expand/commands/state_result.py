@@ -1,0 +1,95 @@
+"""Convert the result of an expansion to the return value of a Salt state.
+
+An expansion, or run, is one execution of the ``expand`` command, which adds nodes to the cluster.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TypedDict, cast
+
+from metalk8s_expand.operations.expansion.planning.render import render_plan
+from metalk8s_expand.operations.expansion.planning.schema import PreviewData
+from metalk8s_expand.operations.expansion.step_table import EXPANSION_STEPS
+from metalk8s_expand.platform.console.text import render_text
+from metalk8s_expand.runs.reports.render import render_report
+from metalk8s_expand.runs.reports.schema import ReportData
+
+# The other steps only run checks, so Salt should not report them as changes.
+CHANGING_STEPS = {step.name for step in EXPANSION_STEPS if step.changes}
+MAX_QUOTED_RESULT_LENGTH = 2000
+
+
+class StateResult(TypedDict):
+    """The return value of a Salt state."""
+
+    name: str
+    # None means that a test run would make changes.
+    result: bool | None
+    # The names of the steps that change something, by node.
+    changes: dict[str, list[str]]
+    comment: str
+
+
+def build_state_result(name: str, runner_result: object) -> StateResult:
+    """Convert what ``expand`` or ``add_node`` returned. Anything unexpected is a failure."""
+    if isinstance(runner_result, Mapping):
+        if "error" in runner_result:
+            return _build_failure(name, _format_error(runner_result["error"]))
+        if runner_result.get("dry_run"):
+            return _convert_preview(name, cast(PreviewData, runner_result))
+        if "nodes" in runner_result:
+            return _convert_report(
+                name, cast(ReportData, runner_result), runner_result.get("planned_work") or {}
+            )
+    quoted = str(runner_result)[:MAX_QUOTED_RESULT_LENGTH]
+    return _build_failure(name, f"the runner returned no report: {quoted}")
+
+
+def _build_failure(name: str, comment: str) -> StateResult:
+    return {"name": name, "result": False, "changes": {}, "comment": comment}
+
+
+def _format_error(error: object) -> str:
+    if isinstance(error, Mapping):
+        return str(error.get("text") or error.get("message"))
+    return str(error)
+
+
+def _convert_preview(name: str, plan: PreviewData) -> StateResult:
+    comment = render_text(render_plan(plan))
+    if plan["refusal"]:
+        return _build_failure(name, comment)
+    changes: dict[str, list[str]] = {}
+    for node in (*plan["control_plane"], *plan["workers"]):
+        for step in node["steps"]:
+            if step["name"] in CHANGING_STEPS:
+                changes.setdefault(node["node"], []).append(step["name"])
+    _add_pending_work(changes, plan.get("pending_work") or {})
+    result = None if changes else True
+    return {"name": name, "result": result, "changes": changes, "comment": comment}
+
+
+def _add_pending_work(changes: dict[str, list[str]], work: Mapping[str, list[str]]) -> None:
+    for kind, names in work.items():
+        for node in names:
+            changes.setdefault(node, []).append(kind)
+
+
+def _convert_report(name: str, report: ReportData, work: Mapping[str, list[str]]) -> StateResult:
+    changes: dict[str, list[str]] = {}
+    for node in report["nodes"]:
+        for step in node["steps"]:
+            if step["name"] not in CHANGING_STEPS:
+                continue
+            # A failed step is listed too, because it may have made changes before it failed.
+            label = step["name"] if step.get("ok", True) else f"{step['name']}: failed"
+            changes.setdefault(node["name"], []).append(label)
+    if report.get("retcode") == 0:
+        _add_pending_work(changes, work)
+    return {
+        "name": name,
+        "result": report.get("retcode") == 0,
+        "changes": changes,
+        "comment": render_text(render_report(report)),
+    }

@@ -1,0 +1,306 @@
+"""Implement the commands ``status``, ``stop`` and ``trees``.
+
+A run is one execution of a command that adds or removes nodes. ``status`` reports the nodes, the
+active run, past runs, and the queue of nodes that Salt's reactor has asked to add. A node is
+"declared" if the ``metalk8s_expand`` pillar lists it, and "registered" if it has a Node object.
+
+``stop`` asks the active run to exit after its current steps. ``trees`` reports where this master
+loads the extension from.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Mapping, Sequence
+from contextlib import closing
+from pathlib import Path
+
+from metalk8s_expand import supported
+from metalk8s_expand.cluster.certificates.collection import summarize_expiry
+from metalk8s_expand.cluster.certificates.expiry import ExpirySummary
+from metalk8s_expand.cluster.config.cluster_defaults import (
+    fill_defaults,
+    find_contradictions,
+    list_declared_values,
+)
+from metalk8s_expand.cluster.config.cluster_values import VERSION
+from metalk8s_expand.cluster.config.settings import Settings
+from metalk8s_expand.cluster.config.sources import (
+    build_missing_declaration_error,
+    read_cluster_configuration,
+    read_valid_declaration,
+)
+from metalk8s_expand.cluster.hosts import unverified_hosts
+from metalk8s_expand.cluster.nodes import health, roles, termination
+from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.commands import arguments
+from metalk8s_expand.commands.context import CommandContext, Result
+from metalk8s_expand.commands.report import list_recent_runs
+from metalk8s_expand.operations.queue.diagnosis import find_queue_problems
+from metalk8s_expand.operations.queue.store import list_requests
+from metalk8s_expand.operations.status.inspection import (
+    get_saltenvs,
+    list_deployed_nodes,
+    read_certificates,
+    read_nodes,
+)
+from metalk8s_expand.operations.status.overview_reader import read_overview, read_proxies
+from metalk8s_expand.operations.status.render import render_status
+from metalk8s_expand.operations.status.saltenvs import SaltenvInspector
+from metalk8s_expand.operations.status.schema import (
+    ConfigurationData,
+    DeclaredNodeStatusData,
+    NodeState,
+    NodeStatusData,
+    StatusData,
+)
+from metalk8s_expand.platform.errors import SettingsError
+from metalk8s_expand.platform.kubernetes.kubeconfig import find_kubeconfig
+from metalk8s_expand.platform.kubernetes.metadata import get_labels
+from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.problems import serialize_details, serialize_texts
+from metalk8s_expand.platform.salt import cache
+from metalk8s_expand.platform.salt.pillar.compilation import PILLAR_KEY, read_master_pillar
+from metalk8s_expand.runs.journal.reader import (
+    CurrentRunData,
+    describe_current_run,
+    follow_run,
+    render_current_run,
+)
+from metalk8s_expand.runs.locking.holder import describe_this_process
+from metalk8s_expand.runs.locking.stop import render_stop, request_stop
+
+MAX_HISTORY_ENTRIES = 10
+MAX_RUN_IDS = 20
+# The orchestration that deploys a node, relative to a Salt file root.
+DEPLOY_NODE_SLS_PATH = "metalk8s/orchestrate/deploy_node.sls"
+
+
+class StatusResult(StatusData):
+    """The result of ``status``."""
+
+    # The active or interrupted run, if there is one.
+    now: CurrentRunData | None
+
+
+def status(ctx: CommandContext, follow: bool = False, with_certificates: bool = True) -> Result:
+    """Return the state of the cluster, its nodes and recent runs as a ``StatusResult``.
+
+    With ``follow``, first show the progress of the active run until it finishes.
+    """
+    arguments.validate_flags(follow=follow, certificates=with_certificates)
+    kube = ctx.cluster.kube
+    leases = ctx.cluster.leases()
+    if follow:
+        try:
+            follow_run(
+                kube, leases, ctx.progress.follow_line, ctx.clock, ctx.progress.start_display
+            )
+        finally:
+            ctx.progress.close()
+
+    settings, configuration, declaration_error = _read_configuration(ctx)
+    with closing(SaltenvInspector(ctx, settings)) as inspector:
+        observed = read_nodes(ctx)
+        overview = read_overview(
+            ctx.cluster.access(), leases, list(observed.values()), ctx.clock.now()
+        )
+        report_paths = cache.index_reports(ctx.opts)
+        # Add the problems with the queue of nodes that the reactor has asked to add.
+        configuration["problems"] += find_queue_problems(ctx.opts, kube, ctx.clock.now())
+        current_run = describe_current_run(kube, leases, ctx.clock.now())
+        certificates = {}
+        outdated_proxies: set[str] = set()
+        # Without certificates, the command does not wait for any minion.
+        if with_certificates:
+            proxies, proxy_problems = read_proxies(ctx.cluster)
+            outdated_proxies = proxies.outdated
+            configuration["problems"] += proxy_problems
+            saltenvs = get_saltenvs(observed)
+            by_node = read_certificates(ctx, list_deployed_nodes(observed), saltenvs)
+            certificates = summarize_expiry(by_node, saltenvs)
+        inspected_saltenvs = inspector.collect()
+
+    data: StatusResult = {
+        "overview": overview.as_dict(outdated_proxies),
+        "nodes": _describe_declared_nodes(settings, observed, current_run, certificates),
+        "certificates": certificates,
+        "undeclared": {
+            name: _describe_undeclared_node(node_obj)
+            for name, node_obj in observed.items()
+            if name not in settings.nodes
+        },
+        "queue": list_requests(kube),
+        # The IDs of earlier runs. "history" has their summaries, and "now" is the active run.
+        "runs": list(report_paths)[-MAX_RUN_IDS:],
+        "history": list_recent_runs(report_paths, MAX_HISTORY_ENTRIES),
+        "now": current_run,
+        "configuration": configuration,
+        "saltenvs": inspected_saltenvs,
+    }
+    if declaration_error:
+        data["retcode"] = declaration_error.retcode
+        data["error"] = declaration_error.as_dict()
+    return ctx.render(lambda _: render_status(data, render_current_run(current_run)), data)
+
+
+def _read_configuration(
+    ctx: CommandContext,
+) -> tuple[Settings, ConfigurationData, SettingsError | None]:
+    """Return the effective settings, the source of each value, and any error in the pillar.
+
+    A mistake in the ``metalk8s_expand`` pillar must not hide the state of the cluster, so its valid
+    part is used and the error is returned instead of raised. Likewise, a pillar value that
+    contradicts the cluster's own configuration is listed as a problem, which shows both values.
+    """
+    declared, pillar, error = read_valid_declaration(ctx.opts)
+    if error is None and PILLAR_KEY not in pillar:
+        error = build_missing_declaration_error(ctx.opts)
+    cluster_values = read_cluster_configuration(ctx.opts, pillar)
+    version = ctx.cluster.version()
+    if version:
+        cluster_values = cluster_values.with_value(VERSION, version)
+
+    problems = list(cluster_values.problems)
+    problems += map(str, find_contradictions(declared, cluster_values))
+    problems += unverified_hosts.find_warnings(ctx.opts, declared, declared.nodes.values())
+    vulnerability = supported.describe_vulnerability()
+    if vulnerability:
+        problems.append(vulnerability)
+
+    configuration: ConfigurationData = {
+        "kubeconfig": find_kubeconfig(ctx.opts).as_dict(),
+        "cluster": list_declared_values(declared).with_fallback(cluster_values).as_dict(),
+        "problems": problems,
+    }
+    return fill_defaults(declared, cluster_values), configuration, error
+
+
+def _describe_declared_nodes(
+    settings: Settings,
+    observed: Mapping[str, NodeObject],
+    current_run: CurrentRunData | None,
+    certificates: Mapping[str, ExpirySummary],
+) -> dict[str, DeclaredNodeStatusData]:
+    in_progress = _find_nodes_in_progress(current_run)
+    nodes: dict[str, DeclaredNodeStatusData] = {}
+    for name, node in settings.nodes.items():
+        node_status = _describe_declared_node(node, observed.get(name), name in in_progress)
+        nodes[name] = {**node_status, "certificates": certificates.get(name)}
+    return nodes
+
+
+def _find_nodes_in_progress(current_run: CurrentRunData | None) -> set[str]:
+    """Return the nodes that a running command is adding or removing right now.
+
+    Steps that an interrupted command left unfinished do not count, because showing those nodes as
+    in progress would hide their problems.
+    """
+    if not current_run or not current_run["alive"]:
+        return set()
+    return {name for name, step in current_run["nodes"].items() if not step["earlier_run"]}
+
+
+def _describe_declared_node(
+    node: NodeSpec, node_obj: NodeObject | None, in_progress: bool
+) -> NodeStatusData:
+    if node_obj is not None and termination.is_terminating(node_obj):
+        problem = termination.explain(node_obj, node)
+        return _build_node_status(NodeState.TERMINATING, node.roles, [problem])
+    if in_progress:
+        # It is too early to report problems of a node that is still being deployed.
+        return _build_node_status(NodeState.IN_PROGRESS, node.roles)
+    if node_obj is None:
+        return _build_node_status(NodeState.NOT_REGISTERED, node.roles)
+    problems = health.find_node_problems(node, node_obj)
+    return _describe_registered_node(node_obj, node.roles, problems, is_declared=True)
+
+
+def _describe_undeclared_node(node_obj: NodeObject) -> NodeStatusData:
+    node_roles = roles.parse_roles(get_labels(node_obj))
+    if termination.is_terminating(node_obj):
+        problem = termination.explain(node_obj)
+        return _build_node_status(NodeState.TERMINATING, node_roles, [problem])
+    problems = health.find_ready_problems(node_obj)
+    return _describe_registered_node(node_obj, node_roles, problems, is_declared=False)
+
+
+def _describe_registered_node(
+    node_obj: NodeObject, node_roles: Sequence[str], problems: list[str], is_declared: bool
+) -> NodeStatusData:
+    """Return the status of an existing Node: its state (such as "ready"), roles and problems.
+
+    The state is derived from ``problems``. If the Node is cordoned, that is listed as a further
+    problem.
+    """
+    cordon_problems = health.find_cordon_problems(node_obj, is_declared)
+    if not health.is_deployed(node_obj):
+        state = NodeState.NOT_DEPLOYED
+    elif problems:
+        state = NodeState.NOT_READY
+    elif cordon_problems:
+        state = NodeState.CORDONED
+    else:
+        state = NodeState.READY
+    return _build_node_status(state, node_roles, problems + cordon_problems)
+
+
+def _build_node_status(
+    state: NodeState, node_roles: Sequence[str], problems: Sequence[str] = ()
+) -> NodeStatusData:
+    return {
+        "state": state.value,
+        "roles": list(node_roles),
+        "problems": serialize_texts(problems),
+        "problem_details": serialize_details(problems),
+    }
+
+
+def stop(ctx: CommandContext, wait_s: float = 0) -> Result:
+    """Ask the active run to stop, and wait up to ``wait_s`` seconds for it to exit."""
+    caller = describe_this_process(ctx.progress.run, "stop")
+    result = request_stop(
+        ctx.cluster.leases(),
+        f"asked by {caller.user} on {caller.host}",
+        arguments.parse_seconds("wait_s", wait_s),
+        clock=ctx.clock,
+    )
+    return ctx.render(render_stop, result)
+
+
+def trees(ctx: CommandContext) -> Result:
+    """Return this extension's directories, for an operator who is configuring the master.
+
+    ``library`` is the directory of the Python library. ``packaged`` is the SLS directory to add to
+    ``file_roots`` on a master without MetalK8s, and ``packaged_beside`` the one to add on MetalK8s.
+    Both are None unless the extension was installed with pip.
+
+    ``pillar_guard`` is the directory to put first in ``pillar_roots``, so that a mistake in the
+    node list cannot break the master's pillar. It is None if its SLS files are not installed.
+
+    Two keys show the current configuration. ``served`` lists, by saltenv, the ``file_roots`` that
+    contain ``deploy_node.sls``. ``declared`` says whether the master's pillar has the key
+    ``metalk8s_expand``.
+    """
+    library = Path(sys.modules["metalk8s_expand"].__file__ or "").resolve().parent
+    packaged = library / "srv" / "salt"
+    # The SLS files that can be served next to those of MetalK8s, because they override none.
+    packaged_beside = library / "srv" / "beside"
+    # The pillar guard's SLS files keep a mistake in the node list from breaking the master's
+    # pillar. They may be missing, because Salt's sync copies only the library's Python files.
+    pillar_guard = library / "pillar_guard"
+    roots_by_saltenv = {}
+    for saltenv, roots in (ctx.opts.get("file_roots") or {}).items():
+        deployment_roots = [
+            str(root) for root in roots if (Path(root) / DEPLOY_NODE_SLS_PATH).is_file()
+        ]
+        if deployment_roots:
+            roots_by_saltenv[saltenv] = deployment_roots
+    return {
+        "library": str(library),
+        "packaged": str(packaged) if packaged.is_dir() else None,
+        "packaged_beside": str(packaged_beside) if packaged_beside.is_dir() else None,
+        "pillar_guard": str(pillar_guard) if (pillar_guard / "top.sls").is_file() else None,
+        "served": roots_by_saltenv,
+        "declared": PILLAR_KEY in read_master_pillar(ctx.opts),
+    }

@@ -1,0 +1,1 @@
+"""What this extension knows about MetalK8s and its releases."""

@@ -1,0 +1,77 @@
+"""Restart the controller managers one at a time, so that the others keep running."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+
+from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.cluster.nodes import health, roles
+from metalk8s_expand.deployments.metalk8s.adjustments.rules import CONTROLLER_MANAGER
+from metalk8s_expand.platform.clock import Clock, Wait, poll_problems
+from metalk8s_expand.platform.errors import DeployError
+from metalk8s_expand.platform.kubernetes.client import Kube
+from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE, get_name
+from metalk8s_expand.platform.kubernetes.types import PodObject
+from metalk8s_expand.runs.operation import Task
+
+# The kubelet waits up to five minutes before it restarts a crash-looping container.
+RESTART_TIMEOUT_S = 360.0
+POLL_INTERVAL_S = 2.0
+KILL_TIMEOUT_S = 15.0
+
+
+def restart_all(
+    cluster: ClusterContext, clock: Clock, before_restart: Callable[[str], None]
+) -> Task:
+    """Restart the running controller managers one at a time; yield while waiting for one.
+
+    ``before_restart`` is called with the name of each master, and may raise to abort. If a
+    controller manager does not become Ready again, DeployError is raised and the remaining ones are
+    not restarted.
+    """
+    for master in map(get_name, cluster.kube.nodes(roles.format_label_key(roles.MASTER))):
+        restart_count = _count_restarts_if_ready(cluster.kube, master)
+        if restart_count is None:
+            continue
+        before_restart(master)
+        responses = cluster.minions().run_job(
+            [master], "ps.pkill", [CONTROLLER_MANAGER], KILL_TIMEOUT_S
+        )
+        if not isinstance(responses.get(master), Mapping):
+            raise DeployError(
+                f"cannot restart {CONTROLLER_MANAGER} on {master}: its minion did not stop it",
+                code="controller-manager-restart-failed",
+                hint=f"on {master}, run: pkill --full {CONTROLLER_MANAGER}",
+            )
+        yield from _wait_for_restart(cluster.kube, master, restart_count, clock)
+
+
+def _wait_for_restart(kube: Kube, master: str, restart_count: int, clock: Clock) -> Task:
+    pod = f"{CONTROLLER_MANAGER}-{master}"
+
+    def find_problems() -> list[str]:
+        has_restarted = _count_restarts_if_ready(kube, master) not in (None, restart_count)
+        return [] if has_restarted else [f"Pod {pod} is not Ready after its restart"]
+
+    hint = (
+        "find the cause on the bootstrap node:"
+        f" kubectl --namespace {SYSTEM_NAMESPACE} describe pod {pod}"
+    )
+    wait = Wait(
+        f"{pod} to restart",
+        RESTART_TIMEOUT_S,
+        POLL_INTERVAL_S,
+        hint=hint,
+        error=DeployError,
+        code="controller-manager-restart-failed",
+    )
+    yield from poll_problems(wait, find_problems, clock)
+
+
+def _count_restarts_if_ready(kube: Kube, master: str) -> int | None:
+    """Return the restart count of a master's controller manager, or None unless it is Ready."""
+    pod: PodObject = kube.pod(SYSTEM_NAMESPACE, f"{CONTROLLER_MANAGER}-{master}") or {}
+    containers = (pod.get("status") or {}).get("containerStatuses") or ()
+    if not containers or health.find_ready_problems(pod):
+        return None
+    return int(containers[0].get("restartCount", 0))

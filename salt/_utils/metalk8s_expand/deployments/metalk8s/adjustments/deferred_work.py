@@ -1,0 +1,224 @@
+"""Check DaemonSet Pods and restart CoreDNS after MetalK8s has deployed nodes.
+
+A run skips the disruptive states of MetalK8s's ``deploy_node``, and this module does their work
+afterwards, as "deferred work". The journal (the ConfigMap that records a run's progress) lists that
+work before the deployment starts, so that a later run can finish it if this one is interrupted.
+
+A run is one execution of the ``expand`` command, which adds nodes to the cluster.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Sequence
+from dataclasses import dataclass
+
+from metalk8s_expand.cluster.nodes import health, termination
+from metalk8s_expand.cluster.nodes.cordon import is_cordoned
+from metalk8s_expand.deployments.metalk8s.adjustments import (
+    controller_manager,
+    coredns,
+    daemon_sets,
+)
+from metalk8s_expand.deployments.metalk8s.adjustments.rules import (
+    CLEAN_UP_LEARNER,
+    RECHECK_DAEMON_SETS,
+    RESTART_COREDNS,
+    VERIFY_DAEMON_SETS,
+)
+from metalk8s_expand.platform.clock import Wait, poll_problems, retry_on_conflict
+from metalk8s_expand.platform.documentation import locate_document
+from metalk8s_expand.platform.errors import (
+    DeadlineError,
+    DeployError,
+    ExpandError,
+    UnreachableError,
+)
+from metalk8s_expand.platform.kubernetes.api import FORBIDDEN
+from metalk8s_expand.platform.kubernetes.client import Kube
+from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE
+from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.runs.context import RunContext
+from metalk8s_expand.runs.journal.record import JournalRecord
+from metalk8s_expand.runs.operation import Task
+from metalk8s_expand.runs.output.wait_notice import WaitNotice
+from metalk8s_expand.runs.reports.phases import PhaseLog, PhaseName
+from metalk8s_expand.runs.steps import StepName
+
+# A working controller creates the Pods within a second. This also covers a leader election.
+CREATION_TIMEOUT_S = 60.0
+POLL_INTERVAL_S = 1.0
+API_TIMEOUT_S = 20.0
+
+
+def find_deferred_work(
+    kube: Kube, record: JournalRecord | None, finishing: Container[str] = ()
+) -> dict[str, list[str]]:
+    """Return the postponed work that can be done now, such as ``{"restart-coredns": ["node-1"]}``.
+
+    ``record`` is the content of the journal, the ConfigMap in which runs record their progress. As
+    in MetalK8s's own states, a node's work is due only once the node is deployed and uncordoned.
+    The cleanup of an etcd learner that a run has left behind is always due. ``finishing`` names
+    nodes that a plan is about to put in service.
+    """
+    if record is None:
+        return {}
+    nodes_by_kind: dict[str, list[str]] = {}
+    if record.learners:
+        nodes_by_kind[CLEAN_UP_LEARNER] = list(record.learners)
+    for name, kinds in record.deferred.items():
+        if name in finishing or _is_in_service(kube.node(name)):
+            for kind in kinds:
+                nodes_by_kind.setdefault(kind, []).append(name)
+    return nodes_by_kind
+
+
+def _is_in_service(node_obj: NodeObject | None) -> bool:
+    if node_obj is None or termination.is_terminating(node_obj):
+        return False
+    return health.is_deployed(node_obj) and not is_cordoned(node_obj)
+
+
+@dataclass
+class DeferredWorkRunner:
+    """Does the work that replaces the disruptive states skipped in MetalK8s's deployment.
+
+    It checks that new nodes have their DaemonSet Pods, instead of killing the controller managers,
+    and restarts CoreDNS once instead of once per node. Finished work is removed from the journal,
+    the ConfigMap that records a run's progress.
+    """
+
+    run: RunContext
+    # The notes of the run's report, which this class appends to.
+    notes: list[str]
+    phases: PhaseLog
+    has_restarted_dns: bool = False
+    # The controller managers are restarted at most once per run, for all nodes together.
+    _has_started_restart: bool = False
+    _is_restarting: bool = False
+
+    def verify_daemon_sets(self, name: str) -> Task:
+        """Wait until the node has the Pods of the DaemonSets in kube-system.
+
+        MetalK8s's deployment has a state that kills the controller managers, because Kubernetes
+        1.11 did not create these Pods otherwise. This extension skips that state, and checks for
+        the Pods here instead. If they are missing, the controller managers are restarted as a
+        fallback, once per run. Raises DeployError if that does not help.
+        """
+        try:
+            yield from self._wait_for_pods(name, DeadlineError)
+        except DeadlineError:
+            try:
+                yield from self._restart_controller_managers(name)
+                yield from self._wait_for_pods(name, DeployError)
+            except DeployError:
+                # Another restart by the next run would only disrupt the cluster again.
+                journal = self.run.journal
+                kinds = {*journal.record.deferred.get(name, ()), RECHECK_DAEMON_SETS}
+                journal.work_deferred(name, sorted(kinds))
+                journal.clear_deferred_work(VERIFY_DAEMON_SETS, [name])
+                raise
+        self.run.journal.clear_deferred_work(VERIFY_DAEMON_SETS, [name])
+
+    def recheck_daemon_sets(self, name: str) -> Task:
+        """Wait for DaemonSet Pods that an earlier run found missing, or raise DeployError."""
+        yield from self._wait_for_pods(name, DeployError)
+        self.run.journal.clear_deferred_work(RECHECK_DAEMON_SETS, [name])
+
+    def restart_dns(self, names: Sequence[str]) -> None:
+        """Restart CoreDNS once on behalf of all these new infra nodes, if there are any."""
+        run = self.run
+        if not names:
+            return
+        run.ensure_can_continue("restarting CoreDNS")
+        run.progress("", "coredns", "restarting CoreDNS, so that it can use the new infra nodes")
+        # Retries reuse the timestamp, so that they do not start a second rollout.
+        now = run.clock.now()
+        with self.phases.measure(PhaseName.COREDNS):
+            retry_on_conflict(
+                lambda: coredns.restart(run.cluster.kube, now),
+                API_TIMEOUT_S,
+                lambda: POLL_INTERVAL_S,
+                run.clock,
+            )
+        self.has_restarted_dns = True
+        run.journal.clear_deferred_work(RESTART_COREDNS, names)
+
+    def forget_deleted_nodes(self) -> None:
+        """Drop the deferred work of deleted Nodes from the ConfigMap that records it."""
+        journal = self.run.journal
+        for name, kinds in journal.record.deferred.items():
+            if self.run.cluster.kube.node(name) is None:
+                for kind in kinds:
+                    journal.clear_deferred_work(kind, [name])
+
+    def _wait_for_pods(self, name: str, error: type[ExpandError]) -> Task:
+        hint = (
+            "see why the Pods are not created:"
+            f" kubectl --namespace {SYSTEM_NAMESPACE} describe daemonsets"
+        )
+        wait = Wait(
+            "the Pods of the DaemonSets",
+            CREATION_TIMEOUT_S,
+            POLL_INTERVAL_S,
+            hint=hint,
+            error=error,
+            code="daemon-set-pods-missing",
+        )
+        run = self.run
+        notice = WaitNotice(run.progress, run.clock, name, StepName.VERIFY)
+        yield from poll_problems(wait, notice.watch(lambda: self._find_problems(name)), run.clock)
+
+    def _find_problems(self, name: str) -> list[str]:
+        """Return a message for each kube-system DaemonSet whose Pod is missing on this node.
+
+        If RBAC forbids listing DaemonSets, this adds a note to the report and returns no problems.
+        """
+        kube = self.run.cluster.kube
+        try:
+            all_daemon_sets = kube.daemon_sets(SYSTEM_NAMESPACE)
+        except UnreachableError as error:
+            if error.cause != FORBIDDEN:
+                raise
+            self._note_once(
+                "cannot verify that the new nodes have their DaemonSet Pods, because the master"
+                " is not allowed to list DaemonSets; to allow it:"
+                f" kubectl apply -f {locate_document('expand-rbac.yaml.j2')}"
+            )
+            return []
+        node_obj = kube.node(name)
+        if node_obj is None:
+            return []
+        missing = daemon_sets.find_missing(node_obj, all_daemon_sets, kube.list_system_pods(name))
+        return [
+            f"DaemonSet {SYSTEM_NAMESPACE}/{daemon_set} has no Pod on {name}"
+            for daemon_set in missing
+        ]
+
+    def _restart_controller_managers(self, name: str) -> Task:
+        """Restart the controller managers, or wait for a restart that is already under way."""
+        run = self.run
+        while self._is_restarting:
+            yield None
+        # Check again: the wait may only have timed out because the API was down.
+        if self._has_started_restart or not self._find_problems(name):
+            return
+
+        masters: list[str] = []
+
+        def announce(master: str) -> None:
+            run.ensure_can_continue(f"restarting the controller manager on {master}")
+            run.progress(name, StepName.VERIFY, f"restarting the controller manager on {master}")
+            masters.append(master)
+
+        self._has_started_restart = True
+        self._is_restarting = True
+        try:
+            yield from controller_manager.restart_all(run.cluster, run.clock, announce)
+        finally:
+            self._is_restarting = False
+        if masters:
+            self._note_once(f"restarted the controller managers: {name} had no DaemonSet Pods")
+
+    def _note_once(self, note: str) -> None:
+        if note not in self.notes:
+            self.notes.append(note)

@@ -1,0 +1,308 @@
+"""Render MetalK8s's ``deploy_node`` SLS to decide which of its disruptions a run can avoid.
+
+The possible adjustments are to skip the state that kills the controller managers, to postpone the
+restart of CoreDNS, and to add the etcd member as a learner first.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+
+from metalk8s_expand.cluster.access import list_members
+from metalk8s_expand.cluster.config.settings import PILLAR, Settings
+from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.cluster.etcd import members as etcd_members
+from metalk8s_expand.cluster.etcd import quorum
+from metalk8s_expand.cluster.etcd.members import Member, find_by_peer_url
+from metalk8s_expand.cluster.nodes import roles
+from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.deployments.metalk8s.adjustments import coredns, rules
+from metalk8s_expand.deployments.metalk8s.adjustments.rules import Adjustments, EtcdJoin
+from metalk8s_expand.operations.expansion.minion_checks import list_metalk8s_deployments
+from metalk8s_expand.operations.expansion.planning.plan import Plan
+from metalk8s_expand.platform.console.names import format_first_names
+from metalk8s_expand.platform.errors import DeployError, UnreachableError
+from metalk8s_expand.platform.salt import saltenv, state_calls
+from metalk8s_expand.platform.salt.file_server import FileServer
+from metalk8s_expand.platform.salt.sls_renderer import SlsRenderer, open_renderer
+from metalk8s_expand.platform.salt.state_calls import Call, States
+from metalk8s_expand.platform.sanitize import sanitize
+
+log = logging.getLogger(__name__)
+
+# The reasons why a disruption cannot be avoided.
+SETTING_IS_OFF = f"{PILLAR}:adjust_deployment is false"
+MAY_NOT_RESTART_DNS = f"the role of {PILLAR}:kubeconfig may not patch the Deployment coredns"
+UNRECOGNIZED_STATES = "its states do not match any MetalK8s version that this release knows"
+
+# The node name with which the SLS is rendered. State IDs can contain it, and unlike a real name
+# such as "master", it can be replaced there without ambiguity.
+SAMPLE_NAME = "metalk8s-expand-sample"
+# How many levels of nested orchestrations are inspected.
+MAX_NESTING = 3
+
+
+@dataclass(frozen=True)
+class Inspection:
+    """Which disruptions of MetalK8s's deployment can be avoided, according to its rendered SLS.
+
+    The result holds for all nodes that have the same version and roles. In state IDs,
+    ``SAMPLE_NAME`` stands for the node's name.
+    """
+
+    # The IDs of the states that can be skipped.
+    skipped: tuple[str, ...] = ()
+    # The IDs of the states whose work can be done once, at the end of the run.
+    deferred: tuple[str, ...] = ()
+    # Whether the deployment works if the node's etcd member already exists as a learner.
+    accepts_learner: bool = False
+    # The IDs of the states that add and check the etcd member.
+    registration: tuple[str, ...] = ()
+    # Whether the deployment may still kill the controller managers, despite the adjustments.
+    kills_controller_manager: bool = False
+    # Whether the deployment still restarts CoreDNS, despite the adjustments.
+    restarts_dns: bool = False
+    # Why the remaining disruptions cannot be avoided.
+    reason: str = UNRECOGNIZED_STATES
+    # Whether a fault on the master prevented rendering the SLS, so that a retry may succeed.
+    has_failed: bool = False
+
+
+def add_adjustments(cluster: ClusterContext, settings: Settings, plan: Plan) -> Plan:
+    """Return the plan, with how to make MetalK8s's deployment of each node less disruptive.
+
+    Each node's plan gets the states to skip or postpone, and how the node joins etcd. Disruptions
+    that cannot be avoided become warnings. A node that needs a new etcd member is rejected if a
+    fault on the master prevents rendering its SLS.
+    """
+    nodes = [node_plan.node for node_plan in list_metalk8s_deployments(cluster, plan)]
+    if not nodes:
+        return plan
+    inspections = _inspect_nodes(cluster, settings, nodes)
+    members = list_members(cluster.access()) if any(node.is_etcd for node in nodes) else None
+    voters = quorum.list_voters(members or ())
+
+    adjustments = {}
+    blockers = {}
+    for node in nodes:
+        inspection = inspections[node.name]
+        etcd_join = _choose_etcd_join(node, inspection, voters)
+        if etcd_join and inspection.has_failed:
+            # A transient fault on the master must not make a node join etcd directly as a voter,
+            # when it could have joined as a learner.
+            blockers[node.name] = (
+                f"cannot tell whether {node.name} can join etcd as a learner: {inspection.reason}."
+                " Try again, or let MetalK8s add a voter: set"
+                f" {PILLAR}:adjust_deployment to false"
+            )
+        else:
+            adjustments[node.name] = Adjustments(
+                skipped=_insert_name(inspection.skipped, node),
+                deferred=_insert_name(inspection.deferred, node),
+                etcd_join=etcd_join,
+                registration=_insert_name(inspection.registration, node),
+            )
+
+    node_plans = tuple(
+        replace(node_plan, adjustments=adjustments.get(node_plan.name, Adjustments()))
+        for node_plan in plan.nodes
+    )
+    warnings = _build_warnings(inspections, adjustments, len(voters))
+    plan = replace(plan, nodes=node_plans, warnings=(*plan.warnings, *warnings))
+    return plan.reject_nodes(blockers)
+
+
+def _insert_name(state_ids: Sequence[str], node: NodeSpec) -> tuple[str, ...]:
+    return tuple(state_id.replace(SAMPLE_NAME, node.name) for state_id in state_ids)
+
+
+def _choose_etcd_join(
+    node: NodeSpec, inspection: Inspection, voters: Sequence[Member]
+) -> EtcdJoin | None:
+    """Return how the node joins etcd, or None if it needs no new member."""
+    if not node.is_etcd or find_by_peer_url(voters, etcd_members.format_peer_url(node.address)):
+        return None
+    return EtcdJoin.LEARNER if inspection.accepts_learner else EtcdJoin.VOTER
+
+
+def _inspect_nodes(
+    cluster: ClusterContext, settings: Settings, nodes: Sequence[NodeSpec]
+) -> dict[str, Inspection]:
+    """Return which disruptions of MetalK8s's deployment can be avoided, by node name.
+
+    The SLS is only inspected once for all nodes that have the same version and roles.
+    """
+    samples = {(node.version, node.roles): node for node in nodes}
+    inspections = {}
+    for key, sample in samples.items():
+        inspections[key] = inspect_deployment(cluster, settings, sample)
+        log.debug("deployment for version and roles %s: %r", key, inspections[key])
+    return {node.name: inspections[node.version, node.roles] for node in nodes}
+
+
+def inspect_deployment(cluster: ClusterContext, settings: Settings, node: NodeSpec) -> Inspection:
+    """Render MetalK8s's deployment for this node, and return which disruptions can be avoided.
+
+    If the SLS cannot be read or rendered, the result allows no changes to it and says why.
+    """
+    restarts_dns = roles.INFRA in node.roles
+    if not settings.adjust_deployment:
+        return Inspection(
+            kills_controller_manager=True, restarts_dns=restarts_dns, reason=SETTING_IS_OFF
+        )
+    environment = saltenv.format_saltenv(node.version)
+    pillar = {
+        "orchestrate": {"node_name": SAMPLE_NAME},
+        # MetalK8s's external pillar only lists registered Nodes.
+        "metalk8s": {"nodes": {SAMPLE_NAME: {"version": node.version, "roles": list(node.roles)}}},
+    }
+    try:
+        source = cluster.files.read_sls(saltenv.ORCHESTRATION, environment)
+        # Rendering takes seconds, so skip an SLS that cannot have anything to adjust.
+        uses_other_files = any(word in source for word in ("include", "import", "state.orch"))
+        if not uses_other_files and not rules.mentions_subject(source):
+            return Inspection()
+        with open_renderer(cluster.opts, environment, pillar) as renderer:
+            inspection = _Inspector(cluster.files, renderer, node).inspect()
+    except (DeployError, UnreachableError) as error:
+        log.info("cannot inspect the deployment of %s: %s", node.name, error.message)
+        return Inspection(
+            kills_controller_manager=True,
+            restarts_dns=restarts_dns,
+            reason=error.message,
+            has_failed=isinstance(error, UnreachableError),
+        )
+    if inspection.deferred and not coredns.may_restart(cluster.kube):
+        return replace(inspection, deferred=(), restarts_dns=True, reason=MAY_NOT_RESTART_DNS)
+    return inspection
+
+
+class _Inspector:
+    """Renders ``deploy_node`` and its relevant nested orchestrations, and applies the rules."""
+
+    def __init__(self, files: FileServer, renderer: SlsRenderer, node: NodeSpec) -> None:
+        self._files = files
+        self._renderer = renderer
+        self._node = node
+        self._render_errors: list[str] = []
+
+    def inspect(self) -> Inspection:
+        # The SLS renders differently if the minion is already up, for example after an interrupted
+        # run. An adjustment has to be safe in both cases.
+        variants = [self._render(saltenv.ORCHESTRATION, is_up) for is_up in (False, True)]
+        deployment: dict[str, list[Call]] = {}
+        for states in variants:
+            for state_id, state in states.items():
+                deployment.setdefault(state_id, []).extend(self._list_calls(state_id, state))
+        # A state that inherits the arguments of a no-op would become one too.
+        adjustable = {
+            state_id: calls
+            for state_id, calls in deployment.items()
+            if not any(state_calls.shares_arguments(states, state_id) for states in variants)
+        }
+        skipped = rules.find_states(adjustable, rules.is_controller_manager_kill)
+        deferred = rules.find_states(adjustable, rules.is_dns_restart)
+        kills = rules.find_unknown_states(deployment, rules.CONTROLLER_MANAGER_PATTERN, skipped)
+        restarts = rules.find_unknown_states(deployment, rules.DNS_PATTERN, deferred)
+        registration = rules.find_registration(deployment)
+        peer_url = etcd_members.format_peer_url(self._node.address)
+        accepts_learner = rules.accepts_learner(deployment, peer_url)
+        unknown_registration = () if accepts_learner else registration
+        return Inspection(
+            skipped=skipped,
+            deferred=deferred,
+            accepts_learner=accepts_learner,
+            registration=registration,
+            kills_controller_manager=bool(kills),
+            restarts_dns=bool(restarts),
+            reason=self._explain([*kills, *restarts, *unknown_registration]),
+        )
+
+    def _render(self, sls: str, is_minion_up: bool = True) -> States:
+        runner_results = {
+            "manage.up": [SAMPLE_NAME] if is_minion_up else [],
+            "mine.get": {SAMPLE_NAME: self._node.address},
+        }
+        return self._renderer.render(sls, runner_results)
+
+    def _list_calls(self, state_id: str, state: object, depth: int = 0) -> list[Call]:
+        """Return a state's calls, with each relevant orchestration replaced by its own calls."""
+        calls = []
+        for call in state_calls.list_calls(state_id, state):
+            nested_states = self._render_nested(state_id, call) if depth < MAX_NESTING else {}
+            if not nested_states:
+                calls.append(call)
+            for nested_id, nested_state in nested_states.items():
+                calls += self._list_calls(nested_id, nested_state, depth + 1)
+        return calls
+
+    def _render_nested(self, state_id: str, call: Call) -> States:
+        """Return the states that a call orchestrates, unless they are irrelevant or unreadable."""
+        names = call.list_nested_sls()
+        # The orchestrations of add-ons are slow to render, and query the cluster.
+        if not any(self._is_relevant(state_id, sls) for sls in names):
+            return {}
+        try:
+            return {key: state for sls in names for key, state in self._render(sls).items()}
+        except DeployError as error:
+            self._render_errors.append(error.message)
+            return {}
+
+    def _is_relevant(self, state_id: str, sls: str) -> bool:
+        if rules.mentions_subject(f"{state_id} {sls}"):
+            return True
+        environment = saltenv.format_saltenv(self._node.version)
+        if not self._files.has_sls(sls, environment):
+            return False
+        source = self._files.read_sls(sls, environment)
+        return rules.mentions_subject(source) or "state.orch" in source
+
+    def _explain(self, unknown_states: Sequence[str]) -> str:
+        if self._render_errors:
+            return self._render_errors[0]
+        if not unknown_states:
+            return UNRECOGNIZED_STATES
+        state_ids = _insert_name(unknown_states, self._node)
+        names = [f'"{sanitize(state_id)}"' for state_id in dict.fromkeys(state_ids)]
+        return f"this release cannot tell what these states do: {format_first_names(names)}"
+
+
+def _build_warnings(
+    inspections: Mapping[str, Inspection], adjustments: Mapping[str, Adjustments], voter_count: int
+) -> list[str]:
+    """Return a warning for each disruption by MetalK8s's deployment that cannot be avoided.
+
+    The possible disruptions are adding an etcd voter before it runs, killing the controller
+    managers, and restarting CoreDNS. Each warning names the nodes whose deployment causes it. Both
+    mappings are keyed by node name, and ``voter_count`` is the current number of etcd voters.
+    """
+    voter_risk = "etcd tolerates one failure less until each member has started"
+    if voter_count == 1:
+        voter_risk = (
+            "the API is down from then until the second member has copied the database, and stays"
+            " down if that member fails to start"
+        )
+    warnings = []
+
+    def warn(names: list[str], disruption: str) -> None:
+        if names:
+            warnings.append(
+                f"MetalK8s's deployment of {format_first_names(names)} {disruption}. This is not"
+                f" avoided because {inspections[names[0]].reason}"
+            )
+
+    warn(
+        [name for name in adjustments if adjustments[name].etcd_join == EtcdJoin.VOTER],
+        f"adds the etcd member as a voter before it runs: {voter_risk}",
+    )
+    warn(
+        [name for name in adjustments if inspections[name].kills_controller_manager],
+        "may end by killing every kube-controller-manager, which then restarts ever more slowly",
+    )
+    warn(
+        [name for name in adjustments if inspections[name].restarts_dns],
+        "may restart CoreDNS for each node",
+    )
+    return warnings

@@ -1,0 +1,82 @@
+"""Render how a plan modifies MetalK8s's deployment, and what earlier runs have left to do.
+
+A run is one execution of the ``expand`` command, which adds nodes to the cluster. It skips or
+postpones the disruptive states of MetalK8s's ``deploy_node`` orchestration, so an interrupted run
+can leave work such as a restart of CoreDNS undone. The renderers return ``Block`` objects: sections
+of terminal output, such as a table or a titled list.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+
+from metalk8s_expand.deployments.metalk8s.adjustments.rules import (
+    CLEAN_UP_LEARNER,
+    RECHECK_DAEMON_SETS,
+    RESTART_COREDNS,
+    VERIFY_DAEMON_SETS,
+    EtcdJoin,
+)
+from metalk8s_expand.operations.expansion.planning.schema import AdjustmentsData, NodePlanData
+from metalk8s_expand.platform.console.names import format_names
+from metalk8s_expand.platform.console.text import MAX_CELL_LENGTH, Block, Segment, build_paragraph
+from metalk8s_expand.runs.plans import UPDATE_PROXIES
+
+DEFERRED_WORK_DESCRIPTIONS = {
+    CLEAN_UP_LEARNER: "promote the etcd learner if it is declared and caught up, or else remove it",
+    VERIFY_DAEMON_SETS: "verify the DaemonSet Pods, and restart the controller managers if needed",
+    RECHECK_DAEMON_SETS: "verify the DaemonSet Pods again",
+    UPDATE_PROXIES: "update the API proxy (on MetalK8s, this restarts it)",
+    RESTART_COREDNS: "restart CoreDNS once",
+}
+
+
+def render_adjustments(
+    nodes: Sequence[NodePlanData], deferred_work: Mapping[str, Sequence[str]], verbose: bool
+) -> list[Block]:
+    """Render two plan sections: changes to MetalK8s's deployment, and work left by earlier runs.
+
+    Each line names the nodes that it affects. ``deferred_work`` has node names by kind of work,
+    such as a restart of CoreDNS. An empty section is omitted.
+    """
+    nodes_by_adjustment: dict[str, list[str]] = {}
+    for node in nodes:
+        # Plans from release 0.1.0 do not have this key.
+        if adjustments := node.get("adjustments"):
+            for description in _describe_adjustments(adjustments, verbose):
+                nodes_by_adjustment.setdefault(description, []).append(node["node"])
+    nodes_by_work = {
+        DEFERRED_WORK_DESCRIPTIONS.get(kind, kind): list(names)
+        for kind, names in deferred_work.items()
+    }
+    blocks = []
+    if nodes_by_adjustment:
+        section = _render_section("Changes to MetalK8s's deployment:", nodes_by_adjustment)
+        blocks.append(replace(section, joined=not verbose))
+    if nodes_by_work:
+        blocks.append(_render_section("Left over from an earlier run:", nodes_by_work))
+    return blocks
+
+
+def _render_section(title: str, nodes_by_description: Mapping[str, list[str]]) -> Block:
+    entries = tuple(
+        (build_paragraph(f"{description}: {format_names(names, MAX_CELL_LENGTH)}", indent=2),)
+        for description, names in nodes_by_description.items()
+    )
+    return Block(build_paragraph(Segment(title, "title")), entries=entries, noun="changes")
+
+
+def _describe_adjustments(adjustments: AdjustmentsData, verbose: bool) -> list[str]:
+    lines = []
+    if verbose:
+        lines += [f'skip the state "{state}"' for state in adjustments["skipped"]]
+        lines += [f'run the state "{state}" once, at the end' for state in adjustments["deferred"]]
+    else:
+        if adjustments["skipped"]:
+            lines.append("do not kill the controller managers")
+        if adjustments["deferred"]:
+            lines.append("restart CoreDNS only once, at the end")
+    if adjustments["etcd_join"] == EtcdJoin.LEARNER:
+        lines.append("join etcd as a learner, which votes once it has caught up")
+    return lines

@@ -1,0 +1,189 @@
+"""Decide from the rendered SLS how MetalK8s's deployment can run without disrupting the cluster.
+
+The deployment ends by killing every controller manager, restarts CoreDNS for each infra node, and
+adds an etcd member as a voter before that member is running. A run avoids this by skipping the
+kill, restarting CoreDNS once at its end, and adding a learner first.
+
+States are recognized by the functions that they call. Their IDs, number and requisites change
+between MetalK8s's releases, and do not matter. A state that calls anything else runs unchanged.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import chain
+from signal import SIGKILL, SIGTERM
+
+from metalk8s_expand.operations.expansion.planning.schema import AdjustmentsData
+from metalk8s_expand.platform.enums import StrEnum
+from metalk8s_expand.platform.salt.state_calls import Call
+
+# What each state of ``deploy_node`` calls, by state ID.
+Deployment = Mapping[str, Sequence[Call]]
+
+CONTROLLER_MANAGER = "kube-controller-manager"
+
+KILL_FUNCTION = "ps.pkill"
+RESTART_FUNCTION = "metalk8s_kubernetes.rollout_restart"
+# This adds nothing if the peer URL is in the member list, even as a learner.
+ENSURE_MEMBER_FUNCTION = "metalk8s_etcd.member_present"
+HEALTH_CHECK_FUNCTION = "metalk8s_etcd.check_etcd_health"
+INSTALL_ETCD_SLS = "metalk8s.roles.etcd"
+# Prefixes of the functions that only read, wait, report, or refresh Salt's own data.
+HARMLESS_FUNCTIONS = (
+    "event.",
+    "http.wait_for_successful_query",
+    "log.",
+    "metalk8s.check_pillar_keys",
+    "metalk8s_checks.",
+    HEALTH_CHECK_FUNCTION,
+    "metalk8s_etcd.get_etcd_member_list",
+    "metalk8s_etcd.urls_exist_in_cluster",
+    "metalk8s_kubernetes.get_",
+    "metalk8s_kubernetes.list_",
+    "metalk8s_saltutil.wait_minions",
+    "mine.",
+    "saltutil.refresh_",
+    "saltutil.sync_",
+    "test.",
+)
+# Kubernetes objects do not affect etcd's membership either.
+LEARNER_SAFE_FUNCTIONS = (*HARMLESS_FUNCTIONS, "metalk8s_kubernetes.")
+
+CONTROLLER_MANAGER_PATTERN = re.compile(r"controller.?manager|kube-controller\b", re.IGNORECASE)
+DNS_PATTERN = re.compile(r"coredns|kube-dns", re.IGNORECASE)
+ETCD_CLIENT_PATTERN = re.compile(r"metalk8s_etcd\.|etcdctl")
+
+# The kinds of deferred work: what a run does later instead of the kill state and the CoreDNS
+# restart state. These values are stored in the journal, the ConfigMap that records a run's
+# progress.
+VERIFY_DAEMON_SETS = "verify-daemon-sets"
+# The same check, once a restart of the controller managers has not helped.
+RECHECK_DAEMON_SETS = "recheck-daemon-sets"
+RESTART_COREDNS = "restart-coredns"
+# A plan also lists this as deferred work if an earlier run has left a learner behind.
+CLEAN_UP_LEARNER = "promote-or-remove-learner"
+
+
+class EtcdJoin(StrEnum):
+    """How a new member joins the etcd cluster."""
+
+    LEARNER = "learner"
+    VOTER = "voter"
+
+
+@dataclass(frozen=True)
+class Adjustments:
+    """How a run modifies MetalK8s's ``deploy_node`` orchestration for one node.
+
+    To protect the running cluster, it may disable disruptive states and add the etcd member as a
+    learner first.
+    """
+
+    # IDs of the states that kill the controller managers.
+    skipped: tuple[str, ...] = ()
+    # IDs of the states that restart CoreDNS, which the run does once, at its end.
+    deferred: tuple[str, ...] = ()
+    # How the node joins etcd, or None if the deployment adds no member.
+    etcd_join: EtcdJoin | None = None
+    # IDs of the states that can fail while the node's etcd member is still a learner.
+    registration: tuple[str, ...] = ()
+
+    @property
+    def no_ops(self) -> tuple[str, ...]:
+        """The IDs of all states that succeed without doing anything."""
+        return (*self.skipped, *self.deferred)
+
+    @property
+    def deferred_work(self) -> tuple[str, ...]:
+        """The follow-up work that replaces those states, such as ``"restart-coredns"``."""
+        replaced_states = {VERIFY_DAEMON_SETS: self.skipped, RESTART_COREDNS: self.deferred}
+        return tuple(work for work, states in replaced_states.items() if states)
+
+    def as_dict(self) -> AdjustmentsData:
+        return {
+            "skipped": list(self.skipped),
+            "deferred": list(self.deferred),
+            "etcd_join": self.etcd_join.value if self.etcd_join else None,
+        }
+
+
+def mentions_subject(text: str) -> bool:
+    """Return whether the text mentions the controller manager, CoreDNS or etcd."""
+    patterns = (CONTROLLER_MANAGER_PATTERN, DNS_PATTERN)
+    return "etcd" in text.lower() or any(pattern.search(text) for pattern in patterns)
+
+
+def is_controller_manager_kill(call: Call) -> bool:
+    arguments = call.bind("pattern", "user", "signal", "full")
+    return (
+        call.function == KILL_FUNCTION
+        and arguments.get("pattern") == CONTROLLER_MANAGER
+        and arguments.get("signal", SIGTERM) in (SIGTERM, SIGKILL)
+    )
+
+
+def is_dns_restart(call: Call) -> bool:
+    arguments = call.bind("name")
+    return (
+        call.function == RESTART_FUNCTION
+        and arguments.get("name") == "coredns"
+        and arguments.get("namespace") == "kube-system"
+        and arguments.get("kind", "Deployment") == "Deployment"
+    )
+
+
+def find_states(deployment: Deployment, is_match: Callable[[Call], bool]) -> tuple[str, ...]:
+    """Return the IDs of the states that make matching calls and no others."""
+    return tuple(
+        state_id for state_id, calls in deployment.items() if calls and all(map(is_match, calls))
+    )
+
+
+def find_unknown_states(
+    deployment: Deployment, subject: re.Pattern[str], known: Collection[str]
+) -> tuple[str, ...]:
+    """Return the IDs of the states that may disrupt the subject, apart from the ``known`` ones."""
+    unknown = []
+    for state_id, calls in deployment.items():
+        changes = [call for call in calls if not call.function.startswith(HARMLESS_FUNCTIONS)]
+        if changes and state_id not in known and subject.search(f"{state_id} {changes}"):
+            unknown.append(state_id)
+    return tuple(unknown)
+
+
+def find_registration(deployment: Deployment) -> tuple[str, ...]:
+    """Return the IDs of the states that talk to etcd."""
+    return tuple(
+        state_id for state_id, calls in deployment.items() if ETCD_CLIENT_PATTERN.search(str(calls))
+    )
+
+
+def accepts_learner(deployment: Deployment, peer_url: str) -> bool:
+    """Return whether the deployment works if etcd already has a learner at this peer URL.
+
+    It does if the registration's only change is to ensure that this URL is in the member list.
+    """
+    if _checks_health_before_installing(deployment):
+        return False
+    calls = [call for state_id in find_registration(deployment) for call in deployment[state_id]]
+    changes = [call for call in calls if not call.function.startswith(LEARNER_SAFE_FUNCTIONS)]
+    return bool(changes) and all(_ensures_member(call, peer_url) for call in changes)
+
+
+def _checks_health_before_installing(deployment: Deployment) -> bool:
+    """Return whether a health check would fail on a learner that cannot have started yet."""
+    has_checked = False
+    for call in chain.from_iterable(deployment.values()):
+        if INSTALL_ETCD_SLS in str(call.keywords.get("sls")):
+            return has_checked
+        has_checked |= call.function == HEALTH_CHECK_FUNCTION
+    return False
+
+
+def _ensures_member(call: Call, peer_url: str) -> bool:
+    # With another argument, MetalK8s might manage a learner itself.
+    arguments = {key: value for key, value in call.keywords.items() if key != "name"}
+    return call.function == ENSURE_MEMBER_FUNCTION and arguments == {"peer_urls": [peer_url]}

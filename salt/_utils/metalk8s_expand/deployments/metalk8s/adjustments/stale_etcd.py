@@ -1,0 +1,94 @@
+"""Clear the etcd Pod and data that a failed deployment has left, before adding a new member.
+
+While the node was not a member of the etcd cluster, that Pod has been crash-looping, so the kubelet
+would wait up to five minutes to restart it. The data of a removed member would keep the new one
+from starting at all.
+"""
+
+from __future__ import annotations
+
+import inspect
+import json
+import logging
+
+from metalk8s_expand.cluster.config.settings import Settings
+from metalk8s_expand.cluster.etcd import learner as etcd_learner
+from metalk8s_expand.cluster.etcd import members as etcd_members
+from metalk8s_expand.cluster.etcd import quorum
+from metalk8s_expand.cluster.etcd.learner import GUARD_HINT
+from metalk8s_expand.cluster.etcd.members import find_by_peer_url
+from metalk8s_expand.cluster.hosts import roster
+from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.operations.preflight.checks.facts import HostFacts
+from metalk8s_expand.platform.errors import DeployError, QuorumError
+from metalk8s_expand.platform.hints import format_command
+from metalk8s_expand.platform.remote import clear_etcd
+from metalk8s_expand.platform.sanitize import sanitize
+from metalk8s_expand.platform.ssh.command import build_no_output_error, run_script
+from metalk8s_expand.runs.context import RunContext
+
+log = logging.getLogger(__name__)
+
+SCRIPT_TIMEOUT_S = clear_etcd.STOP_TIMEOUT_S + clear_etcd.COMMAND_TIMEOUT_S + 15.0
+ETCD_PATHS = ("/etc/kubernetes/manifests", clear_etcd.DATA_DIRECTORY)
+
+
+def may_have_leftovers(facts: HostFacts) -> bool:
+    """Return whether an earlier deployment may have left an etcd manifest or data on the host.
+
+    ``facts`` is what the preflight checks collected from the host. If the files could not be
+    checked, the result is True.
+    """
+    leftovers = facts.get("leftovers")
+    return leftovers is None or any(path.startswith(ETCD_PATHS) for path in leftovers)
+
+
+def clear(run: RunContext, settings: Settings, node: NodeSpec) -> None:
+    """Stop the host's etcd and move its data aside over SSH, unless the node has an etcd member.
+
+    Raises QuorumError if a new member could not safely be added afterwards, DeployError if the host
+    cannot be cleared, and UnreachableError if it cannot be reached.
+    """
+    etcd = run.cluster.access().etcd
+    peer_url = etcd_members.format_peer_url(node.address)
+    members = etcd.members() if etcd else []
+    if find_by_peer_url(members, peer_url) is not None:
+        return
+    if problems := quorum.find_add_problems(members, node.name, peer_url):
+        raise QuorumError("etcd cannot accept a new member", problems=problems, hint=GUARD_HINT)
+    [target] = roster.build_ssh_targets([node], roster.build_settings(run.cluster.opts, settings))
+    run.lock.check()
+    log.debug("node %s: clearing the etcd Pod and data of an earlier deployment", node.name)
+    with run.lock.renewing(2 * SCRIPT_TIMEOUT_S):
+        result = run_script(target, inspect.getsource(clear_etcd), peer_url, SCRIPT_TIMEOUT_S)
+    try:
+        response = json.loads(result.stdout.rpartition(clear_etcd.MARK)[2])
+        error = response["error"]
+        changes = ", ".join(response["changes"])
+    except (ValueError, KeyError, TypeError):
+        raise build_no_output_error(
+            node.name, "the script that clears its stale etcd Pod", result
+        ) from None
+    if error:
+        raise DeployError(
+            f"cannot clear the etcd Pod of an earlier deployment, so no member was added: {error}",
+            code="stale-etcd-not-cleared",
+            problems=[f"already done on the host: {changes}"] if changes else (),
+            hint=_advise(node, bool(response.get("is_other_member"))),
+            log=etcd_learner.LOG_LOCATION,
+        )
+    if changes:
+        run.progress(node.name, "etcd", f"cleared the stale Pod: {sanitize(changes)}")
+
+
+def _advise(node: NodeSpec, is_other_member: bool) -> str:
+    if is_other_member:
+        # Do not suggest a reset: that etcd may be a voter that some cluster needs.
+        return (
+            f"check that {node.address} is the control-plane address of the right host; to see"
+            f" which member runs there, run on the host: grep initial- {clear_etcd.MANIFEST}"
+        )
+    return (
+        "fix that and run the same command again, or reset the host first:"
+        f" {format_command('remove_node', node.name)}"
+    )

@@ -1,0 +1,102 @@
+"""Find the work that MetalK8s leaves to the operator after new nodes have joined.
+
+A run is one execution of the ``expand`` command, which adds nodes to the cluster.
+"""
+
+from __future__ import annotations
+
+import logging
+
+from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.cluster.nodes import roles
+from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.operations.expansion.operation import Expansion
+from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan
+from metalk8s_expand.platform.errors import UnreachableError
+from metalk8s_expand.platform.kubernetes.client import Kube
+from metalk8s_expand.runs.reports.schema import FollowUpData
+from metalk8s_expand.runs.steps import StepName
+
+log = logging.getLogger(__name__)
+
+# These codes are part of the public interface.
+BACKUP_CODE = "bootstrap-backup"
+VOLUMES_CODE = "monitoring-volumes"
+
+# Where the bootstrap node mounts the ISO of a MetalK8s version.
+ISO_MOUNT_POINT = "/srv/scality/metalk8s-{version}"
+STORAGE_VOLUMES = "/apis/storage.metalk8s.scality.com/v1alpha1/volumes"
+
+
+def find_follow_up(expansion: Expansion, plan: Plan) -> list[FollowUpData]:
+    """Return what the operator should do for the masters and infra nodes that MetalK8s added."""
+    cluster = expansion.run.cluster
+    tasks = []
+    if masters := _list_new_nodes(expansion, plan, roles.MASTER):
+        tasks.append(_build_backup_task(cluster, masters))
+    if infra_nodes := _list_new_nodes(expansion, plan, roles.INFRA):
+        equipped = _find_nodes_with_volumes(cluster.kube)
+        if without_volumes := [node for node in infra_nodes if node.name not in equipped]:
+            tasks.append(_build_volumes_task(cluster, without_volumes))
+    return tasks
+
+
+def _list_new_nodes(expansion: Expansion, plan: Plan, role: str) -> list[NodeSpec]:
+    """Return the MetalK8s nodes that have successfully taken on a role."""
+    names = [node_plan.name for node_plan in plan.nodes if _takes_on_role(node_plan, role)]
+    # The run that deployed these nodes was interrupted, so it could not report their follow-up.
+    names += plan.unrecorded_successes
+    unsuccessful = expansion.errors.keys() | expansion.skipped.keys()
+    nodes = [expansion.settings.nodes[name] for name in dict.fromkeys(names)]
+    return [
+        node
+        for node in nodes
+        if role in node.roles
+        and node.name not in unsuccessful
+        and expansion.run.cluster.uses_metalk8s(node.version)
+    ]
+
+
+def _takes_on_role(node_plan: NodePlan, role: str) -> bool:
+    label_path = f"metadata.labels[{roles.format_label_key(role)}]"
+    if any(change.path == label_path for change in node_plan.changes):
+        return True
+    # The Node already has the label if its first deployment failed.
+    return node_plan.has_step(StepName.DEPLOY) and not node_plan.is_requested_redeploy
+
+
+def _find_nodes_with_volumes(kube: Kube) -> set[str]:
+    """Return the names of the nodes that have a Volume, such as one that is being added again."""
+    try:
+        volumes = kube.list_all(STORAGE_VOLUMES)
+    except UnreachableError as error:
+        # A new node rarely has any, so the advice is better given than withheld.
+        log.debug("cannot list the Volumes: %s", error)
+        return set()
+    return {str((volume.get("spec") or {}).get("nodeName")) for volume in volumes}
+
+
+def _build_backup_task(cluster: ClusterContext, masters: list[NodeSpec]) -> FollowUpData:
+    message = (
+        "a new master has no backup to restore the bootstrap node from until the next daily one;"
+        " to create one and copy it to all masters, run on the bootstrap node:"
+        f" {_locate_iso(cluster, masters[0])}/backup.sh"
+    )
+    return {"code": BACKUP_CODE, "nodes": [node.name for node in masters], "message": message}
+
+
+def _build_volumes_task(cluster: ClusterContext, nodes: list[NodeSpec]) -> FollowUpData:
+    examples = f"{_locate_iso(cluster, nodes[0])}/examples"
+    message = (
+        "Prometheus, Alertmanager and Loki can only run on an infra node that has Volumes for them;"
+        " to create those, follow 'Provision Storage for Services' in the MetalK8s documentation;"
+        f" the bootstrap node has the examples {examples}/prometheus-sparse.yaml and"
+        f" {examples}/loki-sparse.yaml"
+    )
+    return {"code": VOLUMES_CODE, "nodes": [node.name for node in nodes], "message": message}
+
+
+def _locate_iso(cluster: ClusterContext, node: NodeSpec) -> str:
+    """Return the mount point of the cluster's version, which MetalK8s's daily backup uses too."""
+    version = cluster.version()
+    return ISO_MOUNT_POINT.format(version=version.items[0] if version else node.version)

@@ -1,0 +1,34 @@
+"""Check that a node's MetalK8s version supports its roles. MetalK8s ignores unknown roles."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from metalk8s_expand.cluster.nodes import roles
+from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.platform.salt import saltenv
+from metalk8s_expand.platform.salt.file_server import FileServer
+
+
+def find_role_blockers(files: FileServer, nodes: Sequence[NodeSpec]) -> dict[str, str]:
+    """Return a message for each node whose saltenv lacks one of its roles, by node name.
+
+    Only optional roles such as ``registry`` are checked, since not every MetalK8s version has them.
+    """
+    blockers = {}
+    for node in nodes:
+        saltenv_name = saltenv.format_saltenv(node.version)
+        missing = [
+            role
+            for role in node.roles
+            if role in roles.OPTIONAL and not files.has_sls(f"metalk8s.roles.{role}", saltenv_name)
+        ]
+        # A saltenv that cannot deploy at all is reported by find_saltenv_blockers, more helpfully.
+        if missing and files.has_sls(saltenv.ORCHESTRATION, saltenv_name):
+            hint = "remove it from" if len(missing) < len(node.roles) else "replace it with node in"
+            blockers[node.name] = (
+                f"{node.name} is declared with the role {', '.join(missing)}, which the saltenv"
+                f" {saltenv_name} does not have: {hint} the node's roles, or first upgrade the"
+                " cluster to a version of MetalK8s that has it"
+            )
+    return blockers

@@ -1,0 +1,336 @@
+"""Update the Kubernetes objects in which MetalK8s still lists removed nodes, or report them.
+
+When MetalK8s deploys a node, it adds the node to objects such as the control-plane ingress Service.
+It has no procedure that takes a node out again. This module compares each of these objects with the
+existing Nodes and, where they differ, runs the MetalK8s SLS that rewrites the object. That does not
+depend on knowing which node was removed, so repeating an interrupted removal completes the cleanup.
+
+A removal, or run, is one execution of the ``remove_node`` command.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import nullcontext, suppress
+from dataclasses import dataclass
+from typing import cast
+from urllib.parse import urlsplit
+
+from metalk8s_expand.cluster.config.settings import Settings
+from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.cluster.nodes import health, roles
+from metalk8s_expand.cluster.nodes.manifest import VERSION_LABEL
+from metalk8s_expand.cluster.nodes.node_addresses import collect_node_addresses
+from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
+from metalk8s_expand.platform.clock import Pending, Wait, poll_until
+from metalk8s_expand.platform.console.names import format_first_names
+from metalk8s_expand.platform.errors import ExpandError, LockedError, StoppedError, UnreachableError
+from metalk8s_expand.platform.kubernetes.client import Kube, explain_forbidden
+from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_name
+from metalk8s_expand.platform.kubernetes.types import PodObject
+from metalk8s_expand.platform.parsing.addresses import canonicalize
+from metalk8s_expand.platform.problems import Problem
+from metalk8s_expand.platform.salt import orchestration_result, orchestrations, saltenv
+from metalk8s_expand.platform.sanitize import sanitize
+from metalk8s_expand.runs.context import RunContext
+from metalk8s_expand.runs.operation import Operation
+
+log = logging.getLogger(__name__)
+
+
+INGRESS_SERVICE = (
+    "/api/v1/namespaces/metalk8s-ingress/services/ingress-nginx-control-plane-controller"
+)
+PEERS_NAMESPACE = "metalk8s-monitoring"
+PEERS_CONFIG_MAP = "npd-wp-peers"
+SYSTEM_PODS = "/api/v1/namespaces/kube-system/pods"
+ETCD_SERVERS_FLAG = "--etcd-servers="
+# Each SLS only writes a few API objects, but compiling the pillar is slow in a large cluster.
+ORCHESTRATION_TIMEOUT_S = 300.0
+
+
+@dataclass(frozen=True)
+class NodeList:
+    """A Kubernetes object in which MetalK8s lists nodes."""
+
+    # Identifies the update in a plan's ``pending_work``.
+    kind: str
+    # The role of the nodes that the object lists, or None for all nodes.
+    role: str | None
+    # Names the object in notes for the operator.
+    description: str
+    # The SLS that rewrites the object from the existing Nodes.
+    sls: str
+    # Returns the entries that belong to no existing Node.
+    find_stale_entries: Callable[[Kube, Settings], list[str]]
+
+
+def find_stale_ingress_addresses(kube: Kube, settings: Settings) -> list[str]:
+    """Return the addresses in the control-plane ingress Service that belong to no master."""
+    # Skip the first external IP: users reach the ingress there, and it may be a virtual IP or that
+    # of a load balancer.
+    external_ips = _read_ingress_addresses(kube)[1:]
+    if not external_ips:
+        return []
+    masters = kube.nodes(roles.format_label_key(roles.MASTER))
+    addresses = collect_node_addresses(settings.nodes, masters)
+    master_addresses: set[str] = set()
+    for master in masters:
+        master_addresses.update(addresses[get_name(master)])
+    return [address for address in external_ips if address not in master_addresses]
+
+
+def find_stale_problem_detector_nodes(kube: Kube, _settings: Settings) -> list[str]:
+    """Return the node names in node-problem-detector's ``npd-wp-peers`` that have no Node.
+
+    MetalK8s lists the cluster's nodes in that ConfigMap, one per line.
+    """
+    config_map = explain_forbidden(
+        "read the peers of node-problem-detector",
+        lambda: kube.config_map(PEERS_NAMESPACE, PEERS_CONFIG_MAP),
+    )
+    if config_map is None:
+        return []
+    existing = {get_name(node) for node in kube.nodes()}
+    stale = []
+    data = config_map.get("data") or {}
+    for line in data.get("peers", "").splitlines():
+        entry, _, _comment = line.partition("#")
+        fields = entry.split()
+        if fields and fields[0] not in existing:
+            stale.append(sanitize(fields[0]))
+    return stale
+
+
+NODE_LISTS = (
+    NodeList(
+        "update-ingress",
+        roles.MASTER,
+        "the control-plane ingress Service",
+        saltenv.CONTROL_PLANE_INGRESS,
+        find_stale_ingress_addresses,
+    ),
+    NodeList(
+        "update-problem-detector",
+        None,
+        f"the ConfigMap {PEERS_NAMESPACE}/{PEERS_CONFIG_MAP}",
+        saltenv.PROBLEM_DETECTOR_NODE_LIST_SLS,
+        find_stale_problem_detector_nodes,
+    ),
+)
+
+
+def find_ingress_address_warnings(cluster: ClusterContext, node: NodeInventory) -> list[str]:
+    """Return a warning if the control-plane ingress is reached at one of a node's addresses."""
+    name = node.name
+    try:
+        version = _find_metalk8s_version(cluster)
+        if version is None or not _has_sls(cluster, saltenv.CONTROL_PLANE_INGRESS, version):
+            return []
+        external_ips = _read_ingress_addresses(cluster.kube)
+    except ExpandError as error:
+        return [f"cannot tell whether {name} has the ingress address: {error.as_problem}"]
+    if not external_ips or external_ips[0] not in _find_released_addresses(node):
+        return []
+    return [
+        f"{external_ips[0]}, the address of {name}, is the address of the control-plane ingress:"
+        " the MetalK8s UI, Grafana and OIDC logins do not work without this node. To move it,"
+        " follow 'Changing the Control Plane Ingress IP' in the MetalK8s documentation: change"
+        " spec.controlPlane.ingress of the ClusterConfig main, and then run:"
+        f" {_format_command(saltenv.CHANGE_INGRESS_ADDRESS, version)}"
+    ]
+
+
+def plan_updates(
+    cluster: ClusterContext, settings: Settings, leaving: Mapping[str, Collection[str]]
+) -> dict[str, list[str]]:
+    """Return the entries to take out of each list, by kind. ``leaving`` has roles by node name."""
+    version = _find_metalk8s_version(cluster)
+    updates = {}
+    for node_list in NODE_LISTS:
+        if version is None or not _has_sls(cluster, node_list.sls, version):
+            continue
+        entries = [name for name in leaving if node_list.role in (None, *leaving[name])]
+        # A list that cannot be read must not prevent the removal of a node.
+        with suppress(UnreachableError) if leaving else nullcontext():
+            entries += node_list.find_stale_entries(cluster.kube, settings)
+        if entries:
+            updates[node_list.kind] = entries
+    return updates
+
+
+def update_node_lists(removal: Operation, node: NodeInventory, kinds: Collection[str]) -> None:
+    """Take removed nodes out of the Kubernetes objects in which MetalK8s lists nodes.
+
+    The objects are those in ``NODE_LISTS`` of the planned ``kinds``, and each is rewritten by a
+    MetalK8s orchestration. A note says if API servers still have the node as an etcd endpoint.
+
+    No other thread may run during the call, because Salt forks to start an orchestration.
+    """
+    cluster = removal.run.cluster
+    version = _find_metalk8s_version(cluster)
+    if version is None:
+        return
+    for node_list in NODE_LISTS:
+        if node_list.kind in kinds:
+            for failure in _update_list(removal, node_list, version):
+                removal.problems.append(Problem("node-list-outdated", failure))
+    addresses = _find_released_addresses(node)
+    removal.notes += _describe_stale_etcd_endpoints(cluster.kube, node.name, addresses, version)
+
+
+def _find_released_addresses(node: NodeInventory) -> set[str]:
+    """Return the addresses of a node, except those that another Node's kubelet now reports."""
+    addresses = {address for address in node.addresses[node.name] if address}
+    for _declared, *reported in node.other_addresses.values():
+        addresses.difference_update(reported)
+    return addresses
+
+
+def _update_list(removal: Operation, node_list: NodeList, version: str) -> list[str]:
+    """Run the SLS that rewrites a Kubernetes object, if that object still lists removed nodes.
+
+    Return the failures.
+    """
+    run = removal.run
+    settings = removal.settings
+    kube = run.cluster.kube
+    command = _format_command(node_list.sls, version)
+    try:
+        stale = node_list.find_stale_entries(kube, settings)
+        if not stale:
+            return []
+        log.debug("%s has %d stale entries", node_list.description, len(stale))
+        problems = _find_upgrade_problems(kube, version)
+        if not problems:
+            run.progress("", "references", f"updating {node_list.description}")
+            problems = _orchestrate(run, node_list.sls, version)
+        remaining = node_list.find_stale_entries(kube, settings)
+    except (StoppedError, LockedError):
+        raise
+    except ExpandError as error:
+        return [
+            f"{node_list.description} may still list removed nodes: {error.as_problem}. To update"
+            f" it, run: {command}"
+        ]
+    if remaining:
+        reason = "; ".join(problems) or f"{node_list.sls} succeeded but did not change that"
+        return [
+            f"{node_list.description} still lists {format_first_names(remaining)}: {reason}."
+            f" To update it, fix the cause and run: {command}"
+        ]
+    removal.notes.append(f"{node_list.description} no longer lists {format_first_names(stale)}")
+    if problems:
+        return [f"{node_list.sls} failed: {'; '.join(problems)}. To repeat it, run: {command}"]
+    return []
+
+
+def _find_upgrade_problems(kube: Kube, version: str) -> list[str]:
+    """Return a message if some Nodes are not at ``version``, as in an unfinished upgrade.
+
+    The orchestrations that update MetalK8s's lists of nodes must not run then. Each also deploys an
+    add-on in the version of its saltenv, which would disturb the order of the upgrade or downgrade.
+    """
+    outdated_nodes = [
+        get_name(node)
+        for node in kube.nodes()
+        if health.is_deployed(node) and get_labels(node).get(VERSION_LABEL, version) != version
+    ]
+    if not outdated_nodes:
+        return []
+    names = format_first_names(outdated_nodes)
+    return [f"the upgrade or downgrade of {names} to {version} is not finished"]
+
+
+def _orchestrate(run: RunContext, sls: str, version: str) -> list[str]:
+    """Run an SLS as an orchestration, wait for its result, and return its failures."""
+    run.ensure_step_can_start("references")
+    jobs = orchestrations.Orchestrations(run.cluster.opts)
+    job = jobs.generate_job_id()
+
+    def read_failures() -> list[str] | Pending:
+        result = jobs.result(job)
+        if result is not None:
+            return orchestration_result.find_problems(result)
+        if jobs.is_dead(job):
+            return [f"job {job} exited without a result"]
+        return Pending((f"job {job} is still running",))
+
+    log.debug("starting %s as job %s", sls, job)
+    try:
+        jobs.start(job, sls, saltenv.format_saltenv(version), {})
+        wait = Wait(sls, ORCHESTRATION_TIMEOUT_S, code="orchestration-timeout")
+        return poll_until(wait, read_failures, run.stoppable_clock)
+    finally:
+        jobs.forget_states(job)
+
+
+def _describe_stale_etcd_endpoints(
+    kube: Kube, name: str, addresses: Collection[str], version: str
+) -> list[str]:
+    """Return a note if API servers still have the removed node in their ``--etcd-servers`` flag.
+
+    The flag is not updated here. That would restart every API server, so the operator chooses the
+    time.
+    """
+    try:
+        pods = kube.list_all(SYSTEM_PODS, {"labelSelector": "component=kube-apiserver"})
+    except ExpandError as error:
+        return [f"the API servers may still list {name} as an etcd endpoint: {error.as_problem}"]
+    nodes = []
+    for pod in cast("list[PodObject]", pods):
+        pod_node = sanitize(pod["spec"].get("nodeName", ""))
+        lists_removed_node = any(host in addresses for host in _parse_etcd_hosts(pod))
+        # The mirror Pod of the removed node may outlive its Node for a minute.
+        if lists_removed_node and pod_node != name:
+            nodes.append(pod_node)
+    if not nodes:
+        return []
+    return [
+        f"the API servers of {format_first_names(nodes)} still list {name} in --etcd-servers."
+        " They use the other members, and updating the flag restarts them one after another."
+        f" To update it, run: {_format_command(saltenv.API_SERVERS, version)}"
+    ]
+
+
+def _parse_etcd_hosts(pod: PodObject) -> list[str]:
+    """Return the hosts in the flag ``--etcd-servers`` of an API server's Pod."""
+    urls = []
+    for container in pod["spec"].get("containers") or ():
+        arguments: Sequence[str] = [*container.get("command", ()), *container.get("args", ())]
+        for argument in arguments:
+            if argument.startswith(ETCD_SERVERS_FLAG):
+                urls += argument.removeprefix(ETCD_SERVERS_FLAG).split(",")
+    return [canonicalize(urlsplit(url).hostname or "") for url in urls if url]
+
+
+def _read_ingress_addresses(kube: Kube) -> list[str]:
+    """Return the external IPs of the control-plane ingress Service; none if it does not exist.
+
+    The first one is the address at which users reach the ingress.
+    """
+    service = explain_forbidden(
+        "read the control-plane ingress Service", lambda: kube.get(INGRESS_SERVICE)
+    )
+    if service is None:
+        return []
+    external_ips = service["spec"].get("externalIPs") or ()
+    return [canonicalize(sanitize(address)) for address in external_ips]
+
+
+def _find_metalk8s_version(cluster: ClusterContext) -> str | None:
+    """Return the cluster's version, or None if MetalK8s's own states do not deploy its nodes."""
+    cluster_version = cluster.version()
+    if cluster_version is None:
+        return None
+    version = cluster_version.items[0]
+    return version if cluster.uses_metalk8s(version) else None
+
+
+def _has_sls(cluster: ClusterContext, sls: str, version: str) -> bool:
+    return cluster.files.has_sls(sls, saltenv.format_saltenv(version))
+
+
+def _format_command(sls: str, version: str) -> str:
+    return f"salt-run state.orchestrate {sls} saltenv={saltenv.format_saltenv(version)}"

@@ -1,0 +1,128 @@
+"""Detect MetalK8s orchestrations that are running on this master, such as an upgrade."""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import Collection, Sequence
+
+from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.cluster.nodes import manifest
+from metalk8s_expand.platform.console.names import format_first_names
+from metalk8s_expand.platform.errors import LockedError, raise_if_error
+from metalk8s_expand.platform.kubernetes.metadata import get_annotations, get_name
+from metalk8s_expand.platform.salt import running_jobs
+from metalk8s_expand.platform.salt.running_jobs import RunnerProcess
+
+log = logging.getLogger(__name__)
+
+METALK8S_SLS_PREFIX = "metalk8s.orchestrate."
+# MetalK8s runs this daily. It only creates Jobs that copy the backups to the masters.
+BACKUP_REPLICATION_SLS = "metalk8s.orchestrate.backup.replication"
+# One command may apply several SLS, as a comma-separated string or a YAML list.
+SLS_SEPARATORS = re.compile(r"""[,\[\]'"\s]+""")
+# The names of the runner function that starts an orchestration.
+ORCHESTRATE_FUNCTIONS = ("state.orchestrate", "state.orch", "state.sls")
+# Salt puts one of these in the process title of an orchestration that another process started.
+PROCESS_TITLES = ("fun=state.orchestrate", "fun=state.orch")
+
+EARLIER_RUN_DESCRIPTION = "an orchestration of an earlier metalk8s_expand run"
+# Before Salt 3008, nothing on the master reveals the SLS of such an orchestration. MetalK8s's UI
+# deploys nodes this way, and newer MetalK8s releases annotate the Node during the deployment.
+UNKNOWN_SLS_DESCRIPTION = (
+    "an orchestration, started through Salt's API, as by MetalK8s's user interface,"
+)
+
+DEFAULT_CONSEQUENCE = "nothing was started"
+# On the host of a container, the same process ID belongs to an unrelated process.
+KILL_ADVICE = "kill that process ID where salt-master runs (inside its container, on MetalK8s)"
+# Before Salt 3008, no runner lists orchestrations. jobs.active shows their jobs on the minions.
+HINT = f"wait until it finishes; to follow it: salt-run jobs.active; if it is stuck, {KILL_ADVICE}"
+
+
+def list_operations(cluster: ClusterContext, ignored_jobs: Collection[str] = ()) -> list[str]:
+    """Describe the MetalK8s orchestrations that are running on this master, one message for each.
+
+    This includes orchestrations left by earlier commands of this extension, and those whose SLS
+    cannot be determined. The calling process and the job IDs in ``ignored_jobs`` are left out.
+    """
+    descriptions = []
+    for runner in running_jobs.list_runners(cluster.opts):
+        operation = _identify_operation(runner)
+        if operation is None or any(runner.runs_job(job) for job in ignored_jobs):
+            continue
+        description = f"{operation} runs on this master, process {runner.pid}"
+        if runner.job:
+            description += f", job {runner.job}"
+        if operation == UNKNOWN_SLS_DESCRIPTION:
+            deploying = _list_deploying_nodes(cluster)
+            if deploying:
+                description += f"; MetalK8s deploys {format_first_names(deploying)}"
+        descriptions.append(description)
+    log.debug("%s other orchestrations are running on this master", len(descriptions))
+    return descriptions
+
+
+def ensure_none_running(
+    cluster: ClusterContext,
+    ignored_jobs: Collection[str] = (),
+    consequence: str = DEFAULT_CONSEQUENCE,
+) -> None:
+    """Raise LockedError if a MetalK8s orchestration, such as an upgrade, is running on this master.
+
+    The job IDs in ``ignored_jobs`` do not count. ``consequence`` completes the error message:
+    "another operation runs on this cluster, so ...".
+    """
+    raise_if_error(build_error(list_operations(cluster, ignored_jobs), consequence))
+
+
+def build_error(
+    running: Sequence[str], consequence: str = DEFAULT_CONSEQUENCE
+) -> LockedError | None:
+    """Build the error that reports other running orchestrations, or return None if there are none.
+
+    ``running`` holds their descriptions, from ``list_operations``.
+    """
+    if not running:
+        return None
+    message = f"another operation runs on this cluster, so {consequence}"
+    return LockedError(message, code="orchestration-running", problems=running, hint=HINT)
+
+
+def is_ours(runner: RunnerProcess, journal_jobs: Collection[str]) -> bool:
+    """Return whether this extension started the orchestration that this runner process executes.
+
+    ``journal_jobs`` are the IDs of the Salt jobs that the extension has recorded as started in its
+    journal (the ConfigMap that tracks the progress of a command).
+    """
+    if _identify_operation(runner) == EARLIER_RUN_DESCRIPTION:
+        return True
+    return any(runner.runs_job(job) for job in journal_jobs)
+
+
+def _list_deploying_nodes(cluster: ClusterContext) -> list[str]:
+    return [
+        get_name(node_obj)
+        for node_obj in cluster.kube.nodes()
+        if manifest.IN_PROGRESS_ANNOTATION in get_annotations(node_obj)
+    ]
+
+
+def _identify_operation(runner: RunnerProcess) -> str | None:
+    """Work out from a runner process's command line which orchestration it is executing.
+
+    Return the name of a MetalK8s SLS, or a general description if the orchestration comes from this
+    extension or its SLS is unknown. Return None for the backup replication and for any other
+    process. The result omits the runner's arguments, because they may include pillar data.
+    """
+    words = [word.removeprefix("mods=") for word in runner.command]
+    if any(word in ORCHESTRATE_FUNCTIONS for word in words):
+        for sls in SLS_SEPARATORS.split(" ".join(words)):
+            if sls.startswith(METALK8S_SLS_PREFIX) and sls != BACKUP_REPLICATION_SLS:
+                return sls
+    if not any(word in PROCESS_TITLES for word in words):
+        return None
+    if any(word.startswith("metalk8s_expand.") for word in words):
+        return EARLIER_RUN_DESCRIPTION
+    # Any further arguments name an SLS that does not conflict with a run.
+    return UNKNOWN_SLS_DESCRIPTION if len(words) == 1 else None

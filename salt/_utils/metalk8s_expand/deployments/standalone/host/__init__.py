@@ -1,0 +1,1 @@
+"""The code behind the states that run on the host being deployed."""

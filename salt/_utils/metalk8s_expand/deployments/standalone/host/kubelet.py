@@ -1,0 +1,177 @@
+"""Wait for this host's Node to be Ready, and remove Pod networking left by an earlier cluster.
+
+API requests use only the standard library, so that they work on a newly installed minion.
+"""
+
+from __future__ import annotations
+
+import http.client
+import json
+import logging
+import ssl
+from collections.abc import Callable
+from typing import Any, cast
+from urllib.parse import quote
+
+from metalk8s_expand.cluster.nodes import health
+from metalk8s_expand.platform.clock import Clock, Wait, wait_until
+from metalk8s_expand.platform.errors import DeadlineError, DeployError, UnreachableError
+from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.parsing.addresses import join_host_port
+from metalk8s_expand.platform.remote import reset_host
+from metalk8s_expand.platform.sanitize import sanitize
+
+log = logging.getLogger(__name__)
+
+PKI = "/etc/kubernetes/pki"
+# The load balancer on this host that forwards requests to the API servers.
+PROXY_HOST = "127.0.0.1"
+PROXY_PORT = 7443
+REQUEST_TIMEOUT_S = 10
+# The controller manager normally assigns a podCIDR to a new Node within a second.
+POD_CIDR_TIMEOUT_S = 60.0
+
+# Returns the Node with the given name, or None if it does not exist.
+ReadNode = Callable[[str], NodeObject | None]
+
+
+def read_local_node(
+    name: str, pki: str = PKI, host: str = PROXY_HOST, port: int = PROXY_PORT
+) -> NodeObject | None:
+    """Return this host's Node object, or None if it does not exist.
+
+    The request uses the kubelet's client certificate, since a kubelet may read its own Node. Raise
+    UnreachableError if no API server returns a valid response.
+    """
+    endpoint = join_host_port(host, port)
+    try:
+        context = ssl.create_default_context(cafile=f"{pki}/ca.crt")
+        context.load_cert_chain(f"{pki}/kubelet-client.crt", f"{pki}/kubelet-client.key")
+        connection = http.client.HTTPSConnection(
+            host, port, timeout=REQUEST_TIMEOUT_S, context=context
+        )
+        try:
+            connection.request("GET", f"/api/v1/nodes/{quote(name, safe='')}")
+            response = connection.getresponse()
+            body = response.read().decode("utf-8", "replace")
+        finally:
+            connection.close()
+        node_obj = json.loads(body)
+    except (OSError, ValueError, http.client.HTTPException) as error:
+        raise UnreachableError(
+            f"the API at {endpoint} does not respond: {error}", code="api-unreachable"
+        ) from error
+    if response.status == 404:
+        return None
+    if response.status != 200 or not isinstance(node_obj, dict):
+        raise UnreachableError(
+            f"the API at {endpoint} responded to the request for the Node with {response.status}:"
+            f" {sanitize(body, 200)}",
+            code="api-error",
+        )
+    return cast(NodeObject, node_obj)
+
+
+def wait_until_ready(
+    name: str, timeout_s: float, clock: Clock, read: ReadNode = read_local_node
+) -> None:
+    """Wait until this host's Node is Ready. Raise DeadlineError on timeout.
+
+    A kubelet whose Node has no capacity yet rejects static Pods and never retries them. It reports
+    the capacity before it reports Ready, so static Pods are safe to start after this wait.
+    """
+    is_api_reachable = False
+
+    def find_problems() -> list[str]:
+        nonlocal is_api_reachable
+        # If the request raises an error, the wait continues with this value.
+        is_api_reachable = False
+        node_obj = read(name)
+        is_api_reachable = True
+        if node_obj is None:
+            return [f"Node {name} is not registered"]
+        return health.find_ready_problems(node_obj)
+
+    wait = Wait(
+        "the kubelet to report Ready",
+        timeout_s,
+        interval=0.2,
+        node=name,
+        hint=f"to see why, run as root on {name}: journalctl --unit kubelet --lines 30",
+        log="journalctl --unit kubelet on the node",
+        code="node-not-ready",
+    )
+    log.debug("Waiting up to %s s for Node %r to be Ready", timeout_s, name)
+    try:
+        wait_until(wait, find_problems, clock)
+    except DeadlineError as error:
+        if not is_api_reachable:
+            error.hint = (
+                f"allow TCP 6443 from {name} to the API servers; if nothing blocks it, read the log"
+                f" of the local API proxy, as root on {name}:"
+                " journalctl --unit apiserver-proxy --lines 30"
+            )
+            error.log = None
+        raise
+
+
+def remove_stale_pod_network(
+    name: str,
+    network: str,
+    clock: Clock,
+    test: bool,
+    read: ReadNode = read_local_node,
+    root: str = "",
+) -> dict[str, list[str]]:
+    """Remove the interfaces, routes and rules that a previous Node or cluster left on this host.
+
+    ``network`` is the cluster's Pod CIDR, and ``root`` is a prefix for all paths on the host.
+    Return the ``changes`` for the Salt state, which are empty if nothing was stale. With ``test``,
+    only list the interfaces that would be removed. Raise DeployError if the removal fails.
+    """
+    host: Any = reset_host.Host({"pod_networks": [network], "root": root})  # type: ignore[no-untyped-call]
+    node_cidr = ""
+    has_bridge = host.exists(f"/sys/class/net/{reset_host.BRIDGE}")
+    # Without a running kubelet, the host has no Pods, and the API may not be reachable yet.
+    if has_bridge and reset_host.is_running_or_enabled(host, "kubelet"):  # type: ignore[no-untyped-call]
+        node_cidr = _wait_for_pod_cidr(name, clock, read)
+    if test:
+        interfaces = reset_host.find_stale_interfaces(host, node_cidr)  # type: ignore[no-untyped-call]
+        return {"would remove": interfaces} if interfaces else {}
+
+    reset_host.remove_stale_network(host, node_cidr)  # type: ignore[no-untyped-call]
+    if host.failed:
+        raise DeployError(
+            "the Pod network of an earlier cluster could not be removed from the host",
+            code="stale-pod-network",
+            node=name,
+            problems=host.failed,
+            hint=f"reboot {name}, which removes the old interfaces, routes and rules",
+        )
+    return {"removed": host.changes} if host.changes else {}
+
+
+def _wait_for_pod_cidr(name: str, clock: Clock, read: ReadNode) -> str:
+    """Return the Node's podCIDR, once the controller manager has assigned it."""
+    pod_cidr = ""
+
+    def find_problems() -> list[str]:
+        nonlocal pod_cidr
+        node_obj = read(name) or {}
+        spec = node_obj.get("spec") or {}
+        pod_cidr = spec.get("podCIDR") or ""
+        return [] if pod_cidr else [f"Node {name} has no podCIDR"]
+
+    wait = Wait(
+        "the Node to be assigned a Pod network",
+        POD_CIDR_TIMEOUT_S,
+        node=name,
+        hint=(
+            "check in the controller manager's log that it is running and that the Pod network has"
+            " a free subnet"
+        ),
+        log="kubectl logs --namespace=kube-system --selector=component=kube-controller-manager",
+        code="pod-cidr-missing",
+    )
+    wait_until(wait, find_problems, clock)
+    return pod_cidr

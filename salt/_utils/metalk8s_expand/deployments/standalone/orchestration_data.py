@@ -1,0 +1,182 @@
+"""Collect the cluster data that the SLS files in ``salt/orchestrate`` need in their Jinja.
+
+Those orchestrations deploy nodes and renew certificates on a Salt master without MetalK8s.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from typing import TypedDict
+
+from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.cluster.nodes import health, roles
+from metalk8s_expand.cluster.nodes.heartbeats import read_renewal
+from metalk8s_expand.deployments.standalone.cluster_description import (
+    ClusterDescription,
+    get_master_address,
+    list_no_proxy_hosts,
+)
+from metalk8s_expand.deployments.standalone.minion_install import Archive
+from metalk8s_expand.platform.errors import SettingsError
+from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_name
+from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.parsing.addresses import is_ipv6
+from metalk8s_expand.platform.salt.minions import Minions
+
+log = logging.getLogger(__name__)
+
+_MINION_ARCHIVE = "salt-minion.tar"
+_CONTROL_PLANE_LABELS = frozenset(
+    roles.format_label_keys((roles.MASTER, roles.ETCD, roles.BOOTSTRAP))
+)
+
+
+class MinionData(TypedDict, total=False):
+    """How to install a node's Salt minion.
+
+    Empty if the cluster has no artifact store, the HTTP server from which nodes download Salt.
+    """
+
+    # The archive that contains Salt.
+    archive: Archive
+    # The minion's options, except for ``saltenv``.
+    configuration: dict[str, object]
+
+
+class DeploymentData(TypedDict):
+    """The values that the ``prepare_node`` and ``deploy_node`` SLS files need for one node."""
+
+    # The minion that signs certificates.
+    ca_server: str
+    # The role SLS names to apply in addition to ``metalk8s.roles.node``.
+    roles: list[str]
+    minion: MinionData
+    # When the kubelet last renewed its Lease. Empty if it has none.
+    heartbeat: str
+    # The Ready nodes, whose local proxy for the API servers must be told about this node. Empty
+    # unless this node runs an API server. Only the SLS files of earlier versions use this.
+    proxies: list[str]
+
+
+class RenewalData(TypedDict):
+    """The nodes whose certificates the ``renew_certificates`` SLS renews, and who signs them."""
+
+    # The minion that signs certificates.
+    ca_server: str
+    # The responsive control-plane nodes, starting with the CA's node.
+    control_plane: list[str]
+    # All other responsive nodes.
+    others: list[str]
+    # The nodes whose minion does not respond.
+    absent: list[str]
+
+
+def build_deployment_data(
+    cluster: ClusterContext, name: str, description: ClusterDescription
+) -> DeploymentData:
+    """Return what the ``prepare_node`` and ``deploy_node`` SLS files need to set up a node.
+
+    The result says which minion signs certificates, which role SLS files apply to the node
+    ``name``, and how to install its minion. It also has the last renewal time of the kubelet's
+    Lease, so that a later renewal can prove that the kubelet runs after the deployment.
+
+    ``description`` is ``metalk8s:cluster`` from the master's pillar. Raise SettingsError if no Node
+    has the bootstrap role.
+    """
+    node = cluster.node(name)
+    nodes = cluster.kube.nodes()
+    last_heartbeat = read_renewal(cluster.kube, name)
+    node_roles = [role for role in (roles.ETCD, roles.MASTER) if role in node.roles]
+    proxies = []
+    if roles.MASTER in node.roles:
+        proxies = [get_name(other) for other in nodes if not health.find_ready_problems(other)]
+    return {
+        "ca_server": _find_ca_server(nodes),
+        "roles": [f"metalk8s.roles.{role}" for role in node_roles],
+        "minion": _build_minion_data(name, description),
+        "heartbeat": last_heartbeat,
+        "proxies": proxies,
+    }
+
+
+def build_renewal_data(cluster: ClusterContext, name: str | None = None) -> RenewalData:
+    """Return the nodes whose certificates to renew: all deployed nodes, or only ``name``.
+
+    All minions are pinged once, and those that do not respond are listed separately, so that the
+    renewal jobs do not have to wait for them. Raise SettingsError if ``name`` is not a deployed
+    Node.
+    """
+    nodes = cluster.kube.nodes()
+    ca_server = _find_ca_server(nodes)
+    deployed = {get_name(node_obj): node_obj for node_obj in nodes if health.is_deployed(node_obj)}
+    if name is not None:
+        if name not in deployed:
+            raise SettingsError(
+                "there is no deployed Node of this name",
+                code="node-not-deployed",
+                node=name,
+                hint="look up the name on the bootstrap node: kubectl get nodes",
+            )
+        deployed = {name: deployed[name]}
+
+    responses = Minions(cluster.opts).run_job(list(deployed), "test.ping", [])
+    data: RenewalData = {"ca_server": ca_server, "control_plane": [], "others": [], "absent": []}
+    for node_name in sorted(deployed):
+        if responses.get(node_name) is not True:
+            data["absent"].append(node_name)
+        elif node_name == ca_server:
+            data["control_plane"].insert(0, node_name)
+        elif _CONTROL_PLANE_LABELS.intersection(get_labels(deployed[node_name])):
+            data["control_plane"].append(node_name)
+        else:
+            data["others"].append(node_name)
+    log.debug("Certificate renewal: %d of %d minions are down", len(data["absent"]), len(deployed))
+    return data
+
+
+def _build_minion_data(name: str, description: ClusterDescription) -> MinionData:
+    """Return the download URL and checksum of Salt, and the options for a node's minion.
+
+    Return {} if ``description``, the pillar key ``metalk8s:cluster``, names no download server.
+    """
+    artifacts = description.get("artifacts")
+    if not artifacts:
+        return {}
+    master_address = get_master_address(description)
+    configuration: dict[str, object] = {
+        "id": name,
+        "master": master_address,
+        # The runner accepts the key before the minion first connects. These options matter after
+        # the master is reinstalled: the minion then retries every second.
+        "acceptance_wait_time": 1,
+        "acceptance_wait_time_max": 0,
+        # Bypass any proxy_host from minion.d for the hosts of the cluster.
+        "no_proxy": list_no_proxy_hosts(description),
+        # Roles come from the pillar, and grains are read once per job.
+        "grains_cache": False,
+        "features": {"x509_v2": True},
+        "log_level": "error",
+        "log_level_logfile": "info",
+    }
+    if is_ipv6(master_address):
+        # By default, the minion only tries to resolve an IPv4 address.
+        configuration["ipv6"] = True
+    archive: Archive = {
+        "url": f"{artifacts['url']}/{_MINION_ARCHIVE}",
+        "sha256": artifacts["sha256"][_MINION_ARCHIVE],
+    }
+    return {"archive": archive, "configuration": configuration}
+
+
+def _find_ca_server(nodes: Sequence[NodeObject]) -> str:
+    """Return the name of the bootstrap node, whose minion signs certificates."""
+    label = roles.format_label_key(roles.BOOTSTRAP)
+    for node_obj in nodes:
+        if label in get_labels(node_obj):
+            return get_name(node_obj)
+    raise SettingsError(
+        "no Node has the bootstrap role, so no CA can sign certificates",
+        code="bootstrap-node-missing",
+        hint=f"label the Node of the CA with {label}",
+    )

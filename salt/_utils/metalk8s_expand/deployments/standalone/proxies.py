@@ -1,0 +1,217 @@
+"""Update the nodes' API proxies in a standalone cluster, and track those that are stale.
+
+A standalone cluster is one that this project's Salt states deploy, without MetalK8s. Every node
+reaches the Kubernetes API through a local proxy, which is stale if its list of API servers is
+outdated.
+
+An update takes one Salt job per version even if minions are down. A stale proxy
+still works: it uses the API servers that it knows, and skips any that were removed. A Node that
+could not be updated gets a label, so that the next command finds it with one request.
+
+MetalK8s's proxies need a restart instead. See ``metalk8s_proxies``.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Container, Iterable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any
+
+from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.cluster.nodes import health, termination
+from metalk8s_expand.cluster.nodes.manifest import STALE_PROXY_LABEL, VERSION_LABEL
+from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.platform.console.names import format_first_names
+from metalk8s_expand.platform.kubernetes.api import MAX_CONNECTIONS
+from metalk8s_expand.platform.kubernetes.client import Kube
+from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_name
+from metalk8s_expand.platform.kubernetes.readiness import API_PORT
+from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.parsing import scalars
+from metalk8s_expand.platform.parsing.addresses import join_host_port
+from metalk8s_expand.platform.salt import minions, saltenv
+
+log = logging.getLogger(__name__)
+
+# The execution function that returns the API servers of a minion's proxy, by node name.
+LIST_SERVERS_FUNCTION = "metalk8s_expand_host.apiserver_proxy"
+# The proxy state takes a few seconds. This timeout limits the wait for minions that hang.
+RESPONSE_TIMEOUT_S = 30.0
+
+
+@dataclass(frozen=True)
+class ProxyUpdate:
+    """The result of updating the list of API servers in the nodes' local API proxies."""
+
+    # The nodes whose proxy was updated.
+    updated: tuple[str, ...] = ()
+    # The nodes whose proxy still has, or may have, an outdated list.
+    stale: tuple[str, ...] = ()
+    # The job returns of the stale nodes, by name. None if a minion did not respond.
+    job_returns: Mapping[str, Any] = field(default_factory=dict, compare=False)
+
+
+def update(
+    cluster: ClusterContext, nodes: Sequence[NodeObject], unresponsive: Container[str] = ()
+) -> ProxyUpdate:
+    """Update the list of API servers in these Nodes' local proxies, with one Salt job per version.
+
+    Nodes that are not Ready or are listed in ``unresponsive`` are not contacted. They count as
+    stale, as do Nodes whose update fails. Stale Nodes get a label so that a later command retries
+    them, and updated Nodes lose that label. Terminating Nodes are skipped.
+
+    Raises UnreachableError if the Salt master or the API is unavailable.
+    """
+    nodes = [node_obj for node_obj in nodes if not termination.is_terminating(node_obj)]
+    client = minions.Minions(cluster.opts)
+    names_by_saltenv: dict[str, list[str]] = {}
+    stale: list[str] = []
+    for node_obj in nodes:
+        name = get_name(node_obj)
+        if name in unresponsive or health.find_ready_problems(node_obj):
+            stale.append(name)
+        else:
+            version = get_labels(node_obj).get(VERSION_LABEL)
+            env = saltenv.format_saltenv(version) if version else "base"
+            names_by_saltenv.setdefault(env, []).append(name)
+
+    updated: list[str] = []
+    returns: dict[str, object] = {}
+    for env, names in sorted(names_by_saltenv.items()):
+        # ``__kwarg__`` marks keyword arguments for Salt. ``concurrent`` lets the job run even if
+        # the minion is applying other states.
+        keywords = {"__kwarg__": True, "saltenv": env, "concurrent": True}
+        arguments = [saltenv.APISERVER_PROXY, keywords]
+        job_returns = client.run_job(names, "state.sls", arguments, RESPONSE_TIMEOUT_S)
+        returns.update(job_returns)
+        for name in names:
+            if has_succeeded(job_returns.get(name)):
+                updated.append(name)
+            else:
+                stale.append(name)
+    log.debug("API proxies: %s updated, %s stale", len(updated), len(stale))
+
+    mark_stale(cluster.kube, stale)
+    marked = [get_name(node_obj) for node_obj in nodes if STALE_PROXY_LABEL in get_labels(node_obj)]
+    unmark_stale(cluster.kube, [name for name in marked if name in updated])
+    stale_returns = {name: returns.get(name) for name in stale}
+    return ProxyUpdate(tuple(updated), tuple(stale), stale_returns)
+
+
+def select_standalone_nodes(
+    cluster: ClusterContext, nodes: Iterable[NodeObject]
+) -> list[NodeObject]:
+    """Return the Nodes whose API proxy is deployed by this project's states, not by MetalK8s's.
+
+    The API proxy is the local load balancer through which a node reaches the API servers. The
+    Node's version label determines the saltenv, and thereby whose Salt states deploy it.
+    """
+    return [
+        node_obj
+        for node_obj in nodes
+        if not cluster.uses_metalk8s(get_labels(node_obj).get(VERSION_LABEL, ""))
+    ]
+
+
+def add_api_server_to_proxies(cluster: ClusterContext, new_node: NodeSpec) -> ProxyUpdate:
+    """Add a new API server to the local API proxies of all other deployed Nodes.
+
+    A proxy lists every API server in the pillar, even one that is not deployed yet, so many proxies
+    need no update. The minions are therefore first queried for their current lists, which is much
+    faster than a state run. Raises UnreachableError if the Salt master or the API is unavailable.
+    """
+    to_update = {
+        get_name(node_obj): node_obj
+        for node_obj in cluster.kube.nodes()
+        if get_name(node_obj) != new_node.name and health.is_deployed(node_obj)
+    }
+    # Nodes with the stale label are always updated: after a failed reload, the configuration file
+    # lists the server, but the running proxy does not use it.
+    queried = [
+        name
+        for name, node_obj in to_update.items()
+        if STALE_PROXY_LABEL not in get_labels(node_obj)
+        and not health.find_ready_problems(node_obj)
+    ]
+    client = minions.Minions(cluster.opts)
+    servers_by_node = client.run_job(queried, LIST_SERVERS_FUNCTION, [], RESPONSE_TIMEOUT_S)
+    endpoint = join_host_port(new_node.address, API_PORT)
+    for name, servers in servers_by_node.items():
+        if isinstance(servers, Mapping) and servers.get(new_node.name) == endpoint:
+            del to_update[name]
+    unresponsive = set(queried).difference(servers_by_node)
+    return update(cluster, list(to_update.values()), unresponsive)
+
+
+def mark_stale(kube: Kube, names: Iterable[str]) -> None:
+    """Label these Nodes as having an outdated API proxy, so that a later command updates it.
+
+    Nodes that do not exist are ignored.
+    """
+    _set_stale_label(kube, names, "true")
+
+
+def unmark_stale(kube: Kube, names: Iterable[str]) -> None:
+    """Remove the label that marks a Node's API proxy as outdated. Missing Nodes are ignored."""
+    _set_stale_label(kube, names, None)
+
+
+def _set_stale_label(kube: Kube, names: Iterable[str], value: str | None) -> None:
+    patch = {"metadata": {"labels": {STALE_PROXY_LABEL: value}}}
+
+    def patch_node(name: str) -> None:
+        # The names may come from a job return, so skip any that is not a valid Node name.
+        with suppress(scalars.InvalidValueError):
+            kube.merge_patch_node(scalars.node_name(name), patch)
+
+    with ThreadPoolExecutor(MAX_CONNECTIONS) as pool:
+        # Consume the results, so that errors are raised.
+        list(pool.map(patch_node, names))
+
+
+def list_marked(cluster: ClusterContext) -> list[NodeObject]:
+    """Return the standalone Nodes that have the stale label and are not terminating."""
+    marked = select_standalone_nodes(cluster, cluster.kube.nodes(STALE_PROXY_LABEL))
+    return [node_obj for node_obj in marked if not termination.is_terminating(node_obj)]
+
+
+def select_reachable(cluster: ClusterContext, nodes: Iterable[NodeObject]) -> list[str]:
+    """Return the names of the Nodes that are Ready and whose minion responds."""
+    ready = [get_name(node_obj) for node_obj in nodes if not health.find_ready_problems(node_obj)]
+    returns = cluster.minions().run_job(ready, minions.PING, []) if ready else {}
+    return [name for name in ready if name in returns]
+
+
+def find_proxies_listing(cluster: ClusterContext, server: str) -> list[str]:
+    """Return the reachable standalone nodes whose proxy lists the API server of this node."""
+    nodes = select_standalone_nodes(cluster, cluster.kube.nodes())
+    ready = [get_name(node_obj) for node_obj in nodes if not health.find_ready_problems(node_obj)]
+    if not ready:
+        return []
+    returns = cluster.minions().run_job(ready, LIST_SERVERS_FUNCTION, [], RESPONSE_TIMEOUT_S)
+    return [
+        name
+        for name, servers in returns.items()
+        if isinstance(servers, Mapping) and server in servers
+    ]
+
+
+def describe_stale(names: Sequence[str]) -> str:
+    """Return a message that says that these nodes' proxies have an outdated list of API servers."""
+    return (
+        f"the API proxy on {format_first_names(names)} has an outdated list of API servers, and"
+        " uses those that it can reach; the next expand updates it if the node is Ready and its"
+        " minion responds"
+    )
+
+
+def has_succeeded(job_return: object) -> bool:
+    """Return whether a minion's job return is a state run in which every state succeeded."""
+    if not isinstance(job_return, Mapping) or not job_return:
+        return False
+    return all(
+        isinstance(state, Mapping) and state.get("result") is True for state in job_return.values()
+    )

@@ -1,0 +1,1 @@
+"""What the commands do: one package for each feature."""

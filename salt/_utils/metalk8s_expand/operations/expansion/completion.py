@@ -1,0 +1,171 @@
+"""Complete a run after the steps of all nodes: clean up, do deferred work and verify the result.
+
+Deferred work replaces the disruptive states that the run skips in MetalK8s's deployment. For
+example, CoreDNS is restarted once instead of once per node. The journal (the ConfigMap that records
+a run's progress) lists that work, and any etcd learners that have not been promoted yet.
+
+A run is one execution of the ``expand`` command, which adds nodes to the cluster.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from functools import partial
+
+from metalk8s_expand.cluster import verification
+from metalk8s_expand.deployments import proxy_update
+from metalk8s_expand.deployments.metalk8s.adjustments.deferred_work import find_deferred_work
+from metalk8s_expand.deployments.metalk8s.adjustments.learners import Learner, is_declared
+from metalk8s_expand.deployments.metalk8s.adjustments.rules import (
+    RECHECK_DAEMON_SETS,
+    RESTART_COREDNS,
+    VERIFY_DAEMON_SETS,
+)
+from metalk8s_expand.operations.expansion.operation import Expansion
+from metalk8s_expand.operations.expansion.planning.plan import Plan
+from metalk8s_expand.operations.expansion.recovery import wait_for_recovery
+from metalk8s_expand.operations.expansion.scheduler import run_task, skip_if_stopped
+from metalk8s_expand.platform.errors import DeployError
+from metalk8s_expand.platform.problems import label_with_node
+from metalk8s_expand.runs.operation import build_node_error
+from metalk8s_expand.runs.plans import UPDATE_PROXIES
+from metalk8s_expand.runs.reports.phases import PhaseName
+from metalk8s_expand.runs.reports.schema import ClusterStateData
+from metalk8s_expand.runs.reports.storage import read_cluster_state
+
+
+def finish_run(
+    expansion: Expansion,
+    plan: Plan,
+    already_unready: Collection[str],
+    check_cluster: Callable[[], list[str]],
+) -> None:
+    """Clean up and check the cluster after all nodes' steps.
+
+    This promotes or removes remaining etcd learners, does postponed work such as restarting
+    CoreDNS, updates the API proxies (the local load balancer through which each node reaches the
+    API servers), waits for unhealthy nodes and Pods, and calls ``check_cluster``.
+
+    ``already_unready`` names the Pods that were not Ready before the run. The cluster has been
+    changed by now, so errors are recorded in ``expansion`` instead of being raised.
+    """
+    run = expansion.run
+    clean_up_learners(expansion)
+    for name in run.journal.record.learners:
+        message = (
+            "its etcd member may still be a learner; run the same command again before you add"
+            " another etcd node, even from MetalK8s's UI"
+        )
+        with expansion.require(f"the check of the etcd learner of {name}"):
+            # A deployment that is still running needs its learner, so no cleanup is due.
+            messages = expansion.notes if _is_deploying(expansion, name) else expansion.problems
+            messages.append(label_with_node("learner-remains", name, message))
+
+    with expansion.require("the DaemonSet check or the CoreDNS restart"):
+        do_deferred_work(expansion, plan)
+    with expansion.phases.measure(PhaseName.PROXIES):
+        outdated = plan.deferred_work.get(UPDATE_PROXIES, ())
+        proxy_update.update_proxies(expansion, plan.api_proxies, outdated)
+    with expansion.phases.measure(PhaseName.FINAL_CHECKS):
+        with expansion.require("the wait for the nodes to recover", is_check=True):
+            try:
+                expansion.problems += wait_for_recovery(expansion, plan, already_unready)
+            except Exception:
+                _fail_unverified_nodes(expansion, plan)
+                raise
+        with expansion.require("the final check of the cluster", is_check=True):
+            expansion.problems += check_cluster()
+        with expansion.require("the check for deleted Nodes", is_check=True):
+            expansion.fail_deleted_nodes(plan)
+
+
+def _fail_unverified_nodes(expansion: Expansion, plan: Plan) -> None:
+    """Record an error for each unhealthy node whose recovery the run was supposed to wait for.
+
+    These are the nodes in ``plan.waiting``, which the run does not change. This is called if the
+    wait itself failed, so that the state of these nodes is unknown.
+    """
+    for node_plan in plan.waiting:
+        name = node_plan.name
+        if name in expansion.errors or skip_if_stopped(expansion, name):
+            continue
+        error = DeployError(
+            "the node was not healthy, and its recovery could not be verified; see the notes",
+            code="recovery-unverified",
+            problems=node_plan.problems,
+            hint=node_plan.hint,
+            log=verification.LOG_LOCATION,
+        )
+        expansion.errors[name] = build_node_error(name, error)
+
+
+def clean_up_learners(expansion: Expansion) -> None:
+    """Promote or remove the etcd learners that this run or an earlier one has left behind.
+
+    etcd accepts no new member while it has a learner. A learner is left alone if its node's
+    deployment is still running. After an error, the learner stays in the journal, which fails the
+    run in ``finish_run``.
+    """
+    run = expansion.run
+
+    def clean_up(name: str, peer_url: str) -> None:
+        if _is_deploying(expansion, name):
+            return
+        learner = Learner(run, name, peer_url)
+        is_wanted = is_declared(expansion.settings, name, peer_url)
+        if outcome := run_task(run, learner.promote_or_remove(is_wanted)):
+            expansion.notes.append(label_with_node("learner-cleaned-up", name, outcome))
+
+    for name, peer_url in run.journal.record.learners.items():
+        description = f"the cleanup of the etcd learner of {name}"
+        run.call_or_note_failure(
+            description, partial(clean_up, name, peer_url), default=None, notes=expansion.notes
+        )
+
+
+def _is_deploying(expansion: Expansion, name: str) -> bool:
+    # Instead of a job ID, the journal may have an empty string or the marker of a removal.
+    job = expansion.run.journal.record.unfinished.get(name)
+    return bool(job and expansion.orchestrations.is_running(job))
+
+
+def do_deferred_work(expansion: Expansion, plan: Plan) -> None:
+    """Do the work that replaces the states skipped in MetalK8s's deployment.
+
+    This verifies that new nodes have their DaemonSet Pods, and restarts CoreDNS once for all new
+    infra nodes. It includes the work that earlier runs left unfinished.
+    """
+    run = expansion.run
+    if not run.journal.record.deferred:
+        return
+    run.ensure_not_stopped()
+    nodes_by_kind = find_deferred_work(run.cluster.kube, run.journal.record)
+
+    def list_nodes(kind: str) -> list[str]:
+        planned = plan.deploying.union(plan.deferred_work.get(kind, ())) - expansion.errors.keys()
+        return [name for name in nodes_by_kind.get(kind, ()) if name in planned]
+
+    work = expansion.deferred_work
+    checks = {
+        VERIFY_DAEMON_SETS: work.verify_daemon_sets,
+        RECHECK_DAEMON_SETS: work.recheck_daemon_sets,
+    }
+    for kind, check in checks.items():
+        for name in list_nodes(kind):
+            run.ensure_can_continue(f"verifying {name}")
+            with expansion.require(f"the verification of {name}"):
+                run_task(run, check(name))
+    with expansion.require("the restart of CoreDNS"):
+        work.restart_dns(list_nodes(RESTART_COREDNS))
+    work.forget_deleted_nodes()
+
+
+def read_final_state(expansion: Expansion) -> ClusterStateData | None:
+    """Return the state of the cluster after the changes, or None if it cannot be read."""
+    run = expansion.run
+    return run.call_or_note_failure(
+        "the collection of the cluster's final state",
+        partial(read_cluster_state, run.cluster),
+        default=None,
+        notes=expansion.notes,
+    )

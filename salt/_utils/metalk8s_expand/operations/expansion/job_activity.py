@@ -1,0 +1,133 @@
+"""Describe what a node's orchestration is doing, for the progress output."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping, Sequence
+
+from metalk8s_expand.cluster import verification
+from metalk8s_expand.cluster.nodes import health
+from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.platform.errors import ExpandError
+from metalk8s_expand.platform.salt.minions import MAX_PING_ATTEMPTS, PING
+from metalk8s_expand.runs.context import RunContext
+from metalk8s_expand.runs.output.wait_notice import WaitNotice, describe_problems
+
+log = logging.getLogger(__name__)
+
+# An orchestration normally takes a while, so its first progress line comes later than usual.
+FIRST_LINE_S = 60.0
+# The ID of the state in ``orchestrate/deploy_node.sls`` that starts the kubelet. The states after
+# it send no events, so it seems to be running for as long as they wait for the node.
+JOIN_STATE_ID = "Join {node} to the cluster"
+# How often a node that is slow to join is checked for the reason.
+CHECK_INTERVAL_S = 30.0
+# How often the minion is pinged while one state keeps running, if only one node is being deployed.
+PING_INTERVAL_S = 20.0
+PING_TIMEOUT_S = 3.0
+PUBLISH_TIMEOUT_S = 300.0
+UNRESPONSIVE_MINION = (
+    "its minion does not respond: the host may be down, restarting or overloaded; waiting for"
+    " Salt's result"
+)
+# For a state that calls a function or a runner, Salt's event has that name instead of the state ID.
+FUNCTION_ACTIVITIES: Mapping[str, str] = {
+    "metalk8s.check_pillar_keys": "waiting for the minion to respond with its pillar",
+    "metalk8s_saltutil.accept_minion": "accepting the minion's key",
+    "metalk8s_saltutil.wait_minions": "waiting for the minion to respond",
+    "mine.update": "updating the Salt mine",
+    "ps.pkill": "restarting the controller managers",
+    "saltutil.refresh_pillar": "refreshing pillar data",
+    "saltutil.sync_all": "syncing Salt modules to the node",
+    "state.orchestrate": "running a nested orchestration",
+}
+# What the states of the standalone deployment do, by state ID.
+STATE_ACTIVITIES: Mapping[str, str] = {
+    "Prepare {node}": "installing the container runtime, images and certificates",
+    JOIN_STATE_ID: "starting the kubelet and waiting for the node to join",
+}
+
+
+class JobActivity:
+    """Reports the running state of one orchestration job, or why its node has not joined yet."""
+
+    def __init__(self, run: RunContext, node: NodeSpec, step: str) -> None:
+        self._run = run
+        self._node = node
+        self._notice = WaitNotice(run.progress, run.clock, node.name, step, FIRST_LINE_S)
+        self._state = ""
+        self._activity = "starting the orchestration"
+        self._checked_at = run.clock.monotonic()
+        self._step = step
+        self._pinged_at = self._checked_at
+        self._missed_pings = 0
+
+    def update(self, started_states: Sequence[str]) -> None:
+        """Take the states that have started since the last call. Call this on every poll."""
+        now = self._run.clock.monotonic()
+        for state in started_states:
+            log.debug("node %s: state started: %s", self._node.name, state)
+            self._state = state
+            self._activity = _describe_state(state, self._node.name)
+            self._checked_at = self._pinged_at = now
+            self._missed_pings = 0
+        is_joining = self._state == JOIN_STATE_ID.format(node=self._node.name)
+        if is_joining and now - self._checked_at >= CHECK_INTERVAL_S:
+            problems = self._find_join_problems()
+            if problems:
+                self._activity = describe_problems(problems)
+            else:
+                self._activity = _describe_state(self._state, self._node.name)
+            self._checked_at = self._run.clock.monotonic()
+        if self._state:
+            self._ping_if_due()
+        is_unresponsive = self._missed_pings >= MAX_PING_ATTEMPTS
+        self._notice.update(UNRESPONSIVE_MINION if is_unresponsive else self._activity)
+
+    def _ping_if_due(self) -> None:
+        """Tell the operator when the minion stops responding, which Salt takes minutes to report.
+
+        This never fails the step, because a slow or restarting host is as silent as a dead one.
+        """
+        run, name = self._run, self._node.name
+        # A missed ping holds up all nodes for a few seconds, so they share one rate.
+        interval_s = PING_INTERVAL_S * max(1, len(run.journal.record.current_steps))
+        if run.clock.monotonic() - self._pinged_at < interval_s:
+            return
+        try:
+            minions = run.cluster.minions()
+            if not minions.accepted([name]):
+                return
+            # An overloaded master can take much longer to publish the job.
+            with run.lock.renewing(PUBLISH_TIMEOUT_S):
+                is_missed = not minions.run_job([name], PING, [], limit_s=PING_TIMEOUT_S)
+        except ExpandError as error:
+            log.debug("node %s: cannot ping its minion: %s", name, error.message)
+            return
+        finally:
+            self._pinged_at = run.clock.monotonic()
+        if not is_missed and self._missed_pings >= MAX_PING_ATTEMPTS:
+            run.progress(name, self._step, "its minion responds again")
+        self._missed_pings = self._missed_pings + 1 if is_missed else 0
+        if self._missed_pings == MAX_PING_ATTEMPTS:
+            run.progress(name, self._step, UNRESPONSIVE_MINION)
+
+    def _find_join_problems(self) -> list[str]:
+        """Return what the node still lacks, using only requests about this one node."""
+        cluster = self._run.cluster
+        try:
+            node_obj = cluster.kube.node(self._node.name)
+            if node_obj is None or not health.is_deployed(node_obj):
+                return ["the kubelet has not registered with the API server yet"]
+            problems = health.find_ready_problems(node_obj)
+            return problems or verification.find_node_problems(cluster.access(), self._node)
+        except ExpandError as error:
+            # Only the job decides whether the step fails.
+            return [error.summary]
+
+
+def _describe_state(name: str, node: str) -> str:
+    for state_id, activity in STATE_ACTIVITIES.items():
+        if name == state_id.format(node=node):
+            return activity
+    return FUNCTION_ACTIVITIES.get(name) or f'running "{name}"'

@@ -1,0 +1,96 @@
+"""Check that the minions which an expansion depends on are responding.
+
+An expansion, or run, is one execution of the ``expand`` command, which adds nodes to the cluster.
+To deploy a node is to run the Salt orchestration ``deploy_node``, which installs it and joins it to
+the cluster.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from metalk8s_expand.cluster.config.settings import Settings
+from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.cluster.nodes import termination
+from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan
+from metalk8s_expand.operations.preflight.cluster_checks import (
+    MAX_MINIONS_PER_HINT,
+    format_minion_hints,
+)
+from metalk8s_expand.platform.console.names import format_first_names
+from metalk8s_expand.platform.errors import ExpandError, UnreachableError
+from metalk8s_expand.platform.kubernetes.metadata import get_name
+from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.salt.minions import (
+    find_unreachable_minions,
+    find_unresponsive_minions,
+)
+from metalk8s_expand.runs.steps import StepName
+
+
+def check_ca_minion(
+    cluster: ClusterContext, settings: Settings, plan: Plan
+) -> UnreachableError | None:
+    """Return an error if the plan deploys nodes, but the CA minion is unreachable."""
+    ca_minion = settings.ca_minion
+    if not ca_minion or not plan.deploying:
+        return None
+    reasons = find_unreachable_minions(cluster.minions(), [ca_minion])
+    if not reasons:
+        return None
+    return UnreachableError(
+        "cannot reach the CA minion, which signs the certificates of new nodes, so nothing was"
+        " started",
+        code="ca-minion-unreachable",
+        problems=[f"minion {ca_minion}: {reason}" for reason in reasons.values()],
+        hint="; ".join(format_minion_hints(settings.nodes, [ca_minion])),
+    )
+
+
+def describe_unresponsive_minions(
+    cluster: ClusterContext, settings: Settings, plan: Plan
+) -> list[str]:
+    """Return a warning if minions outside the plan do not respond, which slows deployments down."""
+    if not plan.deploying:
+        return []
+    minions = cluster.minions()
+    planned_names = {node_plan.name for node_plan in plan.nodes}
+    try:
+        other_minions = sorted(minions.accepted() - planned_names)
+        unresponsive = find_unresponsive_minions(minions, other_minions)
+        if not unresponsive:
+            return []
+        node_objects = cluster.kube.nodes()
+    except ExpandError as error:
+        return [f"cannot check whether all minions respond: {error.message}"]
+
+    impact = "which does not stop the run"
+    if list_metalk8s_deployments(cluster, plan):
+        # Salt first waits for a response, and then for a sign that the job is still running.
+        delay_s = sum(int(cluster.opts.get(key) or 0) for key in ("timeout", "gather_job_timeout"))
+        impact += f", but MetalK8s waits {delay_s} s or more for them on each node that it deploys"
+    hints = "; ".join(_list_hints(settings, unresponsive, node_objects))
+    return [f"these minions do not respond, {impact}: {format_first_names(unresponsive)}; {hints}"]
+
+
+def list_metalk8s_deployments(cluster: ClusterContext, plan: Plan) -> list[NodePlan]:
+    """Return the plans of the nodes that the run deploys with MetalK8s's own Salt states."""
+    return [
+        node_plan
+        for node_plan in plan.nodes
+        if node_plan.has_step(StepName.DEPLOY) and cluster.uses_metalk8s(node_plan.node.version)
+    ]
+
+
+def _list_hints(
+    settings: Settings, unresponsive: Sequence[str], node_objects: Iterable[NodeObject]
+) -> list[str]:
+    """Return advice for the operator on how to reconnect or remove each unresponsive minion."""
+    terminating = {get_name(obj): obj for obj in node_objects if termination.is_terminating(obj)}
+    active = [name for name in unresponsive if name not in terminating]
+    hints = list(format_minion_hints(settings.nodes, active))
+    for name in unresponsive[:MAX_MINIONS_PER_HINT]:
+        if name in terminating:
+            hints.append(termination.explain(terminating[name], settings.nodes.get(name)))
+    hints.append("delete the key of a host that is gone: salt-key --delete NAME")
+    return hints

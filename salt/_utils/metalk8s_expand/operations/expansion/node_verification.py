@@ -1,0 +1,109 @@
+"""The ``verify`` step: wait until a node is healthy and matches its entry in the pillar.
+
+A run is one execution of the ``expand`` command, which adds nodes to the cluster.
+"""
+
+from __future__ import annotations
+
+from metalk8s_expand.cluster import verification
+from metalk8s_expand.cluster.nodes import pod_network, termination
+from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.deployments.metalk8s.adjustments.rules import VERIFY_DAEMON_SETS
+from metalk8s_expand.operations.expansion import pod_verification
+from metalk8s_expand.operations.expansion.operation import RETRY_HINT, Expansion
+from metalk8s_expand.platform.clock import Wait, poll_problems
+from metalk8s_expand.platform.errors import DeployError
+from metalk8s_expand.platform.problems import label_with_node
+from metalk8s_expand.runs.operation import Task
+from metalk8s_expand.runs.output.wait_notice import WaitNotice
+from metalk8s_expand.runs.steps import StepName
+
+# The kubelet waits up to five minutes before it restarts a crash-looping Pod.
+VERIFY_TIMEOUT_S = 420.0
+# node-problem-detector checks the Pod network every 30 seconds.
+POD_NETWORK_TIMEOUT_S = 120.0
+# MetalK8s's deployment kills these components on all masters, unless that state is skipped.
+KILLED_COMPONENTS = ("kube-controller-manager",)
+
+
+def verify_node(expansion: Expansion, node: NodeSpec) -> Task:
+    """Wait until the node is healthy and its kubelet has renewed its Lease during this run.
+
+    Where applicable, this first waits for the node's DaemonSet Pods and its Pod network. A node
+    that is about to enter service must then pass the smoke test. Raises DeployError on failure.
+
+    The controller manager is not checked, because MetalK8s's deployment may just have killed it.
+    The run waits for it once, at the end, so that it does not hold up the next node.
+    """
+    run = expansion.run
+    node_plan = expansion.plans[node.name]
+    notice = WaitNotice(run.progress, run.clock, node.name, StepName.VERIFY)
+    enters_service = node_plan.has_step(StepName.DEPLOY) or node_plan.has_step(StepName.UNCORDON)
+    if enters_service:
+        yield from pod_verification.wait_for_subnet(expansion, node.name)
+    if VERIFY_DAEMON_SETS in node_plan.adjustments.deferred_work:
+        for pause in expansion.deferred_work.verify_daemon_sets(node.name):
+            notice.update("waiting for the node's DaemonSet Pods")
+            yield pause
+    checks_pod_network = expansion.monitors_pod_network and node_plan.has_step(StepName.DEPLOY)
+    if checks_pod_network:
+        yield from _wait_for_pod_network(expansion, node, notice)
+
+    def find_problems() -> list[str]:
+        access = expansion.run.cluster.access()
+        problems = verification.find_node_problems(
+            access, node, restarting_components=KILLED_COMPONENTS
+        )
+        return [*problems, *expansion.heartbeats.find_problems(node.name)]
+
+    wait = Wait(
+        "the node to be healthy and match its declaration",
+        VERIFY_TIMEOUT_S,
+        log=verification.LOG_LOCATION,
+        error=DeployError,
+        code="node-unhealthy",
+    )
+    try:
+        yield from poll_problems(wait, notice.watch(find_problems), run.clock)
+    except DeployError as error:
+        advice = verification.advise_on_problems(node.name, error.problems)
+        error.hint = error.hint or node_plan.hint or advice or RETRY_HINT
+        raise
+    if checks_pod_network and not _has_pod_network_report(expansion, node):
+        message = (
+            "cannot verify that it reaches the Pods of the other nodes, because"
+            f" node-problem-detector has not reported {pod_network.ANY_CONDITION} for it"
+        )
+        expansion.notes.append(label_with_node("pod-network-unverified", node.name, message))
+    if enters_service:
+        yield from pod_verification.verify_pods(expansion, node.name, notice)
+
+
+def _wait_for_pod_network(expansion: Expansion, node: NodeSpec, notice: WaitNotice) -> Task:
+    """Wait until the node reports a working Pod network. Raise DeployError if it stays broken."""
+
+    def find_problems() -> list[str]:
+        node_obj = expansion.run.cluster.kube.node(node.name)
+        termination.ensure_not_terminating(node_obj, "verify", node)
+        if node_obj is None or not pod_network.has_network_condition(node_obj):
+            return [pod_network.describe_missing_report(node.name)]
+        return pod_network.find_problems(node_obj)
+
+    wait = Wait(
+        "the node to reach the Pods of the other nodes",
+        POD_NETWORK_TIMEOUT_S,
+        hint=RETRY_HINT,
+        log=verification.LOG_LOCATION,
+        error=DeployError,
+        code="pod-network-unavailable",
+    )
+    try:
+        yield from poll_problems(wait, notice.watch(find_problems), expansion.run.clock)
+    except DeployError:
+        # If the node has not reported at all, continue: the other checks may reveal why.
+        if _has_pod_network_report(expansion, node):
+            raise
+
+
+def _has_pod_network_report(expansion: Expansion, node: NodeSpec) -> bool:
+    return pod_network.has_network_condition(expansion.run.cluster.kube.node(node.name) or {})

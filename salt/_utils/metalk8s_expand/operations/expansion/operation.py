@@ -1,0 +1,174 @@
+"""The state that the steps of one expansion share.
+
+An expansion, or run, is one execution of the ``expand`` command, which adds nodes to the cluster.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+
+from metalk8s_expand.cluster import pod_subnets
+from metalk8s_expand.cluster.config.settings import Settings
+from metalk8s_expand.cluster.nodes import termination
+from metalk8s_expand.cluster.nodes.heartbeats import HeartbeatWatch, watch_heartbeats
+from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.deployments.metalk8s.adjustments.deferred_work import DeferredWorkRunner
+from metalk8s_expand.deployments.metalk8s.adjustments.learners import Learner
+from metalk8s_expand.operations.expansion.background_snapshot import BackgroundSnapshot
+from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan
+from metalk8s_expand.operations.pod_test.image import SmokeTestImages
+from metalk8s_expand.operations.pod_test.runner import SmokeTest
+from metalk8s_expand.operations.preflight.checks.facts import HostFacts
+from metalk8s_expand.operations.preflight.findings import PreflightResult
+from metalk8s_expand.platform.errors import ConflictError, DeployError, ExpandError, PreflightError
+from metalk8s_expand.platform.kubernetes.metadata import get_name
+from metalk8s_expand.platform.salt.orchestrations import Orchestrations
+from metalk8s_expand.runs.context import RunContext
+from metalk8s_expand.runs.operation import Operation, build_node_error
+from metalk8s_expand.runs.output.events import StepState
+from metalk8s_expand.runs.reports.phases import PhaseLog
+from metalk8s_expand.runs.reports.report import NodeReport, StepResult
+from metalk8s_expand.runs.steps import HOST_CHECKS, StepName
+
+RETRY_HINT = "fix these problems and run the same command again"
+MINION_LOG = "/var/log/salt/minion on the node"
+
+
+@dataclass
+class Expansion(Operation):
+    """The state and results of one ``expand`` run, shared by the steps of all its nodes.
+
+    All sets and mappings are keyed by node name.
+    """
+
+    orchestrations: Orchestrations = field(kw_only=True)
+    # Detects whether kubelets have renewed their Leases since the run started.
+    heartbeats: HeartbeatWatch = field(kw_only=True)
+    # Nodes created by this run, or by the run that it resumes, whose kubelet has not reported yet.
+    created: set[str] = field(default_factory=set)
+    # Nodes whose prepare step has succeeded in this run.
+    prepared: set[str] = field(default_factory=set)
+    # Nodes whose last step has succeeded.
+    finished: set[str] = field(default_factory=set)
+    # The plans that have been passed to the scheduler so far.
+    plans: dict[str, NodePlan] = field(default_factory=dict)
+    # The etcd learners that this run has added.
+    learners: dict[str, Learner] = field(default_factory=dict)
+    # The facts that the preflight checks collected from etcd hosts.
+    etcd_host_facts: dict[str, HostFacts] = field(default_factory=dict)
+    background_snapshot: BackgroundSnapshot | None = None
+    # Whether node-problem-detector reports on the Pod network, so that it can be verified.
+    monitors_pod_network: bool = False
+    # See ``ExpandOptions.probe``.
+    probe: bool | None = None
+    # The result of each node's latest smoke test, which is None if it passed.
+    probe_results: dict[str, DeployError | None] = field(default_factory=dict)
+    # The nodes that failed the Pod test in an earlier run.
+    earlier_probe_failures: set[str] = field(default_factory=set)
+
+    @classmethod
+    def create(cls, run: RunContext, settings: Settings, probe: bool | None = None) -> Expansion:
+        """Return the initial state of an expansion.
+
+        The journal (the ConfigMap that records a run's progress) may list Nodes that an interrupted
+        run created and no kubelet has reported on. They count as created by this run, so that it
+        can delete them if their deployment fails.
+        """
+        return cls(
+            run,
+            settings,
+            orchestrations=Orchestrations(run.cluster.opts, declared=len(settings.nodes)),
+            heartbeats=watch_heartbeats(run.cluster.kube),
+            created=set(run.journal.record.created),
+            probe=probe,
+        )
+
+    @cached_property
+    def phases(self) -> PhaseLog:
+        return PhaseLog(self.run.clock.now)
+
+    @cached_property
+    def deferred_work(self) -> DeferredWorkRunner:
+        return DeferredWorkRunner(self.run, self.notes, self.phases)
+
+    @cached_property
+    def smoke_test(self) -> SmokeTest:
+        cluster = self.run.cluster
+        images = SmokeTestImages(cluster, self.settings)
+        return SmokeTest(cluster.kube, images.select, self.run.clock, deletes_leftovers=True)
+
+    @cached_property
+    def uses_pod_subnets(self) -> bool:
+        return pod_subnets.are_used(self.run.cluster.kube)
+
+    def build_node_reports(self, plan: Plan) -> list[NodeReport]:
+        """Return a report for each node of the plan, and for any other node that has failed.
+
+        The smoke test can fail on a node that the plan left unchanged.
+        """
+        planned_steps = {
+            node_plan.name: tuple(step.name for step in node_plan.steps) for node_plan in plan.nodes
+        }
+        return [
+            replace(self.build_node_report(name), planned_steps=planned_steps.get(name, ()))
+            for name in dict.fromkeys([*planned_steps, *self.errors])
+        ]
+
+    def fail_deleted_nodes(self, plan: Plan) -> None:
+        """Record an error for each successful node whose Node was deleted after its last step."""
+        unsuccessful = self.errors.keys() | self.skipped.keys()
+        nodes = [node_plan.node for node_plan in plan.without(unsuccessful).nodes]
+        if not nodes:
+            return
+        node_objects = {get_name(node_obj): node_obj for node_obj in self.run.cluster.kube.nodes()}
+        for node in nodes:
+            node_obj = node_objects.get(node.name)
+            if node_obj is None:
+                error = ConflictError(
+                    "cannot add the node: its Node was deleted during the run",
+                    code="node-deleted",
+                    hint=f"to add it again: {node.command()}",
+                )
+            elif termination.is_terminating(node_obj):
+                error = termination.build_error(node_obj, "add", node)
+            else:
+                continue
+            self.errors[node.name] = build_node_error(node.name, error)
+            self.run.journal.node_finished(node.name, error.message)
+
+    def record_host_checks(
+        self, plan: Plan, hosts: PreflightResult, started: float, elapsed: float
+    ) -> None:
+        """Add each host's SSH and preflight results to the report, and send them as Salt events.
+
+        All hosts are checked together, so they share ``started`` and ``elapsed``. An unreachable
+        host gets no preflight event. This also sets ``skipped`` to the hosts that failed, and saves
+        the facts that were collected from etcd hosts in ``etcd_host_facts``.
+        """
+        progress = self.run.progress
+
+        def publish(name: str, step: StepName, error: ExpandError | None) -> None:
+            state = StepState.FAILED if error else StepState.DONE
+            progress.step(name, step, state, elapsed, None, error)
+
+        for node in plan.hosts_to_check:
+            name = node.name
+            has_passed = name not in hosts.failed
+            self.record(name, StepResult(HOST_CHECKS, started, elapsed, has_passed))
+            publish(name, StepName.CHECK_SSH, hosts.unreachable.get(name))
+            if name not in hosts.unreachable:
+                error = None if has_passed else PreflightError(hosts.reasons[name])
+                publish(name, StepName.PREFLIGHT, error)
+            if node.is_etcd and name in hosts.facts:
+                self.etcd_host_facts[name] = hosts.facts[name]
+        self.skipped = dict(hosts.reasons)
+
+
+def ensure_not_terminating(expansion: Expansion, node: NodeSpec, operation: str) -> None:
+    """Raise ConflictError if deletion of the Node has been requested since the plan was made.
+
+    ``operation`` names what was about to be done to the node, for the error message.
+    """
+    node_obj = expansion.run.cluster.kube.node(node.name)
+    termination.ensure_not_terminating(node_obj, operation, node)

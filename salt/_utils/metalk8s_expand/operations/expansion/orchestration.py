@@ -1,0 +1,324 @@
+"""Run a Salt orchestration for one node, and record its states as step results.
+
+An expansion, or run, is one execution of the ``expand`` command, which adds nodes to the cluster.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import Generator, Mapping, Sequence
+from dataclasses import dataclass
+
+from metalk8s_expand.cluster.nodes import termination
+from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.deployments.metalk8s.adjustments.learners import PROGRESS_LABEL
+from metalk8s_expand.deployments.standalone import proxies
+from metalk8s_expand.operations.expansion.failure_advice import explain_failure
+from metalk8s_expand.operations.expansion.job_activity import JobActivity
+from metalk8s_expand.operations.expansion.operation import (
+    MINION_LOG,
+    Expansion,
+    ensure_not_terminating,
+)
+from metalk8s_expand.platform.errors import (
+    DeadlineError,
+    DeployError,
+    ExpandError,
+    LockedError,
+    UnreachableError,
+)
+from metalk8s_expand.platform.problems import label_with_node
+from metalk8s_expand.platform.salt import orchestration_result
+from metalk8s_expand.platform.salt.saltenv import format_saltenv
+from metalk8s_expand.platform.sanitize import sanitize
+from metalk8s_expand.runs.operation import Task
+from metalk8s_expand.runs.orphaned_jobs import JobWatch
+from metalk8s_expand.runs.output.events import StepState
+from metalk8s_expand.runs.output.wait_notice import WaitNotice
+from metalk8s_expand.runs.reports.report import StepResult
+
+log = logging.getLogger(__name__)
+
+# The ID of the state in ``orchestrate/deploy_node.sls`` that updates the API proxies of the other
+# nodes: the local load balancers through which they reach the API servers. The ID is an interface
+# between that file and this module: change both or neither.
+PROXY_STATE_ID = "Let every API proxy know {node}"
+# Salt's error for a minion that is already applying states for another job.
+CONFLICTING_JOB_PATTERN = re.compile(
+    r'on (?P<minion>\S+): The function "(?P<function>state\.\w+)" is running as PID \d+ and was'
+    r" started at .*? with jid (?P<job>\d+)"
+)
+SLOW_LEARNER_HINT = (
+    "if etcd's log on the node shows that it was still receiving the database, raise"
+    " metalk8s_expand:learner_timeout in the pillar, and keep deploy_timeout above it; a copy that"
+    " takes over four minutes needs a faster link or a smaller database, because MetalK8s's startup"
+    " probe restarts it"
+)
+
+
+@dataclass(frozen=True)
+class ConflictingJob:
+    """A state job from outside this run that made a minion reject the orchestration's states."""
+
+    minion: str
+    job: str
+    function: str
+
+
+def run_orchestration(
+    expansion: Expansion, node: NodeSpec, step: str, sls: str, options: Mapping[str, object]
+) -> Task:
+    """Run an orchestration as one of a node's steps. Raise DeployError if a state fails.
+
+    ``options`` are passed to the SLS in the ``orchestrate`` pillar.
+
+    A minion applies one state job at a time, and rejects a second one before making any change. If
+    that happens, for example because of a scheduled highstate, the step waits for the other job and
+    starts again. The orchestration is also retried once if it failed only because the node's etcd
+    member was still a learner.
+    """
+    run = expansion.run
+    deadline = run.clock.monotonic() + expansion.settings.deploy_timeout
+    has_retried_for_learner = False
+    while True:
+        ensure_not_terminating(expansion, node, step)
+        started_at = run.clock.now()
+        job = _start_job(expansion, node, step, sls, options)
+        result = yield from _wait_for_result(expansion, node, step, sls, deadline)
+        if not has_retried_for_learner and (
+            yield from _recover_from_learner_race(expansion, node, result, deadline)
+        ):
+            has_retried_for_learner = True
+            run.ensure_step_can_start(step)
+            run.progress(node.name, step, "retrying, because the etcd member was still a learner")
+            continue
+        problems = orchestration_result.find_problems(result)
+        log.debug("node %s: job %s returned with %d problems", node.name, job, len(problems))
+        conflict = _find_conflicting_job(problems)
+        if conflict is None:
+            break
+        yield from _wait_for_conflicting_job(expansion, node, step, conflict, deadline)
+
+    _record_states(expansion, node, step, result, started_at)
+    if problems:
+        _raise_if_terminating(expansion, node, step, problems, job)
+        explanation = explain_failure(result, node.name, job)
+        hint = explanation.hint
+        if not has_retried_for_learner and _find_failed_registration(expansion, node, result):
+            hint = f"{SLOW_LEARNER_HINT}; otherwise, {hint}"
+        raise DeployError(
+            f"{sls} failed",
+            code="orchestration-failed",
+            node=node.name,
+            problems=explanation.problems,
+            hint=hint,
+            job=job,
+        )
+
+
+def _start_job(
+    expansion: Expansion, node: NodeSpec, step: str, sls: str, options: Mapping[str, object]
+) -> str:
+    """Start the orchestration as a Salt job, and return the job ID.
+
+    The ID is first recorded in the report and in the journal (the ConfigMap that records a run's
+    progress), so that a later run can find the job.
+    """
+    run = expansion.run
+    start_time = run.clock.monotonic()
+    job = expansion.orchestrations.generate_job_id()
+    run.progress.log_job(node.name, step, job)
+    # Record the job first, because it may be running even if starting it raises an error.
+    run.journal.job_started(node.name, job)
+    expansion.jobs[node.name, step] = job
+    pillar = {"orchestrate": {"node_name": node.name, "epoch": run.lock.epoch, **options}}
+    no_ops = expansion.plans[node.name].adjustments.no_ops
+    log.debug("node %s: starting %s as job %s, skipping %s", node.name, sls, job, list(no_ops))
+    expansion.orchestrations.start(job, sls, format_saltenv(node.version), pillar, no_ops)
+    run.progress.step(node.name, step, StepState.STARTED, run.clock.monotonic() - start_time, job)
+    return job
+
+
+def _wait_for_result(
+    expansion: Expansion, node: NodeSpec, step: str, sls: str, deadline: float
+) -> Generator[object, None, object]:
+    """Wait for the step's job to return, and report what it is doing meanwhile."""
+    job = expansion.jobs[node.name, step]
+    activity = JobActivity(expansion.run, node, step)
+    try:
+        while (result := expansion.orchestrations.result(job)) is None:
+            _ensure_job_is_running(expansion, node, sls, job, deadline)
+            activity.update(expansion.orchestrations.pop_started_states(job))
+            yield None
+    finally:
+        expansion.orchestrations.forget_states(job)
+    return result
+
+
+def _ensure_job_is_running(
+    expansion: Expansion, node: NodeSpec, sls: str, job: str, deadline: float
+) -> None:
+    """Raise an error if the job has timed out, or its process has died without a result."""
+    if expansion.run.clock.monotonic() > deadline:
+        raise DeadlineError(
+            f"{sls} has not returned after {expansion.settings.deploy_timeout:.0f} s",
+            code="orchestration-timeout",
+            node=node.name,
+            hint=(
+                "check whether it is still running: salt-run jobs.active; if not, read its result:"
+                f" salt-run jobs.lookup_jid {job}; if the host or its network is just slow, raise"
+                " metalk8s_expand:deploy_timeout in the pillar"
+            ),
+            job=job,
+        )
+    if expansion.orchestrations.is_dead(job):
+        raise DeployError(
+            f"the process of {sls} exited without a result; it may have been killed, or the master"
+            " may be out of memory",
+            code="orchestration-died",
+            node=node.name,
+            hint=(
+                "run the same command again: it waits for any jobs that are still running on the"
+                " node, and then continues"
+            ),
+            job=job,
+        )
+
+
+def _recover_from_learner_race(
+    expansion: Expansion, node: NodeSpec, result: object, deadline: float
+) -> Generator[object, None, bool]:
+    """If the job failed only because of the node's etcd learner, wait for its promotion.
+
+    Return whether the job should be retried. MetalK8s requests the member list from the first etcd
+    node that responds, and does not retry. If that is the new node, the request fails between the
+    learner's start and its promotion.
+    """
+    registration = _find_failed_registration(expansion, node, result)
+    if registration is None:
+        return False
+    run = expansion.run
+    remaining_s = min(
+        expansion.settings.learner_timeout - registration.elapsed, deadline - run.clock.monotonic()
+    )
+    learner = expansion.learners[node.name]
+    notice = WaitNotice(run.progress, run.clock, node.name, PROGRESS_LABEL)
+    for pause in learner.wait_for_promotion(remaining_s):
+        notice.update("waiting for the learner to start and catch up")
+        yield pause
+    return learner.is_voter
+
+
+def _find_failed_registration(
+    expansion: Expansion, node: NodeSpec, result: object
+) -> orchestration_result.State | None:
+    """Return the failed state that waited for the node's learner, unless others failed too."""
+    states = orchestration_result.parse_states(result)
+    failed_states = [state for state in states if state.ran and not state.ok]
+    if node.name not in expansion.learners or not failed_states:
+        return None
+    registration = expansion.plans[node.name].adjustments.registration
+    return failed_states[0] if all(state.name in registration for state in failed_states) else None
+
+
+def _find_conflicting_job(problems: Sequence[str]) -> ConflictingJob | None:
+    match = CONFLICTING_JOB_PATTERN.search("\n".join(problems))
+    if match is None:
+        return None
+    return ConflictingJob(match["minion"], match["job"], match["function"])
+
+
+def _wait_for_conflicting_job(
+    expansion: Expansion, node: NodeSpec, step: str, conflict: ConflictingJob, deadline: float
+) -> Task:
+    """Wait for the unrelated state job that keeps a minion busy, and print which job it is.
+
+    Raises LockedError if it is still running at ``deadline``.
+    """
+    run = expansion.run
+    minion = conflict.minion
+    description = f"job {conflict.job} ({conflict.function}) on {minion}"
+    printed_description = None
+    watch = JobWatch(run)
+    while True:
+        running_jobs = watch.query([minion]).get(minion, {})
+        # Go through the loop at least once, so that every retry is announced and checks the time.
+        if (
+            printed_description
+            and conflict.job not in running_jobs
+            and not watch.list_possibly_busy()
+        ):
+            return
+        description = running_jobs.get(conflict.job, description)
+        if description != printed_description:
+            printed_description = description
+            run.progress(node.name, step, f"waiting for {description}; this run did not start it")
+        run.ensure_step_can_start(step)
+        if run.clock.monotonic() > deadline:
+            raise LockedError(
+                f"another state job kept {minion} busy until the {step} step timed out; nothing was"
+                " changed there, and nothing is broken",
+                code="minion-busy",
+                node=node.name,
+                problems=[description],
+                hint=(
+                    "wait for the job to finish, or kill it:"
+                    f" salt {minion} saltutil.kill_job {conflict.job}; then run the same command"
+                    " again"
+                ),
+                log=MINION_LOG,
+            )
+        yield from watch.pause()
+
+
+def _record_states(
+    expansion: Expansion, node: NodeSpec, step: str, result: object, started_at: float
+) -> None:
+    """Add the job's states to the report, with notes on how they affected other nodes."""
+    no_ops = expansion.plans[node.name].adjustments.no_ops
+    for state in orchestration_result.parse_states(result):
+        if state.ran and state.name not in no_ops:
+            label = f"{step}: {state.name}"
+            step_result = StepResult(label, started_at, state.elapsed, state.ok, state.job or "")
+            expansion.record(node.name, step_result)
+        if state.ok and state.failures:
+            _record_tolerated_failures(expansion, node, state)
+    expansion.notes += orchestration_result.find_replaced_members(result)
+
+
+def _record_tolerated_failures(
+    expansion: Expansion, node: NodeSpec, state: orchestration_result.State
+) -> None:
+    """Add a note to the report about a Salt state that succeeded despite failing on other nodes.
+
+    If that state updates each node's local proxy to the API servers, the nodes on which it failed
+    are also marked as outdated, so that their proxies are updated at the end of the run.
+    """
+    failures = "; ".join(orchestration_result.truncate_failures(state.failures))
+    note = f"{state.name!r} failed on other nodes: {failures}"
+    if state.name == PROXY_STATE_ID.format(node=node.name):
+        try:
+            proxies.mark_stale(expansion.run.cluster.kube, state.failed_minions)
+        except ExpandError as error:
+            message = f"cannot label the Nodes whose API proxy is outdated: {error.message}"
+            expansion.problems.append(label_with_node("api-proxies-outdated", node.name, message))
+        else:
+            note += "; their API proxies use the other API servers until an expand updates them"
+    expansion.notes.append(label_with_node("state-failed-on-other-nodes", node.name, note))
+
+
+def _raise_if_terminating(
+    expansion: Expansion, node: NodeSpec, step: str, problems: Sequence[str], job: str
+) -> None:
+    """Raise ConflictError if the Node of a failed job is terminating, since no retry can work."""
+    try:
+        node_obj = expansion.run.cluster.kube.node(node.name)
+    except UnreachableError:
+        # The failed deployment may have taken the API down. Its own error is more useful then.
+        return
+    if node_obj is not None and termination.is_terminating(node_obj):
+        error = termination.build_error(node_obj, step, node)
+        error.problems = tuple(sanitize(problem) for problem in problems)
+        error.job = job
+        raise error

@@ -1,0 +1,1 @@
+"""Work out what an expansion would do, without changing anything."""

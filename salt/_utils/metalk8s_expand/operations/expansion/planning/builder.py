@@ -1,0 +1,99 @@
+"""Build the plan of an expansion by comparing the nodes in the pillar with the Node objects.
+
+An expansion, or run, is one execution of the ``expand`` command, which adds nodes to the cluster. A
+node is "declared" if the pillar has an entry for it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import replace
+
+from metalk8s_expand.cluster.config.settings import Settings
+from metalk8s_expand.cluster.nodes import manifest
+from metalk8s_expand.cluster.nodes.health import is_deployed
+from metalk8s_expand.cluster.nodes.manifest import OwnedFields
+from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan
+from metalk8s_expand.operations.expansion.step_reasons import DeclaredNode, NodeDiagnosis
+from metalk8s_expand.operations.expansion.step_table import EXPANSION_STEPS
+from metalk8s_expand.operations.registration.blockers import find_blocker
+from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.runs.steps import select_steps
+
+
+def build_plan(
+    settings: Settings,
+    node_objects: Mapping[str, NodeObject],
+    names: Iterable[str] | None = None,
+    conditions: Mapping[str, NodeDiagnosis] | None = None,
+    owned: Mapping[str, OwnedFields] | None = None,
+    can_prepare: Callable[[NodeSpec], bool] = lambda node: False,
+) -> Plan:
+    """Return the plan for the named nodes, or for all declared nodes if ``names`` is None.
+
+    All mappings are keyed by node name. ``conditions`` has the health diagnosis of each deployed
+    node; one that is missing counts as unhealthy. ``owned`` has the fields, such as labels and
+    taints, that this tool set on each Node earlier and may therefore remove. ``can_prepare``
+    returns whether the deployment of a node has a separate ``prepare`` step, which installs
+    software before the node joins.
+
+    Raises SettingsError if a name is not declared in the pillar.
+    """
+    conditions = conditions or {}
+    owned = owned or {}
+    node_plans = []
+    for node in settings.select_nodes(names):
+        node_plan = build_node_plan(
+            node,
+            node_objects.get(node.name),
+            conditions.get(node.name),
+            owned.get(node.name, manifest.NOTHING_OWNED),
+            can_prepare,
+        )
+        skipped_checks = tuple(sorted(settings.get_skipped_checks(node.name)))
+        node_plans.append(replace(node_plan, skipped_checks=skipped_checks))
+
+    needed = [plan for plan in node_plans if plan.is_needed]
+    control_plane = [plan for plan in needed if plan.node.is_control_plane]
+    # Masters without etcd go last: an API server only lists the members that exist when it is
+    # deployed, and workers may be waiting for the first new member.
+    control_plane.sort(key=lambda plan: not plan.node.is_etcd)
+    workers = [plan for plan in needed if not plan.node.is_control_plane]
+    return Plan(
+        nodes=(*control_plane, *workers),
+        unchanged=tuple(plan.name for plan in node_plans if not plan.is_needed),
+        max_parallel=settings.max_parallel,
+    )
+
+
+def build_node_plan(
+    node: NodeSpec,
+    node_obj: NodeObject | None,
+    condition: NodeDiagnosis | None = None,
+    owned: OwnedFields = manifest.NOTHING_OWNED,
+    can_prepare: Callable[[NodeSpec], bool] = lambda node: False,
+) -> NodePlan:
+    """Return the steps that one node needs, or the reason why the run must reject it.
+
+    ``node_obj`` is None if the Node does not exist yet. ``build_plan`` describes the other
+    arguments.
+    """
+    changes = manifest.find_drift(node, node_obj or {}, owned)
+    diagnosis = condition or NodeDiagnosis()
+    blocker = diagnosis.blocker
+    if node_obj is not None:
+        blocker = find_blocker(node, node_obj, blocker or "") or blocker
+    if blocker:
+        return NodePlan(node, changes=changes, blocker=blocker)
+
+    declared_node = DeclaredNode(node_obj, len(changes), condition, lambda: can_prepare(node))
+    return NodePlan(
+        node,
+        steps=select_steps(EXPANSION_STEPS, declared_node),
+        changes=changes,
+        problems=diagnosis.problems,
+        is_deployed=node_obj is not None and is_deployed(node_obj),
+        hint=diagnosis.hint,
+        is_requested_redeploy=diagnosis.redeploy and not diagnosis.deploy_reason,
+    )

@@ -1,0 +1,179 @@
+"""Decide whether two expansion plans are the same, and describe how they differ.
+
+An operator reviews a plan and then runs it by passing its digest (a hash) to ``expand``. The digest
+must change if the run would do something else, and only then. So it leaves out:
+
+- All messages. Another release may word them differently, and a failing request may give a
+  different error each time.
+- The state of unhealthy nodes that the run only waits for. They count as unchanged.
+- How many deployments the Salt master can run at once, which varies. The requested ``max_parallel``
+  is used instead.
+- ``api_proxies``, which follows from the nodes' steps and the pending work.
+
+A run is one execution of the ``expand`` command, which adds nodes to the cluster. A plan deploys
+its nodes in up to two groups, called waves: the control-plane nodes and the workers. Each wave has
+its own concurrency.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TypedDict
+
+from metalk8s_expand.operations.expansion.planning.schema import (
+    DELAYED_WORKER_WAVE,
+    WORKER_WAVE,
+    NodePlanData,
+    PlanContent,
+    WaveData,
+)
+from metalk8s_expand.platform.console.names import format_first_names
+from metalk8s_expand.platform.problems import Problem
+from metalk8s_expand.runs.steps import StepName
+
+# The keys of ``NodePlanData`` that hold messages.
+MESSAGE_KEYS = ("problems", "remedy", "refused")
+SSH_ANNOTATION_PATH_PREFIX = "metadata.annotations[metalk8s.scality.com/ssh-"
+
+# A ``NodePlanData`` without messages. Its keys depend on the release that saved the plan.
+NodeIdentity = dict[str, object]
+
+
+class _OptionalIdentity(TypedDict, total=False):
+    # Absent if there is none, so that such a plan has the same digest in every release.
+    pending_work: dict[str, list[str]]
+
+
+class PlanIdentity(_OptionalIdentity):
+    """The parts of a plan that determine what a run does. The plan's digest is a hash of them."""
+
+    # The names of all nodes that the operator has selected, sorted.
+    nodes: list[str]
+    waves: list[WaveData]
+    # The nodes that the plan changes or rejects.
+    changed: list[NodeIdentity]
+
+
+def compute_identity(plan: PlanContent) -> PlanIdentity:
+    """Return the parts of a serialized plan that determine what a run does, for hashing.
+
+    Messages and other details that can vary between equivalent plans are left out. The plan may
+    have been saved by an older release.
+    """
+    node_plans = [*plan.get("control_plane", ()), *plan.get("workers", ())]
+    names = {node_plan["node"] for node_plan in node_plans}
+    names.update(plan.get("unchanged", ()))
+    identity: PlanIdentity = {
+        "nodes": sorted(names),
+        "waves": [_normalize_wave(wave) for wave in plan.get("waves", ())],
+        "changed": [
+            _compute_node_identity(node_plan)
+            for node_plan in node_plans
+            if _is_changed_or_rejected(node_plan)
+        ],
+    }
+    if work := plan.get("pending_work"):
+        identity["pending_work"] = {kind: sorted(nodes) for kind, nodes in work.items()}
+    return identity
+
+
+def describe_differences(old_plan: PlanContent, new_plan: PlanContent) -> list[str]:
+    """Return one message for each difference between two plans.
+
+    The plans may come from different releases, so a key that only one of them has is ignored.
+    """
+    old = compute_identity(old_plan)
+    new = compute_identity(new_plan)
+    if node_differences := _describe_node_differences(old, new):
+        return node_differences
+    if old["nodes"] != new["nodes"]:
+        return ["other nodes are selected or declared"]
+    if old["waves"] != new["waves"]:
+        return ["the waves changed"]
+    # Work that is no longer needed does not invalidate the operator's approval.
+    approved = old.get("pending_work", {})
+    return [
+        f"{kind} is now needed for {format_first_names(added)}"
+        for kind, names in new.get("pending_work", {}).items()
+        if (added := sorted(set(names).difference(approved.get(kind, ()))))
+    ]
+
+
+def _normalize_wave(wave: WaveData) -> WaveData:
+    """Return a group of nodes to deploy, without the effects of the Salt master's capacity limit.
+
+    ``at_once`` is reset to the concurrency that the operator requested, so that the plan's hash
+    does not depend on how many deployments the master can currently run.
+    """
+    normalized = wave.copy()
+    normalized["at_once"] = normalized.pop("wanted", wave["at_once"])
+    # Whether the workers have to wait also depends on the master's capacity.
+    if wave["title"] == DELAYED_WORKER_WAVE:
+        normalized["title"] = WORKER_WAVE
+    return normalized
+
+
+def _is_changed_or_rejected(node_plan: NodePlanData) -> bool:
+    if node_plan["refused"]:
+        return True
+    return any(step["name"] != StepName.VERIFY for step in node_plan["steps"])
+
+
+def _compute_node_identity(node_plan: NodePlanData) -> NodeIdentity:
+    """Return a node's settings, step names and planned changes, without human-readable messages."""
+    identity = {key: value for key, value in node_plan.items() if key not in MESSAGE_KEYS}
+    identity["steps"] = [step["name"] for step in node_plan["steps"]]
+    # The key "ssh" already has the values of these annotations, regardless of their spelling.
+    identity["changes"] = [
+        change
+        for change in node_plan["changes"]
+        if not change["path"].startswith(SSH_ANNOTATION_PATH_PREFIX)
+    ]
+    identity["refused"] = bool(node_plan["refused"])
+    return identity
+
+
+def _describe_node_differences(old: PlanIdentity, new: PlanIdentity) -> list[str]:
+    old_nodes = {str(node["node"]): node for node in old["changed"]}
+    new_nodes = {str(node["node"]): node for node in new["changed"]}
+
+    def describe(name: str, message: str) -> str:
+        return Problem("node-plan-changed", message, name, f"node {name}: ")
+
+    removed = [
+        describe(name, "no step is needed any longer")
+        for name in old_nodes
+        if name not in new_nodes
+    ]
+    added = []
+    modified = []
+    for name, node in new_nodes.items():
+        if name not in old_nodes:
+            added.append(describe(name, "was not in the plan, and now needs steps"))
+            continue
+        changed_keys = [
+            key for key in node if not _is_equal_where_both_present(old_nodes[name], node, key)
+        ]
+        if changed_keys:
+            modified.append(describe(name, f"{', '.join(changed_keys)} changed"))
+    return removed + added + modified
+
+
+def _is_equal_where_both_present(
+    old: Mapping[str, object], new: Mapping[str, object], key: str
+) -> bool:
+    """Return whether ``old[key]`` equals ``new[key]``, ignoring keys that only one side has.
+
+    If either mapping lacks the key, the result is True. The same applies inside nested mappings.
+    The two plans may come from different releases, and a key that a release has added or dropped
+    must not count as a change of the plan.
+    """
+    if key not in old or key not in new:
+        return True
+    old_value = old[key]
+    new_value = new[key]
+    if isinstance(old_value, Mapping) and isinstance(new_value, Mapping):
+        return all(
+            _is_equal_where_both_present(old_value, new_value, inner_key) for inner_key in new_value
+        )
+    return old_value == new_value

@@ -1,0 +1,79 @@
+"""Plan the work that follows the nodes' steps. ``completion`` does only what is planned here."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from metalk8s_expand.cluster.config.settings import Settings
+from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.cluster.nodes.manifest import STALE_PROXY_LABEL
+from metalk8s_expand.deployments import proxy_update
+from metalk8s_expand.deployments.metalk8s.adjustments import learners
+from metalk8s_expand.deployments.metalk8s.adjustments.deferred_work import find_deferred_work
+from metalk8s_expand.operations.expansion.planning.plan import Plan
+from metalk8s_expand.platform.errors import UnreachableError
+from metalk8s_expand.platform.kubernetes.metadata import get_name
+from metalk8s_expand.platform.problems import Problem, label_with_node
+from metalk8s_expand.runs.journal.reader import read_journal
+from metalk8s_expand.runs.plans import UPDATE_PROXIES
+from metalk8s_expand.runs.reports.current_notes import PROXY_RESTART_CODE
+from metalk8s_expand.runs.steps import StepName
+
+
+def add_pending_work(cluster: ClusterContext, settings: Settings, plan: Plan) -> Plan:
+    """Return the plan with what earlier runs left undone, and with the API proxies to update."""
+    plan = _add_recorded_work(cluster, settings, plan)
+    plan = _add_outdated_proxies(cluster, plan)
+    return _add_affected_proxies(cluster, plan)
+
+
+def _add_recorded_work(cluster: ClusterContext, settings: Settings, plan: Plan) -> Plan:
+    record = read_journal(cluster.kube)
+    if record is None:
+        return plan
+    uncordoning = {node.name for node in plan.nodes if node.has_step(StepName.UNCORDON)}
+    message = "its etcd learner is no longer declared, so it must not become a voter"
+    warnings = [
+        label_with_node("learner-abandoned", name, message)
+        for name, peer_url in record.learners.items()
+        if not learners.is_declared(settings, name, peer_url)
+    ]
+    return replace(
+        plan,
+        deferred_work=find_deferred_work(cluster.kube, record, uncordoning - plan.deploying),
+        pending_checks=record.pending_checks,
+        warnings=(*plan.warnings, *warnings),
+    )
+
+
+def _add_outdated_proxies(cluster: ClusterContext, plan: Plan) -> Plan:
+    try:
+        pending = proxy_update.find_pending(cluster)
+    except UnreachableError as error:
+        warning = Problem("api-proxies-unknown", f"cannot read the API proxies: {error.as_problem}")
+        return replace(plan, warnings=(*plan.warnings, warning))
+    if not pending:
+        return plan
+    work = {**plan.deferred_work, UPDATE_PROXIES: pending}
+    return replace(plan, deferred_work=work, api_proxies=tuple(pending))
+
+
+def _add_affected_proxies(cluster: ClusterContext, plan: Plan) -> Plan:
+    """Add the proxies that the nodes' steps may make outdated, or make reachable again."""
+    changing = {node.name for node in plan.nodes if node.changes_node}
+    masters = [
+        node_plan
+        for node_plan in plan.nodes
+        if node_plan.node.is_master
+        and (node_plan.has_step(StepName.DEPLOY) or node_plan.has_step(StepName.UNCORDON))
+    ]
+    if masters:
+        affected = plan.deploying.union(proxy_update.list_proxies(cluster))
+    else:
+        affected = changing.intersection(map(get_name, cluster.kube.nodes(STALE_PROXY_LABEL)))
+    # A new master has a warning of its own.
+    is_repair = bool(masters) and all(master.is_deployed for master in masters)
+    if is_repair and cluster.uses_metalk8s(masters[0].node.version):
+        message = "each API proxy that does not list all API servers restarts at the end"
+        plan = replace(plan, warnings=(*plan.warnings, Problem(PROXY_RESTART_CODE, message)))
+    return replace(plan, api_proxies=tuple(sorted(affected.union(plan.api_proxies))))

@@ -1,0 +1,418 @@
+"""The plan of an expansion: the ``plan`` command prints it, and ``expand`` executes it.
+
+A plan lists the steps that make each node match its declaration (its entry in the pillar). A node
+that the run cannot add or repair is rejected: it has no steps, and its ``blocker`` says why.
+
+An unhealthy node that is already deployed needs a new deployment, more time, or an operator.
+Deploying drains the node, so it is only planned for the problems that it fixes: an earlier
+deployment that did not succeed, or a host that has lost deployed files. Any other problem may go
+away by itself. For example, the kubelet waits up to five minutes to restart a crash-looping Pod.
+
+An expansion, or run, is one execution of the ``expand`` command, which adds nodes to the cluster.
+To deploy a node is to run the Salt orchestration ``deploy_node``, which installs it and joins it to
+the cluster.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import asdict, dataclass, field, replace
+from typing import cast
+
+from metalk8s_expand.cluster.nodes.manifest import Change
+from metalk8s_expand.cluster.nodes.pod_network import PodNetworkStatus
+from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.deployments.metalk8s.adjustments.rules import Adjustments, EtcdJoin
+from metalk8s_expand.operations.expansion.planning.identity import (
+    compute_identity,
+    describe_differences,
+)
+from metalk8s_expand.operations.expansion.planning.schema import (
+    CONTROL_PLANE_WAVE,
+    DELAYED_WORKER_WAVE,
+    WORKER_WAVE,
+    ChangeData,
+    NodePlanData,
+    PlanContent,
+    PlanData,
+    PlanSummaryData,
+    SshData,
+    WaveData,
+)
+from metalk8s_expand.platform.errors import ConflictError, ExpandError, SettingsError
+from metalk8s_expand.platform.problems import serialize_texts
+from metalk8s_expand.runs.plans import EXPANSION_PLAN_COMMAND, build_rejection, compute_digest
+from metalk8s_expand.runs.steps import PlannedStep, Step, StepName
+
+
+@dataclass(frozen=True)
+class NodePlan:
+    """What an expansion will do for one node."""
+
+    node: NodeSpec
+    # The steps to run, in order. A rejected node has none.
+    steps: tuple[PlannedStep, ...] = ()
+    # The fields in which the Node differs from its declaration.
+    changes: tuple[Change, ...] = ()
+    # Why the run cannot add or repair the node, if that is the case. The node is then rejected.
+    blocker: str | None = None
+    # The preflight checks to skip on this node.
+    skipped_checks: tuple[str, ...] = ()
+    # The health problems of a deployed node. Their wording may vary between two plans.
+    problems: tuple[str, ...] = ()
+    # Whether a kubelet has ever reported the Node's status.
+    is_deployed: bool = False
+    # What the operator should do if the problems persist.
+    hint: str | None = None
+    # Whether the blocker is a mistake in the declaration, as opposed to the state of the cluster.
+    is_misdeclared: bool = False
+    # Whether the node is deployed only because the operator passed ``redeploy=True``.
+    is_requested_redeploy: bool = False
+    # Which states of MetalK8s's deployment are skipped or postponed, and how the node joins etcd.
+    adjustments: Adjustments = field(default_factory=Adjustments)
+
+    @property
+    def name(self) -> str:
+        return self.node.name
+
+    def has_step(self, name: StepName) -> bool:
+        return any(planned.name == name for planned in self.steps)
+
+    @property
+    def runnable_steps(self) -> list[Step]:
+        """The node's steps, except the SSH and preflight checks, which run earlier on all hosts."""
+        return [planned.step for planned in self.steps if planned.step.run]
+
+    @property
+    def is_needed(self) -> bool:
+        """Whether to list the node in the plan: it has steps to run, or a reason to be rejected."""
+        return bool(self.steps) or self.blocker is not None
+
+    @property
+    def only_waits(self) -> bool:
+        """Whether the run leaves the node alone and only waits for it to become healthy."""
+        return {step.name for step in self.steps} == {StepName.VERIFY}
+
+    @property
+    def changes_node(self) -> bool:
+        return bool(self.steps) and not self.only_waits
+
+    @property
+    def deploys_etcd(self) -> bool:
+        """Whether the run deploys this node, and the node has the etcd role."""
+        return self.node.is_etcd and self.has_step(StepName.DEPLOY)
+
+    @property
+    def is_deployed_by_metalk8s(self) -> bool:
+        """Whether the run deploys this node with MetalK8s's own Salt states.
+
+        The alternative is the standalone deployment, which this extension ships for Salt masters
+        without MetalK8s. Only that one has a ``prepare`` step, which is how the two are told apart.
+        """
+        return self.has_step(StepName.DEPLOY) and not self.has_step(StepName.PREPARE)
+
+    def as_dict(self) -> NodePlanData:
+        return {
+            "node": self.node.name,
+            "address": self.node.address,
+            "profile": self.node.profile,
+            "roles": list(self.node.roles),
+            "version": self.node.version,
+            "ssh": cast(SshData, asdict(self.node.ssh)),
+            "skip": list(self.skipped_checks),
+            "steps": [{"name": step.name, "reason": step.reason} for step in self.steps],
+            "problems": serialize_texts(self.problems),
+            "remedy": self.hint or "",
+            "changes": [_serialize_change(change) for change in self.changes],
+            "refused": None if self.blocker is None else str(self.blocker),
+            "adjustments": self.adjustments.as_dict(),
+        }
+
+
+@dataclass(frozen=True)
+class Plan:
+    """What an expansion will do for all selected nodes, and in which order.
+
+    Control-plane nodes join one at a time. Workers are deployed concurrently with them, unless
+    ``workers_wait`` is true.
+    """
+
+    # The nodes that have steps or are rejected, control-plane nodes first.
+    nodes: tuple[NodePlan, ...] = ()
+    # The names of the selected nodes that need nothing.
+    unchanged: tuple[str, ...] = ()
+    # How many workers are deployed, or control-plane hosts prepared, at a time.
+    max_parallel: int = 1
+    # The ``max_parallel`` that the operator requested. It is only set if the Salt master cannot run
+    # that many deployments at once, so that the value above was lowered.
+    requested_parallel: int | None = None
+    # Explains why ``max_parallel`` was lowered, and how to avoid that.
+    capacity_warning: str | None = None
+    # Unchanged nodes whose last deployment failed after the node was already working: job IDs by
+    # node name.
+    late_failures: Mapping[str, str] = field(default_factory=dict)
+    # The nodes whose last deployment succeeded after its run had exited.
+    unrecorded_successes: tuple[str, ...] = ()
+    # The state of the Pod network, if MetalK8s monitors it and the plan deploys nodes.
+    pod_network: PodNetworkStatus | None = None
+    # The ``canary`` setting: whether one node may be deployed first to test the Pod network.
+    allows_canary: bool = True
+    # Follow-up work that earlier runs left unfinished, such as a restart of CoreDNS: node names by
+    # kind of work.
+    deferred_work: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    # The nodes whose API proxy the run updates, if it is outdated after the nodes' steps.
+    api_proxies: tuple[str, ...] = ()
+    # The final checks that earlier runs have not passed. They change nothing.
+    pending_checks: tuple[str, ...] = ()
+    # Risks that the run cannot avoid. They are also printed when it starts.
+    warnings: tuple[str, ...] = ()
+    # The command that prints this plan.
+    preview_command = EXPANSION_PLAN_COMMAND
+
+    @property
+    def control_plane(self) -> tuple[NodePlan, ...]:
+        return tuple(plan for plan in self.nodes if plan.node.is_control_plane)
+
+    @property
+    def workers(self) -> tuple[NodePlan, ...]:
+        return tuple(plan for plan in self.nodes if not plan.node.is_control_plane)
+
+    @property
+    def rejected(self) -> tuple[NodePlan, ...]:
+        """The nodes that the run refuses to change. Each one's ``blocker`` gives the reason."""
+        return tuple(plan for plan in self.nodes if plan.blocker is not None)
+
+    @property
+    def waiting(self) -> tuple[NodePlan, ...]:
+        """The unhealthy nodes that the run does not change, but waits for."""
+        return tuple(plan for plan in self.nodes if plan.only_waits)
+
+    @property
+    def hosts_to_check(self) -> list[NodeSpec]:
+        """The nodes whose hosts the run will change, and therefore checks first."""
+        return [plan.node for plan in self.nodes if plan.has_step(StepName.CHECK_SSH)]
+
+    @property
+    def deploying(self) -> set[str]:
+        """The names of the nodes that the run deploys."""
+        return {plan.name for plan in self.nodes if plan.has_step(StepName.DEPLOY)}
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether the plan has no node to change or reject, and no work left by earlier runs."""
+        has_node_work = any(plan.is_needed and not plan.only_waits for plan in self.nodes)
+        return not has_node_work and not self.deferred_work
+
+    @property
+    def waves(self) -> list[WaveData]:
+        """The nodes to change in up to two groups ("waves"): control-plane nodes, then workers.
+
+        Each group says how many of its nodes are deployed at a time. This is shown to the operator.
+        """
+        control_plane: WaveData = {
+            "title": CONTROL_PLANE_WAVE,
+            "at_once": 1,
+            "nodes": _list_changed_nodes(self.control_plane),
+        }
+        workers: WaveData = {
+            "title": DELAYED_WORKER_WAVE if self.workers_wait else WORKER_WAVE,
+            "at_once": self.max_parallel,
+            "nodes": _list_changed_nodes(self.workers),
+        }
+        if self.requested_parallel is not None:
+            workers["wanted"] = self.requested_parallel
+        return [wave for wave in (control_plane, workers) if wave["nodes"]]
+
+    @property
+    def workers_wait(self) -> bool:
+        """Whether no worker may start until MetalK8s has deployed the first control-plane node.
+
+        Unless the node's etcd member is first added as a learner, MetalK8s adds it as a voter
+        before it is running. If that is the second voter, etcd has no quorum until it starts, so
+        the API servers fail, and so would any concurrent deployment. Adding a third voter does not
+        endanger the quorum. Workers also wait if ``max_parallel`` is 1.
+        """
+        for plan in self.control_plane:
+            joins_as_learner = plan.adjustments.etcd_join == EtcdJoin.LEARNER
+            allows_workers = joins_as_learner and self.waves_may_overlap
+            if plan.is_deployed_by_metalk8s and not allows_workers:
+                return True
+        return False
+
+    @property
+    def waves_may_overlap(self) -> bool:
+        """Whether workers may be deployed while MetalK8s deploys a control-plane node.
+
+        With ``max_parallel=1`` they may not, because the operator expects one node at a time.
+        """
+        return self.max_parallel > 1
+
+    @property
+    def concurrency(self) -> int:
+        """The maximum number of nodes that the run works on at the same time."""
+        control_plane_count = len(_list_changed_nodes(self.control_plane))
+        worker_count = len(_list_changed_nodes(self.workers))
+        prepared_count = sum(plan.has_step(StepName.PREPARE) for plan in self.control_plane)
+
+        if self.workers_wait and not prepared_count:
+            # The first control-plane node joins alone. A later one may overlap with the workers.
+            concurrency = min(self.max_parallel, worker_count)
+            if self.waves_may_overlap and control_plane_count > 1:
+                concurrency += 1
+            return max(1, concurrency)
+
+        concurrency = min(self.max_parallel, worker_count + prepared_count)
+        if control_plane_count:
+            concurrency += 1
+        return min(concurrency, control_plane_count + worker_count)
+
+    @property
+    def new_nodes(self) -> list[str]:
+        """The names of the nodes to deploy that are not Ready yet, control-plane nodes first.
+
+        These nodes are about to join the Pod network. They include nodes whose earlier deployment
+        failed before they became Ready. The list is empty if node-problem-detector does not monitor
+        the Pod network.
+        """
+        if self.pod_network is None:
+            return []
+        return [
+            plan.name
+            for plan in self.nodes
+            if plan.has_step(StepName.DEPLOY) and not self.pod_network.includes(plan.name)
+        ]
+
+    @property
+    def canary(self) -> str | None:
+        """The new node to deploy first and alone to test the Pod network, or None.
+
+        One is needed if the new nodes could outnumber the nodes whose Pod network works. If the new
+        nodes then could not reach the existing Pods, MetalK8s would treat the existing nodes as the
+        isolated ones, and evict their workloads.
+        """
+        new_nodes = self.new_nodes
+        if self.pod_network is None or not self.allows_canary or not new_nodes:
+            return None
+        if not self.pod_network.is_outnumbered_by(len(new_nodes)):
+            return None
+        return new_nodes[0]
+
+    @property
+    def rejection(self) -> ExpandError | None:
+        """The error to raise if all nodes that need something are rejected, or else None.
+
+        A node is rejected if the run cannot add or repair it. If only some nodes are rejected, the
+        run goes ahead with the others.
+        """
+        rejected = self.rejected
+        if not rejected or len(rejected) < len(self.nodes):
+            return None
+        is_only_misdeclared = all(plan.is_misdeclared for plan in rejected)
+        return build_rejection(
+            self.preview_command,
+            SettingsError if is_only_misdeclared else ConflictError,
+            ", ".join(plan.name for plan in rejected),
+            [plan.blocker or "" for plan in rejected],
+        )
+
+    @property
+    def digest(self) -> str:
+        """A hash of what the plan does. ``expand plan=DIGEST`` runs only a plan that matches it.
+
+        ``plan_identity.py`` explains what the hash covers.
+        """
+        return compute_digest(compute_identity(self._serialize_content()))
+
+    def differences(self, before: Mapping[str, object]) -> list[str]:
+        """Describe how this plan differs from a saved one, which ``as_dict`` returned earlier."""
+        return describe_differences(cast(PlanContent, before), self._serialize_content())
+
+    def as_dict(self) -> PlanData:
+        return {**self._serialize_content(), "digest": self.digest}
+
+    def summarize(self) -> PlanSummaryData:
+        """Return the part of the plan that goes into the report.
+
+        Each change is listed once with all its nodes, because large fleets share most changes.
+        """
+        nodes_by_change: dict[Change, list[str]] = {}
+        for plan in self.nodes:
+            for change in plan.changes:
+                nodes_by_change.setdefault(change, []).append(plan.name)
+        return {
+            "unchanged_nodes": list(self.unchanged),
+            "planned_work": {kind: list(names) for kind, names in self.deferred_work.items()},
+            "changes": [
+                {**_serialize_change(change), "nodes": names}
+                for change, names in nodes_by_change.items()
+            ],
+        }
+
+    def reject_nodes(self, blockers: Mapping[str, str], is_misdeclared: bool = False) -> Plan:
+        """Return a copy in which the nodes in ``blockers`` are rejected, and so have no steps.
+
+        ``blockers`` maps node names to the reason. A node that is already rejected keeps its first
+        reason. ``is_misdeclared`` means that the cause is a mistake in the pillar.
+        """
+
+        def reject(plan: NodePlan) -> NodePlan:
+            blocker = blockers.get(plan.name)
+            if blocker is None or plan.blocker is not None:
+                return plan
+            return replace(plan, steps=(), blocker=blocker, is_misdeclared=is_misdeclared)
+
+        return replace(self, nodes=tuple(reject(plan) for plan in self.nodes))
+
+    def limit_concurrency(self, limit: int) -> Plan:
+        """Return the plan with ``max_parallel`` lowered until at most ``limit`` nodes run at once.
+
+        ``max_parallel`` never goes below 1. If it is lowered, its original value is kept in
+        ``requested_parallel``.
+        """
+        if self.concurrency <= limit:
+            return self
+        slowest = replace(self, max_parallel=1, requested_parallel=self.max_parallel)
+        # The limit itself may be too high, because a control-plane node joins in addition.
+        for max_parallel in range(min(self.max_parallel, limit), 1, -1):
+            candidate = replace(slowest, max_parallel=max_parallel)
+            if candidate.concurrency <= limit:
+                return candidate
+        return slowest
+
+    def without(self, names: Collection[str]) -> Plan:
+        """Return a copy without the plans of these nodes."""
+        remaining = tuple(plan for plan in self.nodes if plan.name not in names)
+        return replace(self, nodes=remaining)
+
+    def only(self, names: Collection[str]) -> Plan:
+        """Return a copy with only the plans of these nodes."""
+        return self.without({plan.name for plan in self.nodes}.difference(names))
+
+    def _serialize_content(self) -> PlanContent:
+        return {
+            "waves": self.waves,
+            "control_plane": [plan.as_dict() for plan in self.control_plane],
+            "workers": [plan.as_dict() for plan in self.workers],
+            "unchanged": list(self.unchanged),
+            "canary": self.canary,
+            "pending_work": {kind: list(names) for kind, names in self.deferred_work.items()},
+            "api_proxies": list(self.api_proxies),
+            "pending_checks": list(self.pending_checks),
+        }
+
+
+# A function that returns the part of a plan to run.
+SelectPlan = Callable[[Plan], Plan]
+
+
+def adds_etcd_member(plan: Plan) -> bool:
+    """Return whether the plan deploys a node that has the etcd role."""
+    return any(node_plan.deploys_etcd for node_plan in plan.nodes)
+
+
+def _list_changed_nodes(plans: Iterable[NodePlan]) -> list[str]:
+    return [plan.name for plan in plans if plan.changes_node]
+
+
+def _serialize_change(change: Change) -> ChangeData:
+    return {"path": change.path, "found": change.found, "wanted": change.wanted}

@@ -1,0 +1,256 @@
+"""Compute the plan of an expansion, without changing anything.
+
+The planner compares the declaration (the node list in the pillar) with the running cluster. A node
+that the run cannot add or repair gets a blocker: a message that explains why it is rejected.
+
+An expansion, or run, is one execution of the ``expand`` command, which adds nodes to the cluster.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+
+from metalk8s_expand.cluster import pod_subnets, verification
+from metalk8s_expand.cluster.config.settings import Settings
+from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.cluster.nodes import address_conflicts, health, termination
+from metalk8s_expand.cluster.nodes.node_addresses import list_internal_ips
+from metalk8s_expand.cluster.nodes.pod_network import ANY_CONDITION
+from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.deployments.metalk8s.adjustments.inspection import add_adjustments
+from metalk8s_expand.deployments.metalk8s.optional_roles import find_role_blockers
+from metalk8s_expand.operations.expansion.planning.builder import build_plan
+from metalk8s_expand.operations.expansion.planning.node_diagnosis import (
+    diagnose_nodes,
+    find_interrupted_upgrades,
+    list_etcd_members,
+    read_unfinished_deployments,
+)
+from metalk8s_expand.operations.expansion.planning.plan import Plan
+from metalk8s_expand.operations.expansion.planning.repair_rules import (
+    KUBELET_KUBECONFIG,
+    LastDeployment,
+)
+from metalk8s_expand.operations.expansion.step_reasons import NodeDiagnosis
+from metalk8s_expand.operations.preflight import cluster_checks
+from metalk8s_expand.operations.preflight.hosts import find_missing_files
+from metalk8s_expand.operations.registration import node_registration
+from metalk8s_expand.platform.clock import Clock
+from metalk8s_expand.platform.console.names import format_first_names
+from metalk8s_expand.platform.kubernetes.metadata import get_name
+from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.salt import capacity, saltenv
+from metalk8s_expand.runs.steps import StepName
+
+log = logging.getLogger(__name__)
+
+# Skipping this preflight check also lets the plan accept the address of an existing Node.
+ADDRESS_CHECK = "address"
+
+
+def compute_plan(
+    cluster: ClusterContext,
+    settings: Settings,
+    names: Sequence[str] | None,
+    clock: Clock,
+    redeploy: bool = False,
+) -> Plan:
+    """Return the plan for the named nodes, or for all declared nodes if ``names`` is None.
+
+    With ``redeploy``, nodes that are already deployed are deployed again.
+
+    This blocks for a few seconds if a kubelet has missed a Lease renewal or a minion does not
+    respond. It connects to the hosts of unhealthy nodes over SSH to check their deployed files.
+    """
+    selected = settings.select_nodes(names)
+    selected_names = None if names is None else [node.name for node in selected]
+    observed = node_registration.observe(cluster.kube, selected_names)
+    deployed_names = {name for name, obj in observed.nodes.items() if health.is_deployed(obj)}
+    # A terminating Node is rejected anyway, so neither its host nor its minion is queried.
+    active = [
+        node for node in selected if not termination.is_terminating(observed.nodes.get(node.name))
+    ]
+    deployed = [node for node in active if node.name in deployed_names]
+    new = [node for node in active if node.name not in deployed_names]
+    log.debug(
+        "planning %d nodes: %d deployed, %d new, %d terminating",
+        len(selected),
+        len(deployed),
+        len(new),
+        len(selected) - len(active),
+    )
+
+    last_deployments = read_unfinished_deployments(cluster, [node.name for node in deployed])
+    access = cluster.access()
+    members = list_etcd_members(access, deployed)
+    conditions = diagnose_nodes(
+        cluster, settings, deployed, observed.nodes, members, last_deployments, clock
+    )
+    if redeploy:
+        for name, condition in conditions.items():
+            conditions[name] = replace(condition, redeploy=True)
+
+    blockers = verification.find_broken_members(access, active, settings.nodes, members)
+    blockers |= find_interrupted_upgrades(cluster, deployed, observed.nodes, conditions)
+    if new:
+        # If a single node was named, only its own Node has been read so far.
+        has_read_one_node = len(selected) == 1 and bool(names)
+        all_nodes = cluster.kube.nodes() if has_read_one_node else observed.nodes.values()
+        blockers |= _find_address_conflicts(cluster, settings, new, all_nodes)
+    blockers |= {name: observed.describe_record_error(name) for name in observed.record_errors}
+    for name, blocker in blockers.items():
+        conditions[name] = replace(conditions.get(name, NodeDiagnosis()), blocker=blocker)
+
+    def can_prepare(node: NodeSpec) -> bool:
+        return cluster.files.has_sls(saltenv.PREPARATION, saltenv.format_saltenv(node.version))
+
+    plan = build_plan(settings, observed.nodes, names, conditions, observed.owned, can_prepare)
+    plan = _reject_unsupported_nodes(cluster, settings, plan)
+    plan = add_adjustments(cluster, settings, plan)
+    plan = _add_pod_network(cluster, settings, plan)
+    plan = _add_subnet_warning(cluster, plan)
+    plan = _limit_to_master_capacity(cluster, plan)
+    plan = _add_late_results(last_deployments, plan)
+    _log_plan(plan)
+    return plan
+
+
+def _find_address_conflicts(
+    cluster: ClusterContext,
+    settings: Settings,
+    new_nodes: Sequence[NodeSpec],
+    existing_nodes: Iterable[NodeObject],
+) -> dict[str, str]:
+    """Return an error message, by node name, for each new node whose IP another Node already has.
+
+    This may connect to the host over SSH, to tell whether it has been reinstalled.
+    """
+    nodes_by_address = {}
+    for existing in existing_nodes:
+        for address in list_internal_ips(existing):
+            nodes_by_address[address] = existing
+
+    owners = {}
+    for node in new_nodes:
+        node_obj = nodes_by_address.get(node.address)
+        if node_obj is None or get_name(node_obj) == node.name:
+            continue
+        if ADDRESS_CHECK not in settings.get_skipped_checks(node.name):
+            owners[node.name] = address_conflicts.ConflictingNode.from_node(
+                node_obj, settings.nodes
+            )
+
+    # A reinstalled host and a stopped kubelet look the same in the API, so check the host.
+    files = {name: [KUBELET_KUBECONFIG] for name, owner in owners.items() if owner.may_be_replaced}
+    responses = find_missing_files(cluster, settings, files) if files else {}
+    blockers = {}
+    for name, owner in owners.items():
+        missing_files = responses.get(name)
+        is_blank = bool(missing_files) if isinstance(missing_files, list) else None
+        blockers[name] = address_conflicts.explain_conflict(settings.nodes[name], owner, is_blank)
+    return blockers
+
+
+def _reject_unsupported_nodes(cluster: ClusterContext, settings: Settings, plan: Plan) -> Plan:
+    """Return the plan with those nodes rejected whose version or roles cannot be deployed here."""
+    changing = [node_plan.node for node_plan in plan.nodes if node_plan.changes_node]
+    plan = plan.reject_nodes(cluster_checks.find_version_blockers(cluster, settings, changing))
+    deploying = [node_plan.node for node_plan in plan.nodes if node_plan.has_step(StepName.DEPLOY)]
+    saltenv_blockers = cluster_checks.find_saltenv_blockers(cluster.files, deploying)
+    plan = plan.reject_nodes(saltenv_blockers, is_misdeclared=True)
+    return plan.reject_nodes(find_role_blockers(cluster.files, changing), is_misdeclared=True)
+
+
+def _add_subnet_warning(cluster: ClusterContext, plan: Plan) -> Plan:
+    names = [node_plan.name for node_plan in plan.nodes if node_plan.has_step(StepName.UNCORDON)]
+    shortage = pod_subnets.predict_shortage(cluster.kube, names)
+    return replace(plan, warnings=(*plan.warnings, *shortage))
+
+
+def _add_pod_network(cluster: ClusterContext, settings: Settings, plan: Plan) -> Plan:
+    """Return the plan with the Pod network's health, as node-problem-detector reports it.
+
+    That determines whether one new node (the canary) has to test the network before the others are
+    deployed. A warning is added if node-problem-detector should be reporting, but is not. The plan
+    is returned unchanged unless MetalK8s's own Salt states deploy one of its nodes.
+    """
+    versions = {settings.nodes[name].version for name in plan.deploying}
+    if not any(cluster.uses_metalk8s(version) for version in versions):
+        return plan
+    network = health.observe_pod_network(cluster.kube.nodes())
+    plan = replace(plan, pod_network=network, allows_canary=settings.canary)
+    has_monitor = any(
+        cluster.files.has_sls(
+            saltenv.PROBLEM_DETECTOR_NODE_LIST_SLS, saltenv.format_saltenv(version)
+        )
+        for version in versions
+    )
+    starting = plan.only(plan.new_nodes).concurrency
+    if network and starting > 1 and not network.tolerates_unfinished(starting):
+        warning = (
+            "fewer nodes are deployed at once until the cluster has grown, because this release of"
+            " MetalK8s counts unfinished nodes as unreachable"
+        )
+        return replace(plan, warnings=(*plan.warnings, warning))
+    if network is None and has_monitor:
+        warning = (
+            "cannot verify that the new nodes reach the existing Pods: no Node reports"
+            f" {ANY_CONDITION}; check node-problem-detector in metalk8s-monitoring"
+        )
+        return replace(plan, warnings=(*plan.warnings, warning))
+    return plan
+
+
+def _limit_to_master_capacity(cluster: ClusterContext, plan: Plan) -> Plan:
+    """Lower ``max_parallel`` if the master cannot run that many deployments at once."""
+    desired = plan.only(plan.deploying).concurrency
+    limit = capacity.find_deployment_limit(cluster.opts, desired)
+    if not limit:
+        return plan
+    plan = plan.limit_concurrency(limit.maximum)
+    actual = plan.only(plan.deploying).concurrency
+    warning = (
+        f"the master deploys {actual} of these nodes at a time, not {desired}: {limit.reason};"
+        f" for {desired}, {limit.hint}"
+    )
+    log.debug("%s", warning)
+    return replace(plan, capacity_warning=warning)
+
+
+def _add_late_results(last_deployments: Mapping[str, LastDeployment], plan: Plan) -> Plan:
+    """Return the plan with the outcomes of deployments whose success no earlier run has recorded.
+
+    The outcomes come from the master's job cache. Successes go into ``unrecorded_successes``.
+    Failures go into ``late_failures``, but only for nodes that work nevertheless.
+    """
+    failures = {}
+    successes = []
+    working = set(plan.unchanged)
+    for node_plan in plan.without(plan.deploying).nodes:
+        if node_plan.changes_node and not node_plan.problems:
+            working.add(node_plan.name)
+    for name, deployment in last_deployments.items():
+        if deployment.succeeded:
+            successes.append(name)
+        elif deployment.succeeded is False and name in working:
+            failures[name] = deployment.job
+    return replace(plan, late_failures=failures, unrecorded_successes=tuple(successes))
+
+
+def _log_plan(plan: Plan) -> None:
+    """Log the planning decisions, with one line for all nodes that have the same steps."""
+    names_by_steps: dict[str, list[str]] = {}
+    for node_plan in plan.nodes:
+        steps = ", ".join(step.name for step in node_plan.steps) or "rejected"
+        names_by_steps.setdefault(steps, []).append(node_plan.name)
+    for steps, names in names_by_steps.items():
+        log.debug("plan for %s: %s", format_first_names(names), steps)
+    log.debug(
+        "plan: %d unchanged, max_parallel=%d, workers_wait=%s, canary=%s",
+        len(plan.unchanged),
+        plan.max_parallel,
+        plan.workers_wait,
+        plan.canary,
+    )

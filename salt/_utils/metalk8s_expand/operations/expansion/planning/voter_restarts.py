@@ -1,0 +1,108 @@
+"""Reject a deployment that may restart an etcd voter which the quorum needs.
+
+MetalK8s lists the current members in the flags of each etcd Pod. Deploying a node again therefore
+restarts its member if the membership has changed since the last deployment.
+
+To deploy a node is to run the Salt orchestration ``deploy_node`` for it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from metalk8s_expand.cluster import verification
+from metalk8s_expand.cluster.access import list_members
+from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.cluster.etcd import members as etcd_members
+from metalk8s_expand.cluster.etcd import quorum
+from metalk8s_expand.cluster.etcd.members import Member, find_by_peer_url
+from metalk8s_expand.operations.expansion.planning.plan import NodePlan
+from metalk8s_expand.platform.errors import QuorumError
+from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE
+from metalk8s_expand.platform.problems import label_with_node
+
+INITIAL_CLUSTER_FLAG = "--initial-cluster="
+MIN_VOTERS_FOR_RESTART = 3
+
+
+def find_error(cluster: ClusterContext, node_plans: Iterable[NodePlan]) -> QuorumError | None:
+    """Return an error if deploying any of these nodes could make etcd lose its quorum."""
+    problems = find_problems(cluster, node_plans)
+    if not problems:
+        return None
+    return QuorumError(
+        "a deployment may restart an etcd voter that the quorum needs, so nothing was started",
+        code="voter-restart-unsafe",
+        problems=problems,
+        hint=_advise(list_members(cluster.access()) or []),
+        log=verification.LOG_LOCATION,
+    )
+
+
+def _advise(members: Sequence[Member]) -> str | None:
+    """Return how to give etcd a voter to spare."""
+    voters = quorum.list_voters(members)
+    if unhealthy := [voter.display_name for voter in voters if not voter.healthy]:
+        return f"first repair the unhealthy etcd members: {', '.join(unhealthy)}"
+    if 0 < len(voters) < MIN_VOTERS_FOR_RESTART:
+        return (
+            f"etcd needs {MIN_VOTERS_FOR_RESTART} voters to restart one: first add a node with the"
+            " etcd role, or remove this node and add it again"
+        )
+    return None
+
+
+def find_problems(cluster: ClusterContext, node_plans: Iterable[NodePlan]) -> list[str]:
+    """Return a message for each way in which deploying these nodes could cost etcd its quorum.
+
+    Deploying an etcd node again may restart its member. Each node is considered separately, because
+    they are deployed one at a time.
+    """
+    etcd_plans = [node_plan for node_plan in node_plans if node_plan.deploys_etcd]
+    if not etcd_plans:
+        return []
+    # If etcd does not respond, the cluster checks report that.
+    members = list_members(cluster.access()) or []
+    problems: list[str] = []
+    for node_plan in etcd_plans:
+        member = find_by_peer_url(members, etcd_members.format_peer_url(node_plan.node.address))
+        if member is None:
+            continue
+        restart_problems = quorum.find_restart_problems(members, member)
+        if restart_problems and _may_restart_member(cluster, node_plan, members):
+            problems += [
+                label_with_node("voter-restart-unsafe", node_plan.name, problem)
+                for problem in restart_problems
+            ]
+    return problems
+
+
+def _may_restart_member(
+    cluster: ClusterContext, node_plan: NodePlan, members: Sequence[Member]
+) -> bool:
+    """Return whether deploying this node has to be treated as a restart of its etcd member.
+
+    A deployment that only completes an earlier one writes the same Pod again, unless the membership
+    has changed. That must be allowed, or no run could resume adding a second voter.
+    """
+    if node_plan.is_requested_redeploy:
+        return True
+    if not cluster.uses_metalk8s(node_plan.node.version):
+        return False
+    initial_cluster = _read_initial_cluster(cluster, node_plan.name)
+    if initial_cluster is None:
+        # With three voters, the operator can repair the third one first. With two, there is no such
+        # option, and only the deployment can repair the kubelet that would report the Pod.
+        return len(quorum.list_voters(members)) > 2
+    return initial_cluster != {member.name for member in members if member.name}
+
+
+def _read_initial_cluster(cluster: ClusterContext, name: str) -> set[str] | None:
+    """Return the member names in the flags of a node's etcd Pod, or None if they are unknown."""
+    pod = cluster.kube.pod(SYSTEM_NAMESPACE, f"etcd-{name}") or {}
+    for container in (pod.get("spec") or {}).get("containers") or ():
+        for flag in container.get("command") or ():
+            if flag.startswith(INITIAL_CLUSTER_FLAG):
+                entries = flag.removeprefix(INITIAL_CLUSTER_FLAG).split(",")
+                return {entry.partition("=")[0] for entry in entries}
+    return None

@@ -1,0 +1,126 @@
+"""Collect what an operator should know about a plan, even though it does not block the run.
+
+A run is one execution of the ``expand`` command, which adds nodes to the cluster. Its plan lists
+the steps for each node. A node is "declared" if the pillar has an entry for it.
+"""
+
+from __future__ import annotations
+
+from metalk8s_expand.cluster.access import list_members
+from metalk8s_expand.cluster.config.settings import PILLAR, Settings
+from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.cluster.etcd.members import find_by_peer_url, format_peer_url
+from metalk8s_expand.cluster.hosts import unverified_hosts
+from metalk8s_expand.cluster.nodes import health, roles, termination
+from metalk8s_expand.cluster.nodes.cordon import describe_external_cordon
+from metalk8s_expand.operations.expansion.minion_checks import list_metalk8s_deployments
+from metalk8s_expand.operations.expansion.planning.plan import Plan, adds_etcd_member
+from metalk8s_expand.platform.console.names import format_names
+from metalk8s_expand.platform.kubernetes.metadata import get_name
+from metalk8s_expand.platform.problems import Problem, label_with_node, to_problem
+from metalk8s_expand.platform.salt import capacity
+from metalk8s_expand.runs.reports import current_notes
+
+
+def find_warnings(cluster: ClusterContext, settings: Settings, plan: Plan) -> list[str]:
+    """Return all warnings about the plan and the cluster, in the order in which they are shown."""
+    warnings = _describe_even_member_count(cluster, settings, plan)
+    warnings += _describe_external_cordons(cluster, settings, plan)
+    warnings += _describe_late_failures(settings, plan)
+    warnings += _describe_disruptions(cluster, plan)
+    warnings += unverified_hosts.find_warnings(cluster.opts, settings, plan.hosts_to_check)
+    warnings += plan.warnings
+    if plan.capacity_warning:
+        warnings.append(plan.capacity_warning)
+    if plan.deploying:
+        warnings += capacity.find_open_file_problems(cluster.opts, len(settings.nodes))
+    return warnings
+
+
+def _describe_even_member_count(
+    cluster: ClusterContext, settings: Settings, plan: Plan
+) -> list[str]:
+    """Warn if the members that this plan adds to etcd make their number even."""
+    members = list_members(cluster.access()) if adds_etcd_member(plan) else None
+    # If etcd is unavailable, the check of the cluster's health reports that.
+    if members is None:
+        return []
+    voters = [member for member in members if not member.learner]
+    missing = {
+        node.name
+        for node in settings.nodes.values()
+        if node.is_etcd and find_by_peer_url(voters, format_peer_url(node.address)) is None
+    }.difference(voter.name for voter in voters)
+    joining = missing & plan.deploying
+    total = len(voters) + len(joining)
+    # An operator who adds the declared nodes one by one has to pass through an even number.
+    is_temporary = (len(voters) + len(missing)) % 2 == 1
+    if not joining or total % 2 or is_temporary:
+        return []
+    message = (
+        f"etcd will have {total} members, which tolerate no more failures than {total - 1}:"
+        f" declare one etcd node more or fewer in {PILLAR}:nodes"
+    )
+    return [Problem(current_notes.EVEN_MEMBERS_CODE, message)]
+
+
+def _describe_external_cordons(
+    cluster: ClusterContext, settings: Settings, plan: Plan
+) -> list[str]:
+    """Warn about declared nodes that were cordoned outside this tool and will stay cordoned.
+
+    Either an operator cordoned them on purpose, or a deployment that was started by other means
+    failed halfway.
+    """
+    rejected_names = {node_plan.name for node_plan in plan.rejected}
+    candidates = settings.nodes.keys() - plan.deploying - rejected_names
+    warnings: list[str] = []
+    for node_obj in cluster.kube.cordoned_nodes():
+        if termination.is_terminating(node_obj):
+            continue
+        if get_name(node_obj) in candidates and describe_external_cordon(node_obj):
+            for problem in health.find_cordon_problems(node_obj):
+                warnings.append(to_problem(problem).extend("; expand leaves it cordoned"))
+    return warnings
+
+
+def _describe_late_failures(settings: Settings, plan: Plan) -> list[str]:
+    """Return a warning for each working node whose last deployment failed just before its end.
+
+    MetalK8s uncordons the node before it runs its last Salt states. If one of those fails, the node
+    is already working, so it is not drained and deployed again unless the operator requests that.
+    """
+    warnings: list[str] = []
+    for name, job in plan.late_failures.items():
+        message = (
+            "its last deployment failed after uncordoning it; to see what is missing:"
+            f" salt-run jobs.lookup_jid {job}; to repeat the deployment, which drains the node:"
+            f" {settings.nodes[name].command(redeploy=True)}"
+        )
+        warnings.append(label_with_node("deployment-failed-late", name, message))
+    return warnings
+
+
+def _describe_disruptions(cluster: ClusterContext, plan: Plan) -> list[str]:
+    """Warn about the ways in which MetalK8s's deployment disrupts running workloads."""
+    drained = []
+    new_masters = []
+    for node_plan in list_metalk8s_deployments(cluster, plan):
+        if node_plan.is_deployed:
+            drained.append(node_plan.name)
+        elif roles.MASTER in node_plan.node.roles:
+            new_masters.append(node_plan.name)
+
+    warnings: list[str] = []
+    if drained:
+        message = (
+            f"MetalK8s's deployment drains these nodes, which run Pods now: {format_names(drained)}"
+        )
+        warnings.append(Problem(current_notes.DRAIN_CODE, message))
+    if new_masters:
+        message = (
+            f"to add {format_names(new_masters)}, the API proxy of each other node restarts at the"
+            " end. Each briefly loses API access, so controllers may elect a new leader"
+        )
+        warnings.append(Problem(current_notes.PROXY_RESTART_CODE, message))
+    return warnings

@@ -1,0 +1,239 @@
+"""Decide when an expansion runs the smoke test on a node, and act on the result.
+
+A node is tested before it is uncordoned. If that is inconclusive, for example because CoreDNS is
+waiting for this very node, it is tested again at the end of the run.
+
+An annotation marks the Node from its deployment until the test is over, so that the next run tests
+it after a failure or a kill. The cordon cannot serve as that mark, because MetalK8s removes it.
+The annotation also records a failure, which only a passed test or ``probe=False`` clears.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Sequence
+
+from metalk8s_expand.cluster import pod_subnets
+from metalk8s_expand.cluster.nodes import roles
+from metalk8s_expand.cluster.nodes.cordon import (
+    SMOKE_TEST_ANNOTATION,
+    SMOKE_TEST_FAILED,
+    has_failed_smoke_test,
+)
+from metalk8s_expand.cluster.nodes.health import UNTESTED_NOTE
+from metalk8s_expand.operations.expansion.operation import RETRY_HINT, Expansion
+from metalk8s_expand.operations.expansion.planning.plan import Plan
+from metalk8s_expand.operations.expansion.rollback import describe_final_state
+from metalk8s_expand.operations.pod_test.runner import is_node_at_fault
+from metalk8s_expand.operations.registration import node_registration
+from metalk8s_expand.platform.clock import Wait, poll_problems, run_polling
+from metalk8s_expand.platform.console.names import format_first_names
+from metalk8s_expand.platform.errors import DeployError
+from metalk8s_expand.platform.kubernetes.metadata import get_name
+from metalk8s_expand.platform.problems import Problem
+from metalk8s_expand.runs.operation import Task
+from metalk8s_expand.runs.output.wait_notice import WaitNotice
+
+# The API may be unavailable for a while, because a control-plane node joins at the same time.
+WRITE_TIMEOUT_S = 120.0
+# The controller manager assigns a subnet within a second, unless it is restarting.
+SUBNET_TIMEOUT_S = 60.0
+
+RELEASE_HINT = (
+    "the node stays cordoned until it passes the test, or you run expand with probe=False"
+)
+
+Polling = Generator[float, None, object]
+
+
+def wait_for_subnet(expansion: Expansion, name: str) -> Task:
+    """Wait for the podCIDR, if one is needed. On timeout, cordon the Node and raise DeployError."""
+    kube = expansion.run.cluster.kube
+
+    def find_problems() -> list[str]:
+        node_obj = kube.node(name) if expansion.uses_pod_subnets else None
+        return pod_subnets.find_missing_subnets([node_obj] if node_obj else [])
+
+    wait = Wait(
+        "the node to get a subnet for its Pods",
+        SUBNET_TIMEOUT_S,
+        hint=RETRY_HINT,
+        error=DeployError,
+        code="pod-cidr-missing",
+    )
+    try:
+        yield from poll_problems(wait, find_problems, expansion.run.clock)
+    except DeployError as error:
+        if not any(getattr(problem, "code", None) == error.code for problem in error.problems):
+            # The API is down, which says nothing about the subnet. The next check waits for it.
+            return
+        yield from _cordon(expansion, name)
+        raise
+
+
+def verify_pods(expansion: Expansion, name: str, notice: WaitNotice) -> Task:
+    """Test a deployed node. If it is at fault, cordon it and raise DeployError."""
+    if expansion.probe is not False:
+        for pause in _test_node(expansion, name):
+            notice.update("waiting for the test Pods")
+            yield pause
+    error = expansion.probe_results.get(name)
+    if error and _must_hold(expansion, name, error) and not _may_restore_dns(expansion, name):
+        yield from _hold(expansion, name)
+        raise _explain_hold(error)
+    if not _needs_second_test(expansion, name):
+        yield from _annotate(expansion, name, None)
+
+
+def _test_node(expansion: Expansion, name: str) -> Task:
+    yield from _read_earlier_failure(expansion, name)
+    test = expansion.smoke_test.test_node(name, _is_optional(expansion, name))
+    expansion.probe_results[name] = yield from test
+
+
+def _is_optional(expansion: Expansion, name: str) -> bool:
+    return not expansion.probe and name not in expansion.earlier_probe_failures
+
+
+def _must_hold(expansion: Expansion, name: str, error: DeployError) -> bool:
+    return is_node_at_fault(error) or name in expansion.earlier_probe_failures
+
+
+def _may_restore_dns(expansion: Expansion, name: str) -> bool:
+    """Return whether CoreDNS may be waiting for this node, which then cannot pass cordoned."""
+    is_infra = roles.INFRA in expansion.plans[name].node.roles
+    return is_infra and name in expansion.smoke_test.blocked_by_dns
+
+
+def _explain_hold(error: DeployError) -> DeployError:
+    message = error.message
+    if not is_node_at_fault(error):
+        message = f"the node failed an earlier test, and {message}"
+    return _build_failure(error, message, f"{RELEASE_HINT}; {error.hint}")
+
+
+def _build_failure(error: DeployError, message: str, hint: str | None) -> DeployError:
+    return DeployError(
+        message,
+        code="probe-failed",
+        node=error.node,
+        problems=error.problems,
+        hint=hint,
+        log=error.log,
+        retry=error.retry,
+    )
+
+
+def _needs_second_test(expansion: Expansion, name: str) -> bool:
+    error = expansion.probe_results.get(name)
+    return error is not None and bool(error.retry or expansion.probe)
+
+
+def verify_remaining_nodes(expansion: Expansion, plan: Plan, names: Sequence[str] | None) -> None:
+    """Repeat inconclusive tests. With ``probe=True``, also test the other selected nodes.
+
+    Those other nodes are not cordoned if they fail, because the plan does not list that change.
+    """
+    run = expansion.run
+    repeated = {
+        name
+        for name in expansion.probe_results
+        if name not in expansion.errors and _needs_second_test(expansion, name)
+    }
+    selected = sorted(repeated)
+    if expansion.probe:
+        selected += _select_other_nodes(expansion, plan, names)
+    if not selected:
+        return
+    run.progress("", "probe", f"starting a test Pod on {format_first_names(selected)}")
+    run.lock.check()
+    expansion.smoke_test.start_new_round()
+    optional = {name for name in selected if _is_optional(expansion, name)}
+    results = expansion.smoke_test.test_nodes(selected, run.stoppable_clock, optional)
+    expansion.probe_results.update(results)
+    for name, error in results.items():
+        if error is None:
+            continue
+        if name in repeated and _must_hold(expansion, name, error):
+            expansion.errors[name] = _explain_hold(error)
+        elif expansion.probe and error.code == "probe-inconclusive":
+            # Callers of probe=True rely on one code for a test that did not pass.
+            expansion.errors[name] = _build_failure(error, error.message, error.hint)
+        elif expansion.probe:
+            expansion.errors[name] = error
+    for name in sorted(repeated):
+        error = results[name]
+        if error and _must_hold(expansion, name, error):
+            run_polling(_hold(expansion, name), run.clock)
+            expansion.states[name] = describe_final_state(run, expansion.plans[name].node)
+        else:
+            run_polling(_annotate(expansion, name, None), run.clock)
+
+
+def _select_other_nodes(expansion: Expansion, plan: Plan, names: Sequence[str] | None) -> list[str]:
+    """Return the selected nodes that are healthy and schedulable, and have not been tested."""
+    candidates = {*plan.unchanged, *(node_plan.name for node_plan in plan.nodes)}
+    candidates -= {*expansion.errors, *expansion.skipped, *expansion.probe_results}
+    cordoned = {get_name(node_obj) for node_obj in expansion.run.cluster.kube.cordoned_nodes()}
+    for name in sorted(candidates & cordoned):
+        message = "is cordoned, so probe=True runs no Pod there"
+        expansion.notes.append(Problem("probe-skipped", message, name, f"{name} "))
+    candidates -= cordoned
+    return [node.name for node in expansion.settings.select_nodes(names) if node.name in candidates]
+
+
+def list_untested(expansion: Expansion, plan: Plan) -> list[str]:
+    """Return the report's entries for the tests that did not run or were inconclusive."""
+    if not expansion.probe_results:
+        return [] if expansion.probe or plan.is_empty else [UNTESTED_NOTE]
+    names_by_reason: dict[str, list[str]] = {}
+    for name, error in expansion.probe_results.items():
+        if error and not is_node_at_fault(error):
+            names_by_reason.setdefault(error.summary, []).append(name)
+    return [
+        f"whether Pods work on {format_first_names(names)}: {reason}"
+        for reason, names in names_by_reason.items()
+    ]
+
+
+def mark_pending(expansion: Expansion, name: str) -> Task:
+    """Record on the Node that it has to be tested, without overwriting a failure."""
+    yield from _read_earlier_failure(expansion, name)
+    if name not in expansion.earlier_probe_failures:
+        yield from _annotate(expansion, name, "true")
+
+
+def _read_earlier_failure(expansion: Expansion, name: str) -> Task:
+    def read() -> list[str]:
+        if has_failed_smoke_test(expansion.run.cluster.kube.node(name) or {}):
+            expansion.earlier_probe_failures.add(name)
+        return []
+
+    if expansion.plans[name].is_deployed:
+        wait = Wait("the API to return the Node", WRITE_TIMEOUT_S, hint=RETRY_HINT)
+        yield from poll_problems(wait, read, expansion.run.clock)
+
+
+def _hold(expansion: Expansion, name: str) -> Generator[float, None, None]:
+    """Keep a node that has failed the test out of service."""
+    yield from _annotate(expansion, name, SMOKE_TEST_FAILED)
+    yield from _cordon(expansion, name)
+
+
+def _annotate(expansion: Expansion, name: str, value: str | None) -> Polling:
+    patch = {"metadata": {"annotations": {SMOKE_TEST_ANNOTATION: value}}}
+    return _update_node(expansion, lambda: expansion.run.cluster.kube.merge_patch_node(name, patch))
+
+
+def _cordon(expansion: Expansion, name: str) -> Polling:
+    kube = expansion.run.cluster.kube
+    return _update_node(expansion, lambda: node_registration.cordon(kube, name))
+
+
+def _update_node(expansion: Expansion, write: Callable[[], object]) -> Polling:
+    def attempt() -> list[str]:
+        write()
+        return []
+
+    expansion.run.lock.check()
+    wait = Wait("the API to update the Node", WRITE_TIMEOUT_S, hint=RETRY_HINT)
+    return poll_problems(wait, attempt, expansion.run.clock)

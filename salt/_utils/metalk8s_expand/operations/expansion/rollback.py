@@ -1,0 +1,245 @@
+"""Roll back a failed node where that is safer than leaving it, and describe its final state.
+
+The rollback deletes a Node that no kubelet has reported on: nothing else would delete it, and it
+blocks the controllers. It also removes an unresponsive etcd learner, which would block every other
+member from joining, and a voter that never started, which counts toward the quorum.
+
+Everything else stays for the next run to resume: installed software, an accepted minion key, and
+the cordon that this tool has set. In the standalone deployment (used without MetalK8s), a learner
+that is replicating stays too. On MetalK8s such a learner is promoted, because MetalK8s's own etcd
+requests can fail while it exists.
+
+A run is one execution of the ``expand`` command, which adds nodes to the cluster.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Generator
+from dataclasses import dataclass
+
+from metalk8s_expand.cluster.etcd import members as etcd_members
+from metalk8s_expand.cluster.etcd import quorum
+from metalk8s_expand.cluster.etcd.members import find_by_peer_url
+from metalk8s_expand.cluster.hosts import former_hosts
+from metalk8s_expand.cluster.nodes import health, termination
+from metalk8s_expand.cluster.nodes.cordon import (
+    describe_external_cordon,
+    has_our_cordon_mark,
+    is_cordoned_by_deployment,
+    is_cordoned_by_us,
+)
+from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.operations.expansion.operation import Expansion
+from metalk8s_expand.operations.registration.ownership_store import delete_record
+from metalk8s_expand.platform.errors import (
+    ConflictError,
+    DeadlineError,
+    ExpandError,
+    StoppedError,
+    UnreachableError,
+)
+from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.runs.context import RunContext
+from metalk8s_expand.runs.locking.rules import LockLostError
+from metalk8s_expand.runs.operation import Task
+from metalk8s_expand.runs.orphaned_jobs import JobWatch
+
+log = logging.getLogger(__name__)
+
+# How long a member may be unresponsive before it is removed. This is enough for a member that is
+# starting, or for a brief network outage.
+GRACE_PERIOD_S = 15.0
+# After these errors, another run or job may be working on the node, or may resume it later.
+ERRORS_WITHOUT_ROLLBACK = (LockLostError, StoppedError, DeadlineError)
+
+
+@dataclass(frozen=True)
+class ActiveJob:
+    """A Salt job that is, or may be, still running on a failed node."""
+
+    # The job, or the reason why the minion could not be queried.
+    description: str
+    # False if the minion could not be queried, so that a job cannot be ruled out.
+    is_confirmed: bool
+
+
+def clean_up_failed(expansion: Expansion, node: NodeSpec) -> Task:
+    """Roll back a failed node if that is safe, and record its final state for the report.
+
+    A step can fail while its Salt job keeps running. If that may be the case, the Node is kept, and
+    the job stays in the journal (the ConfigMap that records a run's progress) for the next run to
+    find. Nothing is rolled back after a stop request, a timeout or the loss of the lock.
+    """
+    run = expansion.run
+    error = expansion.errors[node.name]
+    notes = expansion.rolled_back.setdefault(node.name, [])
+    if isinstance(error, StoppedError):
+        run.journal.node_stopped(node.name)
+    else:
+        job = yield from _find_active_job(expansion, node)
+        log.debug("node %s: cleaning up after %s; active job: %r", node.name, error.code, job)
+        if job and job.is_confirmed:
+            notes.append(
+                "nothing was rolled back, because a job is still running on its host:"
+                f" {job.description}"
+            )
+        elif not isinstance(error, ERRORS_WITHOUT_ROLLBACK):
+            yield from roll_back(expansion, node, keeps_node=job is not None)
+            if job:
+                notes.append(
+                    "its Node was kept, because a job may still be running on its host:"
+                    f" {job.description}"
+                )
+        if job is None and not isinstance(error, DeadlineError):
+            run.journal.node_finished(node.name, error.message)
+    expansion.states[node.name] = describe_final_state(run, node)
+
+
+def _find_active_job(
+    expansion: Expansion, node: NodeSpec
+) -> Generator[None, None, ActiveJob | None]:
+    """Return the job that may still be running on a failed node, or None if there is none.
+
+    An unresponsive minion gets a grace period, because it has to reconnect after a master restart.
+    """
+    name = node.name
+    job_ids = [job for (job_node, _step), job in expansion.jobs.items() if job_node == name]
+    if not job_ids or isinstance(expansion.errors[name], LockLostError):
+        return None
+    last_job = job_ids[-1]
+    watch = JobWatch(expansion.run)
+    while True:
+        if expansion.orchestrations.is_running(last_job):
+            return ActiveJob(f"the orchestration {last_job}", is_confirmed=True)
+        try:
+            running_jobs = watch.query([name]).get(name, {})
+            if not watch.unresponsive:
+                description = "; ".join(running_jobs.values())
+                return ActiveJob(description, is_confirmed=True) if description else None
+            reason = "its minion does not respond"
+        except UnreachableError as error:
+            reason = error.message
+        if not watch.list_possibly_busy():
+            return ActiveJob(reason, is_confirmed=False)
+        yield from watch.pause()
+
+
+def roll_back(expansion: Expansion, node: NodeSpec, keeps_node: bool = False) -> Task:
+    """Clean up after a node that failed, and record the outcome in ``expansion.rolled_back``.
+
+    The node's etcd learner is promoted or removed, and a member that never started is removed.
+    Unless ``keeps_node`` is set, its Node is deleted if this run created it and no kubelet has
+    reported on it.
+    """
+    run = expansion.run
+    notes = expansion.rolled_back.setdefault(node.name, [])
+    try:
+        learner = expansion.learners.get(node.name)
+        if learner and (outcome := (yield from learner.promote_or_remove())):
+            notes.append(outcome)
+        if node.is_etcd and (outcome := (yield from remove_unstarted_member(run, node))):
+            notes.append(outcome)
+        may_delete_node = node.name in expansion.created and not keeps_node
+        if may_delete_node and (outcome := delete_node_without_kubelet(run, node)):
+            notes.append(outcome)
+    except ExpandError as error:
+        notes.append(f"the rollback could not be completed: {error.message}")
+    if not keeps_node:
+        run.journal.forget_created_node(node.name)
+
+
+def remove_unstarted_member(run: RunContext, node: NodeSpec) -> Generator[None, None, str | None]:
+    """Remove the node's etcd member if it is an unresponsive learner or a voter that never started.
+
+    This handles members that the deployment's own states have added, and never promotes one. A
+    learner that the run added itself is handled by ``Learner.promote_or_remove``.
+
+    Return a note for the report that says whether the member was removed or kept. Return None if
+    the node has no member, or has a voter that has started.
+    """
+    etcd = run.cluster.access().etcd
+    if etcd is None:
+        return None
+    deadline = run.clock.monotonic() + GRACE_PERIOD_S
+    while True:
+        members = etcd.members()
+        member = find_by_peer_url(members, etcd_members.format_peer_url(node.address))
+        if member is None:
+            return None
+        # A member has no name until it has started.
+        if not member.learner and (member.healthy or member.name):
+            return None
+        if member.healthy:
+            return "its etcd learner is kept: it has started, the next run promotes it"
+        if run.clock.monotonic() >= deadline:
+            break
+        yield None
+
+    kind = "learner" if member.learner else "member"
+    label = f"its etcd {kind} {member.display_name}"
+    if problems := quorum.find_remove_problems(members, member.id):
+        return f"{label} is kept: {'; '.join(problems)}"
+    run.lock.check()
+    etcd.remove(member.id)
+    return f"{label} was removed: {member.error or 'it did not respond'}"
+
+
+def delete_node_without_kubelet(run: RunContext, node: NodeSpec) -> str | None:
+    """Delete a Node that this run created, unless a kubelet has reported on it.
+
+    The Node is kept if it is modified concurrently. Return a note for the report, or None if
+    deletion was not attempted.
+
+    The node's manifest is first saved on the master, so that the host's address is not lost.
+    """
+    kube = run.cluster.kube
+    node_obj = kube.node(node.name)
+    if node_obj is None or health.is_deployed(node_obj) or not has_our_cordon_mark(node_obj):
+        return None
+    former_hosts.save_manifest(run.cluster.opts, node)
+    if termination.is_terminating(node_obj):
+        return None
+    run.lock.check()
+    metadata = node_obj["metadata"]
+    try:
+        kube.delete_node(node.name, metadata["uid"], metadata["resourceVersion"])
+    except ConflictError:
+        return "its Node is kept: another client changed it at the same time"
+    delete_record(kube, node.name)
+    return "its Node was deleted: no kubelet has ever reported on it"
+
+
+def describe_final_state(run: RunContext, node: NodeSpec) -> str:
+    """Describe the state in which a failed node was left, in one line."""
+    try:
+        node_obj = run.cluster.kube.node(node.name)
+    except ExpandError as error:
+        return f"unknown: {error.message}"
+    if node_obj is None:
+        return "there is no Node of this name"
+    if termination.is_terminating(node_obj):
+        return str(termination.describe(node_obj))
+    cordon = _describe_cordon(node, node_obj)
+    if not health.is_deployed(node_obj):
+        return f"registered, {cordon}; no kubelet has reported"
+    readiness = "; ".join(health.find_ready_problems(node_obj)) or "Ready"
+    return f"{readiness}; {cordon}"
+
+
+def _describe_cordon(node: NodeSpec, node_obj: NodeObject) -> str:
+    """Describe who cordoned the Node.
+
+    The next run removes the cordon of a failed deployment, but never that of an operator.
+    """
+    if is_cordoned_by_us(node_obj):
+        return "still cordoned, so it takes no Pods"
+    owner = describe_external_cordon(node_obj)
+    if is_cordoned_by_deployment(node_obj):
+        return f"cordoned by {owner}, so it takes no Pods; the next expand deploys it again"
+    if owner:
+        return (
+            f"cordoned by {owner}, so it takes no Pods; once it is healthy, run on the bootstrap"
+            f" node: kubectl uncordon {node.name}"
+        )
+    return "not cordoned"

@@ -1,0 +1,112 @@
+"""Decide which steps a node needs in order to match its declaration (its entry in the pillar).
+
+Each ``reason_to_*`` function returns the reason that the plan shows, or None if the step is not
+needed.
+
+A run is one execution of the ``expand`` command, which adds nodes to the cluster. To deploy a node
+is to run the Salt orchestration ``deploy_node``, which installs it and joins it to the cluster.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from metalk8s_expand.cluster.nodes import health
+from metalk8s_expand.cluster.nodes.cordon import awaits_smoke_test, is_cordoned_by_us
+from metalk8s_expand.platform.kubernetes.types import NodeObject
+
+# ``render_plan.py`` recognizes a new node by these two reasons.
+NO_NODE = "no Node of this name exists"
+NEVER_DEPLOYED = "it was never deployed"
+AWAITS_RECOVERY = "it is deployed but unhealthy, so expand only waits for it to recover"
+
+
+@dataclass(frozen=True)
+class NodeDiagnosis:
+    """What is wrong with a node, and what would repair it. The defaults describe a healthy node."""
+
+    # The node's current health problems.
+    problems: tuple[str, ...] = ()
+    # Why the master cannot reach the minion, although the host is up.
+    reconnect_reason: str | None = None
+    # Whether the operator passed ``redeploy=True``.
+    redeploy: bool = False
+    # Why only a new deployment can repair the node.
+    deploy_reason: str | None = None
+    # What the operator should do if the problems persist.
+    hint: str | None = None
+    # Why the run must reject the node, with the commands that can fix it instead.
+    blocker: str | None = None
+
+
+@dataclass(frozen=True)
+class DeclaredNode:
+    """The observed state of a node that the pillar lists, from which its steps are selected."""
+
+    # The Node in the API, or None if it is not registered.
+    node_obj: NodeObject | None
+    # The number of fields in which the Node differs from its declaration.
+    change_count: int
+    # None if the node was not examined. A deployed node then counts as unhealthy.
+    condition: NodeDiagnosis | None
+    # Returns whether the node's deployment has a prepare step. It queries the file server, so it is
+    # only called for nodes that will be deployed.
+    can_prepare: Callable[[], bool]
+
+
+def reason_to_register(node: DeclaredNode) -> str | None:
+    """Return why the Node object has to be created or updated, or None if it is up to date."""
+    if node.node_obj is None:
+        return NO_NODE
+    if not node.change_count:
+        return None
+    noun = "field" if node.change_count == 1 else "fields"
+    return f"the Node differs from the declaration in {node.change_count} {noun}"
+
+
+def reason_to_reconnect(node: DeclaredNode) -> str | None:
+    if node.condition is None:
+        return None
+    return node.condition.reconnect_reason
+
+
+def reason_to_deploy(node: DeclaredNode) -> str | None:
+    """Return why the node has to be deployed, for the first time or again, or None."""
+    if node.node_obj is None or not health.is_deployed(node.node_obj):
+        return NEVER_DEPLOYED
+    if node.condition is None:
+        return None
+    if node.condition.deploy_reason:
+        return node.condition.deploy_reason
+    return "redeploy=True requests it" if node.condition.redeploy else None
+
+
+def reason_to_check_host(node: DeclaredNode) -> str | None:
+    return "the expansion will change the host" if reason_to_deploy(node) else None
+
+
+def reason_to_prepare(node: DeclaredNode) -> str | None:
+    reason = reason_to_deploy(node)
+    return reason if reason and node.can_prepare() else None
+
+
+def reason_to_verify(node: DeclaredNode) -> str | None:
+    """Return why the run has to wait for the node to become healthy, or None if it is healthy."""
+    if node.condition is None or node.condition.problems:
+        return AWAITS_RECOVERY
+    return AWAITS_RECOVERY if health.find_ready_problems(node.node_obj or {}) else None
+
+
+def reason_to_uncordon(node: DeclaredNode) -> str | None:
+    """Return why the node will have to be uncordoned, or None if it will not.
+
+    This extension creates each new Node cordoned, and only removes a cordon that it has set itself.
+    """
+    if node.node_obj is None:
+        return "a new Node is cordoned until it is verified"
+    if awaits_smoke_test(node.node_obj) and not reason_to_deploy(node):
+        return "it has not passed the Pod test since its deployment"
+    return (
+        "it is still cordoned from its registration" if is_cordoned_by_us(node.node_obj) else None
+    )

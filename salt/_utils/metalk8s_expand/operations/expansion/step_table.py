@@ -1,0 +1,82 @@
+"""The steps that the ``expand`` command can run to add or repair a node, in order.
+
+In each entry, ``purpose`` says what is true after the step, ``reason`` decides whether a node needs
+the step, and ``run`` does the work. The first two steps have no ``run``, because all hosts are
+checked together beforehand.
+
+"The declaration" is the node's entry in the pillar. "Standalone" refers to the Salt states that
+this extension ships for Salt masters without MetalK8s.
+"""
+
+from __future__ import annotations
+
+from metalk8s_expand.operations.expansion import step_reasons, steps
+from metalk8s_expand.operations.expansion.node_verification import verify_node
+from metalk8s_expand.runs.steps import Step, StepName
+
+# No plan lists this step. The scheduler inserts it when it is a control-plane node's turn to join.
+HEALTH_STEP = Step(
+    name=StepName.HEALTH,
+    purpose="the control plane is healthy, before a control-plane node joins",
+    run=steps.wait_for_control_plane,
+    changes=False,
+)
+
+EXPANSION_STEPS = (
+    Step(
+        name=StepName.CHECK_SSH,
+        purpose="the host accepts SSH connections with the declared key",
+        reason=step_reasons.reason_to_check_host,
+        run=None,
+        changes=False,
+    ),
+    Step(
+        name=StepName.PREFLIGHT,
+        purpose="the host meets the requirements",
+        reason=step_reasons.reason_to_check_host,
+        run=None,
+        changes=False,
+    ),
+    Step(
+        name=StepName.REGISTER,
+        purpose="the Node matches the declaration; a new one is cordoned",
+        reason=step_reasons.reason_to_register,
+        run=steps.register_node,
+        can_run_before_join=True,
+    ),
+    Step(
+        name=StepName.RECONNECT,
+        purpose="the master can reach the node's minion",
+        reason=step_reasons.reason_to_reconnect,
+        run=steps.reconnect_minion,
+        can_run_before_join=True,
+    ),
+    Step(
+        name=StepName.PREPARE,
+        purpose="everything that does not affect the cluster is installed; standalone only",
+        reason=step_reasons.reason_to_prepare,
+        run=steps.prepare_host,
+        can_run_before_join=True,
+    ),
+    HEALTH_STEP,
+    Step(
+        name=StepName.DEPLOY,
+        purpose="the node has joined the cluster",
+        reason=step_reasons.reason_to_deploy,
+        run=steps.deploy_node,
+    ),
+    Step(
+        name=StepName.VERIFY,
+        purpose="the node is healthy and matches the declaration; a deployed one runs Pods",
+        reason=step_reasons.reason_to_verify,
+        run=verify_node,
+        reason_if_changed="every change is verified",
+        changes=False,
+    ),
+    Step(
+        name=StepName.UNCORDON,
+        purpose="Pods can be scheduled on the node",
+        reason=step_reasons.reason_to_uncordon,
+        run=steps.uncordon_node,
+    ),
+)

@@ -1,0 +1,160 @@
+"""The functions that carry out the steps of an expansion.
+
+``step_table.py`` lists the steps in order. A step that has to wait is a generator, and yields so
+that the scheduler can advance other nodes. All steps share one ``Expansion``, which holds the
+results so far.
+
+An expansion, or run, is one execution of the ``expand`` command, which adds nodes to the cluster.
+"""
+
+from __future__ import annotations
+
+from metalk8s_expand.cluster import verification
+from metalk8s_expand.cluster.etcd import members as etcd_members
+from metalk8s_expand.cluster.hosts import minion_key, roster
+from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.deployments.metalk8s.adjustments import stale_etcd
+from metalk8s_expand.deployments.metalk8s.adjustments.learners import Learner
+from metalk8s_expand.deployments.metalk8s.adjustments.rules import EtcdJoin
+from metalk8s_expand.operations.expansion import pod_verification
+from metalk8s_expand.operations.expansion.operation import (
+    RETRY_HINT,
+    Expansion,
+    ensure_not_terminating,
+)
+from metalk8s_expand.operations.expansion.orchestration import run_orchestration
+from metalk8s_expand.operations.expansion.planning import voter_restarts
+from metalk8s_expand.operations.preflight import cluster_checks
+from metalk8s_expand.operations.registration import node_registration
+from metalk8s_expand.platform.clock import Wait, poll_problems
+from metalk8s_expand.platform.errors import QuorumError
+from metalk8s_expand.platform.salt.saltenv import ORCHESTRATION, PREPARATION
+from metalk8s_expand.runs.operation import Task
+from metalk8s_expand.runs.output.wait_notice import WaitNotice
+from metalk8s_expand.runs.steps import StepName
+
+# How long to wait for the control plane to become healthy.
+HEALTH_TIMEOUT_S = 120.0
+# How long a background thread keeps renewing the lock during one SSH call.
+SSH_CALL_TIMEOUT_S = 300.0
+
+
+def wait_for_control_plane(expansion: Expansion, node: NodeSpec) -> Task:
+    """Wait until it is safe for this control-plane node to join. Raises QuorumError on timeout.
+
+    Any etcd snapshot that is being taken in the background must be saved, the control plane must be
+    healthy, and etcd must be able to add or restart the node's member without losing its quorum.
+    """
+    ensure_not_terminating(expansion, node, "add")
+    run = expansion.run
+    cluster = run.cluster
+    node_plan = expansion.plans[node.name]
+    needs_snapshot = expansion.snapshot is None and node_plan.has_step(StepName.DEPLOY)
+    if expansion.background_snapshot and needs_snapshot:
+        run.progress.set_detail(node.name, StepName.HEALTH, "waiting for the etcd snapshot")
+        expansion.snapshot = yield from expansion.background_snapshot.wait()
+
+    def find_problems() -> list[str]:
+        problems = cluster_checks.find_health_problems(cluster, expansion.settings, [node])
+        return problems or voter_restarts.find_problems(cluster, [node_plan])
+
+    wait = Wait(
+        "the control plane to be healthy",
+        HEALTH_TIMEOUT_S,
+        hint=RETRY_HINT,
+        log=verification.LOG_LOCATION,
+        error=QuorumError,
+        code="control-plane-unhealthy",
+    )
+    notice = WaitNotice(run.progress, run.clock, node.name, StepName.HEALTH)
+    yield from poll_problems(wait, notice.watch(find_problems), run.clock)
+
+
+def register_node(expansion: Expansion, node: NodeSpec) -> None:
+    """Create the Node object, or update it to match the node's entry in the pillar.
+
+    A new Node is first recorded as created by this run, so that a rollback may delete it.
+    """
+    kube = expansion.run.cluster.kube
+    if kube.node(node.name) is None:
+        expansion.run.journal.node_created(node.name)
+        expansion.created.add(node.name)
+    node_registration.register(kube, node)
+
+
+def reconnect_minion(expansion: Expansion, node: NodeSpec) -> Task:
+    """Restart the minion over SSH, and accept its key if it matches the one on the host."""
+    ensure_not_terminating(expansion, node, "reconnect")
+    run = expansion.run
+    cluster = run.cluster
+    access = roster.build_settings(cluster.opts, expansion.settings)
+    [target] = roster.build_ssh_targets([node], access)
+    attempts = minion_key.reconnect(cluster.keys(), cluster.minions(), target, run.clock)
+    notice = WaitNotice(run.progress, run.clock, node.name, StepName.RECONNECT)
+    while True:
+        # An attempt blocks for half a minute if the host accepts the connection but then hangs.
+        with run.lock.renewing(SSH_CALL_TIMEOUT_S):
+            if next(attempts, None) is None:
+                return
+        notice.update("waiting for the minion to respond")
+        yield None
+
+
+def prepare_host(expansion: Expansion, node: NodeSpec) -> Task:
+    """Run the orchestration that installs software on the host without joining it to the cluster.
+
+    This does not affect the cluster, so it can run while other nodes are joining.
+    """
+    yield from run_orchestration(expansion, node, StepName.PREPARE, PREPARATION, {})
+    expansion.prepared.add(node.name)
+
+
+def deploy_node(expansion: Expansion, node: NodeSpec) -> Task:
+    """Run the deployment orchestration, which joins the node to the cluster.
+
+    If the plan says so, the node is first added to etcd as a learner. Follow-up work for the Salt
+    states that the run skips is recorded beforehand, so that it survives an interruption.
+    """
+    journal = expansion.run.journal
+    options = {"prepared": True} if node.name in expansion.prepared else {}
+    adjustments = expansion.plans[node.name].adjustments
+    if expansion.probe is not False:
+        yield from pod_verification.mark_pending(expansion, node.name)
+    if adjustments.etcd_join:
+        yield from _prepare_etcd_member(expansion, node, adjustments.etcd_join)
+    journal.work_deferred(node.name, adjustments.deferred_work)
+    yield from run_orchestration(expansion, node, StepName.DEPLOY, ORCHESTRATION, options)
+    if learner := expansion.learners.get(node.name):
+        # The deployment has normally waited for the promotion, so this returns immediately.
+        yield from learner.wait_for_promotion()
+    expansion.created.discard(node.name)
+    journal.forget_created_node(node.name)
+    journal.clear_unfinished(node.name)
+
+
+def _prepare_etcd_member(expansion: Expansion, node: NodeSpec, etcd_join: EtcdJoin) -> Task:
+    """Get etcd and the host ready for the member that MetalK8s's deployment is about to start.
+
+    A learner left by an earlier run is promoted or removed first. If the node then has no member,
+    this waits until etcd can safely add one, clears any old etcd Pod and data from the host, and
+    adds a learner if ``etcd_join`` requests one.
+    """
+    run = expansion.run
+    facts = expansion.etcd_host_facts[node.name]
+    other_addresses = set(facts.get("addresses") or ()) - {node.address}
+    learner = Learner(run, node.name, etcd_members.format_peer_url(node.address), other_addresses)
+    if outcome := (yield from learner.promote_or_remove()):
+        run.progress(node.name, StepName.DEPLOY, f"{outcome}; an earlier run had added it")
+    if learner.find_member() is not None:
+        return
+    yield from learner.wait_until_safe_to_add()
+    if stale_etcd.may_have_leftovers(facts):
+        stale_etcd.clear(run, expansion.settings, node)
+    if etcd_join == EtcdJoin.LEARNER:
+        yield from learner.add()
+        expansion.learners[node.name] = learner
+
+
+def uncordon_node(expansion: Expansion, node: NodeSpec) -> None:
+    """Allow Pods to be scheduled on the node, if it was this tool that cordoned it."""
+    node_registration.uncordon(expansion.run.cluster.kube, node.name, declared=node)

@@ -1,0 +1,1 @@
+"""Prove that Pods work on a node."""

@@ -1,0 +1,274 @@
+"""Create and observe the smoke test's Pods: a pair that connect to each other through Services.
+
+The namespace is always the same, because RBAC can grant access to Pods in a known namespace, but
+not in namespaces that are created later. Each check is a container that exits once it has passed,
+so reading the result needs neither logs nor exec.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Callable, Mapping
+from enum import IntEnum
+
+from metalk8s_expand.platform.errors import UnreachableError
+from metalk8s_expand.platform.kubernetes.api import JsonObject
+from metalk8s_expand.platform.kubernetes.client import Kube
+from metalk8s_expand.platform.parsing.addresses import join_host_port
+from metalk8s_expand.platform.sanitize import sanitize
+
+NAMESPACE = "metalk8s-expand-probe"
+# The RBAC manifest defines the same namespace. A master with admin credentials creates it itself.
+NAMESPACE_MANIFEST = {
+    "metadata": {"name": NAMESPACE, "labels": {"pod-security.kubernetes.io/enforce": "baseline"}}
+}
+PODS_PATH = f"/api/v1/namespaces/{NAMESPACE}/pods"
+SERVICES_PATH = f"/api/v1/namespaces/{NAMESPACE}/services"
+EVENTS_PATH = f"/api/v1/namespaces/{NAMESPACE}/events"
+PORT = 8080
+RESPONSE_BODY = "metalk8s-expand-probe"
+# Longer event messages are cut at the start, because the kubelet puts the cause last.
+MAX_EVENT_LENGTH = 400
+# Use whichever server the image has: nginx on MetalK8s, httpd in busybox, socat in metalk8s-utils.
+SERVER_SCRIPT = f"""\
+set -e
+mkdir /tmp/www
+cd /tmp/www
+echo {RESPONSE_BODY} > index.html
+if command -v nginx; then
+  echo 'user root; events {{}} http {{ server {{ listen {PORT}; root /tmp/www; }} }}' > nginx.conf
+  exec nginx -c /tmp/www/nginx.conf -g 'daemon off; pid /tmp/nginx.pid;'
+elif command -v httpd; then
+  exec httpd -f -p {PORT} -h /tmp/www
+else
+  printf 'HTTP/1.0 200 OK\\r\\n\\r\\n' | cat - index.html > response
+  exec socat TCP-LISTEN:{PORT},fork,reuseaddr SYSTEM:'read request; cat response'
+fi
+"""
+# A check must succeed this many times in a row. One success proves little: with one of two DNS
+# servers unreachable, every other lookup works.
+REQUIRED_SUCCESSES = 20
+# Any HTTP response counts, because the kubelet responds to plain HTTP with an error.
+CHECK_SCRIPT = f"""\
+command -v wget || exit 127
+successes=0
+while [ $successes -lt {REQUIRED_SUCCESSES} ]; do
+  case $(wget -S -t 1 -T 3 -O /dev/null "http://$1/" 2>&1) in
+    *HTTP/1.*) successes=$((successes + 1)) ;;
+    *) successes=0; sleep 1 ;;
+  esac
+done
+"""
+# The kubelet stops the Pods of a killed run after this time.
+POD_LIFETIME_S = 600
+# The resolver's own retries would hide lost queries.
+DNS_OPTIONS = [{"name": "attempts", "value": "1"}, {"name": "timeout", "value": "2"}]
+IMAGE_ERRORS = ("ErrImagePull", "ImagePullBackOff", "ErrImageNeverPull", "InvalidImageName")
+# Other Normal events, such as SandboxChanged and Pulled, also accompany each failed attempt.
+PROGRESS_EVENTS = ("Pulling", "Created", "Started")
+
+
+class Stage(IntEnum):
+    """The first check that a pair of Pods has not passed yet."""
+
+    # The pair says nothing about the node, for example because the peer's Pod has not started.
+    UNKNOWN = 0
+    START = 1
+    TRAFFIC = 2
+    DNS = 3
+    PASSED = 4
+
+
+class PodPair:
+    """A Pod on a node and one on its peer, each with a Service."""
+
+    def __init__(self, kube: Kube, node: str, peer: str, created_at: float) -> None:
+        self._kube = kube
+        self.node = node
+        self.peer = peer
+        self.created_at = created_at
+        self._id = secrets.token_hex(5)
+        self._node_pod = f"node-{self._id}"
+        self._peer_pod = f"peer-{self._id}"
+        self.stage = Stage.UNKNOWN
+        # Whether a kubelet has reported on either Pod.
+        self.is_acknowledged = False
+        # Why a Pod cannot run, by node name, if the reason is not a fault of that node.
+        self.obstacles: dict[str, str] = {}
+        self._node_states: JsonObject = {}
+        self._peer_states: JsonObject = {}
+
+    def create(self, select_image: Callable[[str], str], external_target: str = "") -> None:
+        """Create the objects. The node's Pod must also reach ``external_target``, if given."""
+        node_service = self._create_service(self._node_pod)
+        peer_service = self._create_service(self._peer_pod)
+        checks = {"service": peer_service, "dns": join_host_port(self._peer_pod, PORT)}
+        if external_target:
+            checks["external"] = external_target
+        for name, node, targets in (
+            (self._node_pod, self.node, checks),
+            (self._peer_pod, self.peer, {"service": node_service}),
+        ):
+            pod = build_pod(self._build_metadata(name), node, select_image(node), targets)
+            self._kube.create(PODS_PATH, pod)
+
+    def delete(self) -> None:
+        delete_objects(self._kube, {"labelSelector": f"probe={self._id}"})
+
+    def refresh(self) -> None:
+        """Read the Pods, and update ``stage``, ``is_acknowledged`` and ``obstacles``."""
+        node_states = self._read_container_states(self._node_pod, self.node)
+        peer_states = self._read_container_states(self._peer_pod, self.peer)
+        self._node_states, self._peer_states = node_states, peer_states
+        self.is_acknowledged = bool(node_states or peer_states)
+        self.stage = Stage.UNKNOWN if self.obstacles else _find_stage(node_states, peer_states)
+
+    @property
+    def fails_external_check(self) -> bool:
+        """Whether the node's Pod is still trying to reach its external target."""
+        return "running" in self._node_states.get("external", {})
+
+    def is_starting(self) -> bool:
+        """Return whether a Pod has yet to start, and nothing indicates that it will not."""
+        if self.stage > Stage.START or self.obstacles or not self.is_acknowledged:
+            return False
+        return self.read_start_failure() is None
+
+    def read_start_failure(self) -> str | None:
+        """Return the kubelet's reason, if any, for not starting the Pod that the pair waits for."""
+        if self.stage == Stage.START:
+            pod, states = self._node_pod, self._node_states
+        else:
+            pod, states = self._peer_pod, self._peer_states
+        for state in states.values():
+            if _is_start_error(state):
+                return _format_failure(state["terminated"])
+        query = {"fieldSelector": f"involvedObject.name={pod}"}
+        try:
+            events = self._kube.list_all(EVENTS_PATH, query)
+        except UnreachableError:
+            # The RBAC role of an earlier release does not allow listing events.
+            return None
+        events = [
+            event
+            for event in events
+            if event.get("type") == "Warning" or event.get("reason") in PROGRESS_EVENTS
+        ]
+        events.sort(key=lambda event: event.get("lastTimestamp") or event.get("eventTime") or "")
+        # A warning is outdated if the kubelet has moved on, for example to a slow image pull.
+        if not events or events[-1].get("type") != "Warning":
+            return None
+        return _format_failure(events[-1])
+
+    def _build_metadata(self, name: str) -> JsonObject:
+        return {"name": name, "labels": {"probe": self._id, "pod": name}}
+
+    def _create_service(self, name: str) -> str:
+        """Create the Service of a Pod, and return its address and port."""
+        spec = {
+            "selector": {"pod": name},
+            "ports": [{"port": PORT}],
+            # A Pod is no longer Ready once one of its checks has exited.
+            "publishNotReadyAddresses": True,
+        }
+        manifest = {"metadata": self._build_metadata(name), "spec": spec}
+        # The response is empty if the namespace was just deleted. The Pods are then missing too.
+        created = self._kube.create(SERVICES_PATH, manifest).get("spec") or {}
+        return join_host_port(created.get("clusterIP") or name, PORT)
+
+    def _read_container_states(self, name: str, node: str) -> JsonObject:
+        pod = self._kube.get(f"{PODS_PATH}/{name}")
+        if pod is None:
+            self.obstacles[node] = f"the test Pod on {node} was deleted"
+            return {}
+        status = pod.get("status") or {}
+        # Ignore any sidecars that an admission webhook has added.
+        states = {
+            container["name"]: container.get("state") or {}
+            for container in status.get("containerStatuses") or ()
+            if container["name"] in ("server", "service", "dns", "external")
+        }
+        if obstacle := _find_obstacle(status, states):
+            self.obstacles[node] = f"the test Pod on {node} cannot run: {sanitize(obstacle)}"
+        return states
+
+
+def _format_failure(failure: JsonObject) -> str:
+    message = str(failure.get("message") or "")
+    if len(message) > MAX_EVENT_LENGTH:
+        message = f"…{message[-MAX_EVENT_LENGTH:]}"
+    return f"{failure.get('reason')}: {message}"
+
+
+def _is_start_error(state: JsonObject) -> bool:
+    """Return whether the runtime has created a container, but failed to start it."""
+    return (state.get("terminated") or {}).get("reason") == "StartError"
+
+
+def _find_obstacle(status: JsonObject, states: JsonObject) -> str | None:
+    if status.get("phase") == "Failed" and status.get("reason"):
+        return f"{status['reason']}: {status.get('message')}"
+    for name, state in states.items():
+        waiting = state.get("waiting") or {}
+        if waiting.get("reason") in IMAGE_ERRORS:
+            return f"{waiting['reason']}: {waiting.get('message')}"
+        terminated = state.get("terminated")
+        if (
+            terminated
+            and not _is_start_error(state)
+            and (terminated["exitCode"] or name == "server")
+        ):
+            return f"its container {name} exited with {terminated['exitCode']}; check probe_image"
+    return None
+
+
+def _find_stage(node_states: JsonObject, peer_states: JsonObject) -> Stage:
+    for states, stage in ((node_states, Stage.START), (peer_states, Stage.UNKNOWN)):
+        if not states or any(
+            "waiting" in state or _is_start_error(state) for state in states.values()
+        ):
+            return stage
+    running = {
+        name
+        for name, state in (*node_states.items(), *peer_states.items())
+        if name != "server" and "terminated" not in state
+    }
+    if not running:
+        return Stage.PASSED
+    return Stage.DNS if running == {"dns"} else Stage.TRAFFIC
+
+
+def delete_objects(kube: Kube, query: Mapping[str, str] | None = None) -> None:
+    """Delete the namespace's Pods and Services, or those that ``query`` selects."""
+    for path in (PODS_PATH, SERVICES_PATH):
+        kube.request("DELETE", path, query=query)
+
+
+def build_pod(metadata: JsonObject, node: str, image: str, checks: Mapping[str, str]) -> JsonObject:
+    """Return a Pod with a web server. ``checks`` maps further containers to their targets."""
+    commands = {"server": ["sh", "-c", SERVER_SCRIPT]}
+    for name, target in checks.items():
+        commands[name] = ["sh", "-c", CHECK_SCRIPT, name, target]
+    containers = [
+        {
+            "name": name,
+            "image": image,
+            "imagePullPolicy": "IfNotPresent",
+            "command": command,
+            "resources": {"requests": {"cpu": "10m", "memory": "16Mi"}},
+        }
+        for name, command in commands.items()
+    ]
+    spec = {
+        # Bypass the scheduler, so that the node can stay cordoned during the test.
+        "nodeName": node,
+        "tolerations": [{"operator": "Exists"}],
+        "restartPolicy": "Never",
+        "activeDeadlineSeconds": POD_LIFETIME_S,
+        "terminationGracePeriodSeconds": 0,
+        "automountServiceAccountToken": False,
+        "enableServiceLinks": False,
+        "dnsConfig": {"options": DNS_OPTIONS},
+        "containers": containers,
+    }
+    return {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec}

@@ -1,0 +1,339 @@
+"""Test that a node starts a Pod that reaches another node's Pod, a Service and the cluster's DNS.
+
+A failed check alone does not show that the node is at fault. It fails the node only if a control,
+the same check without that node, passes at the same time. Anything else is inconclusive.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Callable, Container, Generator, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager
+from functools import cached_property
+from itertools import chain, islice
+
+from metalk8s_expand.cluster.nodes import health
+from metalk8s_expand.cluster.nodes.cordon import awaits_smoke_test, is_cordoned
+from metalk8s_expand.cluster.nodes.node_addresses import get_internal_ip
+from metalk8s_expand.operations.pod_test import pods
+from metalk8s_expand.operations.pod_test.pods import PodPair, Stage
+from metalk8s_expand.platform.clock import Clock
+from metalk8s_expand.platform.errors import (
+    ConflictError,
+    DeployError,
+    ExpandError,
+    LockedError,
+    StoppedError,
+    UnreachableError,
+)
+from metalk8s_expand.platform.kubernetes.client import Kube
+from metalk8s_expand.platform.kubernetes.metadata import get_name
+from metalk8s_expand.platform.kubernetes.readiness import KUBELET_PORT
+from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.parsing.addresses import join_host_port
+
+log = logging.getLogger(__name__)
+
+POLL_INTERVAL_S = 0.5
+# How long a pair of Pods may go without passing another check.
+STALL_TIMEOUT_S = 30.0
+# How long Pods may take to start on a busy host, unless their kubelet reports a failure.
+START_TIMEOUT_S = 120.0
+EVENT_POLL_INTERVAL_S = 5.0
+# How much longer the node gets after the control has passed. The cluster may only just have
+# recovered, and CoreDNS caches a negative response for 30 seconds.
+GRACE_PERIOD_S = 45.0
+# A new namespace rejects Pods until the controller manager has created its ServiceAccount.
+NAMESPACE_TIMEOUT_S = 5.0
+# A test puts up to four Pods on a peer, and a small cluster has only one peer.
+MAX_CONCURRENT_TESTS = 10
+# This many failed controls in a row indicate a cluster-wide obstacle, such as a network policy.
+MAX_FAILED_CONTROLS = 3
+
+SYMPTOMS = {
+    Stage.UNKNOWN: "the test Pod on {peer} does not start",
+    Stage.START: "the test Pod on {node} does not start",
+    Stage.TRAFFIC: "Pods on {node} and {peer} do not reliably reach each other through Services",
+    Stage.DNS: "a Pod on {node} does not reliably resolve the name of a Service",
+}
+START_HINT = "repair the node's container runtime or network Pod, then run the same command again"
+NETWORK_HINT = (
+    "check that the host forwards IP packets, that no other host has its address, that no firewall"
+    " drops Pod traffic, and that kube-proxy and the network Pod are running, then run the same"
+    " command again; to list these Pods, run on the bootstrap node: kubectl get pods"
+    " --namespace=kube-system --field-selector=spec.nodeName={node}"
+)
+
+# Yields while it waits. Returns None if the node has passed.
+NodeTest = Generator[None, None, DeployError | None]
+
+
+def is_node_at_fault(error: DeployError) -> bool:
+    """Return whether a test's error is a verdict on the node, rather than inconclusive."""
+    return error.code == "probe-failed"
+
+
+class SmokeTest:
+    """Tests the nodes of one command. ``select_image`` returns the image for a node name.
+
+    Only the holder of the lock may set ``deletes_leftovers``, which clears the whole namespace.
+    """
+
+    def __init__(
+        self, kube: Kube, select_image: Callable[[str], str], clock: Clock, deletes_leftovers: bool
+    ) -> None:
+        self._kube = kube
+        self._select_image = select_image
+        self._clock = clock
+        self._deletes_leftovers = deletes_leftovers
+        self._active_tests = 0
+        self._is_admitted = False
+        self._namespace_deadline: float | None = None
+        self._failed_controls = 0
+        self._suspect_peers: set[str] = set()
+        # The nodes that have passed every check except DNS, which failed without them too.
+        self.blocked_by_dns: set[str] = set()
+
+    def test_nodes(
+        self, names: Sequence[str], clock: Clock, optional: Container[str] = ()
+    ) -> dict[str, DeployError | None]:
+        """Test the nodes concurrently, sleeping on ``clock``, and return each one's result."""
+        results: dict[str, DeployError | None] = {}
+        queued = deque(names)
+        active: dict[str, NodeTest] = {}
+        with ExitStack() as cleanup:
+            while queued or active:
+                while queued and len(active) < MAX_CONCURRENT_TESTS:
+                    name = queued.popleft()
+                    test = self.test_node(name, is_optional=name in optional)
+                    active[name] = cleanup.enter_context(closing(test))
+                for name, test in list(active.items()):
+                    try:
+                        next(test)
+                    except StopIteration as stop:
+                        results[name] = stop.value
+                        del active[name]
+                if active:
+                    clock.sleep(POLL_INTERVAL_S)
+        return {name: results[name] for name in names}
+
+    def test_node(self, name: str, is_optional: bool = False) -> NodeTest:
+        """Test one node. An inconclusive result has ``retry`` set if a later test may differ.
+
+        An optional test is skipped after too many failed controls.
+        """
+        while self._active_tests >= MAX_CONCURRENT_TESTS:
+            yield
+        if is_optional and self._failed_controls >= MAX_FAILED_CONTROLS:
+            reason = "it was skipped, because it keeps failing between other nodes"
+            return _build_inconclusive(name, [reason], retry=True)
+        self._active_tests += 1
+        try:
+            peers = self._choose_peers(name)
+            if not peers:
+                return DeployError(
+                    "the Pod test needs a second node that is Ready and schedulable",
+                    code="probe-no-client-node",
+                    node=name,
+                    hint="check the other nodes; on the bootstrap node: kubectl describe nodes",
+                    retry=True,
+                )
+            yield from self._wait_for_admission(name)
+            result = yield from self._test_with_peers(name, peers)
+        except (StoppedError, LockedError):
+            raise
+        except ExpandError as error:
+            return _build_inconclusive(name, [error.summary], error.retry, error.hint)
+        finally:
+            self._active_tests -= 1
+        if result is None or is_node_at_fault(result):
+            self._failed_controls = 0
+        if result is None and name not in self._peers:
+            self._peers.append(name)
+        return result
+
+    @cached_property
+    def _peers(self) -> deque[str]:
+        return deque(get_name(node) for node in self._kube.nodes() if _can_be_peer(node))
+
+    def start_new_round(self) -> None:
+        """Make the next test list the Nodes again, and run even if controls have failed."""
+        self._failed_controls = 0
+        vars(self).pop("_peers", None)
+
+    def _choose_peers(self, name: str) -> list[str]:
+        """Return up to two other nodes. They take turns, because a node runs only so many Pods."""
+        trusted = (peer for peer in self._peers if peer not in self._suspect_peers)
+        suspect = (peer for peer in self._peers if peer in self._suspect_peers)
+        candidates = list(islice(chain(trusted, suspect), 3))
+        self._peers.rotate(-1)
+        return [peer for peer in candidates if peer != name][:2]
+
+    def _wait_for_admission(self, name: str) -> Iterator[None]:
+        """Prepare the namespace. Raise the API's error if it does not accept a test Pod."""
+        kube = self._kube
+        if self._namespace_deadline is None:
+            timeout = 0.0
+            if kube.namespace(pods.NAMESPACE) is None:
+                kube.create("/api/v1/namespaces", pods.NAMESPACE_MANIFEST)
+                timeout = NAMESPACE_TIMEOUT_S
+            elif self._deletes_leftovers:
+                pods.delete_objects(kube)
+            self._namespace_deadline = self._clock.monotonic() + timeout
+        while not self._is_admitted:
+            pod = pods.build_pod({"name": "dry-run"}, name, self._select_image(name), {})
+            try:
+                kube.request("POST", pods.PODS_PATH, pod, {"dryRun": "All"})
+                self._is_admitted = True
+            except UnreachableError as error:
+                if self._clock.monotonic() >= self._namespace_deadline:
+                    # MetalK8s's deployment may have killed the controller manager.
+                    error.retry = error.retry or "serviceaccount" in error.message
+                    raise
+                yield from self._pause()
+
+    def _test_with_peers(self, name: str, peers: Sequence[str]) -> NodeTest:
+        with self._run_pair(name, peers[0]) as first:
+            yield from self._watch([first], STALL_TIMEOUT_S)
+            if first.stage == Stage.PASSED:
+                return None
+            if name in first.obstacles:
+                return _build_inconclusive(name, [first.obstacles[name]], retry=False)
+            if not first.is_acknowledged:
+                return _build_inconclusive(
+                    name, ["no kubelet reports on the test Pods"], retry=True
+                )
+
+            # The control of a single peer stays on that peer. To tell the two hosts apart, a Pod on
+            # each must also reach the other's kubelet.
+            node_kubelet = self._locate_kubelet(name) if len(peers) == 1 else ""
+            peer_kubelet = self._locate_kubelet(peers[0]) if len(peers) == 1 else ""
+            with (
+                self._run_pair(name, peers[-1], peer_kubelet) as second,
+                self._run_pair(peers[0], peers[-1], node_kubelet) as control,
+            ):
+                pairs = [first, second]
+                yield from self._watch([*pairs, control], STALL_TIMEOUT_S)
+                if control.stage > max(first.stage, second.stage):
+                    yield from self._watch(pairs, GRACE_PERIOD_S)
+                best = max(pairs, key=lambda pair: pair.stage)
+                if control.stage <= best.stage < Stage.PASSED:
+                    self._failed_controls += 1
+                    self._suspect_peers.update(_list_suspects(control))
+                if control.stage == best.stage == Stage.DNS:
+                    self.blocked_by_dns.add(name)
+                return _judge(best, control, second.fails_external_check)
+
+    def _locate_kubelet(self, name: str) -> str:
+        address = get_internal_ip(self._kube.node(name) or {})
+        return join_host_port(address or name, KUBELET_PORT)
+
+    @contextmanager
+    def _run_pair(self, node: str, peer: str, external_target: str = "") -> Iterator[PodPair]:
+        pair = PodPair(self._kube, node, peer, self._clock.monotonic())
+        try:
+            pair.create(self._select_image, external_target)
+            yield pair
+        finally:
+            try:
+                pair.delete()
+            except (UnreachableError, ConflictError) as error:
+                # The result still holds. The Pods stop by themselves, and a later run deletes them.
+                log.warning("cannot delete the test Pods of %s: %s", node, error.summary)
+
+    def _watch(self, pairs: Sequence[PodPair], timeout: float) -> Iterator[None]:
+        """Poll until a pair passes, none can run, or none makes progress for ``timeout``."""
+        best_progress = -1
+        deadline = 0.0
+        while True:
+            now = self._clock.monotonic()
+            for pair in pairs:
+                pair.refresh()
+            stages = [pair.stage for pair in pairs]
+            if sum(stages) > best_progress:
+                best_progress = sum(stages)
+                deadline = now + timeout
+            if Stage.PASSED in stages or all(pair.obstacles for pair in pairs):
+                return
+            if now >= deadline:
+                recent = [pair for pair in pairs if now < pair.created_at + START_TIMEOUT_S]
+                if not any(pair.is_starting() for pair in recent):
+                    return
+                deadline = now + EVENT_POLL_INTERVAL_S
+            yield from self._pause()
+
+    def _pause(self) -> Iterator[None]:
+        end = self._clock.monotonic() + POLL_INTERVAL_S
+        while self._clock.monotonic() < end:
+            yield
+
+
+def _can_be_peer(node_obj: NodeObject) -> bool:
+    spec = node_obj.get("spec") or {}
+    return not (
+        health.find_ready_problems(node_obj)
+        or health.find_scheduling_problems(node_obj)
+        or is_cordoned(node_obj)
+        or awaits_smoke_test(node_obj)
+        or any(taint.get("effect") == "NoExecute" for taint in spec.get("taints") or ())
+    )
+
+
+def _list_suspects(control: PodPair) -> list[str]:
+    """Return the nodes that may have caused a control to fail."""
+    if control.stage == Stage.UNKNOWN:
+        return list(control.obstacles) or [control.peer]
+    return [control.node, control.peer] if control.stage == Stage.TRAFFIC else [control.node]
+
+
+def _judge(pair: PodPair, control: PodPair, fails_external_check: bool) -> DeployError | None:
+    """Compare the node's most successful pair of Pods with the control."""
+    name = pair.node
+    if pair.stage == Stage.PASSED:
+        return None
+    if pair.stage == Stage.UNKNOWN:
+        return _build_inconclusive(name, [_describe(pair)], retry=True)
+    if control.stage <= pair.stage:
+        reasons = [_describe(pair), f"the test also fails without this node: {_describe(control)}"]
+        return _build_inconclusive(name, reasons, retry=True)
+    if pair.stage == Stage.TRAFFIC and control.node == control.peer and not fails_external_check:
+        reasons = [_describe(pair), "there is no third node to show which of them is at fault"]
+        return _build_inconclusive(name, reasons, retry=True)
+
+    control_nodes = " and ".join(dict.fromkeys([control.node, control.peer]))
+    problems = [f"{_describe(pair)}, although that works on {control_nodes}"]
+    hint = NETWORK_HINT.format(node=name)
+    if pair.stage == Stage.START:
+        failure = pair.read_start_failure()
+        if failure is None:
+            # The node may just be slow to pull the image.
+            return _build_inconclusive(name, [*problems, "no event gives a reason"], retry=True)
+        problems.append(failure)
+        hint = START_HINT
+    return DeployError(
+        "the node failed the Pod test",
+        code="probe-failed",
+        node=name,
+        problems=problems,
+        hint=hint,
+        log="journalctl --unit kubelet --unit containerd on the node",
+    )
+
+
+def _describe(pair: PodPair) -> str:
+    symptom = SYMPTOMS[pair.stage].format(node=pair.node, peer=pair.peer)
+    return "; ".join(pair.obstacles.values()) or symptom
+
+
+def _build_inconclusive(
+    name: str, reasons: Sequence[str], retry: bool, hint: str | None = None
+) -> DeployError:
+    return DeployError(
+        "the Pod test was inconclusive",
+        code="probe-inconclusive",
+        node=name,
+        problems=reasons,
+        hint=hint or "fix these problems, then run the same command again",
+        retry=retry,
+    )

@@ -1,0 +1,19 @@
+"""The preflight checks, which test whether a host is fit to become a node of the cluster.
+
+Each check is a function of facts that were gathered beforehand, and does no I/O.
+"""
+
+# Importing a module registers its checks.
+from metalk8s_expand.operations.preflight.checks import (  # noqa: F401
+    connectivity,
+    firewall,
+    identity,
+    leftovers,
+    links,
+    network,
+    repositories,
+    resources,
+    software,
+    sysctls,
+    system,
+)

@@ -1,0 +1,255 @@
+"""Check the TCP connections between a host that is to become a node and the cluster.
+
+A new etcd member and the existing members must be able to reach each other, and this has to be
+known before etcd runs on the host. Both etcd ports are therefore tested in both directions.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from itertools import product
+from typing import NamedTuple
+
+from metalk8s_expand.cluster.config.check_names import CheckName
+from metalk8s_expand.cluster.etcd.members import CLIENT_PORT, PEER_PORT
+from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.operations.preflight.checks.context import (
+    CheckContext,
+    CheckFailure,
+    Severity,
+    UnknownFactError,
+    require_fact,
+)
+from metalk8s_expand.operations.preflight.checks.registry import check
+from metalk8s_expand.platform.parsing.addresses import format_url, join_host_port
+
+ETCD_PORTS = (CLIENT_PORT, PEER_PORT)
+# Maps the error from listening on a port to the check that reports its root cause.
+CHECK_BY_LISTEN_ERROR = {"EADDRINUSE": CheckName.PORTS, "EADDRNOTAVAIL": CheckName.ADDRESS}
+# Connection errors in the host's facts. "No route to the host" is also how firewalld rejects.
+NO_ROUTE = "no route to the network"
+REFUSED = "connection refused"
+
+
+class _Attempt(NamedTuple):
+    """One attempt to open a TCP connection to an etcd port, and its result."""
+
+    description: str
+    # Empty if the connection succeeded, None if the result is unknown.
+    error: str | None
+
+
+@check(CheckName.API)
+def check_api(host: CheckContext) -> CheckFailure | None:
+    """Check that the host can reach the API servers.
+
+    Reaching only some of them is a warning, because the node connects through a local load balancer
+    (``apiserver-proxy``), which can use the remaining ones.
+    """
+    failures, endpoint_count = _list_failed_connections(host, CheckName.API)
+    if not failures:
+        return None
+    failure = CheckFailure(
+        "; ".join(failures),
+        "a connection",
+        "allow TCP 6443 from this host to the API servers",
+        Severity.ERROR if len(failures) == endpoint_count else Severity.WARNING,
+    )
+    return _adapt_remedy(host, CheckName.API, failure)
+
+
+@check(CheckName.ARTIFACTS)
+def check_artifacts(host: CheckContext) -> CheckFailure | None:
+    """Check that the host can reach the server from which it will download the cluster's software.
+
+    That is either an HTTP file server (the artifact store) or MetalK8s's package repository.
+    """
+    failures, _ = _list_failed_connections(host, CheckName.ARTIFACTS)
+    if not failures:
+        return None
+    endpoint = host.cluster.select_endpoints(CheckName.ARTIFACTS)[0]
+    remedy = f"allow TCP {endpoint.port} from this host to {endpoint.host}"
+    failure = CheckFailure("; ".join(failures), "a connection", remedy)
+    return _adapt_remedy(host, CheckName.ARTIFACTS, failure)
+
+
+@check(CheckName.SALT_MASTER)
+def check_salt_master(host: CheckContext) -> CheckFailure | None:
+    """Check that the host can reach both Salt master ports, which its minion needs."""
+    failures, _ = _list_failed_connections(host, CheckName.SALT_MASTER)
+    if not failures:
+        return None
+    remedy = "allow TCP 4505 and 4506 from this host to the Salt master"
+    failure = CheckFailure("; ".join(failures), "connections", remedy)
+    return _adapt_remedy(host, CheckName.SALT_MASTER, failure)
+
+
+def _adapt_remedy(host: CheckContext, check_name: CheckName, failure: CheckFailure) -> CheckFailure:
+    """Replace the failure's advice to open a firewall if the errors point to another cause."""
+    connections = host.facts.get("connections") or {}
+    for endpoint in host.cluster.select_endpoints(check_name):
+        host_port = join_host_port(endpoint.host, endpoint.port)
+        error = connections.get(host_port)
+        if error == NO_ROUTE:
+            remedy = f"add a route to {endpoint.host} to the host's network configuration"
+            return replace(failure, remedy=remedy)
+        if error == REFUSED:
+            remedy = f"check that the server at {host_port} is running; if it is, {failure.remedy}"
+            return replace(failure, remedy=remedy)
+    return failure
+
+
+def _list_failed_connections(host: CheckContext, check_name: CheckName) -> tuple[list[str], int]:
+    """Return a message for each endpoint that the host cannot reach, and the endpoint count.
+
+    Only the endpoints that the check ``check_name`` tests are considered, such as the API servers
+    for ``api``. Raises UnknownFactError if there are none, or if no connection failed but some were
+    not tested. A hostname that does not resolve counts as not tested; the ``dns`` check reports it.
+    """
+    endpoints = [
+        endpoint
+        for endpoint in host.cluster.select_endpoints(check_name)
+        if endpoint.host != host.node.address
+    ]
+    if not endpoints:
+        raise UnknownFactError("no endpoint is known")
+    lookups = host.facts.get("resolve") or {}
+    failures = []
+    unreported = []
+    unresolved = []
+    for endpoint in endpoints:
+        if lookups.get(endpoint.host, "") != "":
+            unresolved.append(endpoint.host)
+            continue
+        host_port = join_host_port(endpoint.host, endpoint.port)
+        error = require_fact(host.facts.get("connections"), "connections").get(host_port)
+        if error is None:
+            unreported.append(endpoint)
+        elif error:
+            failures.append(f"{endpoint.description} {host_port}: {error}")
+    if unreported and not failures:
+        names = ", ".join(join_host_port(endpoint.host, endpoint.port) for endpoint in unreported)
+        url = format_url("telnet", unreported[0].host, unreported[0].port)
+        raise UnknownFactError(
+            f"could not determine whether the host reaches {names}",
+            f"run on the host: curl --verbose --max-time 5 {shlex.quote(url)}",
+        )
+    if unresolved and not failures:
+        raise UnknownFactError(
+            f"{unresolved[0]} does not resolve, so the connection was not tested",
+            f"run on the host: getent hosts {unresolved[0]}",
+            (CheckName.DNS,),
+        )
+    return failures, len(endpoints)
+
+
+def list_etcd_ports(node: NodeSpec) -> tuple[int, ...]:
+    """Return the members' ports that a control-plane node uses. An API server is only a client."""
+    return ETCD_PORTS if node.is_etcd else (CLIENT_PORT,)
+
+
+@check(CheckName.ETCD_PEERS)
+def check_etcd_peers(host: CheckContext) -> CheckFailure | None:
+    """Check that the host can reach every current etcd member.
+
+    Connections to other new etcd nodes are covered by the ``etcd-inbound`` check of those nodes.
+    """
+    if not host.node.is_control_plane:
+        return None
+    ports = list_etcd_ports(host.node)
+    members = _require_members(host)
+    connections = require_fact(host.facts.get("connections"), "connections")
+    attempts = []
+    for (name, address), port in product(members.items(), ports):
+        host_port = join_host_port(address, port)
+        attempts.append(_Attempt(f"{name} {host_port}", connections.get(host_port)))
+    failures = _list_failed_attempts(attempts, "check that no firewall blocks these connections")
+    if not failures:
+        return None
+    remedy = f"allow TCP {' and '.join(map(str, ports))} from this host to the etcd members"
+    return CheckFailure("; ".join(failures), "connections", remedy)
+
+
+@check(CheckName.ETCD_INBOUND)
+def check_etcd_inbound(host: CheckContext) -> CheckFailure | None:
+    """Check that every current etcd member and every other new etcd node can reach the host.
+
+    etcd does not run on the host yet, so the script that gathers the host's facts over SSH listens
+    on the etcd ports while those nodes connect. The check is skipped if an earlier ``expand``
+    command has already deployed the node.
+    """
+    if not host.node.is_etcd or host.is_already_deployed:
+        return None
+    listeners = require_fact(host.facts.get("listen"), "listen")
+    if not listeners:
+        raise UnknownFactError(
+            "the host already has a minion of this name, so its etcd ports were not tested",
+            explained_by=(CheckName.LEFTOVERS,),
+        )
+    errors = {port: result["problem"] for port, result in listeners.items() if result["problem"]}
+    open_ports = [int(port) for port in listeners if port not in errors]
+    attempts = []
+    for (name, address), port in product(_require_members(host).items(), open_ports):
+        # If the host saw the member's connection arrive, the port is reachable. Otherwise use the
+        # result that the member reported, which is None if it reported nothing.
+        was_received = address in listeners[str(port)]["heard"]
+        error = "" if was_received else host.inbound.get(name, {}).get(port)
+        attempts.append(_Attempt(f"from {name} to {port}", error))
+    attempts.extend(_list_attempts_from_new_nodes(host, open_ports))
+    failures = _list_failed_attempts(attempts, "check that no firewall blocks these connections")
+    if failures:
+        remedy = "allow TCP 2379 and 2380 from the etcd members to this host"
+        return CheckFailure("; ".join(failures), "connections", remedy)
+    if errors:
+        details = ", ".join(f"{port}: {error}" for port, error in errors.items())
+        causes = tuple(
+            CHECK_BY_LISTEN_ERROR[error]
+            for error in errors.values()
+            if error in CHECK_BY_LISTEN_ERROR
+        )
+        raise UnknownFactError(f"the host cannot listen on {details}", explained_by=causes)
+    return None
+
+
+def _require_members(host: CheckContext) -> dict[str, str]:
+    """Return the other etcd members' addresses by name. Raise UnknownFactError if none is known."""
+    members = dict(host.cluster.etcd_peers)
+    members.pop(host.name, None)
+    if not members:
+        raise UnknownFactError("no etcd member is known")
+    return members
+
+
+def _list_attempts_from_new_nodes(host: CheckContext, ports: Sequence[int]) -> Iterator[_Attempt]:
+    """Yield the connection attempts from the other new etcd nodes to this host.
+
+    A failed attempt is omitted if the connecting node also fails to reach a current member on the
+    same port. The fault then lies with the connecting node, whose ``etcd-peers`` check reports it.
+    """
+    for (name, facts), port in product(host.all_host_facts.items(), ports):
+        connections = facts.get("connections") or {}
+        host_port = join_host_port(host.node.address, port)
+        if name == host.name or host_port not in connections:
+            continue
+        error = connections[host_port]
+        members = host.cluster.etcd_peers.values()
+        is_sender_at_fault = any(connections.get(join_host_port(peer, port)) for peer in members)
+        if not (error and is_sender_at_fault):
+            yield _Attempt(f"from {name} to {port}", error)
+
+
+def _list_failed_attempts(attempts: Sequence[_Attempt], manual_test: str) -> list[str]:
+    """Return a message for each failed connection attempt.
+
+    If none failed but some have no known result, raise UnknownFactError with ``manual_test``, which
+    tells the operator how to test the connections manually.
+    """
+    failures = [f"{attempt.description}: {attempt.error}" for attempt in attempts if attempt.error]
+    unknown = [attempt.description for attempt in attempts if attempt.error is None]
+    if unknown and not failures:
+        raise UnknownFactError(
+            f"it is unknown whether a connection works {', '.join(unknown)}", manual_test
+        )
+    return failures

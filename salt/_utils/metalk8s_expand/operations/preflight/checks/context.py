@@ -1,0 +1,357 @@
+"""The input and the result of a preflight check.
+
+A preflight check tests whether a host is fit to become a node. It reads the facts gathered on that
+host over SSH, the facts of the cluster that the host will join, and an index of the identifiers and
+clocks of all new hosts and existing Nodes.
+
+Many checks depend on how the node will be deployed: by MetalK8s's own Salt states, or by the
+"standalone deployment", the states that this project provides for a Salt master without MetalK8s.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Set as AbstractSet
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import TypeVar
+
+from metalk8s_expand.cluster.config.check_names import CheckName
+from metalk8s_expand.cluster.config.thresholds import Thresholds
+from metalk8s_expand.cluster.nodes.address_conflicts import ConflictingNode
+from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.operations.preflight.checks.facts import HostFacts, InterfaceFacts
+from metalk8s_expand.platform.enums import StrEnum
+from metalk8s_expand.platform.salt.fingerprint import compute_fingerprint
+from metalk8s_expand.platform.salt.saltenv import HostRequirements
+
+T = TypeVar("T")
+
+# Distributions, by their ID in os-release, that share their administration tools.
+RHEL_FAMILY = ("rhel", "rocky", "almalinux", "centos")
+DEBIAN_FAMILY = ("debian", "ubuntu")
+# What messages call the facts whose key does not speak for itself.
+FACT_DESCRIPTIONS: Mapping[str, str] = {
+    "address_conflicts": "address conflicts",
+    "cgroups": "cgroup configuration",
+    "connections": "connectivity to the cluster",
+    "cpus": "number of CPUs",
+    "directories": "file systems",
+    "filters": "firewall rules",
+    "fsync": "disk latency",
+    "interfaces": "network interfaces",
+    "leftovers": "files from earlier installations",
+    "listen": "reachability on the etcd ports",
+    "listeners": "listening processes",
+    "machine_id": "machine ID",
+    "memory_mb": "memory size",
+    "minion_options": "Salt minion configuration",
+    "missing_directories": "kubelet directories",
+    "module_bans": "modprobe configuration",
+    "modules": "kernel modules",
+    "name_servers": "name servers",
+    "packages": "installed packages",
+    "paths": "routes to the API servers",
+    "ports": "listening ports",
+    "product_uuid": "product UUID",
+    "python": "Python version",
+    "resolve": "name resolution",
+    "resolved_servers": "name servers in systemd-resolved",
+    "route": "route to the Service network",
+    "selinux": "SELinux mode",
+    "swap": "swap status",
+    "swap_at_boot": "swap entries in /etc/fstab",
+    "swap_units": "swap units",
+    "sysctl_files": "sysctl configuration files",
+    "system": "operating system",
+    "systemd": "init system",
+    "uid": "SSH user ID",
+    "workload_paths": "connectivity in the workload plane",
+}
+
+
+class Severity(StrEnum):
+    """How serious it is that a check did not pass. Only an error keeps a node from being added."""
+
+    ERROR = "error"
+    WARNING = "warning"
+    # A fact is missing, so the check neither passed nor failed.
+    UNKNOWN = "unknown"
+
+
+class IdentifierKind(StrEnum):
+    """An identifier that must be unique among the machines of a cluster."""
+
+    MACHINE_ID = "machine-id"
+    PRODUCT_UUID = "product-uuid"
+    MAC = "mac"
+    ADDRESS = "address"
+
+
+@dataclass(frozen=True)
+class CheckFailure:
+    """The result of a failed check."""
+
+    # The actual state of the host.
+    found: str
+    # The required state.
+    wanted: str
+    # How to fix the host.
+    remedy: str
+    severity: Severity = Severity.ERROR
+    # Other checks that may report the root cause. If one of them does, this failure is left out of
+    # the results. If they all pass or are skipped, this failure is reported.
+    explained_by: tuple[CheckName, ...] = ()
+    # The machine-readable cause, such as "swap-at-boot". A check with several distinct causes uses
+    # its name plus a suffix; None stands for the name alone. Codes are part of the public
+    # interface.
+    code: str | None = None
+
+
+class UnknownFactError(Exception):
+    """A check lacks a fact that it needs, so it neither passes nor fails.
+
+    ``remedy`` tells the operator how to verify the requirement manually. ``explained_by`` names
+    other checks that may report why the fact is missing; if one does, this result is not shown.
+    """
+
+    def __init__(
+        self, message: str, remedy: str | None = None, explained_by: tuple[CheckName, ...] = ()
+    ) -> None:
+        super().__init__(message)
+        self.message = message
+        self.remedy = remedy
+        self.explained_by = explained_by
+
+
+def require_fact(value: T | None, name: str) -> T:
+    """Return the value of a host fact. Raise UnknownFactError if the host did not report it."""
+    if value is None:
+        raise UnknownFactError(
+            f"could not determine the host's {FACT_DESCRIPTIONS.get(name, name)}"
+        )
+    return value
+
+
+@dataclass(frozen=True)
+class Endpoint:
+    """A host and TCP port in the cluster, such as an API server, that new hosts must reach."""
+
+    # The check that tests the connection.
+    check: CheckName
+    # For messages, such as "Salt master".
+    description: str
+    host: str
+    port: int
+
+
+@dataclass(frozen=True)
+class ExistingNode:
+    """A Node object that already exists in the cluster. Unknown values are empty."""
+
+    name: str
+    addresses: tuple[str, ...] = ()
+    machine_id: str = ""
+    product_uuid: str = ""
+    macs: tuple[str, ...] = ()
+    version: str = ""
+    # Whether a kubelet has ever reported this Node's status.
+    deployed: bool = False
+    # Whether the Node is Ready, declared in the pillar or terminating. None if that is unknown.
+    state: ConflictingNode | None = None
+    # The address that MetalK8s selected for the node in the workload plane (the network for Pods).
+    workload_address: str = ""
+
+    @property
+    def status(self) -> ConflictingNode:
+        """The Node's state: whether it is Ready, declared in the pillar or being deleted.
+
+        The state decides whether a new host may take over the Node's address. A Node whose state is
+        unknown is treated as Ready.
+        """
+        return self.state or ConflictingNode(self.name)
+
+
+@dataclass(frozen=True)
+class ClusterFacts:
+    """What the checks need to know about the existing cluster. Unknown values are empty or None."""
+
+    # The existing Nodes by name. One of them may have the same name as a new host.
+    nodes: Mapping[str, ExistingNode] = field(default_factory=dict)
+    endpoints: tuple[Endpoint, ...] = ()
+    # The addresses of the current etcd members, by node name.
+    etcd_peers: Mapping[str, str] = field(default_factory=dict)
+    # The fingerprints of the minion keys that the master knows, by minion ID.
+    keys: Mapping[str, str] = field(default_factory=dict)
+    # The fingerprint of the master's public key, in the format of the minion option master_finger.
+    master_key: str = ""
+    # The cluster's MetalK8s version.
+    version: str = ""
+    pod_cidr: str | None = None
+    service_cidr: str | None = None
+    # The path of the master's salt-ssh pre-flight script, which installs Python on hosts.
+    pre_flight: str = ""
+    # The major and minor version of the Python that the Salt master runs on.
+    master_python: tuple[int, int] | None = None
+    # The CIDRs of the control plane network.
+    control_plane: tuple[str, ...] = ()
+    # The CIDRs of the workload plane, the host network that carries the traffic of Pods.
+    workload_plane: tuple[str, ...] = ()
+    # MetalK8s's host requirements (conflicting packages and services, required ports), by version.
+    # A version has no entry if its saltenv does not contain MetalK8s or could not be read.
+    host_requirements: Mapping[str, HostRequirements] = field(default_factory=dict)
+    # Whether the cluster's kubelets are configured to start on hosts with swap.
+    accepts_swap: bool = False
+    # Whether they refuse cgroup v1, as far as their version and the pillar tell.
+    refuses_cgroup_v1: bool = False
+    # Versions whose saltenv could not be read, so it is unknown whether MetalK8s deploys them.
+    unreadable_versions: frozenset[str] = frozenset()
+    # The bootstrap node's architecture in Go's notation, such as amd64.
+    architecture: str = ""
+    workload_mtu: int | None = None
+    # Whether bootstrap.yaml, MetalK8s's configuration file, sets an HTTP or HTTPS proxy.
+    has_proxy: bool = False
+    # Whether the pillar of the standalone deployment gives CoreDNS no name server to forward to.
+    lacks_dns_upstream: bool = False
+    # The kubelet's option resolvConf, if that pillar sets it.
+    resolv_conf: str | None = None
+
+    def select_endpoints(self, check: CheckName) -> list[Endpoint]:
+        """Return the endpoints tested by a preflight check, such as API servers for ``api``."""
+        return [endpoint for endpoint in self.endpoints if endpoint.check == check]
+
+
+@dataclass(frozen=True)
+class MachineIndex:
+    """Look up the new hosts and existing Nodes by machine ID, product UUID, MAC or IP address.
+
+    The index lets the checks find duplicates without comparing every pair of machines. It also
+    holds the median clock skew of the new hosts.
+    """
+
+    # The names of the hosts and Nodes that have an identifier, by its kind and lowercase value.
+    names_by_identifier: Mapping[tuple[IdentifierKind, str], AbstractSet[str]] = field(
+        default_factory=dict
+    )
+    # The median of ``CheckContext.clock_skew`` over all new hosts.
+    median_clock_skew: float | None = None
+    nodes_by_address: Mapping[str, Sequence[ExistingNode]] = field(default_factory=dict)
+
+    def find_names(self, kind: IdentifierKind, values: Iterable[str]) -> set[str]:
+        """Return the names of the hosts and Nodes that have any of these identifiers."""
+        names: set[str] = set()
+        for value in values:
+            names.update(self.names_by_identifier.get((kind, value.lower()), ()))
+        return names
+
+    @cached_property
+    def kinds(self) -> frozenset[IdentifierKind]:
+        """The kinds of identifier that at least one host or Node has."""
+        return frozenset(kind for kind, _ in self.names_by_identifier)
+
+
+def is_real_mac(mac: str) -> bool:
+    """Return whether a MAC address is neither empty nor all zeros, as that of the loopback is."""
+    return bool(mac.strip("0:"))
+
+
+@dataclass(frozen=True)
+class CheckContext:
+    """The input of a preflight check: the facts of one host and of the cluster it will join."""
+
+    # The node that is to be deployed on the host.
+    node: NodeSpec
+    facts: HostFacts
+    # The facts of all hosts in this preflight, by node name. It need not include this host.
+    all_host_facts: Mapping[str, HostFacts]
+    # The master's clock when the facts arrived, in seconds since the epoch.
+    now: float
+    cluster: ClusterFacts = field(default_factory=ClusterFacts)
+    # The results of connections from the current etcd members to this host, by member and port:
+    # the error, or an empty string for success. Members that did not respond are missing.
+    inbound: Mapping[str, Mapping[int, str]] = field(default_factory=dict)
+    thresholds: Thresholds = field(default_factory=Thresholds)
+    # Built once for all hosts by ``findings.run_checks``.
+    index: MachineIndex = field(default_factory=MachineIndex)
+    # The dead Node, if any, whose address this host has taken over; see ``find_replaced_node``. Set
+    # by ``findings.run_checks``.
+    replaced_node: ExistingNode | None = None
+
+    @property
+    def name(self) -> str:
+        return self.node.name
+
+    @property
+    def host_requirements(self) -> HostRequirements | None:
+        """MetalK8s's lists of conflicting packages and services and of required ports.
+
+        They come from the saltenv of the node's version. None if MetalK8s does not deploy the node.
+        """
+        return self.cluster.host_requirements.get(self.node.version)
+
+    @property
+    def uses_metalk8s(self) -> bool:
+        """Whether MetalK8s's Salt states deploy this node.
+
+        False means the standalone deployment: the states that this project provides for a Salt
+        master without MetalK8s.
+        """
+        return self.host_requirements is not None
+
+    @property
+    def distribution(self) -> str:
+        """The ID in the host's os-release, such as "rocky". Empty if it is unknown."""
+        release = self.facts.get("system")
+        return release["id"] if release else ""
+
+    @property
+    def is_already_deployed(self) -> bool:
+        """Whether an earlier ``expand`` command has fully or partly deployed this node here.
+
+        This is assumed if the ID of the host's minion is the node's name, unless the minion is
+        known to trust a different Salt master. The checks then do not mistake the files, packages
+        and ports of that deployment for the remains of another cluster.
+        """
+        trusted_key = self.facts.get("master_key")
+        expected = self.cluster.master_key
+        if trusted_key and expected and compute_fingerprint(str(trusted_key)) != expected:
+            return False
+        return self.facts.get("minion_id") == self.name
+
+    @property
+    def clock_skew(self) -> float:
+        """How many seconds the host's clock is ahead of the master's."""
+        return float(require_fact(self.facts.get("time"), "time")) - self.now
+
+    def require_interfaces(self) -> dict[str, InterfaceFacts]:
+        """Return the network interfaces by name. Raise UnknownFactError if they are unknown."""
+        return require_fact(self.facts.get("interfaces"), "interfaces")
+
+    def find_duplicates(self, kind: IdentifierKind, values: Iterable[str]) -> list[str]:
+        """Return the names of the other hosts and Nodes that have any of these identifiers.
+
+        The dead Node that this host replaces (``replaced_node``) is excluded. A reinstalled host
+        has the same hardware identifiers as its old Node. Only the ``address`` check reports that
+        Node, because removing the Node resolves all the duplicates at once.
+        """
+        names = self.index.find_names(kind, values)
+        names.discard(self.name)
+        if self.replaced_node:
+            names.discard(self.replaced_node.name)
+        return sorted(names)
+
+    def find_plane_addresses(self, cidrs: Iterable[str]) -> list[str]:
+        """Return the host's IP addresses that lie in ``cidrs``, in MetalK8s's order of preference.
+
+        ``cidrs`` are those of the control plane or of the workload plane (the network for Pods).
+        The result follows their order, and the lowest address of each network comes first.
+        """
+        host_addresses: set[ipaddress.IPv4Address | ipaddress.IPv6Address] = set()
+        for interface in (self.facts.get("interfaces") or {}).values():
+            host_addresses.update(map(ipaddress.ip_address, interface["addresses"]))
+        ordered: list[str] = []
+        for network in map(ipaddress.ip_network, cidrs):
+            matching = [address for address in host_addresses if address in network]
+            ordered.extend(str(address) for address in sorted(matching, key=int))
+        return list(dict.fromkeys(ordered))

@@ -1,0 +1,321 @@
+"""Check the host's firewall by simulating how its rules treat the packets that a node needs.
+
+Neither the kubelet nor the Pods exist yet, so their traffic cannot be tested with real connections.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from itertools import islice, product
+
+from metalk8s_expand.cluster.config.check_names import CheckName
+from metalk8s_expand.cluster.nodes import roles
+from metalk8s_expand.operations.preflight.checks.context import (
+    CheckContext,
+    CheckFailure,
+    UnknownFactError,
+    require_fact,
+)
+from metalk8s_expand.operations.preflight.checks.packet_filter import iptables, nftables
+from metalk8s_expand.operations.preflight.checks.packet_filter.rules import (
+    Field,
+    Packet,
+    Range,
+    Table,
+    Verdict,
+    parse_network,
+    parse_protocol,
+    trace,
+)
+from metalk8s_expand.operations.preflight.checks.registry import check
+
+KUBELET_PORT = 10250
+API_PORT = 6443
+DNS_PORT = 53
+ANY_PORT = (1, 65_535)
+EPHEMERAL_PORTS = (32_768, 60_999)
+FIREWALL_SERVICES = ("firewalld", "ufw")
+INBOUND_HOOKS = ("ingress", "prerouting", "input")
+OUTBOUND_HOOKS = ("output", "postrouting")
+FORWARD_HOOKS = ("ingress", "prerouting", "forward", "postrouting")
+TCP_FLAGS_BY_STATE = {"new": frozenset({"syn"}), "established": frozenset({"ack"})}
+# Flannel attaches all Pods to one bridge. Calico creates one interface per Pod, named like this.
+FLANNEL_INTERFACE = "cni0"
+CALICO_INTERFACE = "cali0123456789a"
+# How many existing nodes are traced as API clients. This bounds the work in a large cluster.
+MAX_CLIENTS = 16
+POD_TRAFFIC = "the traffic of Pods"
+# The parsers raise these errors for output that does not have the expected structure.
+PARSE_ERRORS = (ValueError, LookupError, TypeError, AttributeError, RecursionError)
+
+
+@dataclass(frozen=True)
+class _Obstacle:
+    """A firewall chain that may drop traffic that the node needs, as reported to the operator.
+
+    It consists of a message and the shell command that prints the chain's rules.
+    """
+
+    description: str
+    list_command: str
+
+
+@check(CheckName.FIREWALL)
+def check_firewall(host: CheckContext) -> CheckFailure | None:
+    """Check that no nftables or iptables rule blocks the kubelet, the API server or Pod traffic.
+
+    The result is unknown if a rule depends on kernel state, such as a rate limit or a packet mark.
+    """
+    tables, unreadable = _read_tables(host)
+    services = host.facts.get("services") or {}
+    states = [services.get(name) for name in FIREWALL_SERVICES]
+    has_service = any(state and state.get("active") for state in states)
+    explained_by = (CheckName.SERVICES,) if has_service else ()
+    dropped, possibly_dropped = _trace_traffic(host, tables)
+    if dropped:
+        command = dropped[0].list_command
+        return CheckFailure(
+            "; ".join(obstacle.description for obstacle in dropped),
+            "accepted",
+            "accept this traffic before any rule drops it, also in the rules that the host loads at"
+            f" boot; to list the rules, run as root on the host: {command}",
+            explained_by=explained_by,
+        )
+    if possibly_dropped:
+        raise UnknownFactError(
+            "; ".join(obstacle.description for obstacle in possibly_dropped),
+            "make sure that the rules accept this traffic; to list them, run as root on the host:"
+            f" {possibly_dropped[0].list_command}",
+            explained_by,
+        )
+    if unreadable:
+        raise UnknownFactError(
+            f"the rules of {' and '.join(unreadable)} cannot be read",
+            f"install the command-line tool of {unreadable[0]} on the host, or check its rules"
+            " by hand",
+            (CheckName.PRIVILEGE, *explained_by),
+        )
+    return None
+
+
+def get_ip_version(address: str) -> int:
+    """Return 4 or 6, the IP version of a node's address and thus of the firewall rules to check."""
+    return 6 if ":" in address else 4
+
+
+def _read_tables(host: CheckContext) -> tuple[list[Table], list[str]]:
+    """Parse the firewall rules that the host reported.
+
+    Returns the tables, and the backends ("nftables", "iptables-legacy") whose rules could not be
+    listed or parsed.
+    """
+    listings = require_fact(host.facts.get("filters"), "filters")
+    version = get_ip_version(host.node.address)
+    tables: dict[str, Table] = {}
+    legacy: list[Table] = []
+    unreadable = []
+    try:
+        native_tables = nftables.parse_tables(_require_listing(listings["nftables"]), version)
+        tables = {table.name: table for table in native_tables}
+    except PARSE_ERRORS:
+        unreadable.append("nftables")
+    try:
+        translated = iptables.parse_tables(
+            _require_listing(listings["iptables"]), version, is_legacy=False
+        )
+    except PARSE_ERRORS:
+        # No chain is lost: nft lists those of iptables-nft too, although conditions that use
+        # iptables extensions cannot be evaluated from its output.
+        translated = []
+    for table in translated:
+        native = tables.get(table.name, table)
+        tables[table.name] = replace(native, chains={**native.chains, **table.chains})
+    try:
+        legacy = iptables.parse_tables(
+            _require_listing(listings["iptables_legacy"]), version, is_legacy=True
+        )
+    except PARSE_ERRORS:
+        unreadable.append("iptables-legacy")
+    return [*tables.values(), *legacy], unreadable
+
+
+def _require_listing(listing: str | None) -> str:
+    if listing is None:
+        raise ValueError("the host could not list the rules")
+    return listing
+
+
+def _trace_traffic(
+    host: CheckContext, tables: Sequence[Table]
+) -> tuple[list[_Obstacle], list[_Obstacle]]:
+    """Return the firewall chains that certainly drop needed traffic, and those that might."""
+    dropped: list[_Obstacle] = []
+    possibly_dropped: list[_Obstacle] = []
+    if not tables:
+        return dropped, possibly_dropped
+    traffic = [*_list_node_traffic(host), *_list_pod_traffic(host)]
+    for table in tables:
+        effective = _apply_calico(table) if host.uses_metalk8s else table
+        for name, chain in table.chains.items():
+            hooked = [(label, packet) for label, packet in traffic if chain.hook in packet.hooks]
+            certain, possible = _trace_chain(effective, name, hooked)
+            chain_label = f"the chain {table.name} {name}"
+            if table.is_legacy:
+                chain_label += " of iptables-legacy"
+            command = _format_list_command(table)
+            if certain:
+                dropped.append(_Obstacle(f"{chain_label} drops {', '.join(certain)}", command))
+            elif possible:
+                possibly_dropped.append(
+                    _Obstacle(f"{chain_label} may drop {', '.join(possible)}", command)
+                )
+    return dropped, possibly_dropped
+
+
+def _trace_chain(
+    table: Table, chain_name: str, traffic: Sequence[tuple[str, Packet]]
+) -> tuple[list[str], list[str]]:
+    """Return which traffic a firewall chain certainly drops, and which it might drop.
+
+    ``traffic`` pairs each packet with a label such as "TCP 10250". Both results are lists of these
+    labels, without duplicates.
+    """
+    certain = []
+    possible = []
+    for label, packet in traffic:
+        verdicts = trace(table, chain_name, packet)
+        if Verdict.DROP not in verdicts:
+            continue
+        if Verdict.ACCEPT in verdicts:
+            possible.append(label)
+        else:
+            certain.append(label)
+    return list(dict.fromkeys(certain)), list(dict.fromkeys(possible))
+
+
+def _apply_calico(table: Table) -> Table:
+    """Return a firewall table as it will behave once Calico runs on the host.
+
+    Calico appends a rule that accepts Pod traffic to the FORWARD chain of the IPv4 filter table.
+    The rule overrides the chain's policy but not its earlier rules, so it is modeled as the policy
+    ACCEPT. For iptables-legacy the policy becomes UNKNOWN, because Calico only chooses between
+    iptables-legacy and iptables-nft when it starts.
+    """
+    forward = table.chains.get("FORWARD")
+    if table.name != "ip filter" or forward is None or forward.policy is Verdict.ACCEPT:
+        return table
+    policy = Verdict.UNKNOWN if table.is_legacy else Verdict.ACCEPT
+    return replace(table, chains={**table.chains, "FORWARD": replace(forward, policy=policy)})
+
+
+def _format_list_command(table: Table) -> str:
+    family, name = table.name.split(" ", 1)
+    if table.is_legacy:
+        program = "iptables-legacy" if family == "ip" else "ip6tables-legacy"
+        return shlex.join([program, "--table", name, "--list-rules"])
+    return shlex.join(["nft", "list", "table", family, name])
+
+
+def _list_node_traffic(host: CheckContext) -> Iterator[tuple[str, Packet]]:
+    """Yield (label, packet) for connections to the kubelet and the API server, and their replies.
+
+    The etcd ports are not included, because ``etcd-inbound`` tests them with real connections.
+    """
+    api_servers = [endpoint.host for endpoint in host.cluster.select_endpoints(CheckName.API)]
+    clients = {KUBELET_PORT: api_servers}
+    if roles.MASTER in host.node.roles:
+        nodes = (node for node in host.cluster.nodes.values() if node.deployed)
+        addresses = [node.addresses[0] for node in islice(nodes, MAX_CLIENTS) if node.addresses]
+        clients[API_PORT] = [*api_servers, *addresses]
+    node_address = parse_network(host.node.address)
+    interface = _find_interface(host, host.node.address)
+    for port, addresses in clients.items():
+        for client in _parse_clients(host, addresses):
+            request = {
+                Field.SOURCE: client,
+                Field.SOURCE_PORT: EPHEMERAL_PORTS,
+                Field.DESTINATION: node_address,
+                Field.DESTINATION_PORT: (port, port),
+                Field.INPUT_INTERFACE: interface,
+                Field.OUTPUT_INTERFACE: "",
+            }
+            reply = {
+                Field.SOURCE: node_address,
+                Field.SOURCE_PORT: (port, port),
+                Field.DESTINATION: client,
+                Field.DESTINATION_PORT: EPHEMERAL_PORTS,
+                Field.INPUT_INTERFACE: "",
+                Field.OUTPUT_INTERFACE: interface,
+            }
+            for state in TCP_FLAGS_BY_STATE:
+                yield f"TCP {port}", _make_packet(host, INBOUND_HOOKS, "tcp", state, request)
+            label = f"replies from TCP {port}"
+            yield label, _make_packet(host, OUTBOUND_HOOKS, "tcp", "established", reply)
+
+
+def _parse_clients(host: CheckContext, addresses: Sequence[str]) -> list[Range | None]:
+    """Convert the IP addresses of the nodes that connect to this host into numeric ranges.
+
+    The host's own address and those of the other IP version are skipped. If none remains, the
+    result is ``[None]``, which stands for one client with an unknown address.
+    """
+    version = get_ip_version(host.node.address)
+    clients = []
+    for address in dict.fromkeys(addresses):
+        if address != host.node.address and get_ip_version(address) == version:
+            clients.append(parse_network(address))
+    return clients or [None]
+
+
+def _list_pod_traffic(host: CheckContext) -> Iterator[tuple[str, Packet]]:
+    """Yield (label, packet) for the traffic that the host must forward to and from its Pods."""
+    pods = parse_network(host.cluster.pod_cidr or "")
+    if host.uses_metalk8s:
+        local = CALICO_INTERFACE
+        addresses = host.find_plane_addresses(host.cluster.workload_plane)
+        uplink = _find_interface(host, addresses[0]) if addresses else None
+    else:
+        local = FLANNEL_INTERFACE
+        uplink = _find_interface(host, host.node.address)
+    directions = ((uplink, local), (local, uplink), (local, local))
+    # If the rules accept only some ports, the result for ANY_PORT is inconclusive. DNS is traced
+    # separately because every cluster needs it, and its single port gives a definite result.
+    services = (("tcp", ANY_PORT), ("udp", ANY_PORT), ("udp", (DNS_PORT, DNS_PORT)))
+    for (in_interface, out_interface), (protocol, ports), state in product(
+        directions, services, TCP_FLAGS_BY_STATE
+    ):
+        is_reply = state == "established"
+        fields = {
+            Field.SOURCE: pods,
+            Field.SOURCE_PORT: ports if is_reply else EPHEMERAL_PORTS,
+            Field.DESTINATION: pods,
+            Field.DESTINATION_PORT: EPHEMERAL_PORTS if is_reply else ports,
+            Field.INPUT_INTERFACE: in_interface,
+            Field.OUTPUT_INTERFACE: out_interface,
+        }
+        yield POD_TRAFFIC, _make_packet(host, FORWARD_HOOKS, protocol, state, fields)
+
+
+def _make_packet(
+    host: CheckContext,
+    hooks: tuple[str, ...],
+    protocol: str,
+    state: str,
+    fields: Mapping[Field, Range | str | None],
+) -> Packet:
+    header: dict[Field, Range | str | None] = {
+        Field.VERSION: f"ipv{get_ip_version(host.node.address)}",
+        Field.PROTOCOL: parse_protocol(protocol),
+        Field.STATE: state,
+    }
+    return Packet(hooks, {**header, **fields}, TCP_FLAGS_BY_STATE[state])
+
+
+def _find_interface(host: CheckContext, address: str) -> str | None:
+    """Return the interface that packets for an address arrive on, or None if it is unknown."""
+    for name, interface in (host.facts.get("interfaces") or {}).items():
+        if address in interface["addresses"] and name != "lo":
+            return str(name)
+    return None

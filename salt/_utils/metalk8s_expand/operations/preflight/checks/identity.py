@@ -1,0 +1,182 @@
+"""Check that the host is the machine that the pillar describes, and not a clone of another."""
+
+from __future__ import annotations
+
+from metalk8s_expand.cluster.config.check_names import CheckName
+from metalk8s_expand.cluster.nodes import address_conflicts
+from metalk8s_expand.operations.preflight.checks.context import (
+    CheckContext,
+    CheckFailure,
+    IdentifierKind,
+    Severity,
+    UnknownFactError,
+    is_real_mac,
+    require_fact,
+)
+from metalk8s_expand.operations.preflight.checks.registry import check
+from metalk8s_expand.platform.parsing.addresses import parse_address
+
+
+@check(CheckName.HOSTNAME)
+def check_hostname(host: CheckContext) -> CheckFailure | None:
+    """Check that the hostname matches the node's name.
+
+    A mismatch is only a warning, because the deployment sets the kubelet's node name. It is an
+    error if the hostname is the name of another node.
+    """
+    hostname = str(require_fact(host.facts.get("hostname"), "hostname")).lower()
+    short_hostname = hostname.partition(".")[0]
+    short_node_name = host.name.partition(".")[0]
+    if host.name in (hostname, short_hostname) or short_node_name == hostname:
+        return None
+    names = {hostname, short_hostname}
+    if host.replaced_node:
+        names.discard(host.replaced_node.name)
+    if any(name in host.all_host_facts or name in host.cluster.nodes for name in names):
+        return CheckFailure(
+            f"{hostname}, which is another node",
+            host.name,
+            "correct the node's address or ssh:host in the pillar; if this is the right host and"
+            f" it is a clone, run as root on it: hostnamectl set-hostname {host.name}",
+            code="hostname-duplicate",
+        )
+    return CheckFailure(
+        hostname,
+        host.name,
+        f"run as root on the host: hostnamectl set-hostname {host.name}",
+        Severity.WARNING,
+        code="hostname-mismatch",
+    )
+
+
+@check(CheckName.MACHINE_ID)
+def check_machine_id(host: CheckContext) -> CheckFailure | None:
+    """Check that no other host or Node has the same machine ID."""
+    machine_id = str(require_fact(host.facts.get("machine_id"), "machine_id"))
+    # systemd-machine-id-setup would restore the same ID, from D-Bus's copy or from the VM's UUID.
+    remedy = (
+        "run as root on the host: rm -f /var/lib/dbus/machine-id"
+        " && tr -d - < /proc/sys/kernel/random/uuid > /etc/machine-id; then reboot it"
+    )
+    if not machine_id:
+        return CheckFailure("none", "a unique one", remedy, code="machine-id-missing")
+    duplicates = host.find_duplicates(IdentifierKind.MACHINE_ID, [machine_id])
+    if not duplicates:
+        return None
+    return CheckFailure(
+        f"{machine_id}, also on {', '.join(duplicates)}",
+        "a unique one",
+        remedy,
+        code="machine-id-duplicate",
+    )
+
+
+@check(CheckName.PRODUCT_UUID)
+def check_product_uuid(host: CheckContext) -> CheckFailure | None:
+    """Check that no other host or Node has the same product UUID.
+
+    Containers have no product UUID. A missing UUID only matters if another machine has one.
+    """
+    reported = host.facts.get("product_uuid")
+    if reported is None and IdentifierKind.PRODUCT_UUID not in host.index.kinds:
+        return None
+    uuid = str(require_fact(reported, "product_uuid"))
+    duplicates = host.find_duplicates(IdentifierKind.PRODUCT_UUID, [uuid])
+    if not duplicates:
+        return None
+    return CheckFailure(
+        f"{uuid}, also on {', '.join(duplicates)}",
+        "a unique one",
+        "give the virtual machine a unique UUID in its hypervisor; if the firmware of these"
+        " machines reports a constant, add product-uuid to preflight:skip in the pillar",
+    )
+
+
+@check(CheckName.MAC)
+def check_mac(host: CheckContext) -> CheckFailure | None:
+    """Check that the interface with the node's address from the pillar has a unique MAC address.
+
+    Other interfaces are ignored: a management controller, for example, can have the same MAC on
+    many machines. An interface without a MAC, such as a tunnel, cannot be a duplicate.
+    """
+    declared = host.node.address
+    mac_by_interface = {
+        name: interface["mac"]
+        for name, interface in host.require_interfaces().items()
+        if declared in interface["addresses"]
+    }
+    macs = [mac for mac in mac_by_interface.values() if mac and is_real_mac(mac)]
+    duplicates = host.find_duplicates(IdentifierKind.MAC, macs)
+    if duplicates:
+        return CheckFailure(
+            f"{', '.join(macs)}, also on {', '.join(duplicates)}",
+            "a unique one",
+            "give the virtual machine's network card a unique MAC address",
+        )
+    if not mac_by_interface and declared in require_fact(host.facts.get("addresses"), "addresses"):
+        raise UnknownFactError("could not determine which interface has the node's address")
+    for name, mac in mac_by_interface.items():
+        if mac is None:
+            raise UnknownFactError(f"could not determine the MAC address of {name}")
+    return None
+
+
+@check(CheckName.ADDRESS)
+def check_address(host: CheckContext) -> CheckFailure | None:
+    """Check that the host, and no other machine, has the node's address from the pillar."""
+    declared = host.node.address
+    addresses = require_fact(host.facts.get("addresses"), "addresses")
+    if declared not in addresses:
+        usable = []
+        for address in map(parse_address, addresses):
+            if address and not address.is_loopback and not address.is_link_local:
+                usable.append(str(address))
+        return CheckFailure(
+            ", ".join(usable) or "none",
+            declared,
+            "correct the node's address or ssh:host in the pillar",
+            code="address-missing",
+        )
+    if replaced := host.replaced_node:
+        return CheckFailure(
+            f"{declared}, also on Node {replaced.name}, which is not installed on this host",
+            "a unique one",
+            address_conflicts.advise_replacement(host.node, replaced.status),
+            code="address-of-dead-node",
+        )
+    duplicates = host.find_duplicates(IdentifierKind.ADDRESS, [declared])
+    if not duplicates:
+        return _check_arp_replies(host)
+    return CheckFailure(
+        f"{declared}, also on {', '.join(duplicates)}",
+        "a unique one",
+        "give one of these machines another address; if it is this host, update the pillar too",
+        code="address-duplicate",
+    )
+
+
+def _check_arp_replies(host: CheckContext) -> CheckFailure | None:
+    """Report a machine on the host's link that claims the node's address in either plane."""
+    conflicts = require_fact(host.facts.get("address_conflicts"), "address_conflicts")
+    used = [host.node.address, *host.find_plane_addresses(host.cluster.workload_plane)[:1]]
+    probed = {address: conflicts[address] for address in used if address in conflicts}
+    duplicates = [
+        f"{address}, also on the machine with the MAC {', '.join(macs)}"
+        for address, macs in probed.items()
+        if macs
+    ]
+    if duplicates:
+        return CheckFailure(
+            "; ".join(duplicates),
+            "a unique one",
+            "give one of these machines another address; if it is this host, update the pillar too."
+            " If that MAC is a router with proxy ARP, add address to preflight:skip in the pillar",
+            code="address-duplicate",
+        )
+    if untested := [address for address, macs in probed.items() if macs is None]:
+        raise UnknownFactError(
+            f"the ARP probe for {', '.join(untested)} failed or was answered by a proxy",
+            "make sure that no other machine has that address",
+            (CheckName.PRIVILEGE,),
+        )
+    return None

@@ -1,0 +1,260 @@
+"""Check that the host has no remains of another cluster, and that its node name is not taken."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Sequence
+from posixpath import dirname
+
+from metalk8s_expand.cluster.config.check_names import CheckName
+from metalk8s_expand.operations.preflight.checks.context import (
+    CheckContext,
+    CheckFailure,
+    ExistingNode,
+    UnknownFactError,
+    require_fact,
+)
+from metalk8s_expand.operations.preflight.checks.registry import check
+from metalk8s_expand.platform.hints import format_command
+from metalk8s_expand.platform.salt import saltenv
+from metalk8s_expand.platform.salt.fingerprint import compute_fingerprint
+
+MINION_KEY = "/etc/salt/pki/minion/minion.pem"
+# The minion configuration that MetalK8s writes. The standalone deployment (this project's states
+# for a master without MetalK8s) writes /etc/salt/minion instead.
+METALK8S_MINION_CONFIG = "/etc/salt/minion.d/99-metalk8s.conf"
+MAIN_MINION_CONFIG = "/etc/salt/minion"
+# Spelling out one of Salt's defaults changes nothing.
+DEFAULT_OPTIONS = {
+    "file_client": "remote",
+    "master_port": "4506",
+    "master_type": "str",
+    "pki_dir": "/etc/salt/pki/minion",
+    "publish_port": "4505",
+    "root_dir": "/",
+    "user": "root",
+}
+# The minion options that the deployment sets. A file that is read later would override them.
+DEPLOYED_OPTIONS = ("id", "master", "saltenv")
+# Interfaces of other Pod networks. The host would treat their addresses as its own.
+POD_NETWORK_INTERFACES = ("cni0", "flannel.1", "kube-ipvs0")
+SYSFS_NET = "/sys/class/net/"
+MANIFESTS = "/etc/kubernetes/manifests"
+POD_DIRECTORIES = "/var/lib/kubelet/pods"
+# Where the operator is advised to move leftovers. They may be the only copy of some data.
+BACKUP_DIRECTORY = "/var/lib/old-cluster"
+# Paths that reveal an earlier installation. Each entry is a file, a directory that must be empty,
+# or a pattern for the files of a directory.
+LEFTOVERS = (
+    MANIFESTS,
+    "/etc/kubernetes/static-pods",
+    "/etc/kubernetes/pki",
+    "/etc/kubernetes/admin.conf",
+    "/etc/kubernetes/metalk8s-expand.conf",
+    "/etc/kubernetes/kubelet.conf",
+    "/etc/kubernetes/bootstrap-kubelet.conf",
+    "/etc/kubernetes/controller-manager.conf",
+    "/etc/kubernetes/scheduler.conf",
+    "/etc/cni/net.d/*",
+    "/var/lib/etcd/member",
+    "/var/lib/kubelet/config.yaml",
+    "/var/lib/kubelet/pki",
+    POD_DIRECTORIES,
+    MINION_KEY,
+    *(SYSFS_NET + name for name in POD_NETWORK_INTERFACES),
+)
+
+
+@check(CheckName.LEFTOVERS)
+def check_leftovers(host: CheckContext) -> CheckFailure | None:
+    """Check that the host has no files or interfaces from a previous cluster."""
+    leftovers = require_fact(host.facts.get("leftovers"), "leftovers")
+    if host.is_already_deployed:
+        return None
+    interfaces = [path.removeprefix(SYSFS_NET) for path in leftovers if path.startswith(SYSFS_NET)]
+    # The standalone deployment removes these interfaces itself.
+    if interfaces and host.uses_metalk8s:
+        delete_commands = " && ".join(f"ip link delete {name}" for name in interfaces)
+        return CheckFailure(
+            f"the interfaces {', '.join(interfaces)} of another Pod network",
+            "none",
+            f"run as root on the host: {delete_commands}",
+            code="leftovers-interfaces",
+        )
+    # The OS ships Podman's CNI configuration, which is harmless: it sorts after the cluster's.
+    paths = [path for path in leftovers if "podman" not in path and not path.startswith(SYSFS_NET)]
+    # If this master knows the minion's key, the key is from a failed attempt to add this node.
+    minion_key = host.facts.get("minion_key")
+    if minion_key and compute_fingerprint(str(minion_key)) == host.cluster.keys.get(host.name):
+        paths = [path for path in paths if path != MINION_KEY]
+    if not paths:
+        return None
+    key_owner = f" (of the minion {host.facts.get('minion_id') or 'without an ID'})"
+    descriptions = [path + key_owner if path == MINION_KEY else path for path in paths]
+    command = _format_move_command(paths)
+    remedy = (
+        "if the host no longer belongs to any cluster or Salt master, reinstall it, or run as root"
+        f" on it: {command}"
+    )
+    if POD_DIRECTORIES in paths:
+        # Moving a directory to another file system would empty the volumes mounted below it.
+        remedy = (
+            "if the host no longer belongs to any cluster, reinstall it; or disable its kubelet,"
+            f" reboot it to unmount all volumes, and only then run as root on it: {command}"
+        )
+    return CheckFailure(", ".join(descriptions), "none", remedy, code="leftovers-files")
+
+
+def _format_move_command(paths: Sequence[str]) -> str:
+    """Return the command that moves the files of an earlier installation out of the way."""
+    # The minion's directory also has the old master's key, with which it would reject this master.
+    sources = [dirname(path) if path == MINION_KEY else path for path in paths]
+    commands = [
+        f"mkdir -p -m 700 {BACKUP_DIRECTORY}",
+        f"mv --backup=numbered {shlex.join(sources)} {BACKUP_DIRECTORY}",
+    ]
+    if MANIFESTS in paths:
+        # MetalK8s does not create it again if the kubelet package is already installed.
+        commands.append(f"mkdir {MANIFESTS}")
+    return " && ".join(commands)
+
+
+@check(CheckName.MINION_OPTIONS)
+def check_minion_options(host: CheckContext) -> CheckFailure | None:
+    """Check that no file from a previous minion or a VM template overrides the new minion's
+    configuration.
+    """
+    options = require_fact(host.facts.get("minion_options"), "minion_options")
+    overrides_by_file: dict[str, list[str]] = {}
+    for path, option, value in options:
+        if not _is_harmless_option(host, path, option, value):
+            overrides_by_file.setdefault(path, []).append(f"{option}: {value}")
+    if overrides_by_file:
+        descriptions = [
+            f"{path} sets {', '.join(overrides)}" for path, overrides in overrides_by_file.items()
+        ]
+        files = shlex.join(overrides_by_file)
+        return CheckFailure(
+            "; ".join(descriptions),
+            "a minion that the deployment configures",
+            "remove these lines on the host; if the files contain nothing else that you need, run"
+            f" as root there: rm {files}",
+        )
+    for path, option, value in options:
+        if option == "master_finger" and value and not host.cluster.master_key:
+            raise UnknownFactError(
+                f"{path} sets master_finger, and the fingerprint of this master is unknown",
+                "compare it with master.pub, on the Salt master: salt-key --finger-all",
+            )
+    return None
+
+
+def _is_harmless_option(host: CheckContext, path: str, option: str, value: str) -> bool:
+    """Return whether an option in an existing minion configuration file can stay.
+
+    It can if it has the value that the new minion needs, or if MetalK8s's configuration file will
+    overwrite or override it. A ``master_finger`` also passes if the right value is unknown.
+    """
+    if DEFAULT_OPTIONS.get(option) == value:
+        return True
+    # The standalone deployment replaces this file, but MetalK8s keeps it.
+    if path == MAIN_MINION_CONFIG and (host.is_already_deployed or not host.uses_metalk8s):
+        return True
+    if host.uses_metalk8s:
+        # The minion reads the files in alphabetical order, and the last value wins.
+        is_overridden = path < METALK8S_MINION_CONFIG and option in DEPLOYED_OPTIONS
+        if path == METALK8S_MINION_CONFIG or is_overridden:
+            return True
+    if option == "master_finger":
+        fingerprint = host.cluster.master_key
+        return not fingerprint or value in ("", fingerprint)
+    if option == "id":
+        return value == host.name
+    masters = [endpoint.host for endpoint in host.cluster.select_endpoints(CheckName.SALT_MASTER)]
+    return option == "master" and value in masters
+
+
+@check(CheckName.STALE_NODE)
+def check_stale_node(host: CheckContext) -> CheckFailure | None:
+    """Check that the node's name does not already belong to a different machine.
+
+    The check fails if the Node of that name has another machine ID, or if the Salt master has
+    another minion key for that name.
+
+    Two more conflicts are reported under this check's name: the host is already in the cluster
+    under another name, or its Node is terminating. The module ``findings`` tests these first. They
+    cannot be skipped, and if either applies, no other check runs on the host.
+    """
+    node = host.cluster.nodes.get(host.name, ExistingNode(host.name))
+    machine_id = host.facts.get("machine_id")
+    conflicts = []
+    if node.deployed and node.machine_id and machine_id and node.machine_id != machine_id:
+        conflicts.append(
+            f"the Node of this name is the machine {node.machine_id}, but this host is {machine_id}"
+        )
+    if key_conflict := _find_key_conflict(host):
+        conflicts.append(key_conflict)
+    if conflicts:
+        command = format_command("remove_node", host.name, force=True)
+        remedy = (
+            "if that node is still in use, correct this node's name or address; if its host is"
+            f" permanently gone: {command}"
+        )
+        return CheckFailure(
+            "; ".join(conflicts),
+            "a new name, or the name of this host",
+            remedy,
+            code="stale-node-name-taken",
+        )
+    if node.deployed and not (node.machine_id and require_fact(machine_id, "machine_id")):
+        raise UnknownFactError(
+            "the existing Node of this name has no machine ID in its status",
+            "make sure that it is this host, on the bootstrap node:"
+            f" kubectl get node {host.name} --output wide",
+        )
+    return None
+
+
+def _find_key_conflict(host: CheckContext) -> str | None:
+    """Describe how the host's minion key differs from the one the master has for the node's name.
+
+    Returns None if the keys match or the master has no key of that name.
+    """
+    expected = host.cluster.keys.get(host.name)
+    if not expected:
+        return None
+    minion_key = host.facts.get("minion_key")
+    if not minion_key:
+        if host.facts.get("uid") != 0:
+            raise UnknownFactError("only root can read the host's minion key")
+        return "the master has a key of this name, but this host has no key"
+    actual = compute_fingerprint(str(minion_key))
+    if actual != expected:
+        return f"the master's key of this name is {expected}, but this host's key is {actual}"
+    return None
+
+
+@check(CheckName.VERSION)
+def check_version(host: CheckContext) -> CheckFailure | None:
+    """Check that the node's MetalK8s version in the pillar matches the cluster's version."""
+    cluster_version = host.cluster.version
+    if not cluster_version:
+        raise UnknownFactError(
+            "the cluster's version is unknown",
+            "look it up on the bootstrap node:"
+            " kubectl get nodes --label-columns metalk8s.scality.com/version",
+        )
+    if host.node.version != cluster_version:
+        return CheckFailure(
+            host.node.version,
+            cluster_version,
+            "correct the node's version in the pillar, or upgrade the cluster first",
+        )
+    if cluster_version in host.cluster.unreadable_versions:
+        name = saltenv.format_saltenv(cluster_version)
+        raise UnknownFactError(
+            f"{saltenv.DEFAULTS_FILE} of {name} cannot be read, so MetalK8s's own requirements"
+            " were not checked",
+            f"check that the Salt master serves it: salt-run fileserver.file_list saltenv={name}",
+        )
+    return None

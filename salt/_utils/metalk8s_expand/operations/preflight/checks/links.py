@@ -1,0 +1,234 @@
+"""Check that the host's interfaces can carry the traffic of the control plane and of the Pods.
+
+MetalK8s has two networks, or "planes", which may be the same: the control plane for Kubernetes and
+Salt, and the workload plane for Pods. Its configuration file, bootstrap.yaml, defines both.
+
+A node's "declared" address is the one that the pillar gives for it.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import shlex
+from collections.abc import Iterable, Iterator
+from typing import Literal
+
+from metalk8s_expand.cluster.config.check_names import CheckName
+from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.operations.preflight.checks.context import (
+    CheckContext,
+    CheckFailure,
+    ClusterFacts,
+    Severity,
+    UnknownFactError,
+    require_fact,
+)
+from metalk8s_expand.operations.preflight.checks.registry import check
+
+# The overhead of Calico's IP-in-IP tunnels. MetalK8s subtracts it from the workload plane's MTU.
+TUNNEL_HEADER_BYTES = 20
+# The IPv4 and ICMP headers, which ping's size argument excludes.
+PING_HEADER_BYTES = 28
+# How many existing nodes a host pings in the workload plane.
+MAX_PING_TARGETS = 3
+NO_ROUTE_ERRORS = ("no route to the host", "no route to the network")
+
+
+@check(CheckName.LINKS)
+def check_links(host: CheckContext) -> CheckFailure | None:
+    """Check that the host's control plane and workload plane (Pod traffic) interfaces work.
+
+    They must be up and have a carrier, and the workload plane must carry packets of the MTU set in
+    MetalK8s's bootstrap.yaml. A missing address is reported by the ``address`` and ``planes``
+    checks.
+    """
+    workload = host.find_plane_addresses(host.cluster.workload_plane)
+    failures = list(_check_link_state(host, host.node.address, "control plane", Severity.ERROR))
+    # MetalK8s uses the first workload-plane address, so a problem with it is an error. The other
+    # addresses get a warning, because Calico may autodetect any of them.
+    severities = {
+        address: Severity.ERROR if address == workload[0] else Severity.WARNING
+        for address in workload
+    }
+    for address, severity in severities.items():
+        failures += _check_link_state(host, address, "workload plane", severity)
+    # An unknown MTU must not hide a link that is down.
+    if _find_error(failures) is None:
+        for address, severity in severities.items():
+            failures += _check_mtu(host, address, severity)
+    if error := _find_error(failures):
+        return error
+    if workload and _has_separate_workload_plane(host.node, host.cluster):
+        try:
+            ping_failure = _check_workload_pings(host)
+        except UnknownFactError:
+            if not failures:
+                raise
+        else:
+            if ping_failure:
+                return ping_failure
+    return next(iter(failures), None)
+
+
+def _find_error(failures: Iterable[CheckFailure]) -> CheckFailure | None:
+    return next((failure for failure in failures if failure.severity == Severity.ERROR), None)
+
+
+def select_ping_targets(node: NodeSpec, cluster: ClusterFacts) -> list[str]:
+    """Return the addresses of a few Ready nodes that the new host should ping.
+
+    The pings test the workload plane (MetalK8s's network for Pods), so these are addresses in that
+    network. The list is empty if the node has no separate workload plane to test.
+    """
+    if not _has_separate_workload_plane(node, cluster):
+        return []
+    peers = []
+    for other in cluster.nodes.values():
+        if not other.workload_address or not other.status.ready or other.name == node.name:
+            continue
+        # The address comes from a minion's grains, which are not trusted, so ping it only if it is
+        # in the configured networks.
+        if _is_in_workload_plane(other.workload_address, cluster):
+            peers.append(other.workload_address)
+        if len(peers) == MAX_PING_TARGETS:
+            break
+    return peers
+
+
+def _has_separate_workload_plane(node: NodeSpec, cluster: ClusterFacts) -> bool:
+    """Return whether the node's Pod traffic uses another network than its address in the pillar.
+
+    This is only possible if MetalK8s deploys the node. Such a network needs its own ping test,
+    because the ``api`` and ``mtu`` checks do not cover it.
+    """
+    return node.version in cluster.host_requirements and not _is_in_workload_plane(
+        node.address, cluster
+    )
+
+
+def _is_in_workload_plane(address: str, cluster: ClusterFacts) -> bool:
+    try:
+        ip = ipaddress.ip_address(address)
+    except ValueError:
+        return False
+    return any(ip in ipaddress.ip_network(cidr) for cidr in cluster.workload_plane)
+
+
+def _find_interfaces(host: CheckContext, address: str) -> list[str]:
+    """Return the names of the host's interfaces that have this IP address.
+
+    If any of them has a carrier, those without one are omitted: an idle interface may have a copy
+    of the address, as kube-ipvs0 does on a deployed node.
+    """
+    interfaces = host.require_interfaces()
+    names = [name for name, interface in interfaces.items() if address in interface["addresses"]]
+    return [name for name in names if interfaces[name].get("carrier")] or names
+
+
+def _require_link_property(
+    host: CheckContext, name: str, key: Literal["up", "carrier", "mtu"]
+) -> int:
+    """Return a property of an interface. Raise UnknownFactError if it was not reported."""
+    value = host.require_interfaces()[name].get(key)
+    if value is None:
+        raise UnknownFactError(
+            f"could not determine the state of {name}",
+            f"run on the host: ip link show {shlex.quote(name)}",
+        )
+    return int(value)
+
+
+def _check_link_state(
+    host: CheckContext, address: str, plane: str, severity: Severity
+) -> Iterator[CheckFailure]:
+    """Yield a failure for each interface with this address that is down or has no carrier.
+
+    ``plane`` names the network of the address in messages.
+    """
+    for name in _find_interfaces(host, address):
+        label = f"{name} ({address}, {plane})"
+        if not _require_link_property(host, name, "up"):
+            remedy = (
+                "enable it at boot in the host's network configuration, and run as root on the"
+                f" host: ip link set {shlex.quote(name)} up"
+            )
+            yield CheckFailure(
+                f"{label} is down", "an interface that is up", remedy, severity, code="links-down"
+            )
+        elif not _require_link_property(host, name, "carrier"):
+            yield CheckFailure(
+                f"{label} has no carrier",
+                "a connected interface",
+                "connect its cable or virtual network; to check, run on the host:"
+                f" ip link show {shlex.quote(name)}",
+                severity,
+                code="links-no-carrier",
+            )
+
+
+def _check_mtu(host: CheckContext, address: str, severity: Severity) -> Iterator[CheckFailure]:
+    """Yield a failure for each interface with this address whose MTU is too small for Pods."""
+    required = host.cluster.workload_mtu
+    if required is None:
+        if not host.uses_metalk8s:
+            return
+        raise UnknownFactError(
+            "the MTU of the workload plane is unknown",
+            "read networks:workloadPlane:mtu in /etc/metalk8s/bootstrap.yaml on the bootstrap node",
+        )
+    for name in _find_interfaces(host, address):
+        actual = _require_link_property(host, name, "mtu")
+        if actual >= required:
+            continue
+        # Calico tunnels only between subnets, and Flannel derives its MTU from the interface.
+        may_work = actual >= required - TUNNEL_HEADER_BYTES or not host.uses_metalk8s
+        yield CheckFailure(
+            f"{name} ({address}, workload plane) has the MTU {actual}",
+            f"at least {required} (networks:workloadPlane:mtu in bootstrap.yaml)",
+            "if the network carries such packets, set this MTU in the host's network configuration,"
+            f" and run as root on the host: ip link set {shlex.quote(name)} mtu {required}",
+            Severity.WARNING if may_work else severity,
+            code="links-mtu-too-small",
+        )
+
+
+def _check_workload_pings(host: CheckContext) -> CheckFailure | None:
+    """Return a failure if the host's pings do not reach other nodes over the network for Pods.
+
+    It is an error if all pinged nodes are affected. Otherwise it is a warning, since the fault may
+    lie with the other node. Raises UnknownFactError if no node could be tested.
+    """
+    paths = require_fact(host.facts.get("workload_paths"), "workload_paths")
+    if not paths:
+        raise UnknownFactError(
+            "no Ready node has a known workload-plane address, so the link was not tested",
+            "ping the workload-plane address of another node from the host",
+        )
+    mtu = host.cluster.workload_mtu
+    problems = {}
+    untested = []
+    for address, path in paths.items():
+        if path and path["problem"] in NO_ROUTE_ERRORS:
+            problems[address] = f"{address}: {path['problem']}"
+        elif path and path["passes"] is False:
+            problems[address] = f"packets of {mtu} bytes do not arrive at {address}"
+        elif not path or path["passes"] is None:
+            untested.append(address)
+    address = next(iter(problems or paths))
+    ping = f"ping -c 3 -M do -s {(mtu or 0) - PING_HEADER_BYTES} {address}"
+    if problems:
+        return CheckFailure(
+            "; ".join(problems.values()),
+            "a workload plane that carries the packets of Pods",
+            "check the VLAN, the routes and the MTU of the switches; to test, run on the"
+            f" host: {ping}",
+            Severity.ERROR if len(problems) == len(paths) else Severity.WARNING,
+            code="links-packet-loss",
+        )
+    if len(untested) == len(paths):
+        raise UnknownFactError(
+            f"no response to ping from {', '.join(untested)} in the workload plane",
+            f"run on the host: {ping}",
+            (CheckName.PRIVILEGE,),
+        )
+    return None

@@ -1,0 +1,118 @@
+"""Check the OS repositories of a host that MetalK8s deploys.
+
+MetalK8s serves only its own packages. Their dependencies, such as container-selinux, come from the
+host's BaseOS, AppStream and Extras repositories, which may have any name.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from metalk8s_expand.cluster.config.check_names import CheckName
+from metalk8s_expand.operations.preflight.checks.context import (
+    CheckContext,
+    CheckFailure,
+    Severity,
+    UnknownFactError,
+    require_fact,
+)
+from metalk8s_expand.operations.preflight.checks.facts import RepositoryStatus
+from metalk8s_expand.operations.preflight.checks.registry import check
+
+# A repository is recognized by one of these keywords in its ID, name or URL.
+CHANNELS = ("baseos", "appstream", "extras")
+# RHEL has no Extras repository, so MetalK8s requires it only on the other systems.
+RHEL_CHANNELS = ("baseos", "appstream")
+# MetalK8s installs these from the OS repositories. A host that already has them may have been
+# prepared for an offline installation.
+OS_PACKAGES = ("yum-utils", "container-selinux")
+WANTED = "working BaseOS and AppStream repositories, and Extras on Rocky Linux"
+MAX_LISTED_REPOSITORIES = 5
+
+
+@check(CheckName.REPOSITORIES)
+def check_repositories(host: CheckContext) -> CheckFailure | None:
+    """Check that the host can read its OS repositories, from which MetalK8s installs packages.
+
+    It is an error only if dnf would certainly fail.
+    """
+    if not host.uses_metalk8s:
+        return None
+    dnf = require_fact(host.facts.get("repositories"), "repositories")
+    enabled = dnf["enabled"]
+    if not enabled and not dnf["has_dnf"]:
+        raise UnknownFactError(
+            "the host has no dnf, so its repositories were not tested",
+            "use a system that MetalK8s supports",
+            (CheckName.OS,),
+        )
+    # Plugins can add repositories and rewrite their URLs. A deployed node already has its packages.
+    is_conclusive = not dnf["plugins"] and not host.is_already_deployed
+    if not enabled:
+        return _report_none_enabled(host, is_conclusive and not dnf["is_prepared"])
+    failed = [repo for repo in enabled if repo["problem"]]
+    if failed:
+        required_repo_fails = any(repo["is_certain"] and not repo["is_optional"] for repo in failed)
+        all_repos_fail = all(repo["problem"] and repo["is_certain"] for repo in enabled)
+        dnf_fails = required_repo_fails or (all_repos_fail and not dnf["is_prepared"])
+        return _report_failed(host, failed, is_conclusive and dnf_fails)
+    missing = []
+    for channel in RHEL_CHANNELS if host.distribution == "rhel" else CHANNELS:
+        if not any(channel in repo["channels"] for repo in enabled):
+            missing.append(channel)
+    if missing:
+        raise UnknownFactError(
+            f"no enabled repository is recognizable as {' or '.join(missing)}",
+            "enable what is missing, unless a mirror has it under another name; to list the"
+            " repositories, run on the host: dnf repolist --all",
+        )
+    return None
+
+
+def _report_none_enabled(host: CheckContext, is_fatal: bool) -> CheckFailure:
+    release = host.facts.get("system")
+    severity = Severity.ERROR if is_fatal else Severity.WARNING
+    if release and release.get("id") == "rhel":
+        remedy = (
+            "add a mirror in /etc/yum.repos.d, or run as root on the host:"
+            " subscription-manager register && dnf makecache"
+        )
+        return CheckFailure(
+            "no OS repository is enabled",
+            WANTED,
+            remedy,
+            severity,
+            code="repositories-none-enabled",
+        )
+    return CheckFailure(
+        "no OS repository is enabled",
+        WANTED,
+        "enable them in /etc/yum.repos.d; to test them, run as root on the host: dnf makecache",
+        severity,
+        code="repositories-none-enabled",
+    )
+
+
+def _report_failed(
+    host: CheckContext, failed: Sequence[RepositoryStatus], is_fatal: bool
+) -> CheckFailure:
+    problems = [f"{repo['id']}: {repo['problem']}" for repo in failed[:MAX_LISTED_REPOSITORIES]]
+    if len(failed) > MAX_LISTED_REPOSITORIES:
+        problems.append(f"and {len(failed) - MAX_LISTED_REPOSITORIES} more")
+    severity = Severity.ERROR if is_fatal else Severity.WARNING
+    if host.cluster.has_proxy:
+        remedy = (
+            "check proxy in /etc/dnf/dnf.conf, since dnf does not use the proxies of"
+            " bootstrap.yaml; to test it, run as root on the host: dnf makecache"
+        )
+        return CheckFailure(
+            "; ".join(problems), WANTED, remedy, severity, code="repositories-unavailable"
+        )
+    return CheckFailure(
+        "; ".join(problems),
+        WANTED,
+        "correct their URLs in /etc/yum.repos.d or the network path to them, or set enabled=0 for"
+        " those that are not needed; to test them, run as root on the host: dnf makecache",
+        severity,
+        code="repositories-unavailable",
+    )

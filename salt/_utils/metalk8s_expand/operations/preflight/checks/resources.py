@@ -1,0 +1,320 @@
+"""Check that the host has enough CPUs, memory and disk capacity for the node's roles.
+
+Each check's ``host`` argument holds the facts gathered on the host, the node's pillar entry and the
+configured thresholds.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+from metalk8s_expand.cluster.config.check_names import CheckName
+from metalk8s_expand.cluster.config.thresholds import get_largest
+from metalk8s_expand.operations.preflight.checks.context import (
+    CheckContext,
+    CheckFailure,
+    Severity,
+    UnknownFactError,
+    require_fact,
+)
+from metalk8s_expand.operations.preflight.checks.facts import DirectoryFacts
+from metalk8s_expand.operations.preflight.checks.registry import check
+
+
+class DiskUsage(NamedTuple):
+    """An amount of disk space and inodes."""
+
+    megabytes: int
+    inodes: int
+
+
+CONTAINERD = "/var/lib/containerd"
+KUBELET = "/var/lib/kubelet"
+ETCD = "/var/lib/etcd"
+DATA_DIRECTORIES = (CONTAINERD, KUBELET, ETCD)
+# The space needed outside the data directories by the standalone deployment (this project's states
+# for a master without MetalK8s).
+STANDALONE_FOOTPRINT = {
+    "/etc": DiskUsage(10, 200),
+    # Salt and the CNI plugins.
+    "/opt": DiskUsage(250, 12_000),
+    # containerd, the kubelet and the clients.
+    "/usr/local": DiskUsage(350, 200),
+    # Archives are unpacked here before they are moved, and images are kept until their import.
+    "/var/cache": DiskUsage(300, 12_000),
+    "/var/log": DiskUsage(100, 200),
+    # salt-ssh unpacks itself here.
+    "/var/tmp": DiskUsage(50, 3_000),
+}
+# The same for MetalK8s. These are low estimates, since its packages change with every release.
+METALK8S_FOOTPRINT = {
+    "/etc": DiskUsage(10, 200),
+    # Calico's CNI plugins, and Salt since MetalK8s 134.
+    "/opt": DiskUsage(250, 12_000),
+    "/usr": DiskUsage(400, 5_000),
+    # The metadata and the downloads of dnf.
+    "/var/cache": DiskUsage(300, 1_000),
+    # The RPM database, backups and the image cache.
+    "/var/lib": DiskUsage(200, 200),
+    "/var/log": DiskUsage(100, 200),
+    "/var/tmp": DiskUsage(50, 3_000),
+}
+DIRECTORIES = tuple(dict.fromkeys((*DATA_DIRECTORIES, *STANDALONE_FOOTPRINT, *METALK8S_FOOTPRINT)))
+SUITABLE_FILESYSTEMS = ("ext4", "xfs", "btrfs", "zfs", "f2fs", "ext3")
+# The container runtime uses overlayfs, which works neither on another overlay nor on a network
+# file system. In-memory file systems lose their data on reboot.
+UNSUITABLE_FILESYSTEMS = (
+    "overlay", "aufs", "ecryptfs", "tmpfs", "ramfs", "vfat", "exfat", "ntfs", "squashfs", "iso9660",
+    "nfs", "nfs4", "cifs", "smb3", "ceph", "9p", "afs", "virtiofs", "gfs2", "ocfs2",
+)  # fmt: skip
+# The checks that report the root cause when the fsync benchmark cannot write its file.
+CHECKS_BY_WRITE_ERROR = {
+    "ENOSPC": (CheckName.DISK,),
+    "EROFS": (CheckName.FILESYSTEM,),
+    "EACCES": (CheckName.PRIVILEGE,),
+    "EPERM": (CheckName.PRIVILEGE,),
+}
+
+
+@check(CheckName.CPU)
+def check_cpu(host: CheckContext) -> CheckFailure | None:
+    """Check that the host has enough CPUs for the node's roles."""
+    cpus = require_fact(host.facts.get("cpus"), "cpus")
+    wanted = get_largest(host.thresholds.cpus, host.node.roles)
+    if cpus >= wanted:
+        return None
+    return CheckFailure(
+        f"{cpus}", f"{wanted}", "use a larger host, or lower preflight:thresholds:cpus"
+    )
+
+
+@check(CheckName.MEMORY)
+def check_memory(host: CheckContext) -> CheckFailure | None:
+    """Check that the host has enough memory for the node's roles."""
+    memory_mb = require_fact(host.facts.get("memory_mb"), "memory_mb")
+    wanted = get_largest(host.thresholds.memory_mb, host.node.roles)
+    if memory_mb >= wanted:
+        return None
+    return CheckFailure(
+        f"{memory_mb} MB",
+        f"{wanted} MB",
+        "use a larger host, or lower preflight:thresholds:memory_mb",
+    )
+
+
+@check(CheckName.DISK)
+def check_disk(host: CheckContext) -> CheckFailure | None:
+    """Check that every file system that the deployment writes to has enough free space and inodes.
+
+    The configurable thresholds apply to the file systems that hold images, Pods and etcd's data.
+    The other file systems only need space for the software that the deployment installs.
+    """
+    directories = _get_reported_directories(host)
+    paths_by_mount: dict[str, list[str]] = {}
+    for path, directory in directories.items():
+        paths_by_mount.setdefault(directory["mount"], []).append(path)
+    shortages = []
+    requirements = []
+    unmeasured = []
+    remedies = []
+    severity = Severity.WARNING
+    for mount, paths in paths_by_mount.items():
+        required = _compute_required_space(host, paths)
+        shortage = _find_shortage({path: directories[path] for path in paths}, required)
+        if shortage:
+            shortages.append(shortage)
+            requirements.append(f"{required.megabytes} MB and {required.inodes} inodes at {mount}")
+            remedies.append(_advise_on_shortage(directories[paths[0]], paths, required))
+            # If an earlier deployment has installed the software, that may be what used up the
+            # space, so a shortage outside the data directories is only a warning.
+            if any(path in DATA_DIRECTORIES for path in paths) or not host.is_already_deployed:
+                severity = Severity.ERROR
+        elif any(directories[path].get("free_mb") is None for path in paths):
+            unmeasured.append(mount)
+    if shortages:
+        free_space_or_inodes = "; ".join(remedies)
+        remedy = f"on the host, {free_space_or_inodes}"
+        return CheckFailure("; ".join(shortages), "; ".join(requirements), remedy, severity)
+    _require_directories(host)
+    if unmeasured:
+        raise UnknownFactError(
+            f"the free space at {', '.join(unmeasured)} was not measured",
+            f"run on the host: df -h {shlex.join(unmeasured)}",
+            (CheckName.FILESYSTEM,),
+        )
+    return None
+
+
+def _find_shortage(directories: Mapping[str, DirectoryFacts], required: DiskUsage) -> str | None:
+    """Return a message if a file system has less free space or fewer inodes than required.
+
+    All ``directories`` are on that one file system. Returns None if no shortage was measured.
+    """
+    for path, directory in directories.items():
+        free = directory.get("free_mb")
+        if free is not None and free < required.megabytes:
+            return f"{free} MB free at {directory['mount']} for {path}"
+        free_inodes = directory.get("free_inodes")
+        if free_inodes is not None and free_inodes < required.inodes:
+            return f"{free_inodes} inodes free at {directory['mount']} for {path}"
+    return None
+
+
+def _advise_on_shortage(
+    directory: DirectoryFacts, paths: Sequence[str], required: DiskUsage
+) -> str:
+    """Return what to do about the file system of ``paths``, which lacks space or inodes."""
+    mount = directory["mount"]
+    free_mb = directory.get("free_mb")
+    if free_mb is not None and free_mb < required.megabytes:
+        advice = f"free {required.megabytes - free_mb} MB in {mount} or enlarge it"
+        threshold = "disk_mb"
+    else:
+        advice = f"delete files in {mount} to free inodes, or enlarge it"
+        threshold = "disk_inodes"
+    if any(path in DATA_DIRECTORIES for path in paths):
+        advice += f" (the limit is preflight:thresholds:{threshold})"
+    return advice
+
+
+def _compute_required_space(host: CheckContext, paths: Sequence[str]) -> DiskUsage:
+    """Return the free space and inodes required on the file system that holds these directories."""
+    footprint = _get_footprint(host)
+    megabytes = sum(footprint[path].megabytes for path in paths if path in footprint)
+    inodes = sum(footprint[path].inodes for path in paths if path in footprint)
+    if any(path in DATA_DIRECTORIES for path in paths):
+        # The thresholds already allow for the software, so the larger value applies, not the sum.
+        # If the software is already installed, only the thresholds count: an operator may lower
+        # them.
+        if host.is_already_deployed:
+            megabytes = inodes = 0
+        megabytes = max(megabytes, get_largest(host.thresholds.disk_mb, host.node.roles))
+        inodes = max(inodes, host.thresholds.disk_inodes)
+    return DiskUsage(megabytes, inodes)
+
+
+@check(CheckName.FILESYSTEM)
+def check_filesystem(host: CheckContext) -> CheckFailure | None:
+    """Check that the file systems are writable, suitable for container images, and durable enough
+    for etcd.
+    """
+    directories = _get_reported_directories(host)
+    read_only = [facts["mount"] for facts in directories.values() if facts["read_only"]]
+    if read_only:
+        remount = " && ".join(
+            f"mount -o remount,rw {shlex.quote(mount)}" for mount in dict.fromkeys(read_only)
+        )
+        return CheckFailure(
+            f"read-only: {', '.join(dict.fromkeys(read_only))}",
+            "writable",
+            "if the host's kernel log shows disk errors, repair the file system; otherwise remove"
+            f" the option ro from /etc/fstab and run as root on the host: {remount}",
+            code="filesystem-read-only",
+        )
+    _require_directories(host)
+    runtime = directories[CONTAINERD]
+    if host.node.is_etcd and _is_unsuitable(directories[ETCD]["type"]):
+        # Such a file system loses or delays writes that etcd has acknowledged. An overlay is as
+        # durable as the underlying disk, which the host does not report.
+        return CheckFailure(
+            f"{directories[ETCD]['type']} at {directories[ETCD]['mount']}",
+            f"a local disk with ext4 or XFS below {ETCD}",
+            "mount a local disk at /var/lib/etcd on the host, and add it to /etc/fstab",
+            Severity.WARNING if directories[ETCD]["type"] == "overlay" else Severity.ERROR,
+            code="filesystem-unsuitable-for-etcd",
+        )
+    fs_type = runtime["type"]
+    if fs_type == "xfs":
+        return _check_xfs_ftype(runtime)
+    if fs_type in SUITABLE_FILESYSTEMS:
+        return None
+    return CheckFailure(
+        f"{fs_type} at {runtime['mount']}",
+        f"ext4 or XFS below {CONTAINERD}",
+        "mount ext4 or XFS at /var/lib/containerd on the host, and add it to /etc/fstab",
+        Severity.ERROR if _is_unsuitable(fs_type) else Severity.WARNING,
+        code="filesystem-unsuitable-for-images",
+    )
+
+
+@check(CheckName.FSYNC)
+def check_fsync(host: CheckContext) -> CheckFailure | None:
+    """Check that the disk of an etcd node is fast enough for etcd's write-ahead log."""
+    if not host.node.is_etcd:
+        return None
+    result = require_fact(host.facts.get("fsync"), "fsync")
+    if result["problem"]:
+        raise UnknownFactError(
+            f"no file can be written at {result['path']} ({result['problem']})",
+            explained_by=CHECKS_BY_WRITE_ERROR.get(result["problem"], ()),
+        )
+    thresholds = host.thresholds
+    p99_ms = result["p99_ms"]
+    if p99_ms <= thresholds.fsync_warning_ms:
+        return None
+    is_fatal = p99_ms > thresholds.fsync_error_ms
+    limit_ms = thresholds.fsync_error_ms if is_fatal else thresholds.fsync_warning_ms
+    return CheckFailure(
+        f"fdatasync takes {p99_ms:.1f} ms (p99 of {result['writes']} writes at {result['path']})",
+        f"at most {limit_ms} ms",
+        "give /var/lib/etcd a fast dedicated disk, without other load",
+        Severity.ERROR if is_fatal else Severity.WARNING,
+    )
+
+
+def _get_footprint(host: CheckContext) -> Mapping[str, DiskUsage]:
+    return METALK8S_FOOTPRINT if host.uses_metalk8s else STANDALONE_FOOTPRINT
+
+
+def _list_used_directories(host: CheckContext) -> list[str]:
+    data = [path for path in DATA_DIRECTORIES if path != ETCD or host.node.is_etcd]
+    return [*data, *_get_footprint(host)]
+
+
+def _get_reported_directories(host: CheckContext) -> dict[str, DirectoryFacts]:
+    """Return the file system facts of each directory that the node will write to, by path.
+
+    Directories for which the host reported nothing are omitted.
+    """
+    facts = require_fact(host.facts.get("directories"), "directories")
+    directories = {}
+    for path in _list_used_directories(host):
+        if directory := facts.get(path):
+            directories[path] = directory
+    return directories
+
+
+def _require_directories(host: CheckContext) -> None:
+    """Raise UnknownFactError unless the host reports every directory that the node uses."""
+    reported = _get_reported_directories(host)
+    unknown = [path for path in _list_used_directories(host) if path not in reported]
+    if unknown:
+        raise UnknownFactError(
+            f"could not determine the file system of {', '.join(unknown)}",
+            "check the types and the free space on the host: df -hT",
+        )
+
+
+def _is_unsuitable(fs_type: str) -> bool:
+    return fs_type in UNSUITABLE_FILESYSTEMS or fs_type.startswith("fuse")
+
+
+def _check_xfs_ftype(directory: DirectoryFacts) -> CheckFailure | None:
+    """Report an XFS file system that was created with ftype=0, on which overlayfs fails."""
+    if directory.get("ftype") is None:
+        mount = directory["mount"]
+        raise UnknownFactError(
+            f"could not determine the ftype of the XFS at {mount}",
+            f"check that it is 1, on the host: xfs_info {shlex.quote(mount)}",
+        )
+    if directory["ftype"]:
+        return None
+    return CheckFailure(
+        f"XFS with ftype=0 at {directory['mount']}",
+        "ftype=1",
+        "ftype cannot be changed, so mount a new XFS or ext4 file system at /var/lib/containerd on"
+        " the host, and add it to /etc/fstab",
+        code="filesystem-xfs-ftype",
+    )

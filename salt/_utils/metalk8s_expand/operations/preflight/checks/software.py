@@ -1,0 +1,289 @@
+"""Check for software on the host that conflicts with the deployment.
+
+If MetalK8s deploys the node, its saltenv has lists of conflicting packages and services and of
+required ports, which take precedence over the lists in this module. The alternative is the
+"standalone deployment", the states that this project provides for a Salt master without MetalK8s.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Mapping, Sequence
+
+from metalk8s_expand.cluster.config.check_names import CheckName
+from metalk8s_expand.cluster.nodes import roles
+from metalk8s_expand.operations.preflight.checks.context import (
+    DEBIAN_FAMILY,
+    RHEL_FAMILY,
+    CheckContext,
+    CheckFailure,
+    Severity,
+    require_fact,
+)
+from metalk8s_expand.operations.preflight.checks.registry import check
+from metalk8s_expand.platform.salt.saltenv import (
+    CONTROL_PLANE_IP,
+    WORKLOAD_PLANE_IP,
+    HostRequirements,
+    RequiredPort,
+)
+
+# Every node runs the API proxy, although MetalK8s lists its port only for masters.
+API_PROXY_PORT = 7443
+# These apply only if the saltenv lists no ports.
+COMMON_PORTS = (10248, 10249, 10250, 10256)
+PORTS_BY_ROLE: Mapping[str, Sequence[int]] = {
+    roles.MASTER: (6443, 10257, 10259),
+    roles.ETCD: (2379, 2380, 2381),
+}
+DOCKER_PACKAGES = ("docker", "docker.io", "docker-ce", "docker-engine", "moby-engine")
+CONTAINERD_PACKAGES = ("containerd", "containerd.io")
+KUBELET_PACKAGES = ("kubelet", "kubeadm")
+CRIO_PACKAGES = ("cri-o", "crio")
+PACKAGES = (*DOCKER_PACKAGES, *CONTAINERD_PACKAGES, *KUBELET_PACKAGES, *CRIO_PACKAGES)
+# Conflicting services, and the packages that install them. If such a package is installed, only
+# the ``packages`` check reports the conflict.
+SERVICES: Mapping[str, Sequence[str]] = {
+    "firewalld": (),
+    "ufw": (),
+    "docker": DOCKER_PACKAGES,
+    "containerd": CONTAINERD_PACKAGES,
+    "crio": CRIO_PACKAGES,
+    "kubelet": KUBELET_PACKAGES,
+    "k3s": (),
+    "k3s-agent": (),
+    "rke2-server": (),
+    "rke2-agent": (),
+    "k0scontroller": (),
+    "k0sworker": (),
+    "snap.docker.dockerd": (),
+    "snap.microk8s.daemon-kubelite": (),
+}
+# The deployment itself installs services with these names.
+DEPLOYED_SERVICES = ("containerd", "kubelet")
+WILDCARD_ADDRESSES = ("", "0.0.0.0", "::")
+
+
+def list_packages_to_query(requirements: HostRequirements | None) -> tuple[str, ...]:
+    """Return the names of the conflicting packages to look for on a new host.
+
+    ``requirements`` holds the packages, services and ports that MetalK8s checks on a host. If it is
+    None, because MetalK8s does not deploy the node, a built-in list is returned.
+    """
+    if requirements is None or requirements.packages is None:
+        return PACKAGES
+    return tuple(requirements.packages)
+
+
+def list_services_to_query(requirements: HostRequirements | None) -> tuple[str, ...]:
+    """Return the names of the conflicting systemd services to look for on a new host.
+
+    These are a built-in list, plus the services that MetalK8s forbids according to ``requirements``
+    (None if MetalK8s does not deploy the node).
+    """
+    metalk8s_services = requirements.services if requirements else None
+    return tuple(dict.fromkeys([*(metalk8s_services or ()), *SERVICES]))
+
+
+def list_ports_to_query(
+    requirements: HostRequirements | None, node_roles: Sequence[str]
+) -> tuple[int, ...]:
+    """Return the ports on which to identify the listening process on a new host.
+
+    These are the ports that MetalK8s needs for ``node_roles``, according to its host requirements,
+    ``requirements``. There are none if ``requirements`` is None, meaning that MetalK8s does not
+    deploy the node.
+    """
+    port_rules = requirements.get_ports(node_roles) if requirements else ()
+    return tuple(dict.fromkeys(rule.port for rule in port_rules))
+
+
+@check(CheckName.PORTS)
+def check_ports(host: CheckContext) -> CheckFailure | None:
+    """Check that no other process listens on the ports that the node's roles need."""
+    # MetalK8s's rules permit a specific process on each port. All other ports must be free.
+    requirements = host.host_requirements or HostRequirements()
+    port_rules = requirements.get_ports(host.node.roles)
+    required = {API_PROXY_PORT}
+    if not requirements.ports:
+        required.update(COMMON_PORTS)
+        for role in host.node.roles:
+            required.update(PORTS_BY_ROLE.get(role, ()))
+    required.difference_update(rule.port for rule in port_rules)
+    listening_ports = require_fact(host.facts.get("ports"), "ports")
+    ports = sorted(required.intersection(listening_ports))
+    in_use = [str(port) for port in ports]
+    if port_rules:
+        for address, port, process in require_fact(host.facts.get("listeners"), "listeners"):
+            for rule in port_rules:
+                expected = _resolve_address(host, rule)
+                overlaps = not expected or address in (*WILDCARD_ADDRESSES, expected)
+                if port == rule.port and overlaps and not rule.permits(process):
+                    in_use.append(f"{port} ({process or 'an unknown process'})")
+                    ports.append(rule.port)
+    if not in_use or host.is_already_deployed:
+        return None
+    port_filter = " or ".join(f"sport = :{port}" for port in dict.fromkeys(ports))
+    return CheckFailure(
+        f"in use: {', '.join(dict.fromkeys(in_use))}",
+        "free",
+        "stop and disable the service that listens there; to find it, run as root on the host:"
+        f" ss -ltnp '{port_filter}'",
+    )
+
+
+def _resolve_address(host: CheckContext, rule: RequiredPort) -> str:
+    """Return the address of this host that the rule applies to, or "" for all addresses."""
+    if rule.address == WORKLOAD_PLANE_IP:
+        addresses = host.find_plane_addresses(host.cluster.workload_plane)
+        return addresses[0] if addresses else host.node.address
+    return host.node.address if rule.address == CONTROL_PLANE_IP else rule.address
+
+
+@check(CheckName.PACKAGES)
+def check_packages(host: CheckContext) -> CheckFailure | None:
+    """Check that no other container runtime or kubelet is installed, and that MetalK8s's kubelet
+    package still has its directory for static Pods.
+
+    If MetalK8s rejects only some versions of a package, finding that package is a warning.
+    """
+    conflict = None if host.is_already_deployed else _find_conflicting_packages(host)
+    if conflict and conflict.severity == Severity.ERROR:
+        return conflict
+    return _find_missing_directories(host) or conflict
+
+
+def _find_missing_directories(host: CheckContext) -> CheckFailure | None:
+    """Return a failure if the kubelet package is installed but one of its directories is missing.
+
+    MetalK8s needs these directories and does not create them, and release 0.1.0 of this project
+    deleted them when it wiped a removed node. Hosts that MetalK8s does not deploy always pass,
+    because this project's own states create the directories.
+    """
+    if not host.uses_metalk8s:
+        return None
+    missing = require_fact(host.facts.get("missing_directories"), "missing_directories")
+    if not missing:
+        return None
+    return CheckFailure(
+        f"the kubelet package is installed, but {', '.join(missing)} is missing",
+        "the directories of the package, because MetalK8s does not create them",
+        f"run as root on the host: mkdir -p -Z {shlex.join(missing)}",
+        code="packages-missing-directory",
+    )
+
+
+def _find_conflicting_packages(host: CheckContext) -> CheckFailure | None:
+    requirements = host.host_requirements
+    queried = list_packages_to_query(requirements)
+    packages = require_fact(host.facts.get("packages"), "packages")
+    installed = [name for name in packages if name in queried]
+    rejected_versions = requirements.packages if requirements and requirements.packages else {}
+    version_dependent = [name for name in installed if rejected_versions.get(name)]
+    conflicting = [name for name in installed if name not in version_dependent]
+    if conflicting:
+        remedy = "uninstall them from the host"
+        if command := _format_uninstall_command(host, conflicting):
+            remedy = f"if nothing on the host needs them, run as root there: {command}"
+        return CheckFailure(
+            ", ".join(conflicting), "none of them", remedy, code="packages-conflict"
+        )
+    if not version_dependent:
+        return None
+    names = " ".join(version_dependent)
+    allowed_versions = [
+        f"{name} not {' or '.join(rejected_versions[name])}" for name in version_dependent
+    ]
+    return CheckFailure(
+        "; ".join(f"{name} is installed" for name in version_dependent),
+        "; ".join(allowed_versions),
+        f"uninstall it if it has such a version; to find out, run on the host: rpm --query {names}",
+        Severity.WARNING,
+        code="packages-possible-conflict",
+    )
+
+
+def _format_uninstall_command(host: CheckContext, packages: Sequence[str]) -> str | None:
+    """Return the command that removes packages, or None if the package manager is unknown.
+
+    The command asks for confirmation, so that the operator sees what else it would remove.
+    """
+    if host.distribution in RHEL_FAMILY:
+        return shlex.join(["dnf", "remove", *packages])
+    if host.distribution in DEBIAN_FAMILY:
+        return shlex.join(["apt-get", "purge", *packages])
+    return None
+
+
+@check(CheckName.SERVICES)
+def check_services(host: CheckContext) -> CheckFailure | None:
+    """Check that no firewall service, other container runtime or other Kubernetes distribution is
+    active or enabled.
+
+    MetalK8s's deployment has its own list of conflicting services. A service on that list is an
+    error, whether it is active or only enabled, and any other is a warning. On a cluster without
+    MetalK8s, an active service is an error, and one that is only enabled is a warning.
+    """
+    states = require_fact(host.facts.get("services"), "services")
+    conflicting = [name for name in states if _is_conflicting_service(host, name)]
+    active = [name for name in conflicting if states[name]["active"]]
+    enabled = [name for name in conflicting if states[name]["enabled"] and name not in active]
+    names = [*active, *enabled]
+    if not names:
+        return None
+    descriptions = [f"{name} runs" for name in active]
+    descriptions += [f"{name} is enabled" for name in enabled]
+    rejected = host.host_requirements.services if host.host_requirements else None
+    is_fatal = bool(active) if rejected is None else any(name in rejected for name in names)
+    return CheckFailure(
+        ", ".join(descriptions),
+        "neither running nor enabled",
+        f"run as root on the host: systemctl disable --now {shlex.join(names)}",
+        Severity.ERROR if is_fatal else Severity.WARNING,
+    )
+
+
+def _is_conflicting_service(host: CheckContext, name: str) -> bool:
+    """Return whether the ``services`` check should report this service if it is active or enabled.
+
+    A service on MetalK8s's list of forbidden services is always reported. Any other is exempt if
+    the ``packages`` check already reports the package that it comes from, or if it may be the
+    containerd or kubelet that deploying this node installs.
+    """
+    rejected = host.host_requirements.services if host.host_requirements else None
+    if rejected is not None and name in rejected:
+        return True
+    if name in DEPLOYED_SERVICES and (host.is_already_deployed or rejected is not None):
+        return False
+    installed = host.facts.get("packages") or ()
+    return not any(package in installed for package in SERVICES.get(name, ()))
+
+
+@check(CheckName.SELINUX)
+def check_selinux(host: CheckContext) -> CheckFailure | None:
+    """Check that SELinux is not enforcing, unless MetalK8s deploys the node.
+
+    On a cluster without MetalK8s, this project's Salt states deploy the node. No policy covers the
+    files that they write, so SELinux would keep static Pods from reading them. MetalK8s installs a
+    policy for its container runtime and works in any SELinux mode.
+    """
+    selinux = require_fact(host.facts.get("selinux"), "selinux")
+    if host.uses_metalk8s:
+        return None
+    remedy = (
+        "run as root on the host: setenforce 0"
+        " && sed -i 's/^ *SELINUX=.*/SELINUX=permissive/' /etc/selinux/config; also remove any"
+        " enforcing=1 from the kernel command line; if you have"
+        " installed a policy for Kubernetes, add selinux to preflight:skip instead"
+    )
+    if selinux["mode"] == "enforcing":
+        return CheckFailure("enforcing", "permissive or disabled", remedy, code="selinux-enforcing")
+    if selinux["mode"] == "permissive" and selinux["configured"] == "enforcing":
+        return CheckFailure(
+            "permissive until the next boot",
+            "permissive or disabled permanently",
+            remedy,
+            Severity.WARNING,
+            code="selinux-enforcing-at-boot",
+        )
+    return None

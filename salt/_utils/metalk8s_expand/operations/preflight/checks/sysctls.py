@@ -1,0 +1,188 @@
+"""Check the host's sysctls and the files that set them.
+
+The deployment sets the sysctls that it needs, so their current values do not matter. However, no
+file that is applied after the deployment's file may set different values. MetalK8s enforces this,
+and its deployment also fails if it cannot parse such a file.
+"""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Mapping, Sequence
+from fnmatch import fnmatchcase
+from posixpath import basename
+
+from metalk8s_expand.cluster.config.check_names import CheckName
+from metalk8s_expand.operations.preflight.checks.context import (
+    CheckContext,
+    CheckFailure,
+    Severity,
+    UnknownFactError,
+    require_fact,
+)
+from metalk8s_expand.operations.preflight.checks.facts import SysctlFileFacts
+from metalk8s_expand.operations.preflight.checks.registry import check
+from metalk8s_expand.platform.salt.saltenv import HostRequirements
+
+# These apply only if the saltenv lists no sysctls.
+STANDALONE_SYSCTLS: Mapping[str, str] = {
+    "net.ipv4.ip_forward": "1",
+    "net.bridge.bridge-nf-call-iptables": "1",
+}
+STANDALONE_IPV6_SYSCTLS: Mapping[str, str] = {
+    "net.ipv6.conf.all.forwarding": "1",
+    "net.bridge.bridge-nf-call-ip6tables": "1",
+}
+# The interfaces that Flannel and Calico create to forward the traffic of Pods.
+POD_INTERFACES = ("cni0", "tunl0", "cali0")
+STANDALONE_FILE = "/etc/sysctl.d/90-metalk8s.conf"
+METALK8S_FILE = "/etc/sysctl.d/60-metalk8s.conf"
+# MetalK8s ranks /run above /etc, so it considers its own file hidden by this one.
+SHADOWING_FILE = "/run/sysctl.d/60-metalk8s.conf"
+# The kernel's defaults are sufficient, but a host with lower values fails under load.
+MIN_VALUES: Mapping[str, int] = {
+    "fs.inotify.max_user_instances": 128,
+    "fs.inotify.max_user_watches": 8_192,
+    "kernel.pid_max": 32_768,
+}
+# The name sorts after the numbered files, one of which may be what lowers a limit.
+LIMITS_FILE = "/etc/sysctl.d/zz-kubernetes-limits.conf"
+
+
+def list_sysctls_to_query(requirements: HostRequirements | None) -> tuple[str, ...]:
+    """Return the names of the sysctls to look for on a new host."""
+    return tuple({**_get_deployed_values(requirements), **STANDALONE_IPV6_SYSCTLS, **MIN_VALUES})
+
+
+@check(CheckName.SYSCTLS)
+def check_sysctls(host: CheckContext) -> CheckFailure | None:
+    """Check that no file overrides the deployment's sysctls or is rejected by MetalK8s,
+    and that no kernel limit is too low.
+
+    A low limit alone is a warning.
+    """
+    deployed = _get_deployed_values(host.host_requirements)
+    if not host.uses_metalk8s and ":" in (host.cluster.pod_cidr or ""):
+        deployed = {**deployed, **STANDALONE_IPV6_SYSCTLS}
+    overrides = _find_overrides(host, deployed)
+    rejected = _find_rejected_files(host)
+    # Raising a limit that the deployment sets would itself be an override.
+    minimums = {key: minimum for key, minimum in MIN_VALUES.items() if key not in deployed}
+    current_values = require_fact(host.facts.get("sysctls"), "sysctls")
+    too_low = []
+    raised = []
+    unknown = []
+    for key, minimum in minimums.items():
+        value = str(current_values.get(key) or "")
+        if not value.isdigit():
+            unknown.append(key)
+        elif int(value) < minimum:
+            too_low.append(f"{key} = {value}")
+            raised.append(f"{key}={minimum}")
+
+    if overrides:
+        lines = []
+        for path, values in overrides.items():
+            lines += [f"{key} = {value} in {path}" for key, value in values.items()]
+        command = " && ".join(_format_removal(path, list(keys)) for path, keys in overrides.items())
+        return CheckFailure(
+            "; ".join([*lines, *rejected, *too_low]),
+            ", ".join(f"{key} = {value}" for key, value in deployed.items()),
+            "to disable the lines that override the deployment's values, run as root on the host:"
+            f" {command}",
+            code="sysctls-overridden",
+        )
+    if rejected:
+        return CheckFailure(
+            "; ".join([*rejected, *too_low]),
+            "files that have only comments and KEY = VALUE lines, with each key once",
+            "correct these files on the host, because MetalK8s's deployment fails on them",
+            code="sysctls-file-rejected",
+        )
+    if too_low:
+        settings = " ".join(raised)
+        return CheckFailure(
+            "; ".join(too_low),
+            ", ".join(f"{key} >= {minimum}" for key, minimum in minimums.items()),
+            f"run as root on the host: sysctl --write {settings} >> {LIMITS_FILE}",
+            Severity.WARNING,
+            code="sysctls-too-low",
+        )
+    if unknown:
+        raise UnknownFactError(
+            f"could not read {', '.join(unknown)}",
+            f"run on the host: sysctl {' '.join(unknown)}",
+        )
+    return None
+
+
+def _get_deployed_values(requirements: HostRequirements | None) -> Mapping[str, str]:
+    if requirements is None or requirements.sysctls is None:
+        return STANDALONE_SYSCTLS
+    return requirements.sysctls
+
+
+def _get_metalk8s_files(host: CheckContext) -> Mapping[str, SysctlFileFacts]:
+    """Return the sysctl files as MetalK8s reads them. It reads none unless it sets a sysctl."""
+    if host.host_requirements is None or not host.host_requirements.sysctls:
+        return {}
+    return require_fact(host.facts.get("sysctl_ini"), "sysctl_files")
+
+
+def _is_applied_later(host: CheckContext, path: str) -> bool:
+    # /etc/sysctl.conf is applied last, and its name also sorts after both files.
+    return basename(path) > basename(METALK8S_FILE if host.uses_metalk8s else STANDALONE_FILE)
+
+
+def _find_overrides(host: CheckContext, deployed: Mapping[str, str]) -> dict[str, dict[str, str]]:
+    """Return the conflicting values by file and key, as either systemd or MetalK8s reads them."""
+    settings = list(require_fact(host.facts.get("sysctl_files"), "sysctl_files"))
+    for path, file in _get_metalk8s_files(host).items():
+        settings += [(path, key, value) for key, value in file["values"].items()]
+    overrides: dict[str, dict[str, str]] = {}
+    for path, key, value in settings:
+        if key in deployed:
+            conflicts = value != deployed[key] and _is_applied_later(host, path)
+        else:
+            is_zero = re.fullmatch(r"(0x)?0+", value) is not None
+            conflicts = is_zero and _controls_forwarding(host, path, key)
+        if conflicts:
+            overrides.setdefault(path, {})[key] = value
+    return overrides
+
+
+def _controls_forwarding(host: CheckContext, path: str, pattern: str) -> bool:
+    """Return whether a key or glob in this file overrides net.ipv4.ip_forward for Pod traffic."""
+    addresses = {host.node.address, *host.find_plane_addresses(host.cluster.workload_plane)}
+    # udev applies an interface's settings when it appears, whatever the order of the files.
+    names = list(POD_INTERFACES)
+    for name, interface in (host.facts.get("interfaces") or {}).items():
+        if addresses.intersection(interface["addresses"]):
+            names.append(name)
+    if _is_applied_later(host, path):
+        names += ["all", "default"]
+    return any(fnmatchcase(f"net.ipv4.conf.{name}.forwarding", pattern) for name in names)
+
+
+def _find_rejected_files(host: CheckContext) -> list[str]:
+    """Describe each file on which MetalK8s's deployment fails, whatever values it sets."""
+    problems = []
+    for path, file in _get_metalk8s_files(host).items():
+        if path == SHADOWING_FILE:
+            problems.append(f"{path} has the name of MetalK8s's own file and must be removed")
+        elif file["problem"] and _is_applied_later(host, path):
+            problems.append(f"{path} {file['problem']}")
+    return problems
+
+
+def _format_removal(path: str, keys: Sequence[str]) -> str:
+    """Return the command that comments out these keys in a sysctl file."""
+    names = "|".join(re.sub(r"[*?\[]", r"[\g<0>]", key).replace(".", "[./]") for key in keys)
+    script = shlex.quote(rf"s,^\s*-?({names})\s*[=:],#&,I")
+    if path.startswith(("/etc/", "/run/")):
+        # 99-sysctl.conf is usually a symlink to /etc/sysctl.conf, which sysctl also reads directly.
+        return f"sed -i --follow-symlinks -E {script} {shlex.quote(path)}"
+    # An upgrade would restore a package's file. A file of the same name in /etc replaces it.
+    replacement = f"/etc/sysctl.d/{basename(path)}"
+    return f"sed -E {script} {shlex.quote(path)} > {shlex.quote(replacement)}"

@@ -1,0 +1,297 @@
+"""Check the host's operating system, kernel and clock.
+
+Some requirements depend on how the node is deployed: by MetalK8s, or by the "standalone
+deployment", the states that this project provides for a Salt master without MetalK8s.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Mapping
+
+from metalk8s_expand.cluster.config.check_names import CheckName
+from metalk8s_expand.operations.preflight.checks.context import (
+    RHEL_FAMILY,
+    CheckContext,
+    CheckFailure,
+    Severity,
+    UnknownFactError,
+    require_fact,
+)
+from metalk8s_expand.operations.preflight.checks.registry import check
+
+# The oldest supported major version of each distribution, by its ID in os-release.
+STANDALONE_SYSTEMS: Mapping[str, int] = {
+    "debian": 12,
+    "ubuntu": 22,
+    "rhel": 8,
+    "rocky": 8,
+    "almalinux": 8,
+    "centos": 8,
+}
+# MetalK8s builds its packages for these distributions only.
+METALK8S_SYSTEMS: Mapping[str, int] = {"rhel": 8, "rocky": 8}
+# Maps Kubernetes architecture names to the kernel's names.
+KERNEL_ARCHITECTURES = {"amd64": "x86_64", "arm64": "aarch64"}
+METALK8S_ARCHITECTURE = "x86_64"
+# The host's Python only has to run the copy of the master's Salt that salt-ssh sends. That also
+# runs on the master's own Python, if it is older than this: MetalK8s 128 to 133 have 3.6.
+MIN_PYTHON_VERSION = (3, 9)
+# The deployment loads these kernel modules.
+MODULES = ("overlay", "br_netfilter", "nf_conntrack")
+# br_netfilter cannot be loaded without these.
+BRIDGE_MODULES = ("bridge", "stp", "llc")
+# modprobe ignores these directives when it is given a module's name. systemd obeys them at boot.
+BOOT_ONLY_DIRECTIVES = ("blacklist", "modprobe.blacklist")
+CGROUP_CONTROLLERS = ("cpu", "cpuset", "memory", "pids")
+# Comments out the entries whose third field, the type, is swap.
+DISABLE_FSTAB_SWAP = r"sed -i.bak -E 's/^\s*[^#[:space:]]\S*\s+\S+\s+swap\b/#&/' /etc/fstab"
+
+
+@check(CheckName.OS)
+def check_os(host: CheckContext) -> CheckFailure | None:
+    """Check that the host's operating system is supported.
+
+    If MetalK8s deploys the node, it must be one that MetalK8s supports. Otherwise this project's
+    Salt states deploy the node, and it is compared with the systems that they are tested on.
+    """
+    release = require_fact(host.facts.get("system"), "system")
+    supported = METALK8S_SYSTEMS if host.uses_metalk8s else STANDALONE_SYSTEMS
+    major = str(release["version"]).partition(".")[0]
+    oldest = supported.get(release["id"])
+    if oldest is not None and major.isdigit() and int(major) >= oldest:
+        return None
+    return CheckFailure(
+        f"{release['id'] or 'an unknown system'} {release['version'] or 'of unknown version'}",
+        ", ".join(f"{name} {version}" for name, version in supported.items()) + ", or newer",
+        "use a supported system, or continue and check the first node closely",
+        Severity.WARNING,
+    )
+
+
+@check(CheckName.ARCHITECTURE)
+def check_architecture(host: CheckContext) -> CheckFailure | None:
+    """Check that the host's CPU architecture matches the binaries that will be installed.
+
+    MetalK8s requires x86_64. On a cluster without MetalK8s, every node gets the same binaries, so
+    the host must have the architecture of the bootstrap node.
+    """
+    actual = require_fact(host.facts.get("architecture"), "architecture")
+    if host.uses_metalk8s:
+        expected = METALK8S_ARCHITECTURE
+    else:
+        expected = KERNEL_ARCHITECTURES.get(host.cluster.architecture, host.cluster.architecture)
+    if actual == expected:
+        return None
+    if not expected and actual in KERNEL_ARCHITECTURES.values():
+        raise UnknownFactError(
+            f"the host is {actual}, and the architecture of the artifacts is unknown",
+            "compare it with the nodes, on the bootstrap node:"
+            " kubectl get nodes --label-columns kubernetes.io/arch",
+        )
+    wanted = expected or " or ".join(KERNEL_ARCHITECTURES.values())
+    return CheckFailure(actual, wanted, f"use a machine with the architecture {wanted}")
+
+
+@check(CheckName.PYTHON)
+def check_python(host: CheckContext) -> CheckFailure | None:
+    """Check that the host's Python is recent enough for salt-ssh."""
+    version = tuple(require_fact(host.facts.get("python"), "python"))
+    minimum = min(MIN_PYTHON_VERSION, host.cluster.master_python or MIN_PYTHON_VERSION)
+    if version >= minimum:
+        return None
+    actual = ".".join(map(str, version))
+    wanted = ".".join(map(str, minimum)) + " or newer"
+    script = host.cluster.pre_flight
+    if script:
+        remedy = f"no action is needed, because the master's {script} installs one"
+        return CheckFailure(actual, wanted, remedy, Severity.WARNING)
+    release = host.facts.get("system")
+    if release and release["id"] in RHEL_FAMILY and release["version"].partition(".")[0] == "8":
+        # The package python3 of RHEL 8 is 3.6, and keeps the name until the alternative is set.
+        return CheckFailure(
+            actual,
+            wanted,
+            "on RHEL 8, run as root on the host: dnf install python39"
+            " && alternatives --set python3 /usr/bin/python3.9",
+        )
+    return CheckFailure(actual, wanted, f"make python3 on the host run Python {wanted}")
+
+
+@check(CheckName.PRIVILEGE)
+def check_privilege(host: CheckContext) -> CheckFailure | None:
+    """Check that the SSH user is root or becomes root through sudo."""
+    uid: int = require_fact(host.facts.get("uid"), "uid")
+    if uid == 0:
+        return None
+    return CheckFailure(f"uid {uid}", "uid 0", "set ssh:sudo to true, or ssh:user to root")
+
+
+@check(CheckName.SYSTEMD)
+def check_systemd(host: CheckContext) -> CheckFailure | None:
+    """Check that systemd is the host's init system."""
+    has_systemd: bool = require_fact(host.facts.get("systemd"), "systemd")
+    if has_systemd:
+        return None
+    return CheckFailure("another init system", "systemd", "use a host that runs systemd")
+
+
+@check(CheckName.CLOCK)
+def check_clock(host: CheckContext) -> CheckFailure | None:
+    """Check that the host's clock is close to the master's and to the median of all hosts.
+
+    This ensures that certificates and leases issued on one host are valid on the others.
+    """
+    limit = host.thresholds.clock_skew_s
+    skew = host.clock_skew
+    median = host.index.median_clock_skew
+    skew_from_median = 0.0 if median is None else skew - median
+    # If most hosts differ from the master, a host that agrees with the master is not an outlier.
+    is_outlier = median is not None and abs(median) <= limit < abs(skew_from_median)
+    if abs(skew) <= limit and not is_outlier:
+        return None
+    found = f"{skew:+.1f} s from the master, {skew_from_median:+.1f} s from the median of the hosts"
+    wanted = f"at most {limit} s"
+    has_peers = any(name != host.name for name in host.all_host_facts)
+    if has_peers and median is not None and abs(skew_from_median) <= limit < abs(median):
+        return CheckFailure(
+            found,
+            wanted,
+            "most new hosts agree with each other, so check the bootstrap node's clock first;"
+            " run there: timedatectl; then give all machines the same time servers",
+        )
+    if host.distribution in RHEL_FAMILY:
+        # chronyd steps the clock only after a start. Later it slews it, which can take hours.
+        command = "systemctl enable chronyd && systemctl restart chronyd"
+    else:
+        command = "timedatectl set-ntp true"
+    return CheckFailure(
+        found,
+        wanted,
+        "give the host the same time servers as the bootstrap node, then run as root on the host:"
+        f" {command}; if the bootstrap node's clock is the wrong one, correct that instead",
+    )
+
+
+@check(CheckName.SWAP)
+def check_swap(host: CheckContext) -> CheckFailure | None:
+    """Check that swap is off. The kubelet does not start with swap unless failSwapOn is false.
+
+    MetalK8s turns swap off during the deployment, and disables only the entries of /etc/fstab.
+    """
+    has_swap: bool = require_fact(host.facts.get("swap"), "swap")
+    units = host.facts.get("swap_units")
+    if units and not host.cluster.accepts_swap:
+        command = f"swapoff --all && systemctl mask {shlex.join(units)}"
+        if host.facts.get("swap_at_boot"):
+            command += f" && {DISABLE_FSTAB_SWAP}"
+        return CheckFailure(
+            f"turned on at each boot by {', '.join(units)}",
+            "off",
+            f"run as root on the host: {command}",
+            Severity.ERROR if has_swap and not host.uses_metalk8s else Severity.WARNING,
+            code="swap-on" if has_swap else "swap-at-boot",
+        )
+    if has_swap and host.uses_metalk8s:
+        return CheckFailure(
+            "on",
+            "off",
+            "no action is needed if the host has enough memory, because MetalK8s turns swap off",
+            Severity.WARNING,
+            code="swap-on",
+        )
+    if has_swap:
+        # Swap that is not in /etc/fstab comes from a systemd unit, such as that of zram.
+        is_in_fstab = host.facts.get("swap_at_boot") is not False
+        disable_at_boot = DISABLE_FSTAB_SWAP if is_in_fstab else "systemctl mask swap.target"
+        remedy = f"run as root on the host: swapoff --all && {disable_at_boot}"
+        severity = Severity.WARNING if host.cluster.accepts_swap else Severity.ERROR
+        return CheckFailure("on", "off", remedy, severity, code="swap-on")
+    if host.uses_metalk8s or host.cluster.accepts_swap:
+        return None
+    has_swap_at_boot: bool = require_fact(host.facts.get("swap_at_boot"), "swap_at_boot")
+    if not has_swap_at_boot:
+        require_fact(units, "swap_units")
+        return None
+    return CheckFailure(
+        "on after the next boot",
+        "off",
+        f"run as root on the host: {DISABLE_FSTAB_SWAP}",
+        Severity.WARNING,
+        code="swap-at-boot",
+    )
+
+
+@check(CheckName.CGROUPS)
+def check_cgroups(host: CheckContext) -> CheckFailure | None:
+    """Check that the cgroup version and the enabled controllers suit the kubelet."""
+    cgroups = require_fact(host.facts.get("cgroups"), "cgroups")
+    missing = [name for name in CGROUP_CONTROLLERS if name not in cgroups["controllers"]]
+    if missing:
+        return CheckFailure(
+            f"version {cgroups['version']} without {', '.join(missing)}",
+            ", ".join(CGROUP_CONTROLLERS),
+            "remove cgroup_disable from the host's kernel command line and reboot; if the host is a"
+            " container, delegate these controllers to it",
+        )
+    if cgroups["version"] != 1 or not host.cluster.refuses_cgroup_v1:
+        return None
+    # Only a warning, because the options that MetalK8s gives its kubelets are not known here.
+    return CheckFailure(
+        "version 1",
+        "version 2, without which the kubelet of Kubernetes 1.35 and newer does not start",
+        "add systemd.unified_cgroup_hierarchy=1 to the host's kernel command line and reboot,"
+        " unless the kubelets set failCgroupV1 to false",
+        Severity.WARNING,
+        code="cgroups-v1",
+    )
+
+
+@check(CheckName.KERNEL_MODULES)
+def check_kernel_modules(host: CheckContext) -> CheckFailure | None:
+    """Check that each required kernel module is loaded, built in or loadable."""
+    states = require_fact(host.facts.get("modules"), "modules")
+    missing = [name for name in MODULES if states.get(name) == "missing"]
+    if missing:
+        return CheckFailure(
+            f"no {', '.join(missing)}",
+            "loaded, built in or loadable",
+            "reboot the host if its kernel was upgraded since it started; otherwise install the"
+            " package with the modules of the running kernel",
+        )
+    if failure := _check_module_bans(host, states):
+        return failure
+    unknown = [name for name in MODULES if states.get(name) is None]
+    if unknown:
+        raise UnknownFactError(
+            f"the host has no list of kernel modules, so the state of {', '.join(unknown)} is"
+            " unknown",
+            f"run as root on the host: modprobe --all --dry-run {' '.join(unknown)}",
+        )
+    return None
+
+
+def _check_module_bans(host: CheckContext, states: Mapping[str, str | None]) -> CheckFailure | None:
+    """Report settings that disable a required module. It is a warning if only a reboot does."""
+    bans = []
+    severity = Severity.WARNING
+    for source, directive, module in require_fact(host.facts.get("module_bans"), "module_bans"):
+        required = "br_netfilter" if module in BRIDGE_MODULES else module
+        if required not in MODULES or states.get(required) == "builtin":
+            continue
+        if directive in BOOT_ONLY_DIRECTIVES:
+            # The other modules are loaded by name or as a dependency when they are needed.
+            if module != "br_netfilter":
+                continue
+        elif states.get(required) == "loadable":
+            severity = Severity.ERROR
+        bans.append(f"{directive} {module} in {source}")
+    if not bans:
+        return None
+    return CheckFailure(
+        "; ".join(bans),
+        "modules that can be loaded, also after a reboot",
+        "remove these settings on the host; a change of the kernel command line needs a reboot",
+        severity,
+        code="kernel-modules-disabled",
+    )

@@ -1,0 +1,286 @@
+"""Check that the cluster is ready for new nodes: health, other operations, versions and saltenvs.
+
+These checks run before those of the hosts. Unlike the health check after nodes have been added,
+they tolerate an etcd member that is down if the quorum rules in ``etcd/quorum.py`` allow it,
+because this run may be the one that repairs that member.
+
+A "run" is one execution of a command that adds or removes nodes. A "blocker" is a message that says
+why a particular node cannot be deployed.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Collection, Sequence
+
+from metalk8s_expand.cluster import verification
+from metalk8s_expand.cluster.access import list_members
+from metalk8s_expand.cluster.config.check_names import CheckName
+from metalk8s_expand.cluster.config.settings import Settings
+from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.cluster.etcd import members as etcd_members
+from metalk8s_expand.cluster.etcd import quorum
+from metalk8s_expand.cluster.etcd.members import Member, find_by_node
+from metalk8s_expand.cluster.nodes import health, roles, termination, versions
+from metalk8s_expand.cluster.nodes.manifest import VERSION_LABEL
+from metalk8s_expand.cluster.nodes.node_addresses import collect_node_addresses
+from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.deployments.metalk8s import running_operations
+from metalk8s_expand.platform.console.names import format_first_names
+from metalk8s_expand.platform.errors import ConflictError, ExpandError, QuorumError
+from metalk8s_expand.platform.hints import format_command
+from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_name
+from metalk8s_expand.platform.kubernetes.readiness import find_api_problems
+from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.salt.file_server import FileServer
+from metalk8s_expand.platform.salt.saltenv import ORCHESTRATION, format_saltenv
+from metalk8s_expand.runs.journal import record as journal_record
+
+log = logging.getLogger(__name__)
+
+# The maximum number of minions that one hint names.
+MAX_MINIONS_PER_HINT = 20
+
+
+def check_cluster(
+    cluster: ClusterContext,
+    settings: Settings,
+    nodes: Sequence[NodeSpec],
+    ignored_jobs: Collection[str] = (),
+) -> ExpandError | None:
+    """Return an error if the cluster is not ready for these nodes, otherwise None.
+
+    The cluster is not ready if it is unhealthy, if another orchestration is running on the Salt
+    master, or if the control plane is only partly upgraded. The error lists all problems, and the
+    most serious one determines its class. Raises UnreachableError if the API server does not
+    respond at all.
+
+    A caller that will change the cluster must hold the cluster-wide lock. Another run that is
+    merely waiting for that lock is not reported, but its node deployments are if they are still
+    running. ``ignored_jobs`` are the IDs of Salt jobs to disregard, because the caller will not
+    touch their nodes.
+    """
+    health_problems = find_health_problems(cluster, settings, nodes)
+    operations = running_operations.list_operations(cluster, ignored_jobs)
+    version_problems = find_version_problems(cluster, nodes)
+    log.debug(
+        "cluster preflight: %d health problems, %d other operations, %d version problems",
+        len(health_problems),
+        len(operations),
+        len(version_problems),
+    )
+    problems = [*health_problems, *operations, *version_problems]
+    if health_problems:
+        return QuorumError(
+            "the cluster is not healthy, so nothing was started",
+            code="cluster-unhealthy",
+            problems=problems,
+            hint=_build_health_hint(cluster, settings),
+            log=verification.LOG_LOCATION,
+        )
+    if operations:
+        return running_operations.build_error(problems)
+    if version_problems:
+        return ConflictError(
+            "the control-plane nodes have different versions, so nothing was started",
+            code="upgrade-incomplete",
+            problems=problems,
+            hint="finish the upgrade of the cluster first",
+        )
+    return None
+
+
+def find_health_problems(
+    cluster: ClusterContext, settings: Settings, nodes: Sequence[NodeSpec]
+) -> list[str]:
+    """Return a message for each API server or etcd problem that prevents adding these nodes."""
+    access = cluster.access()
+    problems = find_api_problems(access.kube)
+    if access.etcd is None:
+        return [*problems, "no Node has the etcd role"]
+    try:
+        members = _exclude_pending_members(cluster, access.etcd.members(), settings, nodes)
+    except ExpandError as error:
+        return [*problems, error.as_problem]
+    etcd_nodes = cluster.kube.nodes(roles.format_label_key(roles.ETCD))
+    addresses = collect_node_addresses(settings.nodes, etcd_nodes)
+    terminating = {get_name(node) for node in etcd_nodes if termination.is_terminating(node)}
+    # Terminating Nodes, and nodes whose etcd member has a different address, are left out here
+    # because they are rejected when the run is planned.
+    new_etcd_nodes = [
+        node
+        for node in nodes
+        if node.is_etcd
+        and node.name not in terminating
+        and find_by_node(members, node.name, addresses) is None
+    ]
+    if not new_etcd_nodes:
+        return problems + quorum.find_steady_state_problems(members)
+    for node in new_etcd_nodes:
+        peer_url = etcd_members.format_peer_url(node.address)
+        problems += quorum.find_add_problems(members, node.name, peer_url)
+    return list(dict.fromkeys(problems))
+
+
+def find_version_blockers(
+    cluster: ClusterContext, settings: Settings, nodes: Sequence[NodeSpec]
+) -> dict[str, str]:
+    """Return a message for each node whose version in the pillar is not the cluster's, by name.
+
+    Nodes for which the ``version`` preflight check is skipped are not compared. The result is empty
+    if the cluster's version is unknown.
+    """
+    version = cluster.version(select_control_plane(cluster)) if nodes else None
+    if version is None:
+        return {}
+    blockers = {}
+    for node in nodes:
+        if node.version == version.items[0] or CheckName.VERSION in settings.get_skipped_checks(
+            node.name
+        ):
+            continue
+        blockers[node.name] = (
+            f"{node.name} is declared with the version {node.version}, but the cluster's version is"
+            f" {version}: correct the version in the pillar, or finish the upgrade of the cluster"
+            " first"
+        )
+    return blockers
+
+
+def select_control_plane(cluster: ClusterContext) -> list[NodeObject]:
+    """Return the bootstrap Nodes, then the master Nodes. A Node with both roles appears twice."""
+    return [
+        *cluster.kube.nodes(roles.format_label_key(roles.BOOTSTRAP)),
+        *cluster.kube.nodes(roles.format_label_key(roles.MASTER)),
+    ]
+
+
+def find_version_problems(cluster: ClusterContext, nodes: Sequence[NodeSpec]) -> list[str]:
+    """Return one message if the control-plane Nodes have different MetalK8s versions, else none.
+
+    That indicates an unfinished upgrade. A Node that is among ``nodes`` (those being added) and is
+    not deployed yet is ignored, because this run corrects its version label.
+    """
+    control_plane = select_control_plane(cluster)
+    version = cluster.version(control_plane)
+    if version is None:
+        return []
+    expected = version.items[0]
+    selected_names = {node.name for node in nodes}
+    version_by_node = {}
+    for node_object in control_plane:
+        name = get_name(node_object)
+        if health.is_deployed(node_object) or name not in selected_names:
+            version_by_node[name] = get_labels(node_object).get(VERSION_LABEL) or expected
+    others = [f"{name}: {actual}" for name, actual in version_by_node.items() if actual != expected]
+    if not others:
+        return []
+    return [
+        f"the control plane has several versions, {expected} and {', '.join(others)}; to resume an"
+        f" upgrade, run on the bootstrap node: {versions.format_upgrade_command(expected)}"
+    ]
+
+
+def _build_health_hint(cluster: ClusterContext, settings: Settings) -> str:
+    """Return advice for an unhealthy control plane, with steps for etcd members that are down."""
+    members = list_members(cluster.access()) or []
+    etcd_nodes = cluster.kube.nodes(roles.format_label_key(roles.ETCD))
+    addresses = collect_node_addresses(settings.nodes, etcd_nodes)
+    hints = ["solve these problems first"]
+    for name in addresses:
+        member = find_by_node(members, name, addresses)
+        if member is None or member.healthy is True:
+            continue
+        hint = f"check that etcd runs on {name} and that the master can reach its port 2379"
+        if name in settings.nodes and not quorum.find_remove_problems(members, member.id):
+            hint += f", or replace its member: {settings.nodes[name].replace_commands()}"
+        hints.append(hint)
+    return "; ".join(hints)
+
+
+def _exclude_pending_members(
+    cluster: ClusterContext,
+    members: Sequence[Member],
+    settings: Settings,
+    nodes: Sequence[NodeSpec],
+) -> list[Member]:
+    """Return ``members`` without the etcd members whose addition was left unfinished.
+
+    Those are learners left by an interrupted ``expand`` command, and members of ``nodes`` that were
+    added but have never started. The current command will finish adding them or remove them, so
+    they must not make etcd count as unhealthy.
+    """
+    # This run promotes or removes the learners that an interrupted run added.
+    managed_urls = {etcd_members.format_peer_url(node.address) for node in settings.nodes.values()}
+    if any(member.learner for member in members):
+        # Also consult that run's journal: the pillar may have changed since then, or may never have
+        # contained the node.
+        managed_urls.update(_read_recorded_learners(cluster))
+    # MetalK8s adds members as voters right away. If such a member has never started, this run
+    # completes the deployment of its node.
+    selected_urls = {etcd_members.format_peer_url(node.address) for node in nodes if node.is_etcd}
+    remaining = []
+    for member in members:
+        is_managed_learner = member.learner and not managed_urls.isdisjoint(member.peer_urls)
+        is_unstarted = not member.name and not selected_urls.isdisjoint(member.peer_urls)
+        if not is_managed_learner and not is_unstarted:
+            remaining.append(member)
+    return remaining
+
+
+def _read_recorded_learners(cluster: ClusterContext) -> Collection[str]:
+    """Return the peer URLs of the etcd learners that earlier ``expand`` commands have added.
+
+    They are read from the journal, the ConfigMap in which such a command records its progress.
+    """
+    config_map = cluster.kube.config_map(journal_record.NAMESPACE, journal_record.NAME)
+    record = journal_record.parse_config_map(config_map)
+    return record.learners.values() if record else ()
+
+
+def format_minion_hints(declared: Collection[str], unresponsive: Sequence[str]) -> list[str]:
+    """Return advice on how to reconnect the Salt minions named in ``unresponsive``.
+
+    For those in ``declared``, the names of the nodes in the pillar, the advice is to run
+    ``expand``. For the rest, it is to start salt-minion.
+
+    Only the minion that signs the cluster's certificates is essential for a deployment. Any other
+    unresponsive minion just slows the deployment down, because MetalK8s waits for it.
+    """
+    declared_names = [name for name in unresponsive if name in declared][:MAX_MINIONS_PER_HINT]
+    other_names = [name for name in unresponsive if name not in declared][:MAX_MINIONS_PER_HINT]
+    hints = []
+    if declared_names:
+        command = format_command("expand", ",".join(declared_names))
+        hints.append(f"reconnect the nodes in the pillar, on the master: {command}")
+    if other_names:
+        hints.append(f"start salt-minion on the hosts of {', '.join(other_names)}")
+    return hints
+
+
+def find_saltenv_blockers(files: FileServer, nodes: Sequence[NodeSpec]) -> dict[str, str]:
+    """Return a message for each node whose saltenv is missing or incomplete, by node name.
+
+    A node is deployed by an orchestration SLS in the saltenv ``metalk8s-VERSION``. Without this
+    check, a missing SLS would only show when the Salt job returns, after the Node has been created.
+    """
+    names_by_saltenv: dict[str, list[str]] = {}
+    for node in nodes:
+        names_by_saltenv.setdefault(format_saltenv(node.version), []).append(node.name)
+    blockers = {}
+    for saltenv, names in names_by_saltenv.items():
+        if files.has_sls(ORCHESTRATION, saltenv):
+            continue
+        available = files.saltenvs()
+        if saltenv in available:
+            problem = f"has no {ORCHESTRATION}"
+        else:
+            problem = "does not exist on this master"
+        usable = ", ".join(other for other in available if files.has_sls(ORCHESTRATION, other))
+        options = f"these saltenvs provide it: {usable}" if usable else "no saltenv provides it"
+        message = (
+            f"the saltenv {saltenv}, needed to deploy {format_first_names(names)}, {problem}:"
+            f" correct the version in the pillar, or serve its tree under file_roots; {options}"
+        )
+        blockers.update(dict.fromkeys(names, message))
+    return blockers

@@ -1,0 +1,233 @@
+"""Collect the facts about the existing cluster that the preflight checks need.
+
+They come from the API server and from the Salt master's keys, pillar and grains cache. Minions are
+not trusted: node roles are never taken from data that they report, and the MAC addresses in their
+grains are only used to detect duplicates.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import Any
+
+from metalk8s_expand.cluster.config import cluster_values
+from metalk8s_expand.cluster.config.cluster_values import ClusterConfiguration
+from metalk8s_expand.cluster.config.settings import Settings
+from metalk8s_expand.cluster.config.sources import read_cluster_configuration
+from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.cluster.hosts import roster
+from metalk8s_expand.cluster.nodes import health, roles, termination
+from metalk8s_expand.cluster.nodes.address_conflicts import ConflictingNode
+from metalk8s_expand.cluster.nodes.manifest import VERSION_LABEL
+from metalk8s_expand.operations.preflight.checks.context import ClusterFacts, ExistingNode
+from metalk8s_expand.operations.preflight.endpoints import collect_role_addresses, list_endpoints
+from metalk8s_expand.platform.errors import SettingsError, UnreachableError
+from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_name
+from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.parsing.addresses import canonicalize
+from metalk8s_expand.platform.salt.fingerprint import compute_fingerprint
+from metalk8s_expand.platform.salt.keys import Keys
+from metalk8s_expand.platform.salt.master import read_master_key
+from metalk8s_expand.platform.salt.minions import Minions
+from metalk8s_expand.platform.salt.pillar.compilation import read_master_pillar
+from metalk8s_expand.platform.salt.saltenv import (
+    DEFAULTS_FILE,
+    HostRequirements,
+    format_saltenv,
+    parse_host_requirements,
+)
+from metalk8s_expand.platform.salt_calls.master import get_python_version
+
+log = logging.getLogger(__name__)
+
+# The types of Node address that are IP addresses.
+IP_ADDRESS_TYPES = ("InternalIP", "ExternalIP")
+# From this version of Kubernetes on, the kubelet's option failCgroupV1 is true by default.
+FAIL_CGROUP_V1_SINCE = (1, 35)
+
+
+def collect_cluster_facts(
+    cluster: ClusterContext, settings: Settings, names: Iterable[str] | None = None
+) -> ClusterFacts:
+    """Collect what the preflight checks need to know about the cluster: Nodes, networks, keys.
+
+    The Nodes are listed only once. Facts that cannot be determined are left empty, and the checks
+    that need them then report an unknown result. Minion keys and saltenvs are looked up for the
+    nodes in ``names``, by default all nodes in the pillar.
+    """
+    nodes = cluster.kube.nodes()
+    bootstrap_node = _find_bootstrap_node(nodes)
+    cluster_pillar = _read_cluster_pillar(cluster, bootstrap_node)
+    config = _read_configuration(cluster, settings, cluster_pillar)
+    version = cluster.version(nodes)
+    if version:
+        config = config.with_value(cluster_values.VERSION, version)
+    master_key = read_master_key(cluster.opts)
+    names = list(settings.nodes if names is None else names)
+    minion_keys = Keys(cluster.opts).public_keys(names)
+    host_requirements, unreadable_versions = _read_host_requirements(cluster, settings, names)
+    # The host of a terminating Node may already be wiped, so new hosts need not reach it.
+    active_nodes = [node for node in nodes if not termination.is_terminating(node)]
+    kubelet_options = cluster_pillar.get("kubelet") or {}
+    facts = ClusterFacts(
+        nodes=_describe_nodes(cluster, nodes, settings.nodes),
+        endpoints=list_endpoints(cluster, cluster_pillar, active_nodes, host_requirements.values()),
+        etcd_peers=collect_role_addresses(active_nodes, roles.ETCD),
+        keys={name: compute_fingerprint(key) for name, key in minion_keys.items()},
+        master_key=compute_fingerprint(master_key) if master_key else "",
+        master_python=get_python_version(),
+        pre_flight=roster.locate_pre_flight_script(cluster.opts),
+        version=config.single(cluster_values.VERSION),
+        pod_cidr=settings.pod_cidr or config.single(cluster_values.POD) or None,
+        service_cidr=settings.service_cidr or config.single(cluster_values.SERVICE) or None,
+        control_plane=config.items(cluster_values.CONTROL_PLANE),
+        workload_plane=config.items(cluster_values.WORKLOAD_PLANE),
+        host_requirements=host_requirements,
+        accepts_swap=kubelet_options.get("failSwapOn") is False,
+        refuses_cgroup_v1=_refuses_cgroup_v1(kubelet_options, bootstrap_node),
+        unreadable_versions=unreadable_versions,
+        architecture=_get_architecture(bootstrap_node) if bootstrap_node else "",
+        workload_mtu=int(config.single(cluster_values.WORKLOAD_MTU) or 0) or None,
+        lacks_dns_upstream=bool(cluster_pillar) and not cluster_pillar.get("dns_upstream"),
+        resolv_conf=kubelet_options.get("resolvConf"),
+        has_proxy=any(config.items(cluster_values.PROXIES[key]) for key in ("http", "https")),
+    )
+    log.debug(
+        "cluster facts: version %r, %d Nodes, %d etcd members, %d endpoints",
+        facts.version,
+        len(facts.nodes),
+        len(facts.etcd_peers),
+        len(facts.endpoints),
+    )
+    return facts
+
+
+def _find_bootstrap_node(nodes: Iterable[NodeObject]) -> NodeObject | None:
+    label = roles.format_label_key(roles.BOOTSTRAP)
+    return next((node for node in nodes if label in get_labels(node)), None)
+
+
+def _get_architecture(node: NodeObject) -> str:
+    """Return the architecture that the Node's kubelet reports, or an empty string."""
+    node_info = (node.get("status") or {}).get("nodeInfo") or {}
+    return str(node_info.get("architecture") or "")
+
+
+def _refuses_cgroup_v1(kubelet_options: Mapping[str, Any], bootstrap: NodeObject | None) -> bool:
+    """Return whether a kubelet of the bootstrap node's version, with these options, needs v2."""
+    if "failCgroupV1" in kubelet_options:
+        return bool(kubelet_options["failCgroupV1"])
+    if bootstrap is None or not health.is_deployed(bootstrap):
+        return False
+    version = re.match(r"v(\d{1,4})\.(\d{1,4})", bootstrap["status"]["nodeInfo"]["kubeletVersion"])
+    return version is not None and (int(version[1]), int(version[2])) >= FAIL_CGROUP_V1_SINCE
+
+
+def _read_host_requirements(
+    cluster: ClusterContext, settings: Settings, names: Sequence[str]
+) -> tuple[dict[str, HostRequirements], frozenset[str]]:
+    """Read what MetalK8s requires of a host, for each MetalK8s version that the named nodes use.
+
+    The requirements come from a file in the version's saltenv, with the overrides of the master's
+    pillar. Returns them by version, and the set of versions whose saltenv could not be
+    read. A version whose saltenv lacks that file is in neither result.
+    """
+    documents = {}
+    unreadable = set()
+    versions = {settings.nodes[name].version for name in names if name in settings.nodes}
+    for version in sorted(versions):
+        try:
+            document = cluster.files.read_yaml(DEFAULTS_FILE, format_saltenv(version))
+        except UnreachableError as error:
+            log.warning("the lists of MetalK8s %s are unknown: %s", version, error.message)
+            unreadable.add(version)
+            continue
+        if document is not None:
+            documents[version] = document
+    pillar = _read_pillar(cluster) if documents else {}
+    requirements = {
+        version: parse_host_requirements(document, pillar)
+        for version, document in documents.items()
+    }
+    return requirements, frozenset(unreadable)
+
+
+def _read_pillar(cluster: ClusterContext, minion_id: str | None = None) -> Mapping[str, Any]:
+    """Return the pillar of a minion, by default the master's own. It is empty if it has errors."""
+    try:
+        return read_master_pillar(cluster.opts, minion_id)
+    except SettingsError as error:
+        log.warning("the facts of the cluster are unknown: %s", error)
+        return {}
+
+
+def _describe_nodes(
+    cluster: ClusterContext, nodes: Sequence[NodeObject], declared_names: Collection[str]
+) -> dict[str, ExistingNode]:
+    """Return the addresses, hardware identifiers and state of each Node, by name.
+
+    The data comes from the Node object and from the master's cache of its minion's grains.
+    ``declared_names`` are the names of the nodes listed in the pillar.
+    """
+    macs = {}
+    workload_addresses = {}
+    for name, grains in Minions(cluster.opts).grains(map(get_name, nodes)):
+        interfaces = grains.get("hwaddr_interfaces")
+        if isinstance(interfaces, Mapping):
+            macs[name] = tuple(str(mac).lower() for mac in interfaces.values())
+        metalk8s_grains = grains.get("metalk8s")
+        if isinstance(metalk8s_grains, Mapping):
+            workload_addresses[name] = str(metalk8s_grains.get("workload_plane_ip") or "")
+    existing_nodes = {}
+    for node in nodes:
+        name = get_name(node)
+        status = node.get("status") or {}
+        node_info = status.get("nodeInfo") or {}
+        addresses = tuple(
+            canonicalize(str(entry["address"]))
+            for entry in status.get("addresses") or ()
+            if entry.get("type") in IP_ADDRESS_TYPES
+        )
+        existing_nodes[name] = ExistingNode(
+            name=name,
+            addresses=addresses,
+            machine_id=str(node_info.get("machineID") or ""),
+            product_uuid=str(node_info.get("systemUUID") or ""),
+            macs=macs.get(name, ()),
+            version=get_labels(node).get(VERSION_LABEL, ""),
+            deployed=health.is_deployed(node),
+            state=ConflictingNode.from_node(node, declared_names),
+            workload_address=workload_addresses.get(name, ""),
+        )
+    return existing_nodes
+
+
+def _read_configuration(
+    cluster: ClusterContext, settings: Settings, cluster_pillar: Mapping[str, Any]
+) -> ClusterConfiguration:
+    """Return the cluster's configuration, such as its networks. Unreadable values stay unknown.
+
+    The copy in ``settings.cluster`` is used if there is one, because reading it again renders the
+    pillar, which takes seconds with thousands of nodes. Missing values are filled in from
+    ``cluster_pillar``, the key ``metalk8s:cluster`` of the bootstrap node's pillar.
+    """
+    try:
+        config = settings.cluster or read_cluster_configuration(cluster.opts)
+    except SettingsError as error:
+        log.warning("the configuration of the cluster is unknown: %s", error)
+        config = ClusterConfiguration()
+    fallback = cluster_values.parse_description(cluster_pillar, "the bootstrap node")
+    return config.with_fallback(fallback)
+
+
+def _read_cluster_pillar(
+    cluster: ClusterContext, bootstrap_node: NodeObject | None
+) -> Mapping[str, Any]:
+    """Return ``metalk8s:cluster`` from the bootstrap node's pillar, or an empty mapping."""
+    if bootstrap_node is None:
+        return {}
+    pillar = _read_pillar(cluster, get_name(bootstrap_node))
+    cluster_pillar = (pillar.get("metalk8s") or {}).get("cluster")
+    return cluster_pillar if isinstance(cluster_pillar, Mapping) else {}

@@ -1,0 +1,144 @@
+"""Find the endpoints that a new host must reach: API servers, artifact store and Salt master.
+
+The artifact store is the HTTP server from which hosts download the cluster's software.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+from urllib.parse import urlsplit
+
+from metalk8s_expand.cluster.config.check_names import CheckName
+from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.cluster.nodes import health, roles
+from metalk8s_expand.cluster.nodes.node_addresses import get_internal_ip
+from metalk8s_expand.operations.preflight.checks.context import Endpoint
+from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE, get_labels, get_name
+from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.parsing.addresses import canonicalize
+from metalk8s_expand.platform.salt.master import read_extension_options
+from metalk8s_expand.platform.salt.saltenv import HostRequirements
+
+log = logging.getLogger(__name__)
+
+API_PORT = 6443
+DEFAULT_PORT_BY_SCHEME = {"http": 80, "https": 443}
+DESCRIPTIONS = {CheckName.ARTIFACTS: "artifact store", CheckName.SALT_MASTER: "Salt master"}
+# MetalK8s minions take their endpoints from these Services in kube-system.
+SERVICE_NAMES = {CheckName.ARTIFACTS: "repositories", CheckName.SALT_MASTER: "salt-master"}
+
+
+def list_endpoints(
+    cluster: ClusterContext,
+    cluster_pillar: Mapping[str, Any],
+    nodes: Sequence[NodeObject],
+    host_requirements: Iterable[HostRequirements],
+) -> tuple[Endpoint, ...]:
+    """Return the endpoints that new hosts must reach: API servers, artifact store, Salt master.
+
+    The artifact store is the HTTP server from which hosts download the cluster's software.
+    ``cluster_pillar`` is the pillar key ``metalk8s:cluster``. ``host_requirements`` provide the
+    port of MetalK8s's package repository, in case no other artifact store is found.
+    """
+    # A new host is not to blame for an API server that is down.
+    ready_nodes = [node for node in nodes if not health.find_ready_problems(node)]
+    api_servers = [
+        Endpoint(CheckName.API, f"API server of {name}", address, API_PORT)
+        for name, address in collect_role_addresses(ready_nodes, roles.MASTER).items()
+    ]
+    artifacts = _list_artifact_endpoints(cluster, cluster_pillar)
+    if not artifacts:
+        # MetalK8s serves its packages from the bootstrap node, even if the Service is missing.
+        ports = [
+            requirements.repository_port
+            for requirements in host_requirements
+            if requirements.repository_port
+        ]
+        for address in collect_role_addresses(nodes, roles.BOOTSTRAP).values():
+            for port in dict.fromkeys(ports):
+                artifacts.append(Endpoint(CheckName.ARTIFACTS, "package repository", address, port))
+    return (*api_servers, *artifacts, *_list_master_endpoints(cluster, cluster_pillar, nodes))
+
+
+def collect_role_addresses(nodes: Iterable[NodeObject], role: str) -> dict[str, str]:
+    """Return the internal IP addresses of the Nodes that have a role, by name."""
+    label = roles.format_label_key(role)
+    addresses = {}
+    for node in nodes:
+        if label in get_labels(node) and (address := get_internal_ip(node)):
+            addresses[get_name(node)] = address
+    return addresses
+
+
+def _list_artifact_endpoints(
+    cluster: ClusterContext, cluster_pillar: Mapping[str, Any]
+) -> list[Endpoint]:
+    """Return the endpoints of the server from which hosts download the cluster's software.
+
+    Its URL is taken from the Salt master's configuration, or else from the pillar. Without a URL,
+    MetalK8s's ``repositories`` Service is used. The list is empty if no usable address is found.
+    """
+    url = read_extension_options(cluster.opts).get("artifacts")
+    if not url:
+        url = (cluster_pillar.get("artifacts") or {}).get("url")
+    if not url:
+        return _list_service_endpoints(cluster, CheckName.ARTIFACTS)
+    try:
+        parts = urlsplit(str(url))
+        host = parts.hostname
+        port = parts.port or DEFAULT_PORT_BY_SCHEME.get(parts.scheme)
+    except ValueError:
+        host = port = None
+    if not host or not port:
+        log.warning(
+            "the URL of the artifact store, %r, has no host or no known port, so it is not checked",
+            url,
+        )
+        return []
+    return [_make_endpoint(CheckName.ARTIFACTS, canonicalize(host), port)]
+
+
+def _list_master_endpoints(
+    cluster: ClusterContext, cluster_pillar: Mapping[str, Any], nodes: Sequence[NodeObject]
+) -> list[Endpoint]:
+    """Return the addresses and ports at which a new minion will connect to the Salt master.
+
+    The address comes from the pillar, or else from MetalK8s's ``salt-master`` Service, or else from
+    the bootstrap Node. The list is empty if none of them has one.
+    """
+    ports = [int(cluster.opts[key]) for key in ("publish_port", "ret_port")]
+    address = (cluster_pillar.get("bootstrap") or {}).get("address")
+    if not address:
+        service_endpoints = _list_service_endpoints(cluster, CheckName.SALT_MASTER)
+        # The Service also exposes salt-api, which minions do not use.
+        minion_endpoints = [endpoint for endpoint in service_endpoints if endpoint.port in ports]
+        if minion_endpoints:
+            return minion_endpoints
+        address = next(iter(collect_role_addresses(nodes, roles.BOOTSTRAP).values()), None)
+    if not address:
+        return []
+    host = canonicalize(str(address))
+    return [_make_endpoint(CheckName.SALT_MASTER, host, port) for port in ports]
+
+
+def _list_service_endpoints(cluster: ClusterContext, check: CheckName) -> list[Endpoint]:
+    """Return the ready endpoints of the MetalK8s Service that ``check`` tests connections to.
+
+    That is ``repositories`` or ``salt-master``. The list is empty if the Service does not exist.
+    """
+    path = f"/apis/discovery.k8s.io/v1/namespaces/{SYSTEM_NAMESPACE}/endpointslices"
+    query = {"labelSelector": f"kubernetes.io/service-name={SERVICE_NAMES[check]}"}
+    endpoints = []
+    for endpoint_slice in cluster.kube.list_all(path, query):
+        port_entries = endpoint_slice.get("ports") or ()
+        ports = [int(entry["port"]) for entry in port_entries if entry.get("port")]
+        for address in health.list_ready_addresses(endpoint_slice):
+            for port in ports:
+                endpoints.append(_make_endpoint(check, address, port))
+    return endpoints
+
+
+def _make_endpoint(check: CheckName, host: str, port: int) -> Endpoint:
+    return Endpoint(check, DESCRIPTIONS[check], host, port)

@@ -1,0 +1,282 @@
+"""Run the preflight checks on the facts of all hosts and collect the findings.
+
+A finding is the result of a check that did not pass on a host: an error, a warning or "unknown". As
+in kubeadm, every check has a name by which it can be skipped, and all checks run even if one fails.
+Two conflicts cannot be skipped: a host that is already a node under another name, and a Node that
+is being deleted. The module ``facts_request`` determines which facts are gathered for the checks.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Literal, TypedDict
+
+from metalk8s_expand.cluster.config.check_names import CheckName
+from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.operations.preflight.checks import existing_nodes, registry
+from metalk8s_expand.operations.preflight.checks.context import (
+    CheckContext,
+    CheckFailure,
+    ClusterFacts,
+    Severity,
+    UnknownFactError,
+)
+from metalk8s_expand.operations.preflight.checks.facts import HostFacts
+from metalk8s_expand.operations.preflight.checks.machine_index import build_index
+from metalk8s_expand.operations.preflight.checks.registry import Check
+from metalk8s_expand.platform.console.names import format_names
+from metalk8s_expand.platform.errors import ErrorData, ExpandError, PreflightError, UnreachableError
+from metalk8s_expand.platform.problems import Problem
+from metalk8s_expand.platform.sanitize import sanitize
+
+# All checks by name, in the order in which they run.
+CHECKS: Mapping[str, Check] = {name.value: registry.CHECKS[name] for name in CheckName}
+HINT = (
+    "follow the advice for each host, or continue without them with skip_failed=True; nothing was"
+    " changed"
+)
+
+HostOutcome = Literal["passed", "failed", "unreachable"]
+
+
+class FindingData(TypedDict):
+    """The JSON form of a preflight check that did not pass on a host.
+
+    ``found`` is the host's actual state, ``wanted`` the required state, and ``remedy`` the fix.
+    ``code`` identifies the cause for programs.
+    """
+
+    node: str
+    check: str
+    # Reports of release 0.1.0 do not have this key.
+    code: str
+    found: str
+    wanted: str
+    remedy: str
+    severity: str
+
+
+class PreflightData(TypedDict):
+    """The JSON result of checking whether hosts are fit to become nodes.
+
+    ``hosts`` has each host's outcome by node name, and ``findings`` the checks that did not pass.
+    """
+
+    hosts: dict[str, HostOutcome]
+    findings: list[FindingData]
+    # The SSH error of each host that could not be checked.
+    unreachable: dict[str, ErrorData]
+    retcode: int
+
+
+@dataclass(frozen=True)
+class Finding:
+    """The result of a preflight check that did not pass on one host."""
+
+    node: str
+    # The name of the check.
+    check: str
+    # The actual state of the host.
+    found: str
+    # The required state.
+    wanted: str
+    # How to fix the host.
+    remedy: str
+    severity: Severity = Severity.ERROR
+    # Identifies the cause for programs. Defaults to the name of the check.
+    code: str = ""
+
+    def __post_init__(self) -> None:
+        # These strings quote facts from the host, which are untrusted.
+        for key in ("found", "wanted", "remedy"):
+            object.__setattr__(self, key, sanitize(getattr(self, key)))
+        object.__setattr__(self, "code", self.code or self.check)
+
+    @classmethod
+    def from_failure(cls, node: str, check: str, failure: CheckFailure) -> Finding:
+        return cls(
+            node=node,
+            check=check,
+            found=failure.found,
+            wanted=failure.wanted,
+            remedy=failure.remedy,
+            severity=failure.severity,
+            code=failure.code or check,
+        )
+
+    def __str__(self) -> str:
+        return str(self.as_problem)
+
+    @property
+    def as_problem(self) -> Problem:
+        """The failed check as a one-line message, for use in a list of errors or warnings."""
+        message = f"{self.check}: found {self.found}, wanted {self.wanted}; {self.remedy}"
+        return Problem(self.code, message, self.node, f"node {self.node}: ")
+
+    def as_dict(self) -> FindingData:
+        return {
+            "node": self.node,
+            "check": self.check,
+            "code": self.code,
+            "found": self.found,
+            "wanted": self.wanted,
+            "remedy": self.remedy,
+            "severity": self.severity.value,
+        }
+
+
+def run_checks(
+    hosts: Sequence[CheckContext],
+    get_skipped_checks: Callable[[str], Collection[str]] = lambda node_name: (),
+) -> list[Finding]:
+    """Run all preflight checks on all hosts, and return a Finding for each that does not pass.
+
+    The results are ordered by host, then by check. A failure is omitted if another check reports
+    its root cause. ``get_skipped_checks`` takes a node's name and returns the names of the checks
+    to skip.
+    """
+    index = build_index(hosts)
+    findings = []
+    for host in hosts:
+        findings += _check_host(
+            dataclasses.replace(host, index=index), get_skipped_checks(host.name)
+        )
+    return findings
+
+
+def _check_host(host: CheckContext, skipped: Collection[str]) -> list[Finding]:
+    """Run the checks on one host, unless it is already in the cluster under another node name.
+
+    In that case, this conflict is the only result.
+    """
+    # Malformed facts are reported by the checks that read them.
+    with suppress(AttributeError, TypeError):
+        if renamed := existing_nodes.check_renamed(host):
+            return [Finding.from_failure(host.name, CheckName.STALE_NODE.value, renamed)]
+        host = dataclasses.replace(host, replaced_node=existing_nodes.find_replaced_node(host))
+    failures = {}
+    for name, check in CHECKS.items():
+        if name not in skipped and (failure := _run_check(host, name, check)):
+            failures[name] = failure
+    return [
+        Finding.from_failure(host.name, name, failure)
+        for name, failure in failures.items()
+        if not _is_explained(failure, failures)
+    ]
+
+
+def _run_check(host: CheckContext, name: str, check: Check) -> CheckFailure | None:
+    """Run one check. An unexpected exception becomes a failure, so the other checks still run."""
+    try:
+        return check(host)
+    except UnknownFactError as error:
+        remedy = error.remedy or f"check it by hand, or add {name} to preflight:skip in the pillar"
+        return CheckFailure(
+            error.message, "a known value", remedy, Severity.UNKNOWN, error.explained_by
+        )
+    except Exception as error:
+        return CheckFailure(
+            f"the check itself failed: {error!r}",
+            "a result",
+            f"please report this bug; to continue, add {name} to preflight:skip in the pillar",
+            code=f"{name}-internal-error",
+        )
+
+
+def _is_explained(failure: CheckFailure, failures: Mapping[str, CheckFailure]) -> bool:
+    """Return whether ``failure`` can be omitted because another check reports its root cause.
+
+    ``failures`` has all failures of the same host by check name. An error is only omitted in favor
+    of another error; a warning or an unknown result also in favor of a warning.
+    """
+    sufficient = {Severity.ERROR}
+    if failure.severity != Severity.ERROR:
+        sufficient.add(Severity.WARNING)
+    causes = [failures[name] for name in failure.explained_by if name in failures]
+    return any(cause.severity in sufficient for cause in causes)
+
+
+def find_terminating(nodes: Iterable[NodeSpec], cluster: ClusterFacts) -> dict[str, Finding]:
+    """Return a preflight error for each node whose Node object is being deleted, by node name."""
+    findings = {}
+    for node in nodes:
+        existing = cluster.nodes.get(node.name)
+        # ``termination`` is only set while the Node is being deleted.
+        if existing and existing.status.termination:
+            findings[node.name] = Finding(
+                node.name,
+                CheckName.STALE_NODE.value,
+                found=existing.status.termination.problem,
+                wanted="a Node that is not being deleted",
+                remedy=f"{existing.status.termination.advice}; then run {node.command()}",
+                code="stale-node-terminating",
+            )
+    return findings
+
+
+def select_errors(findings: Iterable[Finding]) -> list[Finding]:
+    """Return the check results of severity "error", the only ones that keep a node from joining."""
+    return [finding for finding in findings if finding.severity == Severity.ERROR]
+
+
+@dataclass(frozen=True)
+class PreflightResult:
+    """The result of running the preflight checks on a set of hosts."""
+
+    # The facts of the hosts that responded, by node name.
+    facts: Mapping[str, HostFacts] = field(default_factory=dict)
+    # The errors of the hosts that could not be checked, by node name.
+    unreachable: Mapping[str, ExpandError] = field(default_factory=dict)
+    findings: tuple[Finding, ...] = ()
+
+    @property
+    def failed(self) -> tuple[str, ...]:
+        """The nodes that must not be deployed: those that are unreachable or have an error."""
+        with_errors = [finding.node for finding in select_errors(self.findings)]
+        return tuple(dict.fromkeys([*self.unreachable, *with_errors]))
+
+    @property
+    def reasons(self) -> dict[str, str]:
+        """A one-line explanation for each failed node, by node name."""
+        reasons = {name: error.message for name, error in self.unreachable.items()}
+        for finding in select_errors(self.findings):
+            reason = f"{finding.check}: found {finding.found}"
+            earlier = reasons.get(finding.node)
+            reasons[finding.node] = f"{earlier}; {reason}" if earlier else reason
+        return reasons
+
+    @property
+    def retcode(self) -> int:
+        """The exit code. Warnings and unknown facts never fail the preflight."""
+        if self.unreachable:
+            return UnreachableError.retcode
+        return PreflightError.retcode if self.failed else 0
+
+    def error(self) -> ExpandError | None:
+        """Return one error that lists the problems of all hosts, or None if all hosts pass.
+
+        It is an UnreachableError if any host is unreachable, otherwise a PreflightError.
+        """
+        problems = [error.as_problem for error in self.unreachable.values()]
+        problems += [finding.as_problem for finding in select_errors(self.findings)]
+        if self.unreachable:
+            message = f"not every host can be reached: {format_names(tuple(self.unreachable))}"
+            return UnreachableError(message, code="hosts-unreachable", hint=HINT, problems=problems)
+        if problems:
+            message = f"not every host meets the requirements: {format_names(self.failed)}"
+            return PreflightError(message, hint=HINT, problems=problems)
+        return None
+
+    def as_dict(self) -> PreflightData:
+        outcomes: dict[str, HostOutcome] = dict.fromkeys(self.facts, "passed")
+        for name in self.failed:
+            outcomes[name] = "unreachable" if name in self.unreachable else "failed"
+        return {
+            "hosts": outcomes,
+            "findings": [finding.as_dict() for finding in self.findings],
+            "unreachable": {name: error.as_dict() for name, error in self.unreachable.items()},
+            "retcode": self.retcode,
+        }

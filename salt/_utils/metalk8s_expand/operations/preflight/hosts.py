@@ -1,0 +1,290 @@
+"""Collect facts from the new hosts over SSH and run the preflight checks on them.
+
+The facts are gathered by the script ``remote/host_facts.py``, which is sent to each host and run
+there.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from metalk8s_expand.cluster.config.check_names import CheckName
+from metalk8s_expand.cluster.config.settings import Settings
+from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.cluster.hosts import roster
+from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.operations.preflight import findings, ssh
+from metalk8s_expand.operations.preflight.checks.context import CheckContext, ClusterFacts
+from metalk8s_expand.operations.preflight.checks.facts import HostFacts
+from metalk8s_expand.operations.preflight.cluster_facts import collect_cluster_facts
+from metalk8s_expand.operations.preflight.facts_request import (
+    FactsRequest,
+    HostReadOverrides,
+    build_request,
+)
+from metalk8s_expand.operations.preflight.findings import PreflightResult
+from metalk8s_expand.operations.preflight.peer_ports import PeerConnectivity, probe_peer_ports
+from metalk8s_expand.platform.clock import Clock
+from metalk8s_expand.platform.console.formatting import format_count
+from metalk8s_expand.platform.console.names import format_names
+from metalk8s_expand.platform.errors import UnreachableError
+from metalk8s_expand.platform.parsing.schema import find_schema_error
+from metalk8s_expand.platform.remote import host_facts
+from metalk8s_expand.platform.salt.master import read_extension_options
+from metalk8s_expand.platform.salt.minions import Minions
+from metalk8s_expand.platform.ssh import process
+from metalk8s_expand.platform.ssh.command import CommandResult, run_script
+from metalk8s_expand.platform.ssh.diagnosis import build_error
+from metalk8s_expand.platform.ssh.target import Target
+from metalk8s_expand.runs.steps import StepName
+
+log = logging.getLogger(__name__)
+
+# Takes a node name, a step name and a message.
+ProgressCallback = Callable[[str, str, str], None]
+
+
+@dataclass(frozen=True)
+class _FactsResponse:
+    """The facts that ``remote/host_facts.py`` gathered on one host, and when they arrived."""
+
+    facts: HostFacts
+    # The master's clock when the facts arrived.
+    received_at: float
+
+
+def announce_hosts(progress: ProgressCallback, nodes: Sequence[NodeSpec]) -> None:
+    """Tell the operator, in one line, which hosts are about to be checked."""
+    if not nodes:
+        return
+    names = format_names([node.name for node in nodes])
+    hosts = format_count(len(nodes), "host")
+    progress("", StepName.PREFLIGHT, f"checking {hosts} over SSH: {names}")
+
+
+def run_host_preflight(
+    cluster: ClusterContext,
+    nodes: Sequence[NodeSpec],
+    settings: Settings,
+    clock: Clock,
+    progress: ProgressCallback,
+) -> PreflightResult:
+    """Collect facts from the cluster and from these nodes' hosts, and run all checks."""
+    announce_hosts(progress, nodes)
+    cluster_facts = collect_cluster_facts(cluster, settings, [node.name for node in nodes])
+    # Nothing done on the host can make a terminating Node deployable, so its host is not checked.
+    terminating = findings.find_terminating(nodes, cluster_facts)
+    nodes = [node for node in nodes if node.name not in terminating]
+    targets = roster.build_ssh_targets(nodes, roster.build_settings(cluster.opts, settings))
+    sources = _read_source_overrides(cluster)
+    minions = Minions(cluster.opts)
+    result = gather_facts_and_check_hosts(
+        nodes, settings, cluster_facts, targets, clock, minions, sources
+    )
+    return replace(result, findings=(*terminating.values(), *result.findings))
+
+
+def find_missing_files(
+    cluster: ClusterContext, settings: Settings, files: Mapping[str, Sequence[str]]
+) -> dict[str, list[str] | UnreachableError]:
+    """Return which of the given files are missing on each host, using one SSH call per host.
+
+    Both ``files`` and the result are keyed by node name. An empty directory counts as missing. A
+    host's result is an UnreachableError instead of a list if SSH fails, or if the SSH user lacks
+    root privileges, without which the list could be wrong.
+    """
+    sources = _read_source_overrides(cluster)
+    nodes = [settings.nodes[name] for name in files]
+    targets = roster.build_ssh_targets(nodes, roster.build_settings(cluster.opts, settings))
+    script = _read_facts_script()
+
+    def find_on_host(target: Target) -> list[str]:
+        request: FactsRequest = {
+            "leftovers": list(files[target.name]),
+            "sources": sources.get(target.name) or {},
+        }
+        facts = _gather_facts(target, script, request, settings)
+        existing = facts.get("leftovers")
+        if facts.get("uid") != 0 or not isinstance(existing, list):
+            raise UnreachableError(
+                f"the account {target.user} may not read the files of the node",
+                code="root-required",
+                node=target.name,
+                hint="declare ssh:sudo for this node",
+            )
+        return [path for path in files[target.name] if path not in existing]
+
+    return process.run_on_all(targets, find_on_host, settings.ssh_parallel)
+
+
+def gather_facts_and_check_hosts(
+    nodes: Sequence[NodeSpec],
+    settings: Settings,
+    cluster_facts: ClusterFacts,
+    targets: Sequence[Target],
+    clock: Clock,
+    minions: Minions | None = None,
+    sources: Mapping[str, HostReadOverrides] = {},
+) -> PreflightResult:
+    """Gather the facts of every host, with one SSH call per host, and run the preflight checks.
+
+    While the fact-gathering script runs, the existing etcd nodes test their connections to the new
+    ones. That test is a Salt job started through ``minions``, and is skipped if ``minions`` is
+    None. ``sources`` is for test labs: it overrides, by node name, what the script reads on a host.
+    """
+    thresholds = settings.thresholds
+    cluster_facts = _exclude_new_nodes(cluster_facts, nodes)
+    new_members = {node.name: node.address for node in nodes if node.is_etcd}
+    requests = {}
+    for node in nodes:
+        overrides = sources.get(node.name) or {}
+        requests[node.name] = build_request(node, cluster_facts, thresholds, new_members, overrides)
+    script = _read_facts_script()
+
+    def gather(target: Target) -> _FactsResponse:
+        facts = _gather_facts(target, script, requests[target.name], settings)
+        return _FactsResponse(facts, received_at=clock.now())
+
+    # New etcd members listen only briefly, and all of them must do so while the existing members
+    # are connecting. So the script is started on their hosts first, and on all of them at once.
+    etcd_first = sorted(targets, key=lambda target: target.name not in new_members)
+    max_parallel = max(settings.ssh_parallel, len(new_members))
+    log.debug("gathering facts from %d hosts, %d at a time", len(targets), max_parallel)
+    window = settings.ssh_timeout + thresholds.etcd_window_s
+    wait_for_peers = probe_peer_ports(
+        minions, list(cluster_facts.etcd_peers), list(new_members.values()), window, clock
+    )
+    responses = process.run_on_all(etcd_first, gather, max_parallel)
+    ordered_responses = {target.name: responses[target.name] for target in targets}
+    return _check_responses(nodes, ordered_responses, cluster_facts, wait_for_peers(), settings)
+
+
+def _check_responses(
+    nodes: Sequence[NodeSpec],
+    responses: Mapping[str, _FactsResponse | UnreachableError],
+    cluster_facts: ClusterFacts,
+    connectivity: PeerConnectivity,
+    settings: Settings,
+) -> PreflightResult:
+    """Run the preflight checks on the hosts that sent facts, and report the rest as unreachable."""
+    unreachable = {}
+    all_host_facts = {}
+    for name, result in responses.items():
+        if isinstance(result, UnreachableError):
+            unreachable[name] = result
+        else:
+            all_host_facts[name] = result.facts
+    hosts = []
+    for node in nodes:
+        response = responses.get(node.name)
+        if not isinstance(response, _FactsResponse):
+            continue
+        listen_start = response.received_at - (response.facts.get("elapsed") or 0.0)
+        listen_end = listen_start + settings.thresholds.etcd_window_s
+        hosts.append(
+            CheckContext(
+                node,
+                response.facts,
+                all_host_facts,
+                now=response.received_at,
+                cluster=cluster_facts,
+                inbound=connectivity.get_results(node.address, listen_start, listen_end),
+                thresholds=settings.thresholds,
+            )
+        )
+    all_findings = findings.run_checks(hosts, settings.get_skipped_checks)
+    log.debug(
+        "checked %d hosts: %d findings, %d hosts unreachable",
+        len(hosts),
+        len(all_findings),
+        len(unreachable),
+    )
+    return PreflightResult(all_host_facts, unreachable, tuple(all_findings))
+
+
+def _exclude_new_nodes(cluster_facts: ClusterFacts, nodes: Sequence[NodeSpec]) -> ClusterFacts:
+    """Return a copy of ``cluster_facts`` without ``nodes`` as API servers or etcd members.
+
+    New hosts are tested for connections to those servers. ``nodes`` are still being added: an
+    interrupted ``expand`` command may have created their Node objects, but they do not serve
+    clients yet.
+    """
+    names = {node.name for node in nodes}
+    addresses = {node.address for node in nodes}
+    endpoints = tuple(
+        endpoint
+        for endpoint in cluster_facts.endpoints
+        if endpoint.check != CheckName.API or endpoint.host not in addresses
+    )
+    etcd_peers = {
+        name: address for name, address in cluster_facts.etcd_peers.items() if name not in names
+    }
+    return replace(cluster_facts, endpoints=endpoints, etcd_peers=etcd_peers)
+
+
+def _read_source_overrides(cluster: ClusterContext) -> Mapping[str, HostReadOverrides]:
+    """Return overrides for what the fact-gathering script reads on each host, by node name.
+
+    They come from the master option ``metalk8s_expand:probe_sources``, which is meant for test
+    labs.
+    """
+    return read_extension_options(cluster.opts).get("probe_sources") or {}
+
+
+def _read_facts_script() -> str:
+    return Path(host_facts.__file__).read_text(encoding="utf-8")
+
+
+def _gather_facts(
+    target: Target, script: str, request: FactsRequest, settings: Settings
+) -> HostFacts:
+    """Run the fact-gathering script on a host over SSH, and return the facts that it prints.
+
+    Raises UnreachableError if stdout has no valid facts, or if it has other text as well, such as a
+    banner from the login shell.
+    """
+    timeout = settings.ssh_timeout + settings.thresholds.probe_timeout_s
+    result = run_script(target, script, json.dumps(request), timeout)
+    facts: HostFacts | None = host_facts.parse_output(result.stdout)  # type: ignore[no-untyped-call]
+    if facts is None:
+        raise _diagnose_script_failure(target, result, settings.ssh_timeout)
+    if problem := find_schema_error(facts, host_facts.FACTS_SCHEMA, "its response"):
+        raise UnreachableError(
+            f"the host's facts cannot be used: {problem}",
+            code="invalid-host-response",
+            node=target.name,
+            hint="log in by hand, and find the program that replaces python3 or its output",
+        )
+    other_lines = [
+        line
+        for line in result.stdout.splitlines()
+        if line.strip() and not line.startswith(host_facts.MARK)
+    ]
+    if other_lines:
+        raise build_error(target, ssh.build_noise_failure(target, "\n".join(other_lines)))
+    return facts
+
+
+def _diagnose_script_failure(
+    target: Target, result: CommandResult, timeout: float
+) -> UnreachableError:
+    """Find out why the fact-gathering script printed no facts on a host, and return the error.
+
+    The diagnosis needs a second SSH call, which is why it is only made after a failure.
+    """
+    log.debug("node %s: the host returned no facts; diagnosing SSH", target.name)
+    diagnosis = ssh.check_ssh([target], timeout)[target.name]
+    if isinstance(diagnosis, UnreachableError):
+        return diagnosis
+    output = result.stderr.strip() or result.stdout.strip() or "no output"
+    return UnreachableError(
+        f"the script that gathers facts exited with {result.returncode}: {output[:300]}",
+        code="host-inspection-failed",
+        node=target.name,
+        hint="log in by hand, run python3 and read its output",
+        log="journalctl --unit ssh --unit sshd on the host",
+    )

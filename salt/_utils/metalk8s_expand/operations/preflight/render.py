@@ -1,0 +1,199 @@
+"""Format the results of ``preflight``, ``check_ssh`` and ``host_keys`` for the terminal.
+
+A ``Block`` is one section of terminal output: an optional title, followed by a table or a list. A
+"finding" is a preflight check that did not pass on a host.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+from metalk8s_expand.operations.preflight.checks.context import Severity
+from metalk8s_expand.operations.preflight.findings import FindingData, PreflightData
+from metalk8s_expand.operations.preflight.results import CheckSshData, HostKeysData
+from metalk8s_expand.platform.console.error_text import list_problems, render_next_steps
+from metalk8s_expand.platform.console.formatting import format_count, format_seconds_range
+from metalk8s_expand.platform.console.grouping import (
+    group_by_cause,
+    group_messages,
+    group_rows,
+    render_warnings,
+)
+from metalk8s_expand.platform.console.text import (
+    Block,
+    Entry,
+    Segment,
+    Style,
+    build_paragraph,
+    build_text_block,
+    render_text,
+)
+from metalk8s_expand.platform.errors import ErrorData
+from metalk8s_expand.platform.problems import label_with_node
+
+MAX_NODES_PER_LINE = 5
+STYLE_BY_SEVERITY: Mapping[str, Style] = {Severity.ERROR: "bad", Severity.WARNING: "warn"}
+NOT_VERIFIED = (
+    "NOT VERIFIED: these keys were read over the network, so they could be forged.\n"
+    "Compare each fingerprint with the one that the host's console shows for:\n"
+    "  ssh-keygen -lf /etc/ssh/ssh_host_ed25519_key.pub\n"
+    "Then put each line below in the pillar, replacing the node's entry if it has one."
+)
+
+
+def render_preflight(data: PreflightData) -> list[Block]:
+    """Render a preflight result: summary, unreachable hosts, errors, warnings, unknown results."""
+    findings = data["findings"]
+    blocks = [_render_summary(data), *render_unreachable(data["unreachable"])]
+    entries = _render_findings(findings, Severity.ERROR)
+    entries += _render_findings(findings, Severity.WARNING)
+    if entries:
+        blocks.append(Block(entries=tuple(entries), noun="findings"))
+    unknown = tuple((build_paragraph(f"- {line}"),) for line in format_unknown_checks(findings))
+    if unknown:
+        heading = build_paragraph(Segment("Could not be checked:", "title"))
+        blocks.append(Block(heading, entries=unknown, noun="checks"))
+    return blocks
+
+
+def _render_summary(data: PreflightData) -> Block:
+    """Render a line such as "Preflight of 3 hosts: 2 errors, 1 warning"."""
+    severities = [finding["severity"] for finding in data["findings"]]
+    errors = severities.count(Severity.ERROR)
+    warnings = severities.count(Severity.WARNING)
+    unknown = len(severities) - errors - warnings
+    unreachable = len(data["unreachable"])
+    counts = []
+    if errors:
+        counts.append(Segment(format_count(errors, "error"), "bad"))
+    if unreachable:
+        label = format_count(unreachable, "host unreachable", "hosts unreachable")
+        counts.append(Segment(label, "bad"))
+    if warnings:
+        counts.append(Segment(format_count(warnings, "warning"), "warn"))
+    if unknown:
+        counts.append(Segment(format_count(unknown, "inconclusive check")))
+    if not counts:
+        counts.append(Segment("all hosts meet the requirements", "good"))
+    title = Segment(f"Preflight of {format_count(len(data['hosts']), 'host')}: ", "title")
+    segments = [title, counts[0]]
+    for count in counts[1:]:
+        segments += [Segment(", "), count]
+    return build_text_block(*segments)
+
+
+def format_unknown_checks(findings: Iterable[FindingData]) -> list[str]:
+    """Return one line per check with an unknown result, naming its nodes and the first reason."""
+    findings_by_check: dict[str, list[FindingData]] = {}
+    for finding in findings:
+        if finding["severity"] not in (Severity.ERROR, Severity.WARNING):
+            findings_by_check.setdefault(finding["check"], []).append(finding)
+    lines = []
+    for check, group in findings_by_check.items():
+        nodes = [str(finding["node"]) for finding in group]
+        names = ", ".join(nodes[:MAX_NODES_PER_LINE])
+        if len(nodes) > MAX_NODES_PER_LINE:
+            names += ", …"
+        location = f"{len(nodes)} nodes ({names})" if len(nodes) > 1 else f"node {names}"
+        first = group[0]
+        reason = "; ".join(filter(None, (first["found"], first["remedy"])))
+        if any(finding["found"] != first["found"] for finding in group):
+            reason = f"on {nodes[0]}, {reason}"
+        lines.append(f"{check} is unknown on {location}: {reason}")
+    return lines
+
+
+def render_unreachable(errors: Mapping[str, ErrorData]) -> list[Block]:
+    """Render the errors of unreachable hosts, grouping hosts with the same cause."""
+    if not errors:
+        return []
+
+    def get_node_and_cause(name: str) -> tuple[str, str]:
+        error = errors[name]
+        parts = (error.get("message"), *list_problems(error), error.get("hint"), error.get("log"))
+        return name, "\n".join(map(str, parts))
+
+    entries = []
+    for label, names in group_by_cause(errors, get_node_and_cause):
+        first = errors[names[0]]
+        headline = build_paragraph(Segment(label, "title"), f": {first['message']}", indent=2)
+        details = [build_paragraph(problem, indent=4) for problem in list_problems(first)]
+        entries.append((headline, *details, *render_next_steps(first, indent=4)))
+    heading = build_paragraph(Segment("Unreachable:", "bad"))
+    return [Block(heading, entries=tuple(entries), noun="causes")]
+
+
+def _render_findings(findings: Iterable[FindingData], severity: Severity) -> list[Entry]:
+    """Render the failed checks of one severity, grouping hosts that have the same problem."""
+
+    def get_node_and_cause(finding: FindingData) -> tuple[str, str]:
+        cause = (finding["check"], finding["found"], finding["wanted"], finding["remedy"])
+        return str(finding["node"]), "\n".join(map(str, cause))
+
+    entries: list[Entry] = []
+    selected = [finding for finding in findings if finding["severity"] == severity]
+    for label, group in group_by_cause(selected, get_node_and_cause):
+        first = group[0]
+        details = []
+        if first["found"]:
+            details.append(f"found {first['found']}")
+        if first["wanted"]:
+            details.append(f"expected {first['wanted']}")
+        headline = build_paragraph(
+            Segment(f"{severity} ", STYLE_BY_SEVERITY[severity]),
+            Segment(f"{label} {first['check']}", "title"),
+            f": {', '.join(details)}",
+        )
+        hint = build_paragraph(Segment("do next:", "title"), f" {first['remedy']}", indent=2)
+        entries.append((headline, hint) if first["remedy"] else (headline,))
+    return entries
+
+
+def render_ssh(data: CheckSshData) -> list[Block]:
+    """Render the result of ``check_ssh``: the hosts where salt-ssh will work, and any errors."""
+    reached = data["reached"]
+    unreachable = data["unreachable"]
+    title = Segment(f"SSH to {format_count(len(reached) + len(unreachable), 'host')}: ", "title")
+    usable = Segment(f"{len(reached)} ok", "good" if reached else "")
+    failed = Segment(f"{len(unreachable)} failed", "bad" if unreachable else "")
+    blocks = [build_text_block(title, usable, ", ", failed), *render_unreachable(unreachable)]
+    if reached:
+        rows = []
+        for label, names in group_rows(reached, lambda name: (name, reached[name]["python"])):
+            seconds = format_seconds_range([reached[name]["seconds"] for name in names])
+            rows.append((label, str(reached[names[0]]["python"]), seconds))
+        blocks.append(Block(header=("host", "python", "seconds"), rows=tuple(rows), noun="rows"))
+    notes = [
+        label_with_node("python-missing", name, host["note"])
+        for name, host in reached.items()
+        if host.get("note")
+    ]
+    blocks += render_warnings(notes, Segment("Note: ", "title"), reached)
+    return [*blocks, *render_warnings(data["warnings"])]
+
+
+def render_host_keys(data: HostKeysData) -> str:
+    """Render the result of ``host_keys``, including YAML that can be pasted into the pillar."""
+    pillar_lines: list[str] = []
+    notes: list[str] = []
+    for name, host in data["hosts"].items():
+        if host["declared"] == "same":
+            notes.append(label_with_node("host-key-matches", name, "presents its declared key"))
+            continue
+        if host["declared"] == "other":
+            message = "does NOT present its declared key; was it reinstalled?"
+            notes.append(label_with_node("host-key-differs", name, message))
+        fingerprint = host["keys"][0]["fingerprint"]
+        pillar_lines += [
+            f"    # not verified: {fingerprint} at {host['host']} port {host['port']}",
+            f"    {host['line']}",
+        ]
+    sections = []
+    if pillar_lines:
+        sections.append(NOT_VERIFIED)
+        sections.append("\n".join(["metalk8s_expand:", "  nodes:", *pillar_lines]))
+    if notes:
+        sections.append("\n".join(group_messages(notes, data["hosts"])))
+    if data["unreachable"]:
+        sections.append(render_text(render_unreachable(data["unreachable"])))
+    return "\n\n".join(sections)

@@ -1,0 +1,80 @@
+"""Detect a Salt master configuration that loses requests to add nodes, or never processes them.
+
+A reactor SLS stores each request in a queue, and a scheduled ``metalk8s_expand.work`` processes it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+from urllib.parse import parse_qs, urlsplit
+
+from metalk8s_expand.operations.queue.store import read_requests
+from metalk8s_expand.platform.console.names import format_first_names
+from metalk8s_expand.platform.documentation import locate_document
+from metalk8s_expand.platform.errors import UnreachableError
+from metalk8s_expand.platform.hints import format_command
+from metalk8s_expand.platform.kubernetes.client import Kube
+from metalk8s_expand.platform.salt.file_server import FileServer
+
+REACTOR_FILE_SUFFIX = "/metalk8s_expand_add.sls"
+# An older request that was never attempted means that the worker is not running. The documented
+# schedule runs it every minute, and the master checks its schedule just as often.
+MAX_PICKUP_DELAY_S = 600.0
+
+
+def find_queue_problems(opts: Mapping[str, Any], kube: Kube, now: float) -> list[str]:
+    """Return a message for each sign that the master does not handle events that request a node.
+
+    Either the reactor SLS file that the master is configured with is missing, or a queued request
+    has waited ten minutes without any attempt.
+    """
+    problems = []
+    for path, saltenv in sorted(_find_reactor_files(opts)):
+        try:
+            exists = FileServer(opts).has_file(path, saltenv)
+        except UnreachableError as error:
+            problems.append(error.message)
+            continue
+        if not exists:
+            problems.append(
+                f"events that request a node are lost: the reactor's file salt://{path} is not in"
+                f" the saltenv {saltenv}; name a saltenv that has it: salt://{path}?saltenv=SALTENV"
+            )
+    overdue = [
+        node
+        for node, request in read_requests(kube).items()
+        if not request.attempts and now - request.since > MAX_PICKUP_DELAY_S
+    ]
+    if overdue:
+        problems.append(
+            f"nothing processes the queued requests for {format_first_names(overdue)}; process them"
+            f" now: {format_command('work')}; then add that function to the master's schedule, as"
+            f" {locate_document('docs/automate.md')} shows"
+        )
+    return problems
+
+
+def _find_reactor_files(opts: Mapping[str, Any]) -> set[tuple[str, str]]:
+    """Return the path and saltenv of each reference to this extension's reactor file."""
+    files = set()
+    for location in _list_reactor_locations(opts):
+        if not location.startswith("salt://"):
+            continue
+        url = urlsplit(location)
+        if url.path.endswith(REACTOR_FILE_SUFFIX):
+            saltenvs = parse_qs(url.query).get("saltenv", ["base"])
+            files.add((f"{url.netloc}{url.path}", saltenvs[0]))
+    return files
+
+
+def _list_reactor_locations(opts: Mapping[str, Any]) -> Iterator[str]:
+    """Yield every SLS location in the ``reactor`` option, which maps tags to one or several."""
+    for entry in opts.get("reactor") or ():
+        if not isinstance(entry, Mapping):
+            continue
+        for locations in entry.values():
+            if isinstance(locations, list):
+                yield from map(str, locations)
+            else:
+                yield str(locations)

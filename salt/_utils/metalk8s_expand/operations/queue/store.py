@@ -1,0 +1,116 @@
+"""Store requests to add nodes in a ConfigMap.
+
+A Salt reactor stores a request when an event names a node, and the runner function ``work`` later
+adds the nodes in this queue to the cluster.
+"""
+
+from __future__ import annotations
+
+import logging
+import random
+from collections.abc import Callable, Mapping
+from typing import TypedDict
+
+from metalk8s_expand.cluster.config.settings import Settings
+from metalk8s_expand.operations.queue.rules import (
+    Request,
+    RequestData,
+    add_request,
+    build_rejection,
+    parse_node_name,
+    parse_request,
+    serialize_requests,
+)
+from metalk8s_expand.platform.clock import Clock, retry_on_conflict
+from metalk8s_expand.platform.kubernetes.client import Kube, store_config_map
+from metalk8s_expand.runs.queue_location import CONFIG_MAP_NAME, NAMESPACE
+
+log = logging.getLogger(__name__)
+
+# Requests by node name.
+Requests = Mapping[str, Request]
+
+# Writes are retried because API servers restart during an expansion. A longer timeout would tie up
+# all of the reactor's few threads.
+WRITE_TIMEOUT_S = 30.0
+MEAN_RETRY_DELAY_S = 0.2
+
+
+class SubmissionData(TypedDict):
+    """The result of the runner function ``request``, which queues a node to be added."""
+
+    node: str
+    # False if the queue already had this request.
+    changed: bool
+
+
+def read_requests(kube: Kube) -> dict[str, Request]:
+    """Return all queued requests to add a node, by node name and oldest first."""
+    config_map = kube.config_map(NAMESPACE, CONFIG_MAP_NAME) or {}
+    return _parse_entries(config_map.get("data"))
+
+
+def list_requests(kube: Kube) -> list[RequestData]:
+    """Return all queued requests to add a node in their JSON form, oldest first."""
+    return [request.as_dict() for request in read_requests(kube).values()]
+
+
+def change_requests(
+    kube: Kube, update: Callable[[Requests], Requests], clock: Clock
+) -> dict[str, Request]:
+    """Apply ``update`` to the stored requests, write the result if it differs, and return it.
+
+    ``update`` may be called several times: after a conflict or a lost response, the requests are
+    read again. Raises ConflictError or UnreachableError after ``WRITE_TIMEOUT_S``.
+    """
+
+    def attempt() -> dict[str, Request]:
+        config_map = kube.config_map(NAMESPACE, CONFIG_MAP_NAME)
+        before = _parse_entries((config_map or {}).get("data"))
+        after = dict(update(before))
+        if after != before:
+            log.debug("writing the queue: %d requests, previously %d", len(after), len(before))
+            store_config_map(
+                kube, NAMESPACE, CONFIG_MAP_NAME, serialize_requests(after), config_map
+            )
+        return after
+
+    return retry_on_conflict(attempt, WRITE_TIMEOUT_S, _choose_retry_delay, clock)
+
+
+def store_request(kube: Kube, node: str, retry: bool = False, *, clock: Clock) -> bool:
+    """Store the request for a node, and return whether that changed the queue."""
+    before: Requests = {}
+
+    def update(requests: Requests) -> Requests:
+        nonlocal before
+        before = requests
+        return add_request(requests, node, clock.now(), retry)
+
+    after = change_requests(kube, update, clock)
+    return after != before
+
+
+def submit_request(
+    kube: Kube, load_settings: Callable[[], Settings], node: object, retry: bool, clock: Clock
+) -> SubmissionData:
+    """Validate a node name from a Salt event, and queue a request to add that node.
+
+    Raises SettingsError if the name is invalid, or is neither queued nor declared in the pillar.
+    """
+    name = parse_node_name(node)
+    # Check the queue first, so that duplicate events do not each render the pillar.
+    if name not in read_requests(kube) and name not in load_settings().nodes:
+        raise build_rejection(name, "the pillar does not declare it")
+    return {"node": name, "changed": store_request(kube, name, retry, clock=clock)}
+
+
+def _parse_entries(entries: Mapping[str, str] | None) -> dict[str, Request]:
+    requests = [parse_request(node, str(entry)) for node, entry in (entries or {}).items()]
+    requests.sort(key=lambda request: (request.since, request.node))
+    return {request.node: request for request in requests}
+
+
+def _choose_retry_delay() -> float:
+    # The jitter keeps writers that have just conflicted from conflicting again.
+    return MEAN_RETRY_DELAY_S * random.uniform(0.1, 1.9)

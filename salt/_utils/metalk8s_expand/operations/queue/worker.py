@@ -1,0 +1,255 @@
+"""Process the queue of requests to add nodes, one expansion at a time.
+
+"Worker" here means this queue consumer, not a Kubernetes worker node. A request is due if it is
+new, or if its retry delay has passed and it has attempts left.
+
+A request names one node to add. A Salt reactor stores it in the queue, which is a ConfigMap. An
+expansion, or run, is one execution of ``expand``, and holds a cluster-wide lock (a Lease).
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any, TypedDict
+
+from metalk8s_expand.cluster.config.settings import Settings
+from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan, SelectPlan
+from metalk8s_expand.operations.queue.rules import Request, RequestData
+from metalk8s_expand.operations.queue.store import (
+    Requests,
+    change_requests,
+    list_requests,
+    read_requests,
+)
+from metalk8s_expand.platform.clock import Clock
+from metalk8s_expand.platform.errors import ExpandError, LockedError
+from metalk8s_expand.platform.kubernetes.client import Kube
+from metalk8s_expand.platform.kubernetes.lease import LeaseClient
+from metalk8s_expand.platform.problems import Problem
+from metalk8s_expand.runs.locking import rules
+from metalk8s_expand.runs.locking.holder import is_alive
+from metalk8s_expand.runs.reports.schema import add_note
+
+log = logging.getLogger(__name__)
+
+# Added to the Lease duration when the worker waits for the lock of a run that appears to be dead.
+LEASE_MARGIN_S = 15.0
+MAX_LOGGED_NAMES = 10
+# These errors keep a node from starting because of the state of other nodes.
+HELD_BACK_CODES = (
+    "control-plane-unhealthy",
+    "membership-change-in-progress",
+    "pod-network-unconfirmed",
+)
+
+ReportData = dict[str, Any]
+# Runs an expansion. The arguments are the node names, the seconds to wait for the lock, and a
+# function that is called under the lock to select the part of the plan to run.
+Expand = Callable[[Sequence[str], float, SelectPlan], ReportData]
+
+
+class WorkerResult(TypedDict):
+    """The result of the runner function ``work``, which adds the queued nodes to the cluster."""
+
+    # The report of the expansion, or None if none was run.
+    report: ReportData | None
+    # If no expansion was run, the requested nodes that turned out to need nothing.
+    done: list[str]
+    # The error message if another run holds the lock.
+    locked: str | None
+    # The requests that remain.
+    queue: list[RequestData]
+    retcode: int
+
+
+@dataclass
+class QueueWorker:
+    """Adds the nodes whose queued requests are new or ready to be retried.
+
+    Use a new instance for each call of ``process``.
+    """
+
+    kube: Kube
+    leases: LeaseClient
+    # Renders the pillar. It is only called if there are requests.
+    load_settings: Callable[[], Settings]
+    compute_plan: Callable[[Settings, Sequence[str]], Plan]
+    expand: Expand
+    clock: Clock
+    # The nodes for which this pass has recorded the start of an attempt.
+    _attempted: list[str] = field(default_factory=list, init=False)
+
+    def process(self) -> WorkerResult:
+        """Add all queued nodes that are new or ready to be retried, in a single expansion.
+
+        Requests are removed once their node needs nothing more or is no longer in the pillar. A
+        node's error is stored in its request. An error of the whole expansion is stored and also
+        raised. If another run holds the lock, the result says so and the requests stay queued.
+        """
+        requests = read_requests(self.kube)
+        if not requests:
+            return self._build_result()
+        settings = self.load_settings()
+        requests = self._drop_undeclared(requests, settings)
+        due = [name for name, request in requests.items() if request.is_due(self.clock.now())]
+        log.debug("%d of %d queued requests are due", len(due), len(requests))
+        try:
+            completed = self.compute_plan(settings, list(requests)).unchanged
+            self._remove(completed)
+            due = [name for name in due if name not in completed]
+            if not due:
+                return self._build_result(done=completed)
+            return self._expand_nodes(due, requests)
+        except LockedError as error:
+            if not self._attempted:
+                return self._build_result(locked=error.message)
+            self._store_error(error, self._attempted)
+            raise
+        except ExpandError as error:
+            self._store_error(error, self._attempted or due)
+            raise
+
+    def _drop_undeclared(self, requests: Requests, settings: Settings) -> dict[str, Request]:
+        """Remove the requests for nodes that the pillar no longer lists, and return the others."""
+        undeclared = [name for name in requests if name not in settings.nodes]
+        if undeclared:
+            log.warning(
+                "dropping the requests for nodes that the pillar no longer declares: %s",
+                ascii(undeclared[:MAX_LOGGED_NAMES]),
+            )
+            self._remove(undeclared)
+        return {name: request for name, request in requests.items() if name in settings.nodes}
+
+    def _expand_nodes(self, names: Sequence[str], requests_before: Requests) -> WorkerResult:
+        """Run the expansion, and update the queue with the outcome for each node."""
+
+        def select_nodes(plan: Plan) -> Plan:
+            return _put_failed_last(self._record_attempts_and_select_nodes(plan), requests_before)
+
+        report = self.expand(names, self._choose_lock_timeout(), select_nodes)
+        held_back = {node["name"] for node in report.get("nodes", ()) if _was_held_back(node)}
+        if held_back.issuperset(self._attempted):
+            # No other node took their turn. Unless this pass counts, it repeats forever, and its
+            # etcd snapshots replace the older ones.
+            held_back.clear()
+        succeeded = []
+        errors = {}
+        for node in report.get("nodes", ()):
+            if node["ok"]:
+                succeeded.append(node["name"])
+            else:
+                message = (node["error"] or {}).get("message")
+                errors[node["name"]] = str(message or node["skipped"] or "it failed")
+
+        def record_error(request: Request) -> Request:
+            if request.node in held_back:
+                request = request.cancel_attempt(requests_before[request.node].last)
+            return request.with_error(errors[request.node])
+
+        try:
+            self._update(errors, record_error)
+            self._remove(succeeded)
+            return self._build_result(report)
+        except ExpandError as error:
+            # The report must not be lost. The next pass will find the completed requests.
+            note = f"could not update the queue, so it is shown as before the run: {error.message}"
+            report = dict(report)
+            add_note(report, Problem("queue-not-updated", note))
+            queue = [request.as_dict() for request in requests_before.values()]
+            return self._build_result(report, queue=queue)
+
+    def _choose_lock_timeout(self) -> float:
+        """Return the seconds to wait for the cluster-wide lock: 0, unless its holder appears dead.
+
+        In that case the wait is a little longer than the duration of the lock's Lease, because a
+        holder that does not renew the Lease for that long is certainly dead.
+        """
+        lease = rules.parse_lease(self.leases.get())
+        if lease and lease.holder and not is_alive(lease, self.clock.now()):
+            return lease.duration + LEASE_MARGIN_S
+        return 0.0
+
+    def _record_attempts_and_select_nodes(self, plan: Plan) -> Plan:
+        """Count an attempt in each node's request, and return the plan without its rejected nodes.
+
+        This is called while the run holds the lock. Nodes that planning has rejected are left out
+        so that they do not hold up the others, and the reason is stored in their requests. The
+        requests of nodes that need nothing are removed.
+        """
+        self._remove(plan.unchanged)
+        blockers = {node_plan.name: node_plan.blocker or "" for node_plan in plan.rejected}
+        # A removal may have deleted a request before this run took the lock.
+        withdrawn = {node_plan.name for node_plan in plan.nodes} - read_requests(self.kube).keys()
+        remaining = plan.without({*blockers, *withdrawn})
+        names = [node_plan.name for node_plan in remaining.nodes]
+        now = self.clock.now()
+
+        def record_attempt(request: Request) -> Request:
+            request = request.start_attempt(now)
+            if request.node in blockers:
+                return request.with_error(blockers[request.node])
+            return request
+
+        self._update([*names, *blockers], record_attempt)
+        self._attempted = names
+        return remaining
+
+    def _remove(self, names: Sequence[str]) -> None:
+        def remove(requests: Requests) -> Requests:
+            return {name: request for name, request in requests.items() if name not in names}
+
+        if names:
+            change_requests(self.kube, remove, self.clock)
+
+    def _update(self, names: Collection[str], transform: Callable[[Request], Request]) -> None:
+        """Apply ``transform`` to those of the named requests that are still in the queue."""
+
+        def update(requests: Requests) -> Requests:
+            return {
+                name: transform(request) if name in names else request
+                for name, request in requests.items()
+            }
+
+        if names:
+            change_requests(self.kube, update, self.clock)
+
+    def _store_error(self, error: ExpandError, names: Sequence[str]) -> None:
+        """Store an error of the whole expansion in these requests, without counting an attempt."""
+        try:
+            self._update(names, lambda request: request.with_error(error.message))
+        except ExpandError as write_error:
+            log.warning("could not store the error in the queue: %s", write_error.message)
+
+    def _build_result(
+        self,
+        report: ReportData | None = None,
+        done: Sequence[str] = (),
+        locked: str | None = None,
+        queue: list[RequestData] | None = None,
+    ) -> WorkerResult:
+        return {
+            "report": report,
+            "done": sorted(done),
+            "locked": locked,
+            "queue": list_requests(self.kube) if queue is None else queue,
+            "retcode": int(report.get("retcode", 0)) if report else 0,
+        }
+
+
+def _put_failed_last(plan: Plan, requests: Requests) -> Plan:
+    """Order the nodes by their attempts, because early failures make a run skip the rest."""
+
+    def rank(node_plan: NodePlan) -> tuple[bool, int]:
+        return not node_plan.node.is_control_plane, requests[node_plan.name].attempts
+
+    return replace(plan, nodes=tuple(sorted(plan.nodes, key=rank)))
+
+
+def _was_held_back(node: Mapping[str, Any]) -> bool:
+    """Return whether a node's report shows that it was left out through no fault of its own."""
+    if node["error"]:
+        return node["error"]["code"] in HELD_BACK_CODES
+    # A host that fails its checks is skipped too.
+    return bool(node["skipped"]) and all(step["ok"] for step in node["steps"])

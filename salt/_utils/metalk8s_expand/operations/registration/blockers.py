@@ -1,0 +1,64 @@
+"""Decide whether an existing Node may be changed to match the node's entry in the pillar."""
+
+from __future__ import annotations
+
+from metalk8s_expand.cluster.nodes import health, manifest, roles, termination, versions
+from metalk8s_expand.cluster.nodes.health import is_deployed
+from metalk8s_expand.cluster.nodes.node_addresses import list_internal_ips
+from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.platform.kubernetes.metadata import get_labels
+from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.parsing.addresses import canonicalize
+
+
+def find_blocker(
+    node: NodeSpec, node_obj: NodeObject, known_blocker: str | None = None
+) -> str | None:
+    """Return why an existing Node must not be changed to match its pillar entry, or None if it may.
+
+    The bootstrap node and terminating Nodes are never changed. Neither is a deployed node whose
+    version or roles would change. Nor is one that is Ready at an address other than the one in the
+    pillar, because its name then belongs to a different host. For that last case, the caller can
+    pass a more specific message as ``known_blocker``, which is returned instead of the generic one.
+    """
+    if roles.BOOTSTRAP in roles.parse_roles(get_labels(node_obj)):
+        return f"{node.name} is the bootstrap node: remove it from the declaration"
+    if termination.is_terminating(node_obj):
+        return termination.explain(node_obj, node)
+    if not is_deployed(node_obj):
+        return None
+    return versions.explain_relabeling(node, node_obj) or _explain_mismatch(
+        node, node_obj, known_blocker
+    )
+
+
+def _explain_mismatch(
+    node: NodeSpec, node_obj: NodeObject, known_blocker: str | None
+) -> str | None:
+    """Return why a deployed Node's address or roles conflict with its pillar entry, or None.
+
+    ``known_blocker``, if given, replaces the message about a conflicting address.
+    """
+    observed_roles = roles.parse_roles(get_labels(node_obj))
+    internal_ips = list_internal_ips(node_obj)
+    has_moved = (
+        bool(internal_ips and node.address) and canonicalize(node.address) not in internal_ips
+    )
+    if has_moved and not health.find_ready_problems(node_obj):
+        # After a host changes its address, its kubelet keeps the Node Ready. The caller may have
+        # recognized that case from the node's etcd member, and then passes a better message.
+        repair = node.replace_commands() if node.is_etcd else node.command(redeploy=True)
+        return known_blocker or (
+            f"{node.name} is deployed and Ready at {', '.join(internal_ips)}, but declared at"
+            f" {node.address}: correct the address, or choose another name for a new node; if the"
+            " host's address has changed, run on that host: systemctl stop kubelet; wait a minute"
+            f" until the Node is not Ready, and then run: {repair}"
+        )
+    keeps_roles = roles.select_core_roles(observed_roles) == roles.select_core_roles(node.roles)
+    if keeps_roles or manifest.is_self_registered(node_obj):
+        return None
+    return (
+        f"{node.name} is deployed with the roles {', '.join(observed_roles) or 'none'}, but"
+        f" declared with {', '.join(node.roles)}: the roles of a deployed node cannot be changed;"
+        " remove the node and add it again, or declare its current roles"
+    )

@@ -1,0 +1,390 @@
+"""Generate a declaration (the node list in the pillar) from existing Nodes.
+
+This is the inverse of creating Node objects from the pillar. A Node is included only if applying
+the generated entry would not change it. Labels and taints that are set automatically by the
+kubelet, Kubernetes controllers, MetalK8s's deployment or this project are omitted.
+
+A "profile" is a named set of roles, taints and labels that a node's entry can refer to.
+"""
+
+from __future__ import annotations
+
+import fnmatch
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, field
+from typing import Any, TypedDict
+
+from metalk8s_expand.cluster.config import settings
+from metalk8s_expand.cluster.config.node_entry import (
+    RESERVED_LABELS,
+    RESERVED_TAINT_PREFIX,
+    NodeDefaults,
+)
+from metalk8s_expand.cluster.config.selection import Selection, is_glob, match_names
+from metalk8s_expand.cluster.config.settings import INVALID_ARGUMENTS_MESSAGE, PILLAR
+from metalk8s_expand.cluster.nodes import manifest, roles, ssh_annotations
+from metalk8s_expand.cluster.nodes.manifest import NOTHING_OWNED, OwnedFields
+from metalk8s_expand.cluster.nodes.node_addresses import get_internal_ip
+from metalk8s_expand.cluster.nodes.roles import PROFILES, Profile, Taint
+from metalk8s_expand.cluster.nodes.spec import DEFAULT_KEY_DIRECTORY, KEY_NAME, SshSpec
+from metalk8s_expand.platform.errors import InvalidField, SettingsError
+from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_name
+from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.parsing import scalars
+from metalk8s_expand.platform.parsing.suggestions import join_names, suggest_names
+from metalk8s_expand.platform.sanitize import sanitize
+
+# Kubelets and cloud controllers set these labels.
+KUBELET_LABEL_PREFIXES = ("beta.kubernetes.io/", "kubelet.kubernetes.io/", "node.kubernetes.io/")
+# MetalK8s's deployment gives these labels to each node that has none of its own.
+METALK8S_DEFAULT_LABELS = {
+    "topology.kubernetes.io/region": "default",
+    "topology.kubernetes.io/zone": "default",
+}
+# Controllers set and remove these taints.
+CONTROLLER_TAINT_PREFIXES = (RESERVED_TAINT_PREFIX, "node.cloudprovider.kubernetes.io/")
+
+
+class EntryData(TypedDict, total=False):
+    """The settings of one node as written in the pillar, such as its address and roles.
+
+    The pillar's ``defaults`` and ``profiles`` (named sets of shared settings) have the same form.
+    """
+
+    profile: str
+    roles: list[str]
+    # Each is the name of a role, or a mapping with key, effect and value.
+    taints: list[object]
+    address: str
+    version: str
+    labels: dict[str, str]
+    # Indexed by the field names of SshSpec.
+    ssh: dict[str, object]
+
+
+class DeclarationData(TypedDict, total=False):
+    """The value of the pillar key ``metalk8s_expand``: the nodes and the settings they share."""
+
+    key_directory: str
+    profiles: dict[str, EntryData]
+    defaults: EntryData
+    nodes: dict[str, EntryData]
+
+
+@dataclass(frozen=True)
+class GeneratedPillar:
+    """Pillar data generated from existing Nodes, and whatever the pillar cannot express."""
+
+    pillar: DeclarationData
+    # Why each omitted Node cannot be declared, by node name.
+    undescribed: Mapping[str, str] = field(default_factory=dict)
+    # Labels and taints that cannot be declared and will stay on the Node, by node name.
+    left_out: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+
+
+class _NotDescribableError(Exception):
+    """An existing Node cannot be expressed as a pillar entry. The message says why."""
+
+
+def describe_nodes(
+    nodes: Mapping[str, NodeObject],
+    owned: Mapping[str, OwnedFields],
+    defaults: NodeDefaults,
+    cluster_version: str = "",
+) -> GeneratedPillar:
+    """Generate pillar data that declares these Nodes exactly as they are.
+
+    ``owned`` has, by Node name, the labels and taints that this project is recorded to have set.
+    ``defaults`` provides the profiles (named sets of roles, taints and labels) and the SSH key
+    directory that the entries may use. Nodes at ``cluster_version`` get no ``version`` key. A Node
+    that the pillar cannot express is listed in the result's ``undescribed``, with the reason.
+    """
+    entries: dict[str, EntryData] = {}
+    undescribed: dict[str, str] = {}
+    left_out: dict[str, tuple[str, ...]] = {}
+    for name, node_obj in nodes.items():
+        record = owned.get(name, NOTHING_OWNED)
+        try:
+            entry, undeclarable = _build_entry(
+                name, node_obj, record.restrict_to(node_obj), defaults
+            )
+            _ensure_no_difference(entry, node_obj, record, defaults)
+        except _NotDescribableError as error:
+            undescribed[name] = sanitize(error)
+            continue
+        entries[name] = entry
+        if undeclarable:
+            left_out[name] = undeclarable
+    # Entries that are valid on their own may still conflict, for example by sharing an address.
+    _, problems = settings.parse_with_problems(_build_declaration(entries, defaults))
+    for problem in problems:
+        name = problem.path.removeprefix(f"{PILLAR}:nodes:").partition(":")[0]
+        if entries.pop(name, None) is not None:
+            undescribed[name] = sanitize(problem)
+            left_out.pop(name, None)
+    declaration = _build_declaration(entries, defaults, cluster_version)
+    return GeneratedPillar(declaration, undescribed, left_out)
+
+
+def select_names(selection: Selection, names: Collection[str]) -> list[str]:
+    """Return the Node names that match the names and globs that the operator has selected.
+
+    An empty selection matches all ``names``. Raises SettingsError that lists each name and glob
+    that matches no Node.
+    """
+    patterns = selection.nodes or ()
+    unknown = [name for name in patterns if not is_glob(name) and name not in names]
+    problems = [
+        InvalidField("nodes", name, "is not a Node of the cluster", hint)
+        for name, hint in suggest_names(unknown, names).items()
+    ]
+    hint = f"the Nodes are: {join_names(names)}"
+    problems += [
+        InvalidField("nodes", pattern, "matches no Node", hint)
+        for pattern in patterns
+        if is_glob(pattern) and not fnmatch.filter(names, pattern)
+    ]
+    if problems:
+        raise SettingsError(INVALID_ARGUMENTS_MESSAGE, code="no-matching-node", problems=problems)
+    return match_names(selection.nodes, names)
+
+
+def _build_entry(
+    name: str, node_obj: NodeObject, owned: OwnedFields, defaults: NodeDefaults
+) -> tuple[EntryData, tuple[str, ...]]:
+    """Return a Node's pillar entry, and the labels and taints that the pillar cannot express.
+
+    The entry still includes values that equal the defaults. Raises _NotDescribableError if the
+    Node's roles, version, address or SSH annotations are missing or invalid.
+    """
+    labels = get_labels(node_obj)
+    node_roles = roles.parse_roles(labels)
+    if problem := _find_role_problem(node_roles):
+        raise _NotDescribableError(problem)
+    version = str(labels.get(manifest.VERSION_LABEL) or "")
+    if not version:
+        raise _NotDescribableError(
+            f"it has no label {manifest.VERSION_LABEL}; set it on the bootstrap node:"
+            f" kubectl label node {name} {manifest.VERSION_LABEL}=VERSION"
+        )
+    annotations = (node_obj.get("metadata") or {}).get("annotations")
+    try:
+        ssh = ssh_annotations.parse_annotations(name, annotations, defaults.key_directory)
+    except SettingsError as error:
+        raise _NotDescribableError(error.summary) from error
+    custom_labels, undeclarable_labels = _split_labels(labels, owned)
+    taints, undeclarable_taints = _split_taints(node_obj, owned)
+    profile = _find_profile(node_roles, taints, custom_labels, defaults.profiles)
+    entry: EntryData
+    if profile:
+        entry = {"profile": profile.name}
+        for key in profile.labels:
+            del custom_labels[key]
+    else:
+        entry = _describe_roles(node_roles, taints)
+    entry["address"] = _find_address(node_obj, ssh)
+    entry["version"] = version
+    entry["labels"] = custom_labels
+    entry["ssh"] = {key: value for key, value in vars(ssh).items() if value is not None}
+    return entry, undeclarable_labels + undeclarable_taints
+
+
+def _find_role_problem(node_roles: tuple[str, ...]) -> str | None:
+    """Return why a node with these roles cannot be declared in the pillar, or None if it can."""
+    if roles.BOOTSTRAP in node_roles:
+        return "it is the bootstrap node, which exists already and is not declared"
+    if not node_roles:
+        known = ", ".join(roles.format_label_keys(roles.DECLARABLE))
+        return f"it has no role: it has none of the labels {known}"
+    return None
+
+
+def _find_address(node_obj: NodeObject, ssh: SshSpec) -> str:
+    """Return the address that the kubelet reports, or else the SSH host."""
+    reported = get_internal_ip(node_obj)
+    try:
+        return scalars.address(reported or ssh.host)
+    except scalars.InvalidValueError as error:
+        if reported:
+            raise _NotDescribableError(f"its InternalIP {reported} {error.message}") from error
+        raise _NotDescribableError(
+            f"its address is unknown: no kubelet has reported one, and its SSH host {ssh.host}"
+            f" {error.message}"
+        ) from error
+
+
+def _split_labels(
+    labels: Mapping[str, str], owned: OwnedFields
+) -> tuple[dict[str, str], tuple[str, ...]]:
+    """Return the Node labels to put in its pillar entry, and those the pillar cannot express.
+
+    The latter are the labels of unknown roles, each as "label KEY". Reserved labels and those of
+    known roles are in neither result. Nor are labels that are set automatically, unless ``owned``
+    shows that this project set them from the pillar.
+    """
+    custom = {}
+    undeclarable = []
+    for key, value in labels.items():
+        if key in roles.format_label_keys(roles.KNOWN) or key in RESERVED_LABELS:
+            continue
+        is_automatic = (
+            key.startswith(KUBELET_LABEL_PREFIXES) or METALK8S_DEFAULT_LABELS.get(key) == value
+        )
+        if key.startswith(roles.LABEL_PREFIX) and key not in owned.labels:
+            undeclarable.append(f"label {key}")
+        elif key in owned.labels or not is_automatic:
+            custom[key] = str(value)
+    return custom, tuple(undeclarable)
+
+
+def _split_taints(node_obj: NodeObject, owned: OwnedFields) -> tuple[list[Taint], tuple[str, ...]]:
+    """Return the Node taints to put in its pillar entry, and those the pillar cannot express.
+
+    The latter are the taints of the bootstrap role, each as "taint KEY:EFFECT". Taints that
+    controllers manage are in neither result, unless ``owned`` shows that this project set them.
+    """
+    declarable = []
+    undeclarable = []
+    for raw in (node_obj.get("spec") or {}).get("taints") or ():
+        taint = Taint(str(raw.get("key")), str(raw.get("effect")), raw.get("value") or "")
+        is_automatic = taint.key.startswith(CONTROLLER_TAINT_PREFIXES)
+        if taint.key == roles.format_label_key(roles.BOOTSTRAP):
+            undeclarable.append(f"taint {taint.key}:{taint.effect}")
+        elif (taint.key, taint.effect) in owned.taints or not is_automatic:
+            declarable.append(taint)
+    return declarable, tuple(undeclarable)
+
+
+def _find_profile(
+    node_roles: tuple[str, ...],
+    taints: Iterable[Taint],
+    labels: Mapping[str, str],
+    profiles: Mapping[str, Profile],
+) -> Profile | None:
+    """Return the profile (a named set of roles, taints and labels) that best fits a Node, or None.
+
+    The profile must have exactly these roles and taints, and a subset of ``labels``. If several do,
+    the one with the most labels is chosen.
+    """
+    matching = [
+        profile
+        for profile in profiles.values()
+        if set(profile.roles) == set(node_roles)
+        and set(profile.taints) == set(taints)
+        and profile.labels.items() <= labels.items()
+    ]
+    return max(matching, key=lambda profile: len(profile.labels), default=None)
+
+
+def _describe_roles(node_roles: Iterable[str], taints: Collection[Taint]) -> EntryData:
+    """Return the ``roles`` and ``taints`` keys of a pillar entry.
+
+    The standard taint of a role is abbreviated to the role's name, such as "infra".
+    """
+    role_by_taint = {Taint(roles.format_label_key(role)): role for role in roles.DECLARABLE}
+    entry: EntryData = {"roles": list(node_roles)}
+    if taints:
+        entry["taints"] = [role_by_taint.get(taint) or taint.as_dict() for taint in taints]
+    return entry
+
+
+def _ensure_no_difference(
+    entry: EntryData, node_obj: NodeObject, owned: OwnedFields, defaults: NodeDefaults
+) -> None:
+    """Raise _NotDescribableError if a pillar entry is invalid or would change the existing Node."""
+    name = get_name(node_obj)
+    declared, problems = settings.parse_with_problems(_build_declaration({name: entry}, defaults))
+    if problems:
+        raise _NotDescribableError("; ".join(map(str, problems)))
+    differences = [
+        f"{change.path} is {change.found!r} and would be {change.wanted!r}"
+        for change in manifest.find_drift(declared.nodes[name], node_obj, owned)
+    ]
+    if differences:
+        raise _NotDescribableError(f"a registration would change it: {'; '.join(differences)}")
+
+
+def _build_declaration(
+    entries: Mapping[str, EntryData], defaults: NodeDefaults, cluster_version: str = ""
+) -> DeclarationData:
+    """Assemble node entries into the value of the pillar key ``metalk8s_expand``.
+
+    The most common SSH settings move from the entries to its ``defaults`` section. So does the most
+    common version, unless ``cluster_version`` is given, which nodes inherit anyway.
+    """
+    built_in_ssh = {
+        "port": SshSpec.port,
+        "user": SshSpec.user,
+        "key_path": f"{defaults.key_directory}/{KEY_NAME}",
+        "sudo": False,
+    }
+    common_ssh = {
+        key: _find_most_common(entry["ssh"][key] for entry in entries.values())
+        for key in built_in_ssh
+    }
+    common_version = cluster_version or _find_most_common(
+        entry["version"] for entry in entries.values()
+    )
+
+    defaults_section: EntryData = {}
+    if common_version and not cluster_version:
+        defaults_section["version"] = common_version
+    ssh = {
+        key: value for key, value in common_ssh.items() if value not in (None, built_in_ssh[key])
+    }
+    if ssh:
+        defaults_section["ssh"] = ssh
+
+    declaration: DeclarationData = {}
+    if defaults.key_directory != DEFAULT_KEY_DIRECTORY:
+        declaration["key_directory"] = defaults.key_directory
+    if profiles := _describe_custom_profiles(entries.values(), defaults.profiles):
+        declaration["profiles"] = profiles
+    if defaults_section:
+        declaration["defaults"] = defaults_section
+    declaration["nodes"] = {
+        name: _omit_defaults(entry, common_ssh, common_version) for name, entry in entries.items()
+    }
+    return declaration
+
+
+def _describe_custom_profiles(
+    entries: Iterable[EntryData], profiles: Mapping[str, Profile]
+) -> dict[str, EntryData]:
+    """Return the pillar's ``profiles`` section for the user-defined profiles that the entries use.
+
+    A profile is a named set of roles, taints and labels.
+    """
+    used = {entry.get("profile") for entry in entries}
+    definitions = {}
+    for name, profile in profiles.items():
+        if name in used and name not in PROFILES:
+            definitions[name] = _describe_roles(profile.roles, profile.taints)
+            if profile.labels:
+                definitions[name]["labels"] = dict(profile.labels)
+    return definitions
+
+
+def _omit_defaults(
+    entry: EntryData, default_ssh: Mapping[str, object], default_version: str | None
+) -> EntryData:
+    """Return a copy of a node's pillar entry without the values that it would inherit anyway."""
+    short = entry.copy()
+    if entry["version"] == default_version:
+        del short["version"]
+    if not entry["labels"]:
+        del short["labels"]
+    inherited = {**default_ssh, "host": entry["address"]}
+    short["ssh"] = {
+        key: value for key, value in entry["ssh"].items() if value != inherited.get(key)
+    }
+    if not short["ssh"]:
+        del short["ssh"]
+    return short
+
+
+def _find_most_common(values: Iterable[Any]) -> Any:
+    """Return the most frequent value (the first one in a tie), or None if there are no values."""
+    counts = Counter(values).most_common(1)
+    return counts[0][0] if counts else None

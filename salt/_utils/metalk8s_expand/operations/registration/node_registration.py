@@ -1,0 +1,266 @@
+"""Create and patch Node objects to match the pillar ("register" them), and later uncordon them.
+
+A dry run and a real run make the same comparison, so the dry run shows exactly what would change.
+
+Each Node's ownership record, a ConfigMap, lists the custom labels and taints that this project has
+set, so that they can be removed once the pillar no longer declares them. A label or taint is added
+to the record before it is set, and stays there until it has been removed from the Node.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+
+from metalk8s_expand.cluster.nodes import manifest, roles, termination, versions
+from metalk8s_expand.cluster.nodes.cordon import (
+    CORDON_ANNOTATION,
+    has_our_cordon_mark,
+    is_cordoned,
+    is_cordoned_by_us,
+)
+from metalk8s_expand.cluster.nodes.manifest import NOTHING_OWNED, OwnedFields
+from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.operations.registration import ownership_record
+from metalk8s_expand.operations.registration.blockers import find_blocker
+from metalk8s_expand.operations.registration.conflicts import retry_on_conflict
+from metalk8s_expand.operations.registration.ownership_record import LEGACY_CONFIG_MAP
+from metalk8s_expand.operations.registration.ownership_store import (
+    migrate_legacy_records,
+    read_records,
+    write_record,
+)
+from metalk8s_expand.platform.errors import (
+    ConflictError,
+    ExpandError,
+    SettingsError,
+    raise_if_error,
+)
+from metalk8s_expand.platform.kubernetes.api import JsonObject
+from metalk8s_expand.platform.kubernetes.client import Kube
+from metalk8s_expand.platform.kubernetes.metadata import get_labels
+from metalk8s_expand.platform.kubernetes.types import NodeObject
+
+log = logging.getLogger(__name__)
+
+# The differences between a Node and its pillar entry, each with ``path``, ``found`` and ``wanted``.
+Changes = list[Mapping[str, Any]]
+
+
+@dataclass(frozen=True)
+class Observation:
+    """Existing Nodes, and the records of which labels and taints this project has set on them.
+
+    All mappings are keyed by node name.
+    """
+
+    nodes: Mapping[str, NodeObject]
+    # The labels and taints that this project has set on each Node.
+    owned: Mapping[str, OwnedFields]
+    # The error for each record that cannot be parsed.
+    record_errors: Mapping[str, SettingsError]
+
+    def describe_record_error(self, name: str) -> str:
+        """Return the error and its fix for a Node whose ownership record cannot be parsed.
+
+        The record is the ConfigMap that lists the labels and taints this project has set on the
+        Node.
+        """
+        error = self.record_errors[name]
+        return f"{error.message}; {error.hint}"
+
+
+def observe(kube: Kube, names: Sequence[str] | None = None) -> Observation:
+    """Read Nodes, and the records of which labels and taints this project has set on them.
+
+    If ``names`` has exactly one name, only that Node is read. Otherwise all Nodes are returned.
+    Records are returned for the nodes in ``names``, or for all nodes if it is None.
+    """
+    owned, record_errors = read_records(kube, names, kube.config_map(*LEGACY_CONFIG_MAP))
+    # Read the Nodes last. Many clients write them, and fresher data causes fewer conflicts.
+    nodes = {}
+    if names is None or len(names) != 1:
+        nodes = {node_obj["metadata"]["name"]: node_obj for node_obj in kube.nodes()}
+    elif (node_obj := kube.node(names[0])) is not None:
+        nodes[names[0]] = node_obj
+    return Observation(nodes, owned, record_errors)
+
+
+def register(kube: Kube, node: NodeSpec, test: bool = False) -> Changes:
+    """Create or patch the Node object so that it matches ``node``, and return the changes.
+
+    A new Node is created cordoned. The ConfigMap that records which labels and taints this project
+    has set is updated too. With ``test``, nothing is written. The list is empty if the Node is up
+    to date.
+
+    Raises ConflictError if the Node is terminating, if the version or roles of a deployed Node
+    would change, or if other clients keep writing it.
+    """
+    changes, blocker = retry_on_conflict(lambda: _try_register(kube, node, test), node.name)
+    # Raised outside the retry loop, because another attempt would not help.
+    if blocker is not None:
+        raise ConflictError(
+            f"the Node was not changed: {blocker}", code="node-change-blocked", node=node.name
+        )
+    return changes
+
+
+def _try_register(kube: Kube, node: NodeSpec, test: bool) -> tuple[Changes, str | None]:
+    """Make one attempt to create or patch the Node. With ``test``, only compare.
+
+    Returns the needed changes, and the reason why they are not allowed (None if they are). Nothing
+    is written if there is such a reason.
+    """
+    shared = kube.config_map(*LEGACY_CONFIG_MAP)
+    records, record_errors = read_records(kube, [node.name], shared)
+    raise_if_error(record_errors.get(node.name))
+    owned = records.get(node.name, NOTHING_OWNED)
+    node_obj = kube.node(node.name)
+    termination.ensure_not_terminating(node_obj, "register", node)
+    changes: Changes
+    if node_obj is None:
+        changes = [{"path": "Node", "found": None, "wanted": "created and cordoned"}]
+        is_record_outdated = False
+        blocker = None
+    else:
+        changes = [change.as_dict() for change in manifest.find_drift(node, node_obj, owned)]
+        is_record_outdated = ownership_record.is_outdated(node, node_obj, owned)
+        blocker = _find_patch_blocker(node, node_obj, changes)
+    log.debug("Node %s: %d changes needed (dry run: %s)", node.name, len(changes), test)
+    if (changes or is_record_outdated) and blocker is None and not test:
+        _apply(kube, node, node_obj, owned, shared)
+    return changes, blocker
+
+
+def _find_patch_blocker(node: NodeSpec, node_obj: NodeObject, changes: Changes) -> str | None:
+    """Return why the Node's roles or version must not be changed, or None."""
+    current_roles = roles.parse_roles(get_labels(node_obj))
+    blocker = None
+    if changes and set(current_roles) != set(node.roles):
+        # The components that run on the node depend on its roles.
+        blocker = find_blocker(node, node_obj)
+    return blocker or versions.explain_relabeling(node, node_obj)
+
+
+def cordon(kube: Kube, name: str) -> None:
+    """Cordon a Node so that ``uncordon`` can undo it. An existing cordon keeps its owner."""
+
+    def attempt() -> None:
+        node_obj = kube.node(name)
+        if node_obj is None or is_cordoned(node_obj):
+            return
+        metadata = {**_build_preconditions(node_obj), "annotations": {CORDON_ANNOTATION: "true"}}
+        kube.merge_patch_node(name, {"metadata": metadata, "spec": {"unschedulable": True}})
+
+    retry_on_conflict(attempt, name)
+
+
+def uncordon(kube: Kube, name: str, test: bool = False, declared: NodeSpec | None = None) -> bool:
+    """Uncordon a Node if this project cordoned it, and return whether that was the case.
+
+    The annotation that marks our cordon and the exclude-disruption label, both set when the Node
+    was created, are removed even if another client has already uncordoned the Node. With ``test``,
+    nothing is written. Raises ConflictError if the Node is terminating; ``declared``, the node's
+    pillar entry, makes that error's hint more specific.
+    """
+
+    def attempt() -> bool:
+        node_obj = kube.node(name)
+        termination.ensure_not_terminating(node_obj, "uncordon", declared)
+        if node_obj is None or not has_our_cordon_mark(node_obj):
+            return False
+        was_cordoned_by_us = is_cordoned_by_us(node_obj)
+        if not test:
+            patch: JsonObject = {
+                "metadata": {
+                    **_build_preconditions(node_obj),
+                    "annotations": {CORDON_ANNOTATION: None},
+                    "labels": {manifest.EXCLUDE_DISRUPTION_LABEL: None},
+                }
+            }
+            if was_cordoned_by_us:
+                patch["spec"] = {"unschedulable": None}
+            log.debug("Node %s: removing our cordon mark (uncordon: %s)", name, was_cordoned_by_us)
+            _ensure_node_exists(kube.merge_patch_node(name, patch), name)
+        return was_cordoned_by_us
+
+    return retry_on_conflict(attempt, name)
+
+
+def _apply(
+    kube: Kube,
+    node: NodeSpec,
+    node_obj: NodeObject | None,
+    owned: OwnedFields,
+    shared: JsonObject | None,
+) -> None:
+    """Create or patch the Node, and update the record of the labels and taints that we set on it.
+
+    The record is a ConfigMap. It is written before the change, listing both the old and the new
+    labels and taints, so that an interruption loses none. Afterward it is reduced to the new ones.
+    ``owned`` is its current content. ``shared`` is the single ConfigMap in which the first release
+    kept the records of all Nodes, if it exists; it is split into per-Node ConfigMaps first.
+    """
+    interim = ownership_record.build_interim_record(node, node_obj or {}, owned)
+    final = ownership_record.build_final_record(node, node_obj or {}, owned)
+    try:
+        migrate_legacy_records(kube, shared)
+    except ExpandError:
+        # RBAC may not allow writing records, which is fine if this Node's record does not change.
+        if not owned == interim == final:
+            raise
+    write_record(kube, node.name, owned, interim)
+    if node_obj is None:
+        created = kube.create_node(manifest.build_new_node_object(node))
+        final = ownership_record.bind_to_uid(final, created)
+    else:
+        _patch_node(kube, node, node_obj, owned)
+    # A conflict here is harmless. Either another command has taken the cluster-wide lock, or the
+    # record keeps listing labels or taints that the Node no longer has, which the next command
+    # corrects.
+    with suppress(ConflictError):
+        write_record(kube, node.name, interim, final)
+
+
+def _patch_node(kube: Kube, node: NodeSpec, node_obj: NodeObject, owned: OwnedFields) -> None:
+    """Patch the Node's taints, then its labels and annotations."""
+    # Both patches require this UID, because another Node may have taken the name meanwhile.
+    uid = node_obj["metadata"]["uid"]
+    taint_operations = manifest.build_taints_patch(node, node_obj, owned)
+    if taint_operations:
+        uid_test = {"op": "test", "path": "/metadata/uid", "value": uid}
+        patched = kube.json_patch_node(node.name, [uid_test, *taint_operations])
+        _ensure_node_exists(patched, node.name)
+        termination.ensure_not_terminating(patched, "register", node)
+    merge_patch = manifest.build_merge_patch(node, node_obj, owned)
+    if merge_patch:
+        metadata = {"uid": uid, **merge_patch["metadata"]}
+        patched = kube.merge_patch_node(node.name, {"metadata": metadata})
+        _ensure_node_exists(patched, node.name)
+        termination.ensure_not_terminating(patched, "register", node)
+
+
+def _build_preconditions(node_obj: NodeObject) -> dict[str, str]:
+    """Return the metadata that makes a patch fail if the Node was deleted since it was read.
+
+    A terminating Node keeps its UID, so only the resourceVersion shows its deletion.
+    """
+    metadata = node_obj["metadata"]
+    return {key: metadata[key] for key in ("uid", "resourceVersion") if key in metadata}
+
+
+def _ensure_node_exists(response: NodeObject | None, name: str) -> None:
+    """Raise ConflictError if the response to a patch is None, meaning that the Node was deleted.
+
+    The error makes the caller retry, which recreates the Node or finds nothing to uncordon.
+    """
+    if response is None:
+        raise ConflictError(
+            "the Node was deleted at the same time",
+            code="node-deleted",
+            node=name,
+            hint="run the same command again",
+        )

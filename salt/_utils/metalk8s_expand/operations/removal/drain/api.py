@@ -1,0 +1,191 @@
+"""Kubernetes API calls that drain a Node: Pods, evictions and volumes."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Collection, Mapping, Sequence
+from concurrent import futures
+from dataclasses import dataclass
+from typing import cast
+
+from metalk8s_expand.operations.removal.drain.rules import Claim
+from metalk8s_expand.operations.removal.drain.volumes import PersistentVolumeObject
+from metalk8s_expand.platform.errors import ConflictError, UnreachableError
+from metalk8s_expand.platform.kubernetes.api import FORBIDDEN, JsonObject
+from metalk8s_expand.platform.kubernetes.client import Kube, drop_managed_fields, explain_forbidden
+from metalk8s_expand.platform.kubernetes.timestamps import parse_timestamp
+from metalk8s_expand.platform.kubernetes.types import PodObject
+
+log = logging.getLogger(__name__)
+
+PODS = "/api/v1/pods"
+PERSISTENT_VOLUMES = "/api/v1/persistentvolumes"
+ATTACHMENTS = "/apis/storage.k8s.io/v1/volumeattachments"
+# The custom resource of MetalK8s's storage operator. Each Volume is on a disk of one node.
+STORAGE_VOLUMES = "/apis/storage.metalk8s.scality.com/v1alpha1/volumes"
+# The API server waits up to 30 s for a webhook, and may then allow the eviction without it.
+EVICTION_TIMEOUT_S = 40.0
+MAX_PARALLEL_EVICTIONS = 10
+# How often ``evict_all`` checks whether it may continue.
+_CHECK_INTERVAL_S = 0.5
+
+
+@dataclass(frozen=True)
+class EvictionResult:
+    """The API server's response to an eviction."""
+
+    # The HTTP status, or None if there was no response.
+    status: int | None
+    message: str
+
+    @property
+    def accepted(self) -> bool:
+        return self.status is not None and self.status < 300
+
+
+# The result of an eviction that was still pending, or not yet sent, when the drain timed out.
+UNFINISHED = EvictionResult(None, "the drain timed out before its eviction got a response")
+
+
+def list_pods(kube: Kube, node: str) -> list[PodObject]:
+    """Return the Pods of all namespaces that are bound to a Node."""
+    pods = kube.list_all(PODS, {"fieldSelector": f"spec.nodeName={node}"})
+    return cast("list[PodObject]", pods)
+
+
+def evict(kube: Kube, pod: PodObject, dry_run: bool = False) -> EvictionResult:
+    """Request the eviction of a Pod, and return the API server's response instead of raising.
+
+    The request only applies to the Pod with this UID, not to a replacement with the same name. A
+    dry run consults disruption budgets and admission webhooks, but changes nothing.
+    """
+    metadata = pod["metadata"]
+    name = metadata["name"]
+    namespace = metadata["namespace"]
+    options: JsonObject = {"preconditions": {"uid": metadata["uid"]}}
+    query = {}
+    if dry_run:
+        # The deletion reads the option in the body, and admission webhooks the one in the query.
+        options["dryRun"] = ["All"]
+        query["dryRun"] = "All"
+    body = {
+        "apiVersion": "policy/v1",
+        "kind": "Eviction",
+        "metadata": {"name": name, "namespace": namespace},
+        "deleteOptions": options,
+    }
+    path = f"/api/v1/namespaces/{namespace}/pods/{name}/eviction"
+    try:
+        status, message = kube.request_status("POST", path, body, query, EVICTION_TIMEOUT_S)
+    except UnreachableError as error:
+        return EvictionResult(None, error.message)
+    return EvictionResult(status, message)
+
+
+def evict_all(
+    kube: Kube,
+    pods: Sequence[PodObject],
+    dry_run: bool = False,
+    may_continue: Callable[[], bool] = lambda: True,
+) -> list[EvictionResult]:
+    """Request the eviction of these Pods, and return the results in the same order.
+
+    The requests are sent in parallel, so that a slow webhook for one Pod does not delay the rest.
+    ``may_continue`` is called before the first request and while requests are pending. Once it
+    returns False or raises, no further request is sent. The result for a Pod whose request has not
+    completed by then is ``UNFINISHED``.
+    """
+    pool = futures.ThreadPoolExecutor(MAX_PARALLEL_EVICTIONS, thread_name_prefix="evict")
+    try:
+        if not may_continue():
+            return [UNFINISHED] * len(pods)
+        requests = [pool.submit(evict, kube, pod, dry_run) for pod in pods]
+        while futures.wait(requests, _CHECK_INTERVAL_S).not_done:
+            if not may_continue():
+                break
+        results = [request.result() if request.done() else UNFINISHED for request in requests]
+        accepted_count = sum(result.accepted for result in results)
+        log.debug("%d of %d evictions accepted (dry run: %s)", accepted_count, len(pods), dry_run)
+        return results
+    finally:
+        pool.shutdown(wait=False, cancel_futures=True)
+
+
+def compute_grace_left_s(pod: PodObject, now: float) -> float:
+    """Return the seconds until a terminating Pod's grace period ends; negative if it is over."""
+    # Despite its name, deletionTimestamp is the end of the grace period.
+    return parse_timestamp(pod["metadata"]["deletionTimestamp"]) - now
+
+
+def list_attachments(kube: Kube, node: str) -> list[str]:
+    """Return the PersistentVolume names of the volumes that are still attached to a Node."""
+    volumes = []
+    for attachment in kube.list_all(ATTACHMENTS):
+        spec = attachment.get("spec") or {}
+        if spec.get("nodeName") == node:
+            source = spec.get("source") or {}
+            volume = source.get("persistentVolumeName")
+            volumes.append(str(volume or "a volume without a name"))
+    return sorted(volumes)
+
+
+def list_storage_volumes(kube: Kube, node: str) -> list[str]:
+    """Return the sorted names of the Volume objects of MetalK8s's storage operator on a Node.
+
+    A cluster without the operator has none. Raises UnreachableError if the request fails.
+    """
+    try:
+        volumes = kube.list_all(STORAGE_VOLUMES)
+    except UnreachableError as error:
+        if error.cause == FORBIDDEN:
+            permission = (
+                "allow the user of the master's kubeconfig to list"
+                " volumes.storage.metalk8s.scality.com"
+            )
+            error.hint = "; ".join(filter(None, (permission, error.hint)))
+        raise
+    names = []
+    for volume in volumes:
+        spec = volume.get("spec") or {}
+        if spec.get("nodeName") == node:
+            names.append(str(volume["metadata"]["name"]))
+    return sorted(names)
+
+
+def list_persistent_volumes(kube: Kube) -> list[PersistentVolumeObject]:
+    """Return all PersistentVolumes. The API cannot select them by node."""
+    volumes = explain_forbidden(
+        "list PersistentVolumes",
+        lambda: kube.list_all(PERSISTENT_VOLUMES, slim=drop_managed_fields),
+    )
+    return cast("list[PersistentVolumeObject]", volumes)
+
+
+def get_bound_volumes(kube: Kube, claims: Collection[Claim]) -> dict[Claim, PersistentVolumeObject]:
+    """Return the PersistentVolume of each of these claims that has one."""
+    volumes = {}
+    for namespace, name in claims:
+        claim = kube.get(f"/api/v1/namespaces/{namespace}/persistentvolumeclaims/{name}") or {}
+        spec = claim.get("spec") or {}
+        volume_name = spec.get("volumeName")
+        if not volume_name:
+            continue
+        volume = kube.get(f"{PERSISTENT_VOLUMES}/{volume_name}")
+        if volume:
+            volumes[namespace, name] = cast("PersistentVolumeObject", volume)
+    return volumes
+
+
+def cordon(kube: Kube, name: str, uid: str, annotations: Mapping[str, str]) -> None:
+    """Cordon and annotate the Node with this UID. Raises ConflictError if the Node is gone."""
+    patch = {
+        "metadata": {"uid": uid, "annotations": dict(annotations)},
+        "spec": {"unschedulable": True},
+    }
+    if kube.merge_patch_node(name, patch) is None:
+        raise ConflictError(
+            "the Node was deleted at the same time",
+            code="node-deleted",
+            node=name,
+            hint="run the same command again",
+        )

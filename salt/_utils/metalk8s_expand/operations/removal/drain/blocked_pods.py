@@ -1,0 +1,180 @@
+"""Explain why a Pod does not leave its node, and what the operator can do about it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TypedDict
+
+from metalk8s_expand.cluster.nodes.termination import CLEAR_FINALIZERS
+from metalk8s_expand.operations.removal.drain.rules import format_pod_name, has_finished
+from metalk8s_expand.platform.enums import StrEnum
+from metalk8s_expand.platform.kubernetes.types import PodObject
+from metalk8s_expand.platform.sanitize import sanitize
+
+DEFAULT_GRACE_PERIOD_S = 30
+_FORBIDDEN_STATUS = 403
+# The Job controller removes this finalizer as soon as the Pod has terminated.
+_JOB_TRACKING_FINALIZER = "batch.kubernetes.io/job-tracking"
+
+
+class Cause(StrEnum):
+    """Why a Pod is still on the node. The values are part of the JSON output."""
+
+    DISRUPTION_BUDGET = "disruption-budget"
+    OVERLAPPING_BUDGETS = "overlapping-budgets"
+    WEBHOOK_UNAVAILABLE = "webhook-unavailable"
+    ADMISSION_DENIED = "admission-denied"
+    NAMESPACE_TERMINATING = "namespace-terminating"
+    API_ERROR = "api-error"
+    FINALIZER = "finalizer"
+    GRACE_PERIOD = "grace-period"
+    NOT_TERMINATED = "not-terminated"
+
+
+class BlockedPodData(TypedDict):
+    """A ``BlockedPod``, as it appears in JSON output."""
+
+    pod: str
+    cause: str
+    detail: str
+    hint: str
+
+
+@dataclass(frozen=True)
+class BlockedPod:
+    """A Pod that the drain is waiting for, or would wait for."""
+
+    # The Pod as namespace/name.
+    pod: str
+    cause: Cause
+    # A description of the cause, with the API server's message if there is one.
+    detail: str
+    # What the operator can do about it.
+    hint: str
+
+    def __str__(self) -> str:
+        return f"Pod {self.pod} is blocked: {self.detail}"
+
+    def as_dict(self) -> BlockedPodData:
+        return {
+            "pod": self.pod,
+            "cause": self.cause.value,
+            "detail": self.detail,
+            "hint": self.hint,
+        }
+
+
+def explain_rejection(pod: PodObject, status: int | None, message: str) -> BlockedPod:
+    """Explain why a Pod's eviction failed. ``status`` is the HTTP status, or None without one.
+
+    The status alone does not identify the cause: a webhook may choose any status, and 500 stands
+    for overlapping budgets, an unreachable webhook and an etcd election alike.
+    """
+    cause = _classify_rejection(message)
+    list_budgets = (
+        "list the budgets on the bootstrap node:"
+        f" kubectl --namespace {_get_namespace(pod)} get poddisruptionbudgets"
+    )
+    list_webhooks = (
+        "list the webhooks on the bootstrap node:"
+        " kubectl get validatingwebhookconfigurations,mutatingwebhookconfigurations"
+    )
+    hints = {
+        Cause.DISRUPTION_BUDGET: f"add healthy replicas or relax the budget; {list_budgets}",
+        Cause.OVERLAPPING_BUDGETS: f"let only one budget select the Pod; {list_budgets}",
+        Cause.WEBHOOK_UNAVAILABLE: f"repair the webhook or delete it; {list_webhooks}",
+        Cause.ADMISSION_DENIED: "ask the owner of that admission webhook or policy",
+        Cause.NAMESPACE_TERMINATING: (
+            "find out what delays the deletion of its namespace, on the bootstrap node:"
+            f" kubectl describe namespace {_get_namespace(pod)}"
+        ),
+        Cause.API_ERROR: (
+            "allow the user of the master's kubeconfig to create pods/eviction"
+            if status == _FORBIDDEN_STATUS
+            else "check the API server's log"
+        ),
+    }
+    detail = message.rstrip(".")
+    if status is not None:
+        detail = f"its eviction failed with status {status}: {detail}"
+    return BlockedPod(format_pod_name(pod), cause, detail, hints[cause])
+
+
+def _classify_rejection(message: str) -> Cause:
+    # Admission errors are matched first, because they quote text that may mention budgets.
+    markers = (
+        ("failed calling webhook", Cause.WEBHOOK_UNAVAILABLE),
+        ("admission webhook", Cause.ADMISSION_DENIED),
+        ("ValidatingAdmissionPolicy", Cause.ADMISSION_DENIED),
+        ("because it is being terminated", Cause.NAMESPACE_TERMINATING),
+        ("more than one PodDisruptionBudget", Cause.OVERLAPPING_BUDGETS),
+        ("disruption budget", Cause.DISRUPTION_BUDGET),
+        ("poddisruptionbudget", Cause.DISRUPTION_BUDGET),
+    )
+    for marker, cause in markers:
+        if marker in message:
+            return cause
+    return Cause.API_ERROR
+
+
+def explain_termination(pod: PodObject, grace_left_s: float) -> BlockedPod:
+    """Explain why a terminating Pod still exists, and what the operator can do about it.
+
+    ``grace_left_s`` is the time left in the Pod's grace period, and is negative once that is over.
+    """
+    metadata = pod["metadata"]
+    # The kubelet sets the grace period to zero once the containers have stopped.
+    has_stopped = metadata.get("deletionGracePeriodSeconds") == 0 or has_finished(pod)
+    if metadata.get("finalizers") and has_stopped:
+        return _explain_finalizers(pod, metadata["finalizers"])
+    if grace_left_s > 0:
+        detail = f"it is shutting down, and {grace_left_s:.0f} s of its grace period are left"
+        hint = (
+            "increase drain_timeout_s; to stop it now, on the bootstrap node:"
+            f" {_format_kubectl('delete', pod)} --grace-period=1"
+        )
+        return BlockedPod(format_pod_name(pod), Cause.GRACE_PERIOD, detail, hint)
+    spec = pod.get("spec") or {}
+    node = sanitize(spec.get("nodeName", ""))
+    return BlockedPod(
+        format_pod_name(pod),
+        Cause.NOT_TERMINATED,
+        "its grace period is over, but the kubelet has not terminated it",
+        f"find the cause on {node}: journalctl --unit kubelet; to continue without waiting for the"
+        " Pod, on the bootstrap node:"
+        f" {_format_kubectl('delete', pod)} --force",
+    )
+
+
+def predict_slow_termination(pod: PodObject, timeout_s: float) -> BlockedPod | None:
+    """Return why a Pod may outlast the drain timeout although its eviction is allowed, or None."""
+    finalizers = pod["metadata"].get("finalizers") or ()
+    custom_finalizers = [name for name in finalizers if name != _JOB_TRACKING_FINALIZER]
+    if custom_finalizers:
+        return _explain_finalizers(pod, custom_finalizers)
+    spec = pod.get("spec") or {}
+    grace_s = spec.get("terminationGracePeriodSeconds", DEFAULT_GRACE_PERIOD_S)
+    if grace_s > timeout_s and not has_finished(pod):
+        # The Pod has not been evicted yet, so deleting it would bypass its disruption budget.
+        hint = f"increase drain_timeout_s to more than {grace_s}"
+        detail = f"it may take {grace_s} s to shut down"
+        return BlockedPod(format_pod_name(pod), Cause.GRACE_PERIOD, detail, hint)
+    return None
+
+
+def _explain_finalizers(pod: PodObject, finalizers: list[str]) -> BlockedPod:
+    return BlockedPod(
+        format_pod_name(pod),
+        Cause.FINALIZER,
+        f"its deletion waits for the finalizers {sanitize(', '.join(finalizers))}",
+        "check the controller that owns them; if it no longer exists, on the bootstrap node:"
+        f" {_format_kubectl('patch', pod)} {CLEAR_FINALIZERS}",
+    )
+
+
+def _format_kubectl(verb: str, pod: PodObject) -> str:
+    return f"kubectl --namespace {_get_namespace(pod)} {verb} pod {pod['metadata']['name']}"
+
+
+def _get_namespace(pod: PodObject) -> str:
+    return str(pod["metadata"]["namespace"])

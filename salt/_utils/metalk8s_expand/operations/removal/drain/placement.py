@@ -1,0 +1,127 @@
+"""Predict which of a node's Pods no other node can take.
+
+This is an estimate. It ignores Pod affinity, topology spread, host ports and preemption.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from typing import TypedDict
+
+from metalk8s_expand.cluster.nodes import health, selectors
+from metalk8s_expand.cluster.nodes.cordon import is_cordoned
+from metalk8s_expand.operations.removal.drain import rules
+from metalk8s_expand.operations.removal.drain.resources import compute_requests, parse_resources
+from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_metadata, get_name
+from metalk8s_expand.platform.kubernetes.types import NodeObject, PodObject
+
+# The Pods of only this many Nodes are read, so that the cost does not grow with the cluster. Any
+# further Node is assumed to be empty.
+MAX_NODES_TO_READ = 30
+
+CAUSES = {
+    "node-selector": "none matches their node selector or node affinity",
+    "taints": "the matching nodes are tainted, cordoned or not Ready",
+    "anti-affinity": "their anti-affinity excludes the matching nodes",
+    "resources": "the matching nodes have no room for their requests",
+}
+
+
+class UnschedulablePod(TypedDict):
+    """A Pod whose replacement no other node can take, as it appears in JSON output."""
+
+    pod: str
+    # A key of ``CAUSES``.
+    cause: str
+
+
+def find_unschedulable(
+    pods: Iterable[PodObject],
+    other_nodes: Sequence[NodeObject],
+    list_pods: Callable[[str], Iterable[PodObject]],
+) -> tuple[UnschedulablePod, ...]:
+    """Assign each Pod to the first Node that fits, and return the Pods that are left over.
+
+    ``list_pods`` returns the Pods on the Node with a given name.
+    """
+    loads: dict[str, _NodeLoad] = {}
+
+    def place(pod: PodObject, nodes: Sequence[NodeObject]) -> str | None:
+        if not nodes:
+            matches = (selectors.selects_node(pod.get("spec") or {}, node) for node in other_nodes)
+            return "taints" if any(matches) else "node-selector"
+        cause = "anti-affinity"
+        for node in nodes:
+            name = get_name(node)
+            if name not in loads:
+                may_read = len(loads) < MAX_NODES_TO_READ
+                loads[name] = _NodeLoad(node, list_pods(name) if may_read else ())
+            if loads[name].repels(pod):
+                continue
+            if loads[name].has_room_for(pod):
+                loads[name].add(pod)
+                return None
+            cause = "resources"
+        return cause
+
+    ready_nodes = [node for node in other_nodes if not health.find_ready_problems(node)]
+    choices = [
+        (pod, [node for node in ready_nodes if _admits(node, pod)])
+        for pod in pods
+        if rules.will_be_replaced(pod)
+    ]
+    # Pods with few choices go first, so that other Pods do not take their room.
+    choices.sort(key=lambda choice: len(choice[1]))
+    return tuple(
+        UnschedulablePod(pod=rules.format_pod_name(pod), cause=cause)
+        for pod, nodes in choices
+        if (cause := place(pod, nodes))
+    )
+
+
+def _admits(node: NodeObject, pod: PodObject) -> bool:
+    if is_cordoned(node) and not rules.tolerates_cordon(pod):
+        return False
+    spec = pod.get("spec") or {}
+    return selectors.selects_node(spec, node) and not selectors.list_blocking_taints(spec, node)
+
+
+class _NodeLoad:
+    """The Pods on a Node, and the resources that they leave."""
+
+    def __init__(self, node: NodeObject, pods: Iterable[PodObject]) -> None:
+        self._node = node
+        self._free = parse_resources((node.get("status") or {}).get("allocatable"))
+        self._is_capacity_known = bool(self._free)
+        self._pods: list[PodObject] = []
+        for pod in pods:
+            if not rules.has_finished(pod) and not rules.is_terminating(pod):
+                self.add(pod)
+
+    def add(self, pod: PodObject) -> None:
+        self._pods.append(pod)
+        self._free -= compute_requests(pod)
+
+    def has_room_for(self, pod: PodObject) -> bool:
+        return not self._is_capacity_known or compute_requests(pod) <= self._free
+
+    def repels(self, pod: PodObject) -> bool:
+        return any(self._avoids(pod, other) or self._avoids(other, pod) for other in self._pods)
+
+    def _avoids(self, pod: PodObject, other: PodObject) -> bool:
+        """Return whether the anti-affinity of ``pod`` forbids sharing this Node with ``other``."""
+        affinity = (pod.get("spec") or {}).get("affinity") or {}
+        anti_affinity = affinity.get("podAntiAffinity") or {}
+        namespace = get_metadata(other)["namespace"]
+        for term in anti_affinity.get("requiredDuringSchedulingIgnoredDuringExecution") or ():
+            # The labels of namespaces are unknown, so only an empty selector counts as a match.
+            default = [] if "namespaceSelector" in term else [get_metadata(pod)["namespace"]]
+            namespaces = term.get("namespaces") or default
+            if (
+                (namespace in namespaces or term.get("namespaceSelector") == {})
+                and term.get("topologyKey") in get_labels(self._node)
+                and "labelSelector" in term
+                and selectors.matches_labels(term["labelSelector"], get_labels(other))
+            ):
+                return True
+        return False

@@ -1,0 +1,382 @@
+"""Cordon and drain a node as ``kubectl drain`` does, and predict what would block the drain."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+
+from metalk8s_expand.cluster.nodes import health
+from metalk8s_expand.cluster.nodes.cordon import CORDON_ANNOTATION, is_cordoned
+from metalk8s_expand.operations.removal.drain import api, blocked_pods
+from metalk8s_expand.operations.removal.drain.api import (
+    compute_grace_left_s,
+    evict_all,
+    list_attachments,
+    list_pods,
+)
+from metalk8s_expand.operations.removal.drain.blocked_pods import BlockedPod, Cause
+from metalk8s_expand.operations.removal.drain.rules import (
+    describe_owner,
+    find_obstacles,
+    format_pod_name,
+    get_pod_identity,
+    is_terminating,
+    select_pods_to_evict,
+    tolerates_cordon,
+)
+from metalk8s_expand.operations.removal.kubelet_monitor import KubeletMonitor
+from metalk8s_expand.operations.removal.operation import Removal
+from metalk8s_expand.operations.removal.planning import discovery
+from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
+from metalk8s_expand.platform.clock import (
+    Clock,
+    Pending,
+    Wait,
+    collect_problems,
+    poll_until,
+    retry_until,
+)
+from metalk8s_expand.platform.console.formatting import format_count
+from metalk8s_expand.platform.console.names import format_first_names
+from metalk8s_expand.platform.errors import ConflictError, DeadlineError, DeployError
+from metalk8s_expand.platform.kubernetes.client import Kube
+from metalk8s_expand.platform.kubernetes.metadata import get_uid
+from metalk8s_expand.platform.kubernetes.types import PodObject
+from metalk8s_expand.runs.output.step_messages import NOTHING_TO_DO
+from metalk8s_expand.runs.output.wait_notice import WaitNotice
+from metalk8s_expand.runs.steps import StepName
+
+log = logging.getLogger(__name__)
+
+POLL_INTERVAL_S = 1.0
+# kubectl retries a rejected eviction at this interval, too.
+EVICTION_RETRY_INTERVAL_S = 5.0
+# How long after its grace period a Pod may take to disappear from a Node that is not Ready.
+TERMINATION_MARGIN_S = 30.0
+# A controller detaches a volume within seconds after its Pod has exited. A volume of a DaemonSet
+# stays attached as long as its Node exists.
+DETACH_TIMEOUT_S = 90.0
+RETRY_HINT = "resolve what blocks the Pods and run the same command again; the node stays cordoned"
+
+
+class PodsRefusedError(ConflictError):
+    """Evicting a Pod would lose data. Retrying does not help: the operator must accept the loss."""
+
+    retry = False
+
+
+def cordon_node(removal: Removal) -> str:
+    """Cordon the Node, and return a summary for the report.
+
+    An annotation records that this extension set the cordon, so that the ``expand`` command may
+    uncordon the Node if it is added again. A Node that is already cordoned is left unchanged.
+    """
+    kube = removal.run.cluster.kube
+    node = kube.node(removal.name)
+    if node is None or is_cordoned(node):
+        return NOTHING_TO_DO
+    api.cordon(kube, removal.name, get_uid(node), {CORDON_ANNOTATION: "true"})
+    return "cordoned"
+
+
+def drain_node(removal: Removal) -> str:
+    """Evict the node's Pods, wait until they are gone, and then for their volumes to detach.
+
+    Return a summary for the report. Raises DeadlineError on a timeout, with the remaining Pods and
+    what blocks them. Raises DeployError if overlapping disruption budgets make all remaining
+    evictions impossible, and PodsRefusedError if a Pod has appeared whose loss the operator has not
+    accepted.
+    """
+    drain = _Drain(removal)
+    wait = Wait(
+        f"the Pods of {removal.name} to move to other nodes",
+        removal.options.drain_timeout_s,
+        interval=POLL_INTERVAL_S,
+        node=removal.name,
+        hint=RETRY_HINT,
+        code="drain-timeout",
+    )
+    try:
+        retry_until(wait, drain.advance, removal.run.clock)
+    except (DeadlineError, DeployError):
+        removal.blocked_pods = drain.blocked
+        raise
+    removal.notes += drain.describe_remaining_pods()
+    # If the kubelet could not stop some Pods, their volumes stay mounted until the host is wiped.
+    if not drain.abandoned:
+        _wait_for_volumes(removal)
+    evicted_count = len(drain.selected) - len(drain.abandoned)
+    return f"{format_count(evicted_count, 'Pod')} evicted"
+
+
+def predict_blocked_pods(
+    kube: Kube, inventory: NodeInventory, timeout_s: float, clock: Clock
+) -> list[BlockedPod]:
+    """Return the Pods that would hold up a drain that started now. Nothing is changed."""
+    pods = select_pods_to_evict(inventory.pods)
+    running = [pod for pod in pods if not is_terminating(pod)]
+    results = evict_all(kube, running, dry_run=True)
+    rejected = []
+    for pod, result in zip(running, results, strict=True):
+        # 404 means that the Pod has disappeared since it was listed.
+        if not result.accepted and result.status != 404:
+            rejected.append(blocked_pods.explain_rejection(pod, result.status, result.message))
+
+    rejected_names = {blocked.pod for blocked in rejected}
+    slow = []
+    for pod in pods:
+        if format_pod_name(pod) in rejected_names:
+            continue
+        prediction = _predict_termination(pod, timeout_s, clock.now())
+        if prediction:
+            slow.append(prediction)
+
+    # The drain does not wait for Pods to terminate if the kubelet is dead. If the Node is not
+    # Ready, it only waits until their grace period is over.
+    if not slow or not KubeletMonitor(kube, inventory.name, clock).wait_for_renewal():
+        return rejected
+    if health.find_ready_problems(inventory.node or {}):
+        slow = [blocked for blocked in slow if blocked.cause is Cause.GRACE_PERIOD]
+    return [*rejected, *slow]
+
+
+def _predict_termination(pod: PodObject, timeout_s: float, now: float) -> BlockedPod | None:
+    """Return why a Pod may take longer than the drain timeout to terminate, or None."""
+    if not is_terminating(pod):
+        return blocked_pods.predict_slow_termination(pod, timeout_s)
+    grace_left_s = compute_grace_left_s(pod, now)
+    blocked = blocked_pods.explain_termination(pod, grace_left_s)
+    leaves_in_time = blocked.cause is Cause.GRACE_PERIOD and grace_left_s <= timeout_s
+    return None if leaves_in_time else blocked
+
+
+class _Drain:
+    """The state of one node's drain, which ``advance`` moves forward one poll at a time.
+
+    Like kubectl, the drain evicts the Pods that it finds after the cordon and ignores replacements
+    that tolerate the cordon, which would come back forever. Unlike kubectl, it selects Pods a
+    second time, because the scheduler may have bound one just before it saw the cordon. Pods are
+    tracked by UID, because a replacement may reuse a name.
+    """
+
+    def __init__(self, removal: Removal) -> None:
+        self._removal = removal
+        self._kube = removal.run.cluster.kube
+        self._clock = removal.run.clock
+        self._kubelet = KubeletMonitor(self._kube, removal.name, self._clock)
+        # How many more times the drain may add newly found Pods to ``selected``.
+        self._selections_left = 2
+        self._next_eviction = self._clock.monotonic()
+        self._deadline = self._clock.monotonic() + removal.options.drain_timeout_s
+        # Why the last eviction of a Pod was rejected, by UID.
+        self._rejections: dict[str, BlockedPod] = {}
+        # The evictable Pods on the node at the last poll.
+        self._pods: list[PodObject] = []
+        # The Pods to evict, by UID.
+        self.selected: dict[str, PodObject] = {}
+        # The UIDs of terminating Pods that the kubelet cannot stop. The drain does not wait for
+        # them; they are killed when the host is wiped.
+        self.abandoned: set[str] = set()
+        # The selected Pods that were still on the node at the last poll, with the cause.
+        self.blocked: list[BlockedPod] = []
+        self._notice = WaitNotice(removal.run.progress, self._clock, removal.name, StepName.DRAIN)
+        # The causes of delay that have been printed as soon as they appeared.
+        self._announced_causes: set[Cause] = set()
+
+    def advance(self) -> bool | Pending:
+        """List the node's Pods once, and request or retry their evictions as needed.
+
+        Return True when the drain is complete, or ``Pending`` with the reasons why Pods remain.
+        """
+        self._removal.run.ensure_not_stopped()
+        self._refresh_pods()
+        self._abandon_unstoppable_pods()
+        while self._selections_left and not self._get_pending_pods():
+            self._select_new_pods()
+            if self._selections_left and not self._get_pending_pods():
+                # The node is empty. Wait briefly, in case the scheduler is binding a Pod right now.
+                self._clock.sleep(POLL_INTERVAL_S)
+                self._refresh_pods()
+        pending = self._get_pending_pods()
+        if not pending:
+            return True
+        self._evict_if_due([pod for pod in pending if not is_terminating(pod)])
+        explanations = [self._explain_delay(pod) for pod in pending]
+        self.blocked = [blocked for blocked in explanations if blocked]
+        self._report_progress(len(pending))
+        problems = [f"{blocked}. To resolve it, {blocked.hint}" for blocked in self.blocked]
+        overlapping = [
+            blocked for blocked in self.blocked if blocked.cause is Cause.OVERLAPPING_BUDGETS
+        ]
+        if len(overlapping) == len(pending):
+            raise DeployError(
+                "the remaining Pods can never be evicted",
+                code="overlapping-budgets",
+                node=self._removal.name,
+                problems=problems,
+                hint=RETRY_HINT,
+            )
+        return Pending(problems)
+
+    def describe_remaining_pods(self) -> list[str]:
+        """Return notes about the Pods that are still on the node after the drain.
+
+        These are Pods that the kubelet could not stop, and replacements that came back despite the
+        cordon. They stop when the host is wiped.
+        """
+        name = self._removal.name
+        notes = []
+        if self.abandoned:
+            pod_names = sorted(format_pod_name(self.selected[uid]) for uid in self.abandoned)
+            notes.append(
+                f"the kubelet of {name} could not stop these Pods, so they were left to the reset"
+                f" of the host: {format_first_names(pod_names)}"
+            )
+        replacements = [pod for pod in self._pods if get_pod_identity(pod) not in self.selected]
+        if replacements:
+            owners = sorted({describe_owner(pod) for pod in replacements})
+            notes.append(
+                f"Pods came back to {name} despite the cordon, and stop with its host:"
+                f" {format_first_names(owners)}; check their tolerations and nodeName"
+            )
+        return notes
+
+    def _refresh_pods(self) -> None:
+        self._pods = select_pods_to_evict(list_pods(self._kube, self._removal.name))
+
+    def _get_pending_pods(self) -> list[PodObject]:
+        """Return the Pods selected for eviction that the drain is still waiting for."""
+        awaited = self.selected.keys() - self.abandoned
+        return [pod for pod in self._pods if get_pod_identity(pod) in awaited]
+
+    def _select_new_pods(self) -> None:
+        """Add new Pods to those to evict, except replacements that tolerate the cordon.
+
+        Raises PodsRefusedError if the operator has not accepted the loss of one of them.
+        """
+        evicted_owners = {describe_owner(pod) for pod in self.selected.values()}
+
+        def is_persistent_replacement(pod: PodObject) -> bool:
+            is_replacement = describe_owner(pod) in evicted_owners
+            return is_replacement and tolerates_cordon(pod)
+
+        new_pods = [
+            pod
+            for pod in self._pods
+            if get_pod_identity(pod) not in self.selected and not is_persistent_replacement(pod)
+        ]
+        _ensure_evictable(self._removal, new_pods)
+        self.selected.update({get_pod_identity(pod): pod for pod in new_pods})
+        log.debug("selected %d more Pods for eviction", len(new_pods))
+        self._selections_left -= 1
+        self._next_eviction = self._clock.monotonic()
+
+    def _abandon_unstoppable_pods(self) -> None:
+        """Stop waiting for terminating Pods that the kubelet will never report as stopped.
+
+        If the kubelet is dead, that applies to every terminating Pod. If it is alive but the Node
+        is not Ready, it applies to the Pods that are well past their grace period.
+        """
+        terminating = [pod for pod in self._get_pending_pods() if is_terminating(pod)]
+        if not terminating:
+            return
+        if self._kubelet.is_dead():
+            log.debug("the kubelet is dead: no longer waiting for %d Pods", len(terminating))
+            self.abandoned.update(get_pod_identity(pod) for pod in terminating)
+            return
+        overdue = [
+            pod
+            for pod in terminating
+            if compute_grace_left_s(pod, self._clock.now()) < -TERMINATION_MARGIN_S
+        ]
+        if not overdue:
+            return
+        # The kubelet is alive, but its container runtime may be down.
+        node = self._kube.node(self._removal.name) or {}
+        if health.find_ready_problems(node):
+            log.debug("the Node is not Ready: no longer waiting for %d overdue Pods", len(overdue))
+            self.abandoned.update(get_pod_identity(pod) for pod in overdue)
+
+    def _evict_if_due(self, pods: Sequence[PodObject]) -> None:
+        """Request evictions and record any rejections, unless it is too early for a retry."""
+        if not pods or self._clock.monotonic() < self._next_eviction:
+            return
+        results = evict_all(self._kube, pods, may_continue=self._may_evict)
+        self._next_eviction = self._clock.monotonic() + EVICTION_RETRY_INTERVAL_S
+        for pod, result in zip(pods, results, strict=True):
+            uid = get_pod_identity(pod)
+            if result.accepted:
+                self._rejections.pop(uid, None)
+            # A request that the timeout has cut short is less informative than an earlier response.
+            elif result is not api.UNFINISHED or uid not in self._rejections:
+                blocked = blocked_pods.explain_rejection(pod, result.status, result.message)
+                self._rejections[uid] = blocked
+
+    def _may_evict(self) -> bool:
+        """Return whether the drain's timeout has not expired yet.
+
+        Raises an error if the operator has asked the run to stop, or if the run has lost its lock.
+        """
+        self._removal.run.lock.check()
+        self._removal.run.ensure_not_stopped()
+        return self._clock.monotonic() < self._deadline
+
+    def _explain_delay(self, pod: PodObject) -> BlockedPod | None:
+        """Return why a Pod is still there, or None if its eviction has just been accepted."""
+        if not is_terminating(pod):
+            return self._rejections.get(get_pod_identity(pod))
+        grace_left_s = compute_grace_left_s(pod, self._clock.now())
+        return blocked_pods.explain_termination(pod, grace_left_s)
+
+    def _report_progress(self, pending_count: int) -> None:
+        message = f"waiting for {pending_count} of {format_count(len(self.selected), 'Pod')}"
+        # A Pod within its grace period is normal, and its countdown would flood the log.
+        unusual = [blocked for blocked in self.blocked if blocked.cause is not Cause.GRACE_PERIOD]
+        if unusual:
+            message += f": {unusual[0]}"
+            if unusual[0].cause not in self._announced_causes:
+                self._announced_causes.add(unusual[0].cause)
+                self._removal.run.progress(self._removal.name, StepName.DRAIN, message)
+        self._notice.update(message)
+        self._removal.run.ensure_not_stopped()
+
+
+def _ensure_evictable(removal: Removal, pods: Sequence[PodObject]) -> None:
+    """Raise PodsRefusedError for Pods whose loss the operator has not accepted."""
+    allowed = removal.options.allowed
+    local_claims = discovery.find_local_claims(removal.run.cluster.kube, removal.name, pods)
+    obstacles = find_obstacles(pods, allowed, local_claims)
+    if obstacles:
+        options = dict.fromkeys((obstacle.option for obstacle in obstacles), True)
+        raise PodsRefusedError(
+            "there are Pods that may not be evicted",
+            code="eviction-not-allowed",
+            node=removal.name,
+            problems=[str(obstacle) for obstacle in obstacles],
+            hint=(
+                "the node stays cordoned; move them and run the same command again, or accept"
+                f" their loss: {removal.plan.format_command(**options)}"
+            ),
+        )
+
+
+def _wait_for_volumes(removal: Removal) -> None:
+    """Wait for the Node's volumes to detach. A timeout only adds a note to the report."""
+    run = removal.run
+
+    def attempt() -> bool | Pending:
+        attached = collect_problems(lambda: list_attachments(run.cluster.kube, removal.name))
+        if not attached:
+            return True
+        run.ensure_not_stopped()
+        return Pending(attached)
+
+    try:
+        wait = Wait("its volumes to detach", DETACH_TIMEOUT_S, interval=POLL_INTERVAL_S)
+        poll_until(wait, attempt, run.clock)
+    except DeadlineError as error:
+        attached = ", ".join(map(str, error.problems))
+        removal.notes.append(
+            f"volumes are still attached to {removal.name} after {DETACH_TIMEOUT_S:.0f} s:"
+            f" {attached}"
+        )

@@ -1,0 +1,186 @@
+"""The removal steps that change etcd: transferring leadership and removing the member.
+
+A request may succeed even though its response is lost, so each step polls etcd until it shows the
+change.
+"""
+
+from __future__ import annotations
+
+import logging
+from contextlib import suppress
+
+from metalk8s_expand.cluster.etcd import quorum
+from metalk8s_expand.cluster.etcd.learner import GUARD_HINT
+from metalk8s_expand.cluster.etcd.members import Member
+from metalk8s_expand.cluster.nodes import roles
+from metalk8s_expand.operations.removal.operation import Removal
+from metalk8s_expand.operations.removal.planning import discovery
+from metalk8s_expand.operations.removal.safety_checks import (
+    CHECK_TIMEOUT_S,
+    ensure_safe_to_continue,
+)
+from metalk8s_expand.platform.clock import Pending, Wait, retry_until
+from metalk8s_expand.platform.console.formatting import format_count
+from metalk8s_expand.platform.errors import DeployError, ExpandError, PreflightError, QuorumError
+from metalk8s_expand.runs.output.step_messages import NOTHING_TO_DO
+from metalk8s_expand.runs.reports.phases import PhaseName
+
+log = logging.getLogger(__name__)
+
+LEADERSHIP_TIMEOUT_S = 30.0
+MEMBER_REMOVAL_TIMEOUT_S = 60.0
+POLL_INTERVAL_S = 0.3
+ETCD_LOG = "/var/log/pods/kube-system_etcd-*/etcd/*.log on the control-plane nodes"
+
+
+def transfer_leadership(removal: Removal) -> str:
+    """If the node's etcd member is the leader, make the most up-to-date other voter the leader.
+
+    This avoids an election when the member is removed. Return a summary for the report. Raises
+    QuorumError if no other voter can become the leader.
+    """
+    etcd = removal.connect_to_etcd()
+    was_requested = False
+
+    def attempt() -> bool | Pending:
+        nonlocal was_requested
+        members = etcd.members()
+        member = removal.find_member(members)
+        leader_id = etcd.leader()
+        if member is None:
+            return True
+        if not leader_id:
+            return Pending(("etcd has no leader at the moment",))
+        if leader_id != member.id:
+            return True
+        voters = quorum.list_healthy_voters(members)
+        candidates = [voter for voter in voters if voter.id != member.id and voter.name]
+        if not candidates:
+            return Pending(("no other voter is healthy",))
+        successor = max(candidates, key=lambda voter: voter.raft_index or 0)
+        removal.run.lock.check()
+        was_requested = True
+        log.debug("transferring etcd leadership from %x to %x", member.id, successor.id)
+        etcd.move_leader(member.id, successor.id)
+        return Pending(("etcd does not report another leader yet",))
+
+    wait = _build_wait(
+        removal, "another etcd member to lead", LEADERSHIP_TIMEOUT_S, code="leader-transfer-failed"
+    )
+    retry_until(wait, attempt, removal.run.clock)
+    return "another member leads" if was_requested else NOTHING_TO_DO
+
+
+def has_member(removal: Removal) -> bool:
+    """Return whether etcd currently has a member on the node."""
+    return roles.ETCD in removal.plan.roles and read_member(removal) is not None
+
+
+def remove_member(removal: Removal) -> str:
+    """Save an etcd snapshot, remove the node's etcd member, and return a summary for the report.
+
+    Raises QuorumError if the remaining members would have no quorum.
+    """
+    if read_member(removal) is None:
+        return NOTHING_TO_DO
+    save_snapshot(removal)
+    ensure_safe_to_continue(removal)
+    etcd = removal.connect_to_etcd()
+
+    def attempt() -> bool | Pending:
+        members = etcd.members()
+        member = removal.find_member(members)
+        if member is None:
+            return True
+        problems = quorum.find_remove_problems(members, member.id)
+        if problems:
+            return Pending(problems)
+        if etcd.leader() == member.id:
+            # The member has won an election since the plan was built.
+            transfer_leadership(removal)
+            return Pending(("its member was the leader",))
+        removal.run.lock.check()
+        log.debug("removing etcd member %x", member.id)
+        etcd.remove(member.id)
+        return Pending(("etcd still lists the removed member",))
+
+    wait = _build_wait(
+        removal,
+        f"etcd to remove the member of {removal.name}",
+        MEMBER_REMOVAL_TIMEOUT_S,
+        code="member-removal-failed",
+    )
+    retry_until(wait, attempt, removal.run.clock)
+    # The member is gone, so a failure to write this note must not fail the step.
+    with suppress(ExpandError):
+        voter_count = len(quorum.list_voters(etcd.members()))
+        quorum_size = quorum.compute_quorum(voter_count)
+        voters = format_count(voter_count, "voter")
+        removal.notes.append(f"etcd now has {voters}, and needs {quorum_size} for a quorum")
+    return "removed"
+
+
+def read_member(removal: Removal) -> Member | None:
+    """Return the node's current etcd member, or None if it has none. Retries temporary errors."""
+    wait = _build_wait(
+        removal, "an etcd member to respond", CHECK_TIMEOUT_S, code="etcd-unreachable"
+    )
+    members = retry_until(wait, lambda: removal.connect_to_etcd().members(), removal.run.clock)
+    return removal.find_member(members)
+
+
+def ensure_no_member(removal: Removal) -> None:
+    """Check that the node's host has no etcd member, so that its etcd data can be wiped.
+
+    A member that was added during the removal and matches no other node counts too, because it may
+    be on this host. Raises QuorumError if such a member is still there after ``CHECK_TIMEOUT_S``.
+    """
+    known_ids = {member.id for member in removal.inventory.members}
+
+    def attempt() -> bool | Pending:
+        inventory = discovery.refresh_control_plane(removal.run.cluster, removal.inventory)
+        members = [inventory.member] if inventory.member else []
+        # A new member that has not started has no name, and perhaps an unexpected address.
+        members += [member for member in inventory.unclaimed_members if member.id not in known_ids]
+        problems = [f"etcd has the member {member.display_name}" for member in members]
+        return Pending(problems) if problems else True
+
+    wait = Wait(
+        "etcd to have no member on the host",
+        CHECK_TIMEOUT_S,
+        node=removal.name,
+        hint="the host was not wiped; run the same command again",
+        log=ETCD_LOG,
+        error=QuorumError,
+        code="member-still-present",
+    )
+    retry_until(wait, attempt, removal.run.clock)
+
+
+def save_snapshot(removal: Removal) -> None:
+    """Save an etcd snapshot as a backup, unless an earlier step of this removal has done so."""
+    if removal.snapshot is not None:
+        return
+    started = removal.run.clock.now()
+    try:
+        removal.snapshot = removal.run.take_etcd_snapshot(removal.settings)
+    except PreflightError as error:
+        # The exit code of PreflightError promises that nothing was changed, which is no longer so.
+        raise DeployError(
+            error.message, code="snapshot-failed", node=removal.name, hint=error.hint
+        ) from error
+    if removal.snapshot is not None:
+        removal.phases.record(PhaseName.SNAPSHOT, started)
+
+
+def _build_wait(removal: Removal, description: str, timeout_s: float, code: str) -> Wait:
+    return Wait(
+        description,
+        timeout_s,
+        interval=POLL_INTERVAL_S,
+        node=removal.name,
+        hint=GUARD_HINT,
+        log=ETCD_LOG,
+        error=QuorumError,
+        code=code,
+    )

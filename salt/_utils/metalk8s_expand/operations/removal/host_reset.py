@@ -1,0 +1,282 @@
+"""Inspect or reset a node's host by running ``remote/reset_host.py`` in a single SSH call.
+
+To reset a host is to stop the cluster's services on it and wipe their files.
+
+A removal, or run, is one execution of the ``remove_node`` command. Its lock (a Lease) has a number,
+the epoch, that grows with each new holder.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+from collections.abc import Mapping
+from pathlib import Path
+from typing import TypedDict, cast
+
+from metalk8s_expand.cluster.config import cluster_values
+from metalk8s_expand.cluster.config.settings import Settings
+from metalk8s_expand.cluster.config.sources import read_cluster_configuration
+from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.cluster.hosts import roster
+from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.operations.preflight.ssh import check_ssh
+from metalk8s_expand.operations.removal.planning.inventory import HostInventory, HostReport
+from metalk8s_expand.platform.errors import (
+    ConflictError,
+    DeployError,
+    ExpandError,
+    SettingsError,
+    UnreachableError,
+)
+from metalk8s_expand.platform.parsing.schema import Schema, find_schema_error
+from metalk8s_expand.platform.remote import host_facts, reset_host
+from metalk8s_expand.platform.salt.master import read_master_key
+from metalk8s_expand.platform.salt_calls.ssh import list_thin_directories
+from metalk8s_expand.platform.sanitize import sanitize, sanitize_json
+from metalk8s_expand.platform.ssh.command import build_no_output_error, run_script
+from metalk8s_expand.platform.ssh.target import Target
+
+log = logging.getLogger(__name__)
+
+# The modes of ``remote/reset_host.py``. This one inspects the host and changes nothing.
+INSPECT = "look"
+# Stops the API server.
+STOP_API_SERVER = "withdraw"
+# Stops all cluster services and wipes their files.
+RESET = "retire"
+
+# The kubelet may be slow to stop an API server, and a disk may be slow to delete etcd's data.
+SCRIPT_TIMEOUTS_S: Mapping[str, float] = {INSPECT: 15.0, STOP_API_SERVER: 90.0, RESET: 240.0}
+# How much longer than the connection and script timeouts the whole SSH call may take.
+SSH_MARGIN_S = 30
+
+# These SSH failures do not prove that any machine is running at the host's address. A proxy that
+# cannot reach the host reports ssh-failed, and the last two occur before a connection is attempted.
+NO_RESPONSE_CAUSES = (
+    "no-route",
+    "time-out",
+    "name-does-not-resolve",
+    "ssh-failed",
+    "openssh-missing",
+    "options-refused",
+)
+
+
+class InspectionResponse(TypedDict, total=False):
+    """The JSON that ``remote/reset_host.py`` prints after inspecting a host.
+
+    ``HostReport`` documents the fields. There, ``authority`` is called ``has_ca_key``, and
+    ``traces`` is called ``cluster_paths``.
+    """
+
+    machine_id: str
+    names: list[str]
+    master_key: str
+    authority: bool
+    api_server: bool
+    services: list[str]
+    traces: list[str]
+    containers: int
+    servers: list[str]
+    identity: str
+    salt_ssh: list[str]
+    kept: list[str]
+
+
+class ChangeResponse(TypedDict):
+    """The JSON that ``remote/reset_host.py`` prints after a request to change a host."""
+
+    changes: list[str]
+    # What the script deliberately left in place.
+    left: list[str]
+    # What the script tried to do but could not.
+    failed: list[str]
+    # Why the script rejected the request; empty if it accepted it.
+    refused: str
+
+
+_INSPECTION_SCHEMA: Schema = {
+    "machine_id": str,
+    "names": [str],
+    "master_key": str,
+    "authority": bool,
+    "api_server": bool,
+    "services": [str],
+    "traces": [str],
+    "containers": int,
+    "servers?": [str],
+    "identity?": str,
+    "salt_ssh?": [str],
+    "kept?": [str],
+}
+_CHANGE_SCHEMA: Schema = {"changes": [str], "left": [str], "failed": [str], "refused": str}
+# Completes the sentence "the host could not ...".
+_ACTIONS = {STOP_API_SERVER: "stop its API server", RESET: "complete the reset"}
+
+
+def build_target(cluster: ClusterContext, settings: Settings, node: NodeSpec) -> Target:
+    """Return the SSH connection settings for a node's host."""
+    access = roster.build_settings(cluster.opts, settings)
+    return roster.build_ssh_targets([node], access)[0]
+
+
+def inspect_host(
+    cluster: ClusterContext, settings: Settings, node: NodeSpec | None
+) -> HostInventory:
+    """Find out over SSH which node a host is, and which parts of the cluster are on it.
+
+    An SSH failure, or an unknown address (``node`` is None), is described in the result instead of
+    being raised.
+    """
+    if node is None:
+        return HostInventory(failure="neither the pillar nor a Node has its address")
+    try:
+        response = run_action(cluster, settings, node, INSPECT)
+    except UnreachableError as error:
+        log.debug("cannot inspect the host of %s: cause %s", sanitize(node.name), error.cause)
+        return HostInventory(
+            failure=error.message,
+            hint=error.hint,
+            responds=error.cause not in NO_RESPONSE_CAUSES,
+            has_new_host_key=error.cause == "host-key-changed",
+        )
+    return HostInventory(parse_host_report(cast("InspectionResponse", response)))
+
+
+def parse_host_report(response: InspectionResponse) -> HostReport:
+    """Convert the JSON from an inspection by ``remote/reset_host.py`` into a ``HostReport``."""
+    return HostReport(
+        machine_id=response.get("machine_id", ""),
+        names=tuple(response.get("names", ())),
+        master_key=response.get("master_key", ""),
+        has_ca_key=response.get("authority", False),
+        has_api_server=response.get("api_server", False),
+        services=tuple(response.get("services", ())),
+        cluster_paths=tuple(response.get("traces", ())),
+        container_count=response.get("containers", 0),
+        servers=tuple(response.get("servers", ())),
+        identity=response.get("identity", ""),
+        salt_ssh_paths=tuple(response.get("salt_ssh", ())),
+        kept=tuple(response.get("kept", ())),
+    )
+
+
+def apply_action(
+    cluster: ClusterContext,
+    settings: Settings,
+    node: NodeSpec,
+    mode: str,
+    epoch: int | None,
+    identity: str = "",
+) -> tuple[list[str], list[str]]:
+    """Stop the API server on a node's host, or wipe the host, depending on ``mode``.
+
+    ``mode`` is ``STOP_API_SERVER`` or ``RESET``. ``epoch`` is the fencing token of this run's lock,
+    with which the host rejects requests from older runs. It also rejects them unless it still has
+    the ``identity`` from its inspection. Return two lists of messages: what was changed,
+    and what was deliberately left in place.
+
+    Raises ConflictError if the host rejects the request, and DeployError if some changes fail.
+    """
+    try:
+        response = cast(
+            "ChangeResponse", run_action(cluster, settings, node, mode, epoch, identity)
+        )
+    except ExpandError as error:
+        error.hint = f"make the host reachable and run the same command again; {error.hint}"
+        raise
+    if response["refused"]:
+        raise ConflictError(
+            f"the host rejected the request to {_ACTIONS[mode]}: {response['refused']}",
+            code="host-rejected-request",
+            node=node.name,
+            hint="check that host; nothing was changed there",
+        )
+    if response["failed"]:
+        raise DeployError(
+            f"the host could not {_ACTIONS[mode]}",
+            code="host-reset-failed",
+            node=node.name,
+            problems=response["failed"],
+            hint=(
+                "fix it on the host and run the same command again, which skips what is done; if"
+                " the host is beyond repair, switch it off and use force=True"
+            ),
+        )
+    return list(response["changes"]), list(response["left"])
+
+
+def run_action(
+    cluster: ClusterContext,
+    settings: Settings,
+    node: NodeSpec,
+    mode: str,
+    epoch: int | None = None,
+    identity: str = "",
+) -> Mapping[str, object]:
+    """Run ``remote/reset_host.py`` on a host, and return its validated and sanitized response.
+
+    ``mode`` is ``INSPECT``, ``STOP_API_SERVER`` or ``RESET``. ``epoch`` is the fencing token of
+    this run's lock, with which the host rejects requests from older runs. Raises UnreachableError
+    if there is no valid response.
+    """
+    script_timeout_s = SCRIPT_TIMEOUTS_S[mode]
+    target = build_target(cluster, settings, node)
+    request = {
+        "mode": mode,
+        "node": node.name,
+        "epoch": epoch,
+        "identity": identity,
+        "master_key": read_master_key(cluster.opts),
+        "pod_networks": _read_pod_networks(cluster, settings) if mode == RESET else [],
+        "thin_directories": list_thin_directories(target.user),
+        "seconds": script_timeout_s,
+    }
+    source = Path(reset_host.__file__).read_text(encoding="utf-8")
+    timeout_s = settings.ssh_timeout + script_timeout_s + SSH_MARGIN_S
+
+    log.debug("running reset_host.py on %s: mode %s, epoch %s", sanitize(node.name), mode, epoch)
+    result = run_script(target, source, json.dumps(request), timeout_s)
+    response = host_facts.parse_output(result.stdout, reset_host.MARK)  # type: ignore[no-untyped-call]
+    if response is None:
+        # Diagnose the failure like every other command that uses SSH.
+        ssh_result = check_ssh([target], settings.ssh_timeout)[target.name]
+        if isinstance(ssh_result, ExpandError):
+            raise ssh_result
+        hint = (
+            "find out why with: salt-run metalk8s_expand.check_ssh; then run the same command again"
+        )
+        description = f"the host gave no answer to {mode}, its command"
+        raise build_no_output_error(node.name, description, result, hint)
+
+    schema = _INSPECTION_SCHEMA if mode == INSPECT else _CHANGE_SCHEMA
+    problem = find_schema_error(response, schema, "its answer")
+    if problem:
+        raise UnreachableError(
+            f"the answer of the host to {mode} cannot be used: {problem}",
+            code="invalid-host-response",
+            node=node.name,
+            hint="log in by hand, and find the program that replaces python3 or its output",
+        )
+    # The master's key has several lines and is only compared. The other fields are displayed.
+    return {
+        field: value if field == "master_key" else sanitize_json(value)
+        for field, value in response.items()
+    }
+
+
+def _read_pod_networks(cluster: ClusterContext, settings: Settings) -> list[str]:
+    """Return the cluster's Pod CIDR as a list, which is empty if the CIDR is unknown.
+
+    ``remote/reset_host.py`` uses the CIDR to tell routes to Pods from the host's other routes. On a
+    host with flannel, that script can also read the CIDR locally.
+    """
+    if settings.pod_cidr:
+        return [settings.pod_cidr]
+    try:
+        pod_cidr = read_cluster_configuration(cluster.opts).single(cluster_values.POD)
+    except SettingsError as error:
+        log.warning("cannot determine the Pod network: %s", error)
+        return []
+    return [pod_cidr] if pod_cidr else []

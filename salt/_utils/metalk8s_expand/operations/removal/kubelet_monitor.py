@@ -1,0 +1,94 @@
+"""Determine whether a node's kubelet is alive by watching for a renewal of its Lease.
+
+The Ready condition is not enough: it stays True for a while after the kubelet has died, and a live
+kubelet reports False when its container runtime fails. The age of the Lease is not enough either,
+because the node's clock may be wrong.
+"""
+
+from __future__ import annotations
+
+import math
+
+from metalk8s_expand.cluster.nodes import health
+from metalk8s_expand.cluster.nodes.heartbeats import (
+    LEASE_DURATION_S,
+    RENEWAL_TIMEOUT_S,
+    read_renewal,
+)
+from metalk8s_expand.platform.clock import Clock, Pending, Wait, retry_until
+from metalk8s_expand.platform.errors import UnreachableError
+from metalk8s_expand.platform.kubernetes.client import Kube
+
+POLL_INTERVAL_S = 1.0
+
+
+class KubeletMonitor:
+    """Detects a dead kubelet by polling its node Lease for renewals.
+
+    Each call of ``is_dead`` is one poll. The monitor remembers for how long the Lease has not
+    changed.
+    """
+
+    def __init__(self, kube: Kube, name: str, clock: Clock) -> None:
+        self._kube = kube
+        self._name = name
+        self._clock = clock
+        self._last_poll = -math.inf
+        self._unchanged_since = 0.0
+        # The Lease's renewal time at the last poll; empty if there was none.
+        self.last_renewal = ""
+
+    def is_dead(self) -> bool:
+        """Poll the kubelet's Lease once, and return whether the kubelet counts as dead.
+
+        It does once repeated calls have seen no renewal for ``RENEWAL_TIMEOUT_S``, or for
+        ``LEASE_DURATION_S`` if the Node is still Ready. A kubelet without a Lease counts as dead
+        immediately, unless its Node is Ready.
+        """
+        try:
+            renewal = read_renewal(self._kube, self._name)
+            node = self._kube.node(self._name)
+        except UnreachableError:
+            # This request failed, so the kubelet may not have reached the API either. Restart the
+            # timeout.
+            self._last_poll = -math.inf
+            raise
+        is_ready = node is not None and not health.find_ready_problems(node)
+        now = self._clock.monotonic()
+        # A long gap may have been an outage of the API server, in which no kubelet could renew.
+        if renewal != self.last_renewal or now - self._last_poll > RENEWAL_TIMEOUT_S:
+            self._unchanged_since = now
+        self.last_renewal = renewal
+        self._last_poll = now
+        if not renewal and not is_ready:
+            return True
+        # If the Node is still Ready, wait as long as Kubernetes' node controller would.
+        timeout = LEASE_DURATION_S if is_ready else RENEWAL_TIMEOUT_S
+        return now - self._unchanged_since >= timeout
+
+    def wait_for_renewal(self) -> bool:
+        """Return True as soon as the kubelet renews its Lease, or False once it counts as dead.
+
+        After the first poll, requests that fail with a temporary error are retried.
+        """
+        if self.is_dead():
+            return False
+        first_renewal = self.last_renewal
+
+        def poll() -> bool | Pending:
+            if self.is_dead():
+                return False
+            if self.last_renewal != first_renewal:
+                return True
+            # Only gaps between the polls can leave the result undecided until the timeout.
+            return Pending(("the API server is slow",))
+
+        timeout = 5 * LEASE_DURATION_S
+        wait = Wait(
+            "the Lease of its kubelet",
+            timeout,
+            POLL_INTERVAL_S,
+            node=self._name,
+            code="kubelet-state-unknown",
+        )
+        return retry_until(wait, poll, self._clock)

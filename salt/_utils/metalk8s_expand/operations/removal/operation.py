@@ -1,0 +1,65 @@
+"""The state that the steps of one removal share.
+
+A removal, or run, is one execution of the ``remove_node`` command.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from functools import cached_property
+
+from metalk8s_expand.cluster.etcd.client import Etcd
+from metalk8s_expand.cluster.etcd.members import Member, find_by_node
+from metalk8s_expand.operations.removal.drain.blocked_pods import BlockedPod
+from metalk8s_expand.operations.removal.planning import discovery
+from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
+from metalk8s_expand.operations.removal.planning.plan import RemovalOptions, RemovalPlan
+from metalk8s_expand.platform.errors import QuorumError
+from metalk8s_expand.runs.operation import Operation
+from metalk8s_expand.runs.reports.phases import PhaseLog
+
+
+@dataclass
+class Removal(Operation):
+    """The state of one node's removal while it runs. Every step function receives it."""
+
+    # What was known about the node at the start of the run.
+    inventory: NodeInventory = field(kw_only=True)
+    options: RemovalOptions = field(kw_only=True)
+    plan: RemovalPlan = field(kw_only=True)
+    # The Pods that made the drain fail.
+    blocked_pods: list[BlockedPod] = field(default_factory=list)
+    # The last reason that ``report_wait`` displayed.
+    _last_progress: str = field(default="", init=False)
+
+    @property
+    def name(self) -> str:
+        return self.plan.name
+
+    @cached_property
+    def phases(self) -> PhaseLog:
+        return PhaseLog(self.run.clock.now)
+
+    def connect_to_etcd(self) -> Etcd:
+        """Return an etcd client for the remaining nodes. Raises QuorumError without an endpoint."""
+        etcd = discovery.connect_to_remaining_members(self.run.cluster, self.name)
+        if etcd is None:
+            raise QuorumError(
+                "no reachable etcd member is known", code="etcd-unreachable", node=self.name
+            )
+        return etcd
+
+    def find_member(self, members: Sequence[Member]) -> Member | None:
+        """Return the etcd member that belongs to the node being removed, or None."""
+        return find_by_node(members, self.name, self.inventory.addresses)
+
+    def report_wait(self, step: str, reason: str) -> None:
+        """Show the operator what a step is waiting for, unless the same reason was just shown.
+
+        This also renews the run's lock, and raises StoppedError if a stop was requested.
+        """
+        self.run.ensure_not_stopped()
+        if reason != self._last_progress:
+            self._last_progress = reason
+            self.run.progress(self.name, step, reason)

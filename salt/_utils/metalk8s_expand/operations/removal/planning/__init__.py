@@ -1,0 +1,1 @@
+"""Work out what a removal would do, without changing anything."""

@@ -1,0 +1,286 @@
+"""Find the blockers of a node's removal: the reasons to reject it before anything is changed.
+
+They are derived from the node's inventory (what was found about the node in Kubernetes, in etcd, on
+the Salt master and on its host). All blockers are reported together.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from metalk8s_expand.cluster.etcd import quorum
+from metalk8s_expand.cluster.etcd.members import Member
+from metalk8s_expand.cluster.nodes import roles, ssh_annotations
+from metalk8s_expand.cluster.nodes.node_addresses import get_internal_ip
+from metalk8s_expand.cluster.nodes.termination import CLEAR_FINALIZERS
+from metalk8s_expand.operations.removal.drain.rules import AllowedLosses, find_obstacles
+from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
+from metalk8s_expand.platform.console.names import format_first_names
+from metalk8s_expand.platform.enums import StrEnum
+from metalk8s_expand.platform.errors import (
+    ConflictError,
+    ExpandError,
+    PreflightError,
+    QuorumError,
+    SettingsError,
+    UnreachableError,
+)
+
+VOLUME_RESOURCE = "volumes.storage.metalk8s.scality.com"
+
+
+class BlockerCode(StrEnum):
+    """The kinds of reason to refuse a node's removal, most serious first.
+
+    The values are part of the JSON output.
+    """
+
+    OTHER_OPERATION = "other-operation"
+    QUORUM = "quorum"
+    INDISPENSABLE = "indispensable"
+    UNKNOWN_NODE = "unknown-node"
+    HOST_IS_ON = "host-is-on"
+    NODE_IS_ALIVE = "node-is-alive"
+    LOGIN_FAILED = "login-failed"
+    HOST_IS_MISSING = "host-is-missing"
+    PODS = "pods"
+    LOCAL_VOLUMES = "local-volumes"
+    OPERATOR_VOLUMES = "operator-volumes"
+    SNAPSHOT = "snapshot"
+
+
+@dataclass(frozen=True)
+class Blocker:
+    """A reason to refuse the removal of a node before anything is changed."""
+
+    code: BlockerCode
+    message: str
+    # Determines the error, and so the exit code, if this is the most serious blocker.
+    error_class: type[ExpandError] = ConflictError
+    # The remove_node arguments that override this blocker; empty if the operator must fix it.
+    overridden_by: Mapping[str, bool] = field(default_factory=dict)
+
+
+def find_blockers(
+    inventory: NodeInventory, force: bool, allowed: AllowedLosses
+) -> Iterator[Blocker]:
+    """Yield every reason why this node may not be removed with these options."""
+    if not inventory.is_known:
+        yield Blocker(
+            BlockerCode.UNKNOWN_NODE,
+            f"{inventory.name} is unknown: it is not declared, and it has no Node, no etcd member"
+            " and no key on the master. Check the name; to wipe a host that the cluster has"
+            " forgotten, declare it first",
+            SettingsError,
+        )
+        return
+    yield from _find_indispensable_blockers(inventory)
+    yield from find_control_plane_blockers(inventory)
+    yield from _find_host_blockers(inventory, force)
+    yield from _find_pod_blockers(inventory, force, allowed)
+    if inventory.exists:
+        yield from _find_volume_blockers(inventory, allowed)
+    if inventory.snapshot_problem:
+        yield Blocker(BlockerCode.SNAPSHOT, inventory.snapshot_problem, PreflightError)
+
+
+def _find_indispensable_blockers(inventory: NodeInventory) -> Iterator[Blocker]:
+    """Yield a reason to refuse the removal if the node runs the Salt master or holds the CA."""
+    name = inventory.name
+    report = inventory.host_report
+    has_ca_key = report is not None and report.has_ca_key
+    if roles.BOOTSTRAP in inventory.roles or inventory.is_salt_master or has_ca_key:
+        message = f"{name} is the bootstrap node: it runs the Salt master and holds the CA"
+        yield Blocker(BlockerCode.INDISPENSABLE, message)
+    elif inventory.is_ca:
+        message = f"{name} holds the CA: its minion signs the cluster's certificates"
+        yield Blocker(BlockerCode.INDISPENSABLE, message)
+
+
+def find_control_plane_blockers(inventory: NodeInventory) -> Iterator[Blocker]:
+    """Yield the reasons why the Kubernetes API or etcd would not work without this node."""
+    if inventory.may_serve_api and not inventory.other_masters:
+        message = f"no other Node with an API server is Ready: {inventory.name} is the last one"
+        if inventory.api_server_problems:
+            problems = "; ".join(inventory.api_server_problems)
+            message = f"no other API server is ready, so repair one first: {problems}"
+        yield Blocker(BlockerCode.INDISPENSABLE, message)
+    for problem in _find_etcd_problems(inventory):
+        yield Blocker(BlockerCode.QUORUM, problem, QuorumError)
+
+
+def _find_etcd_problems(inventory: NodeInventory) -> list[str]:
+    """Return the reasons why etcd's current state makes it unsafe to remove the node."""
+    if inventory.member:
+        return quorum.find_remove_problems(inventory.members, inventory.member.id)
+    # While an alarm is active, etcd accepts none of the removal's writes.
+    problems = quorum.find_alarm_problems(inventory.members)
+    if roles.ETCD in inventory.roles and not inventory.is_blank:
+        for member in inventory.unclaimed_members:
+            problems.append(_describe_unclaimed_member(inventory, member))
+    return problems
+
+
+def _describe_unclaimed_member(inventory: NodeInventory, member: Member) -> str:
+    message = (
+        f"etcd has no member at the address of {inventory.name}, and the member"
+        f" {member.display_name} is at the address of no known node: if it belongs to"
+        f" {inventory.name}, etcd would still count it after the removal. Declare that address"
+        " for its node"
+    )
+    if command := quorum.format_member_removal(inventory.members, member):
+        message += f"; to remove the member instead, run on the bootstrap node: {command}"
+    return message
+
+
+def _find_host_blockers(inventory: NodeInventory, force: bool) -> Iterator[Blocker]:
+    """Yield a reason to refuse the removal unless the host can be wiped or is known to be off.
+
+    ``force`` is the operator's statement that the host is permanently off. It is refused if there
+    is evidence to the contrary. The advice in the message depends on the state of the host, not on
+    ``force``, so it never sends the operator back and forth between running with and without it.
+    """
+    host = inventory.host
+    # Exit code 4 tells programs that the host was needed and could not be reached.
+    error_class = UnreachableError if host.report is None and not force else ConflictError
+    if inventory.signs_of_life and not inventory.is_host_confirmed:
+        yield Blocker(BlockerCode.NODE_IS_ALIVE, _describe_live_node(inventory), error_class)
+    elif inventory.host_report:
+        if force and not inventory.is_blank:
+            message = "force is for a host that is off, but its host answers over SSH"
+            yield Blocker(BlockerCode.HOST_IS_ON, message, overridden_by={"force": False})
+    elif not inventory.exists:
+        return
+    elif host.responds and not inventory.host_mismatch:
+        yield Blocker(BlockerCode.LOGIN_FAILED, _describe_failed_login(inventory), error_class)
+    elif not force:
+        message = (
+            f"the removal cannot reset its host: {_describe_host_problem(inventory)}."
+            f" {_suggest_how_to_reach(inventory)}; or use force=True if you know that the node's"
+            " own host is permanently off"
+        )
+        yield Blocker(BlockerCode.HOST_IS_MISSING, message, error_class, {"force": True})
+
+
+def _describe_live_node(inventory: NodeInventory) -> str:
+    return (
+        f"the node is alive ({', '.join(inventory.signs_of_life)}), but the removal cannot reach"
+        f" its host: {_describe_host_problem(inventory)}. {_suggest_how_to_reach(inventory)};"
+        " or switch the node's host off, and then use force=True"
+    )
+
+
+def _describe_failed_login(inventory: NodeInventory) -> str:
+    message = (
+        f"a machine answers at its address, and may be its host: {inventory.host.failure}."
+        f" {_suggest_how_to_reach(inventory)}; or switch it off, and then use force=True"
+    )
+    # The operator has to delete the address from every place where a removal looks it up.
+    actions = []
+    if inventory.declared:
+        actions.append("delete the node from the declaration")
+    if inventory.node:
+        actions.append(
+            "on the bootstrap node, run:"
+            f" kubectl annotate node {inventory.name} {ssh_annotations.HOST}-"
+        )
+    if inventory.contact_file:
+        actions.append(f"on the Salt master, run: rm {shlex.quote(inventory.contact_file)}")
+    if actions:
+        message += f". If it is an unrelated machine, {'; '.join(actions)}; then use force=True"
+    return message
+
+
+def _describe_host_problem(inventory: NodeInventory) -> str:
+    """Explain why the machine at the node's address cannot be reached or confirmed as this node."""
+    if inventory.host.report is None:
+        reasons = (inventory.host_mismatch, inventory.host.failure)
+        return "; ".join(reason for reason in reasons if reason)
+    mismatch = inventory.host_mismatch or inventory.machine_id_conflict
+    return mismatch or "the machine at its address is not a node of this cluster"
+
+
+def suggest_proof(inventory: NodeInventory) -> str | None:
+    """Return how to vouch for a host that has the node's name but no master's key, if it is one."""
+    report = inventory.host.report
+    if report is None or report.names != (inventory.name,) or report.master_key:
+        return None
+    return (
+        "If you are sure that it is the node's host, copy the Salt master's master.pub to"
+        " /etc/salt/pki/minion/minion_master.pub on it, and run the same command again"
+    )
+
+
+def _suggest_how_to_reach(inventory: NodeInventory) -> str:
+    """Return advice on what to fix so that the removal can log in to the right host over SSH."""
+    report = inventory.host_report
+    if report is not None and report.names:
+        return "If you have changed the machine ID, restart the kubelet"
+    if proof := suggest_proof(inventory):
+        return proof
+
+    ssh_hint = inventory.host.hint
+    address = get_internal_ip(inventory.node or {})
+    if inventory.contact and address == inventory.contact.address:
+        if ssh_hint:
+            return f"If that is its host, make it reachable: {ssh_hint}"
+        return "If its host has moved, declare the node with its new address"
+
+    advice = "Declare the node with the address of its own host"
+    if address:
+        advice += f" (its kubelet last reported {address})"
+    if ssh_hint:
+        advice += f", or fix SSH: {ssh_hint}"
+    return advice
+
+
+def _find_pod_blockers(
+    inventory: NodeInventory, force: bool, allowed: AllowedLosses
+) -> Iterator[Blocker]:
+    """Yield a reason to refuse the removal for each Pod or data loss that ``allowed`` forbids."""
+    if not inventory.node or inventory.is_blank:
+        return
+    # With ``force`` there is no drain, so the Pods do not matter. But ``force`` is rejected if the
+    # host responds over SSH. In that case, report the Pods that would block a retry without it.
+    if force and inventory.host_report is None:
+        return
+    for obstacle in find_obstacles(inventory.pods, allowed, inventory.local_claims):
+        yield Blocker(BlockerCode.PODS, str(obstacle), overridden_by={obstacle.option: True})
+
+
+def _find_volume_blockers(inventory: NodeInventory, allowed: AllowedLosses) -> Iterator[Blocker]:
+    """Yield reasons to refuse the removal because volumes would be unavailable without the node."""
+    # A Volume of MetalK8s's storage operator has the same name as its PersistentVolume, and
+    # ``volumes=True`` covers both.
+    pinned = [volume for volume in inventory.pinned_volumes if volume.name not in inventory.volumes]
+    if pinned and not allowed.delete_local_volumes:
+        labels = [f"{volume.name} (claim {'/'.join(volume.claim)})" for volume in pinned]
+        yield Blocker(
+            BlockerCode.LOCAL_VOLUMES,
+            f"no other node can serve the PersistentVolumes {format_first_names(labels)}:"
+            " move their data and delete their claims, or use delete_local_volumes=True",
+            overridden_by={"delete_local_volumes": True},
+        )
+    if inventory.volumes and not allowed.volumes:
+        yield Blocker(
+            BlockerCode.OPERATOR_VOLUMES,
+            f"the storage operator has the Volumes {format_first_names(inventory.volumes)} on"
+            f" its disks: move their data, then delete them on the bootstrap node:"
+            f" kubectl delete {VOLUME_RESOURCE} {' '.join(inventory.volumes)}; or use volumes=True,"
+            " which keeps the Volumes and their disks as they are."
+            f" {describe_orphaned_volumes(inventory.volumes)}",
+            overridden_by={"volumes": True},
+        )
+
+
+def describe_orphaned_volumes(volumes: Sequence[str]) -> str:
+    """Explain how to delete Volumes of MetalK8s's storage operator once their Node is gone."""
+    names = " ".join(volumes)
+    return (
+        "The storage operator cannot delete a Volume without its Node. After the removal, delete"
+        " the claims, and then run on the bootstrap node:"
+        f" kubectl delete --wait=false --ignore-not-found {VOLUME_RESOURCE},persistentvolumes"
+        f" {names} && kubectl patch {VOLUME_RESOURCE},persistentvolumes {names} {CLEAR_FINALIZERS}"
+    )

@@ -1,0 +1,140 @@
+"""Build the plan of a removal from the node's inventory (what was found out about the node)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+
+from metalk8s_expand.cluster.etcd import quorum
+from metalk8s_expand.deployments.metalk8s.registry.rules import find_registry_warnings
+from metalk8s_expand.operations.removal.drain.placement import CAUSES
+from metalk8s_expand.operations.removal.planning.blockers import (
+    describe_orphaned_volumes,
+    find_blockers,
+    find_control_plane_blockers,
+    suggest_proof,
+)
+from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
+from metalk8s_expand.operations.removal.planning.plan import (
+    GuardData,
+    RemovalOptions,
+    RemovalPlan,
+    ToleranceChangeData,
+)
+from metalk8s_expand.operations.removal.step_table import REMOVAL_STEPS
+from metalk8s_expand.platform.console.names import format_first_names
+from metalk8s_expand.platform.problems import Problem
+from metalk8s_expand.platform.sanitize import sanitize
+from metalk8s_expand.runs.reports import current_notes
+from metalk8s_expand.runs.steps import PlannedStep, select_steps
+
+
+def build_removal_plan(inventory: NodeInventory, options: RemovalOptions) -> RemovalPlan:
+    """Plan a node's removal from what is known about the node, without any I/O.
+
+    The plan has either blockers (reasons to refuse the removal), or steps and warnings.
+    """
+    blockers = tuple(find_blockers(inventory, options.force, options.allowed))
+    inventory = replace(inventory, host_abandoned=options.force and not inventory.is_blank)
+    steps: tuple[PlannedStep, ...] = ()
+    warnings: tuple[str, ...] = ()
+    if not blockers:
+        steps = select_steps(REMOVAL_STEPS, inventory)
+        warnings = tuple(_collect_warnings(inventory))
+    return RemovalPlan(
+        name=inventory.name,
+        roles=inventory.roles,
+        steps=steps,
+        blockers=blockers,
+        host_abandoned=inventory.host_abandoned,
+        guard=_evaluate_guard(inventory) if inventory.exists else None,
+        options=options,
+        warnings=warnings,
+        unschedulable_pods=inventory.unschedulable_pods,
+    )
+
+
+def _evaluate_guard(inventory: NodeInventory) -> GuardData:
+    """Return whether the cluster works without the node, and how etcd's fault tolerance changes."""
+    problems = [blocker.message for blocker in find_control_plane_blockers(inventory)]
+    tolerance: ToleranceChangeData | None = None
+    member = inventory.member
+    if member:
+        remaining_members = [other for other in inventory.members if other.id != member.id]
+        tolerance = {
+            "before": quorum.compute_tolerance(inventory.members),
+            "after": quorum.compute_tolerance(remaining_members),
+        }
+    return {
+        "agrees": not problems,
+        "problems": problems,
+        "etcd": tolerance,
+        "api_servers": list(inventory.other_masters),
+    }
+
+
+def _collect_warnings(inventory: NodeInventory) -> Iterator[str]:
+    """Yield warnings about what the removal leaves behind or may have to wait for."""
+    name = inventory.name
+    yield from inventory.warnings
+    yield from find_registry_warnings(inventory)
+    yield from _warn_about_kept_data(inventory)
+    if not inventory.exists:
+        if inventory.host_mismatch:
+            advice = (
+                suggest_proof(inventory) or "To wipe a host, declare it under the name that it has"
+            )
+            yield Problem(
+                "host-not-wiped",
+                f"the host of {name} was not wiped, because {inventory.host_mismatch}. {advice}",
+            )
+        elif inventory.contact and inventory.host.report is None:
+            reason = "; ".join(filter(None, (inventory.host.failure, inventory.host.hint)))
+            yield f"the host of {name} could not be checked, and may not be wiped: {reason}"
+        return
+    yield from _warn_about_unschedulable_pods(inventory)
+    if inventory.finalizers:
+        finalizers = sanitize(", ".join(inventory.finalizers))
+        yield Problem(
+            current_notes.FINALIZERS_CODE,
+            f"the deletion of Node {name} waits for its finalizers: {finalizers}",
+        )
+    if inventory.pinned_volumes:
+        claims = format_first_names(["/".join(volume.claim) for volume in inventory.pinned_volumes])
+        yield (
+            f"these claims stay bound to volumes that only {name} can serve: {claims}. Their Pods"
+            " stay Pending until you add the node again or delete the claims"
+        )
+    if inventory.volumes:
+        volumes = format_first_names(inventory.volumes)
+        yield (
+            f"the Volumes {volumes} keep referring to {name}."
+            f" {describe_orphaned_volumes(inventory.volumes)}"
+        )
+
+
+def _warn_about_kept_data(inventory: NodeInventory) -> Iterator[str]:
+    report = inventory.host.report
+    if report is None:
+        return
+    if not inventory.host_mismatch:
+        for item in report.kept:
+            yield Problem("host-data-kept", f"not wiped on the host of {inventory.name}: {item}")
+    elif report.salt_ssh_paths:
+        yield Problem(
+            "host-data-kept",
+            f"if a deployment of {inventory.name} was started on the machine at its address, delete"
+            f" salt-ssh's copy of the pillar there: {format_first_names(report.salt_ssh_paths)}",
+        )
+
+
+def _warn_about_unschedulable_pods(inventory: NodeInventory) -> Iterator[str]:
+    for cause, explanation in CAUSES.items():
+        pods = [entry["pod"] for entry in inventory.unschedulable_pods if entry["cause"] == cause]
+        if pods:
+            yield Problem(
+                "pods-unschedulable",
+                f"no other node can take these Pods, because {explanation}:"
+                f" {format_first_names(pods)}. Add a suitable node or change their workloads, or"
+                " Pods will stay Pending",
+            )

@@ -1,0 +1,74 @@
+"""Describe the credentials that stay on the host of a node removed with ``force=True``.
+
+With ``force``, the operator states that the host is permanently off. The removal cannot wipe such a
+host, so its certificates and keys stay on its disk.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+
+from metalk8s_expand.cluster.certificates import signing_policies
+from metalk8s_expand.cluster.nodes import roles
+from metalk8s_expand.platform.hints import format_command
+
+# What someone who obtains a certificate can do with it, by certificate name. Only privileges that
+# go beyond identifying as this node are listed.
+CERTIFICATE_PRIVILEGES: Mapping[str, str] = {
+    "kubelet-client": "register the Node again and read the data for this node",
+    "etcd-server": "read and write all of etcd",
+    "etcd-peer": "read and write all of etcd",
+    "etcd-healthcheck-client": "read and write all of etcd",
+    "apiserver-etcd-client": "read and write all of etcd",
+    "apiserver-kubelet-client": "run commands in every Pod",
+    "controller-manager": "act as the controller manager",
+    "scheduler": "act as the scheduler",
+}
+
+
+def list_credentials(node_roles: Sequence[str]) -> Iterator[str]:
+    """Yield a description of every credential that a node with these roles has received."""
+    yield _describe_certificates(node_roles)
+    if roles.MASTER in node_roles:
+        yield (
+            f"{signing_policies.PKI}/sa.key: its holder can create tokens of every service"
+            " account; if the disk is not under your control, give all API servers a new key"
+        )
+        yield (
+            "/etc/kubernetes/encryption.conf: its holder can read the Secrets in copies of etcd;"
+            " if the disk is not under your control, add a new key to this file and rewrite all"
+            " Secrets"
+        )
+        yield (
+            "/var/lib/metalk8s/backups, if MetalK8s has copied a backup there: it contains the keys"
+            " of all CAs, a snapshot of etcd and the SSH key for every host; if the disk is not"
+            " under your control, replace the CAs and the SSH key"
+        )
+    yield (
+        "the minion's key: the master has deleted it, and accepts a key only after comparing it"
+        " with the key on the host"
+    )
+
+
+def _describe_certificates(node_roles: Sequence[str]) -> str:
+    names = list(signing_policies.get_certificate_templates(node_roles))
+    privileges = dict.fromkeys(
+        CERTIFICATE_PRIVILEGES[name] for name in names if name in CERTIFICATE_PRIVILEGES
+    )
+    return f"the certificates {', '.join(names)}: their holder can {'; '.join(privileges)}"
+
+
+def advise_on_credentials(name: str, node_roles: Sequence[str]) -> list[str]:
+    """Return the report's notes about the credentials on a host that could not be wiped."""
+    etcd_note = " etcd rejects its member, but" if roles.ETCD in node_roles else ""
+    restart_note = (
+        f"if the host of {name} starts again,{etcd_note} its kubelet may register the Node again;"
+        f" in that case, wipe the host: {format_command('remove_node', name)}"
+    )
+    wipe_note = (
+        f"wipe or destroy the disk of {name}: it still holds credentials, and Kubernetes and etcd"
+        " cannot revoke certificates, which stay valid until they expire. If another person may"
+        " have read the disk, replace the CAs"
+    )
+    contents = [f"the disk holds {credential}" for credential in list_credentials(node_roles)]
+    return [wipe_note, *contents, restart_note]

@@ -1,0 +1,120 @@
+"""Plan a removal from the current state of the cluster, and predict what would stop it.
+
+A removal, or run, is one execution of the ``remove_node`` command. The node's inventory is what was
+found about it in Kubernetes, in etcd, on the Salt master and on its host.
+"""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import replace
+
+from metalk8s_expand.cluster.config.settings import Settings
+from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.cluster.nodes import roles
+from metalk8s_expand.deployments.metalk8s import running_operations
+from metalk8s_expand.operations.removal.drain.steps import predict_blocked_pods
+from metalk8s_expand.operations.removal.planning import discovery
+from metalk8s_expand.operations.removal.planning.blockers import Blocker, BlockerCode
+from metalk8s_expand.operations.removal.planning.builder import build_removal_plan
+from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
+from metalk8s_expand.operations.removal.planning.plan import RemovalOptions, RemovalPlan
+from metalk8s_expand.platform.clock import Clock, Pending, Wait, poll_until
+from metalk8s_expand.platform.errors import LockedError
+from metalk8s_expand.platform.sanitize import sanitize
+from metalk8s_expand.runs import orphaned_jobs
+from metalk8s_expand.runs.journal.reader import describe_current_run, read_journal
+from metalk8s_expand.runs.steps import StepName
+
+log = logging.getLogger(__name__)
+
+# How many times etcd is read before a missing quorum blocks the removal.
+MAX_QUORUM_ATTEMPTS = 4
+QUORUM_RETRY_INTERVAL_S = 2.0
+# The time limit for all those reads together. In a responsive cluster, each takes seconds.
+QUORUM_TIMEOUT_S = 900.0
+
+
+def discover_and_plan(
+    cluster: ClusterContext, settings: Settings, name: str, options: RemovalOptions, clock: Clock
+) -> tuple[NodeInventory, RemovalPlan]:
+    """Inspect a node, and return what was found along with the plan to remove the node.
+
+    A failed etcd quorum check is retried, so that a leader election does not block the removal.
+    """
+    inventory = discovery.discover_node(cluster, settings, name, clock)
+    attempts = 0
+
+    def attempt() -> RemovalPlan | Pending:
+        nonlocal attempts, inventory
+        if attempts:
+            inventory = discovery.refresh_control_plane(cluster, inventory)
+        attempts += 1
+        plan = build_removal_plan(inventory, options)
+        lacks_quorum = any(blocker.code is BlockerCode.QUORUM for blocker in plan.blockers)
+        # API servers are not ready during an election either.
+        lacks_api = inventory.api_server_problems and not inventory.other_masters
+        if (lacks_quorum or lacks_api) and attempts < MAX_QUORUM_ATTEMPTS:
+            log.debug("the quorum check failed on attempt %d, retrying", attempts)
+            return Pending(("etcd has no healthy quorum at the moment",))
+        return plan
+
+    wait = Wait(
+        "etcd to be healthy",
+        QUORUM_TIMEOUT_S,
+        interval=QUORUM_RETRY_INTERVAL_S,
+        node=name,
+        code="etcd-unhealthy",
+    )
+    plan = poll_until(wait, attempt, clock)
+    log.debug(
+        "planned the removal of %s: steps %s, blockers %s",
+        sanitize(name),
+        [step.name for step in plan.steps],
+        [blocker.code.value for blocker in plan.blockers],
+    )
+    return inventory, plan
+
+
+def preview(
+    cluster: ClusterContext, settings: Settings, node: str, options: RemovalOptions, clock: Clock
+) -> RemovalPlan:
+    """Plan a node's removal for a dry run or a confirmation prompt, without changing anything.
+
+    The plan also reports what would stop the removal if it started now: a running MetalK8s
+    orchestration, or Pods that would hold up the drain.
+    """
+    inventory, plan = discover_and_plan(cluster, settings, node, options, clock)
+    ignored_jobs = _find_harmless_jobs(cluster, plan, clock)
+    operations = running_operations.list_operations(cluster, ignored_jobs)
+    if operations:
+        message = f"{'; '.join(operations)}: {running_operations.HINT}"
+        blocker = Blocker(BlockerCode.OTHER_OPERATION, message, LockedError)
+        return replace(plan, steps=(), blockers=(blocker, *plan.blockers))
+    if not plan.has_step(StepName.DRAIN):
+        return plan
+    blocked = predict_blocked_pods(cluster.kube, inventory, options.drain_timeout_s, clock)
+    return replace(plan, blocked_pods=tuple(blocked))
+
+
+def _find_harmless_jobs(cluster: ClusterContext, plan: RemovalPlan, clock: Clock) -> set[str]:
+    """Return the IDs of this extension's Salt jobs that would not prevent the removal.
+
+    The candidates are the jobs of the current or last run, as listed in the journal (the ConfigMap
+    that records a run's progress). All of them are harmless, except in one case: that run has
+    ended, and the node to remove runs etcd. Jobs on other etcd nodes could then change the
+    membership during the removal.
+    """
+    kube = cluster.kube
+    record = read_journal(kube)
+    if record is None:
+        return set()
+    current_run = describe_current_run(kube, cluster.leases(), clock.now())
+    if current_run and current_run["alive"]:
+        # The jobs of an active run will have finished by the time the removal gets the lock.
+        return record.jobs
+    if roles.ETCD not in plan.roles:
+        return record.jobs
+    # A job on another etcd node may change the membership while this member is being removed.
+    other_etcd_nodes = orphaned_jobs.select_etcd_nodes(kube, record.nodes.keys() - {plan.name})
+    return record.jobs - {record.nodes[name].job for name in other_etcd_nodes}

@@ -1,0 +1,73 @@
+"""The checks that a removal repeats before its destructive steps.
+
+A drain may take minutes, so the plan can be out of date by the time those steps run.
+
+A removal, or run, is one execution of the ``remove_node`` command. It holds a cluster-wide lock (a
+Lease), so that only one run changes the cluster at a time.
+"""
+
+from __future__ import annotations
+
+from metalk8s_expand.cluster.nodes.heartbeats import read_renewal
+from metalk8s_expand.deployments.metalk8s import running_operations
+from metalk8s_expand.operations.removal.operation import Removal
+from metalk8s_expand.operations.removal.planning import discovery
+from metalk8s_expand.operations.removal.planning.blockers import find_control_plane_blockers
+from metalk8s_expand.platform.clock import Pending, Wait, retry_until
+from metalk8s_expand.platform.errors import ConflictError, QuorumError, UnreachableError
+
+# How long a failing check is retried.
+CHECK_TIMEOUT_S = 30.0
+
+
+def ensure_cluster_works_without_node(removal: Removal) -> str:
+    """Check that the Kubernetes API and etcd will keep working without the node.
+
+    The check is retried, so a transient failure does not stop the removal. Return a summary for the
+    report, or raise QuorumError if the check still fails after ``CHECK_TIMEOUT_S``.
+    """
+    wait = Wait(
+        "the rest of the cluster to work without it",
+        CHECK_TIMEOUT_S,
+        node=removal.name,
+        hint="fix these problems, then run the same command again",
+        error=QuorumError,
+    )
+
+    def attempt() -> bool | Pending:
+        removal.run.ensure_not_stopped()
+        inventory = discovery.refresh_control_plane(removal.run.cluster, removal.inventory)
+        problems = [blocker.message for blocker in find_control_plane_blockers(inventory)]
+        return Pending(problems) if problems else True
+
+    retry_until(wait, attempt, removal.run.clock)
+    return "the rest of the cluster works without it"
+
+
+def ensure_safe_to_continue(removal: Removal) -> None:
+    """Raise an error if it is no longer safe to run the next destructive step of the removal.
+
+    That is the case if this run has lost the cluster-wide lock, if a MetalK8s orchestration such as
+    an upgrade has started, or if the node's kubelet was presumed dead but has renewed its Lease.
+    """
+    run = removal.run
+    run.lock.check()
+    # MetalK8s's user interface and upgrade script do not take our lock.
+    running_operations.ensure_none_running(run.cluster, run.earlier_jobs, "the removal has stopped")
+    if removal.inventory.is_host_confirmed:
+        return
+    wait = Wait(
+        "the Lease of its kubelet",
+        CHECK_TIMEOUT_S,
+        node=removal.name,
+        error=UnreachableError,
+        code="kubelet-state-unknown",
+    )
+    renewal = retry_until(wait, lambda: read_renewal(run.cluster.kube, removal.name), run.clock)
+    if renewal and renewal != removal.inventory.last_renewal:
+        raise ConflictError(
+            "its kubelet has started to renew its Lease again, so its host is not off",
+            code="node-is-alive",
+            node=removal.name,
+            hint=f"drain the node and wipe its host: {removal.plan.format_command(force=False)}",
+        )

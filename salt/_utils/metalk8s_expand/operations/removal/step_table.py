@@ -1,0 +1,100 @@
+"""The steps of a node's removal, in the order in which they run.
+
+Each component is removed before the ones it depends on. The Node is deleted last: while it exists,
+the removal is known to be unfinished, and no StatefulSet starts a second copy of a Pod.
+
+The cluster can change while a removal runs, so a step may do the work of another: ``reset_host``
+drains the Node again if it was uncordoned, and deletes the minion key before it wipes the host.
+
+The ownership record, which the last step deletes, is the ConfigMap that lists the labels and taints
+that this extension has set on the Node.
+
+In each entry, ``purpose`` says what is true after the step, ``reason`` decides whether the node
+needs the step, and ``run`` does the work. The first step, ``guard``, changes nothing: it checks
+that the cluster keeps working without the node.
+"""
+
+from __future__ import annotations
+
+from metalk8s_expand.deployments.metalk8s.registry.steps import leave_registry
+from metalk8s_expand.operations.removal import etcd_steps, safety_checks, step_reasons, steps
+from metalk8s_expand.operations.removal.drain.steps import cordon_node, drain_node
+from metalk8s_expand.runs.steps import Step, StepName
+
+REMOVAL_STEPS = (
+    Step(
+        name=StepName.GUARD,
+        purpose="etcd keeps its quorum, and an API server remains",
+        run=safety_checks.ensure_cluster_works_without_node,
+        reason_if_changed="the cluster must keep working without the node",
+        changes=False,
+    ),
+    Step(
+        name=StepName.DEQUEUE,
+        purpose="no queued request adds the node again, even if the removal is interrupted",
+        reason=step_reasons.reason_to_dequeue,
+        run=steps.dequeue,
+    ),
+    Step(
+        name=StepName.LEAVE_REGISTRY,
+        purpose="its registry agent has released its archives, before the drain evicts that agent",
+        reason=step_reasons.reason_to_leave_registry,
+        run=leave_registry,
+    ),
+    Step(
+        name=StepName.CORDON,
+        purpose="the scheduler places no new Pods on the node",
+        reason=step_reasons.reason_to_cordon,
+        run=cordon_node,
+    ),
+    Step(
+        name=StepName.DRAIN,
+        purpose="its Pods move to other nodes, as their disruption budgets allow",
+        reason=step_reasons.reason_to_drain,
+        run=drain_node,
+    ),
+    Step(
+        name=StepName.LEADERSHIP,
+        purpose="another etcd member is the leader",
+        reason=step_reasons.reason_to_transfer_leadership,
+        run=etcd_steps.transfer_leadership,
+    ),
+    Step(
+        name=StepName.API_SERVER,
+        purpose="no client uses an API server without its etcd member",
+        reason=step_reasons.reason_to_stop_api_server,
+        run=steps.stop_api_server,
+        disables_node=True,
+    ),
+    Step(
+        name=StepName.MEMBER,
+        purpose="its member is removed from etcd",
+        reason=step_reasons.reason_to_remove_member,
+        is_needed_now=etcd_steps.has_member,
+        run=etcd_steps.remove_member,
+        disables_node=True,
+    ),
+    Step(
+        name=StepName.RETIRE,
+        purpose="the cluster's services are stopped on its host, and their files are wiped",
+        reason=step_reasons.reason_to_reset_host,
+        run=steps.reset_host,
+        disables_node=True,
+    ),
+    Step(
+        name=StepName.KEY,
+        purpose="its minion key is deleted from the Salt master",
+        reason=step_reasons.reason_to_delete_minion_key,
+        is_needed_now=steps.has_minion_key,
+        run=steps.delete_minion_key,
+        disables_node=True,
+    ),
+    Step(
+        name=StepName.NODE,
+        purpose="its Node and its ownership record are deleted",
+        reason=step_reasons.reason_to_delete_node,
+        is_needed_now=steps.has_node,
+        run=steps.delete_node,
+        disables_node=True,
+    ),
+)

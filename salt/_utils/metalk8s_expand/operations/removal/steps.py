@@ -1,0 +1,168 @@
+"""The removal steps that change the node's host, or delete its request, minion key or Node.
+
+Each step reads the current state, checks its preconditions again, and returns a summary of what it
+did for the report. ``step_table.py`` lists these steps along with those from other modules.
+
+A removal, or run, is one execution of the ``remove_node`` command.
+"""
+
+from __future__ import annotations
+
+import logging
+
+from metalk8s_expand.cluster.hosts import former_hosts
+from metalk8s_expand.cluster.nodes import roles, termination
+from metalk8s_expand.operations.registration.ownership_store import delete_record
+from metalk8s_expand.operations.removal import etcd_steps, host_reset, queued_request
+from metalk8s_expand.operations.removal.drain.steps import cordon_node, drain_node
+from metalk8s_expand.operations.removal.operation import Removal
+from metalk8s_expand.operations.removal.safety_checks import (
+    ensure_cluster_works_without_node,
+    ensure_safe_to_continue,
+)
+from metalk8s_expand.platform.clock import Wait, wait_until
+from metalk8s_expand.platform.errors import ConflictError
+from metalk8s_expand.platform.kubernetes.metadata import get_uid
+from metalk8s_expand.runs.output.step_messages import NOTHING_TO_DO
+from metalk8s_expand.runs.steps import StepName
+
+log = logging.getLogger(__name__)
+
+# How long the lock is renewed in the background during a blocking SSH call to the host.
+HOST_CALL_TIMEOUT_S = 400.0
+NODE_DELETION_TIMEOUT_S = 20.0
+
+
+def dequeue(removal: Removal) -> str:
+    """Delete the queued request to add the node."""
+    run = removal.run
+    run.lock.check()
+    queued_request.delete_request(run.cluster.kube, removal.name, run.clock)
+    return "deleted"
+
+
+def stop_api_server(removal: Removal) -> str:
+    """Stop the node's API server, after checking that the cluster keeps working without the node.
+
+    If the node's etcd member is to be removed next, an etcd snapshot is saved first. Return a
+    summary for the report.
+    """
+    if removal.plan.has_step(StepName.MEMBER):
+        etcd_steps.save_snapshot(removal)
+    ensure_cluster_works_without_node(removal)
+    ensure_safe_to_continue(removal)
+    return _change_host(removal, host_reset.STOP_API_SERVER)
+
+
+def reset_host(removal: Removal) -> str:
+    """Stop the cluster's services on the host, wipe their files, and return a summary.
+
+    The Node is drained again if it was uncordoned. The minion key is deleted from the Salt master
+    before it is wiped from the host. Otherwise an interruption could leave the key only on the
+    master, and a later ``expand`` would conclude that it belongs to a different host.
+    """
+    # If the Node was uncordoned after the drain, it may have received Pods again.
+    if cordon_node(removal) != NOTHING_TO_DO:
+        log.debug("the Node was not cordoned: draining it before the reset")
+        drain_node(removal)
+    if roles.ETCD in removal.plan.roles:
+        etcd_steps.ensure_no_member(removal)
+    ensure_safe_to_continue(removal)
+    removal.run.cluster.keys().delete(removal.name)
+    return _change_host(removal, host_reset.RESET)
+
+
+def has_minion_key(removal: Removal) -> bool:
+    """Return whether the master currently has a key of the node's minion."""
+    return bool(removal.run.cluster.keys().public_key(removal.name))
+
+
+def delete_minion_key(removal: Removal) -> str:
+    """Delete the minion key, so that the master no longer trusts the minion if it starts again."""
+    name = removal.name
+    ensure_safe_to_continue(removal)
+    master_keys = removal.run.cluster.keys()
+    was_deleted = master_keys.delete(name)
+    if master_keys.public_key(name) is not None:
+        raise ConflictError(
+            "the key of its minion still exists after its deletion",
+            code="minion-key-reappeared",
+            node=name,
+            hint=(
+                f"stop the salt-minion service on the host that uses the ID {name}, then run the"
+                " same command again"
+            ),
+        )
+    return "deleted" if was_deleted else NOTHING_TO_DO
+
+
+def has_node(removal: Removal) -> bool:
+    """Return whether the Node currently exists. A running kubelet can register it again."""
+    return removal.run.cluster.kube.node(removal.name) is not None
+
+
+def delete_node(removal: Removal) -> str:
+    """Delete the Node object and its ownership record, and wait until the Node is gone.
+
+    The ownership record is the ConfigMap that lists the labels and taints that this extension has
+    set on the Node. It is deleted first, because no later run would look for it without the Node.
+    If the host is permanently off, its address is saved on the Salt master for a later wipe.
+    """
+    kube = removal.run.cluster.kube
+    name = removal.name
+    ensure_safe_to_continue(removal)
+    if removal.plan.host_abandoned and removal.inventory.contact:
+        # Save the address, so that a later removal can wipe the host if it comes back.
+        former_hosts.save_manifest(removal.run.cluster.opts, removal.inventory.contact)
+    delete_record(kube, name)
+    node = kube.node(name)
+    if node is None:
+        return NOTHING_TO_DO
+    uid = get_uid(node)
+    removal.run.lock.check()
+    kube.delete_node(name, uid)
+    _wait_for_deletion(removal, uid)
+    return "deleted"
+
+
+def _wait_for_deletion(removal: Removal, uid: str) -> None:
+    """Wait until the Node with this UID is gone. Finalizers can delay that."""
+    name = removal.name
+
+    def find_problems() -> list[str]:
+        node = removal.run.cluster.kube.node(name)
+        if node is None or get_uid(node) != uid:
+            return []
+        return [termination.describe(node)]
+
+    wait = Wait(
+        "the Node to be gone",
+        NODE_DELETION_TIMEOUT_S,
+        node=name,
+        hint=(
+            "check the controller that owns the finalizers, and run the same command again. If"
+            " that controller no longer exists:"
+            f" kubectl patch node {name} {termination.CLEAR_FINALIZERS}"
+        ),
+        code="node-terminating",
+    )
+    wait_until(wait, find_problems, removal.run.clock)
+
+
+def _change_host(removal: Removal, mode: str) -> str:
+    """Run ``remote/reset_host.py`` on the node's host, and return a summary of its changes.
+
+    ``mode`` is ``host_reset.STOP_API_SERVER`` or ``host_reset.RESET``. The run's lock is renewed in
+    the background meanwhile. Anything that the script leaves in place is noted in the report.
+    """
+    run = removal.run
+    contact = removal.inventory.contact
+    report = removal.inventory.host_report
+    assert contact is not None, "steps that change a host are only planned if it has responded"
+    assert report is not None
+    with run.lock.renewing(HOST_CALL_TIMEOUT_S):
+        changes, leftovers = host_reset.apply_action(
+            run.cluster, removal.settings, contact, mode, run.lock.epoch, report.identity
+        )
+    removal.notes += [f"left on the host of {removal.name}: {leftover}" for leftover in leftovers]
+    return "; ".join(changes) or NOTHING_TO_DO

@@ -1,0 +1,327 @@
+"""Render the results of ``status``, ``health`` and ``logs`` for a terminal.
+
+A run is one execution of a command that adds or removes nodes.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from typing import NamedTuple, TypeVar
+
+from metalk8s_expand.cluster.certificates.expiry import ExpirySummary
+from metalk8s_expand.cluster.etcd.snapshots import snapshot_policy
+from metalk8s_expand.operations.queue.rules import format_requests
+from metalk8s_expand.operations.status.node_logs import LogPart, LogsData, Transport
+from metalk8s_expand.operations.status.schema import (
+    Adjustment,
+    AdjustmentState,
+    ApiServersSummary,
+    ConfigurationData,
+    DnsSummary,
+    EtcdSummary,
+    HealthData,
+    LockSummary,
+    NodesSummary,
+    NodeState,
+    NodeStatusData,
+    OverviewData,
+    SaltenvData,
+    Section,
+    StatusData,
+)
+from metalk8s_expand.platform.console.error_text import render_error
+from metalk8s_expand.platform.console.formatting import format_count
+from metalk8s_expand.platform.console.grouping import (
+    build_message_block,
+    group_messages,
+    group_rows,
+    render_warnings,
+)
+from metalk8s_expand.platform.console.names import format_names
+from metalk8s_expand.platform.console.text import (
+    Block,
+    Row,
+    Segment,
+    Style,
+    build_list_block,
+    build_paragraph,
+    build_text_block,
+)
+from metalk8s_expand.platform.problems import MessageList, label_with_node, load_problems
+from metalk8s_expand.runs.reports.cluster_state import format_tolerance
+from metalk8s_expand.runs.reports.history import render_history
+
+MAX_CERTIFICATE_ROWS = 5
+# Other states are styled as warnings.
+STATE_STYLES: dict[NodeState, Style] = {NodeState.READY: "good", NodeState.NOT_READY: "bad"}
+TRANSPORT_LABELS = {Transport.SALT: "Salt", Transport.SSH: "SSH"}
+ADJUSTMENT_LABELS = {
+    Adjustment.CONTROLLER_MANAGER: "skip the controller manager kill",
+    Adjustment.COREDNS: "restart CoreDNS only once",
+    Adjustment.ETCD_LEARNER: "add etcd members as learners",
+}
+# UNAVAILABLE comes last, because its reason follows.
+ADJUSTMENT_VERBS = {
+    AdjustmentState.APPLIES: "will",
+    AdjustmentState.NOT_NEEDED: "no need to",
+    AdjustmentState.UNAVAILABLE: "will not",
+}
+
+AnySection = TypeVar("AnySection", bound=Section)
+
+
+class _NodeCells(NamedTuple):
+    """A node's values in the table that ``status`` prints. Equal ones can share a row."""
+
+    roles: str
+    state: NodeState
+    # Whether the ``metalk8s_expand`` pillar lists the node.
+    is_declared: bool
+
+
+def render_status(data: StatusData, current_run: MessageList | None) -> list[Block]:
+    """Render the result of ``status``. ``current_run`` describes the active run, if any."""
+    node_names = [*data["nodes"], *data["undeclared"]]
+    blocks = []
+    if "error" in data:
+        blocks += render_error(data["error"])
+    blocks.append(render_overview(data["overview"]))
+    blocks.append(_render_nodes(data))
+
+    problems = list(data["overview"]["etcd"]["problems"])
+    for node in (*data["nodes"].values(), *data["undeclared"].values()):
+        problems += load_problems(node["problems"], node["problem_details"])
+    if problems:
+        heading = build_paragraph(Segment("Problems:", "bad"))
+        blocks.append(build_list_block(heading, group_messages(problems, node_names), "problems"))
+
+    if data["certificates"]:
+        blocks.append(_render_certificates(data["certificates"]))
+    if current_run:
+        blocks.append(build_message_block(current_run, "nodes", node_names))
+    if data["queue"]:
+        blocks.append(build_message_block(format_requests(data["queue"]), "requests", node_names))
+    blocks.append(render_history(data["history"]))
+    if data["saltenvs"]:
+        blocks.append(_render_saltenvs(data["saltenvs"]))
+    blocks.append(_render_configuration(data["configuration"]))
+    return blocks + render_warnings(data["configuration"]["problems"])
+
+
+def render_health(data: HealthData) -> list[Block]:
+    """Render the result of ``health``. The overall outcome comes last."""
+    blocks = [render_overview(data["overview"])]
+    if data["certificates"]:
+        blocks.append(_render_certificates(data["certificates"]))
+    blocks.append(render_history(data["history"]))
+    blocks += render_warnings(data["warnings"])
+    if "error" in data:
+        return blocks + render_error(data["error"])
+
+    blocks += render_warnings(data["untested"], Segment("Not tested: ", "warn"))
+    scope = format_count(data["nodes"], "declared node")
+    if data["checked"] < data["nodes"]:
+        scope = f"checked {data['checked']} of {scope}"
+    outcome = build_text_block(Segment("Healthy: ", "good"), f"all checks passed; {scope}")
+    return [*blocks, outcome]
+
+
+def render_overview(overview: OverviewData) -> Block:
+    """Render the cluster's state as a table with one row per component, such as etcd or DNS."""
+    rows: tuple[Row, ...] = (
+        ("nodes", _describe_node_counts(overview["nodes"])),
+        ("etcd", _describe_section(overview["etcd"], _describe_etcd)),
+        ("API servers", _describe_section(overview["api_servers"], _describe_api_servers)),
+        ("DNS", _describe_section(overview["dns"], _describe_dns)),
+        ("API proxies", _describe_proxies(overview["proxies_behind"])),
+        ("lock", _describe_section(overview["lock"], _describe_lock)),
+    )
+    return Block(header=("cluster", "state"), rows=rows, noun="rows")
+
+
+def _describe_section(section: AnySection, describe: Callable[[AnySection], Segment]) -> Segment:
+    if section["unknown"]:
+        return Segment(f"unknown: {section['unknown']}", "warn")
+    return describe(section)
+
+
+def _describe_node_counts(nodes: NodesSummary) -> Segment:
+    text = f"{nodes['ready']} of {nodes['total']} ready"
+    role_counts = [
+        f"{role} {count['ready']}/{count['total']}" for role, count in nodes["roles"].items()
+    ]
+    if role_counts:
+        text += f" ({', '.join(role_counts)})"
+    return Segment(text, "good" if nodes["ready"] == nodes["total"] else "bad")
+
+
+def _describe_etcd(etcd: EtcdSummary) -> Segment:
+    """Describe etcd in one line. Its problems are explained in full below the table."""
+    clauses = [format_tolerance(etcd), f"leader {etcd['leader'] or 'unknown'}"]
+    if etcd["db_size"] is not None:
+        clauses.append(f"database {snapshot_policy.format_size(etcd['db_size'])}")
+    if etcd["alarms"]:
+        clauses.append(f"alarm: {', '.join(etcd['alarms'])}")
+    unhealthy = [member["name"] for member in etcd["members"] if not member["healthy"]]
+    if unhealthy:
+        clauses.append(f"unhealthy: {', '.join(unhealthy)}")
+    learners = [member["name"] for member in etcd["members"] if member["learner"]]
+    if learners:
+        clauses.append(f"learner: {', '.join(learners)}")
+    return Segment("; ".join(clauses), "bad" if etcd["problems"] else "good")
+
+
+def _describe_api_servers(servers: ApiServersSummary) -> Segment:
+    if not servers["total"]:
+        return Segment("no Node has the master role", "warn")
+    text = f"{len(servers['answering'])} of {servers['total']} serving"
+    if servers["missing"]:
+        return Segment(f"{text}; not in the endpoints: {format_names(servers['missing'])}", "bad")
+    return Segment(f"{text}: {format_names(servers['answering'])}", "good")
+
+
+def _describe_dns(dns: DnsSummary) -> Segment:
+    text = f"{dns['ready']} of {dns['wanted']} CoreDNS Pods ready"
+    if dns["nodes"]:
+        text += f", on {_format_node_list(dns['nodes'])}"
+    if not dns["ready"]:
+        return Segment(text, "bad")
+    if dns["ready"] < (dns["wanted"] or 0):
+        return Segment(text, "warn")
+    return Segment(text, "good")
+
+
+def _describe_proxies(outdated: Sequence[str]) -> Segment:
+    if outdated:
+        return Segment(f"update pending on {_format_node_list(outdated)}", "warn")
+    return Segment("no update pending", "good")
+
+
+def _format_node_list(names: Sequence[str]) -> str:
+    return f"{format_count(len(names), 'node')}: {format_names(names)}"
+
+
+def _describe_lock(lock: LockSummary) -> Segment:
+    if not lock["held"]:
+        return Segment("free")
+    holder = (
+        f"run {lock['run'] or '?'} ({lock['command'] or '?'})"
+        f", started by {lock['user'] or '?'} on {lock['host'] or '?'}"
+    )
+    if lock["alive"]:
+        text = f"held by {holder}, since {lock['since']},"
+    else:
+        text = f"stale: {holder}, is gone, so the next run takes it over;"
+    return Segment(f"{text} last renewed {lock['renewed']}", "warn")
+
+
+def _render_nodes(data: StatusData) -> Block:
+    """Render the table of nodes. Similar nodes can share a row, and ready nodes come last."""
+    nodes = _list_node_cells(data["nodes"], is_declared=True)
+    nodes += _list_node_cells(data["undeclared"], is_declared=False)
+    nodes.sort(key=lambda named_cells: named_cells[1].state is NodeState.READY)
+    rows: list[Row] = []
+    for label, group in group_rows(nodes, lambda cells: cells):
+        _, cells = group[0]
+        state = cells.state.value if cells.is_declared else f"{cells.state}, not declared"
+        rows.append((label, cells.roles, Segment(state, STATE_STYLES.get(cells.state, "warn"))))
+    return Block(header=("node", "roles", "state"), rows=tuple(rows), noun="rows")
+
+
+def _list_node_cells(
+    nodes: Mapping[str, NodeStatusData], is_declared: bool
+) -> list[tuple[str, _NodeCells]]:
+    return [
+        (name, _NodeCells(", ".join(node["roles"]), NodeState(node["state"]), is_declared))
+        for name, node in nodes.items()
+    ]
+
+
+def _render_certificates(summaries: Mapping[str, ExpirySummary]) -> Block:
+    """Render the certificates that expire first, and list the nodes with unreadable ones."""
+    readable = [name for name, summary in summaries.items() if "days_left" in summary]
+    readable.sort(key=lambda name: summaries[name]["days_left"])
+    rows: list[Row] = []
+    for name in readable[:MAX_CERTIFICATE_ROWS]:
+        summary = summaries[name]
+        days_left = math.floor(summary["days_left"])
+        rows.append((name, summary["first"], summary["not_after"], str(days_left)))
+
+    failures = [
+        label_with_node("certificates-unknown", name, summary["unknown"])
+        for name, summary in summaries.items()
+        if "unknown" in summary
+    ]
+    entries = build_list_block(None, group_messages(failures, summaries)).entries
+
+    if len(readable) > len(rows):
+        heading = f"Certificates that expire first, among {len(readable)} nodes:"
+    elif rows:
+        heading = "Certificates that expire first:"
+    else:
+        heading = "Certificates could not be read:"
+    header = ("node", "certificate", "expires", "days left")
+    return Block(build_paragraph(Segment(heading, "title")), header, tuple(rows), entries, "nodes")
+
+
+def _render_saltenvs(saltenvs: Mapping[str, SaltenvData]) -> Block:
+    """Render one line for each saltenv, with its release and adjustments."""
+    entries = []
+    for name, saltenv in saltenvs.items():
+        release = "known release" if saltenv["known"] else Segment("unknown release", "warn")
+        adjustments = Segment(_format_adjustments(saltenv), "warn" if saltenv["reason"] else "")
+        prefix = f"- {name}: MetalK8s {saltenv['version']}, "
+        entries.append((build_paragraph(prefix, release, "; ", adjustments),))
+    heading = build_paragraph(
+        Segment("Saltenvs, and how expand adjusts their deployment:", "title")
+    )
+    return Block(heading, entries=tuple(entries), complete=True)
+
+
+def _format_adjustments(saltenv: SaltenvData) -> str:
+    states = saltenv["adjustments"]
+    clauses = []
+    for state, verb in ADJUSTMENT_VERBS.items():
+        labels = [label for name, label in ADJUSTMENT_LABELS.items() if states[name] == state]
+        if labels:
+            clauses.append(f"{verb}: {', '.join(labels)}")
+    text = "; ".join(clauses) or "adjustments unknown"
+    return f"{text}, because {saltenv['reason']}" if saltenv["reason"] else text
+
+
+def _render_configuration(configuration: ConfigurationData) -> Block:
+    """Render one line for each setting, saying where its value came from."""
+    kubeconfig = configuration["kubeconfig"]
+    context = f", context {kubeconfig['context']}" if kubeconfig["context"] else ""
+    lines = [f"Kubeconfig: {kubeconfig['path']}{context}, from {kubeconfig['source']}"]
+    for key, setting in configuration["cluster"].items():
+        lines.append(f"{key}: {', '.join(setting['value'])}, from {setting['source']}")
+    entries = tuple((build_paragraph(line),) for line in lines)
+    return Block(entries=entries, noun="values")
+
+
+def render_logs(data: LogsData) -> str:
+    """Render the result of ``logs``."""
+    transport = TRANSPORT_LABELS[Transport(data["over"])]
+    limit = format_count(data["lines"], "line")
+    sections = [f"Logs of {data['node']}, over {transport}, at most {limit} each"]
+    sections += [f"- {note}" for note in data["notes"]]
+    # Units that are not running come first, because they usually explain a failed run.
+    parts = sorted(data["parts"], key=lambda part: not part["state"])
+    sections += [_format_log(part) for part in parts]
+    return "\n\n".join(sections)
+
+
+def _format_log(part: LogPart) -> str:
+    heading = f"== {part['part']}: {part['source']}"
+    if part["cut"]:
+        heading += " (last lines)"
+    lines = [heading, *part["state"]]
+    for line, count in zip(part["lines"], part["times"], strict=True):
+        lines.append(line if count == 1 else f"{count} times: {line}")
+    if part["problem"]:
+        lines.append(f"({part['problem']})")
+    if part["left_out"]:
+        lines.append(f"({format_count(part['left_out'], 'informational line')} omitted)")
+    return "\n".join(lines)

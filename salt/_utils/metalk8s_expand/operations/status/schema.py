@@ -1,0 +1,256 @@
+"""The JSON form of the results of ``status`` and ``health``. The keys are a public interface.
+
+A run is one execution of a command that adds or removes nodes. A node is "declared" if the
+``metalk8s_expand`` pillar lists it.
+"""
+
+from __future__ import annotations
+
+from typing import TypedDict
+
+from metalk8s_expand.cluster.certificates.expiry import ExpirySummary
+from metalk8s_expand.cluster.config.cluster_values import SourcedValueData
+from metalk8s_expand.cluster.nodes import termination
+from metalk8s_expand.operations.queue.rules import RequestData
+from metalk8s_expand.platform.enums import StrEnum
+from metalk8s_expand.platform.errors import ErrorData
+from metalk8s_expand.platform.problems import ProblemData
+from metalk8s_expand.runs.reports.history import HistoryEntry
+from metalk8s_expand.runs.reports.schema import MemberData
+
+
+class NodeState(StrEnum):
+    """The state of a node, as ``status`` reports it."""
+
+    # The pillar declares the node, but it has no Node object.
+    NOT_REGISTERED = "not registered"
+    # The Node object exists, but no kubelet has reported for it yet.
+    NOT_DEPLOYED = "registered, not deployed"
+    # The active run is working on the node.
+    IN_PROGRESS = "in progress"
+    NOT_READY = "not ready"
+    # The cordon is the node's only problem.
+    CORDONED = "cordoned"
+    READY = "ready"
+    # The Node object is being deleted.
+    TERMINATING = termination.STATE
+
+
+class Adjustment(StrEnum):
+    """A change that makes MetalK8s's deployment of a node less disruptive."""
+
+    # The controller managers are not killed.
+    CONTROLLER_MANAGER = "controller_manager"
+    # CoreDNS restarts once per run, instead of once per infra node.
+    COREDNS = "coredns"
+    # A new etcd member joins as a learner.
+    ETCD_LEARNER = "etcd_learner"
+
+
+class AdjustmentState(StrEnum):
+    """Whether ``expand`` would make an adjustment in a saltenv."""
+
+    APPLIES = "applies"
+    # The deployment does not cause this disruption.
+    NOT_NEEDED = "not needed"
+    # The deployment may cause this disruption, and it is not avoided.
+    UNAVAILABLE = "unavailable"
+    # A fault or a timeout prevented the inspection.
+    UNKNOWN = "unknown"
+
+
+class SaltenvData(TypedDict):
+    """The MetalK8s release in a saltenv, and the adjustments to its deployment."""
+
+    version: str
+    # Whether this extension was checked against that release.
+    known: bool
+    # A value of ``AdjustmentState`` for each value of ``Adjustment``.
+    adjustments: dict[str, str]
+    # Why adjustments are unavailable or unknown, or None if none is.
+    reason: str | None
+
+
+class NodeCount(TypedDict):
+    """The size of a group of Nodes, and how many of them are Ready and not terminating."""
+
+    total: int
+    ready: int
+
+
+class NodesSummary(NodeCount):
+    """The number of Nodes in the cluster."""
+
+    # The same counts by role. A Node counts toward each of its roles.
+    roles: dict[str, NodeCount]
+
+
+class Section(TypedDict):
+    """The base of the parts of ``status`` output, such as etcd or DNS, that may be unreadable.
+
+    If a part could not be read, ``unknown`` has the reason, and the missing values are None or
+    empty.
+    """
+
+    # Why the section could not be read, or None if it was read.
+    unknown: str | None
+
+
+class EtcdSummary(Section):
+    """The members and fault tolerance of etcd."""
+
+    members: list[MemberData]
+    voters: int | None
+    # The number of healthy voters.
+    healthy: int | None
+    # The number of voters that make a quorum.
+    needed: int | None
+    # How many more voters may fail before the quorum is lost.
+    failures: int | None
+    # The name of the leader.
+    leader: str | None
+    # The size of the largest member's database, in bytes.
+    db_size: int | None
+    # The names of active alarms, such as NOSPACE.
+    alarms: list[str]
+    # Messages about alarms, learners and unhealthy members.
+    problems: list[str]
+
+
+class ApiServersSummary(Section):
+    """Which API servers are endpoints of the ``kubernetes`` Service."""
+
+    # The number of Nodes with the master role.
+    total: int
+    # The names of the Nodes whose API server is a ready endpoint.
+    answering: list[str]
+    # The names of the other master Nodes.
+    missing: list[str]
+
+
+class DnsSummary(Section):
+    """The availability of CoreDNS."""
+
+    # The number of ready Pods.
+    ready: int | None
+    # The desired number of replicas.
+    wanted: int | None
+    # The names of the nodes that run the ready Pods.
+    nodes: list[str]
+
+
+class LockSummary(Section):
+    """Who holds the lock, the Lease that lets only one command at a time add or remove nodes.
+
+    The holder's details are None if the lock is free.
+    """
+
+    held: bool | None
+    # The run ID.
+    run: str | None
+    command: str | None
+    user: str | None
+    host: str | None
+    # When the lock was acquired, in RFC 3339 format, by the holder's clock.
+    since: str | None
+    # When the lock was last renewed, in the same form.
+    renewed: str | None
+    # False if the holder was killed. The next run then takes over the lock.
+    alive: bool | None
+
+
+class OverviewData(TypedDict):
+    """The summary of the cluster with which ``status`` and ``health`` begin."""
+
+    nodes: NodesSummary
+    etcd: EtcdSummary
+    api_servers: ApiServersSummary
+    dns: DnsSummary
+    # The names of the Nodes whose API proxy is out of date: it does not list every API server.
+    # This proxy runs on each node, and forwards the node's requests to the API servers.
+    proxies_behind: list[str]
+    lock: LockSummary
+
+
+class NodeStatusData(TypedDict):
+    """The state of one node."""
+
+    # A value of ``NodeState``.
+    state: str
+    roles: list[str]
+    problems: list[str]
+    problem_details: list[ProblemData]
+
+
+class DeclaredNodeStatusData(NodeStatusData):
+    """The state of a node that the pillar declares."""
+
+    # None if the node is not deployed, or if certificates were not requested.
+    certificates: ExpirySummary | None
+
+
+class FailureFields(TypedDict, total=False):
+    """The keys that a result has only if the command failed."""
+
+    # The exit code of ``salt-run``.
+    retcode: int
+    error: ErrorData
+
+
+class StatusData(FailureFields):
+    """What ``status`` reports: the cluster, its nodes, nodes waiting to be added, and past runs."""
+
+    overview: OverviewData
+    # The declared nodes, by name.
+    nodes: dict[str, DeclaredNodeStatusData]
+    # By node name. It includes undeclared nodes.
+    certificates: dict[str, ExpirySummary]
+    # The Nodes that the pillar does not declare, such as the bootstrap node.
+    undeclared: dict[str, NodeStatusData]
+    # The nodes that Salt's reactor has asked to add and that are still waiting, oldest first.
+    queue: list[RequestData]
+    # The IDs of recent runs, oldest first.
+    runs: list[str]
+    history: list[HistoryEntry]
+    configuration: ConfigurationData
+    # The saltenvs that have MetalK8s's own deployment, by name.
+    saltenvs: dict[str, SaltenvData]
+
+
+class KubeconfigSummary(TypedDict):
+    """The path and context of the kubeconfig in use, and the setting that selected it.
+
+    The type is defined here, rather than imported from ``clients.kubernetes.kubeconfig``, because
+    this module must not import modules that do I/O.
+    """
+
+    path: str
+    context: str | None
+    # The setting that selected it.
+    source: str
+
+
+class ConfigurationData(TypedDict):
+    """The configuration in effect, with the source of each value."""
+
+    kubeconfig: KubeconfigSummary
+    cluster: dict[str, SourcedValueData]
+    problems: list[str]
+
+
+class HealthData(FailureFields):
+    """The result of ``health``. If the cluster is unhealthy, ``error`` lists its problems."""
+
+    healthy: bool
+    # The number of declared nodes.
+    nodes: int
+    # The number of declared nodes that were checked.
+    checked: int
+    warnings: list[str]
+    warning_details: list[ProblemData]
+    # What the checks did not cover.
+    untested: list[str]
+    overview: OverviewData
+    # By node name.
+    certificates: dict[str, ExpirySummary]
+    history: list[HistoryEntry]

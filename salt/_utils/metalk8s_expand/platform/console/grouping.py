@@ -1,0 +1,181 @@
+"""Group messages that differ only in the node they are about.
+
+When hundreds of nodes fail for the same reason, the operator should read that reason once.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Collection, Hashable, Iterable
+from dataclasses import dataclass, field
+from typing import Generic, TypeVar
+
+from metalk8s_expand.platform.console.names import format_names
+from metalk8s_expand.platform.console.text import (
+    MAX_CELL_LENGTH,
+    WARNING,
+    Block,
+    Segment,
+    build_list_block,
+    build_paragraph,
+    build_text_block,
+)
+from metalk8s_expand.platform.problems import MessageList, Problem, to_problem
+
+T = TypeVar("T")
+
+# Tables with up to this many nodes have one row per node.
+MAX_UNGROUPED = 16
+# The default limit for the list of node names in front of a message, in characters.
+MAX_LABEL_LENGTH = 200
+
+# Decimal and hexadecimal numbers. Addresses and IDs vary between nodes that share a cause.
+_NUMBER = re.compile(r"(?<![a-f])[a-f]*[0-9][0-9a-f]*")
+_NAME_PLACEHOLDER = "\0"
+
+
+@dataclass
+class _CauseGroup(Generic[T]):
+    """Items, such as failed nodes, whose messages differ only in node names and numbers.
+
+    It also holds the node name and the message of each item.
+    """
+
+    entries: list[T] = field(default_factory=list)
+    names: list[str] = field(default_factory=list)
+    messages: set[str] = field(default_factory=set)
+
+
+def format_group_label(names: Collection[str], longest: int, noun: str = " nodes") -> str:
+    """Format node names as a label such as ``w-[1-20] (20 nodes)``, or ``w-1`` for a single node.
+
+    The names are cut to about ``longest`` characters. ``noun`` is the text that follows the count.
+    """
+    label = format_names(list(names), longest)
+    if len(names) > 1:
+        label += f" ({len(names)}{noun})"
+    return label
+
+
+def group_rows(
+    entries: Collection[T], describe: Callable[[T], tuple[str, Hashable]]
+) -> list[tuple[str, list[T]]]:
+    """Group per-node entries so that similar nodes share a table row; return (label, entries).
+
+    There is one such pair for each row, and its label names the row's nodes, such as ``w-[1-20]
+    (20)``. ``describe`` returns an entry's node name and a key; entries with equal keys share a
+    row. With at most ``MAX_UNGROUPED`` entries, every node has its own row.
+    """
+    one_row_per_node = len(entries) <= MAX_UNGROUPED
+    names: dict[Hashable, list[str]] = {}
+    rows: dict[Hashable, list[T]] = {}
+    for entry in entries:
+        name, key = describe(entry)
+        if one_row_per_node:
+            key = name
+        names.setdefault(key, []).append(name)
+        rows.setdefault(key, []).append(entry)
+    return [(format_group_label(names[key], MAX_CELL_LENGTH, ""), row) for key, row in rows.items()]
+
+
+def group_by_cause(
+    entries: Iterable[T], describe: Callable[[T], tuple[str, str]], longest: int = MAX_LABEL_LENGTH
+) -> list[tuple[str, list[T]]]:
+    """Group entries whose messages differ only in node names and numbers.
+
+    ``describe`` returns an entry's node name and message. The result has a (label, entries) pair
+    for each group, where the label names the nodes: ``w-[1-20] (20 nodes)``. Callers print only the
+    first message of a group, so if the messages are not identical, the label ends with "such as
+    w-1".
+    """
+    groups: dict[str, _CauseGroup[T]] = {}
+    for entry in entries:
+        name, message = describe(entry)
+        group = groups.setdefault(_normalize_message(name, message), _CauseGroup())
+        group.entries.append(entry)
+        group.names.append(name)
+        group.messages.add(message)
+
+    labeled_groups = []
+    for group in groups.values():
+        unique_names = list(dict.fromkeys(group.names))
+        label = format_group_label(unique_names, longest)
+        if len(unique_names) > 1 and len(group.messages) > 1:
+            label += f", such as {unique_names[0]}"
+        labeled_groups.append((label, group.entries))
+    return labeled_groups
+
+
+def group_messages(messages: Iterable[str], known: Collection[str] = ()) -> list[str]:
+    """Merge messages that differ only in node names and numbers into one line each.
+
+    For example, ``node w-1: timed out`` and ``node w-2: timed out`` become ``w-1, w-2 (2 nodes):
+    timed out``. A message that resembles no other is returned unchanged.
+
+    Node names are not parsed from the text: they come from messages that are ``Problem`` objects,
+    which have a ``node`` field. If such a message starts with the bare name (``w-1: timed out``),
+    it is merged with those of other nodes only if that name is in ``known``.
+    """
+
+    def describe(problem: Problem) -> tuple[str, str]:
+        return _get_node_and_cause(problem, known)
+
+    problems = dict.fromkeys(map(to_problem, messages))
+    lines = []
+    for label, similar_messages in group_by_cause(problems, describe):
+        first = similar_messages[0]
+        name, text = describe(first)
+        if label != name:
+            lines.append(f"{label}: {text}")
+        elif len(similar_messages) > 1:
+            lines.append(f"{first} (and {len(similar_messages) - 1} more like it)")
+        else:
+            lines.append(str(first))
+    return lines
+
+
+def build_message_block(listing: MessageList, noun: str, known: Collection[str] = ()) -> Block:
+    """Render messages as a bulleted list below their title, merging similar ones.
+
+    ``noun`` is used if the list has to be cut short, as in "and 5 more problems". Messages of the
+    form ``NAME: text`` are merged across nodes only if NAME is among the node names in ``known``.
+    """
+    lines = group_messages(listing.messages, known)
+    return build_list_block(build_paragraph(listing.title), lines, noun)
+
+
+def render_warnings(
+    warnings: Iterable[str], title: Segment = WARNING, known: Collection[str] = ()
+) -> list[Block]:
+    """Render each warning for the terminal, prefixed with ``title``.
+
+    Warnings that differ only in node names and numbers are merged into one. Those of the form
+    ``NAME: text`` are merged across nodes only if NAME is among the node names in ``known``.
+    """
+    blocks = []
+    for index, warning in enumerate(group_messages(warnings, known)):
+        blocks.append(build_text_block(title, warning, joined=index > 0))
+    return blocks
+
+
+def _get_node_and_cause(problem: Problem, known: Collection[str]) -> tuple[str, str]:
+    """Split a message such as ``node w-1: timed out`` into ``("w-1", "timed out")``.
+
+    Returns "" and the whole text if the message does not begin by naming a node, or if it begins
+    with a bare name that is not in ``known``.
+    """
+    if not problem.node or not problem.prefix:
+        return "", str(problem)
+    has_name_only = problem.prefix in (f"{problem.node}: ", f"{problem.node} ")
+    if has_name_only and problem.node not in known:
+        return "", str(problem)
+    return problem.node, problem.message
+
+
+def _normalize_message(name: str, message: str) -> str:
+    """Replace the node name and all numbers in a message with placeholders."""
+    if not name:
+        return _NUMBER.sub("#", message)
+    whole_name = rf"(?<![a-z0-9-]){re.escape(name)}(?![a-z0-9-])"
+    message = re.sub(whole_name, _NAME_PLACEHOLDER, message)
+    return "node " + _NUMBER.sub("#", message)

@@ -1,0 +1,320 @@
+"""The library's exceptions. The class of an exception determines the exit code of ``salt-run``.
+
+"The declaration" is the operator's configuration in the pillar under ``metalk8s_expand``, which
+lists the nodes that the cluster should have.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any, ClassVar, TypedDict
+
+from metalk8s_expand.platform.problems import Problem, ProblemData, to_problem
+from metalk8s_expand.platform.redaction import redact_keys, redact_value
+from metalk8s_expand.platform.sanitize import (
+    MAX_TEXT_LENGTH,
+    escape_control_chars,
+    sanitize,
+    sanitize_json,
+)
+
+# The hint for unexpected errors.
+INTERNAL_HINT = "read the traceback in the master's log; this is a bug, please report it"
+MAX_MESSAGE_LENGTH = 8_000
+# The same mistake can occur in a thousand nodes. An error lists this many and counts the rest.
+MAX_PROBLEMS = 100
+
+
+class InvalidFieldData(TypedDict):
+    """One invalid pillar value or argument (an ``InvalidField``), as it appears in JSON output."""
+
+    path: str
+    value: object
+    message: str
+    remedy: str
+
+
+class ErrorData(TypedDict):
+    """An error as it appears in JSON output and in reports."""
+
+    # The name of the exception class.
+    type: str
+    # Reports of release 0.1.0 do not have this key.
+    code: str
+    retcode: int
+    retry: bool
+    cause: str | None
+    message: str
+    node: str | None
+    # What the operator should do next.
+    hint: str | None
+    # Which log file or command shows more detail.
+    log: str | None
+    # The ID of the Salt job that failed.
+    job: str | None
+    problems: list[InvalidFieldData | str]
+    # One entry for each problem. Reports of release 0.1.0 do not have this key.
+    problem_details: list[ProblemData]
+    # All of the above, formatted for a terminal.
+    text: str
+
+
+def _make_safe_to_print(value: object) -> object:
+    """Return an invalid input value in a form that an error message may quote.
+
+    A value that contains a secret or is too long becomes a redacted or truncated string.
+    """
+    if isinstance(value, int):
+        value = sanitize_json(value)
+    text = value if isinstance(value, str) else repr(value)
+    redacted = redact_value(text)
+    # A value from a file can be megabytes long.
+    if len(redacted) > MAX_TEXT_LENGTH:
+        return redacted[:MAX_TEXT_LENGTH] + "…"
+    return value if redacted == text else redacted
+
+
+@dataclass(frozen=True)
+class InvalidField:
+    """One invalid value in the pillar or in a command's arguments, and how to fix it.
+
+    Secrets in the fields are redacted when the object is created.
+    """
+
+    # The colon-separated pillar path, or the name of the argument.
+    path: str
+    # The rejected value, or None if it is missing.
+    value: object
+    # What is wrong, phrased to follow the path: "is not a list".
+    message: str
+    # How to fix it.
+    remedy: str = ""
+
+    def __post_init__(self) -> None:
+        # These strings may quote keys and values from a file or an API object.
+        for name in ("path", "message", "remedy"):
+            text = sanitize(redact_keys(str(getattr(self, name))), MAX_MESSAGE_LENGTH)
+            object.__setattr__(self, name, text)
+        object.__setattr__(self, "value", _make_safe_to_print(self.value))
+
+    def __str__(self) -> str:
+        remedy = f"; {self.remedy}" if self.remedy else ""
+        return f"{self.path}: {self.message} (found {self.value!r}){remedy}"
+
+    def as_dict(self) -> InvalidFieldData:
+        # An invalid pillar may contain any type, including ones that JSON does not support.
+        is_json_scalar = self.value is None or isinstance(self.value, (int, float, str))
+        return {
+            "path": self.path,
+            "value": self.value if is_json_scalar else repr(self.value),
+            "message": self.message,
+            "remedy": self.remedy,
+        }
+
+
+def _sanitize_problem(problem: InvalidField | str) -> InvalidField | str:
+    if isinstance(problem, InvalidField):
+        return problem
+    return to_problem(problem).transform(lambda text: sanitize(text, MAX_MESSAGE_LENGTH))
+
+
+def _serialize_problem_details(problem: InvalidField | str) -> ProblemData:
+    if isinstance(problem, InvalidField):
+        # Its path, value and hint are already fields in ``problems``, and the hint can be long.
+        return Problem("invalid-field", problem.message).as_dict()
+    return to_problem(problem).as_dict()
+
+
+class ExpandError(Exception):
+    """The base class of all errors. The message says what was attempted and what went wrong."""
+
+    # The exit code of ``salt-run``.
+    retcode: ClassVar[int] = 1
+    # Identifies the error for programs, so that they need not match the message. Codes are part of
+    # the public interface. Each class has a general one; pass a specific one where it is raised.
+    code: str = "internal-error"
+    # Whether the same call may succeed later, without any action by the operator.
+    retry: bool = False
+    # Why a connection failed; see UnreachableError.
+    cause: str | None = None
+
+    def __init__(
+        self,
+        message: str,
+        *,
+        code: str | None = None,
+        node: str | None = None,
+        hint: str | None = None,
+        log: str | None = None,
+        problems: Sequence[InvalidField | str] = (),
+        job: str | None = None,
+        retry: bool | None = None,
+    ) -> None:
+        self.message = sanitize(message, MAX_MESSAGE_LENGTH)
+        super().__init__(self.message)
+        self.node = None if node is None else escape_control_chars(node)
+        self.hint = None if hint is None else escape_control_chars(hint)
+        self.log = log
+        self.problems = tuple(_sanitize_problem(problem) for problem in problems)
+        self.job = job
+        if code is not None:
+            self.code = code
+        if retry is not None:
+            self.retry = retry
+
+    def __str__(self) -> str:
+        lines = [f"{self._prefix}{self.message}"]
+        lines += [f"  - {problem}" for problem in self.problems]
+        if self.hint:
+            lines.append(f"  do next: {self.hint}")
+        lines += [f"  {detail}" for detail in self._format_details()]
+        return "\n".join(lines)
+
+    @property
+    def summary(self) -> str:
+        """Return the error's message and the individual problems that it lists, on one line."""
+        problems = "; ".join(str(problem) for problem in self.problems)
+        return f"{self.message}: {problems}" if problems else self.message
+
+    @property
+    def as_problem(self) -> Problem:
+        """Return the whole error as a one-line message, to include in another error or a note."""
+        # The label "do next" belongs to the error that contains this one.
+        message = "; ".join(filter(None, [self.summary, self.hint, *self._format_details()]))
+        return Problem(self.code, message, self.node, self._prefix)
+
+    @property
+    def _prefix(self) -> str:
+        """Return ``node NAME: `` if the error is about a node, or else an empty string."""
+        return f"node {self.node}: " if self.node else ""
+
+    def _format_details(self) -> list[str]:
+        """Return a labeled line for each of the job ID and the log, if set."""
+        details = {"job": self.job, "log": self.log}
+        return [f"{label}: {value}" for label, value in details.items() if value]
+
+    def as_dict(self) -> ErrorData:
+        return {
+            "type": type(self).__name__,
+            "code": self.code,
+            "retcode": self.retcode,
+            "retry": self.retry,
+            "cause": self.cause,
+            "message": self.message,
+            "node": self.node,
+            "hint": self.hint,
+            "log": self.log,
+            "job": self.job,
+            "problems": [
+                problem.as_dict() if isinstance(problem, InvalidField) else str(problem)
+                for problem in self.problems
+            ],
+            "problem_details": [_serialize_problem_details(problem) for problem in self.problems],
+            "text": str(self),
+        }
+
+
+class SettingsError(ExpandError):
+    """The declaration or an argument is invalid. Nothing was changed."""
+
+    retcode = 2
+    code = "invalid-input"
+
+    def __init__(
+        self,
+        message: str,
+        *,
+        node: str | None = None,
+        hint: str | None = None,
+        problems: Sequence[InvalidField | str] = (),
+        **kwargs: Any,
+    ) -> None:
+        # These messages quote the operator's input, which may be a misplaced secret.
+        redacted_problems: list[InvalidField | str] = [
+            to_problem(problem).transform(redact_keys) if isinstance(problem, str) else problem
+            for problem in problems[:MAX_PROBLEMS]
+        ]
+        if len(problems) > MAX_PROBLEMS:
+            redacted_problems.append(f"and {len(problems) - MAX_PROBLEMS} more problems")
+        super().__init__(
+            redact_keys(message),
+            node=node and sanitize(redact_keys(str(node)), MAX_MESSAGE_LENGTH),
+            hint=hint and redact_keys(hint),
+            problems=redacted_problems,
+            **kwargs,
+        )
+
+
+class PreflightError(ExpandError):
+    """A host does not meet the requirements; nothing was changed on it."""
+
+    retcode = 3
+    code = "preflight-failed"
+
+
+class UnreachableError(ExpandError):
+    """A host, etcd or the API server did not respond, or rejected the credentials.
+
+    ``cause`` gives the reason in machine-readable form.
+    """
+
+    retcode = 4
+    code = "unreachable"
+    retry = True
+
+    def __init__(self, message: str, *, cause: str | None = None, **kwargs: Any) -> None:
+        super().__init__(message, **kwargs)
+        self.cause = cause
+
+
+class ConflictError(ExpandError):
+    """Another client changed the object, or the object contradicts the declaration."""
+
+    retcode = 5
+    code = "conflict"
+    retry = True
+
+
+class QuorumError(ExpandError):
+    """The change would put etcd's quorum at risk."""
+
+    retcode = 6
+    code = "quorum-at-risk"
+    retry = True
+
+
+class DeadlineError(ExpandError):
+    """A wait timed out. The message says what it was still waiting for."""
+
+    retcode = 7
+    code = "timeout"
+    retry = True
+
+
+class DeployError(ExpandError):
+    """The deployment of a node, or its verification, failed."""
+
+    retcode = 8
+    code = "deployment-failed"
+
+
+class LockedError(ExpandError):
+    """Another run holds the lock."""
+
+    retcode = 9
+    code = "locked"
+    retry = True
+
+
+class StoppedError(ExpandError):
+    """The run was stopped between two steps, or the operator did not confirm the plan."""
+
+    retcode = 10
+    code = "stopped"
+
+
+def raise_if_error(error: ExpandError | None) -> None:
+    """Raise the error that a check returned, unless it is None."""
+    if error is not None:
+        raise error

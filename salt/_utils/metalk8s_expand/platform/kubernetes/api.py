@@ -1,0 +1,393 @@
+"""A generic HTTP client for the Kubernetes API.
+
+The official client loads the kubeconfig and provides TLS and the connection pool. Its generated
+models are not used: we compare and patch raw JSON, and must not drop fields that the installed
+client does not know.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import re
+import ssl
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, TypeVar
+from urllib.parse import urlencode, urlsplit
+
+from metalk8s_expand.platform.errors import ConflictError, UnreachableError
+from metalk8s_expand.platform.kubernetes import diagnosis
+from metalk8s_expand.platform.kubernetes.credentials import Credentials
+from metalk8s_expand.platform.kubernetes.diagnosis import ApiDiagnoser, Diagnosis
+from metalk8s_expand.platform.kubernetes.metadata import FIELD_MANAGER
+from metalk8s_expand.platform.kubernetes.repairs import Repairs
+from metalk8s_expand.platform.sanitize import sanitize
+
+log = logging.getLogger(__name__)
+
+_Api = TypeVar("_Api", bound="KubeApi")
+
+# A response of any kind. Callers narrow it to a type from ``types``.
+JsonObject = dict[str, Any]
+
+# The size of the pool: one connection for each thread that may send requests concurrently.
+MAX_CONNECTIONS = 16
+PAGE_SIZE = 500
+# A paginated list starts over if it takes so long that its continue token expires.
+MAX_LIST_ATTEMPTS = 3
+
+# The transient statuses below 500: the server is busy, or a continue token has expired.
+TRANSIENT_STATUSES = (408, 410, 429)
+# How many characters of a response an error message quotes.
+MAX_BODY_EXCERPT_LENGTH = 200
+MAX_REASON_LENGTH = 500
+# urllib3 starts its messages with the connection object, which tells an operator nothing.
+_URLLIB3_PREFIX = re.compile(r"^(<urllib3\.[^>]*>|HTTPS?Connection\w*\([^)]*\)): ")
+
+# The ``cause`` of the error for a 403 response.
+FORBIDDEN = diagnosis.FORBIDDEN
+
+MERGE_PATCH = "application/merge-patch+json"
+JSON_PATCH = "application/json-patch+json"
+
+
+class KubeApi:
+    """A client for the Kubernetes API at one URL: an API server, or a load balancer for several."""
+
+    def __init__(
+        self,
+        url: str,
+        pool: Any,
+        headers: Mapping[str, str],
+        timeout: float,
+        diagnoser: ApiDiagnoser | None = None,
+    ) -> None:
+        # Imported late so that commands without an API client do not pay for loading urllib3.
+        from metalk8s_expand.platform.kubernetes.retries import (
+            MAX_BUSY_RETRIES,
+            MAX_CONNECTION_RETRIES,
+            BoundedRetry,
+            ReadRetry,
+            WriteRetry,
+            build_retries,
+        )
+
+        self.url = url.rstrip("/")
+        self._diagnoser = diagnoser or ApiDiagnoser(self.url)
+        self._prefix = urlsplit(self.url).path
+        # A pool for this host only: a pool manager parses the URL of every request, which costs
+        # more than sending the request.
+        self._pool = pool
+        self._headers = {"Accept": "application/json", **headers}
+        self._timeout = timeout
+        self._read_retries = build_retries(ReadRetry, MAX_CONNECTION_RETRIES, MAX_BUSY_RETRIES)
+        # If the response to a write is lost, the write may or may not have been applied.
+        self._write_retries = build_retries(WriteRetry, 0, MAX_BUSY_RETRIES)
+        # An error status from a health endpoint is a valid result.
+        self._probe_retries = build_retries(BoundedRetry, MAX_CONNECTION_RETRIES, 0)
+        # An eviction that a disruption budget blocks gets a 429, which must not be retried.
+        self._no_retries = build_retries(BoundedRetry, 0, 0)
+        # The (method, path) pairs that have succeeded before. A 403 for one of them is treated as
+        # temporary; see ``request``.
+        self._allowed: set[tuple[str, str]] = set()
+
+    @classmethod
+    def from_kubeconfig(
+        cls: type[_Api],
+        path: str,
+        timeout: float = 10.0,
+        context: str | None = None,
+        opts: Mapping[str, Any] | None = None,
+    ) -> _Api:
+        """Return a client for a context of the kubeconfig at ``path``, by default the current one.
+
+        ``timeout`` is in seconds per request. With ``opts``, the Salt master's configuration, the
+        hints of errors name the commands that apply to this master.
+        """
+        from kubernetes import client, config
+
+        repairs = Repairs(path, opts or {})
+        configuration = client.Configuration()
+        configuration.connection_pool_maxsize = MAX_CONNECTIONS
+        # The official client takes a proxy from the environment, even for a loopback address. The
+        # API is inside the cluster, so only the kubeconfig may configure a proxy for it.
+        configuration.proxy = None
+        try:
+            config.load_kube_config(
+                config_file=path, context=context, client_configuration=configuration
+            )
+            # Otherwise an unusable certificate or key would look like a network failure.
+            if configuration.cert_file:
+                ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_cert_chain(
+                    configuration.cert_file, configuration.key_file, password=""
+                )
+        # The official client raises many kinds of exceptions for an invalid kubeconfig.
+        except Exception as exc:
+            problem = diagnosis.diagnose_kubeconfig(path, exc, repairs)
+            raise UnreachableError(
+                f"cannot read the kubeconfig {path}: {problem.detail}",
+                code="kubeconfig-unreadable",
+                hint=problem.hint,
+            ) from exc
+        authority = configuration.ssl_ca_cert or ""
+        # If the kubeconfig names no CA, trust the system's, as kubectl does. Some versions of the
+        # official client would use the list of the package certifi instead.
+        configuration.ssl_ca_cert = (
+            configuration.ssl_ca_cert or ssl.get_default_verify_paths().cafile
+        )
+        api = client.ApiClient(configuration)
+        headers = {
+            setting["key"]: setting["value"]
+            for setting in configuration.auth_settings().values()
+            if setting.get("in") == "header" and setting.get("value")
+        }
+        pool = api.rest_client.pool_manager.connection_from_url(configuration.host)
+        log.debug("Kubernetes API: using the kubeconfig %s", sanitize(path))
+        credentials = Credentials(path, configuration.cert_file or "", authority, bool(headers))
+        diagnoser = ApiDiagnoser(configuration.host, credentials, repairs)
+        return cls(configuration.host, pool, headers, timeout, diagnoser)
+
+    def request(
+        self,
+        method: str,
+        path: str,
+        body: Any = None,
+        query: Mapping[str, str] | None = None,
+        content_type: str = "application/json",
+    ) -> JsonObject | None:
+        """Send a request and return the parsed response, or None for a 404.
+
+        Raises ConflictError if another client changed the object, and UnreachableError for any
+        other error status. Permanent errors, such as 401, 403 or an invalid object, have
+        ``retry`` set to False. A 403 is retryable if the same request succeeded before, because
+        a starting API server serves requests before it has loaded the RBAC roles.
+        """
+        retries = self._read_retries if method == "GET" else self._write_retries
+        response = self._send(method, path, body, query, content_type, retries)
+        if response.status == 404:
+            return None
+        if response.status < 400:
+            self._allowed.add((method, path))
+            return _parse_json(response.data)
+        reason = _parse_status_message(response.data)
+        if _is_conflict(method, response):
+            raise ConflictError(
+                f"{method} {path}: {reason}",
+                code="api-conflict",
+                hint="run the same command again",
+            )
+        was_allowed = response.status == 403 and (method, path) in self._allowed
+        error_class = _Expired if response.status == 410 else UnreachableError
+        problem = self._diagnoser.diagnose_status(response.status, reason)
+        raise error_class(
+            _format_failure(
+                f"{method} {path} at {self.url} returned status {response.status}: {reason}",
+                problem,
+            ),
+            code="api-forbidden" if response.status == 403 else "api-error",
+            cause=problem.cause,
+            retry=response.status >= 500 or response.status in TRANSIENT_STATUSES or was_allowed,
+            hint=problem.hint,
+            log=problem.log,
+        )
+
+    def get_text(self, path: str) -> tuple[int, str]:
+        """Return the status and body of a GET request to a health endpoint."""
+        response = self._send("GET", path, None, None, "application/json", self._probe_retries)
+        return response.status, response.data.decode("utf-8", "replace")
+
+    def request_status(
+        self,
+        method: str,
+        path: str,
+        body: Any,
+        query: Mapping[str, str] | None = None,
+        timeout: float | None = None,
+    ) -> tuple[int, str]:
+        """Send a request without retries, and return its HTTP status code and the API's message.
+
+        Unlike ``request``, this does not raise for an error status, so the caller can handle each
+        status differently, such as the 429 for an eviction that a disruption budget blocks.
+        """
+        response = self._send(
+            method, path, body, query, "application/json", self._no_retries, timeout
+        )
+        return response.status, _parse_status_message(response.data)
+
+    def get(self, path: str) -> JsonObject | None:
+        """Return the object at this API path, or None if it does not exist."""
+        return self.request("GET", path)
+
+    def create(self, path: str, body: Mapping[str, Any]) -> JsonObject:
+        """Create an object and return it as the API stored it."""
+        return self.request("POST", path, body) or {}
+
+    def merge_patch(self, path: str, patch: Mapping[str, Any]) -> JsonObject | None:
+        """Apply a JSON merge patch and return the object, or None when it does not exist."""
+        return self.request("PATCH", path, patch, content_type=MERGE_PATCH)
+
+    def json_patch(self, path: str, patch: Sequence[Mapping[str, Any]]) -> JsonObject | None:
+        """Apply a JSON Patch and return the object, or None when it does not exist.
+
+        Raises ConflictError if a ``test`` operation of the patch fails.
+        """
+        return self.request("PATCH", path, list(patch), content_type=JSON_PATCH)
+
+    def list_all(
+        self,
+        path: str,
+        query: Mapping[str, str] | None = None,
+        slim: Callable[[JsonObject], None] | None = None,
+    ) -> list[JsonObject]:
+        """Return all items of a collection, following pagination.
+
+        To save memory, ``slim`` may strip each item in place before the next page is fetched.
+        """
+        for _ in range(MAX_LIST_ATTEMPTS):
+            try:
+                return list(self._iterate_items(path, query or {}, slim))
+            except _Expired as error:
+                log.debug("Kubernetes API: the continue token for %s expired", sanitize(path))
+                expired = error
+        raise expired
+
+    def _iterate_items(
+        self, path: str, query: Mapping[str, str], slim: Callable[[JsonObject], None] | None
+    ) -> Iterator[JsonObject]:
+        token = ""
+        while True:
+            page_query = {**query, "limit": str(PAGE_SIZE), "continue": token}
+            page = self.request("GET", path, query=page_query) or {}
+            for item in page.get("items") or ():
+                if slim is not None:
+                    slim(item)
+                yield item
+            token = (page.get("metadata") or {}).get("continue") or ""
+            if not token:
+                return
+
+    def _send(
+        self,
+        method: str,
+        path: str,
+        body: Any,
+        query: Mapping[str, str] | None,
+        content_type: str,
+        retries: Any,
+        timeout: float | None = None,
+    ) -> Any:
+        """Send a request and return urllib3's response, whatever its status."""
+        import urllib3
+
+        started = time.monotonic()
+        try:
+            response = self._pool.urlopen(
+                method,
+                self._prefix + path + _format_query(method, query or {}),
+                body=None if body is None else json.dumps(body),
+                headers={**self._headers, "Content-Type": content_type},
+                timeout=timeout or self._timeout,
+                retries=retries.start(),
+            )
+        except urllib3.exceptions.HTTPError as exc:
+            # After the last retry, urllib3 wraps the actual reason in a repetitive message.
+            reason = getattr(exc, "reason", None) or exc
+            _log_request(method, path, type(reason).__name__, started)
+            raise self._build_connection_error(method, path, reason) from exc
+        _log_request(method, path, response.status, started)
+        return response
+
+    def _build_connection_error(
+        self, method: str, path: str, reason: BaseException
+    ) -> UnreachableError:
+        proxy = getattr(self._pool, "proxy", None)
+        # The URL of a proxy may contain credentials.
+        through = f", contacted through the proxy {proxy._replace(auth=None)}," if proxy else ""
+        kubeconfig = self._diagnoser.credentials.kubeconfig
+        source = f" (kubeconfig {kubeconfig})" if kubeconfig else ""
+        problem = self._diagnoser.diagnose_connection(reason, has_proxy=bool(proxy))
+        outcome = (
+            f"the Kubernetes API at {self.url}{source}{through} did not respond to"
+            f" {method} {path}: {_URLLIB3_PREFIX.sub('', str(reason))}"
+        )
+        return UnreachableError(
+            _format_failure(outcome, problem),
+            code="api-unreachable",
+            cause=problem.cause,
+            hint=problem.hint,
+            log=problem.log,
+        )
+
+
+class _Expired(UnreachableError):
+    """The continue token of a paginated list has expired."""
+
+
+def _format_failure(outcome: str, problem: Diagnosis) -> str:
+    """Return an error message that starts with the diagnosed cause, if there is one."""
+    return f"{problem.detail}; {outcome}" if problem.detail else outcome
+
+
+def _format_query(method: str, query: Mapping[str, str]) -> str:
+    """Return the query string, including the question mark. Empty values are omitted."""
+    parameters = {}
+    if method in ("POST", "PUT", "PATCH"):
+        # The API records this name as the manager of each field that we write.
+        parameters["fieldManager"] = FIELD_MANAGER
+    parameters.update(query)
+    encoded = urlencode({key: value for key, value in parameters.items() if value})
+    return f"?{encoded}" if encoded else ""
+
+
+def _log_request(method: str, path: str, outcome: int | str, started: float) -> None:
+    elapsed_ms = (time.monotonic() - started) * 1000
+    log.debug("Kubernetes API: %s %s: %s in %.0f ms", method, sanitize(path), outcome, elapsed_ms)
+
+
+def _is_conflict(method: str, response: Any) -> bool:
+    """Return whether an error response means that another client changed the object first.
+
+    A new attempt may then succeed. Besides 409, the API returns 422 for a patch whose ``test``
+    operation fails or whose UID belongs to another object. An invalid object also gets a 422, but
+    that response names the invalid fields.
+    """
+    if response.status != 422 or method != "PATCH":
+        return bool(response.status == 409)
+    try:
+        causes = (json.loads(response.data).get("details") or {}).get("causes") or ()
+        fields = {cause.get("field") for cause in causes}
+    except (ValueError, AttributeError, TypeError):
+        return True
+    return not fields or "metadata.uid" in fields
+
+
+def _parse_json(text: bytes) -> JsonObject:
+    try:
+        value = json.loads(text) if text else {}
+    except (ValueError, RecursionError) as error:
+        excerpt = sanitize(text.decode("utf-8", "replace"), MAX_BODY_EXCERPT_LENGTH)
+        raise UnreachableError(
+            f"the Kubernetes API returned invalid JSON: {excerpt}",
+            code="api-invalid-response",
+            hint="check that the master's kubeconfig points to a Kubernetes API server",
+        ) from error
+    return value if isinstance(value, dict) else {"value": value}
+
+
+def _parse_status_message(data: bytes) -> str:
+    """Return the error message in the body of an API response, which is a ``Status`` object.
+
+    Entries of ``details.causes`` are appended unless the message already contains them: for a
+    rejected eviction, only they name the disruption budget. Any other body is returned as text.
+    """
+    text = data.decode("utf-8", "replace")
+    try:
+        status = json.loads(text)
+        message = str(status.get("message", text))
+        causes = (status.get("details") or {}).get("causes") or ()
+        details = [str(cause.get("message", "")) for cause in causes]
+    except (ValueError, AttributeError, TypeError, RecursionError):
+        return sanitize(text, MAX_REASON_LENGTH)
+    new_details = [detail for detail in details if detail not in message]
+    return sanitize(" ".join([message, *new_details]), MAX_REASON_LENGTH)

@@ -1,0 +1,239 @@
+"""Kubernetes API calls for the kinds of objects that this project uses."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Any, TypeVar, cast
+
+from metalk8s_expand.platform.errors import ConflictError, UnreachableError
+from metalk8s_expand.platform.kubernetes.api import FORBIDDEN, JsonObject, KubeApi
+from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE
+from metalk8s_expand.platform.kubernetes.repairs import Repairs
+from metalk8s_expand.platform.kubernetes.types import (
+    DaemonSetObject,
+    ManagedFieldsEntry,
+    NodeObject,
+    PodObject,
+)
+
+Result = TypeVar("Result")
+
+
+NODES_PATH = "/api/v1/nodes"
+
+
+class Kube(KubeApi):
+    """A Kubernetes client. Methods return None for an object that does not exist."""
+
+    # Node lists by label selector. None outside a ``cache_node_lists`` block.
+    _listed_nodes: dict[str, list[NodeObject]] | None = None
+
+    @contextmanager
+    def cache_node_lists(self) -> Iterator[None]:
+        """Cache Node lists within this block, which must neither change nor wait for a Node.
+
+        Listing is expensive: the API server scans all Nodes even with a selector, and there may
+        be thousands. Caching also gives all parts of a decision a consistent view.
+        """
+        outer_cache = self._listed_nodes
+        self._listed_nodes = {} if outer_cache is None else outer_cache
+        try:
+            yield
+        finally:
+            self._listed_nodes = outer_cache
+
+    def nodes(self, selector: str = "") -> list[NodeObject]:
+        """Return all Nodes, or those that match a label selector.
+
+        To save memory, the Nodes lack ``status.images`` and most of ``managedFields``. Inside a
+        ``cache_node_lists`` block, the API is queried only once for each selector.
+        """
+        cached = {} if self._listed_nodes is None else self._listed_nodes
+        if selector not in cached:
+            query = {"labelSelector": selector} if selector else None
+            cached[selector] = cast(
+                "list[NodeObject]", self.list_all(NODES_PATH, query, _trim_node)
+            )
+        return list(cached[selector])
+
+    def cordoned_nodes(self) -> list[NodeObject]:
+        """Return the cordoned Nodes, without ``status.images`` and most of ``managedFields``."""
+        nodes = self.list_all(NODES_PATH, {"fieldSelector": "spec.unschedulable=true"}, _trim_node)
+        return cast("list[NodeObject]", nodes)
+
+    def node(self, name: str) -> NodeObject | None:
+        """Return a Node without its largest fields, or None if it does not exist.
+
+        ``status.images`` is removed. Of ``managedFields``, only the entries that show who cordoned
+        the Node are kept.
+        """
+        node_obj = self.get(f"{NODES_PATH}/{name}")
+        if node_obj is not None:
+            _trim_node(node_obj)
+        return cast("NodeObject | None", node_obj)
+
+    def create_node(self, manifest: Mapping[str, Any]) -> NodeObject:
+        return cast(NodeObject, self.create(NODES_PATH, manifest))
+
+    def merge_patch_node(self, name: str, patch: Mapping[str, Any]) -> NodeObject | None:
+        return cast("NodeObject | None", self.merge_patch(f"{NODES_PATH}/{name}", patch))
+
+    def json_patch_node(self, name: str, patch: Sequence[Mapping[str, Any]]) -> NodeObject | None:
+        """Apply a JSON Patch and return the Node; a failed ``test`` raises ConflictError."""
+        return cast("NodeObject | None", self.json_patch(f"{NODES_PATH}/{name}", patch))
+
+    def delete_node(self, name: str, uid: str, version: str = "") -> bool:
+        """Delete the Node with this UID and return whether it existed.
+
+        Raises ConflictError if the name now belongs to another Node, or if ``version`` is given
+        and is no longer the Node's resourceVersion.
+        """
+        preconditions = {"uid": uid}
+        if version:
+            preconditions["resourceVersion"] = version
+        body = {"preconditions": preconditions}
+        return self.request("DELETE", f"{NODES_PATH}/{name}", body) is not None
+
+    def pods(self, namespace: str, query: Mapping[str, str] | None = None) -> list[PodObject]:
+        """Return the Pods of a namespace, without their container and volume specs."""
+
+        pods = self.list_all(f"/api/v1/namespaces/{namespace}/pods", query, _trim_pod)
+        return cast("list[PodObject]", pods)
+
+    def list_system_pods(self, node: str) -> list[PodObject]:
+        """Return the kube-system Pods that are bound to a Node."""
+        return self.pods(SYSTEM_NAMESPACE, {"fieldSelector": f"spec.nodeName={node}"})
+
+    def pod(self, namespace: str, name: str) -> PodObject | None:
+        return cast("PodObject | None", self.get(f"/api/v1/namespaces/{namespace}/pods/{name}"))
+
+    def daemon_sets(self, namespace: str) -> list[DaemonSetObject]:
+        path = f"/apis/apps/v1/namespaces/{namespace}/daemonsets"
+        return cast("list[DaemonSetObject]", self.list_all(path, None, drop_managed_fields))
+
+    def config_map(self, namespace: str, name: str) -> JsonObject | None:
+        return self.get(f"{_build_config_maps_path(namespace)}/{name}")
+
+    def config_maps(self, namespace: str) -> list[JsonObject]:
+        return self.list_all(_build_config_maps_path(namespace))
+
+    def create_config_map(self, namespace: str, manifest: Mapping[str, Any]) -> JsonObject:
+        return self.create(_build_config_maps_path(namespace), manifest)
+
+    def json_patch_config_map(
+        self, namespace: str, name: str, patch: Sequence[Mapping[str, Any]]
+    ) -> JsonObject | None:
+        return self.json_patch(f"{_build_config_maps_path(namespace)}/{name}", patch)
+
+    def replace_config_map(
+        self, namespace: str, name: str, manifest: Mapping[str, Any]
+    ) -> JsonObject | None:
+        """Replace a ConfigMap and return it.
+
+        Raises ConflictError if the resourceVersion in ``manifest`` is out of date.
+        """
+        return self.request("PUT", f"{_build_config_maps_path(namespace)}/{name}", manifest)
+
+    def delete_config_map(self, namespace: str, name: str) -> bool:
+        """Delete a ConfigMap and return whether it existed."""
+        return self.request("DELETE", f"{_build_config_maps_path(namespace)}/{name}") is not None
+
+    def deployment(self, namespace: str, name: str) -> JsonObject | None:
+        return self.get(f"/apis/apps/v1/namespaces/{namespace}/deployments/{name}")
+
+    def namespace(self, name: str) -> JsonObject | None:
+        return self.get(f"/api/v1/namespaces/{name}")
+
+    def kubernetes_endpoints(self) -> list[JsonObject]:
+        """Return the EndpointSlices of the ``kubernetes`` Service."""
+        query = {"labelSelector": "kubernetes.io/service-name=kubernetes"}
+        return self.list_all("/apis/discovery.k8s.io/v1/namespaces/default/endpointslices", query)
+
+
+def store_config_map(
+    kube: Kube,
+    namespace: str,
+    name: str,
+    data: Mapping[str, str],
+    before: Mapping[str, Any] | None,
+) -> JsonObject:
+    """Create or update a ConfigMap, and return it as stored.
+
+    ``before`` is the ConfigMap as last read, or None to create it. Raises ConflictError if it
+    has changed since.
+    """
+    body: JsonObject = {"metadata": {"name": name, "namespace": namespace}, "data": dict(data)}
+    if before is None:
+        return kube.create_config_map(namespace, body)
+    body["metadata"]["resourceVersion"] = before["metadata"]["resourceVersion"]
+    stored = kube.replace_config_map(namespace, name, body)
+    if stored is None:
+        raise ConflictError(
+            f"ConfigMap {namespace}/{name} was deleted at the same time", code="api-conflict"
+        )
+    return stored
+
+
+def drop_managed_fields(obj: JsonObject) -> None:
+    """Remove ``managedFields``, which often makes up most of an object's size."""
+    obj["metadata"].pop("managedFields", None)
+
+
+def _build_config_maps_path(namespace: str) -> str:
+    return f"/api/v1/namespaces/{namespace}/configmaps"
+
+
+def _trim_pod(pod: JsonObject) -> None:
+    """Remove the large fields that no caller reads: a cluster can have thousands of Pods."""
+    metadata = pod.get("metadata") or {}
+    metadata.pop("managedFields", None)
+    spec = pod.get("spec") or {}
+    for key in ("containers", "initContainers", "volumes"):
+        spec.pop(key, None)
+
+
+def _trim_node(node: JsonObject) -> None:
+    """Remove ``status.images`` and ``managedFields`` from a Node in place, to save memory.
+
+    A cordoned Node keeps the ``managedFields`` entries for ``spec.unschedulable``, which show who
+    cordoned it and when.
+    """
+    status = node.get("status") or {}
+    status.pop("images", None)
+    metadata = node.get("metadata") or {}
+    managed_fields = metadata.pop("managedFields", None) or ()
+    spec = node.get("spec") or {}
+    if spec.get("unschedulable"):
+        metadata["managedFields"] = [
+            {
+                "manager": entry.get("manager"),
+                "time": entry.get("time"),
+                "fieldsV1": {"f:spec": {"f:unschedulable": {}}},
+            }
+            for entry in managed_fields
+            if _is_cordon_manager(entry)
+        ]
+
+
+def _is_cordon_manager(entry: ManagedFieldsEntry) -> bool:
+    fields = entry.get("fieldsV1") or {}
+    return "f:unschedulable" in (fields.get("f:spec") or {})
+
+
+def explain_forbidden(what: str, request: Callable[[], Result]) -> Result:
+    """Call ``request``, a function that uses the API, and explain a 403 error better.
+
+    ``what`` names the denied action, and completes the sentence "the master may not ...".
+    """
+    try:
+        return request()
+    except UnreachableError as error:
+        if error.cause != FORBIDDEN:
+            raise
+        raise UnreachableError(
+            f"the master may not {what}: {error.message}",
+            code="api-forbidden",
+            cause=error.cause,
+            hint=error.hint or Repairs().grant_permissions(),
+        ) from error

@@ -1,0 +1,271 @@
+"""Find the cause of a failed Kubernetes API request, and choose the hint that fits it."""
+
+from __future__ import annotations
+
+import datetime
+import os
+import re
+import shlex
+import socket
+import ssl
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from urllib.parse import urlsplit
+
+from metalk8s_expand.platform.documentation import locate_document
+from metalk8s_expand.platform.kubernetes import credentials
+from metalk8s_expand.platform.kubernetes.credentials import Credentials
+from metalk8s_expand.platform.kubernetes.repairs import Repairs
+
+# The ``cause`` of the error for a 403 response.
+FORBIDDEN = "forbidden"
+# Every node runs a load balancer for the API servers at this address.
+LOCAL_PROXY = "127.0.0.1:7443"
+API_LOG = "/var/log/containers/kube-apiserver-*.log on the control-plane nodes"
+_CHECK_API_SERVERS = (
+    "check the API server and etcd on each control-plane node:"
+    " crictl ps --all --name 'kube-apiserver|etcd'"
+)
+_CHECK_CLOCKS = (
+    "compare the clocks of the bootstrap and control-plane nodes, with this on each: date -u"
+)
+_FOLLOW_MESSAGE = "fix what the API server's message names, then run the same command again"
+
+# The results of OpenSSL's certificate verification (X509_V_ERR_…).
+_NOT_YET_VALID = 9
+_EXPIRED = 10
+_NAME_MISMATCHES = (62, 64)
+
+_RBAC_DENIAL = re.compile(r'User "([^"]+)" cannot ')
+_WEBHOOK_DENIAL = re.compile(r'admission webhook "([^"]+)" denied')
+_WEBHOOK_FAILURE = re.compile(r'failed calling webhook "([^"]+)"')
+_POLICY_DENIAL = re.compile(r"ValidatingAdmissionPolicy '([^']+)'")
+_UNKNOWN_CONTEXT = re.compile(r"Expected object with name (.+) in .*/contexts list")
+_LIST_WEBHOOKS = (
+    "list the webhooks on the bootstrap node: kubectl --kubeconfig /etc/kubernetes/admin.conf"
+    " get validatingwebhookconfigurations,mutatingwebhookconfigurations"
+)
+
+
+@dataclass(frozen=True)
+class Diagnosis:
+    """Why a request failed. Whatever is not known is left empty."""
+
+    cause: str | None = None
+    # What the error message should add to the server's or the library's own words.
+    detail: str = ""
+    hint: str | None = None
+    log: str | None = None
+
+
+@dataclass(frozen=True)
+class ApiDiagnoser:
+    """Explains the failures of one API client."""
+
+    url: str
+    credentials: Credentials = field(default_factory=Credentials)
+    repairs: Repairs = field(default_factory=Repairs)
+
+    def diagnose_status(self, status: int, reason: str) -> Diagnosis:
+        """Explain a response with an error status. ``reason`` is the API server's message."""
+        if status == 401:
+            return self._diagnose_credentials()
+        if diagnosis := _diagnose_admission(status, reason):
+            return diagnosis
+        if status == 403:
+            return self._diagnose_forbidden(reason)
+        return _diagnose_server_failure(status, reason)
+
+    def diagnose_connection(self, error: BaseException, has_proxy: bool) -> Diagnosis:
+        """Explain a request that got no response. ``error`` is urllib3's exception."""
+        from urllib3 import exceptions
+
+        errors = list(_unwrap(error))
+
+        def find(*kinds: type[BaseException]) -> BaseException | None:
+            return next((inner for inner in errors if isinstance(inner, kinds)), None)
+
+        if rejection := find(ssl.SSLCertVerificationError, ssl.CertificateError):
+            return self._diagnose_server_certificate(getattr(rejection, "verify_code", None))
+        if has_proxy:
+            hint = (
+                f"check the proxy, or remove proxy-url from {self._kubeconfig} if the master can"
+                " reach the API without it"
+            )
+            return Diagnosis("proxy-failed", hint=hint)
+        if find(socket.gaierror):
+            host = shlex.quote(urlsplit(self.url).hostname or "")
+            hint = (
+                f"correct the server in {self._kubeconfig}, or add the name to DNS; test it on the"
+                f" master: getent hosts {host}"
+            )
+            return Diagnosis("name-does-not-resolve", hint=hint)
+        if getattr(find(ssl.SSLError), "reason", None) == "WRONG_VERSION_NUMBER":
+            hint = f"correct the server in {self._kubeconfig}"
+            return Diagnosis("not-tls", "that port does not speak TLS", hint)
+        if find(ConnectionRefusedError):
+            return self._diagnose_refusal()
+        timed_out = find(TimeoutError) is not None
+        # NewConnectionError is a subclass of ConnectTimeoutError, and also covers a missing route.
+        connected = find(exceptions.ConnectTimeoutError) is None
+        return self._diagnose_no_response(connected, timed_out)
+
+    @property
+    def _endpoint(self) -> str:
+        return urlsplit(self.url).netloc.rpartition("@")[2]
+
+    @property
+    def _kubeconfig(self) -> str:
+        return self.credentials.kubeconfig or "the kubeconfig"
+
+    def _diagnose_no_response(self, connected: bool, timed_out: bool) -> Diagnosis:
+        if not connected:
+            hint = (
+                f"check that the machine at {self._endpoint} is up, that no firewall blocks the"
+                f" port, and that the server in {self._kubeconfig} is right"
+            )
+            return Diagnosis("time-out" if timed_out else "no-route", hint=hint)
+        detail = ""
+        if self._endpoint == LOCAL_PROXY:
+            detail = "the local API proxy is running, but no API server behind it responds"
+        cause = "time-out" if timed_out else "connection-closed"
+        return Diagnosis(cause, detail, _CHECK_API_SERVERS, API_LOG)
+
+    def _diagnose_refusal(self) -> Diagnosis:
+        if self._endpoint == LOCAL_PROXY:
+            detail = "the local API proxy is not running"
+            return Diagnosis("connection-refused", detail, self.repairs.start_local_proxy())
+        hint = (
+            f"if {self._endpoint} is not the API's address, correct the server in"
+            f" {self._kubeconfig}; otherwise {_CHECK_API_SERVERS}"
+        )
+        return Diagnosis("connection-refused", hint=hint, log=API_LOG)
+
+    def _diagnose_credentials(self) -> Diagnosis:
+        cause, detail = self.credentials.find_problem()
+        if cause in (credentials.CERTIFICATE_EXPIRED, credentials.CERTIFICATE_UNTRUSTED):
+            return Diagnosis(cause, detail, self.repairs.renew_client_certificate())
+        if cause == credentials.CERTIFICATE_NOT_YET_VALID:
+            hint = f"{_CHECK_CLOCKS}; correct any that is wrong, or wait until that time"
+            return Diagnosis(cause, detail, hint)
+        if cause == credentials.TOKEN_REJECTED:
+            return Diagnosis(cause, detail, f"put a new token in {self._kubeconfig}")
+        if cause == credentials.CREDENTIALS_MISSING:
+            return Diagnosis(cause, detail, self.repairs.replace_kubeconfig())
+        hint = f"the API server's log has the reason; to rule out a wrong time, {_CHECK_CLOCKS}"
+        return Diagnosis(cause, detail, hint, API_LOG)
+
+    def _diagnose_forbidden(self, reason: str) -> Diagnosis:
+        denial = _RBAC_DENIAL.search(reason)
+        if denial is None:
+            # Quotas and terminating Namespaces also cause a 403, and the message explains those.
+            return Diagnosis(FORBIDDEN, hint=_FOLLOW_MESSAGE)
+        if denial[1] == "system:anonymous":
+            anonymous = self._diagnose_credentials()
+            return Diagnosis(FORBIDDEN, anonymous.detail, anonymous.hint)
+        return Diagnosis(FORBIDDEN, hint=self.repairs.grant_permissions(denial[1]))
+
+    def _diagnose_server_certificate(self, verify_code: int | None) -> Diagnosis:
+        now = credentials.format_time(datetime.datetime.now(datetime.timezone.utc))
+        if verify_code == _EXPIRED:
+            detail = f"the certificate of the API server or of its CA has expired (it is now {now})"
+            hint = self.repairs.renew_server_certificate()
+            return Diagnosis("server-certificate-expired", detail, hint)
+        if verify_code == _NOT_YET_VALID:
+            detail = f"the API server's certificate is not valid yet (it is now {now})"
+            return Diagnosis("server-certificate-not-yet-valid", detail, _CHECK_CLOCKS)
+        # urllib3 raises an error without a code if it compares the names itself.
+        if verify_code in (*_NAME_MISMATCHES, None):
+            hint = (
+                f"set the server in {self._kubeconfig} to a name or address in the certificate;"
+                " list them on a control-plane node:"
+                " openssl x509 -noout -ext subjectAltName -in /etc/kubernetes/pki/apiserver.crt"
+            )
+            detail = "the API server's certificate is for another name"
+            return Diagnosis("server-certificate-name-mismatch", detail, hint)
+        hint = (
+            f"check that the server in {self._kubeconfig} belongs to this cluster; if it does, set"
+            " certificate-authority there to /etc/kubernetes/pki/ca.crt, and remove"
+            " certificate-authority-data"
+        )
+        detail = "the kubeconfig's CA did not sign the API server's certificate"
+        return Diagnosis("server-certificate-untrusted", detail, hint)
+
+
+def diagnose_kubeconfig(path: str, error: Exception, repairs: Repairs) -> Diagnosis:
+    """Explain why a kubeconfig could not be loaded. ``error`` is the official client's."""
+    if not os.path.exists(path):
+        detail = "it does not exist"
+    elif not os.path.isfile(path):
+        detail = "it is not a file"
+    elif not os.access(path, os.R_OK):
+        hint = f"let the user that runs the Salt master (ID {os.getuid()}) read {path}"
+        return Diagnosis(detail="permission denied", hint=hint)
+    elif os.path.getsize(path) == 0:
+        detail = "it is empty"
+    elif missing := re.match(r"File does not exists?: (.+)", str(error)):
+        hint = f"restore {missing[1]} where the Salt master can read it, or correct {path}"
+        return Diagnosis(detail=f"it refers to {missing[1]}, which does not exist", hint=hint)
+    elif context := _UNKNOWN_CONTEXT.search(str(error)):
+        hint = (
+            "correct metalk8s_expand:context or kubernetes.context in /etc/salt/master.d; if"
+            f" neither is set, correct current-context in {path}"
+        )
+        return Diagnosis(detail=f"it has no context named {context[1]}", hint=hint)
+    elif isinstance(error, ssl.SSLError):
+        detail = f"a certificate or key in it is invalid, or they do not match: {error}"
+    else:
+        detail = " ".join(str(error).split())
+    return Diagnosis(detail=detail, hint=repairs.replace_kubeconfig())
+
+
+def _diagnose_server_failure(status: int, reason: str) -> Diagnosis:
+    """Explain an error status that has nothing to do with the client's identity."""
+    if "database space exceeded" in reason:
+        hint = (
+            "etcd has reached its quota and accepts no writes; compact and defragment it, then"
+            f" disarm the NOSPACE alarm; see {locate_document('docs/troubleshooting.md')}"
+        )
+        return Diagnosis("etcd-out-of-space", hint=hint)
+    if status == 429:
+        hint = "the API server is overloaded; wait, then run the same command again"
+        return Diagnosis("too-many-requests", hint=hint)
+    if status in (408, 410):
+        return Diagnosis(hint="run the same command again")
+    if status >= 500:
+        hint = f"run the same command again; if it fails again, {_CHECK_API_SERVERS}"
+        return Diagnosis("server-error", hint=hint, log=API_LOG)
+    return Diagnosis(hint=_FOLLOW_MESSAGE)
+
+
+def _diagnose_admission(status: int, reason: str) -> Diagnosis | None:
+    """Explain a request that an admission webhook or policy has stopped, or return None."""
+    # Callers rely on this cause for every 403.
+    denied = FORBIDDEN if status == 403 else "admission-denied"
+    if match := _WEBHOOK_DENIAL.search(reason):
+        hint = f"meet the rule of the webhook {match[1]}, or exempt this request; {_LIST_WEBHOOKS}"
+        return Diagnosis(denied, hint=hint)
+    if match := _POLICY_DENIAL.search(reason):
+        hint = f"meet the rule of the ValidatingAdmissionPolicy {match[1]}, or exempt this request"
+        return Diagnosis(denied, hint=hint)
+    if match := _WEBHOOK_FAILURE.search(reason):
+        hint = (
+            f"repair the service behind the webhook {match[1]}, or delete its configuration if it"
+            f" is obsolete; {_LIST_WEBHOOKS}"
+        )
+        return Diagnosis("webhook-failed", hint=hint)
+    return None
+
+
+def _unwrap(error: BaseException) -> Iterator[BaseException]:
+    """Yield an exception and all those that it wraps. urllib3 wraps them in several ways."""
+    pending = [error]
+    seen = set()
+    while pending:
+        current = pending.pop()
+        if id(current) in seen:
+            continue
+        seen.add(id(current))
+        yield current
+        wrapped = (current.__cause__ or current.__context__, *current.args)
+        pending += [inner for inner in wrapped if isinstance(inner, BaseException)]

@@ -1,0 +1,36 @@
+"""Read the metadata of Kubernetes objects."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from metalk8s_expand.platform.kubernetes.types import ApiObject, ObjectMeta
+
+JsonMapping = Mapping[str, Any]
+
+FIELD_MANAGER = "metalk8s-expand"
+SYSTEM_NAMESPACE = "kube-system"
+# The Lease that lets only one command at a time add or remove nodes.
+LEASE_NAMESPACE = SYSTEM_NAMESPACE
+LEASE_NAME = "metalk8s-expand"
+
+
+def get_name(obj: ApiObject | JsonMapping) -> str:
+    return str(get_metadata(obj).get("name", ""))
+
+
+def get_uid(obj: ApiObject | JsonMapping) -> str:
+    return str(get_metadata(obj).get("uid") or "")
+
+
+def get_labels(obj: ApiObject | JsonMapping) -> Mapping[str, str]:
+    return get_metadata(obj).get("labels") or {}
+
+
+def get_annotations(obj: ApiObject | JsonMapping) -> Mapping[str, str]:
+    return get_metadata(obj).get("annotations") or {}
+
+
+def get_metadata(obj: ApiObject | JsonMapping) -> ObjectMeta:
+    return obj.get("metadata") or {}

@@ -1,0 +1,103 @@
+"""Validate the structure of JSON that another host has sent."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+from metalk8s_expand.platform.sanitize import MAX_INTEGER
+
+# A schema is one of:
+#   str, int, float or bool   a value of that type
+#   [schema]                  a list of any length
+#   (schema, schema, ...)     a list of exactly this length
+#   {"key": schema}           a mapping with these keys; "key?" is optional
+#   {None: schema}            a mapping with any keys
+Schema = Any
+
+TYPE_NAMES: Mapping[type, str] = {
+    str: "a text",
+    int: "an integer",
+    float: "a number",
+    bool: "a boolean",
+}
+MAX_QUOTE_LENGTH = 40
+
+
+def find_schema_error(value: object, schema: Schema, path: str = "the response") -> str:
+    """Describe the first value that violates the schema. Return an empty string if none does.
+
+    ``path`` names the value in the message. None means "unknown" and matches every schema.
+    """
+    if value is None:
+        return ""
+    if isinstance(schema, type):
+        if _has_type(value, schema):
+            return ""
+        return f"{path} is not {TYPE_NAMES[schema]}: {_abbreviate(value)}"
+    if isinstance(schema, Mapping):
+        return _find_mapping_error(value, schema, path)
+    return _find_list_error(value, schema, path)
+
+
+def _find_list_error(value: object, schema: Sequence[Schema], path: str) -> str:
+    if not isinstance(value, Sequence) or isinstance(value, str):
+        return f"{path} is not a list: {_abbreviate(value)}"
+    element_schemas = schema * len(value) if isinstance(schema, list) else schema
+    if len(value) != len(element_schemas):
+        return f"{path} does not have {len(schema)} items"
+    return _find_first_error(
+        (element, element_schemas[index], f"{path}:{index}") for index, element in enumerate(value)
+    )
+
+
+def _find_mapping_error(value: object, schema: Mapping[str | None, Schema], path: str) -> str:
+    if not isinstance(value, Mapping):
+        return f"{path} is not a mapping: {_abbreviate(value)}"
+    for key in schema:
+        if key is not None and not key.endswith("?") and key not in value:
+            return f"{path} has no {key}"
+    return _find_first_error(
+        (child, _get_key_schema(schema, key), f"{path}:{str(key)[:MAX_QUOTE_LENGTH]}")
+        for key, child in value.items()
+    )
+
+
+def _get_key_schema(schema: Mapping[str | None, Schema], key: str) -> Schema:
+    """Return the schema for the value of a key, or None if the key is not described."""
+    for candidate in (key, f"{key}?", None):
+        if candidate in schema:
+            return schema[candidate]
+    return None
+
+
+def _find_first_error(children: Iterable[tuple[object, Schema, str]]) -> str:
+    for value, schema, path in children:
+        if schema is not None and (problem := find_schema_error(value, schema, path)):
+            return problem
+    return ""
+
+
+def _has_type(value: object, expected: type) -> bool:
+    """Return whether a JSON value has the expected type.
+
+    An integer is accepted as a float. Booleans, NaN and huge numbers are not accepted as numbers.
+    """
+    if expected not in (int, float):
+        return isinstance(value, expected)
+    if isinstance(value, bool) or not isinstance(value, (int, expected)):
+        return False
+    return -MAX_INTEGER < value < MAX_INTEGER and math.isfinite(value)
+
+
+def _abbreviate(value: object) -> str:
+    """Return a short description of a value for an error message.
+
+    A huge number or a container is not formatted, because that could be too slow.
+    """
+    if isinstance(value, int) and not -MAX_INTEGER < value < MAX_INTEGER:
+        return "a number of too many digits"
+    if isinstance(value, (str, int, float)):
+        return repr(value)[:MAX_QUOTE_LENGTH]
+    return type(value).__name__

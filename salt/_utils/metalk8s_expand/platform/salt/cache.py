@@ -1,0 +1,199 @@
+"""Store this extension's files on the Salt master, mostly in the master's cache directory.
+
+The main ones are reports, which record what one run of a command such as ``expand`` did, and plans,
+which list the steps that a command would take on each node. Other modules store small files here
+too, such as the SSH host keys from the pillar.
+"""
+
+from __future__ import annotations
+
+import gzip
+import json
+import logging
+import os
+import tempfile
+import zlib
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from metalk8s_expand.platform.parsing.scalars import unquote_number
+from metalk8s_expand.platform.salt.master import read_extension_options
+
+log = logging.getLogger(__name__)
+
+
+DIRECTORY_NAME = "metalk8s_expand"
+# Plans are stored so that a later run can show how its own plan differs from the one that the
+# operator reviewed. With thousands of nodes, each takes several megabytes.
+MAX_STORED_PLANS = 10
+# Reports accumulate because Salt's reactor can also run commands, without an operator. In a large
+# cluster, each report takes megabytes.
+DEFAULT_MAX_STORED_REPORTS = 200
+# Longer reports are compressed. The steps of a thousand nodes take four megabytes.
+MAX_UNCOMPRESSED_REPORT_LENGTH = 1_000_000
+# An HTML report takes up to two megabytes, and can be regenerated from the JSON report.
+MAX_STORED_HTML_REPORTS = 50
+
+
+def locate_directory(opts: Mapping[str, Any]) -> Path:
+    """Return the path of this extension's cache directory, which may not exist yet."""
+    return Path(str(opts["cachedir"])) / DIRECTORY_NAME
+
+
+def ensure_directory(opts: Mapping[str, Any]) -> Path:
+    """Create the cache directory, accessible only to its owner, and return its path."""
+    folder = locate_directory(opts)
+    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    return folder
+
+
+def save_report(opts: Mapping[str, Any], report: Mapping[str, Any]) -> Path:
+    """Store the report of a run as JSON, delete the oldest reports, and return the new path.
+
+    A large report is compressed with gzip. The master option ``metalk8s_expand:keep_reports`` sets
+    how many reports are kept.
+    """
+    text = json.dumps(report, separators=(",", ":"), sort_keys=True, default=str)
+    file = ensure_directory(opts) / f"report-{report['id']}.json"
+    if len(text) > MAX_UNCOMPRESSED_REPORT_LENGTH:
+        path = _write(file.with_name(f"{file.name}.gz"), gzip.compress(text.encode()))
+    else:
+        path = _write(file, text)
+    for old in list_reports(opts)[: -_read_report_retention(opts)]:
+        if old != path:
+            old.unlink(missing_ok=True)
+    return path
+
+
+def _read_report_retention(opts: Mapping[str, Any]) -> int:
+    """Return how many reports to keep. An invalid option falls back to the default."""
+    option = read_extension_options(opts).get("keep_reports", DEFAULT_MAX_STORED_REPORTS)
+    number = unquote_number(option)
+    if isinstance(number, int) and not isinstance(number, bool) and number > 0:
+        return number
+    log.warning(
+        "metalk8s_expand:keep_reports in the master's configuration is %r: write a number of at"
+        " least 1; until then %d reports are kept",
+        number,
+        DEFAULT_MAX_STORED_REPORTS,
+    )
+    return DEFAULT_MAX_STORED_REPORTS
+
+
+def locate_html_report(opts: Mapping[str, Any], run: str) -> Path:
+    """Return the path of the HTML report on one execution of a command. It may not exist.
+
+    ``run`` is the ID of that execution.
+    """
+    return locate_directory(opts) / f"report-{run}.html"
+
+
+def save_html_report(opts: Mapping[str, Any], run: str, page: str) -> Path:
+    """Store the HTML report on one execution of a command, and return the file's path.
+
+    ``run`` is the ID of that execution, and ``page`` is the HTML. The oldest HTML reports are
+    deleted to limit their number.
+    """
+    path = _write(ensure_directory(opts) / locate_html_report(opts, run).name, page)
+    for old in sorted(ensure_directory(opts).glob("report-*.html"))[:-MAX_STORED_HTML_REPORTS]:
+        if old != path:
+            old.unlink(missing_ok=True)
+    return path
+
+
+def list_reports(opts: Mapping[str, Any]) -> list[Path]:
+    """Return the paths of the stored JSON reports, oldest first."""
+    return sorted(ensure_directory(opts).glob("report-*.json*"))
+
+
+def index_reports(opts: Mapping[str, Any]) -> dict[str, Path]:
+    """Map the ID of each run with a stored JSON report to that report's path, oldest first.
+
+    A run is one execution of a command such as ``expand``.
+    """
+    reports = {}
+    for path in list_reports(opts):
+        run_id = path.name.partition(".")[0].removeprefix("report-")
+        reports[run_id] = path
+    return reports
+
+
+def load_report(path: Path) -> dict[str, Any] | None:
+    """Return a stored report, or None if it is unreadable."""
+    try:
+        content = path.read_bytes()
+        report = json.loads(gzip.decompress(content) if path.suffix == ".gz" else content)
+    except (OSError, ValueError, EOFError, zlib.error):
+        return None
+    return report if isinstance(report, dict) else None
+
+
+def save_plan(opts: Mapping[str, Any], plan: Mapping[str, Any]) -> Path:
+    """Store a plan (the intended steps for each node) as JSON, and return the file's path.
+
+    The file is named after ``plan["digest"]``, the hash that identifies the plan. Only the newest
+    ``MAX_STORED_PLANS`` plans are kept.
+    """
+    path = _write(
+        ensure_directory(opts) / f"plan-{plan['digest']}.json",
+        json.dumps(plan, sort_keys=True, default=str),
+    )
+    newest = sorted(
+        ensure_directory(opts).glob("plan-*.json"),
+        key=lambda file: file.stat().st_mtime,
+        reverse=True,
+    )
+    for old in newest[MAX_STORED_PLANS:]:
+        old.unlink(missing_ok=True)
+    return path
+
+
+def load_plan(opts: Mapping[str, Any], digest: str) -> dict[str, Any] | None:
+    """Return the plan that ``save_plan`` stored under this digest, the hash that identifies it.
+
+    ``digest`` may be abbreviated, like a Git commit ID. Returns None if no plan or several plans
+    match, or if the file is unreadable.
+    """
+    if not digest.isalnum():
+        return None
+    matches = list(ensure_directory(opts).glob(f"plan-{digest}*.json"))
+    # An unreadable plan counts as missing. The caller can still compare the digest alone.
+    return load_report(matches[0]) if len(matches) == 1 else None
+
+
+def ensure_configuration_directory(opts: Mapping[str, Any]) -> Path:
+    """Create ``metalk8s-expand/`` next to the master's configuration file, and return its path.
+
+    The directory is accessible only to its owner. It is for files that must survive a restart of
+    the master, which the cache directory may not.
+    """
+    directory = Path(opts.get("conf_file") or "/etc/salt/master").parent / "metalk8s-expand"
+    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+    return directory
+
+
+def store_file(folder: str, name: str, text: str) -> str:
+    """Write a file unless it already has this text, and return its path."""
+    file = Path(folder) / name
+    if not file.is_file() or file.read_text(encoding="utf-8") != text:
+        # ``parents=True`` ignores the mode for parent directories, so each is created by itself.
+        for parent in (file.parent.parent, file.parent):
+            parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        _write(file, text)
+    return str(file)
+
+
+def _write(target: Path, content: str | bytes) -> Path:
+    """Write a file atomically: other processes may read it at the same time."""
+    descriptor, temporary = tempfile.mkstemp(prefix=".", dir=target.parent)
+    try:
+        with os.fdopen(descriptor, "wb") as stream:
+            stream.write(content.encode() if isinstance(content, str) else content)
+        os.replace(temporary, target)
+    except OSError:
+        # A partial file would use up the last free space, and no later run would delete it.
+        Path(temporary).unlink(missing_ok=True)
+        raise
+    log.debug("wrote %s", target)
+    return target

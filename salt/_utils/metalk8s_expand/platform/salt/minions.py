@@ -1,0 +1,179 @@
+"""Run jobs on minions and collect their returns."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import closing, suppress
+from typing import Any
+
+from salt.exceptions import SaltException
+
+from metalk8s_expand.platform.clock import Clock, Pending, Wait, poll_until
+from metalk8s_expand.platform.console.names import format_names
+from metalk8s_expand.platform.errors import DeadlineError, UnreachableError
+from metalk8s_expand.platform.salt.keys import Keys
+from metalk8s_expand.platform.salt_calls.minions import MinionCache, MinionJob, ping
+from metalk8s_expand.platform.sanitize import sanitize, sanitize_json
+
+log = logging.getLogger(__name__)
+
+# After RESPONSE_TIMEOUT_S, Salt asks the minions that have not returned whether the job is still
+# running. It keeps waiting for those that confirm this within GATHER_JOB_TIMEOUT_S.
+RESPONSE_TIMEOUT_S = 5
+GATHER_JOB_TIMEOUT_S = 5
+# Salt itself would wait forever for a hanging job, as long as the minion reports it as running.
+JOB_TIMEOUT_S = 60.0
+# Salt's non-blocking iterator does not sleep while it waits for returns.
+POLL_INTERVAL_S = 0.02
+NO_KEY = "the master has no accepted key of its minion"
+NO_RESPONSE = "its minion does not answer the master"
+PING = "test.ping"
+# The maximum number of minions that one job targets.
+BATCH_SIZE = 1_000
+# A busy minion may miss one job.
+MAX_PING_ATTEMPTS = 2
+
+
+class Minions:
+    """Runs jobs on the minions of this master."""
+
+    def __init__(self, opts: Mapping[str, Any]) -> None:
+        self._opts = dict(opts)
+
+    def ping(self, minion: str) -> bool:
+        """Return whether the minion responds within about four seconds.
+
+        Raises UnreachableError if the master cannot publish the job.
+        """
+        try:
+            # By default, Salt would spend another ten seconds asking a minion that is not
+            # connected yet whether the job is still running.
+            return ping(str(self._opts["conf_file"]), minion, timeout_s=2, gather_job_timeout_s=1)
+        except SaltException as exc:
+            raise _build_publish_error([minion], exc) from exc
+
+    def accepted(self, names: Iterable[str] | None = None) -> set[str]:
+        """Return the minions with an accepted key, optionally restricted to ``names``."""
+        known = set(Keys(self._opts).accepted())
+        return known if names is None else known.intersection(names)
+
+    def run_job(
+        self,
+        minions: Iterable[str],
+        function: str,
+        arguments: Sequence[Any],
+        limit_s: float = JOB_TIMEOUT_S,
+        waits_if_silent: bool = False,
+    ) -> dict[str, Any]:
+        """Run a Salt execution function on these minions, and return the results by minion name.
+
+        A minion that has no accepted key or does not return has no entry. A result may be one of
+        Salt's error strings. Control characters in results are escaped.
+
+        Salt gives up on an unresponsive minion after a few seconds, so the call takes about as long
+        as the function does, and never more than ``limit_s`` seconds. A job that hangs keeps
+        running on its minion. Raises UnreachableError if the master cannot publish the job.
+
+        With ``waits_if_silent``, an unresponsive minion also gets ``limit_s`` seconds.
+        """
+        accepted = self.accepted()
+        targets = [minion for minion in minions if minion in accepted]
+        if not targets:
+            # Salt would print on stdout that no minion matched.
+            return {}
+        returns: dict[str, Any] = {}
+        job_ids: set[str] = set()
+
+        def receive(job: MinionJob) -> Pending | None:
+            # Stop after the last return: Salt would keep polling for more events.
+            while len(returns) < len(targets):
+                has_finished, event = job.poll()
+                if has_finished:
+                    break
+                if event is None:
+                    return Pending(())
+                if not isinstance(event, Mapping):
+                    continue
+                for minion, data in event.items():
+                    if minion in targets and isinstance(data, Mapping) and "ret" in data:
+                        returns[minion] = data["ret"]
+                        job_ids.add(sanitize(data.get("jid", "unknown")))
+            return None
+
+        # The arguments and returns may contain secrets and must not be logged.
+        log.debug("Salt: running %s on %s", function, sanitize(format_names(targets)))
+        started = time.monotonic()
+        wait = Wait(f"the returns of {function}", limit_s, interval=POLL_INTERVAL_S)
+        try:
+            job = MinionJob(
+                str(self._opts["conf_file"]),
+                targets,
+                function,
+                list(arguments),
+                int(limit_s) if waits_if_silent else RESPONSE_TIMEOUT_S,
+                GATHER_JOB_TIMEOUT_S,
+            )
+            with closing(job), suppress(DeadlineError):
+                poll_until(wait, lambda: receive(job), Clock())
+        except SaltException as exc:
+            raise _build_publish_error(targets, exc) from exc
+        log.debug(
+            "Salt: %s (job %s): %d of %d minions returned in %.1f s",
+            function,
+            ", ".join(sorted(job_ids)) or "unknown",
+            len(returns),
+            len(targets),
+            time.monotonic() - started,
+        )
+        return dict(sanitize_json(returns))
+
+    def grains(self, minions: Iterable[str]) -> Iterator[tuple[str, Mapping[str, Any]]]:
+        """Yield (name, grains) for each of these minions whose grains are in the master's cache.
+
+        No minion is contacted. The grains are untrusted: a minion can report anything.
+        """
+        if not self._opts.get("minion_data_cache", False):
+            return
+        cache = MinionCache(dict(self._opts))
+        for minion in minions:
+            grains = cache.read_grains(minion)
+            if isinstance(grains, dict) and grains:
+                yield minion, grains
+
+
+def _build_publish_error(minions: Sequence[str], exc: Exception) -> UnreachableError:
+    return UnreachableError(
+        f"the Salt master cannot contact {', '.join(minions)}: {exc}",
+        code="salt-master-unreachable",
+        hint="check that salt-master runs, and that this command runs as its user",
+        log="/var/log/salt/master",
+    )
+
+
+def find_unreachable_minions(minions: Minions, names: Sequence[str]) -> dict[str, str]:
+    """Ping these minions, and map the name of each unreachable one to the reason.
+
+    The reason is either that it has no accepted key or that it does not respond. Raises
+    UnreachableError if the master cannot publish a job.
+    """
+    accepted = minions.accepted(names)
+    reasons = {name: NO_KEY for name in names if name not in accepted}
+    unresponsive = find_unresponsive_minions(minions, [name for name in names if name in accepted])
+    return {**reasons, **dict.fromkeys(unresponsive, NO_RESPONSE)}
+
+
+def find_unresponsive_minions(minions: Minions, names: Sequence[str]) -> list[str]:
+    """Return the names of the minions that respond to neither of two pings.
+
+    The minions should have accepted keys. They are pinged in batches, and a batch takes about ten
+    seconds if one of its minions is down.
+    """
+    unresponsive = list(names)
+    for _ in range(MAX_PING_ATTEMPTS):
+        returns: dict[str, Any] = {}
+        for start in range(0, len(unresponsive), BATCH_SIZE):
+            returns.update(minions.run_job(unresponsive[start : start + BATCH_SIZE], PING, []))
+        unresponsive = [name for name in unresponsive if returns.get(name) is not True]
+    return unresponsive

@@ -1,0 +1,373 @@
+"""Parse the return of ``state.orchestrate``: the result, duration and failures of each state.
+
+A state's result alone is not reliable. Salt reports success for a runner that returns its failure
+as a value, as older MetalK8s runners do, and for a runner that was called with invalid arguments.
+The return values are therefore inspected too.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, TypedDict, cast
+
+from metalk8s_expand.platform.console.names import MAX_FIRST_NAMES
+from metalk8s_expand.platform.problems import label_with_node
+from metalk8s_expand.platform.sanitize import sanitize
+
+# If a runner raises TypeError, Salt returns this text and gives no other sign of failure.
+INVALID_ARGUMENTS = "Passed invalid arguments"
+NO_RESPONSE = "it did not return (the host or its minion stopped responding), or returned False"
+# Salt's comment on a state that it skipped because a requisite failed. Before Salt 3008, nothing
+# else indicates this.
+REQUISITE_FAILED = "One or more requisite failed: "
+# Precedes the names of the minions in the comment of a failed state.
+FAILED_MINIONS_MARKER = "failed on minions: "
+# A warning starts with its file and line number, and is followed by the indented source line.
+PYTHON_WARNING = re.compile(r"^\S+:\d+: \w*Warning: .*\n?(?:[ \t]+\S.*\n?)?", re.MULTILINE)
+TRACEBACK = "Traceback (most recent call last)"
+# The key prefix of the states that add and promote an etcd member.
+ETCD_STATE_PREFIX = "metalk8s_expand_etcd_|-"
+
+# Salt's result for one state. Minions produce it, so the types of its values are not trusted.
+_RawState = TypedDict(
+    "_RawState",
+    {
+        "result": object,
+        "comment": object,
+        "changes": object,
+        "duration": object,
+        # The error of one of this project's states, as ``ErrorData``.
+        "error": object,
+        "__id__": object,
+        "__jid__": object,
+        "__run_num__": object,
+        "__state_ran__": object,
+    },
+    total=False,
+)
+
+
+@dataclass(frozen=True)
+class State:
+    """The outcome of one state of an orchestration."""
+
+    name: str
+    ok: bool
+    # In seconds.
+    elapsed: float
+    comment: str
+    # The ID of the job that the state started, if any.
+    job: str | None
+    # False if the state was skipped because a requisite failed.
+    ran: bool = True
+    # Why the state failed. A successful state lists the minion failures that it tolerated.
+    failures: tuple[str, ...] = ()
+    # The minions that failed or did not return, even if the state tolerates that.
+    failed_minions: tuple[str, ...] = ()
+    # The comment as one line that is safe to print.
+    reason: str = ""
+
+
+@dataclass(frozen=True)
+class Failure:
+    """The innermost failed state of an orchestration, with the fields that identify its cause."""
+
+    # The state's module and its ``name`` argument, such as "service" and "kubelet".
+    module: str
+    subject: str
+    # Everything that the state reported about the failure.
+    text: str
+    # None if the state ran on the master.
+    minion: str | None = None
+    # Only this project's states have one.
+    hint: str | None = None
+
+
+def parse_state_event(data: object) -> str:
+    """Return the state's name from the event that Salt fires when an orchestration state starts.
+
+    ``data`` is the event's payload. The name is made safe to print. Returns "" if there is none.
+    """
+    name = data.get("name") if isinstance(data, Mapping) else None
+    return sanitize(name) if isinstance(name, str) else ""
+
+
+def parse_states(job_return: object) -> tuple[State, ...]:
+    """Return the states of an orchestration in the order in which they ran."""
+    raw_states = _sort_states(_unwrap(job_return))
+    return tuple(_parse_state(key, raw_state) for key, raw_state in raw_states)
+
+
+def find_problems(job_return: object) -> list[str]:
+    """Return one message for each failure in the result of an orchestration, or ``[]`` on success.
+
+    States that were skipped because a requisite failed are left out. A result without any states,
+    such as a rendering error, is a failure, and so is a nonzero return code.
+    """
+    states = parse_states(job_return)
+    if not states:
+        summary = summarize_return(_join_if_list(_unwrap(job_return)))
+        return [f"the orchestration returned no states: {summary}"]
+    problems = []
+    for state in states:
+        if not state.ok and state.ran:
+            reason = "; ".join(truncate_failures(state.failures)) or state.reason
+            job = f" (job {state.job})" if state.job else ""
+            problems.append(f"state {state.name!r}: {reason}{job}")
+    retcode = _as_mapping(job_return).get("retcode")
+    if not problems and retcode:
+        return [f"the orchestration ended with the return code {retcode}"]
+    return problems
+
+
+def find_first_failure(job_return: object) -> Failure | None:
+    """Return the failure behind the first message of ``find_problems``, if a state failed."""
+    for key, raw_state in _sort_states(_unwrap(job_return)):
+        state = _parse_state(key, raw_state)
+        if state.ok or not state.ran:
+            continue
+        changes = _as_mapping(raw_state.get("changes"))
+        if nested := find_first_failure(changes.get("return")):
+            return nested
+        for minion, minion_return in _get_minion_returns(changes, state.comment).items():
+            for minion_key, minion_state in _sort_states(minion_return):
+                if minion_state["result"] is False and not _is_requisite_failure(minion_state):
+                    text = _summarize_comment(minion_state)
+                    return _build_failure(minion_key, minion_state, text, sanitize(minion))
+        text = state.failures[0] if state.failures else state.reason
+        return _build_failure(key, raw_state, text, next(iter(state.failed_minions), None))
+    return None
+
+
+def format_inline_hint(hint: str) -> str:
+    """Return a state's hint in the form in which it follows the state's error in a message."""
+    return f"; {hint}"
+
+
+def find_replaced_members(job_return: object) -> list[str]:
+    """Return a message for each etcd member that an orchestration removed and added again.
+
+    The states that deploy a node do this if the node's etcd member has lost its data, and record it
+    under ``removed`` in their changes. ``job_return`` is the result of the orchestration.
+    """
+    notes: list[str] = []
+    for _, raw_state in _iterate_states(_unwrap(job_return)):
+        changes = _as_mapping(raw_state.get("changes"))
+        for minion, minion_return in _as_mapping(changes.get("ret")).items():
+            for key, minion_state in _iterate_states(minion_return):
+                removed = _as_mapping(minion_state.get("changes")).get("removed")
+                if key.startswith(ETCD_STATE_PREFIX) and removed:
+                    message = (
+                        f"the deployment removed the etcd {summarize_return(removed)}, and added"
+                        " a new one"
+                    )
+                    notes.append(label_with_node("etcd-member-replaced", sanitize(minion), message))
+    return notes
+
+
+def find_minion_failures(returns: Mapping[str, Any]) -> Iterator[str]:
+    """Yield a line such as ``on w-1, state 'x': REASON`` for each failure in a job's results.
+
+    ``returns`` maps minion names to their results. The orchestration state that started the job may
+    tolerate failing minions, so these lines are errors only if that state failed too.
+    """
+    for name, minion_return in returns.items():
+        minion = sanitize(name)
+        if minion_return is False or minion_return is None:
+            yield f"on {minion}: {NO_RESPONSE}"
+        elif isinstance(minion_return, (list, str)) and minion_return:
+            yield f"on {minion}: {summarize_return(_join_if_list(minion_return))}"
+        elif isinstance(minion_return, Mapping) and minion_return.get("retcode"):
+            # salt-ssh returns the output of a failed command.
+            output = minion_return.get("stderr") or minion_return.get("stdout")
+            if output:
+                yield f"on {minion}: {summarize_return(output)}"
+        for key, raw_state in _sort_states(minion_return):
+            # A state that was skipped because of a requisite does not explain the failure.
+            if raw_state["result"] is False and not _is_requisite_failure(raw_state):
+                state = sanitize(raw_state.get("__id__") or key)
+                yield f"on {minion}, state {state!r}: {_summarize_comment(raw_state)}"
+
+
+def truncate_failures(failures: Sequence[str]) -> list[str]:
+    """Keep the first few messages and replace the rest with "and N more".
+
+    A state may fail on every node of a large cluster, with one message for each.
+    """
+    truncated = list(failures[:MAX_FIRST_NAMES])
+    if len(failures) > MAX_FIRST_NAMES:
+        truncated.append(f"and {len(failures) - MAX_FIRST_NAMES} more")
+    return truncated
+
+
+def summarize_return(value: object) -> str:
+    """Reduce the result of a Salt job, often a long error text, to one line that is safe to print.
+
+    A traceback is reduced to its exception and message. The source excerpt that Salt appends is
+    dropped, as are the warnings that newer Python versions print first. Newlines may already be
+    escaped, as they are in the results of ``Minions.run_job``.
+    """
+    text = PYTHON_WARNING.sub("", str(value).replace("\\n", "\n"))
+    lines = text.partition("\n---")[0].strip().splitlines()
+    traceback_starts = [index for index, line in enumerate(lines) if TRACEBACK in line]
+    if traceback_starts:
+        # Skip the indented frames of the last traceback. The exception follows them.
+        end = traceback_starts[-1] + 1
+        while end < len(lines) and lines[end].startswith(" "):
+            end += 1
+        lines = lines[end:] or lines[-1:]
+    words = " ".join(lines).split()
+    return sanitize(" ".join(words))
+
+
+def _unwrap(job_return: object) -> object:
+    """Strip the wrapper ``{"data": {MASTER_ID: ...}}`` from the result of an orchestration.
+
+    What remains is the results of its states, or Salt's error messages.
+    """
+    data = job_return.get("data", job_return) if isinstance(job_return, Mapping) else job_return
+    if isinstance(data, Mapping) and len(data) == 1:
+        return next(iter(data.values()))
+    return data
+
+
+def _iterate_states(state_return: object) -> Iterator[tuple[str, _RawState]]:
+    for key, value in _as_mapping(state_return).items():
+        if isinstance(value, Mapping) and "result" in value:
+            yield str(key), cast(_RawState, value)
+
+
+def _sort_states(state_return: object) -> list[tuple[str, _RawState]]:
+    """Return the states in the order in which they ran."""
+    states = _iterate_states(state_return)
+    return sorted(states, key=lambda pair: _parse_number(pair[1].get("__run_num__")))
+
+
+def _summarize_comment(raw_state: _RawState) -> str:
+    """Return why a state failed, as one line that is safe to print."""
+    error = _as_mapping(raw_state.get("error"))
+    if not error:
+        return summarize_return(raw_state.get("comment", ""))
+    text = str(error.get("message"))
+    if error.get("problems"):
+        text += f": {_join_if_list(error['problems'])}"
+    text = summarize_return(text)
+    if error.get("hint"):
+        text += format_inline_hint(sanitize(error["hint"]))
+    if error.get("log"):
+        text += f"; log: {sanitize(error['log'])}"
+    return text
+
+
+def _build_failure(key: str, raw_state: _RawState, text: str, minion: str | None) -> Failure:
+    # The key has the form MODULE_|-ID_|-NAME_|-FUNCTION.
+    key_parts = key.split("_|-")
+    error = _as_mapping(raw_state.get("error"))
+    return Failure(
+        module=sanitize(key_parts[0]),
+        subject=sanitize(key_parts[2]) if len(key_parts) > 2 else "",
+        text=text,
+        minion=minion,
+        hint=sanitize(error["hint"]) if error.get("hint") else None,
+    )
+
+
+def _parse_state(key: str, raw_state: _RawState) -> State:
+    """Convert Salt's result for one orchestration state into a ``State``.
+
+    The state counts as failed if Salt says so, or if the runner that it called returned a failure.
+    """
+    # The key has the form MODULE_|-ID_|-NAME_|-FUNCTION.
+    key_parts = key.split("_|-")
+    default_name = key_parts[1] if len(key_parts) > 1 else key
+    changes = _as_mapping(raw_state.get("changes"))
+    comment = str(raw_state.get("comment", ""))
+    runner_return = changes.get("return")
+    runner_failures = _find_runner_failures(runner_return)
+    minion_returns = _get_minion_returns(changes, comment)
+
+    ok = raw_state["result"] is not False and not runner_failures
+    if ok:
+        # The return value of an execution function is arbitrary output, and must not be parsed for
+        # failures. Only False counts, which Salt substitutes for a minion that failed.
+        if key_parts[0] == "salt" and "out" not in changes:
+            minion_returns = {
+                minion: value for minion, value in minion_returns.items() if value is False
+            }
+    elif not runner_failures and isinstance(runner_return, str) and runner_return.strip():
+        # A failed runner returns the text of its exception.
+        runner_failures = [summarize_return(runner_return)]
+
+    failed_minions = []
+    for minion, value in minion_returns.items():
+        if any(find_minion_failures({minion: value})):
+            failed_minions.append(sanitize(minion))
+    return State(
+        name=sanitize(raw_state.get("__id__") or default_name),
+        ok=ok,
+        elapsed=_parse_number(raw_state.get("duration")) / 1000,
+        comment=comment,
+        job=sanitize(raw_state["__jid__"]) if raw_state.get("__jid__") else None,
+        ran=not _is_requisite_failure(raw_state),
+        failures=(*runner_failures, *find_minion_failures(minion_returns)),
+        failed_minions=tuple(failed_minions),
+        reason="" if ok else _summarize_comment(raw_state),
+    )
+
+
+def _get_minion_returns(changes: Mapping[str, object], comment: str) -> Mapping[str, object]:
+    """Extract what each minion returned from the ``changes`` of an orchestration state.
+
+    Salt's own states put the results under ``ret``. MetalK8s's state for running functions over SSH
+    puts them directly in ``changes``; for that state, only the minions that ``comment`` names as
+    failed are returned.
+    """
+    if "ret" in changes:
+        return _as_mapping(changes["ret"])
+    failed_minions = re.split(r"[,\s]+", comment.partition(FAILED_MINIONS_MARKER)[2])
+    return {minion: changes[minion] for minion in failed_minions if minion in changes}
+
+
+def _find_runner_failures(value: object) -> list[str]:
+    """Return the failures in a runner's return value, regardless of the state's result."""
+    if isinstance(value, str) and value.lstrip().startswith(INVALID_ARGUMENTS):
+        return [summarize_return(value.partition("\n\nUsage:")[0])]
+    if not isinstance(value, Mapping):
+        return []
+    if isinstance(value.get("data"), Mapping):
+        # A nested orchestration. An empty one is not a failure.
+        return find_problems(value) if value.get("retcode") or _unwrap(value) else []
+    if value.get("retcode") or value.get("result") is False:
+        reason = value.get("error") or value.get("errors") or value.get("comment") or value
+        return [f"the runner returned a failure: {summarize_return(_join_if_list(reason))}"]
+    return []
+
+
+def _is_requisite_failure(raw_state: _RawState) -> bool:
+    if raw_state["result"] is not False:
+        return False
+    if raw_state.get("__state_ran__") is False:
+        return True
+    return str(raw_state.get("comment", "")).startswith(REQUISITE_FAILED)
+
+
+def _parse_number(value: object) -> float:
+    """Parse a non-negative number, or return 0. Salt may format a duration as "12.3 ms"."""
+    try:
+        number = float(str(value).split()[0])
+    except (IndexError, ValueError):
+        return 0.0
+    return number if 0 <= number < math.inf else 0.0
+
+
+def _join_if_list(value: object) -> object:
+    if value and isinstance(value, (list, tuple)):
+        return "; ".join(summarize_return(element) for element in value)
+    return value
+
+
+def _as_mapping(value: object) -> Mapping[str, object]:
+    return value if isinstance(value, Mapping) else {}

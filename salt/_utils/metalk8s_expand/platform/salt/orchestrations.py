@@ -1,0 +1,202 @@
+"""Start orchestrations as jobs of the master, and read their results."""
+
+from __future__ import annotations
+
+import errno
+import logging
+import shlex
+import tempfile
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+from metalk8s_expand.platform.errors import SettingsError
+from metalk8s_expand.platform.salt import no_op_states, running_jobs
+from metalk8s_expand.platform.salt.pillar.compilation import PILLAR_KEY
+from metalk8s_expand.platform.salt.pillar.overlay import PillarOverlay
+from metalk8s_expand.platform.salt.state_events import StateEvents
+from metalk8s_expand.platform.salt_calls.runners import JobCache, RunnerJob, generate_job_id
+from metalk8s_expand.platform.sanitize import sanitize
+
+log = logging.getLogger(__name__)
+
+# The minimum interval between two reads of a job's result from the job cache.
+RESULT_POLL_INTERVAL_S = 0.4
+PROCESS_SCAN_INTERVAL_S = 3.0
+# A job counts as dead once its process has been missing for this long without a result.
+DEAD_JOB_GRACE_S = 15.0
+# The result of a deployment is a few hundred kilobytes.
+MAX_RESULT_BYTES = 1024 * 1024
+# Salt checks whether these directories exist and then creates them, so concurrent jobs can race
+# and fail. We create them first, with these modes.
+SHARED_CACHE_DIRECTORIES = {"accumulator": 0o777, "proc": 0o777, "context": 0o700}
+
+
+def ensure_job_cache_has_space(opts: Mapping[str, Any]) -> None:
+    """Raise SettingsError if the master's job cache has no room for the result of a job.
+
+    Without a stored result, an orchestration that succeeded is indistinguishable from one that was
+    killed. This writes a temporary file to find out, and checks only the ``local_cache`` returner.
+    """
+    if opts["master_job_cache"] != "local_cache":
+        return
+    directory = Path(str(opts["cachedir"])) / "jobs"
+    try:
+        directory.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryFile(dir=directory) as file:
+            file.write(bytes(MAX_RESULT_BYTES))
+    except OSError as error:
+        quoted = shlex.quote(str(directory))
+        if error.errno in (errno.ENOSPC, errno.EDQUOT):
+            hint = (
+                f"free space or inodes; on the Salt master, see: df -h {quoted} && df -i {quoted}"
+            )
+        else:
+            hint = f"make {directory} a directory that the user of the Salt master can write to"
+        raise SettingsError(
+            f"the master cannot store results of jobs in {directory}: {error.strerror}, so nothing"
+            " was started",
+            code="job-cache-unwritable",
+            hint=hint,
+        ) from error
+
+
+class Orchestrations:
+    """Runs ``state.orchestrate`` jobs, each in a separate process that outlives this one.
+
+    Not thread-safe: Salt forks to start a job. ``declared`` is the number of nodes that are listed
+    in the pillar under ``metalk8s_expand:nodes``. If it is large, each orchestration gets a pillar
+    that lists only the node it deploys, which is faster to compile; see ``PillarOverlay``.
+    """
+
+    def __init__(self, opts: Mapping[str, Any], declared: int = 0) -> None:
+        # Results are read from the master's job cache, so that must be enabled. ``ext_job_cache``
+        # would leave storing them to minions, but an orchestration runs on the master. A cached
+        # pillar may lack the new node and, on Salt 3006, lacks the orchestration's arguments.
+        self._opts = {**opts, "job_cache": True, "ext_job_cache": "", "pillar_cache": False}
+        self._overlay = PillarOverlay(opts, declared)
+        self._last_polled: dict[str, float] = {}
+        self._results: dict[str, Any] = {}
+        self._last_seen: dict[str, float] = {}
+        # The jobs whose processes are watched for their exit.
+        self._watched: dict[str, RunnerJob] = {}
+        self._last_scan = 0.0
+        self._events = StateEvents(opts)
+
+    def generate_job_id(self) -> str:
+        """Generate a job ID to pass to ``start``."""
+        return generate_job_id(self._opts)
+
+    def start(
+        self,
+        jid: str,
+        sls: str,
+        saltenv: str,
+        pillar: Mapping[str, Any],
+        no_ops: Sequence[str] = (),
+    ) -> None:
+        """Start an orchestration, which keeps running if this process exits.
+
+        ``no_ops`` lists the IDs of states that must succeed without doing anything.
+        """
+        for name, mode in SHARED_CACHE_DIRECTORIES.items():
+            # If the job needs a directory that cannot be created, it will report that itself.
+            with suppress(OSError):
+                (Path(str(self._opts["cachedir"])) / name).mkdir(mode)
+        self._events.close()
+        self._events.expect(jid)
+        orchestrate = pillar.get("orchestrate") or {}
+        node = str(orchestrate.get("node_name", ""))
+        options = {**self._opts, **self._overlay.options(node)}
+        keywords: dict[str, Any] = {
+            "saltenv": saltenv,
+            "pillar": dict(pillar),
+            "orchestration_jid": jid,
+        }
+        mods: str | list[str] = sls
+        if no_ops:
+            mods = [sls, no_op_states.SLS]
+            options.update(no_op_states.serve_sls(self._opts, saltenv))
+            keywords["pillar"][no_op_states.PILLAR_KEY] = list(no_ops)
+        low = {"arg": [mods], "kwarg": keywords}
+        job = RunnerJob(options, jid, "state.orchestrate", low, user=PILLAR_KEY)
+        log.debug(
+            "Salt: started job %s: %s in %s, node %s",
+            jid,
+            sls,
+            sanitize(saltenv),
+            sanitize(node) or "none",
+        )
+        # A process that Salt has spawned instead of forked cannot be watched.
+        if not job.has_exited():
+            self._watched[jid] = job
+        self._last_polled[jid] = time.monotonic()
+
+    def result(self, jid: str) -> Any:
+        """Return the job's result, or None while it is running.
+
+        This reads the job cache, because a return event can be lost.
+        """
+        if (
+            jid not in self._results
+            and time.monotonic() - self._last_polled.get(jid, 0.0) > RESULT_POLL_INTERVAL_S
+        ):
+            self._last_polled[jid] = time.monotonic()
+            cached = self._read_job_cache(jid)
+            if cached is not None:
+                log.debug("Salt: job %s has returned", jid)
+                self._results[jid] = cached
+                self._watched.pop(jid, None)
+        return self._results.get(jid)
+
+    def pop_started_states(self, jid: str) -> list[str]:
+        """Return the names of the job's states that have started since the last call."""
+        return self._events.pop_started(jid)
+
+    def forget_states(self, jid: str) -> None:
+        """Stop collecting the events that report which of this job's states have started."""
+        self._events.forget(jid)
+
+    def is_running(self, jid: str) -> bool:
+        """Return whether the job has not returned yet and its process is alive."""
+        return jid not in self._results and any(
+            runner.runs_job(jid) for runner in running_jobs.list_runners(self._opts)
+        )
+
+    def is_dead(self, jid: str) -> bool:
+        """Return whether the job's process has disappeared without leaving a result.
+
+        Call this repeatedly. It returns True only after the process has been missing for
+        ``DEAD_JOB_GRACE_S``, because the result may still be on its way to the job cache.
+        """
+        now = time.monotonic()
+        if now - self._last_scan > PROCESS_SCAN_INTERVAL_S:
+            self._last_scan = now
+            running = running_jobs.list_runners(self._opts)
+            for job in self._last_polled:
+                if any(runner.runs_job(job) for runner in running):
+                    self._last_seen[job] = now
+        if jid in self._watched and self._watched[jid].has_exited():
+            # The process may have exited before any scan saw it.
+            log.debug("Salt: the process of job %s has exited", jid)
+            self._watched.pop(jid).close()
+            self._last_seen.setdefault(jid, now)
+        is_gone = now - self._last_seen.get(jid, now) > DEAD_JOB_GRACE_S
+        return is_gone and self._read_job_cache(jid) is None
+
+    @cached_property
+    def _job_cache(self) -> JobCache:
+        return JobCache(dict(self._opts))
+
+    def _read_job_cache(self, jid: str) -> Any:
+        for value in self._job_cache.read_returns(jid).values():
+            # The job cache and the runner client each wrap the result in a "return" key.
+            return _unwrap_return(_unwrap_return(value))
+        return None
+
+
+def _unwrap_return(value: object) -> object:
+    return value.get("return", value) if isinstance(value, dict) else value

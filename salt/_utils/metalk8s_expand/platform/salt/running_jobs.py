@@ -1,0 +1,190 @@
+"""List the runner jobs that are currently running on this master, whoever started them.
+
+Salt 3008 and later keep a file for each running job. Jobs of older versions, and any others without
+a file, are found by their command lines. Those include the processes that the master forks for
+clients of salt-api, such as MetalK8s's user interface.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import re
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from itertools import dropwhile
+from pathlib import Path
+from typing import Any
+
+from metalk8s_expand.platform.salt.untitled_jobs import MASTER_PROGRAM, list_untitled_jobs
+from metalk8s_expand.platform.salt_calls.runners import has_job_titles, list_job_files
+
+log = logging.getLogger(__name__)
+
+RUNNER_PROGRAM = "salt-run"
+RUNNER_FUNCTION_PREFIX = "runner."
+# The function and job ID in the title of a process that Salt has forked for a job.
+FORKED_JOB_TITLE = re.compile(r"\bfun=([^\s,()]+),? jid=(\d+)\)")
+
+
+@dataclass(frozen=True)
+class RunnerProcess:
+    """A process on this master that is executing a runner function."""
+
+    # The function and its arguments, split as on a command line.
+    command: tuple[str, ...]
+    pid: int
+    # The job ID, or empty if it is unknown.
+    job: str = ""
+
+    def runs_job(self, job: str) -> bool:
+        """Return whether this process runs the Salt job with this ID.
+
+        The ID is taken from the job's file in Salt's ``proc`` directory, or from the process title.
+        """
+        return self.job == job or any(f"jid={job})" in word for word in self.command)
+
+
+def list_runners(opts: Mapping[str, Any], proc: str = "/proc") -> list[RunnerProcess]:
+    """Return the processes that are executing a Salt runner, except this one and its ancestors.
+
+    If a job has several processes, only the one with the lowest PID is returned.
+    """
+    runners_by_pid: dict[int, RunnerProcess] = {}
+    for runner in (*_scan_command_lines(proc), *_scan_job_files(opts)):
+        runners_by_pid[runner.pid] = runner
+    own_pids = _list_own_pids()
+    if not has_job_titles():
+        pids = [int(directory.name) for directory in _list_process_directories(proc)]
+        for pid in list_untitled_jobs(pids, known_pids={*runners_by_pid, *own_pids}):
+            runners_by_pid[pid] = RunnerProcess(("fun=state.orchestrate",), pid)
+    seen_jobs = {runner.job for runner in runners_by_pid.values() if runner.pid in own_pids}
+    runners = []
+    for pid, runner in sorted(runners_by_pid.items()):
+        if pid in own_pids or (runner.job and runner.job in seen_jobs):
+            continue
+        runners.append(runner)
+        seen_jobs.add(runner.job)
+    return runners
+
+
+def kill(runner: RunnerProcess) -> None:
+    """Kill a runner's process and its descendants, such as salt-ssh."""
+    import psutil
+
+    log.debug("killing runner process %d (job %s)", runner.pid, runner.job or "unknown")
+    with suppress(psutil.NoSuchProcess):
+        parent = psutil.Process(runner.pid)
+        for process in (parent, *parent.children(recursive=True)):
+            with suppress(psutil.NoSuchProcess):
+                process.kill()
+
+
+def _list_own_pids() -> set[int]:
+    """Return the PIDs of this process and its ancestors."""
+    import psutil
+
+    pids: set[int] = set()
+    pid = os.getpid()
+    with suppress(psutil.Error):
+        while pid > 0 and pid not in pids:
+            pids.add(pid)
+            pid = psutil.Process(pid).ppid()
+    return pids
+
+
+def _scan_job_files(opts: Mapping[str, Any]) -> Iterator[RunnerProcess]:
+    """Yield the runner jobs that Salt records as running in its ``proc`` cache directory."""
+    for job in list_job_files(dict(opts)):
+        function = str(job.get("fun", ""))
+        if not function.startswith(RUNNER_FUNCTION_PREFIX):
+            continue
+        function = function.removeprefix(RUNNER_FUNCTION_PREFIX)
+        jid = str(job.get("jid", ""))
+        pid = int(job["pid"])
+        job_file = Path(opts["cachedir"]) / "proc" / jid
+        if not _is_pid_reused(pid, function, jid, job_file):
+            yield RunnerProcess((function, *_flatten_arguments(job.get("fun_args"))), pid, jid)
+
+
+def _is_pid_reused(pid: int, function: str, jid: str, job_file: Path) -> bool:
+    """Return whether the PID that Salt recorded for a running job belongs to another process.
+
+    ``job_file`` is Salt's record of the job, which may outlive the job's process. PIDs start over
+    in a new container, and Salt only checks that the PID belongs to some Salt process. The PID
+    counts as reused if the process started after the file was written and its command line has
+    neither the job ID nor the function.
+    """
+    import psutil
+
+    try:
+        process = psutil.Process(pid)
+        title = " ".join(process.cmdline())
+        started_later = job_file.stat().st_mtime < process.create_time()
+    except (OSError, psutil.Error):
+        return False
+    return started_later and jid not in title and function not in title
+
+
+def _flatten_arguments(value: object) -> Iterator[str]:
+    """Yield a job's positional and keyword arguments as an operator would type them."""
+    if isinstance(value, str):
+        yield value
+    elif isinstance(value, Mapping):
+        for key, argument in value.items():
+            yield from (f"{key}={word}" for word in _flatten_arguments(argument))
+    elif isinstance(value, Iterable):
+        for argument in value:
+            yield from _flatten_arguments(argument)
+
+
+def _scan_command_lines(proc: str) -> Iterator[RunnerProcess]:
+    """Yield the runner processes in our PID namespace, recognized by their command lines."""
+    for directory in _list_process_directories(proc):
+        try:
+            raw_command_line = (directory / "cmdline").read_bytes()
+        except OSError:
+            continue
+        # Arguments are separated by NUL, but by spaces if the process has set its title.
+        command_line = raw_command_line.replace(b"\0", b" ").decode("utf-8", "replace")
+        if runner := _parse_command_line(command_line, int(directory.name)):
+            yield runner
+
+
+def _list_process_directories(proc: str) -> list[Path]:
+    """Return the directory in /proc of each process in our PID namespace.
+
+    Processes in a container on this host belong to another master. psutil does not expose
+    namespaces, so this reads /proc directly.
+    """
+    own_namespace = _read_pid_namespace(Path(proc) / "self")
+    directories = Path(proc).glob("[0-9]*")
+    return [path for path in directories if _read_pid_namespace(path) == own_namespace]
+
+
+def _parse_command_line(command_line: str, pid: int) -> RunnerProcess | None:
+    """Parse the command line of ``salt-run`` or of a job that the master forked, or return None."""
+    words = command_line.split()
+    if words and "python" in os.path.basename(words[0]):
+        # Skip the interpreter, which may be RHEL's platform-python, and its options.
+        words = list(dropwhile(lambda word: word.startswith("-"), words[1:]))
+    if not words:
+        return None
+    program = os.path.basename(words[0])
+    # A forked process appends to the title of its parent, which may be another runner.
+    forks = FORKED_JOB_TITLE.findall(command_line)
+    jid = forks[-1][1] if forks else ""
+    if program == RUNNER_PROGRAM:
+        return RunnerProcess(tuple(words[1:]), pid, jid)
+    if program == MASTER_PROGRAM and forks:
+        functions = [function for function, _ in forks]
+        return RunnerProcess((*functions[:-1], f"fun={functions[-1]}"), pid, jid)
+    return None
+
+
+def _read_pid_namespace(process_directory: Path) -> str:
+    try:
+        return os.readlink(process_directory / "ns" / "pid")
+    except OSError:
+        return ""

@@ -1,0 +1,122 @@
+"""Start runner jobs in processes of their own, and find out what became of them."""
+
+import copy
+import os
+import tempfile
+from contextlib import suppress
+from multiprocessing.connection import Pipe
+from typing import Any, Dict, List
+
+from metalk8s_expand.platform.salt_calls.dispatch import runs_in_salt
+
+FIRST_SALT_WITH_JOB_TITLES = 3006
+
+
+def has_job_titles() -> bool:
+    """Return whether this Salt shows the function and the ID of a job in its process's title."""
+    # The shim provides ``salt.version`` in the child process, so this needs no ``runs_in_salt``.
+    import salt.version
+
+    return bool(salt.version.__version_info__[0] >= FIRST_SALT_WITH_JOB_TITLES)
+
+
+@runs_in_salt
+def generate_job_id(opts: Dict[str, Any]) -> str:
+    import salt.utils.jid
+
+    return str(salt.utils.jid.gen_jid(opts))
+
+
+@runs_in_salt
+class RunnerJob:
+    """Starts a runner function in a forked process that outlives this one.
+
+    ``low`` has the function's ``arg`` and ``kwarg``. ``user`` appears in the job cache.
+    """
+
+    def __init__(
+        self, opts: Dict[str, Any], jid: str, function: str, low: Dict[str, Any], user: str
+    ) -> None:
+        client = _create_client(copy.deepcopy(opts))
+        # The forked process inherits one end of the pipe, which closes when that process exits.
+        self._receiver, sender = Pipe(duplex=False)
+        pub = {"jid": jid, "tag": f"salt/run/{jid}"}
+        try:
+            client.asynchronous(function, low, user=user, pub=pub)
+        finally:
+            sender.close()
+            # Early releases of Salt 3006 lack this method, and have nothing to close.
+            if hasattr(client, "destroy"):
+                client.destroy()
+
+    def has_exited(self) -> bool:
+        """Return whether the job's process has exited.
+
+        This is true from the start if Salt spawned the process instead of forking it.
+        """
+        return self._receiver.poll()
+
+    def close(self) -> None:
+        """Stop watching the process, which keeps running."""
+        self._receiver.close()
+
+
+def _create_client(opts: Dict[str, Any]) -> Any:
+    import salt.runner
+
+    if has_job_titles():
+        return salt.runner.RunnerClient(opts)
+
+    import salt.payload
+
+    class JobFileClient(salt.runner.RunnerClient):  # type: ignore[misc]
+        """Writes the file by which Salt 3008 marks a running job.
+
+        Without it, nothing would tell which job a process runs, and a command could start a
+        second deployment next to one that a killed command has left behind.
+        """
+
+        def low(self, fun: str, low: Dict[str, Any], *args: Any, **kwargs: Any) -> Any:
+            jid = low["__jid__"]
+            path = os.path.join(opts["cachedir"], "proc", jid)
+            job = {"fun": f"runner.{fun}", "fun_args": low["arg"], "jid": jid, "pid": os.getpid()}
+            # Whoever lists the jobs deletes empty files in proc, so write the file elsewhere first.
+            descriptor, staged_path = tempfile.mkstemp(prefix=".job-", dir=opts["cachedir"])
+            try:
+                with os.fdopen(descriptor, "wb") as file:
+                    file.write(salt.payload.Serial(opts).dumps(job))
+                os.replace(staged_path, path)
+            finally:
+                # The file is still there only if the write failed.
+                with suppress(OSError):
+                    os.remove(staged_path)
+            try:
+                return super().low(fun, low, *args, **kwargs)
+            finally:
+                with suppress(OSError):
+                    os.remove(path)
+
+    return JobFileClient(opts)
+
+
+@runs_in_salt
+def list_job_files(opts: Dict[str, Any]) -> List[Dict[str, Any]]:
+    """Return the ``fun``, ``fun_args``, ``jid`` and ``pid`` of each running job that has a file."""
+    import salt.utils.master
+
+    return list(salt.utils.master.get_running_jobs(opts))
+
+
+@runs_in_salt
+class JobCache:
+    """The returner in which the master stores the results of jobs."""
+
+    def __init__(self, opts: Dict[str, Any]) -> None:
+        import salt.loader
+
+        self._returners = salt.loader.returners(opts, {})
+        self._name = opts["master_job_cache"]
+
+    def read_returns(self, jid: str) -> Dict[str, Any]:
+        """Return a job's returns by minion ID. There are none until it has finished."""
+        return dict(self._returners[f"{self._name}.get_jid"](jid))

@@ -1,0 +1,67 @@
+"""Prepare salt-ssh, and inspect the archive (the thin) that it sends to hosts."""
+
+import re
+import uuid
+from pathlib import Path
+from typing import Any, Dict, List, Set, Tuple
+
+from metalk8s_expand.platform.salt_calls.dispatch import runs_in_salt
+
+
+@runs_in_salt
+def generate_key(path: str) -> None:
+    """Create salt-ssh's default key pair."""
+    import salt.client.ssh.shell
+
+    salt.client.ssh.shell.gen_key(path)
+
+
+@runs_in_salt
+def build_archives(opts: Dict[str, Any]) -> None:
+    """Create the thin and the archive of custom modules, unless they are up to date."""
+    import salt.client.ssh
+    import salt.fileclient
+    import salt.utils.thin
+
+    salt.utils.thin.gen_thin(
+        opts["cachedir"],
+        extra_mods=opts.get("thin_extra_mods"),
+        overwrite=opts.get("regen_thin", False),
+        extended_cfg=opts.get("ssh_ext_alternatives"),
+    )
+    salt.client.ssh.mod_data(salt.fileclient.FSClient(opts))
+
+
+@runs_in_salt
+def list_thin_requirements() -> List[Tuple[str, str, str]]:
+    """Return the name, version and ``Requires-Python`` of each library in the thin that has one.
+
+    The list is empty on Python 3.6, which cannot tell. No supported host has an older Python.
+    """
+    try:
+        from importlib import metadata
+    except ImportError:
+        return []
+    import salt.utils.thin
+
+    distributions = metadata.packages_distributions()
+    bundled: Set[str] = set()
+    for top in salt.utils.thin.get_tops():
+        package = Path(top[0] if isinstance(top, tuple) else top).stem
+        bundled.update(distributions.get(package, ()))
+    return [
+        (library["Name"], library["Version"], library["Requires-Python"])
+        for library in map(metadata.metadata, sorted(bundled))
+        if "Requires-Python" in library
+    ]
+
+
+@runs_in_salt
+def list_thin_directories(user: str) -> List[str]:
+    """Return where this master's salt-ssh may unpack the thin when it logs in as ``user``."""
+    import salt.utils.network
+
+    master_hash = uuid.uuid3(uuid.NAMESPACE_DNS, salt.utils.network.get_fqhostname()).hex[:6]
+    # Only newer releases of Salt replace special characters in the user's name.
+    spellings = {user, re.sub(r"[^\w.@-]", "_", user, flags=re.ASCII)}
+    return [f"/var/tmp/.{spelling}_{master_hash}_salt" for spelling in sorted(spellings)]

@@ -1,0 +1,67 @@
+"""Keep log messages off the terminal of ``salt-run``, while they still reach the log file."""
+
+import logging
+import sys
+from contextlib import contextmanager
+from typing import Any, Iterator, Mapping, TextIO
+
+from metalk8s_expand.platform.salt_calls.dispatch import runs_in_salt
+
+# What is logged at or above the info level, MetalK8s's default, in the normal course of our
+# commands. Requests are retried whenever a run restarts the API proxy. A request that still fails
+# is reported as an error.
+ROUTINE_MESSAGES = (
+    ("salt.client.mixins", "Runner completed: %s"),
+    ("salt.crypt", "Rotating AES key"),
+    ("salt.crypt", "AES key rotation already requested"),
+    ("urllib3.connectionpool", "Retrying (%r) after connection broken by '%r': %s"),
+)
+
+
+def is_salt_run(opts: Mapping[str, Any]) -> bool:
+    """Return whether Salt's process is the ``salt-run`` command, rather than a daemon or a job."""
+    return opts.get("__cli") == "salt-run"
+
+
+def logs_to_terminal(handler: logging.Handler, *extra_streams: TextIO) -> bool:
+    """Return whether the handler writes to stdout, stderr or one of ``extra_streams``."""
+    streams = (sys.stderr, sys.stdout, *extra_streams)
+    return isinstance(handler, logging.StreamHandler) and handler.stream in streams
+
+
+@contextmanager
+def hide_logs_from_terminal(opts: Mapping[str, Any]) -> Iterator[None]:
+    """Send this process's log messages only to the log file while the ``with`` block runs.
+
+    Use it to log something that ``salt-run`` will also print as the result. It has no effect in a
+    master or minion process, which has no terminal.
+    """
+    handlers = logging.getLogger().handlers if is_salt_run(opts) else ()
+    terminal_handlers = [handler for handler in handlers if logs_to_terminal(handler)]
+    for handler in terminal_handlers:
+        handler.addFilter(_reject_all)
+    try:
+        yield
+    finally:
+        for handler in terminal_handlers:
+            handler.removeFilter(_reject_all)
+
+
+@runs_in_salt
+def hide_routine_logs() -> None:
+    """Keep routine messages off the terminal, unless it shows debug messages.
+
+    This lasts until the process exits, because Salt logs one of them after the runner has returned.
+    """
+    for handler in logging.getLogger().handlers:
+        if logs_to_terminal(handler) and handler.level > logging.DEBUG:
+            # Adding the same filter twice has no effect.
+            handler.addFilter(_reject_routine)
+
+
+def _reject_routine(record: logging.LogRecord) -> bool:
+    return (record.name, record.msg) not in ROUTINE_MESSAGES
+
+
+def _reject_all(record: logging.LogRecord) -> bool:
+    return False

@@ -1,0 +1,1 @@
+"""The journal: the ConfigMap that records a run's progress."""

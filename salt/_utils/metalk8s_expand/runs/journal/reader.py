@@ -1,0 +1,205 @@
+"""Show or follow, from another process, a run that is adding or removing nodes.
+
+The journal (the ConfigMap that records a run's progress) says what the run is doing. Only the Lease
+that the run holds as its lock says whether the run is still alive.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping
+from typing import Any, TypedDict, cast
+
+from metalk8s_expand.platform.clock import Clock, Pending, Wait, poll_until
+from metalk8s_expand.platform.console.formatting import format_count
+from metalk8s_expand.platform.errors import DeadlineError, UnreachableError
+from metalk8s_expand.platform.hints import format_command
+from metalk8s_expand.platform.kubernetes.client import Kube
+from metalk8s_expand.platform.kubernetes.lease import LeaseClient
+from metalk8s_expand.platform.problems import MessageList, label_with_node
+from metalk8s_expand.runs.journal import record as journal_record
+from metalk8s_expand.runs.journal.record import NAME, NAMESPACE, JournalRecord
+from metalk8s_expand.runs.journal.writer import UPDATE_INTERVAL_S
+from metalk8s_expand.runs.locking import rules
+from metalk8s_expand.runs.locking.holder import HolderWatch, is_alive
+from metalk8s_expand.runs.locking.rules import Lease
+from metalk8s_expand.runs.output.log_lines import LogLine
+
+# How long to wait for the API server while following a run. It may restart as nodes are added.
+API_SERVER_TIMEOUT_S = 120.0
+
+
+class CurrentStepData(TypedDict):
+    """The step in progress on a node, as ``status`` returns it."""
+
+    step: str
+    # How long the step has been running.
+    seconds: float
+    # The ID of the step's Salt job.
+    job: str | None
+    # Whether an earlier run started the step. The current run skips the node or waits for the job.
+    earlier_run: bool
+
+
+class CurrentRunData(TypedDict):
+    """A running or interrupted command that adds or removes nodes, as ``status`` returns it."""
+
+    run: str
+    # The command and its nodes.
+    doing: str
+    host: str
+    # In seconds since the epoch.
+    started: float
+    # False if the run was interrupted.
+    alive: bool
+    # Who asked the run to stop, or an empty string.
+    stop: str
+    nodes: dict[str, CurrentStepData]
+    # The reason for each failure, by node.
+    failed: dict[str, str]
+    # The number of nodes that finished successfully.
+    finished: int
+
+
+def read_journal(kube: Kube) -> JournalRecord | None:
+    """Read the ConfigMap that records the progress of the active or most recent run.
+
+    Return None if the ConfigMap does not exist or its content is invalid.
+    """
+    return journal_record.parse_config_map(kube.config_map(NAMESPACE, NAME))
+
+
+def describe_current_run(kube: Kube, leases: LeaseClient, now: float) -> CurrentRunData | None:
+    """Describe the active or interrupted run, or return None if there is none.
+
+    ``now`` is in seconds since the epoch.
+    """
+    record = read_journal(kube)
+    if record is None or record.ended is not None:
+        return None
+    lease = rules.parse_lease(leases.get())
+    alive = lease is not None and lease.run == record.run and is_alive(lease, now)
+
+    current_steps = record.current_steps
+    nodes: dict[str, CurrentStepData] = {}
+    for name, step in record.nodes.items():
+        nodes[name] = {
+            "step": step.step,
+            "seconds": round(now - step.since, 1),
+            "job": step.job or None,
+            "earlier_run": name not in current_steps,
+        }
+    return {
+        "run": record.run,
+        "doing": record.command,
+        "host": record.host,
+        "started": record.started,
+        "alive": alive,
+        "stop": lease.stop if alive and lease else "",
+        "nodes": nodes,
+        "failed": dict(record.failed),
+        "finished": record.finished,
+    }
+
+
+def render_current_run(data: Mapping[str, Any] | None) -> MessageList | None:
+    """Format a run's status as a title and a message for each node in progress or failed.
+
+    ``data`` is the result of ``describe_current_run``. If it is None, so is the return value.
+    """
+    if data is None:
+        return None
+    run = cast(CurrentRunData, data)
+    state = "is active" if run["alive"] else "was interrupted; the same command resumes it"
+    if run["stop"]:
+        state += f", asked to stop: {run['stop']}"
+    finished = format_count(run["finished"], "node is", "nodes are")
+    title = f"Run {run['run']} ({run['doing']}, on {run['host']}) {state}; {finished} done"
+    messages = []
+    for name, step in run["nodes"].items():
+        origin = " of an earlier run" if step["earlier_run"] else ""
+        job = f", job {step['job']}" if step["job"] else ""
+        message = f"{step['step']}{origin} for {step['seconds']:.0f} s{job}"
+        messages.append(label_with_node("node-in-progress", name, message))
+    for name, reason in run["failed"].items():
+        messages.append(label_with_node("node-failed", name, f"FAILED: {reason}"))
+    return MessageList(title, messages)
+
+
+def follow_run(
+    kube: Kube,
+    leases: LeaseClient,
+    print_line: Callable[[LogLine], None],
+    clock: Clock,
+    start_display: Callable[[Callable[[], JournalRecord | None]], None] = lambda get_record: None,
+) -> None:
+    """Pass each progress line of the active run to ``print_line`` until the run ends.
+
+    The lines are polled from the journal, the ConfigMap in which the run records its progress. If a
+    run is active, ``start_display`` is called once, with a function that returns the most recently
+    read journal. Raises DeadlineError if the run loses its Lease or stops renewing it.
+    """
+    watch = HolderWatch()
+    first = _read_live_journal(kube, leases, clock, watch)
+    if first is None or first.ended is not None:
+        print_line(LogLine("No run is active."))
+        return
+    print_line(LogLine(f"{first.description}, since {clock.now() - first.started:.0f} s:"))
+    latest = first
+    printed_count = 0
+    is_first_poll = True
+    start_display(lambda: latest)
+
+    def print_new_lines() -> str | Pending:
+        """Print any new lines. Return the final message if the run is over, or else ``Pending``."""
+        nonlocal latest, printed_count, is_first_poll
+        if not is_first_poll:
+            record = _read_live_journal(kube, leases, clock, watch)
+            if record is None or record.run != first.run:
+                return f"{first.description} is over, another run has started"
+            latest = record
+        is_first_poll = False
+
+        for line in latest.get_lines_after(printed_count):
+            print_line(line)
+        printed_count = latest.line_count
+        if latest.ended is None:
+            return Pending(())
+        report_command = f"{format_command('report')} {first.run}"
+        return f"{first.description} has {latest.outcome}. Its report: {report_command}"
+
+    # There is no timeout, because a run may take hours. A dead run is detected through its Lease.
+    wait = Wait("the run to end", math.inf, interval=UPDATE_INTERVAL_S)
+    print_line(LogLine(poll_until(wait, print_new_lines, clock)))
+
+
+def _read_live_journal(
+    kube: Kube, leases: LeaseClient, clock: Clock, watch: HolderWatch
+) -> JournalRecord | None:
+    """Read the ConfigMap that records a run's progress, and check that the run has not died.
+
+    Wait for the API server if necessary. Return None if there is no valid journal. Raises
+    DeadlineError if the run has not ended, but has lost its Lease or stopped renewing it.
+    """
+
+    def read_journal_and_lease() -> tuple[JournalRecord | None, Lease | None] | Pending:
+        try:
+            return read_journal(kube), rules.parse_lease(leases.get())
+        except UnreachableError as error:
+            if not error.retry:
+                raise
+            return Pending((), error)
+
+    wait = Wait("the API server", API_SERVER_TIMEOUT_S, interval=UPDATE_INTERVAL_S)
+    record, lease = poll_until(wait, read_journal_and_lease, clock)
+    if record is None or record.ended is not None:
+        return record
+    if lease is None or lease.run != record.run or watch.is_gone(lease, clock.monotonic()):
+        raise DeadlineError(
+            f"{record.description} has stopped renewing its lock: it was killed, or its host"
+            " is down",
+            code="run-dead",
+            hint="run its command again with wait_s=90: it takes over and resumes the run",
+            log=f"/var/log/salt/master on {record.host}",
+        )
+    return record

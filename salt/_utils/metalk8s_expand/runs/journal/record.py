@@ -1,0 +1,395 @@
+"""The content and JSON format of the journal, the ConfigMap that records a run's progress.
+
+A run is one execution of a command that adds or removes nodes. ``status`` reads the journal to show
+a run, and after a crash the next run resumes from it. The ConfigMap is in kube-system, where no
+kubelet can write.
+
+The journal does not record finished work, because every run inspects the cluster afresh. It records
+what inspection cannot reveal, such as Salt jobs that may still be running, and Node objects that a
+run created but no kubelet uses yet.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Mapping
+from dataclasses import asdict, dataclass, field, replace
+from typing import Any, TypeVar
+
+from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE
+from metalk8s_expand.platform.sanitize import sanitize, sanitize_json
+from metalk8s_expand.runs.output.log_lines import LogLine, NodeUpdate, parse_legacy_line
+from metalk8s_expand.runs.steps import StepName
+
+T = TypeVar("T")
+
+# The ConfigMap, and the key in it that holds the record as JSON.
+NAMESPACE = SYSTEM_NAMESPACE
+NAME = "metalk8s-expand-run"
+DATA_KEY = "run"
+
+# A ConfigMap holds only 1 MiB, and every process that follows the run reads it once a second.
+MAX_LINES = 200
+MAX_LINE_LENGTH = 500
+# The reason why a node failed is truncated to this length. The run's report has the full text.
+MAX_FAILURE_LENGTH = 200
+# The API server accepts ConfigMaps of up to 1 MiB, and etcd accepts values of up to 1.5 MB.
+MAX_BYTES = 900_000
+# Larger timestamps, in seconds since the epoch, are rejected as corrupt.
+MAX_TIMESTAMP = 1e12
+# Replaces the job ID in ``JournalRecord.unfinished`` once a removal starts to dismantle the node.
+REMOVAL_STARTED = "removal"
+# The steps that dismantled a node in the older releases whose journals have no ``unfinished``
+# field. This set describes those releases, so it must not be updated.
+LEGACY_DESTRUCTIVE_STEPS = frozenset(
+    {StepName.API_SERVER, StepName.MEMBER, StepName.RETIRE, StepName.KEY, StepName.NODE}
+)
+
+
+@dataclass(frozen=True)
+class StepInProgress:
+    """A step that has started on a node."""
+
+    step: str
+    # When the step started, in seconds since the epoch.
+    since: float
+    # The ID of the step's Salt job, if it has one.
+    job: str = ""
+
+
+@dataclass(frozen=True)
+class JournalRecord:
+    """The content of the journal: the progress of one run, and what earlier runs left unfinished.
+
+    The journal is the ConfigMap from which an interrupted addition or removal of nodes is resumed.
+    This class is immutable and does no I/O: the methods that record something return an updated
+    copy.
+    """
+
+    # The run ID.
+    run: str
+    # The command and its nodes.
+    command: str
+    # The host on which the command runs.
+    host: str
+    # The fencing token of the run's lock. Later runs have higher values.
+    epoch: int
+    # When the run started, in seconds since the epoch.
+    started: float
+    # When the run ended. None while it is active, and also if it was killed.
+    ended: float | None = None
+    # How the run ended: "ended", "failed" or "been interrupted".
+    outcome: str = ""
+    # The current step of each node. After the run, the steps that may still be running.
+    nodes: Mapping[str, StepInProgress] = field(default_factory=dict)
+    # The reason for each failure, by node.
+    failed: Mapping[str, str] = field(default_factory=dict)
+    # The Node objects that this run or an earlier one created, and that no kubelet uses yet.
+    created: tuple[str, ...] = ()
+    # The number of nodes that finished successfully.
+    finished: int = 0
+    # The most recent progress lines.
+    lines: tuple[LogLine, ...] = ()
+    # The number of lines logged so far, including those that were dropped from ``lines``.
+    line_count: int = 0
+    # The Salt job ID of each deployment that started and is not known to have succeeded, by node.
+    # The value is REMOVAL_STARTED instead if a removal has started to dismantle the node, and empty
+    # if an older release recorded the failure.
+    unfinished: Mapping[str, str] = field(default_factory=dict)
+    # The peer URL of each etcd learner that was added but not yet promoted or removed, by node.
+    learners: Mapping[str, str] = field(default_factory=dict)
+    # The outstanding follow-up tasks ("deferred work"), by node. Each replaces a disruptive Salt
+    # state that the node's deployment skipped, such as a restart of CoreDNS.
+    deferred: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    # The final checks that are due and have not passed: "coredns", or a control-plane Pod's name.
+    pending_checks: tuple[str, ...] = ()
+
+    @property
+    def jobs(self) -> set[str]:
+        """The IDs of the Salt jobs that may still be running."""
+        return {step.job for step in self.nodes.values() if step.job}
+
+    @property
+    def description(self) -> str:
+        """A description of the run for use in messages."""
+        return f"the run {self.run} ({self.command}, on {self.host})"
+
+    @property
+    def current_steps(self) -> dict[str, StepInProgress]:
+        """The steps in ``nodes`` that this run started, without those of earlier runs."""
+        return {name: step for name, step in self.nodes.items() if step.since >= self.started}
+
+    def step_started(
+        self, node: str, step: str, now: float, disables_node: bool = False
+    ) -> JournalRecord:
+        """Record that a node starts a step, which replaces its previous step and job.
+
+        If the step stops the node from working (``disables_node``), the node is also marked as
+        partly removed.
+        """
+        nodes = {**self.nodes, node: StepInProgress(step, now)}
+        unfinished = dict(self.unfinished)
+        if disables_node:
+            unfinished[node] = REMOVAL_STARTED
+        return replace(self, nodes=nodes, unfinished=unfinished)
+
+    def job_started(self, node: str, job: str) -> JournalRecord:
+        """Return a copy of the journal that has the Salt job ID of a node's current step."""
+        step = replace(self.nodes[node], job=job)
+        unfinished = dict(self.unfinished)
+        if step.step == StepName.DEPLOY:
+            unfinished[node] = job
+        return replace(self, nodes={**self.nodes, node: step}, unfinished=unfinished)
+
+    def clear_unfinished(self, node: str) -> JournalRecord:
+        """Stop listing a node as partly deployed or partly removed, because that work completed."""
+        return replace(self, unfinished=_omit_key(self.unfinished, node))
+
+    def record_learner(self, node: str, peer_url: str) -> JournalRecord:
+        """Record that a node is being added to etcd as a learner."""
+        return replace(self, learners={**self.learners, node: peer_url})
+
+    def forget_learner(self, node: str) -> JournalRecord:
+        """Record that a node's learner was promoted or removed."""
+        return replace(self, learners=_omit_key(self.learners, node))
+
+    def work_deferred(self, node: str, kinds: Collection[str]) -> JournalRecord:
+        """Set the follow-up tasks, such as restarting CoreDNS, due after a node's deployment.
+
+        ``kinds`` names the tasks, and replaces any that were recorded for an earlier deployment.
+        """
+        deferred = _omit_key(self.deferred, node)
+        if kinds:
+            deferred[node] = tuple(kinds)
+        return replace(self, deferred=deferred)
+
+    def clear_deferred_work(self, kind: str, nodes: Collection[str]) -> JournalRecord:
+        """Record that a follow-up task, such as restarting CoreDNS, is done for these nodes."""
+        deferred = dict(self.deferred)
+        for node in nodes:
+            kinds = deferred.pop(node, ())
+            remaining = tuple(other for other in kinds if other != kind)
+            if remaining:
+                deferred[node] = remaining
+        return replace(self, deferred=deferred)
+
+    def node_created(self, node: str) -> JournalRecord:
+        """Record a newly created Node, which must be cleaned up if no kubelet ever uses it."""
+        return replace(self, created=tuple(sorted({*self.created, node})))
+
+    def forget_created_node(self, node: str) -> JournalRecord:
+        """Record that a new Node needs no cleanup, because a kubelet uses it or it was deleted."""
+        return replace(self, created=tuple(name for name in self.created if name != node))
+
+    def reset(self, busy: Collection[str] = ()) -> JournalRecord:
+        """Return a copy of the journal without the steps that earlier runs left in progress.
+
+        The steps of the ``busy`` nodes, where a Salt job may still be running, are kept.
+        """
+        nodes = {name: step for name, step in self.nodes.items() if name in busy}
+        return replace(self, nodes=nodes)
+
+    def node_finished(self, node: str, failure: str = "") -> JournalRecord:
+        """Record that a node has succeeded or, if ``failure`` gives a reason, failed."""
+        nodes = _omit_key(self.nodes, node)
+        if failure:
+            reason = sanitize(failure, MAX_FAILURE_LENGTH)
+            return replace(self, nodes=nodes, failed={**self.failed, node: reason})
+        return replace(self, nodes=nodes, finished=self.finished + 1)
+
+    def node_stopped(self, node: str) -> JournalRecord:
+        """Record that the run stopped between two steps of a node. This is not a failure."""
+        return replace(self, nodes=_omit_key(self.nodes, node))
+
+    def log_line(self, line: LogLine) -> JournalRecord:
+        """Append a progress line, and drop the oldest one if there are too many."""
+        update = line.update
+        if update is not None:
+            update = NodeUpdate(update.node, sanitize(update.detail, MAX_LINE_LENGTH))
+        truncated = LogLine(sanitize(line.text, MAX_LINE_LENGTH), update)
+        lines = (*self.lines, truncated)[-MAX_LINES:]
+        return replace(self, lines=lines, line_count=self.line_count + 1)
+
+    def close(self, now: float, outcome: str) -> JournalRecord:
+        """Record when and how the run ended."""
+        return replace(self, ended=now, outcome=outcome)
+
+    def get_lines_after(self, line_count: int) -> tuple[LogLine, ...]:
+        """Return the progress lines that are new to a reader who has seen ``line_count`` lines.
+
+        Only the most recent lines are stored, so older ones may be missing.
+        """
+        new_line_count = self.line_count - line_count
+        if new_line_count <= 0:
+            return ()
+        return self.lines[-new_line_count:]
+
+
+def _omit_key(mapping: Mapping[str, T], omitted_key: str) -> dict[str, T]:
+    return {key: value for key, value in mapping.items() if key != omitted_key}
+
+
+def build_next_record(previous: JournalRecord | None, new: JournalRecord) -> JournalRecord:
+    """Return the initial content of the journal, the ConfigMap that records a run's progress.
+
+    It is ``new`` plus whatever ``previous``, the journal of the last run, lists as unfinished.
+    """
+    if previous is None:
+        return new
+    return replace(
+        new,
+        nodes=previous.nodes,
+        created=previous.created,
+        unfinished=previous.unfinished,
+        learners=previous.learners,
+        deferred=previous.deferred,
+        pending_checks=previous.pending_checks,
+    )
+
+
+def serialize(record: JournalRecord) -> str:
+    """Return a run's journal as the JSON to store in its ConfigMap.
+
+    No step can start unless the journal can be stored. So if it grows too large, as when thousands
+    of nodes fail, the progress lines and failure reasons are dropped. The names of the failed nodes
+    remain.
+    """
+    text = _dump_json(record)
+    if len(text) > MAX_BYTES:
+        failed = dict.fromkeys(record.failed, "see report")
+        text = _dump_json(replace(record, lines=(), failed=failed))
+    return text
+
+
+def _dump_json(record: JournalRecord) -> str:
+    # Other releases read these keys: add new ones, but never rename or remove any.
+    fields = {
+        "run": record.run,
+        "doing": record.command,
+        "host": record.host,
+        "epoch": record.epoch,
+        "started": record.started,
+        "ended": record.ended,
+        "outcome": record.outcome,
+        "nodes": {name: asdict(step) for name, step in record.nodes.items()},
+        "failed": dict(record.failed),
+        "created": record.created,
+        "finished": record.finished,
+        "lines": [line.text for line in record.lines],
+        # One element for each element of "lines".
+        "line_updates": [_dump_update(line.update) for line in record.lines],
+        "told": record.line_count,
+        "unfinished": dict(record.unfinished),
+        "learners": dict(record.learners),
+        "deferred": dict(record.deferred),
+        "pending_checks": record.pending_checks,
+    }
+    return json.dumps(fields, separators=(",", ":"), sort_keys=True)
+
+
+def _dump_update(update: NodeUpdate | None) -> list[str] | None:
+    return None if update is None else [update.node, update.detail]
+
+
+def parse_config_map(config_map: Mapping[str, Any] | None) -> JournalRecord | None:
+    """Parse the ConfigMap that records a run's progress. Return None if it is absent or invalid."""
+    if config_map is None:
+        return None
+    data = config_map.get("data") or {}
+    return parse(data.get(DATA_KEY, ""))
+
+
+def parse(text: str) -> JournalRecord | None:
+    """Parse the JSON of a stored journal, ignoring unknown keys. Return None if it is invalid."""
+    try:
+        fields = sanitize_json(json.loads(text))
+        record = _parse_fields(fields)
+    except (ValueError, TypeError, KeyError, AttributeError, OverflowError, RecursionError):
+        return None
+    if "unfinished" not in fields:
+        return replace(record, unfinished=_infer_unfinished_deployments(record))
+    return record
+
+
+def _parse_fields(fields: Mapping[str, Any]) -> JournalRecord:
+    """Convert the journal's JSON, which an administrator may have edited, into a JournalRecord."""
+    nodes = {}
+    for name, step in fields["nodes"].items():
+        since = parse_timestamp(step["since"])
+        nodes[str(name)] = StepInProgress(str(step["step"]), since, str(step.get("job", "")))
+
+    deferred = {}
+    for name, kinds in fields.get("deferred", {}).items():
+        deferred[str(name)] = tuple(map(str, kinds))
+
+    ended = fields.get("ended")
+    return JournalRecord(
+        run=str(fields["run"]),
+        command=str(fields["doing"]),
+        host=str(fields["host"]),
+        epoch=_parse_count(fields["epoch"]),
+        started=parse_timestamp(fields["started"]),
+        ended=None if ended is None else parse_timestamp(ended),
+        outcome=str(fields.get("outcome", "")),
+        nodes=nodes,
+        failed=_parse_string_map(fields.get("failed", {})),
+        created=tuple(map(str, fields["created"])),
+        finished=_parse_count(fields.get("finished", 0)),
+        lines=_parse_lines(list(map(str, fields["lines"])), fields.get("line_updates")),
+        line_count=_parse_count(fields.get("told", 0)),
+        unfinished=_parse_string_map(fields.get("unfinished", {})),
+        learners=_parse_string_map(fields.get("learners", {})),
+        deferred=deferred,
+        pending_checks=tuple(map(str, fields.get("pending_checks", ()))),
+    )
+
+
+def _parse_lines(texts: list[str], updates: object) -> tuple[LogLine, ...]:
+    """Combine the stored text of each progress line with its stored ``[node, detail]`` pair.
+
+    The pairs in ``updates`` only affect the live terminal display, so a malformed one is ignored.
+    If the list is missing or has the wrong length, the pairs are extracted from the texts instead.
+    """
+    if not isinstance(updates, list) or len(updates) != len(texts):
+        return tuple(parse_legacy_line(text) for text in texts)
+    lines = []
+    for text, update in zip(texts, updates, strict=True):
+        if isinstance(update, list) and len(update) == 2:
+            node, detail = update
+            lines.append(LogLine(text, NodeUpdate(str(node), str(detail))))
+        else:
+            lines.append(LogLine(text))
+    return tuple(lines)
+
+
+def _infer_unfinished_deployments(record: JournalRecord) -> dict[str, str]:
+    """Infer which nodes are partly deployed or removed, from an older release's journal.
+
+    Those releases did not store ``JournalRecord.unfinished``. Return the value for that field:
+    for each such node, the job ID of its deployment, ``REMOVAL_STARTED``, or "" if the job is
+    unknown.
+    """
+    unfinished = dict.fromkeys(record.failed, "")
+    for node, step in record.nodes.items():
+        if step.step == StepName.DEPLOY:
+            unfinished[node] = step.job
+        if step.step in LEGACY_DESTRUCTIVE_STEPS:
+            unfinished[node] = REMOVAL_STARTED
+    return unfinished
+
+
+def _parse_string_map(mapping: Mapping[object, object]) -> dict[str, str]:
+    return {str(key): str(value) for key, value in mapping.items()}
+
+
+def parse_timestamp(value: Any) -> float:
+    """Convert a JSON value to seconds since the epoch. Raise ValueError if it is out of range."""
+    number = float(value)
+    if not 0 <= number < MAX_TIMESTAMP:
+        raise ValueError(value)
+    return number
+
+
+def _parse_count(value: Any) -> int:
+    # The range of a timestamp is also wide enough for lock epochs and for counts.
+    return int(parse_timestamp(value))

@@ -1,0 +1,247 @@
+"""Write the journal: the ConfigMap that records the progress of adding or removing nodes.
+
+A run (one execution of such a command) writes it before each step starts and after the step ends.
+Only the run that holds the cluster-wide lock may do so. If the start of a step cannot be recorded,
+the step does not start, because a later run could not resume it. If the end of a step cannot be
+recorded right away, it is recorded together with the start of the next one.
+
+While many nodes are in progress, writes are batched to one per second. Actions that a later run
+could not discover by itself, such as starting a Salt job or creating a Node, are still recorded
+before they are taken.
+
+See ``journal_record`` for the content, and ``journal_reader`` for reading it from another process.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from typing import TypeVar
+
+from metalk8s_expand.platform.clock import Clock, retry_on_conflict
+from metalk8s_expand.platform.errors import ConflictError, ExpandError, UnreachableError
+from metalk8s_expand.platform.kubernetes.client import Kube, store_config_map
+from metalk8s_expand.runs.journal import record
+from metalk8s_expand.runs.journal.record import DATA_KEY, NAME, NAMESPACE, JournalRecord
+from metalk8s_expand.runs.locking.rules import LockLostError
+from metalk8s_expand.runs.output.log_lines import LogLine
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+# Journal requests are retried, because API servers restart while control-plane nodes are added. The
+# timeout is shorter than the duration of the lock's Lease.
+RETRY_TIMEOUT_S = 20.0
+RETRY_INTERVAL_S = 1.0
+# How often batched changes are written, and how often a process that follows the run reads them.
+UPDATE_INTERVAL_S = 1.0
+# A write to an unresponsive API server blocks until it times out. Pausing after a failure leaves
+# the run time to poll its jobs and to notice a stop request.
+FAILURE_PAUSE_S = 5.0
+
+
+class JournalWriter:
+    """Keeps the journal (the ConfigMap that records this run's progress) up to date.
+
+    Other processes may read the journal at any time. The constructor reads the previous run's
+    journal, and copies whatever that run left unfinished into ``new``, the initial content for this
+    run.
+    """
+
+    def __init__(self, kube: Kube, new: JournalRecord, clock: Clock) -> None:
+        self._kube = kube
+        self._clock = clock
+        self._last_write_at = -math.inf
+        self._flush_failed_at = -math.inf
+        self._is_batching = False
+        self._has_pending_changes = False
+        self._config_map = self._retry(lambda: kube.config_map(NAMESPACE, NAME))
+        previous = record.parse_config_map(self._config_map)
+        if previous is not None:
+            log.debug(
+                "the journal of run %s has %d open steps and %d unfinished deployments",
+                previous.run,
+                len(previous.nodes),
+                len(previous.unfinished),
+            )
+        # The current record, including changes that have not been written yet.
+        self.record = record.build_next_record(previous, new)
+
+    @contextmanager
+    def batch_writes(self) -> Iterator[None]:
+        """Within the ``with`` block, write routine progress to the journal once a second at most.
+
+        Entries that a later run depends on, such as job IDs, are still written immediately. The
+        block must call ``flush_if_due`` frequently.
+        """
+        self._is_batching = True
+        try:
+            yield
+        finally:
+            self._is_batching = False
+            if self._has_pending_changes:
+                self.try_save()
+
+    def flush_if_due(self) -> None:
+        """Write batched changes to the journal, if a second has passed since the last write.
+
+        A failure is only logged, and a later call tries again.
+        """
+        if self._clock.monotonic() - self._flush_failed_at < FAILURE_PAUSE_S:
+            return
+        if self._has_pending_changes and self._has_interval_passed():
+            try:
+                self._write()
+            except ExpandError as error:
+                self._flush_failed_at = self._clock.monotonic()
+                log.debug("cannot update the journal, will retry: %s", error.message)
+
+    def reset(self, busy: Collection[str] = ()) -> None:
+        """Delete from the journal the steps that earlier runs left in progress.
+
+        The steps of the ``busy`` nodes, where a Salt job may still be running, are kept.
+        """
+        self.record = self.record.reset(busy)
+        self.save()
+
+    def step_started(self, node: str, step: str, disables_node: bool = False) -> None:
+        """Record in the journal that a node is about to start a step.
+
+        A ``disables_node`` step also marks the node as partly removed. Raises LockLostError or
+        UnreachableError if the journal cannot be written; the step must then not start.
+        """
+        self.record = self.record.step_started(node, step, self._clock.now(), disables_node)
+        self._write_or_batch(self.save)
+
+    def job_started(self, node: str, job: str) -> None:
+        """Record the Salt job of a node's current step before starting the job."""
+        self.record = self.record.job_started(node, job)
+        self.save()
+
+    def node_created(self, node: str) -> None:
+        """Record that a Node object is about to be created, so that it can be cleaned up later."""
+        self.record = self.record.node_created(node)
+        self.save()
+
+    def record_learner(self, node: str, peer_url: str) -> None:
+        """Record in the journal that a node is about to be added to etcd as a learner."""
+        self.record = self.record.record_learner(node, peer_url)
+        self.save()
+
+    def forget_learner(self, node: str) -> None:
+        """Drop a node's etcd learner from the journal, because it was promoted or removed.
+
+        The change stays in memory until the journal is next written.
+        """
+        self.record = self.record.forget_learner(node)
+
+    def work_deferred(self, node: str, kinds: Collection[str]) -> None:
+        """Record the follow-up tasks, such as restarting CoreDNS, due after a node's deployment.
+
+        They replace disruptive Salt states that the deployment skips. The change stays in memory
+        until the journal is next written, which ``job_started`` does before the deployment starts.
+        """
+        self.record = self.record.work_deferred(node, kinds)
+
+    def clear_deferred_work(self, kind: str, nodes: Collection[str]) -> None:
+        """Record that a follow-up task, such as restarting CoreDNS, is done for these nodes."""
+        self.record = self.record.clear_deferred_work(kind, nodes)
+        self._write_or_batch(self.try_save)
+
+    def update_checks(self, due: Collection[str] = (), passed: Collection[str] = ()) -> None:
+        """Record which final checks later runs have to repeat, and which have passed.
+
+        The change stays in memory until the journal is next written.
+        """
+        pending = set(self.record.pending_checks).difference(passed).union(due)
+        self.record = replace(self.record, pending_checks=tuple(sorted(pending)))
+
+    def forget_created_node(self, node: str) -> None:
+        """Record that a new Node needs no cleanup, because a kubelet uses it or it was deleted.
+
+        The change stays in memory until the journal is next written.
+        """
+        self.record = self.record.forget_created_node(node)
+
+    def clear_unfinished(self, node: str) -> None:
+        """Stop listing a node as partly deployed or partly removed, because that work completed.
+
+        The change stays in memory until the journal is next written.
+        """
+        self.record = self.record.clear_unfinished(node)
+
+    def node_finished(self, node: str, failure: str = "") -> None:
+        """Record that a node has succeeded or, if ``failure`` gives a reason, failed."""
+        self.record = self.record.node_finished(node, failure)
+        self._write_or_batch(self.try_save)
+
+    def node_stopped(self, node: str) -> None:
+        """Record that the run stopped between two steps of a node. This is not a failure."""
+        self.record = self.record.node_stopped(node)
+        self._write_or_batch(self.try_save)
+
+    def log_line(self, line: LogLine) -> None:
+        """Add a line of progress output to the journal. ``flush_if_due`` writes it."""
+        self.record = self.record.log_line(line)
+        self._has_pending_changes = True
+
+    def close(self, outcome: str) -> None:
+        """Record that the run has ended, and how."""
+        self.record = self.record.close(self._clock.now(), outcome)
+        self.try_save()
+
+    def try_save(self) -> None:
+        """Write the journal, and only log a warning if that fails."""
+        try:
+            self.save()
+        except ExpandError as error:
+            log.warning("cannot write the journal: %s", error.message)
+
+    def save(self) -> None:
+        """Write the journal, retrying after conflicts and connection errors.
+
+        Raises LockLostError if a newer run has taken the journal over.
+        """
+        self._retry(self._write)
+
+    def _write_or_batch(self, write: Callable[[], None]) -> None:
+        """Call ``write`` to store the journal now, unless writes are being rate-limited.
+
+        Within ``batch_writes``, a write that is not yet due is left to ``flush_if_due``.
+        """
+        self._has_pending_changes = True
+        if self._is_write_due():
+            write()
+
+    def _is_write_due(self) -> bool:
+        return not self._is_batching or self._has_interval_passed()
+
+    def _has_interval_passed(self) -> bool:
+        return self._clock.monotonic() - self._last_write_at >= UPDATE_INTERVAL_S
+
+    def _write(self) -> None:
+        self._last_write_at = self._clock.monotonic()
+        data = {DATA_KEY: record.serialize(self.record)}
+        try:
+            self._config_map = store_config_map(self._kube, NAMESPACE, NAME, data, self._config_map)
+            self._has_pending_changes = False
+        except (ConflictError, UnreachableError) as error:
+            # The write may have succeeded even though its response was lost. Check who wrote last.
+            log.debug("the journal write failed, reading it again: %s", error.message)
+            config_map = self._kube.config_map(NAMESPACE, NAME)
+            stored = record.parse_config_map(config_map)
+            if stored is not None and stored.epoch > self.record.epoch:
+                raise LockLostError(
+                    f"{stored.description} is newer than this run, which stops before its"
+                    " next change",
+                    hint="follow it: salt-run metalk8s_expand.status follow=True",
+                ) from error
+            self._config_map = config_map
+            raise
+
+    def _retry(self, request: Callable[[], T]) -> T:
+        return retry_on_conflict(request, RETRY_TIMEOUT_S, lambda: RETRY_INTERVAL_S, self._clock)

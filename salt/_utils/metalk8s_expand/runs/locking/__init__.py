@@ -1,0 +1,1 @@
+"""The cluster-wide lock, which allows one run at a time."""

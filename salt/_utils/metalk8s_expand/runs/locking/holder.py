@@ -1,0 +1,150 @@
+"""Identify the process that holds the cluster-wide lock (a Lease), and check that it is alive.
+
+This module also chooses the ID of each run, that is, of each command execution that takes the lock.
+"""
+
+from __future__ import annotations
+
+import os
+import platform
+import pwd
+import secrets
+from datetime import datetime, timezone
+from pathlib import Path
+
+from metalk8s_expand.platform.kubernetes.timestamps import format_micro_time
+from metalk8s_expand.runs.locking.rules import Lease, LeaseHolder, RenewalWatch
+
+# Deciding from a single read of the Lease whether its holder is alive means comparing the clocks of
+# two hosts. To allow for skew, the holder counts as dead only after this many lease durations
+# without a renewal.
+MAX_MISSED_DURATIONS = 3
+# A run ID is the UTC time at which the run started.
+RUN_ID_FORMAT = "%Y%m%d%H%M%S"
+# Run IDs keep increasing across masters as long as their clocks differ by less than this.
+MAX_CLOCK_SKEW_S = 3600.0
+
+# Indexes into the fields of /proc/PID/stat that follow the program name; see proc(5).
+_STAT_STATE = 0
+_STAT_START_TIME = 19
+# The states "zombie" and "dead".
+_EXITED_STATES = ("Z", "X")
+
+
+def describe_this_process(run: str, command: str) -> LeaseHolder:
+    """Return the identity, host and user of this process, as they are stored in the lock's Lease.
+
+    ``run`` is the run ID. The identity has a random part, so that a later process with the same PID
+    gets a different one.
+    """
+    host = platform.node()
+    identity = f"{host}_{os.getpid()}_{secrets.token_hex(4)}"
+    return LeaseHolder(
+        identity, host, _describe_user(), run, command, _read_process_fingerprint(os.getpid())
+    )
+
+
+def _describe_user() -> str:
+    """Return the current user's name and who called sudo, for display only."""
+    try:
+        user = pwd.getpwuid(os.getuid()).pw_name
+    except KeyError:
+        user = str(os.getuid())
+    sudo_user = os.environ.get("SUDO_USER")
+    if sudo_user:
+        user += f" (sudo by {sudo_user})"
+    return user
+
+
+def is_alive(lease: Lease | None, now: float) -> bool:
+    """Estimate from a single read whether a run holds the Lease and is renewing it.
+
+    ``now`` is this host's time in seconds since the epoch.
+    """
+    if lease is None or not lease.holder or has_ended(lease.process):
+        return False
+    # RFC 3339 timestamps in UTC and with the same precision sort chronologically as strings.
+    return lease.renewed >= format_micro_time(now - MAX_MISSED_DURATIONS * lease.duration)
+
+
+class HolderWatch:
+    """Detects from repeated reads of a Lease that its holder is gone.
+
+    It does not rely on the holder's clock.
+    """
+
+    def __init__(self) -> None:
+        self._watch = RenewalWatch()
+
+    def is_gone(self, lease: Lease, now: float, identity: str = "") -> bool:
+        """Return whether the Lease is free, expired, or held by an exited process or ``identity``.
+
+        Call this after each read: the Lease counts as expired once these calls have seen it
+        unchanged for its whole duration. ``identity`` is the caller's own holder identity, if it
+        has one. ``now`` is the time on this host's monotonic clock.
+        """
+        self._watch = self._watch.observe(lease, now)
+        return has_ended(lease.process) or self._watch.can_take(lease, identity, now)
+
+
+def has_ended(fingerprint: str) -> bool:
+    """Return whether a process is known to have exited.
+
+    ``fingerprint`` has the form BOOT_ID/PID_NAMESPACE/PID/START_TIME, as in ``Lease.process``.
+    Return False if it is malformed, or if the process is on another host or in another container.
+    """
+    parts = fingerprint.split("/")
+    if len(parts) != 4:
+        return False
+    boot_id, pid_namespace, pid, _start_time = parts
+    if (boot_id, pid_namespace) != _read_pid_scope() or not pid.isdigit():
+        # We cannot see processes on other hosts or in other containers.
+        return False
+    return _read_process_fingerprint(int(pid)) != fingerprint
+
+
+def _read_process_fingerprint(pid: int) -> str:
+    """Return a globally unique ID for a process, or an empty string if it is not running.
+
+    The format is BOOT_ID/PID_NAMESPACE/PID/START_TIME.
+    """
+    try:
+        stat = Path(f"/proc/{pid}/stat").read_text(encoding="utf-8", errors="replace")
+    except OSError:
+        return ""
+    # Skip the program name in parentheses, which may contain any character.
+    fields = stat.rpartition(")")[2].split()
+    boot_id, pid_namespace = _read_pid_scope()
+    if not boot_id or not pid_namespace or fields[_STAT_STATE] in _EXITED_STATES:
+        return ""
+    return f"{boot_id}/{pid_namespace}/{pid}/{fields[_STAT_START_TIME]}"
+
+
+def _read_pid_scope() -> tuple[str, str]:
+    """Return the boot ID and PID namespace of this process, or empty strings if unavailable."""
+    try:
+        boot_id = Path("/proc/sys/kernel/random/boot_id").read_text(encoding="utf-8").strip()
+        return boot_id, str(os.stat("/proc/self/ns/pid").st_ino)
+    except OSError:
+        return "", ""
+
+
+def format_run_id(now: float) -> str:
+    """Return the ID of a run that starts at ``now``, in seconds since the epoch."""
+    return datetime.fromtimestamp(now, timezone.utc).strftime(RUN_ID_FORMAT)
+
+
+def choose_run_id(lease: Lease | None, now: float) -> str:
+    """Return an ID for the next run that is greater than the last one recorded in the Lease.
+
+    Reports and snapshots are named after the run, and several runs may start in the same second.
+    """
+    last_run = lease.run if lease else ""
+    try:
+        last_start = datetime.strptime(f"{last_run}+0000", f"{RUN_ID_FORMAT}%z")
+    except ValueError:
+        return format_run_id(now)
+    earliest_start = last_start.timestamp() + 1
+    if 0 <= earliest_start - now < MAX_CLOCK_SKEW_S:
+        return format_run_id(earliest_start)
+    return format_run_id(now)

@@ -1,0 +1,116 @@
+"""Ask the active run (a command that adds or removes nodes) to stop after its current steps.
+
+The request is an annotation on the Lease that the run holds as its lock, so it can come from any
+host.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from typing import Any, TypedDict, cast
+
+from metalk8s_expand.platform.clock import Clock, Wait, wait_until
+from metalk8s_expand.platform.errors import ConflictError, DeadlineError
+from metalk8s_expand.platform.kubernetes.lease import LeaseClient
+from metalk8s_expand.runs.locking import rules
+from metalk8s_expand.runs.locking.holder import HolderWatch, has_ended, is_alive
+from metalk8s_expand.runs.locking.lock import FOLLOW_HINT
+from metalk8s_expand.runs.locking.rules import Lease
+
+log = logging.getLogger(__name__)
+
+MAX_WRITE_ATTEMPTS = 10
+
+
+class StopResult(TypedDict):
+    """The result of the ``stop`` command."""
+
+    # The ID of the run that was asked to stop, or None if no run is active.
+    run: str | None
+    # A description of the lock's holder, or None if no run is active.
+    holder: str | None
+    # False if the run may still be finishing its current steps.
+    ended: bool
+
+
+def request_stop(
+    leases: LeaseClient, requested_by: str, wait_s: float = 0.0, *, clock: Clock
+) -> dict[str, Any]:
+    """Ask the active run to stop, and wait up to ``wait_s`` seconds for it. Return a StopResult.
+
+    Raises DeadlineError if the run does not end in time.
+    """
+    # Store the request even if the last renewal seems too old: the holder's clock may be behind.
+    lease = _store_request(leases, requested_by)
+    if lease is not None and wait_s:
+        _wait_for_release(leases, lease, wait_s, clock)
+        result = StopResult(run=lease.run or None, holder=lease.description, ended=True)
+    elif lease is not None and is_alive(lease, clock.now()):
+        result = StopResult(run=lease.run or None, holder=lease.description, ended=False)
+    else:
+        result = StopResult(run=None, holder=None, ended=True)
+    return dict(result)
+
+
+def render_stop(data: Mapping[str, Any]) -> str:
+    """Format the result of ``request_stop`` for the terminal."""
+    result = cast(StopResult, data)
+    if not result["run"]:
+        return "No run is active."
+    if result["ended"]:
+        return f"Stopped: {result['holder']}"
+    return f"It will stop after its current steps: {result['holder']}\nFollow it: {FOLLOW_HINT}"
+
+
+def _store_request(leases: LeaseClient, requested_by: str) -> Lease | None:
+    """Annotate the Lease with a stop request, unless it already has one.
+
+    Return the Lease as it was read before the update, or None if it is free or its holder has
+    exited.
+    """
+    for _ in range(MAX_WRITE_ATTEMPTS):
+        lease = rules.parse_lease(leases.get())
+        if lease is None or not lease.holder or has_ended(lease.process):
+            return None
+        if lease.stop:
+            return lease
+        try:
+            response = leases.update(rules.build_stop_request(lease, requested_by))
+        except ConflictError:
+            # The holder renewed the Lease in the meantime.
+            continue
+        if response is not None:
+            log.debug("asked run %s to stop", lease.run)
+            return lease
+    raise ConflictError(
+        f"the Lease could not be changed in {MAX_WRITE_ATTEMPTS} attempts",
+        code="lease-conflict",
+        hint="run the same command again",
+    )
+
+
+def _wait_for_release(leases: LeaseClient, lease: Lease, timeout_s: float, clock: Clock) -> None:
+    """Wait until the holder of ``lease`` releases it or dies, without relying on its clock."""
+    watch = HolderWatch()
+
+    def find_problems() -> list[str]:
+        current = rules.parse_lease(leases.get())
+        if current is None or current.holder != lease.holder:
+            return []
+        if watch.is_gone(current, clock.monotonic()):
+            return []
+        return [f"it holds the lock: {current.description}"]
+
+    wait = Wait(
+        f"the run {lease.run} to stop",
+        timeout_s,
+        hint=(
+            "it stops after its current steps, and a deployment may take minutes. Follow it:"
+            f" {FOLLOW_HINT}"
+        ),
+        log=f"/var/log/salt/master on {lease.host}",
+        error=DeadlineError,
+        code="stop-timeout",
+    )
+    wait_until(wait, find_problems, clock)

@@ -1,0 +1,1 @@
+"""What a run prints and announces while it works."""

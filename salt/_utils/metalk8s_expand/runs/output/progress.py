@@ -1,0 +1,234 @@
+"""Report the progress of a command on stderr, in the journal and on Salt's event bus.
+
+The journal is the ConfigMap from which other processes follow a run (one execution of a command
+that adds or removes nodes). Progress goes to stderr, so that stdout contains only the result. A
+terminal gets a live display that is redrawn in place; anything else gets one line per message.
+
+The start and end of every step, and each job ID, are logged at the debug level. Scripts and the
+chaos tests read these lines, so their format is stable::
+
+    step node=cp-1 name=deploy event=started
+    step node=cp-1 name=deploy event=job job=20261227141154982319
+    step node=cp-1 name=deploy event=done seconds=41.5
+
+The last event can also be ``failed``. With ``METALK8S_EXPAND_TRACE=1`` in the environment, the same
+lines are printed at any log level, without the rest of Salt's debug output.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import sys
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from typing import Any
+
+from metalk8s_expand.platform.clock import Clock
+from metalk8s_expand.platform.console.formatting import format_duration
+from metalk8s_expand.platform.salt_calls.terminal_logs import is_salt_run
+from metalk8s_expand.platform.sanitize import escape_control_chars
+from metalk8s_expand.runs.journal.record import JournalRecord
+from metalk8s_expand.runs.locking.holder import format_run_id
+from metalk8s_expand.runs.output.events import Event, StepState, build_step_event
+from metalk8s_expand.runs.output.live_display import LiveDisplay, open_display
+from metalk8s_expand.runs.output.log_lines import CLUSTER, LogLine, NodeUpdate, format_line
+
+log = logging.getLogger(__name__)
+
+STDERR_FILENO = 2
+TRACE_VARIABLE = "METALK8S_EXPAND_TRACE"
+# The step name of a message that must stay on the terminal.
+WARNING = "warning"
+# One long node name must not push every message to the right.
+MAX_NAME_WIDTH = 24
+
+
+class Progress:
+    """Reports the progress of one command.
+
+    It prints only under ``salt-run``, not when a job or another program started the command.
+    """
+
+    def __init__(self, opts: Mapping[str, Any], clock: Clock) -> None:
+        self._should_print = is_salt_run(opts)
+        self._should_trace = os.environ.get(TRACE_VARIABLE) == "1"
+        self._clock = clock
+        self._name_width = len(CLUSTER)
+        # The nodes that have a text next to their step on a live display.
+        self._nodes_with_detail: set[str] = set()
+        # When the run started, in seconds since the epoch.
+        self.started = clock.now()
+        self._started_monotonic = clock.monotonic()
+        # The run ID. It is provisional until the run acquires the lock, which assigns the real one.
+        self.run = format_run_id(self.started)
+        # Receives every line, whether or not it is printed.
+        self.listener: Callable[[LogLine], None] = lambda line: None
+        # Sends an event on Salt's event bus. It is set only while the command holds the lock, so
+        # read-only commands send no events.
+        self.bus: Callable[[str, Mapping[str, Any]], object] = lambda tag, payload: None
+        self._display: LiveDisplay | None = None
+        self._get_record: Callable[[], JournalRecord | None] = lambda: None
+
+    def __call__(
+        self, node: str, step: str, message: str, *, is_step_boundary: bool = False
+    ) -> None:
+        """Report a message about a step of a node, or of the cluster if ``node`` is empty.
+
+        Set ``is_step_boundary`` for a message that announces the start or end of the step. The
+        live display omits those, because it already shows each step and its duration.
+        """
+        update = None
+        if node and step != WARNING:
+            update = NodeUpdate(node, "" if is_step_boundary else message)
+        self._publish(LogLine(self._format(node, step, message), update))
+
+    def set_detail(self, node: str, step: str, detail: str) -> None:
+        """Show what a step is doing right now on the live display, and in the debug log."""
+        log.debug("%s %s: %s", node or CLUSTER, step, escape_control_chars(detail))
+        if node:
+            self._publish(LogLine("", NodeUpdate(node, detail)))
+
+    def report_wait(self, node: str, step: str, reason: str, waited_s: float) -> None:
+        """Print why a step is taking long. ``WaitNotice`` decides when to call this."""
+        message = f"{reason} ({format_duration(round(waited_s))} so far)"
+        update = NodeUpdate(node, reason) if node else None
+        self._publish(LogLine(self._format(node, step, message), update))
+
+    def align_names(self, nodes: Iterable[str]) -> None:
+        """Make the column of node names wide enough for these nodes."""
+        longest = max(map(len, [CLUSTER, *nodes]))
+        self._name_width = min(longest, MAX_NAME_WIDTH)
+
+    def restart(self) -> None:
+        """Reset the time from which progress is measured. Call this before any line or event."""
+        self.started = self._clock.now()
+        self._started_monotonic = self._clock.monotonic()
+
+    def elapsed(self) -> float:
+        """Return the seconds since the start of the run."""
+        return self._clock.monotonic() - self._started_monotonic
+
+    def event(self, event: Event) -> None:
+        """Send an event on Salt's event bus.
+
+        This does nothing until the command has acquired the cluster-wide lock.
+        """
+        tag, payload = event
+        self.bus(tag, payload)
+
+    def step(
+        self,
+        node: str,
+        step: str,
+        state: StepState,
+        elapsed: float = 0.0,
+        job: str | None = None,
+        error: BaseException | None = None,
+    ) -> None:
+        """Announce the start or end of a step in the debug log, the live display and an event."""
+        if state != StepState.STARTED:
+            self._log_step(node, step, f"{state.value} seconds={elapsed:.1f}")
+        elif not job:
+            self._log_step(node, step, state.value)
+            if node in self._nodes_with_detail:
+                self._publish(LogLine("", NodeUpdate(node)))
+        if self._display is not None:
+            if state != StepState.STARTED:
+                self._display.end_step(node)
+            elif not job:
+                # A second "started" event only announces the job of a step that is already shown.
+                self._display.start_step(node, step, self._clock.now())
+            self.tick()
+        self.event(build_step_event(self.run, node, step, state, elapsed, job, error))
+
+    def log_job(self, node: str, step: str, job: str) -> None:
+        """Log the ID of the Salt job that a step is about to start."""
+        self._log_step(node, step, f"job job={job}")
+
+    def line(self, text: str) -> None:
+        """Print a line that is not about a particular node, escaping control characters."""
+        self._publish(LogLine(escape_control_chars(text)))
+
+    def follow_line(self, line: LogLine) -> None:
+        """Show a progress line of a run in another process, as ``status follow=True`` does.
+
+        If there is a live display, a line about a node updates that node's row instead of being
+        printed.
+        """
+        if self._display is not None and line.update is not None:
+            self._display.set_detail(line.update.node, line.update.detail)
+        elif line.text:
+            self.line(line.text)
+
+    def start_display(self, get_record: Callable[[], JournalRecord | None]) -> None:
+        """Start showing progress as lines that are redrawn in place, if stderr is a terminal.
+
+        ``get_record`` is called before each redraw, and returns the run's journal, which lists the
+        current step of each node.
+        """
+        self._get_record = get_record
+        if self._should_print and self._display is None:
+            self._display = open_display(sys.stderr)
+
+    def set_node_count(self, node_count: int) -> None:
+        """Tell the live display how many nodes the run will process."""
+        if self._display is not None:
+            self._display.total = node_count
+
+    def tick(self) -> None:
+        """Redraw the progress lines on the terminal. The clock calls this while it sleeps."""
+        if self._display is None:
+            return
+        record = self._get_record()
+        if record is not None:
+            self._display.draw(record, self._clock.now())
+
+    def close(self) -> None:
+        """Draw the last frame of the live display, and leave it on the terminal."""
+        display = self._display
+        if display is None:
+            return
+        self._display = None
+        record = self._get_record()
+        if record is not None:
+            display.draw(record, self._clock.now(), force=True)
+        display.close()
+
+    def _format(self, node: str, step: str, message: str) -> str:
+        text = format_line(self.elapsed(), node, step, message, self._name_width)
+        return escape_control_chars(text)
+
+    def _publish(self, line: LogLine) -> None:
+        """Pass a line to the listener, and either print it or update its node's live row."""
+        self.listener(line)
+        update = line.update
+        if update is not None:
+            if update.detail:
+                self._nodes_with_detail.add(update.node)
+            else:
+                self._nodes_with_detail.discard(update.node)
+        if self._display is not None and update is not None:
+            self._display.set_detail(update.node, update.detail)
+            self.tick()
+        elif line.text:
+            self._print(line.text)
+
+    def _log_step(self, node: str, step: str, event: str) -> None:
+        text = escape_control_chars(f"step node={node} name={step} event={event}")
+        log.debug("%s", text)
+        if self._should_trace:
+            self._print(text)
+
+    def _print(self, text: str) -> None:
+        if not self._should_print:
+            return
+        # A closed terminal must not abort the run.
+        with suppress(OSError):
+            if self._display is not None:
+                self._display.erase()
+            try:
+                print(text, file=sys.stderr, flush=True)
+            except RuntimeError:
+                # We are in a signal handler that interrupted another write to the same stream.
+                os.write(STDERR_FILENO, f"\n{text}\n".encode())

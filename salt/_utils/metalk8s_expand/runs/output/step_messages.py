@@ -1,0 +1,71 @@
+"""Choose the progress lines that announce the start and the end of a step.
+
+Only a step that takes a while announces its start, and only one that the operator would want to
+know about announces its end. The debug log and the report list every step.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from metalk8s_expand.platform.console.formatting import format_duration
+from metalk8s_expand.platform.errors import ExpandError, StoppedError
+from metalk8s_expand.platform.sanitize import sanitize
+from metalk8s_expand.runs.steps import StepName
+
+# The result of a step that found nothing to change.
+NOTHING_TO_DO = "already done"
+# The report has the full error.
+MAX_ERROR_LENGTH = 200
+# A duration below this is not worth reading.
+MIN_DURATION_S = 1.0
+
+START_MESSAGES: Mapping[str, str] = {
+    StepName.RECONNECT: "restarting the Salt minion",
+    StepName.PREPARE: "installing software on the host",
+    StepName.DEPLOY: "deploying the node",
+    StepName.LEAVE_REGISTRY: "releasing the registry's archives",
+    StepName.DRAIN: "evicting Pods",
+    StepName.RETIRE: "stopping services and wiping the host",
+}
+# ``{result}`` is the summary that the step returns.
+END_MESSAGES: Mapping[str, str] = {
+    StepName.RECONNECT: "minion reconnected",
+    StepName.PREPARE: "host prepared",
+    StepName.DEPLOY: "node deployed",
+    StepName.LEAVE_REGISTRY: "archives released",
+    StepName.CORDON: "Node cordoned",
+    StepName.DRAIN: "{result}",
+    StepName.LEADERSHIP: "etcd leadership moved to another member",
+    StepName.API_SERVER: "API server stopped",
+    StepName.MEMBER: "etcd member removed",
+    StepName.RETIRE: "host wiped",
+    StepName.KEY: "minion key deleted",
+    StepName.NODE: "Node deleted",
+}
+
+
+def describe_success(step: str, result: str, seconds: float) -> str:
+    """Return the line for a step that has succeeded, or "" if it needs none."""
+    if step not in END_MESSAGES:
+        return ""
+    if result == NOTHING_TO_DO:
+        # A step that has announced its start must not seem to be running still.
+        return NOTHING_TO_DO if step in START_MESSAGES else ""
+    return append_duration(END_MESSAGES[step].format(result=result), seconds)
+
+
+def describe_failure(error: Exception, seconds: float) -> str:
+    """Return the line for a step that has failed or was stopped."""
+    duration = format_duration(round(seconds))
+    if isinstance(error, StoppedError):
+        return f"stopped after {duration}"
+    cause = error.summary if isinstance(error, ExpandError) else type(error).__name__
+    return f"FAILED after {duration}: {sanitize(cause, MAX_ERROR_LENGTH)}"
+
+
+def append_duration(message: str, seconds: float) -> str:
+    """Append how long something took, unless it was almost instant."""
+    if seconds < MIN_DURATION_S:
+        return message
+    return f"{message} in {format_duration(round(seconds))}"

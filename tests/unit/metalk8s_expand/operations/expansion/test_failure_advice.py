@@ -1,0 +1,109 @@
+"""The advice for a failed deployment matches the first problem, or is general."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from metalk8s_expand.operations.expansion.failure_advice import explain_failure
+from metalk8s_expand.platform.errors import DeployError
+from metalk8s_expand.platform.salt import orchestration_result
+
+
+def failed(comment: str, number: int = 0, **more: Any) -> dict[str, Any]:
+    return {"result": False, "comment": comment, "__run_num__": number, **more}
+
+
+def orchestrate(state: dict[str, Any]) -> dict[str, Any]:
+    return {"data": {"master": {"salt_|-Deploy_|-Deploy_|-state": state}}, "retcode": 1}
+
+
+def fail_on(minion: str, states: dict[str, Any]) -> dict[str, Any]:
+    changes = {"out": "highstate", "ret": {minion: states}}
+    return orchestrate(failed(f"Run failed on minions: {minion}", changes=changes))
+
+
+@pytest.mark.parametrize(
+    ("comment", "advice"),
+    [
+        ("Error: Failed to download metadata for repo 'appstream': Cannot download repomd.xml", "dnf makecache --repo=appstream"),
+        ("Errors during downloading metadata for repository 'metalk8s-saltstack':\n - Curl error (7)", "--selector=app=repositories"),
+        ("Failed to download metadata for repo 'baseos': [Errno 28] No space left on device", "df -h --output=target,avail,iavail"),
+        ("Disk Requirements:\n At least 38MB more space needed on the /usr filesystem.", "free space in /usr on w-1, or enlarge that file system"),
+        ("Problem: nothing provides container-selinux needed by containerd", "dnf repolist --all"),
+        ("[Errno 30] Read-only file system: '/etc/kubernetes'", "dmesg --level=err,crit"),
+        ("Failed to pull image", "--selector=app=repositories"),
+    ],
+)  # fmt: skip
+def test_message_of_a_state_on_the_node(comment: str, advice: str) -> None:
+    result = fail_on("w-1", {"pkg_|-a_|-a_|-installed": failed(comment)})
+    assert explain_failure(result, "w-1", "7").hint.endswith(advice)
+
+
+@pytest.mark.parametrize(
+    ("stderr", "advice"),
+    [
+        ("Node w-1: Package docker-ce-20.10.7 conflicts with MetalK8s", "dnf remove docker-ce-20.10.7"),
+        ("Node w-1: Service firewalld conflicts with MetalK8s", "on w-1: systemctl disable --now firewalld"),
+        ("x should be listening on 0.0.0.0:9100 but 'nginx' (PID: 812) listens on it", "systemctl status 812"),
+        ("(/var) has ftype=0", "/etc/fstab"),
+    ],
+)  # fmt: skip
+def test_failed_check_of_metalk8s(stderr: str, advice: str) -> None:
+    changes = {"w-1": {"retcode": 1, "stderr": stderr}}
+    result = orchestrate(failed("Running function failed on minions: w-1", changes=changes))
+    assert explain_failure(result, "w-1", "7").hint.endswith(advice)
+
+
+@pytest.mark.parametrize(
+    "text", ["Minion 'w-1' key has not been accepted", "Minion failed to respond after 10 retries"]
+)
+def test_minion_that_does_not_reach_the_master(text: str) -> None:
+    result = orchestrate(failed("Runner function failed.", changes={"return": text}))
+    assert "TCP 4505 and 4506" in explain_failure(result, "w-1", "7").hint
+
+
+@pytest.mark.parametrize(
+    "result", [fail_on("w-1", False), orchestrate(failed("No minions responded"))]
+)
+def test_host_that_lost_power(result: object) -> None:
+    assert explain_failure(result, "w-1", "7").hint.startswith("check that w-1 is powered on")
+
+
+def test_advice_is_for_the_first_failure_and_for_its_minion() -> None:
+    states = {
+        "pkg_|-a_|-a_|-installed": failed("No space left on device", 2),
+        "service_|-Run it_|-kubelet_|-running": failed("Service is dead", 1),
+    }
+    problems, hint = explain_failure(fail_on("bootstrap", states), "w-1", "7")
+    assert problems[0].index("is dead") < problems[0].index("No space")
+    assert hint.endswith("on bootstrap: journalctl --unit kubelet --lines 30")
+
+
+def test_failure_in_a_nested_orchestration() -> None:
+    inner = fail_on("w-1", {"service_|-a_|-containerd_|-running": failed("is dead")})
+    result = orchestrate(failed("Runner failed", changes={"return": inner}))
+    assert "--unit containerd" in explain_failure(result, "w-1", "7").hint
+
+
+@pytest.mark.parametrize("result", [orchestrate(failed("KeyError: 'x'")), ["Rendering failed"]])
+def test_unknown_cause_gets_no_specific_advice(result: object) -> None:
+    assert explain_failure(result, "w-1", "7").hint.endswith("salt-run jobs.lookup_jid 7")
+
+
+def test_hint_of_our_own_state_is_printed_once() -> None:
+    error = DeployError("cannot import", problems=["/var is full"], hint="free space: df")
+    result = orchestrate(failed(str(error), error=error.as_dict()))
+    problem = "state 'Deploy': cannot import: /var is full"
+    assert explain_failure(result, "w-1", "7") == ([problem], "free space: df")
+    # Other callers have no place for a hint but the message.
+    assert orchestration_result.find_problems(result) == [f"{problem}; free space: df"]
+
+
+@pytest.mark.parametrize(
+    "error", ["[Errno 28] No space left on device", "[Errno 30] Read-only file system"]
+)
+def test_file_system_error_of_a_runner_is_not_blamed_on_the_node(error: str) -> None:
+    result = orchestrate(failed("Runner function failed.", changes={"return": f"OSError: {error}"}))
+    assert " on the Salt master; " in explain_failure(result, "w-1", "7").hint

@@ -1,0 +1,84 @@
+"""A master without etcd works on MetalK8s, and is rejected by the standalone deployment."""
+
+import pytest
+
+from metalk8s_expand.platform.errors import SettingsError
+from metalk8s_expand.platform.salt import saltenv
+from tests.fakes.removal_cluster import RemovalCluster
+from tests.fakes.runner import PILLAR, minions
+
+MASTER = {"roles": ["master"], "address": "192.0.2.9"}
+
+
+def make_master_only(cluster, name):
+    entry = cluster.pillar["nodes"][name]
+    del entry["profile"]
+    entry["roles"] = ["master"]
+
+
+@pytest.fixture
+def _standalone(tmp_path):
+    sls = tmp_path / "tree" / f"{saltenv.RENEWAL.replace('.', '/')}.sls"
+    sls.parent.mkdir(parents=True)
+    sls.touch()
+
+
+def test_master_joins_without_changing_etcd(metalk8s):
+    metalk8s.declare("cp-1")
+    make_master_only(metalk8s, "cp-1")
+
+    assert metalk8s.expand()["retcode"] == 0
+
+    assert (metalk8s.etcd.changed, metalk8s.events) == ([], [("proxy restarted", "boot")])
+    assert metalk8s.plan()["unchanged"] == ["cp-1"]
+    declared = metalk8s.call("declare", "cp-1")["declaration"]["metalk8s_expand"]
+    assert declared["nodes"]["cp-1"]["roles"] == ["master"]
+    metalk8s.kube.put_static_pods("boot", "etcd")
+    metalk8s.minions = minions()
+    assert metalk8s.call("health").get("error") is None
+
+
+def test_master_joins_after_new_etcd_members(metalk8s):
+    metalk8s.declare("cp-1", "cp-2")
+    make_master_only(metalk8s, "cp-1")
+
+    assert metalk8s.expand()["retcode"] == 0
+
+    assert metalk8s.jobs_of("cp-2")[0].ended <= metalk8s.jobs_of("cp-1")[0].started
+
+
+def test_master_is_removed_without_changing_etcd(tmp_path, clock, patches):
+    cluster = RemovalCluster(tmp_path, clock, patches)
+    cluster.sls = {saltenv.ORCHESTRATION}
+    make_master_only(cluster, "cp-1")
+    del cluster.node("cp-1")["metadata"]["labels"]["node-role.kubernetes.io/etcd"]
+    del cluster.etcd.listed[1]
+
+    assert cluster.remove("cp-1")["retcode"] == 0
+
+    assert (cluster.etcd.changed, cluster.snapshots) == ([], [])
+    assert cluster.kube.node("cp-1") is None
+
+
+@pytest.mark.usefixtures("_standalone")
+def test_standalone_deployment_rejects_the_declaration(make_runner):
+    nodes = {"m-1": MASTER, "m-2": {"profile": "api", "address": "192.0.2.8"}}
+    pillar = {**PILLAR, "profiles": {"api": {"roles": ["master"]}}, "nodes": nodes}
+
+    with pytest.raises(SettingsError) as error:
+        make_runner(pillar=pillar).expand()
+
+    assert error.value.code == "invalid-declaration"
+    assert [problem.path for problem in error.value.problems] == [
+        "metalk8s_expand:nodes:m-1:roles",
+        "metalk8s_expand:profiles:api:roles",
+    ]
+
+
+@pytest.mark.usefixtures("_standalone")
+@pytest.mark.parametrize("function", ["plan", "manifest", "register", "add_node"])
+def test_standalone_deployment_rejects_the_arguments(make_runner, function):
+    with pytest.raises(SettingsError) as error:
+        getattr(make_runner(), function)("m-1", **MASTER)
+
+    assert error.value.code == "invalid-argument"

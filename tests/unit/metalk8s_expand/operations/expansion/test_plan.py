@@ -1,0 +1,424 @@
+"""A plan holds needed steps with reasons, and refusals; its digest changes with the cluster."""
+
+from __future__ import annotations
+
+import copy
+import json
+from collections.abc import Mapping
+from typing import Any
+
+import pytest
+import yaml
+
+from metalk8s_expand.cluster.config import settings
+from metalk8s_expand.cluster.config.settings import Settings
+from metalk8s_expand.cluster.nodes import manifest
+from metalk8s_expand.cluster.nodes.roles import PROFILES
+from metalk8s_expand.cluster.nodes.spec import NodeSpec, SshSpec
+from metalk8s_expand.operations.expansion.planning.builder import build_node_plan, build_plan
+from metalk8s_expand.operations.expansion.planning.plan import Plan
+from metalk8s_expand.operations.expansion.planning.render import render_plan
+from metalk8s_expand.operations.expansion.step_reasons import NodeDiagnosis
+from metalk8s_expand.platform.console.text import render_text
+from metalk8s_expand.platform.errors import SettingsError
+
+ALL = ["check_ssh", "preflight", "register", "deploy", "verify", "uncordon"]
+DEPLOYED_AGAIN = ["check_ssh", "preflight", "deploy", "verify"]
+
+
+def node(name: str, profile: str, **changes: Any) -> NodeSpec:
+    chosen = PROFILES[profile]
+    fields = {
+        "version": "1",
+        "roles": chosen.roles,
+        "taints": chosen.taints,
+        "ssh": SshSpec("192.0.2.1"),
+        "address": "192.0.2.1",
+        **changes,
+    }
+    return NodeSpec(name=name, profile=profile, **fields)
+
+
+def ready(
+    wanted: NodeSpec, status: str = "True", body: Any = manifest.build_manifest
+) -> dict[str, Any]:
+    conditions = [{"type": "Ready", "status": status, "reason": "KubeletNotReady"}]
+    return {
+        **body(wanted),
+        "status": {"conditions": conditions, "nodeInfo": {"kubeletVersion": "v1.34.4"}},
+    }
+
+
+DECLARED = {
+    n.name: n
+    for n in (
+        node("w-2", "worker"),
+        node("cp-2", "control-plane"),
+        node("cp-1", "control-plane"),
+        node("w-1", "infra"),
+    )
+}
+W = DECLARED["w-1"]
+
+
+def declared(nodes: dict[str, NodeSpec] = DECLARED, **more: Any) -> Settings:
+    return Settings(nodes=nodes, **more)
+
+
+HEALTHY, ILL = NodeDiagnosis(), NodeDiagnosis(("Pod kube-system/etcd-w-1 does not exist",))
+
+
+def steps(found: Any, condition: NodeDiagnosis | None = None) -> list[str]:
+    return [step.name for step in build_node_plan(W, found, condition).steps]
+
+
+def test_waves_keep_the_declared_order() -> None:
+    plan = build_plan(declared(), {})
+    assert [p.node.name for p in plan.control_plane] == ["cp-2", "cp-1"]
+    assert [p.node.name for p in plan.workers] == ["w-2", "w-1"]
+    assert all(
+        [step.name for step in p.steps] == ALL and all(step.reason for step in p.steps)
+        for p in plan.nodes
+    )
+    assert not plan.is_empty
+    assert plan.waves == [
+        {"title": "control plane", "at_once": 1, "nodes": ["cp-2", "cp-1"]},
+        {"title": "then workers", "at_once": 10, "nodes": ["w-2", "w-1"]},
+    ]
+    # A deployment with a preparation adds learners, which cost no quorum.
+    prepared = build_plan(declared(), {}, can_prepare=lambda node: True)
+    assert [wave["title"] for wave in prepared.waves] == ["control plane", "workers"]
+
+
+def test_refused_node_is_in_no_wave() -> None:
+    plan = build_plan(declared(), {"w-1": ready(node("w-1", "worker"))}, ["w-1"])
+    assert (plan.waves, [p.node.name for p in plan.rejected]) == ([], ["w-1"])
+
+
+def test_plan_without_names_keeps_remaining_nodes() -> None:
+    plan = build_plan(declared(), {}).without(["cp-2", "w-1"])
+    assert [p.node.name for p in plan.nodes] == ["cp-1", "w-2"]
+    assert plan.waves[1]["at_once"] == 10
+
+
+def test_plan_knows_which_nodes_it_deploys() -> None:
+    conditions = {"w-1": NodeDiagnosis(reconnect_reason="no key")}
+    plan = build_plan(declared(), {"w-1": ready(W)}, ["w-1", "w-2"], conditions)
+    assert plan.deploying == {"w-2"}
+    assert [p.node.name for p in plan.only(plan.deploying).nodes] == ["w-2"]
+    assert {p.node.name: p.is_deployed for p in plan.nodes} == {"w-1": True, "w-2": False}
+
+
+def test_plan_covers_named_nodes_only() -> None:
+    assert [p.node.name for p in build_plan(declared(), {}, ["w-1"]).nodes] == ["w-1"]
+    with pytest.raises(SettingsError, match="did you mean w-"):
+        build_plan(declared(), {}, ["w-l"])
+
+
+@pytest.mark.parametrize(
+    ("found", "condition", "wanted"),
+    [
+        pytest.param(None, None, ALL, id="absent"),
+        pytest.param(
+            manifest.build_new_node_object(W),
+            None,
+            ["check_ssh", "preflight", "deploy", "verify", "uncordon"],
+            id="registered by us",
+        ),
+        pytest.param(
+            manifest.build_manifest(W),
+            None,
+            ["check_ssh", "preflight", "deploy", "verify"],
+            id="registered by hand",
+        ),
+        pytest.param(ready(W), HEALTHY, [], id="done"),
+        pytest.param(ready(W), ILL, ["verify"], id="deployed, ill"),
+        pytest.param(ready(W), None, ["verify"], id="health unknown"),
+        pytest.param(ready(W, "False"), HEALTHY, ["verify"], id="not ready"),
+        pytest.param(
+            ready(W), NodeDiagnosis(deploy_reason="blank"), DEPLOYED_AGAIN, id="host is blank"
+        ),
+        pytest.param(
+            ready(W, body=manifest.build_new_node_object),
+            HEALTHY,
+            ["verify", "uncordon"],
+            id="left cordoned",
+        ),
+        pytest.param(
+            ready(W),
+            NodeDiagnosis(reconnect_reason="no key"),
+            ["reconnect", "verify"],
+            id="minion lost",
+        ),
+        pytest.param(ready(W), NodeDiagnosis(redeploy=True), DEPLOYED_AGAIN, id="redeploy"),
+        pytest.param(
+            ready(W),
+            NodeDiagnosis(reconnect_reason="no key", redeploy=True),
+            ["check_ssh", "preflight", "reconnect", "deploy", "verify"],
+            id="redeploy, minion lost",
+        ),
+        pytest.param(
+            ready(node("w-1", "infra", ssh=SshSpec("192.0.2.9"))),
+            HEALTHY,
+            ["register", "verify"],
+            id="drift",
+        ),
+    ],
+)
+def test_plan_has_needed_steps_only(
+    found: Any, condition: NodeDiagnosis | None, wanted: list[str]
+) -> None:
+    assert steps(found, condition) == wanted
+
+
+def test_cordon_of_operator_stays() -> None:
+    node_obj = ready(W)
+    node_obj["spec"]["unschedulable"] = True
+    assert steps(node_obj, HEALTHY) == []
+
+
+def test_plan_of_deployed_nodes_is_empty() -> None:
+    plan = build_plan(
+        declared(),
+        {name: ready(n) for name, n in DECLARED.items()},
+        conditions=dict.fromkeys(DECLARED, HEALTHY),
+    )
+    assert plan.is_empty
+    assert plan.unchanged == tuple(DECLARED)
+
+
+def shown(data: Mapping[str, Any]) -> str:
+    """Return the text of a plan in a wide terminal, where no line wraps."""
+    return render_text(render_plan({**data, "refusal": None}), 200)
+
+
+def test_problems_of_a_node_are_shown_and_do_not_change_the_digest() -> None:
+    observed = {"w-1": ready(W)}
+    first = build_plan(declared(), observed, ["w-1"], {"w-1": ILL})
+    other = NodeDiagnosis(("the API server at 192.0.2.1:6443 does not answer: timed out",))
+    second = build_plan(declared(), observed, ["w-1"], {"w-1": other})
+    assert first.workers[0].problems == ILL.problems
+    assert f"problem: {ILL.problems[0]}" in shown(first.as_dict())
+    assert first.digest == second.digest
+    assert second.differences(first.as_dict()) == []
+
+
+@pytest.mark.parametrize("condition", [None, HEALTHY])
+def test_role_change_of_deployed_node_is_refused(condition: NodeDiagnosis | None) -> None:
+    node_plan = build_node_plan(W, ready(node("w-1", "worker")), condition)
+    assert node_plan.blocker is not None
+    assert "roles of a deployed node" in node_plan.blocker
+    assert (node_plan.steps, bool(node_plan.changes)) == ((), True)
+
+
+@pytest.mark.parametrize(
+    ("addresses", "status", "refused"),
+    [
+        (["192.0.2.7"], "True", True),
+        (["192.0.2.7", "fd00::7"], "True", True),
+        (["192.0.2.7"], "Unknown", False),
+        (["fd00::1", "192.0.2.1"], "True", False),
+        ([], "True", False),
+    ],
+)
+def test_name_of_node_that_lives_elsewhere_is_refused(
+    addresses: list[str], status: str, refused: bool
+) -> None:
+    """A host that is dead may have got another address; one that lives is another host."""
+    observed = ready(W, status)
+    observed["status"]["addresses"] = [
+        {"type": "Hostname", "address": "w-1"},
+        *({"type": "InternalIP", "address": address} for address in addresses),
+    ]
+    node_plan = build_node_plan(W, observed, HEALTHY)
+    assert bool(node_plan.blocker) is refused
+    if node_plan.blocker:
+        assert "Ready at 192.0.2.7" in node_plan.blocker
+        assert "declared at 192.0.2.1" in node_plan.blocker
+        assert "wait a minute until the Node is not Ready" in node_plan.blocker
+
+
+def test_role_change_of_registered_node_is_planned() -> None:
+    assert build_node_plan(W, manifest.build_manifest(node("w-1", "worker"))).has_step("register")
+
+
+def test_bootstrap_node_is_refused() -> None:
+    observed = manifest.build_manifest(W)
+    observed["metadata"]["labels"]["node-role.kubernetes.io/bootstrap"] = ""
+    plan = build_plan(declared(), {"w-1": observed})
+    assert [p.node.name for p in plan.rejected] == ["w-1"]
+
+
+def test_digest_is_stable_and_changes_with_cluster() -> None:
+    observed: dict[str, Any] = {"w-1": manifest.build_new_node_object(W)}
+    first = build_plan(declared(), observed).digest
+    assert build_plan(declared(dict(DECLARED)), copy.deepcopy(observed)).digest == first
+    observed["w-1"]["metadata"]["labels"]["node-role.kubernetes.io/etcd"] = ""
+    assert build_plan(declared(), observed).digest != first
+    assert (
+        build_plan(declared(dict(reversed(DECLARED.items()))), {}).digest
+        != build_plan(declared(), {}).digest
+    )
+
+
+@pytest.mark.parametrize(
+    "moved",
+    [
+        declared(max_parallel=3),
+        declared(skip=("disk",)),
+        declared(node_skip={"w-1": ("swap",)}),
+        declared({**DECLARED, "w-1": node("w-1", "infra", address="192.0.2.7")}),
+        declared(
+            {
+                **DECLARED,
+                "w-1": node("w-1", "infra", ssh=SshSpec("192.0.2.1", host_key="ssh-ed25519 A")),
+            }
+        ),
+        declared({**DECLARED, "w-1": node("w-1", "infra", labels={"a": "b"})}),
+    ],
+)
+def test_digest_changes_with_declaration(moved: Settings) -> None:
+    before = build_plan(declared(), {})
+    now = build_plan(moved, {})
+    assert now.digest != before.digest
+    assert now.differences(before.as_dict())
+
+
+def test_differences_of_plans_name_each_changed_node() -> None:
+    before = json.loads(json.dumps(build_plan(declared(), {}, ["w-1", "w-2"]).as_dict()))
+    now = build_plan(
+        declared(),
+        {"w-1": manifest.build_new_node_object(W), "w-2": ready(DECLARED["w-2"])},
+        ["w-1", "w-2", "cp-1"],
+        {"w-2": HEALTHY},
+    )
+    assert now.differences(before) == [
+        "node w-2: no step is needed any longer",
+        "node cp-1: was not in the plan, and now needs steps",
+        "node w-1: steps, changes changed",
+    ]
+    assert now.differences(now.as_dict()) == []
+
+
+def test_plan_text_has_digest_refusals_and_changes() -> None:
+    observed = {"w-1": ready(node("w-1", "worker")), "w-2": ready(DECLARED["w-2"])}
+    planned = build_plan(declared(), observed, conditions={"w-2": HEALTHY})
+    found = json.loads(json.dumps(planned.as_dict()))
+    text = shown(found)
+    assert found["unchanged"] == ["w-2"]
+    for expected in (
+        "REFUSED: w-1 is deployed",
+        "Steps for cp-2, cp-1: check_ssh, preflight, register, deploy, verify, uncordon",
+        "Order:\n  control plane, one at a time: cp-2, cp-1",
+        f"expand plan={found['digest'][:12]}",
+        "2 control-plane nodes to add, 0 to change, 1 unchanged, 1 worker refused",
+    ):
+        assert expected in text
+
+
+def test_text_of_plan_for_5000_nodes_fits_on_one_screen() -> None:
+    nodes = {
+        f"w-{number}": {"profile": "worker", "address": f"2001:db8::{number}"}
+        for number in range(1, 5001)
+    }
+    plan = build_plan(settings.parse({"defaults": {"version": "2"}, "nodes": nodes}), {})
+    lines = render_text(render_plan({**plan.as_dict(), "refusal": None})).splitlines()
+    assert len(lines) <= 24
+    assert "  workers, up to 10 at a time: w-[1-5000]" in lines
+
+
+def test_text_of_empty_plan_has_no_steps() -> None:
+    assert "Nothing to do" in shown(Plan().as_dict())
+
+
+def test_text_of_plan_shows_port_that_yaml_has_read() -> None:
+    """The port 022 of a YAML file is 18: the text of the file is lost before it is parsed."""
+    entry = yaml.safe_load("{profile: worker, address: 192.0.2.5, ssh: {port: 022}}")
+    nodes = {
+        "w-5": entry,
+        "w-6": {"profile": "worker", "address": "192.0.2.6", "ssh": {"port": 22}},
+    }
+    plan = build_plan(settings.parse({"defaults": {"version": "2"}, "nodes": nodes}), {})
+    text = shown(plan.as_dict())
+    assert "w-5   worker   192.0.2.5 port 18  + add" in text
+    assert "w-6   worker   192.0.2.6          + add" in text
+
+
+def test_text_of_plan_shows_old_and_new_values() -> None:
+    old = node("w-1", "infra", ssh=SshSpec("192.0.2.9", port=2222))
+    text = shown(build_plan(declared(), {"w-1": ready(old)}, ["w-1"], {"w-1": HEALTHY}).as_dict())
+    assert (
+        "~ metadata.annotations[metalk8s.scality.com/ssh-host]: '192.0.2.9' -> '192.0.2.1'" in text
+    )
+    assert "- metadata.annotations[metalk8s.scality.com/ssh-port] = '2222'" in text
+
+
+def test_plan_gives_a_report_each_difference_once_with_its_nodes() -> None:
+    plan = build_plan(declared(), {}, ["cp-1", "cp-2"]).summarize()
+    assert plan["unchanged_nodes"] == []
+    label = "metadata.labels[node-role.kubernetes.io/master]"
+    [entry] = [item for item in plan["changes"] if item["path"] == label]
+    assert entry == {"path": label, "found": None, "wanted": "", "nodes": ["cp-2", "cp-1"]}
+
+
+class TestPreparation:
+    """The step that prepares the host, where the tree of the node's version has it."""
+
+    def build(self, prepared: Any = (), **more: Any) -> Plan:
+        return build_plan(declared(**more), {}, can_prepare=lambda node: node.name in prepared)
+
+    def test_prepare_precedes_deploy_with_the_same_reason(self) -> None:
+        found = {item.node.name: item for item in self.build({"cp-1", "w-1"}).nodes}
+        for name in ("cp-1", "w-1"):
+            names = [step.name for step in found[name].steps]
+            assert names == [*ALL[:3], "prepare", *ALL[3:]]
+            reasons = {step.name: step.reason for step in found[name].steps}
+            assert reasons["prepare"] == reasons["deploy"] == "it was never deployed"
+        assert [step.name for step in found["w-2"].steps] == ALL
+
+    def test_node_without_deployment_is_not_prepared(self) -> None:
+        conditions = {"w-1": NodeDiagnosis(reconnect_reason="no key")}
+        plan = build_plan(
+            declared(), {"w-1": ready(W)}, ["w-1"], conditions, can_prepare=lambda node: True
+        )
+        assert [step.name for step in plan.nodes[0].steps] == ["reconnect", "verify"]
+
+    def test_preparation_changes_the_digest(self) -> None:
+        before, now = self.build(), self.build({"w-1"})
+        assert before.digest == build_plan(declared(), {}).digest
+        assert now.digest != before.digest
+        assert now.digest == self.build({"w-1"}).digest
+        assert now.differences(before.as_dict()) == ["node w-1: steps changed"]
+
+    def test_preparation_is_in_the_dictionary_of_the_plan(self) -> None:
+        found = json.loads(json.dumps(self.build({"w-1"}).as_dict()))
+        [node_plan] = [item for item in found["workers"] if item["node"] == "w-1"]
+        assert [step["name"] for step in node_plan["steps"]][3:5] == ["prepare", "deploy"]
+        assert found["waves"] == self.build().as_dict()["waves"]
+
+    @pytest.mark.parametrize(
+        ("max_parallel", "prepared", "wanted"),
+        [
+            (10, (), 3),
+            (10, DECLARED, 4),
+            (10, ("cp-1",), 4),
+            (1, (), 1),
+            (1, DECLARED, 2),
+            (2, DECLARED, 3),
+            (3, DECLARED, 4),
+        ],
+    )
+    def test_number_of_nodes_in_parallel(
+        self, max_parallel: int, prepared: Any, wanted: int
+    ) -> None:
+        """Two of four nodes are control-plane nodes, which join one after another.
+
+        Without a preparation the workers follow the first of them.
+        """
+        assert self.build(prepared, max_parallel=max_parallel).concurrency == wanted
+
+    def test_single_node_is_one_in_parallel(self) -> None:
+        found = self.build(DECLARED).only(["cp-1"])
+        assert found.concurrency == 1
+        assert self.build().only([]).concurrency == 0
+        assert self.build().only(["cp-1"]).concurrency == 1

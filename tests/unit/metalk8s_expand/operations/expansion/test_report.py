@@ -1,0 +1,159 @@
+"""What the report of an expansion says about steps, cluster-wide phases and follow-up work."""
+
+from __future__ import annotations
+
+import mock
+import pytest
+
+from metalk8s_expand.cluster import etcd_snapshot
+from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.deployments import proxy_update
+from metalk8s_expand.deployments.metalk8s import follow_up
+from metalk8s_expand.deployments.metalk8s.proxy_recovery import STATUS_DELAY_S
+from metalk8s_expand.operations.expansion.planning import planner
+from metalk8s_expand.operations.preflight import hosts
+from metalk8s_expand.platform.console.text import render_text
+from metalk8s_expand.runs.reports.render import render_report
+from tests.fakes.metalk8s_cluster import VERSION, read_deployment
+
+
+@pytest.fixture
+def slow_down(metalk8s):
+    """Return a function that makes another function take some seconds on the fake clock."""
+
+    def patch(module, name, seconds):
+        original = getattr(module, name)
+
+        def call(*arguments):
+            metalk8s.wait(seconds)
+            return original(*arguments)
+
+        return mock.patch.object(module, name, call)
+
+    return patch
+
+
+def list_follow_up(report):
+    return {task["code"]: task["nodes"] for task in report["follow_up"]}
+
+
+def test_step_counts_equal_those_of_the_plan(metalk8s):
+    metalk8s.declare("cp-1", "w-1")
+    plan = metalk8s.plan()
+
+    text = " ".join(render_text(render_report(metalk8s.expand())).split())
+
+    for name in ("cp-1", "w-1"):
+        count = len(read_deployment(plan, name)["steps"])
+        assert f"{name} ok {count} of {count} " in text
+
+
+def test_time_of_the_host_checks_excludes_planning(metalk8s, slow_down):
+    metalk8s.declare("w-1")
+
+    with slow_down(planner, "compute_plan", 7), slow_down(hosts, "run_host_preflight", 2):
+        report = metalk8s.expand()
+
+    checks = read_deployment(report, "w-1")["steps"][0]
+    assert (checks["started"] - report["started"], checks["elapsed"]) == (7, 2)
+    assert report["phases"][0] == {"name": "planning", "started": report["started"], "elapsed": 7}
+
+
+def test_phases_are_recorded_in_order(metalk8s, slow_down):
+    metalk8s.declare("cp-1", "infra-1")
+
+    with (
+        slow_down(etcd_snapshot, "take_etcd_snapshot", 5),
+        slow_down(proxy_update, "update_proxies", 9),
+    ):
+        report = metalk8s.expand()
+
+    seconds = {phase["name"]: phase["elapsed"] for phase in report["phases"]}
+    assert list(seconds) == ["planning", "snapshot", "coredns", "proxies", "final_checks"]
+    assert (seconds["snapshot"], seconds["proxies"]) == (5, 9 + STATUS_DELAY_S)
+
+
+def test_proxies_phase_lasts_until_a_restarted_proxy_is_back(metalk8s):
+    metalk8s.declare("cp-1")
+
+    def cut_off(name):
+        back_at = metalk8s.clock.now() + 30
+        metalk8s.on_tick = lambda: metalk8s.set_ready(name, metalk8s.clock.now() >= back_at)
+
+    metalk8s.on_proxy_restart = cut_off
+    report = metalk8s.expand()
+
+    seconds = {phase["name"]: phase["elapsed"] for phase in report["phases"]}
+    assert report["retcode"] == 0
+    assert 30 <= seconds["proxies"] < 35
+
+
+def test_canary_check_is_a_phase_before_and_after_the_first_node(metalk8s):
+    metalk8s.monitor_pod_network()
+    metalk8s.declare("w-1", "w-2")
+
+    assert [phase["name"] for phase in metalk8s.expand()["phases"]].count("canary") == 2
+
+
+def test_predictions_stay_in_the_json_and_are_not_rendered(metalk8s):
+    metalk8s.declare("cp-1")
+
+    report = metalk8s.expand()
+
+    text = render_text(render_report(report), 1000)
+    notes = {note["code"]: note["message"] for note in report["note_details"]}
+    assert notes["etcd-even-members"] not in text
+    assert notes["api-proxies-restart"] not in text
+    assert "etcd has 2 members" in text
+
+
+class TestFollowUp:
+    def test_new_masters_need_a_backup_and_infra_nodes_volumes(self, metalk8s):
+        metalk8s.declare("cp-1", "cp-2", "infra-1", "w-1")
+
+        report = metalk8s.expand()
+
+        assert list_follow_up(report) == {
+            "bootstrap-backup": ["cp-1", "cp-2"],
+            "monitoring-volumes": ["infra-1"],
+        }
+        text = render_text(render_report(report))
+        assert f"/srv/scality/metalk8s-{VERSION}/backup.sh" in text
+        assert f"/srv/scality/metalk8s-{VERSION}/examples/loki-sparse.yaml" in text
+
+    def test_nodes_of_earlier_runs_need_none(self, metalk8s):
+        metalk8s.add("cp-1", "infra-1")
+        metalk8s.declare("w-1")
+
+        assert metalk8s.expand()["follow_up"] == []
+        redeployed = metalk8s.expand("infra-1", redeploy=True)
+        assert (redeployed["retcode"], redeployed["follow_up"]) == (0, [])
+
+    def test_failed_node_is_listed_once_it_has_joined(self, metalk8s):
+        metalk8s.declare("infra-1", fails_in_highstate="no space left")
+        assert metalk8s.expand()["follow_up"] == []
+
+        metalk8s.declare("infra-1")
+        assert list_follow_up(metalk8s.expand()) == {"monitoring-volumes": ["infra-1"]}
+
+    def test_node_that_joined_after_its_run_was_killed_is_listed(self, metalk8s):
+        metalk8s.declare("infra-1")
+        metalk8s.expand_until_killed(lambda: metalk8s.jobs)
+        metalk8s.wait(120)
+
+        assert list_follow_up(metalk8s.expand()) == {"monitoring-volumes": ["infra-1"]}
+
+    def test_node_that_has_volumes_needs_none(self, metalk8s):
+        metalk8s.declare("infra-1", "infra-2")
+        volume = {"metadata": {"name": "prometheus"}, "spec": {"nodeName": "infra-1"}}
+        metalk8s.kube.put(follow_up.STORAGE_VOLUMES, volume)
+
+        assert list_follow_up(metalk8s.expand()) == {"monitoring-volumes": ["infra-2"]}
+
+    def test_standalone_deployment_has_none(self, metalk8s):
+        metalk8s.declare("cp-1", "infra-1")
+
+        with mock.patch.object(ClusterContext, "uses_metalk8s", return_value=False):
+            report = metalk8s.expand()
+
+        assert (report["retcode"], report["follow_up"]) == (0, [])

@@ -1,0 +1,1152 @@
+"""Test the order of steps with fake jobs, a fake cluster and a clock that only waits advance."""
+
+from __future__ import annotations
+
+import copy
+import itertools
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import mock
+import pytest
+
+from metalk8s_expand.cluster import verification
+from metalk8s_expand.cluster.config.settings import Settings
+from metalk8s_expand.cluster.etcd.members import Member
+from metalk8s_expand.cluster.nodes import manifest, roles
+from metalk8s_expand.cluster.nodes.cordon import is_cordoned_by_us
+from metalk8s_expand.cluster.nodes.heartbeats import watch_heartbeats
+from metalk8s_expand.cluster.nodes.spec import NodeSpec, SshSpec
+from metalk8s_expand.operations.expansion import scheduler
+from metalk8s_expand.operations.expansion.node_verification import VERIFY_TIMEOUT_S
+from metalk8s_expand.operations.expansion.operation import Expansion
+from metalk8s_expand.operations.expansion.planning.builder import build_plan
+from metalk8s_expand.operations.expansion.recovery import wait_for_recovery
+from metalk8s_expand.operations.expansion.step_reasons import NodeDiagnosis
+from metalk8s_expand.operations.preflight import cluster_checks
+from metalk8s_expand.platform.errors import (
+    DeadlineError,
+    DeployError,
+    QuorumError,
+    SettingsError,
+    UnreachableError,
+)
+from metalk8s_expand.platform.kubernetes.client import NODES_PATH
+from metalk8s_expand.platform.salt.saltenv import PREPARATION
+from metalk8s_expand.runs.context import RunContext
+from tests.fakes.clock import FakeClock
+from tests.fakes.cluster import FakeCluster
+from tests.fakes.etcd_members import FakeEtcd, voter
+from tests.fakes.journal import FakeJournal
+from tests.fakes.kube import FakeKube
+from tests.fakes.lock import FakeLock
+from tests.fakes.nodes import READY
+from tests.fakes.orchestrations import DEAD, FAILURE, NEVER, FakeOrchestrations
+from tests.fakes.progress import FakeProgress
+
+
+def node(name: str, *node_roles: str) -> NodeSpec:
+    number = sum(map(ord, name)) % 250
+    return NodeSpec(
+        name,
+        "2.0",
+        node_roles or (roles.NODE,),
+        (),
+        ssh=SshSpec(f"192.0.2.{number}"),
+        address=f"192.0.2.{number}",
+    )
+
+
+# The etcd role alone: the code contacts a master's own API server at its real address.
+def member(name: str) -> NodeSpec:
+    return node(name, roles.ETCD)
+
+
+class Setting:
+    def __init__(
+        self,
+        clock: FakeClock,
+        cache: Path,
+        *nodes: NodeSpec,
+        max_parallel: int = 10,
+        deploy_timeout: float = 600.0,
+    ) -> None:
+        self.clock = clock
+        self.kube = FakeKube()
+        self.etcd = FakeEtcd(voter(1, name="boot"), clock=clock)
+        self.cluster = FakeCluster({"cachedir": str(cache)}, self.kube, self.etcd)
+        self.jobs = FakeOrchestrations(clock, self.cluster.deployed)
+        self.nodes = nodes
+        self.lock = FakeLock(clock, epoch=41)
+        self.journal = FakeJournal()
+        self.progress = FakeProgress()
+        self.asked = ""
+        self.health: Callable[[], list[str]] = lambda: verification.find_cluster_problems(
+            self.cluster.access()
+        )
+        self.settings = Settings(
+            {item.name: item for item in nodes},
+            max_parallel=max_parallel,
+            deploy_timeout=deploy_timeout,
+        )
+        run = RunContext(
+            self.cluster,
+            clock,
+            self.progress,  # type: ignore[arg-type]
+            self.lock,  # type: ignore[arg-type]
+            self.journal,  # type: ignore[arg-type]
+            lambda: self.asked,
+        )
+        self.expansion = Expansion(
+            run,
+            self.settings,
+            orchestrations=self.jobs,  # type: ignore[arg-type]
+            heartbeats=watch_heartbeats(self.kube),
+        )
+
+    def execute(
+        self,
+        healthy: Sequence[str] = (),
+        prepared: Sequence[str] = (),
+        unfinished: Sequence[str] = (),
+    ) -> None:
+        """Run the plan; the hosts of ``prepared`` are prepared before they are deployed."""
+        conditions = dict.fromkeys(healthy, NodeDiagnosis())
+        conditions.update(
+            dict.fromkeys(unfinished, NodeDiagnosis(deploy_reason="the last one failed"))
+        )
+        plan = build_plan(
+            self.settings,
+            self.kube.nodes_by_name,
+            conditions=conditions,
+            can_prepare=lambda node: node.name in prepared,
+        )
+        scheduler.schedule(self.expansion, plan)
+
+    def prepare_all(self) -> None:
+        """Run the plan with a preparation of each host."""
+        self.execute(prepared=[item.name for item in self.nodes])
+
+    def steps(self, name: str) -> list[tuple[str, bool]]:
+        return [(step.name, step.ok) for step in self.expansion.build_node_report(name).steps]
+
+
+@pytest.fixture
+def setting(clock: FakeClock, patches: ExitStack, tmp_path: Path) -> Callable[..., Setting]:
+    def make(*nodes: NodeSpec, **limits: Any) -> Setting:
+        scenario = Setting(clock, tmp_path, *nodes, **limits)
+        patches.enter_context(
+            mock.patch.object(cluster_checks, "find_health_problems", lambda *_: scenario.health())
+        )
+        return scenario
+
+    return make
+
+
+def stop_during_first_job(made: Setting) -> None:
+    """Request a stop as soon as a job runs."""
+    sleep = made.clock.sleep
+
+    def asks(seconds: float) -> None:
+        sleep(seconds)
+        if made.jobs.running:
+            made.asked = "asked by root on host"
+
+    made.clock.sleep = asks  # type: ignore[method-assign]
+
+
+def test_worker_runs_all_its_steps(setting: Any) -> None:
+    scenario = setting(node("w-1"))
+    scenario.execute()
+    report = scenario.expansion.build_node_report("w-1")
+    assert (report.ok, report.error, report.skipped) == (True, None, None)
+    assert scenario.steps("w-1") == [
+        ("register", True), ("deploy: Install", True), ("deploy", True), ("verify", True), ("uncordon", True),
+    ]  # fmt: skip
+    assert scenario.jobs.calls == [("metalk8s.orchestrate.deploy_node", "metalk8s-2.0")]
+    node_obj = scenario.kube.nodes_by_name["w-1"]
+    assert not is_cordoned_by_us(node_obj)
+    elapsed = {step.name: step.elapsed for step in report.steps}
+    assert elapsed["deploy: Install"] == 1.0
+    assert elapsed["deploy"] == pytest.approx(10.0, abs=0.5)
+    assert {name for name, _, _ in scenario.progress.lines} == {"w-1"}
+
+
+def test_lock_is_renewed_and_every_job_gets_its_epoch(setting: Any) -> None:
+    scenario = setting(member("cp-1"), node("w-1"))
+    scenario.execute()
+    assert scenario.jobs.epochs == {41}
+    pauses = [
+        after - before
+        for before, after in zip(scenario.lock.ticks, scenario.lock.ticks[1:], strict=False)
+    ]
+    assert max(pauses) <= 1.0
+
+
+def test_run_without_the_lock_changes_nothing(setting: Any) -> None:
+    scenario = setting(node("w-1"), node("w-2"), max_parallel=1)
+    scenario.lock.lost_at = scenario.clock.time + 5.0
+    scenario.execute()
+    # The run waits for the active job, skips its next step and begins no other node.
+    assert scenario.jobs.names == ["w-1"]
+    assert set(scenario.kube.nodes_by_name) == {"w-1"}
+    assert [scenario.expansion.errors[name].retcode for name in ("w-1", "w-2")] == [9, 9]
+    assert scenario.steps("w-1")[-1] == ("deploy", True)
+    # A newer run is active and owns the changes of this one.
+    assert ("forget_created_node", "w-2") not in scenario.journal.written
+
+
+def test_dead_minion_is_noted_and_stops_no_deployment(setting: Any) -> None:
+    scenario = setting(member("cp-1"))
+    state = {
+        "result": True,
+        "__id__": "Let every API proxy know cp-1",
+        "__run_num__": 1,
+        "changes": {"out": "highstate", "ret": {"w-9": False}},
+    }
+    scenario.jobs.returns = {"cp-1": {"data": {"m": {"salt_|-Let_|-b_|-state": state}}}}
+    scenario.jobs.also_deployed = {"cp-1"}
+    scenario.kube.put(NODES_PATH, {"metadata": {"name": "w-9", "labels": {}}, "status": READY})
+    scenario.execute()
+    assert scenario.expansion.build_node_report("cp-1").ok
+    [note] = scenario.expansion.notes
+    assert "cp-1: 'Let every API proxy know cp-1' failed on other nodes: on w-9" in note
+    assert "until an expand updates them" in note
+    assert scenario.kube.nodes_by_name["w-9"]["metadata"]["labels"] == {
+        manifest.STALE_PROXY_LABEL: "true"
+    }
+
+
+def test_empty_plan_starts_no_job(setting: Any) -> None:
+    scenario = setting()
+    scenario.execute()
+    assert (scenario.jobs.started, scenario.expansion.steps) == ([], {})
+
+
+def test_scheduler_runs_planned_steps_only(setting: Any) -> None:
+    scenario = setting(node("w-1"))
+    scenario.kube.create_node(manifest.build_new_node_object(scenario.nodes[0]))
+    scenario.cluster.deployed("w-1")
+    scenario.execute(healthy=["w-1"])
+    assert scenario.steps("w-1") == [("verify", True), ("uncordon", True)]
+    assert scenario.jobs.started == []
+
+
+def test_ready_of_a_dead_kubelet_does_not_verify_the_node(setting: Any) -> None:
+    scenario = setting(node("w-1"))
+    scenario.kube.create_node(manifest.build_new_node_object(scenario.nodes[0]))
+    scenario.cluster.deployed("w-1")
+    scenario.kube.dead_kubelets.add("w-1")
+    scenario.execute(healthy=["w-1"])
+    assert scenario.steps("w-1") == [("verify", False)]
+    error = scenario.expansion.build_node_report("w-1").error
+    assert "its kubelet has no Lease in kube-node-lease" in error["text"]
+
+
+def test_workers_wait_for_members_that_metalk8s_adds_as_voters(setting: Any) -> None:
+    """Two voters have no quorum while one of them starts, and workers need the API."""
+    scenario = setting(member("cp-1"), member("cp-2"), node("w-1"), node("w-2"))
+    scenario.execute()
+    start = {name: moment for moment, name in scenario.jobs.started}
+    assert start["cp-2"] >= start["cp-1"] + 10
+    # Two voters run then, and a third endangers no quorum.
+    assert start["w-1"] >= start["cp-1"] + 10
+    assert max(start["w-1"], start["w-2"]) < start["cp-2"] + 10
+    assert scenario.steps("cp-1")[0] == ("health", True)
+    assert ("health", True) not in scenario.steps("w-1")
+    assert all(scenario.expansion.build_node_report(item.name).ok for item in scenario.nodes)
+
+
+def test_workers_follow_members_if_one_node_at_a_time_is_allowed(setting: Any) -> None:
+    scenario = setting(member("cp-1"), member("cp-2"), node("w-1"), max_parallel=1)
+    scenario.execute()
+    start = {name: moment for moment, name in scenario.jobs.started}
+    assert start["w-1"] >= start["cp-2"] + 10
+
+
+def test_workers_follow_member_that_fails_to_join(setting: Any) -> None:
+    scenario = setting(member("cp-1"), member("cp-2"), node("w-1"))
+    scenario.jobs.returns = {"cp-1": ["failed"]}
+    scenario.execute()
+    assert not scenario.expansion.build_node_report("cp-1").ok
+    assert scenario.expansion.build_node_report("w-1").ok
+
+
+def test_nodes_are_registered_just_before_their_deployment(setting: Any) -> None:
+    scenario = setting(node("w-1"), node("w-2"), max_parallel=1, deploy_timeout=30.0)
+    scenario.jobs.returns = {"w-1": NEVER}
+    registered: list[set[str]] = []
+    start = scenario.jobs.start
+
+    def watched(*arguments: Any) -> None:
+        registered.append(set(scenario.kube.nodes_by_name))
+        start(*arguments)
+
+    scenario.jobs.start = watched
+    scenario.execute()
+    assert registered == [{"w-1"}, {"w-1", "w-2"}]
+
+
+@pytest.mark.parametrize("limit", [1, 2, 3])
+@pytest.mark.parametrize("serial", [0, 1])
+def test_max_parallel_limits_concurrent_workers(setting: Any, limit: int, serial: int) -> None:
+    workers = [node(f"w-{number}") for number in range(6)]
+    scenario = setting(*[member("cp-1")][:serial], *workers, max_parallel=limit)
+    scenario.execute()
+    assert scenario.jobs.most == limit
+    assert [name for name in scenario.jobs.names if name.startswith("w")] == [
+        item.name for item in workers
+    ]
+
+
+def test_failed_worker_does_not_stop_other_nodes(setting: Any) -> None:
+    scenario = setting(member("cp-1"), node("w-1"), node("w-2"))
+    scenario.jobs.returns = {"w-1": FAILURE}
+    scenario.execute()
+    report = scenario.expansion.build_node_report("w-1")
+    assert (report.ok, report.error["type"], report.error["job"]) == (False, "DeployError", "job-2")
+    assert report.error["problems"] == ["state 'Run': it broke (job 42)"]
+    assert report.error["hint"]
+    assert report.error["log"]
+    assert scenario.steps("w-1") == [
+        ("register", True),
+        ("deploy: Install", True),
+        ("deploy: Run", False),
+        ("deploy", False),
+    ]
+    assert scenario.expansion.build_node_report("w-2").ok
+    assert scenario.expansion.build_node_report("cp-1").ok
+    # No kubelet ever reported, so nothing else would delete the Node.
+    assert "w-1" not in scenario.kube.nodes_by_name
+    assert report.undone == ("its Node was deleted: no kubelet has ever reported on it",)
+    assert report.state == "there is no Node of this name"
+    assert (
+        "node_finished",
+        "w-1",
+        "metalk8s.orchestrate.deploy_node failed",
+    ) in scenario.journal.written
+
+
+def test_failed_control_plane_node_skips_later_ones(setting: Any) -> None:
+    scenario = setting(member("cp-1"), member("cp-2"), member("cp-3"), node("w-1"))
+    scenario.jobs.returns = {"cp-2": FAILURE}
+    scenario.execute()
+    assert scenario.expansion.build_node_report("cp-1").ok
+    assert isinstance(scenario.expansion.errors["cp-2"], DeployError)
+    assert "cp-2 failed before it" in scenario.expansion.build_node_report("cp-3").skipped
+    assert scenario.expansion.build_node_report("cp-3").ok is False
+    assert "cp-3" not in scenario.kube.nodes_by_name
+    assert scenario.expansion.build_node_report("w-1").ok
+
+
+def test_member_does_not_join_unhealthy_cluster(setting: Any) -> None:
+    scenario = setting(member("cp-1"), member("cp-2"), node("w-1"))
+    scenario.etcd.put(voter(2, name="ill", healthy=False, error="no answer"))
+    scenario.execute()
+    error = scenario.expansion.errors["cp-1"]
+    assert isinstance(error, QuorumError)
+    assert "etcd member ill" in str(error)
+    assert scenario.steps("cp-1") == [("health", False)]
+    assert "cp-1" in scenario.expansion.skipped["cp-2"]
+    assert scenario.jobs.names == ["w-1"]
+
+
+def test_scheduler_waits_for_cluster_to_recover(setting: Any) -> None:
+    scenario = setting(member("cp-1"))
+    scenario.kube.readyz = (500, "etcd failed")
+    sleep = scenario.clock.sleep
+
+    def recovers(seconds: float) -> None:
+        sleep(seconds)
+        if scenario.clock.time > 1050:
+            scenario.kube.readyz = (200, "ok")
+
+    scenario.clock.sleep = recovers
+    scenario.execute()
+    assert scenario.expansion.build_node_report("cp-1").ok
+    assert scenario.jobs.started[0][0] > 1050
+
+
+def test_long_state_is_shown_again_and_again(setting: Any) -> None:
+    scenario = setting(node("w-1"), deploy_timeout=600.0)
+    scenario.jobs.returns = {"w-1": NEVER}
+    scenario.execute()
+    shown = [
+        what for _, step, what in scenario.progress.lines if step == "deploy" and "Install" in what
+    ]
+    assert shown == [f'running "Install" ({seconds} s so far)' for seconds in (60, 120, 240, 480)]
+
+
+def test_deployment_that_never_returns_times_out(setting: Any) -> None:
+    scenario = setting(node("w-1"), node("w-2"), deploy_timeout=60.0)
+    scenario.jobs.returns = {"w-1": NEVER}
+    scenario.execute()
+    error = scenario.expansion.errors["w-1"]
+    assert isinstance(error, DeadlineError)
+    assert error.job == "job-1"
+    assert "jobs.lookup_jid job-1" in str(error.hint)
+    assert scenario.clock.time - 1000 < 70
+    assert scenario.expansion.build_node_report("w-2").ok
+    # Its events are no longer read: on Salt 3008 an open bus ends the command with a warning.
+    assert set(scenario.jobs.running) <= set(scenario.jobs.forgotten)
+
+
+@pytest.mark.parametrize(
+    "answer", [{}, [], "Exception occurred", {"data": {"m": ["No matching sls found"]}}, False]
+)
+def test_return_without_states_is_failure(setting: Any, answer: Any) -> None:
+    scenario = setting(node("w-1"))
+    scenario.jobs.returns = {"w-1": answer}
+    scenario.execute()
+    assert isinstance(scenario.expansion.errors["w-1"], DeployError)
+
+
+def test_node_that_is_not_ready_after_deployment_fails(setting: Any) -> None:
+    scenario = setting(node("w-1"), node("w-2"))
+    scenario.jobs.deployed = lambda name: None
+    scenario.execute()
+    error = scenario.expansion.errors["w-1"]
+    assert isinstance(error, DeployError)
+    assert "Node w-1 is not Ready: it has never reported its status" in error.problems
+    assert scenario.steps("w-1")[-1] == ("verify", False)
+    assert scenario.clock.time - 1000 < VERIFY_TIMEOUT_S + 30, "both are waited for at once"
+
+
+def test_verify_waits_for_unavailable_api(setting: Any) -> None:
+    scenario = setting(node("w-1"))
+
+    def away(what: str) -> None:
+        if scenario.jobs.started and not scenario.jobs.running and scenario.clock.time < 1060:
+            raise UnreachableError("the API restarts")
+
+    scenario.kube.fail = away
+    scenario.execute()
+    assert scenario.expansion.build_node_report("w-1").ok
+    assert scenario.clock.time > 1060
+
+
+ERRORS = [
+    (SettingsError("no"), "SettingsError", 2),
+    (UnreachableError("no"), "UnreachableError", 4),
+    (KeyError("a defect"), "ExpandError", 1),
+]
+
+
+@pytest.mark.parametrize(("error", "kind", "retcode"), ERRORS, ids=[kind for _, kind, _ in ERRORS])
+def test_error_of_single_node_does_not_stop_other_nodes(
+    setting: Any, error: Exception, kind: str, retcode: int
+) -> None:
+    scenario = setting(member("cp-1"), member("cp-2"), node("w-1"), node("w-2"))
+    scenario.jobs.returns = {"w-1": copy.copy(error), "cp-1": copy.copy(error)}
+    scenario.execute()
+    found = scenario.expansion.build_node_report("w-1").error
+    assert (found["type"], found["retcode"], found["node"]) == (kind, retcode, "w-1")
+    assert found["log"]
+    assert scenario.steps("w-1") == [("register", True), ("deploy", False)]
+    assert scenario.expansion.build_node_report("w-2").ok
+    assert "cp-1" in scenario.expansion.skipped["cp-2"]
+
+
+def test_report_of_skipped_node_has_no_steps(setting: Any) -> None:
+    scenario = setting()
+    scenario.expansion.skipped = {"w-1": "unreachable"}
+    assert scenario.expansion.build_node_report("w-1").as_dict() == {
+        "name": "w-1",
+        "ok": False,
+        "skipped": "unreachable",
+        "steps": [],
+        "planned_steps": [],
+        "error": None,
+        "undone": [],
+        "state": None,
+    }
+
+
+def test_steps_are_reported_in_order_of_execution(setting: Any) -> None:
+    scenario = setting(member("cp-1"), node("w-1"))
+    scenario.execute()
+    for name in ("cp-1", "w-1"):
+        steps = scenario.expansion.build_node_report(name).steps
+        ends = [step.started + step.elapsed for step in steps if ":" not in step.name]
+        assert ends == sorted(ends)
+
+
+def test_journal_records_start_and_end_of_every_step(setting: Any) -> None:
+    scenario = setting(node("w-1"))
+    scenario.execute()
+    assert scenario.journal.written == [
+        ("step_started", "w-1", "register"), ("node_created", "w-1"), ("step_started", "w-1", "deploy"), ("job_started", "w-1", "job-1"),
+        ("forget_created_node", "w-1"), ("clear_unfinished", "w-1"), ("step_started", "w-1", "verify"), ("step_started", "w-1", "uncordon"), ("node_finished", "w-1", ""),
+    ]  # fmt: skip
+
+
+def test_step_does_not_start_if_journal_fails(setting: Any) -> None:
+    scenario = setting(node("w-1"))
+
+    def fail(name: str, step: str) -> None:
+        if step == "deploy":
+            raise UnreachableError("the API does not answer")
+
+    scenario.journal.fail = fail
+    scenario.execute()
+    assert scenario.jobs.started == []
+    assert scenario.steps("w-1") == [("register", True), ("deploy", False)]
+
+
+def test_job_without_process_fails_immediately(setting: Any) -> None:
+    scenario = setting(node("w-1"), node("w-2"))
+    scenario.jobs.returns = {"w-1": DEAD}
+    scenario.execute()
+    error = scenario.expansion.errors["w-1"]
+    assert isinstance(error, DeployError)
+    assert error.job == "job-1"
+    assert error.code == "orchestration-died"
+    assert scenario.expansion.build_node_report("w-2").ok
+
+
+def test_requested_stop_takes_effect_between_two_steps(setting: Any) -> None:
+    scenario = setting(node("w-1"), node("w-2"), member("cp-1"), max_parallel=2)
+    stop_during_first_job(scenario)
+    scenario.execute(prepared=["cp-1"])
+    assert scenario.steps("w-1")[-1] == ("deploy", True), "what had begun has ended"
+    assert scenario.expansion.errors["w-1"].retcode == 10
+    assert "verify" in scenario.expansion.errors["w-1"].message
+    assert "asked by root on host" in scenario.expansion.skipped["w-2"]
+    assert set(scenario.kube.nodes_by_name) == {"w-1", "cp-1"}, "nothing is taken back"
+    assert scenario.expansion.states["w-1"] == "Ready; still cordoned, so it takes no Pods"
+
+
+class TestRollback:
+    def test_node_that_existed_before_is_kept(self, setting: Any) -> None:
+        scenario = setting(node("w-1"))
+        scenario.kube.create_node(manifest.build_new_node_object(scenario.nodes[0]))
+        scenario.jobs.returns = {"w-1": FAILURE}
+        scenario.execute()
+        assert "w-1" in scenario.kube.nodes_by_name
+        assert scenario.expansion.build_node_report("w-1").undone == ()
+
+    def test_node_created_by_an_interrupted_run_is_deleted(self, setting: Any) -> None:
+        scenario = setting(node("w-1"))
+        scenario.kube.create_node(manifest.build_new_node_object(scenario.nodes[0]))
+        scenario.expansion.created = {"w-1"}
+        scenario.jobs.returns = {"w-1": FAILURE}
+        scenario.execute()
+        assert "w-1" not in scenario.kube.nodes_by_name
+
+    def test_node_is_kept_after_its_kubelet_reported(self, setting: Any) -> None:
+        scenario = setting(node("w-1"))
+        start = scenario.jobs.start
+
+        def started(*arguments: Any) -> None:
+            start(*arguments)
+            scenario.cluster.deployed("w-1")
+
+        scenario.jobs.start = started
+        scenario.jobs.returns = {"w-1": FAILURE}
+        scenario.execute()
+        assert "w-1" in scenario.kube.nodes_by_name
+
+    def test_learner_that_does_not_respond_is_removed(self, setting: Any) -> None:
+        scenario = setting(member("cp-1"))
+        scenario.etcd.put(learner(scenario.nodes[0], healthy=False, error="no answer"))
+        scenario.health = lambda: []
+        scenario.jobs.returns = {"cp-1": FAILURE}
+        scenario.execute()
+        assert [item.name for item in scenario.etcd.members()] == ["boot"]
+        assert "its etcd learner" in scenario.expansion.build_node_report("cp-1").undone[0]
+
+    def test_learner_that_responds_in_time_is_kept(self, setting: Any) -> None:
+        scenario = setting(member("cp-1"))
+        scenario.etcd.put(learner(scenario.nodes[0]))
+        scenario.health = lambda: []
+        scenario.jobs.returns = {"cp-1": FAILURE}
+        scenario.execute()
+        assert len(scenario.etcd.listed) == 2
+        assert "is kept" in scenario.expansion.build_node_report("cp-1").undone[0]
+
+    @pytest.mark.parametrize(
+        ("others", "words", "left"),
+        [
+            (("boot", "b"), "was removed: it has not started", 2),
+            (("boot",), "is kept: etcd has no quorum: 1 of 2", 2),
+        ],
+        ids=["third of three", "second of two"],
+    )
+    def test_voter_that_never_started_is_removed_under_the_guard(
+        self, setting: Any, others: tuple[str, ...], words: str, left: int
+    ) -> None:
+        """MetalK8s adds voters."""
+        scenario = setting(member("cp-1"))
+        for number, name in enumerate(others, start=1):
+            scenario.etcd.put(voter(number, name=name))
+        url = f"https://{scenario.nodes[0].address}:2380"
+        scenario.etcd.put(voter(9, None, name="", peer_urls=(url,), error="it has not started"))
+        scenario.health = lambda: []
+        scenario.jobs.returns = {"cp-1": FAILURE}
+        scenario.execute()
+        assert len(scenario.etcd.listed) == left
+        [undone, *_] = scenario.expansion.build_node_report("cp-1").undone
+        assert undone.startswith("its etcd member ")
+        assert words in undone
+
+    def test_learner_is_kept_without_a_quorum(self, setting: Any) -> None:
+        scenario = setting(member("cp-1"))
+        scenario.etcd.put(voter(1, name="boot", healthy=False))
+        scenario.etcd.put(voter(2, name="b", healthy=False))
+        scenario.etcd.put(learner(scenario.nodes[0], healthy=None))
+        scenario.health = lambda: []
+        scenario.jobs.returns = {"cp-1": FAILURE}
+        scenario.execute()
+        assert len(scenario.etcd.listed) == 3
+        assert "no quorum" in scenario.expansion.build_node_report("cp-1").undone[0]
+
+    def test_learner_is_kept_while_the_deployment_may_still_run(self, setting: Any) -> None:
+        scenario = setting(member("cp-1"), deploy_timeout=30.0)
+        scenario.etcd.put(learner(scenario.nodes[0], healthy=None))
+        scenario.health = lambda: []
+        scenario.jobs.returns = {"cp-1": NEVER}
+        scenario.execute()
+        assert len(scenario.etcd.listed) == 2
+        assert "cp-1" in scenario.kube.nodes_by_name
+        assert not any(entry[0] == "node_finished" for entry in scenario.journal.written), (
+            "the next run looks for the job"
+        )
+
+
+HIGHSTATE = {"jid": "20261219000000123456", "fun": "state.highstate", "tgt": "salt-call"}
+REFUSED = (
+    'The function "state.highstate" is running as PID 4242 and was started at 2026, Dec 19'
+    " 00:00:00.123456 with jid 20261219000000123456"
+)
+
+
+def refused_by(minion: str) -> Any:
+    """Return the result of an orchestration whose minion applies the states of another job."""
+    state = {
+        "result": False, "__id__": f"Prepare {minion}", "__run_num__": 0,
+        "changes": {"out": "highstate", "ret": {minion: [REFUSED]}},
+    }  # fmt: skip
+    return {"data": {"m": {"salt_|-Prepare_|-b_|-state": state}}, "retcode": 1}
+
+
+class TestRunningJob:
+    """An error of an orchestration is not the end of the job on its node."""
+
+    def test_node_is_not_rolled_back_while_its_minion_applies_states(self, setting: Any) -> None:
+        scenario = setting(member("cp-1"), member("cp-2"))
+        scenario.etcd.put(learner(scenario.nodes[0], healthy=False))
+        scenario.health = lambda: []
+        scenario.jobs.returns = {"cp-1": DEAD}
+        scenario.cluster.salt.answers = {
+            "cp-1": [{"jid": "44", "fun": "state.sls", "user": "root"}]
+        }
+        scenario.execute()
+        assert len(scenario.etcd.listed) == 2
+        assert set(scenario.kube.nodes_by_name) == {"cp-1"}
+        [undone] = scenario.expansion.build_node_report("cp-1").undone
+        assert "job 44 (state.sls) on cp-1, started by root" in undone
+        assert not any(entry[0] == "node_finished" for entry in scenario.journal.written), (
+            "the next run waits for the job"
+        )
+
+    def test_host_that_lost_its_master_keeps_its_node_and_no_unhealthy_learner(
+        self, setting: Any
+    ) -> None:
+        scenario = setting(member("cp-1"), node("w-1"))
+        scenario.etcd.put(learner(scenario.nodes[0], healthy=False))
+        scenario.health = lambda: []
+        scenario.jobs.returns = {"cp-1": DEAD}
+        scenario.cluster.salt.every = None
+        scenario.execute()
+        assert len(scenario.etcd.listed) == 1
+        assert set(scenario.kube.nodes_by_name) == {"cp-1", "w-1"}
+        assert (
+            "its minion does not respond" in scenario.expansion.build_node_report("cp-1").undone[-1]
+        )
+        assert ("forget_created_node", "cp-1") not in scenario.journal.written
+        assert scenario.expansion.build_node_report("w-1").ok
+
+    def test_run_waits_for_a_highstate_that_others_have_started(self, setting: Any) -> None:
+        scenario = setting(node("w-1"), node("w-2"))
+        scenario.jobs.returns = {"w-1": refused_by("w-1")}
+        scenario.cluster.salt.answers = {"w-1": [HIGHSTATE]}
+        sleep = scenario.clock.sleep
+
+        def ends(seconds: float) -> None:
+            sleep(seconds)
+            if scenario.clock.time > 1100:
+                scenario.jobs.returns, scenario.cluster.salt.answers = {}, {}
+
+        scenario.clock.sleep = ends
+        scenario.execute()
+        assert scenario.expansion.build_node_report("w-1").ok
+        assert ("deploy: Prepare w-1", False) not in scenario.steps("w-1")
+        waits = [line for line in scenario.progress.lines if "waiting for" in line[2]]
+        assert len(waits) == 1
+        assert "(state.highstate) on w-1, started on the node with salt-call" in waits[0][2]
+        assert scenario.expansion.build_node_report("w-2").steps[-1].started < 1050
+
+    def test_highstate_that_never_ends_is_named_and_breaks_nothing(self, setting: Any) -> None:
+        scenario = setting(node("w-1"), deploy_timeout=60.0)
+        scenario.jobs.returns = {"w-1": refused_by("w-1")}
+        scenario.cluster.salt.answers = {"w-1": [HIGHSTATE]}
+        scenario.execute()
+        error = scenario.expansion.build_node_report("w-1").error
+        assert (error["type"], error["retry"]) == ("LockedError", True)
+        assert "nothing is broken" in error["message"]
+        assert "saltutil.kill_job 20261219000000123456" in error["hint"]
+
+    def test_stop_during_the_first_member_is_no_failure_of_it(self, setting: Any) -> None:
+        scenario = setting(member("cp-1"), member("cp-2"))
+        started = scenario.jobs.start
+
+        def deploys(jid: str, sls: str, *more: Any) -> None:
+            # The stop comes when cp-1 joins, and the host of cp-2 is prepared.
+            started(jid, sls, *more)
+            if sls != PREPARATION:
+                scenario.asked = "asked by root on host"
+
+        scenario.jobs.start = deploys
+        scenario.prepare_all()
+        assert scenario.expansion.errors["cp-1"].retcode == 10
+        assert "was stopped" in scenario.expansion.skipped["cp-2"]
+        assert "failed" not in scenario.expansion.skipped["cp-2"]
+        assert set(scenario.kube.nodes_by_name) == {"cp-1", "cp-2"}, "the next run continues"
+
+
+def test_result_that_is_no_json_ends_no_schedule(setting: Any) -> None:
+    """The rollback of one node meets it while the job of another node runs."""
+    scenario = setting(node("w-1"), node("w-2"))
+    scenario.jobs.returns = {"w-1": DeployError("it broke")}
+
+    def odd(request: str) -> None:
+        if "w-1" in scenario.expansion.errors and request.endswith("w-1"):
+            raise ValueError("Expecting value: line 1 column 1")
+
+    scenario.kube.fail = odd
+    scenario.execute()
+    assert scenario.expansion.build_node_report("w-1").error["message"] == "it broke"
+    assert "Expecting value" in scenario.expansion.build_node_report("w-1").undone[-1]
+    assert scenario.expansion.build_node_report("w-2").ok
+
+
+DEPLOYMENT = "metalk8s.orchestrate.deploy_node"
+PREPARED_STEPS = [
+    ("register", True), ("prepare: Install", True), ("prepare", True), ("health", True),
+    ("deploy: Install", True), ("deploy", True), ("verify", True), ("uncordon", True),
+]  # fmt: skip
+
+
+class TestPreparation:
+    """Hosts are prepared in parallel; control-plane nodes then join one after another."""
+
+    def test_hosts_of_both_kinds_are_prepared_in_parallel(self, setting: Any) -> None:
+        scenario = setting(member("cp-1"), member("cp-2"), node("w-1"), node("w-2"))
+        scenario.prepare_all()
+        assert all(scenario.expansion.build_node_report(item.name).ok for item in scenario.nodes)
+        begins = {name: begin for kind, name, begin, _ in scenario.jobs.ended if kind == "prepare"}
+        assert set(begins) == {"cp-1", "cp-2", "w-1", "w-2"}
+        assert max(begins.values()) - min(begins.values()) < 1
+
+    def test_steps_of_a_prepared_member_have_their_order(self, setting: Any) -> None:
+        scenario = setting(member("cp-1"), node("w-1"))
+        scenario.prepare_all()
+        assert scenario.steps("cp-1") == PREPARED_STEPS
+        assert scenario.steps("w-1") == [step for step in PREPARED_STEPS if step[0] != "health"]
+
+    @pytest.mark.parametrize("limit", [1, 2, 3])
+    def test_max_parallel_limits_preparations(self, setting: Any, limit: int) -> None:
+        nodes = [member(f"cp-{number}") for number in range(3)]
+        nodes += [node(f"w-{number}") for number in range(3)]
+        scenario = setting(*nodes, max_parallel=limit)
+        scenario.jobs.took = 0.1
+        scenario.prepare_all()
+        prepared = [
+            (begin, end) for kind, _, begin, end in scenario.jobs.ended if kind == "prepare"
+        ]
+        for begin, _ in prepared:
+            assert sum(first <= begin < last for first, last in prepared) <= limit
+        # A member joins beside them.
+        assert limit <= scenario.jobs.most <= limit + 1
+        assert all(scenario.expansion.build_node_report(item.name).ok for item in nodes)
+
+    def test_control_plane_is_prepared_first(self, setting: Any) -> None:
+        scenario = setting(node("w-1"), node("w-2"), member("cp-1"), member("cp-2"), max_parallel=1)
+        scenario.prepare_all()
+        assert [name for sls, name in scenario.jobs.pillars if sls == PREPARATION] == [
+            "cp-1", "cp-2", "w-1", "w-2",
+        ]  # fmt: skip
+
+    def test_members_join_one_after_another_in_order(self, setting: Any) -> None:
+        """The first member is slow to prepare; the second one, which is ready, waits for it."""
+        scenario = setting(member("cp-1"), member("cp-2"), member("cp-3"))
+        result, slow = scenario.jobs.result, scenario.clock.time + 60
+
+        def delayed(jid: str) -> Any:
+            name, _ = scenario.jobs.running[jid]
+            late = (
+                jid in scenario.jobs.preparations and name == "cp-1" and scenario.clock.time < slow
+            )
+            return None if late else result(jid)
+
+        scenario.jobs.result = delayed
+        scenario.prepare_all()
+        deployed = [entry for entry in scenario.jobs.ended if entry[0] == "deploy"]
+        assert [name for _, name, _, _ in deployed] == ["cp-1", "cp-2", "cp-3"]
+        for (_, _, _, end), (_, _, begin, _) in itertools.pairwise(deployed):
+            assert begin >= end
+        assert deployed[0][2] >= slow
+
+    def test_member_joins_while_later_hosts_are_prepared(self, setting: Any) -> None:
+        scenario = setting(member("cp-1"), member("cp-2"), max_parallel=1)
+        scenario.prepare_all()
+        moments = {(kind, name): (begin, end) for kind, name, begin, end in scenario.jobs.ended}
+        assert moments["deploy", "cp-1"][0] < moments["prepare", "cp-2"][1]
+
+    def test_health_is_checked_after_the_preparation(self, setting: Any) -> None:
+        scenario = setting(member("cp-1"))
+        moments: list[float] = []
+
+        def healthy() -> list[str]:
+            moments.append(scenario.clock.time)
+            return []
+
+        scenario.health = healthy
+        scenario.prepare_all()
+        [(_, _, _, prepared), *_] = scenario.jobs.ended
+        assert min(moments) >= prepared
+
+    def test_deployment_gets_prepared_only_after_the_preparation(self, setting: Any) -> None:
+        scenario = setting(member("cp-1"), node("w-1"), node("w-2"))
+        scenario.execute(prepared=["cp-1", "w-1"])
+        options = {
+            name: options
+            for (sls, name), options in scenario.jobs.pillars.items()
+            if sls == DEPLOYMENT
+        }
+        assert options == {
+            "cp-1": {"node_name": "cp-1", "epoch": 41, "prepared": True},
+            "w-1": {"node_name": "w-1", "epoch": 41, "prepared": True},
+            "w-2": {"node_name": "w-2", "epoch": 41},
+        }
+        assert scenario.jobs.pillars[PREPARATION, "w-1"] == {"node_name": "w-1", "epoch": 41}
+
+    def test_tree_without_preparation_gets_no_new_option(self, setting: Any) -> None:
+        scenario = setting(member("cp-1"), member("cp-2"), node("w-1"))
+        scenario.execute()
+        assert {sls for sls, _ in scenario.jobs.pillars} == {DEPLOYMENT}
+        assert all("prepared" not in options for options in scenario.jobs.pillars.values())
+        assert scenario.steps("cp-2")[:2] == [("health", True), ("register", True)]
+
+    def test_mixed_trees_share_one_order_of_members(self, setting: Any) -> None:
+        scenario = setting(member("cp-1"), member("cp-2"), member("cp-3"))
+        scenario.execute(prepared=["cp-2"])
+        assert scenario.jobs.names == ["cp-1", "cp-2", "cp-3"]
+        assert scenario.steps("cp-1")[:2] == [("health", True), ("register", True)]
+        assert scenario.steps("cp-2") == PREPARED_STEPS
+
+    def test_unexpected_error_outside_the_steps_ends_the_run(self, setting: Any) -> None:
+        """The control plane waits for each host that is prepared."""
+        scenario = setting(member("cp-1"), member("cp-2"))
+        sleep, end = scenario.clock.sleep, scenario.clock.time + 3600
+
+        def bounded(seconds: float) -> None:
+            assert scenario.clock.time < end, "the run does not end"
+            sleep(seconds)
+
+        class Broken(FakeProgress):
+            def __call__(self, node: str, step: str, what: str, **options: bool) -> None:
+                if what.startswith("the host is prepared") and node == "cp-1":
+                    raise ValueError("I/O operation on closed file")
+
+        scenario.clock.sleep = bounded
+        object.__setattr__(scenario.expansion.run, "progress", Broken())
+        scenario.prepare_all()
+        assert all(scenario.expansion.build_node_report(name).ok for name in ("cp-1", "cp-2"))
+
+    def test_failed_preparation_is_rolled_back_and_stops_no_member(self, setting: Any) -> None:
+        scenario = setting(member("cp-1"), member("cp-2"), node("w-1"))
+        scenario.jobs.prepared_returns = {"cp-1": FAILURE}
+        scenario.prepare_all()
+        error = scenario.expansion.errors["cp-1"]
+        assert isinstance(error, DeployError)
+        assert "metalk8s.orchestrate.prepare_node failed" in str(error)
+        assert error.job
+        assert scenario.steps("cp-1")[-1] == ("prepare", False)
+        assert "cp-1" not in scenario.kube.nodes_by_name
+        assert scenario.expansion.build_node_report("cp-1").undone == (
+            "its Node was deleted: no kubelet has ever reported on it",
+        )
+        assert scenario.jobs.names.count("cp-1") == 0
+        assert scenario.expansion.build_node_report("cp-2").ok
+        assert scenario.expansion.build_node_report("w-1").ok
+        finished = [
+            entry for entry in scenario.journal.written if entry[:2] == ("node_finished", "cp-1")
+        ]
+        assert len(finished) == 1
+
+    def test_failed_preparation_of_worker_is_rolled_back(self, setting: Any) -> None:
+        scenario = setting(node("w-1"), node("w-2"))
+        scenario.jobs.prepared_returns = {"w-1": FAILURE}
+        scenario.prepare_all()
+        assert set(scenario.kube.nodes_by_name) == {"w-2"}
+        assert scenario.jobs.names == ["w-2"]
+
+    def test_failed_join_skips_later_members_and_removes_their_nodes(self, setting: Any) -> None:
+        scenario = setting(member("cp-1"), member("cp-2"), member("cp-3"), node("w-1"))
+        scenario.jobs.returns = {"cp-1": FAILURE}
+        scenario.prepare_all()
+        assert set(scenario.kube.nodes_by_name) == {"w-1"}
+        for name in ("cp-2", "cp-3"):
+            report = scenario.expansion.build_node_report(name)
+            assert "cp-1 failed before it" in report.skipped
+            assert report.undone == ("its Node was deleted: no kubelet has ever reported on it",)
+            assert ("forget_created_node", name) in scenario.journal.written
+            # Otherwise status shows its preparation, and the next run waits for its minion.
+            assert ("node_stopped", name) in scenario.journal.written
+        assert [name for name in scenario.jobs.names if name.startswith("cp")] == ["cp-1"]
+        assert scenario.expansion.build_node_report("w-1").ok
+
+    def test_failed_join_begins_no_further_preparation_of_a_member(self, setting: Any) -> None:
+        scenario = setting(member("cp-1"), member("cp-2"), node("w-1"), max_parallel=1)
+        scenario.jobs.returns = {"cp-1": FAILURE}
+        scenario.jobs.took, scenario.jobs.prepares = 1.0, 30.0
+        scenario.jobs.prepared_returns = {}
+        nodes = scenario.nodes
+        scenario.execute(prepared=[nodes[1].name])
+        # cp-1 fails while cp-2 is prepared: the preparation ends, and cp-2 does not join.
+        assert "cp-1 failed before it" in scenario.expansion.skipped["cp-2"]
+        assert "cp-2" not in scenario.kube.nodes_by_name
+
+    def test_node_of_an_earlier_run_is_kept_when_its_turn_does_not_come(self, setting: Any) -> None:
+        scenario = setting(member("cp-1"), member("cp-2"))
+        scenario.kube.create_node(manifest.build_new_node_object(scenario.nodes[1]))
+        scenario.jobs.returns = {"cp-1": FAILURE}
+        scenario.prepare_all()
+        assert "cp-2" in scenario.kube.nodes_by_name
+        assert scenario.expansion.build_node_report("cp-2").undone == ()
+
+    def test_failed_member_after_a_failed_preparation_still_skips(self, setting: Any) -> None:
+        scenario = setting(member("cp-1"), member("cp-2"), member("cp-3"))
+        scenario.jobs.prepared_returns = {"cp-1": FAILURE}
+        scenario.jobs.returns = {"cp-2": FAILURE}
+        scenario.prepare_all()
+        assert set(scenario.expansion.errors) == {"cp-1", "cp-2"}
+        assert "cp-2 failed before it" in scenario.expansion.skipped["cp-3"]
+        assert scenario.kube.nodes_by_name == {}
+
+    def test_requested_stop_ends_after_current_preparations(self, setting: Any) -> None:
+        scenario = setting(member("cp-1"), member("cp-2"), node("w-1"), max_parallel=1)
+        stop_during_first_job(scenario)
+        scenario.prepare_all()
+        assert scenario.jobs.names == [], "no deployment begins"
+        assert scenario.steps("cp-1")[-1] == ("prepare", True), "what had begun has ended"
+        for name in ("cp-1", "cp-2", "w-1"):
+            assert "asked by root on host" in scenario.expansion.skipped[name]
+        assert set(scenario.kube.nodes_by_name) == {"cp-1"}, "nothing is rolled back"
+
+    def test_run_without_the_lock_begins_no_deployment(self, setting: Any) -> None:
+        scenario = setting(member("cp-1"), node("w-1"))
+        scenario.lock.lost_at = scenario.clock.time + 2.0
+        scenario.prepare_all()
+        assert scenario.jobs.names == []
+        assert {error.retcode for error in scenario.expansion.errors.values()} == {9}
+        assert ("forget_created_node", "cp-1") not in scenario.journal.written
+
+    def test_preparation_that_never_returns_times_out_and_is_kept(self, setting: Any) -> None:
+        scenario = setting(member("cp-1"), member("cp-2"), deploy_timeout=60.0)
+        scenario.jobs.prepared_returns = {"cp-1": NEVER}
+        scenario.prepare_all()
+        assert isinstance(scenario.expansion.errors["cp-1"], DeadlineError)
+        assert "cp-1" in scenario.kube.nodes_by_name
+        assert not any(entry[:2] == ("node_finished", "cp-1") for entry in scenario.journal.written)
+        assert scenario.expansion.build_node_report("cp-2").ok
+
+    def test_preparation_without_process_fails_immediately(self, setting: Any) -> None:
+        scenario = setting(node("w-1"))
+        scenario.jobs.prepared_returns = {"w-1": DEAD}
+        scenario.prepare_all()
+        assert "the process of metalk8s.orchestrate.prepare_node exited" in str(
+            scenario.expansion.errors["w-1"]
+        )
+
+    @pytest.mark.parametrize("error", [UnreachableError("no"), KeyError("a defect")])
+    def test_error_of_a_preparation_ends_its_node_only(
+        self, setting: Any, error: Exception
+    ) -> None:
+        scenario = setting(member("cp-1"), member("cp-2"), node("w-1"))
+        scenario.jobs.prepared_returns = {"cp-1": copy.copy(error)}
+        scenario.prepare_all()
+        assert set(scenario.expansion.errors) == {"cp-1"}
+        assert scenario.expansion.build_node_report("cp-2").ok
+        assert scenario.expansion.build_node_report("w-1").ok
+
+    def test_steps_are_published_with_the_job_of_each(self, setting: Any) -> None:
+        heard = told_of(setting(node("w-1")))
+        jobs = {step: job for _, step, state, job, _ in heard if job and state == "done"}
+        assert jobs == {"prepare": "job-1", "deploy": "job-2"}
+
+
+class TestRestartedPods:
+    """MetalK8s's deployment ends the controller managers; a kubelet starts them again late."""
+
+    def run(self, made: Any, up_after: float, down: Sequence[str] = ()) -> list[str]:
+        """Deploy a worker concurrently with a control-plane node; return what has not recovered at the end."""
+        master = manifest.build_manifest(node("boot", roles.MASTER))
+        made.kube.put(NODES_PATH, {**master, "status": READY})
+        made.kube.put_static_pods("boot", "kube-apiserver", "kube-scheduler")
+        ended = {"metadata": {"name": "kube-controller-manager-boot", "namespace": "kube-system"}}
+        made.kube.put_pod({**ended, "status": {}}, "boot")
+
+        def restart(request: str) -> None:
+            if made.clock.time > 1000 + up_after:
+                made.kube.put_static_pods("boot", "kube-controller-manager")
+
+        made.kube.fail = restart
+        plan = build_plan(made.settings, {})
+        scheduler.schedule(made.expansion, plan)
+        return wait_for_recovery(made.expansion, plan, dict.fromkeys(down, ()))
+
+    def test_run_ends_when_they_are_ready(self, setting: Any) -> None:
+        scenario = setting(node("w-1"))
+        assert self.run(scenario, 330) == []
+        assert 1330 < scenario.clock.time < 1340
+
+    def test_run_waits_for_a_restarted_api_proxy(self, setting: Any) -> None:
+        scenario = setting(node("w-1"))
+        labels = {"k8s-app": "apiserver-proxy"}
+        metadata = {"name": "proxy-boot", "namespace": "kube-system", "labels": labels}
+        scenario.kube.put_pod({"metadata": metadata, "status": {}}, "boot")
+        [problem] = self.run(scenario, 0)
+        assert "Pod proxy-boot on boot is not Ready" in problem
+        assert scenario.clock.time > 1000 + VERIFY_TIMEOUT_S
+
+    def test_run_reports_them_after_a_bounded_wait(self, setting: Any) -> None:
+        scenario = setting(node("w-1"))
+        [problem] = self.run(scenario, 10_000)
+        assert "Pod kube-controller-manager-boot is not Ready" in problem
+        assert scenario.clock.time < 1000 + VERIFY_TIMEOUT_S + 60
+
+    def test_pod_that_was_down_before_delays_no_run(self, setting: Any) -> None:
+        scenario = setting(node("w-1"))
+        assert self.run(scenario, 10_000, ["kube-controller-manager-boot"]) == []
+        assert scenario.clock.time < 1060
+
+
+class TestMetalk8sCordon:
+    """MetalK8s's own deployment cordons and drains the node. If it fails, the cordon stays."""
+
+    def failed(self, setting: Any, **metadata: Any) -> Any:
+        scenario = setting(node("w-1"))
+        scenario.kube.create_node(manifest.build_new_node_object(scenario.nodes[0]))
+        scenario.cluster.deployed("w-1")
+        node_obj = scenario.kube.nodes_by_name["w-1"]
+        node_obj["spec"]["unschedulable"] = None
+        node_obj["metadata"]["annotations"].pop("metalk8s-expand.scality.com/cordoned", None)
+        start = scenario.jobs.start
+
+        def started(*arguments: Any) -> None:
+            start(*arguments)
+            node_obj["spec"]["unschedulable"] = True
+            node_obj["metadata"].update(metadata)
+
+        scenario.jobs.start = started
+        scenario.jobs.returns = {"w-1": FAILURE}
+        scenario.execute(unfinished=["w-1"])
+        return scenario
+
+    @pytest.mark.parametrize(
+        ("manager", "words"),
+        [
+            (
+                "OpenAPI-Generator",
+                "MetalK8s's deployment, so it takes no Pods; the next expand deploys it again",
+            ),
+            (
+                "kubectl-cordon",
+                "kubectl cordon, so it takes no Pods; once it is healthy, run on the bootstrap node:"
+                " kubectl uncordon w-1",
+            ),
+        ],
+    )
+    def test_external_cordon_is_reported_with_a_hint(
+        self, setting: Any, manager: str, words: str
+    ) -> None:
+        theirs = [{"manager": manager, "fieldsV1": {"f:spec": {"f:unschedulable": {}}}}]
+        scenario = self.failed(setting, managedFields=theirs)
+        assert scenario.kube.nodes_by_name["w-1"]["spec"]["unschedulable"] is True
+        assert scenario.expansion.build_node_report("w-1").state == f"Ready; cordoned by {words}"
+
+    def test_report_of_uncordoned_node_shows_no_cordon(self, setting: Any) -> None:
+        scenario = setting(node("w-1"))
+        scenario.kube.create_node(manifest.build_new_node_object(scenario.nodes[0]))
+        scenario.cluster.deployed("w-1")
+        scenario.kube.nodes_by_name["w-1"]["spec"]["unschedulable"] = None
+        scenario.jobs.returns = {"w-1": FAILURE}
+        scenario.execute(unfinished=["w-1"])
+        assert scenario.expansion.build_node_report("w-1").state == "Ready; not cordoned"
+
+    def test_our_cordon_is_kept_for_next_run(self, setting: Any) -> None:
+        """MetalK8s does not change a cordoned Node, so the cordon remains this project's."""
+        scenario = setting(node("w-1"))
+        start = scenario.jobs.start
+
+        def started(*arguments: Any) -> None:
+            start(*arguments)
+            scenario.cluster.deployed("w-1")
+
+        scenario.jobs.start = started
+        scenario.jobs.returns = {"w-1": FAILURE}
+        scenario.execute()
+        assert scenario.kube.nodes_by_name["w-1"]["spec"]["unschedulable"] is True
+        assert (
+            scenario.expansion.build_node_report("w-1").state
+            == "Ready; still cordoned, so it takes no Pods"
+        )
+        scenario.jobs.returns = {}
+        scenario.expansion.errors.clear()
+        scenario.execute()
+        assert scenario.kube.nodes_by_name["w-1"]["spec"].get("unschedulable") is None
+
+
+def learner(of: NodeSpec, **changes: Any) -> Member:
+    peer_urls = (f"https://{of.address}:2380",)
+    return voter(9, name=of.name, peer_urls=peer_urls, learner=True, **changes)
+
+
+def told(made: Any) -> list[tuple[Any, ...]]:
+    """Return the published step events: node, step, state, job, error class."""
+    made.execute()
+    events: list[tuple[Any, ...]] = made.progress.events
+    return events
+
+
+def told_of(made: Any) -> list[tuple[Any, ...]]:
+    """Return the step events of a run that prepares all hosts."""
+    made.prepare_all()
+    events: list[tuple[Any, ...]] = made.progress.events
+    return events
+
+
+def test_steps_are_published_with_their_job(setting: Any) -> None:
+    heard = told(setting(node("w-1")))
+    jobs = {job for _, _, _, job, _ in heard if job}
+    assert len(jobs) == 1
+    assert [(step, state, bool(job), error) for _, step, state, job, error in heard] == [
+        ("register", "started", False, None), ("register", "done", False, None),
+        ("deploy", "started", False, None), ("deploy", "started", True, None), ("deploy", "done", True, None),
+        ("verify", "started", False, None), ("verify", "done", False, None),
+        ("uncordon", "started", False, None), ("uncordon", "done", False, None),
+    ]  # fmt: skip
+
+
+def test_failed_step_is_published_with_its_error(setting: Any) -> None:
+    scenario = setting(node("w-1"))
+    scenario.jobs.returns["w-1"] = FAILURE
+    assert [(step, state, error) for _, step, state, _, error in told(scenario)][-1] == (
+        "deploy",
+        "failed",
+        "DeployError",
+    )

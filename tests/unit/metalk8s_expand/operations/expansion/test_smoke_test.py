@@ -1,0 +1,309 @@
+"""The Pod test fails a node that is at fault, and never a node that works."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from metalk8s_expand.operations.pod_test.pods import EVENTS_PATH, PODS_PATH, SERVICES_PATH
+from metalk8s_expand.platform.errors import UnreachableError
+from tests.fakes.metalk8s_cluster import MetalK8sCluster, read_deployment
+from tests.fakes.nodes import READY
+from tests.fakes.pod_network import SANDBOX_ERROR
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[MetalK8sCluster]:
+    """Return a cluster of one node, in which w-1 is declared."""
+    with ExitStack() as patches:
+        cluster = MetalK8sCluster(tmp_path, patches)
+        cluster.declare("w-1")
+        yield cluster
+
+
+@pytest.fixture
+def faults(cluster: MetalK8sCluster) -> dict[str, str]:
+    return cluster.kube.pod_network.faults
+
+
+def list_failures(report: dict[str, Any]) -> dict[str, str]:
+    failures = {node["name"]: node["error"]["code"] for node in report["nodes"] if node["error"]}
+    assert report["retcode"] == (8 if failures else 0)
+    return failures
+
+
+def list_health_problems(cluster: MetalK8sCluster, code: str, **arguments: Any) -> list[str]:
+    error = cluster.call("health", **arguments).get("error") or {}
+    assert not error or error["code"] == "cluster-unhealthy", error["text"]
+    return [item["node"] for item in error.get("problem_details", ()) if item["code"] == code]
+
+
+def is_cordoned(cluster: MetalK8sCluster, name: str = "w-1") -> bool:
+    return bool(cluster.node(name)["spec"].get("unschedulable"))
+
+
+def forbid(cluster: MetalK8sCluster, forbidden: str) -> None:
+    def fail(request: str) -> None:
+        if request == forbidden:
+            raise UnreachableError("forbidden", code="api-forbidden", retry=False)
+
+    cluster.kube.fail = fail
+
+
+def test_each_deployed_node_costs_two_pods_once(cluster: MetalK8sCluster) -> None:
+    cluster.declare("cp-1", "infra-1")
+    report = cluster.expand()
+    assert (list_failures(report), report["untested"]) == ({}, [])
+    assert cluster.expand()["unchanged"]
+    network = cluster.kube.pod_network
+    assert (len(network.created_pods), network.pods, network.services) == (6, {}, {})
+    assert not any(pod["spec"]["automountServiceAccountToken"] for pod in network.created_pods)
+    assert network.namespace["metadata"]["labels"] == {
+        "pod-security.kubernetes.io/enforce": "baseline"
+    }
+
+
+@pytest.mark.parametrize(
+    ("name", "fault"),
+    [("w-1", "sandbox"), ("w-1", "runtime"), ("infra-1", "dns"), ("cp-1", "forwarding")],
+)
+def test_broken_node_stays_cordoned_until_it_passes(
+    cluster: MetalK8sCluster, faults: dict[str, str], name: str, fault: str
+) -> None:
+    cluster.declare(name)
+    faults[name] = fault
+    for _ in range(2):
+        report = cluster.expand()
+        assert list_failures(report) == {name: "probe-failed"}
+        assert is_cordoned(cluster, name)
+    assert (SANDBOX_ERROR in read_deployment(report, name)["error"]["text"]) == (fault == "sandbox")
+    assert not cluster.kube.pod_network.pods
+
+    faults.clear()
+    assert list_failures(cluster.expand()) == {}
+    assert not is_cordoned(cluster, name)
+    assert len(cluster.jobs_of(name)) == 1
+
+
+def check_inconclusive(cluster: MetalK8sCluster, code: str = "probe-failed") -> None:
+    report = cluster.expand()
+    assert (list_failures(report), len(report["untested"])) == ({}, 1)
+    assert cluster.expand()["unchanged"]
+    assert list_failures(cluster.expand(probe=True)) == {"w-1": code}
+    assert not is_cordoned(cluster)
+    assert not cluster.kube.pod_network.services
+
+
+@pytest.mark.parametrize(
+    ("name", "fault"),
+    [
+        *(("w-1", fault) for fault in ("image", "slow-pull", "tools", "full")),
+        *(("boot", fault) for fault in ("forwarding", "inbound", "sandbox", "runtime", "image")),
+        *(("*", fault) for fault in ("dns", "forwarding", "sandbox", "kubelet")),
+    ],
+)
+def test_fault_that_may_not_be_the_nodes_is_inconclusive(
+    cluster: MetalK8sCluster, faults: dict[str, str], name: str, fault: str
+) -> None:
+    faults[name] = fault
+    check_inconclusive(cluster)
+
+
+@pytest.mark.parametrize(
+    "denied", [f"POST {PODS_PATH}", f"POST {SERVICES_PATH}", f"GET {EVENTS_PATH}"]
+)
+def test_denied_request_is_inconclusive(
+    cluster: MetalK8sCluster, faults: dict[str, str], denied: str
+) -> None:
+    faults["w-1"] = "sandbox"
+    forbid(cluster, denied)
+    check_inconclusive(cluster)
+
+
+def test_node_without_a_peer_is_untested(cluster: MetalK8sCluster) -> None:
+    cluster.node("boot")["spec"] = {"unschedulable": True}
+    check_inconclusive(cluster, "probe-no-client-node")
+
+
+def test_second_peer_replaces_a_broken_one(
+    cluster: MetalK8sCluster, faults: dict[str, str]
+) -> None:
+    cluster.add("w-1")
+    cluster.declare("w-2")
+    faults["boot"] = "forwarding"
+    assert list_failures(cluster.expand("w-2", probe=True)) == {}
+
+
+@pytest.mark.parametrize("is_broken", [False, True])
+def test_node_is_tested_again_once_dns_runs(
+    cluster: MetalK8sCluster, faults: dict[str, str], is_broken: bool
+) -> None:
+    faults.update({"boot": "dns", "w-1": "dns"})
+
+    def start_dns(request: str) -> None:
+        if cluster.kube.pod_network.created_pods and request.endswith("deployments/coredns"):
+            faults.clear()
+            faults.update({"w-1": "dns"} if is_broken else {})
+
+    cluster.kube.fail = start_dns
+    report = cluster.expand()
+    assert list_failures(report) == ({"w-1": "probe-failed"} if is_broken else {})
+    assert (report["untested"], is_cordoned(cluster)) == ([], is_broken)
+
+
+@pytest.mark.parametrize("peer_fault", ["full", "forwarding"])
+def test_broken_peer_does_not_hide_a_broken_node(
+    cluster: MetalK8sCluster, faults: dict[str, str], peer_fault: str
+) -> None:
+    cluster.declare("w-2", "w-3", "w-4")
+    cluster.expand("w-2,w-3,w-4")
+    faults.update({"boot": peer_fault, "w-1": "inbound"})
+    assert list_failures(cluster.expand()) == {"w-1": "probe-failed"}
+
+
+@pytest.mark.parametrize("redeploy", [False, True])
+def test_inconclusive_test_does_not_release_a_failed_node(
+    cluster: MetalK8sCluster, faults: dict[str, str], redeploy: bool
+) -> None:
+    faults["w-1"] = "forwarding"
+    cluster.expand()
+    faults["boot"] = "full"
+    assert list_failures(cluster.expand("w-1", redeploy=redeploy)) == {"w-1": "probe-failed"}
+    assert is_cordoned(cluster)
+
+
+@pytest.mark.parametrize("dns_starts", [False, True])
+def test_repaired_infra_node_may_start_dns(
+    cluster: MetalK8sCluster, faults: dict[str, str], dns_starts: bool
+) -> None:
+    cluster.declare("infra-1")
+    faults.update({"*": "dns", "infra-1": "sandbox"})
+    assert list_failures(cluster.expand("infra-1"))
+    del faults["infra-1"]
+
+    def start_dns(request: str) -> None:
+        if dns_starts and not is_cordoned(cluster, "infra-1"):
+            faults.clear()
+
+    cluster.kube.fail = start_dns
+    failures = list_failures(cluster.expand("infra-1"))
+    assert failures == ({} if dns_starts else {"infra-1": "probe-failed"})
+    assert is_cordoned(cluster, "infra-1") != dns_starts
+
+
+@pytest.mark.parametrize(("probe", "tested"), [(None, 3), (True, 5)])
+def test_cluster_wide_obstacle_ends_optional_tests(
+    cluster: MetalK8sCluster,
+    faults: dict[str, str],
+    monkeypatch: pytest.MonkeyPatch,
+    probe: bool | None,
+    tested: int,
+) -> None:
+    monkeypatch.setattr("metalk8s_expand.operations.pod_test.runner.MAX_CONCURRENT_TESTS", 1)
+    cluster.declare("w-2", "w-3", "w-4", "w-5")
+    faults["*"] = "dns"
+    report = cluster.expand(probe=probe)
+    assert bool(list_failures(report)) == bool(probe)
+    assert "w-5" in str(report["untested"])
+    assert len(cluster.kube.pod_network.created_pods) == 2 * 6 * tested
+
+
+@pytest.mark.parametrize("name", ["w-1", "boot"])
+def test_slow_start_needs_no_further_pods(
+    cluster: MetalK8sCluster, faults: dict[str, str], name: str
+) -> None:
+    faults[name] = "slow-pull"
+    pods = cluster.kube.pod_network.created_pods
+    created_at = 0.0
+
+    def finish_pull(request: str) -> None:
+        nonlocal created_at
+        if not pods:
+            created_at = cluster.clock.monotonic()
+        elif cluster.clock.monotonic() > created_at + 100:
+            faults.clear()
+
+    cluster.kube.fail = finish_pull
+    assert (list_failures(cluster.expand(probe=True)), len(pods)) == ({}, 2)
+
+
+def test_probe_false_releases_a_failed_node(
+    cluster: MetalK8sCluster, faults: dict[str, str]
+) -> None:
+    faults["w-1"] = "dns"
+    assert list_failures(cluster.expand())
+    report = cluster.expand(probe=False)
+    assert (list_failures(report), len(report["untested"]), is_cordoned(cluster)) == ({}, 1, False)
+    assert "probe=False" in report["command"]
+    assert cluster.expand()["unchanged"]
+
+
+def test_deployment_that_outlives_its_run_is_tested(
+    cluster: MetalK8sCluster, faults: dict[str, str]
+) -> None:
+    faults["w-1"] = "forwarding"
+    cluster.expand_until_killed(lambda: cluster.jobs)
+    cluster.wait(60)
+    assert not is_cordoned(cluster)
+    assert list_failures(cluster.expand()) == {"w-1": "probe-failed"}
+    assert is_cordoned(cluster)
+
+
+def test_operators_cordon_is_kept(cluster: MetalK8sCluster, faults: dict[str, str]) -> None:
+    faults["w-1"] = "dns"
+    cluster.expand()
+    cluster.node("w-1")["metadata"]["managedFields"] = [
+        {"manager": "kubectl-cordon", "fieldsV1": {"f:spec": {"f:unschedulable": {}}}}
+    ]
+    assert list_failures(cluster.expand()) == {"w-1": "probe-failed"}
+    faults.clear()
+    assert list_failures(cluster.expand()) == {}
+    assert is_cordoned(cluster)
+
+
+def test_existing_control_plane_node_is_tested_on_request(
+    cluster: MetalK8sCluster, faults: dict[str, str]
+) -> None:
+    cluster.add("cp-1", "w-1")
+    faults["cp-1"] = "forwarding"
+    assert list_health_problems(cluster, "probe-failed") == []
+    assert list_health_problems(cluster, "probe-failed", probe=True) == ["cp-1"]
+    assert list_failures(cluster.expand(probe=True)) == {"cp-1": "probe-failed"}
+    assert not is_cordoned(cluster, "cp-1")
+
+
+def set_up_subnets(cluster: MetalK8sCluster, plugin: str, network: str) -> None:
+    cluster.node("boot").setdefault("spec", {})["podCIDR"] = "10.233.0.0/24"
+    for label, name in (("k8s-app", plugin), ("component", "kube-controller-manager")):
+        metadata = {"name": name, "namespace": "kube-system", "labels": {label: name}}
+        spec = {"containers": [{"command": [name, f"--cluster-cidr={network}"]}]}
+        cluster.kube.put_pod({"metadata": metadata, "spec": spec, "status": READY}, "boot")
+
+
+@pytest.mark.parametrize(
+    ("plugin", "network", "is_full"),
+    [
+        ("flannel", "10.233.0.0/24", True),
+        ("flannel", "10.233.0.0/24,fd00::/48", True),
+        ("flannel", "10.233.0.0/23", False),
+        ("flannel", "", False),
+        ("calico-node", "10.233.0.0/24", False),
+    ],
+)
+def test_plan_predicts_a_full_pod_network(
+    cluster: MetalK8sCluster, plugin: str, network: str, is_full: bool
+) -> None:
+    set_up_subnets(cluster, plugin, network)
+    codes = [warning["code"] for warning in cluster.plan()["warning_details"]]
+    assert ("pod-cidr-exhausted" in codes) == is_full
+
+
+def test_node_without_a_subnet_fails_even_without_the_pod_test(cluster: MetalK8sCluster) -> None:
+    set_up_subnets(cluster, "flannel", "10.233.0.0/24")
+    assert list_failures(cluster.expand(probe=False)) == {"w-1": "pod-cidr-missing"}
+    assert is_cordoned(cluster)
+    assert list_health_problems(cluster, "pod-cidr-missing") == ["w-1"]

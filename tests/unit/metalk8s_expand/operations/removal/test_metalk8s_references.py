@@ -1,0 +1,267 @@
+"""Test that remove_node updates MetalK8s's lists of nodes, or reports why it could not."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import mock
+import pytest
+
+from metalk8s_expand.cluster.nodes.manifest import VERSION_LABEL
+from metalk8s_expand.deployments import proxy_update
+from metalk8s_expand.deployments.metalk8s import references
+from metalk8s_expand.platform.errors import UnreachableError
+from metalk8s_expand.platform.salt import orchestrations, saltenv
+from tests.fakes.clock import FakeClock
+from tests.fakes.kube import CONFIG_MAPS
+from tests.fakes.orchestrations import FAILURE, SUCCESS
+from tests.fakes.removal_cluster import ADDRESSES, RemovalCluster, ready_node
+
+SALTENV = "metalk8s-2.0"
+INGRESS = saltenv.CONTROL_PLANE_INGRESS
+PEERS = saltenv.PROBLEM_DETECTOR_NODE_LIST_SLS
+SERVICES, _, SERVICE = references.INGRESS_SERVICE.rpartition("/")
+MONITORING = CONFIG_MAPS.format(references.PEERS_NAMESPACE)
+BOOT, CP_1, CP_2 = (ADDRESSES[name] for name in ("boot", "cp-1", "cp-2"))
+VIRTUAL_IP = "192.0.2.200"
+
+
+class Metalk8s(RemovalCluster):
+    """A cluster of MetalK8s with both lists. It also stands in for the orchestrations."""
+
+    def __init__(self, directory: Path, patches: ExitStack) -> None:
+        super().__init__(directory, FakeClock(), patches)
+        self.sls = {saltenv.ORCHESTRATION, INGRESS, PEERS}
+        for node in self.kube.nodes_by_name.values():
+            node["metadata"]["labels"][VERSION_LABEL] = "2.0"
+        self.set_ingress(BOOT, CP_1, CP_2)
+        self.set_peers(*ADDRESSES)
+        self.started: list[tuple[str, str]] = []
+        self.threads_at_start: list[int] = []
+        self.job_result: Any = SUCCESS
+        self.job_is_dead = False
+        self.job_has_effect = True
+        jobs = mock.Mock(
+            generate_job_id=lambda: "job-1",
+            start=self._start,
+            result=lambda job: self.job_result,
+            is_dead=lambda job: self.job_is_dead,
+        )
+        patches.enter_context(mock.patch.object(orchestrations, "Orchestrations", lambda _: jobs))
+
+    def set_ingress(self, *addresses: str) -> None:
+        spec = {"externalIPs": list(addresses)}
+        self.kube.put(SERVICES, {"metadata": {"name": SERVICE}, "spec": spec})
+
+    def set_peers(self, *names: str) -> None:
+        lines = ["# name address", "", *(f"{name} 192.0.2.9" for name in names)]
+        data = {"peers": "\n".join(lines)}
+        self.kube.put(MONITORING, {"metadata": {"name": "npd-wp-peers"}, "data": data})
+
+    def _start(self, job: str, sls: str, env: str, pillar: Any) -> None:
+        self.started.append((sls, env))
+        self.threads_at_start.append(threading.active_count())
+        if self.job_has_effect and sls == INGRESS:
+            self.set_ingress(BOOT, CP_2)
+        if self.job_has_effect and sls == PEERS:
+            self.set_peers(*self.kube.nodes_by_name)
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[Metalk8s]:
+    with ExitStack() as patches:
+        yield Metalk8s(tmp_path, patches)
+
+
+def suggested(notes: list[str]) -> list[str]:
+    """Return the SLS that the notes tell the operator to run."""
+    commands = [note.partition("salt-run state.orchestrate ")[2] for note in notes]
+    return [command.removesuffix(f" saltenv={SALTENV}") for command in commands if command]
+
+
+def test_both_lists_are_updated_once(cluster: Metalk8s) -> None:
+    threads = threading.active_count()
+
+    report = cluster.remove("cp-1")
+    cluster.remove("cp-1")
+
+    assert (report["retcode"], suggested(report["notes"])) == (0, [])
+    assert cluster.started == [(INGRESS, SALTENV), (PEERS, SALTENV)]
+    assert max(cluster.threads_at_start) <= threads, "Salt forks, which is unsafe with threads"
+
+
+def test_report_has_the_time_of_the_updates(cluster: Metalk8s) -> None:
+    def update_slowly(*arguments: Any) -> list[str]:
+        cluster.clock.sleep(4)
+        return []
+
+    with (
+        mock.patch.object(references, "update_node_lists", update_slowly),
+        mock.patch.object(proxy_update, "update_proxies", update_slowly),
+    ):
+        report = cluster.remove("cp-1")
+
+    seconds = {phase["name"]: phase["elapsed"] for phase in report["phases"]}
+    assert (seconds["planning"], seconds["references"], seconds["proxies"]) == (0, 4, 4)
+    assert report["nodes"][0]["planned_steps"] == [step["name"] for step in report["plan"]["steps"]]
+
+
+def test_removal_of_a_worker_leaves_the_ingress_alone(cluster: Metalk8s) -> None:
+    cluster.remove("w-1")
+    assert cluster.started == [(PEERS, SALTENV)]
+
+
+def test_repeated_removal_finishes_the_cleanup(cluster: Metalk8s) -> None:
+    cluster.job_has_effect = False
+    cluster.remove("cp-1")
+    cluster.job_has_effect = True
+    cluster.started.clear()
+    plan = cluster.remove("cp-1", dry_run=True)
+
+    report = cluster.remove("cp-1")
+
+    assert (report["nodes"], suggested(report["notes"])) == ([], [])
+    assert cluster.started == [(INGRESS, SALTENV), (PEERS, SALTENV)]
+    assert plan["pending_work"] == {"update-ingress": [CP_1], "update-problem-detector": ["cp-1"]}
+    assert report["unchanged"] is False
+
+
+def test_dry_run_and_failed_removal_start_nothing(cluster: Metalk8s) -> None:
+    cluster.set_peers("gone")
+    cluster.host("cp-1").failed = ["a disk is busy"]
+
+    assert cluster.remove("cp-1", dry_run=True)["retcode"] == 0
+    assert cluster.remove("cp-1")["retcode"] == 8
+    assert cluster.started == []
+
+
+def test_sls_that_the_tree_lacks_is_not_run(cluster: Metalk8s) -> None:
+    cluster.sls.remove(PEERS)
+    cluster.remove("cp-1")
+    assert cluster.started == [(INGRESS, SALTENV)]
+
+
+def test_nothing_is_run_without_metalk8s(cluster: Metalk8s) -> None:
+    cluster.sls.add(saltenv.RENEWAL)
+    assert (cluster.remove("w-1")["retcode"], cluster.started) == (0, [])
+
+
+def test_missing_objects_are_not_created(cluster: Metalk8s) -> None:
+    cluster.kube.objects[SERVICES].clear()
+    cluster.kube.objects[MONITORING].clear()
+    assert (cluster.remove("cp-1")["retcode"], cluster.started) == (0, [])
+
+
+def test_virtual_ip_and_master_without_a_kubelet_are_not_stale(cluster: Metalk8s) -> None:
+    cluster.node("cp-1")["status"] = {}
+    cluster.set_ingress(VIRTUAL_IP, BOOT, CP_1, CP_2)
+    cluster.remove("w-1")
+    assert cluster.started == [(PEERS, SALTENV)]
+
+
+def test_address_that_now_belongs_to_a_worker_is_stale(cluster: Metalk8s) -> None:
+    cluster.kube.put("/api/v1/nodes", ready_node("w-2", "node", address="192.0.2.7"))
+    cluster.set_ingress(BOOT, "192.0.2.7")
+    cluster.remove("w-1")
+    assert (INGRESS, SALTENV) in cluster.started
+
+
+@pytest.mark.parametrize(
+    ("result", "is_dead", "cause"),
+    [
+        pytest.param(FAILURE, False, "it broke", id="fails"),
+        pytest.param(SUCCESS, False, "succeeded", id="has no effect"),
+        pytest.param(None, True, "job-1", id="is killed"),
+        pytest.param(None, False, "300 s", id="hangs"),
+    ],
+)
+def test_failed_update_is_reported_with_cause_and_command(
+    cluster: Metalk8s, result: Any, is_dead: bool, cause: str
+) -> None:
+    cluster.job_has_effect = False
+    cluster.job_result = result
+    cluster.job_is_dead = is_dead
+
+    report = cluster.remove("cp-1")
+
+    assert report["retcode"] == 8
+    assert suggested([note for note in report["notes"] if cause in note]) == [INGRESS, PEERS]
+
+
+def test_failure_is_reported_even_if_the_list_was_updated(cluster: Metalk8s) -> None:
+    cluster.job_result = FAILURE
+    assert suggested(cluster.remove("cp-1")["notes"]) == [INGRESS, PEERS]
+
+
+def test_add_ons_are_not_deployed_during_an_upgrade(cluster: Metalk8s) -> None:
+    cluster.node("w-1")["metadata"]["labels"][VERSION_LABEL] = "1.0"
+    assert suggested(cluster.remove("cp-1")["notes"]) == [INGRESS, PEERS]
+    assert cluster.started == []
+
+
+def test_stopped_run_starts_no_orchestration(cluster: Metalk8s) -> None:
+    cluster.before_step("node", cluster.request_stop)
+    assert cluster.remove("cp-1")["retcode"] == 10
+    assert cluster.started == []
+
+
+def test_unreadable_service_prevents_neither_removal_nor_other_update(cluster: Metalk8s) -> None:
+    def deny_services(request: str) -> None:
+        if "/services/" in request:
+            raise UnreachableError("forbidden")
+
+    cluster.kube.fail = deny_services
+
+    report = cluster.remove("cp-1")
+
+    assert (report["retcode"], len(report["plan"]["warnings"])) == (8, 1)
+    assert suggested(report["notes"]) == [INGRESS]
+    assert cluster.started == [(PEERS, SALTENV)]
+
+
+@pytest.mark.parametrize(
+    ("listed", "expected"),
+    [((CP_1, BOOT, CP_2), [saltenv.CHANGE_INGRESS_ADDRESS]), ((BOOT, CP_1, CP_2), [])],
+)
+def test_ingress_address_is_a_warning_of_dry_run_and_removal(
+    cluster: Metalk8s, listed: tuple[str, ...], expected: list[str]
+) -> None:
+    cluster.set_ingress(*listed)
+
+    assert suggested(cluster.remove("cp-1", dry_run=True)["warnings"]) == expected
+    assert suggested(cluster.remove("cp-1")["notes"]) == expected
+
+
+def test_no_warning_if_another_node_has_taken_over_the_address(cluster: Metalk8s) -> None:
+    cluster.kube.put("/api/v1/nodes", ready_node("renamed", "master", address=CP_1))
+    cluster.set_ingress(CP_1, BOOT, CP_2)
+    assert suggested(cluster.remove("cp-1", dry_run=True)["warnings"]) == []
+
+
+@pytest.mark.parametrize(
+    ("pod_node", "endpoint", "expected"),
+    [
+        ("boot", CP_1, [saltenv.API_SERVERS]),
+        ("boot", CP_1 + "0", []),
+        pytest.param("cp-1", CP_1, [], id="mirror Pod of the removed node"),
+    ],
+)
+def test_api_server_with_the_removed_etcd_endpoint_is_reported(
+    cluster: Metalk8s, pod_node: str, endpoint: str, expected: list[str]
+) -> None:
+    flag = f"--etcd-servers=https://{BOOT}:2379,https://{endpoint}:2379"
+    metadata = {
+        "name": f"kube-apiserver-{pod_node}",
+        "namespace": "kube-system",
+        "labels": {"component": "kube-apiserver"},
+        "annotations": {"kubernetes.io/config.mirror": "hash"},
+    }
+    pod = {"metadata": metadata, "spec": {"containers": [{"command": ["kube-apiserver", flag]}]}}
+    cluster.kube.put_pod(pod, pod_node)
+
+    assert suggested(cluster.remove("cp-1")["notes"]) == expected
+    assert saltenv.API_SERVERS not in dict(cluster.started)

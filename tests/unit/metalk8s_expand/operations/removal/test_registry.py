@@ -1,0 +1,148 @@
+"""Test that a node leaves MetalK8s's registry before its agent is evicted."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from metalk8s_expand.deployments.metalk8s.registry.api import AGENT_APP_NAME, ARCHIVES
+from metalk8s_expand.platform.errors import UnreachableError
+from metalk8s_expand.platform.kubernetes.api import FORBIDDEN
+from tests.fakes.pods import pod
+from tests.fakes.removal_cluster import ADDRESSES, FakeHost, RemovalCluster, error_of, step_names
+
+LABEL = "node-role.kubernetes.io/registry"
+STEP = "leave_registry"
+
+
+@pytest.fixture
+def registry(cluster: RemovalCluster) -> RemovalCluster:
+    """Return a cluster whose nodes boot and w-1 each serve one archive."""
+    for name in ("boot", "w-1"):
+        labels(cluster, name)[LABEL] = ""
+        archive = {"metadata": {"name": f"app-1-{name}"}, "spec": {"nodeName": name}}
+        cluster.kube.put(ARCHIVES, archive)
+    return cluster
+
+
+def labels(cluster: RemovalCluster, name: str) -> dict[str, Any]:
+    return cluster.node(name)["metadata"]["labels"]
+
+
+def release(cluster: RemovalCluster) -> None:
+    """Do what the operator and the agent do, which needs an unlabelled and undrained node."""
+    assert LABEL not in labels(cluster, "w-1")
+    assert not cluster.node("w-1")["spec"].get("unschedulable")
+    del cluster.kube.objects[ARCHIVES]["app-1-w-1"]
+
+
+def cleanup_notes(notes: list[str]) -> list[str]:
+    return [note for note in notes if "kubectl patch nodesolutionarchives app-1-w-1 -" in note]
+
+
+def test_dry_run_shows_the_step_and_changes_nothing(registry: RemovalCluster) -> None:
+    plan = registry.remove("w-1", dry_run=True)
+
+    assert [step["name"] for step in plan["steps"]][:4] == ["guard", STEP, "cordon", "drain"]
+    assert (plan["roles"], plan["warnings"]) == (["node", "registry"], [])
+    assert registry.changes == []
+
+
+def test_removal_waits_for_the_agent(registry: RemovalCluster) -> None:
+    registry.after(30, lambda: release(registry))
+
+    report = registry.remove("w-1")
+
+    assert report["ok"]
+    assert registry.is_removed("w-1")
+    assert list(registry.kube.objects[ARCHIVES]) == ["app-1-boot"]
+    assert cleanup_notes(report["notes"]) == []
+
+
+def test_stuck_agent_fails_the_removal_and_the_next_run_resumes(registry: RemovalCluster) -> None:
+    failed = registry.remove("w-1", drain_timeout_s=20)
+
+    assert (failed["retcode"], step_names(failed)) == (7, ["guard", STEP])
+    assert cleanup_notes([error_of(failed)["hint"]])
+    assert not registry.host("w-1").is_wiped
+
+    registry.after(30, lambda: release(registry))
+    resumed = registry.remove("w-1")
+
+    assert resumed["ok"]
+    assert STEP in step_names(resumed)
+    assert list(registry.kube.objects[ARCHIVES]) == ["app-1-boot"]
+
+
+def test_stop_ends_the_wait(registry: RemovalCluster) -> None:
+    registry.after(10, registry.request_stop)
+
+    report = registry.remove("w-1")
+
+    assert error_of(report)["type"] == "StoppedError"
+
+
+@pytest.mark.parametrize("ready", ["Unknown", "True"])
+def test_dead_host_leaves_its_archives_with_commands(registry: RemovalCluster, ready: str) -> None:
+    registry.power_off("w-1")
+    registry.stop_kubelet("w-1", ready)
+
+    plan = registry.remove("w-1", force=True, dry_run=True)
+    report = registry.remove("w-1", force=True)
+    again = registry.remove("w-1", force=True)
+
+    assert report["ok"]
+    for notes in (plan["warnings"], report["notes"], again["notes"]):
+        assert len(cleanup_notes(notes)) == 1
+
+
+def test_blank_host_is_not_waited_for(registry: RemovalCluster) -> None:
+    registry.hosts[ADDRESSES["w-1"]] = FakeHost()
+    registry.stop_kubelet("w-1", "True")
+
+    report = registry.remove("w-1")
+
+    assert report["ok"]
+    assert len(cleanup_notes(report["notes"])) == 1
+
+
+def test_kubelet_that_dies_during_the_wait_does_not_block(registry: RemovalCluster) -> None:
+    registry.after(30, lambda: registry.stop_kubelet("w-1"))
+
+    report = registry.remove("w-1")
+
+    assert report["ok"]
+    assert len(cleanup_notes(report["notes"])) == 1
+
+
+def test_last_registry_node_is_a_warning(registry: RemovalCluster) -> None:
+    del labels(registry, "boot")[LABEL]
+
+    assert len(registry.remove("w-1", dry_run=True)["warnings"]) == 1
+
+
+def test_without_permission_the_agents_pod_is_awaited(registry: RemovalCluster) -> None:
+    def forbid(request: str) -> None:
+        if ARCHIVES in request:
+            raise UnreachableError("forbidden", cause=FORBIDDEN)
+
+    registry.kube.fail = forbid
+    agent = pod("agent", "StatefulSet")
+    agent["metadata"]["labels"] = {"app.kubernetes.io/name": AGENT_APP_NAME}
+    registry.kube.put_pod(agent, "w-1")
+
+    report = registry.remove("w-1", drain_timeout_s=20)
+
+    assert (report["ok"], step_names(report)) == (False, ["guard", STEP])
+    assert len(report["plan"]["warnings"]) == 1
+    assert registry.remove("cp-1", dry_run=True)["warnings"] == []
+
+
+def test_other_role_labels_need_no_step(cluster: RemovalCluster) -> None:
+    labels(cluster, "w-1")["node-role.kubernetes.io/gpu"] = ""
+
+    report = cluster.remove("w-1")
+
+    assert report["ok"]
+    assert STEP not in step_names(report)

@@ -1,0 +1,363 @@
+"""Test that the advice of ``remove_node`` leads out of every state of a node.
+
+An operator runs each suggested command literally, and does what the error asks for by hand.
+"""
+
+import itertools
+import re
+import shlex
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from metalk8s_expand.cluster.config import settings
+from metalk8s_expand.cluster.hosts import former_hosts
+from metalk8s_expand.cluster.nodes import ssh_annotations
+from tests.fakes.etcd_members import voter
+from tests.fakes.pods import pod
+from tests.fakes.removal_cluster import ADDRESSES, FakeHost, error_of, ready_node
+
+# What the master finds at the node's address, as arguments of FakeHost and the SSH failure.
+OTHER_MACHINES = {
+    "reinstalled": ({"machine_id": "new"}, None),
+    "reinstalled from the template": ({"machine_id": "m"}, None),
+    "reinstalled with a new host key": ({"machine_id": "new"}, "host-key-changed"),
+    "reinstalled without our SSH key": ({"machine_id": "new"}, "key-refused-or-user-unknown"),
+    "replaced by another node": ({"name": "new", "machine_id": "new"}, None),
+    "replaced by the bootstrap node of another cluster": ({"name": "new"}, None),
+}
+UNREACHABLE = {
+    "off": "time-out",
+    "off behind a jump host": "ssh-failed",
+    "without sshd": "connection-refused",
+}
+HOSTS = ["reachable", *UNREACHABLE, *OTHER_MACHINES]
+COMMAND = re.compile(r"salt-run metalk8s_expand\.remove_node \S+(?: \w+=True)*")
+MAX_COMMANDS = 5
+
+
+def prepare(cluster, name, host, kubelet_is_alive, node_state, is_declared):
+    """Put the node in this state, and return its own host.
+
+    A kubelet that is alive without its host at the address runs at another one.
+    """
+    own_host = cluster.host(name)
+    if host in UNREACHABLE:
+        own_host.ssh_failure = UNREACHABLE[host]
+    elif host in OTHER_MACHINES:
+        arguments, ssh_failure = OTHER_MACHINES[host]
+        cluster.hosts[ADDRESSES[name]] = FakeHost(**arguments)
+        cluster.host(name).ssh_failure = ssh_failure
+        cluster.host(name).facts["authority"] = "bootstrap" in host
+    if not kubelet_is_alive:
+        cluster.stop_kubelet(name)
+        # Containers outlive their kubelet, but not their host.
+        if host not in ("reachable", "without sshd"):
+            cluster.stop_etcd(name)
+    if node_state == "terminating":
+        cluster.node(name)["metadata"].update(deletionTimestamp="now", finalizers=["a.b/hold"])
+    elif node_state == "absent":
+        cluster.kube.delete_node(name, f"uid-{name}")
+    if not is_declared:
+        del cluster.pillar["nodes"][name]
+    return own_host
+
+
+def follow_advice(cluster, name, command, result):
+    """Do what the error says, and return the next command."""
+    error = error_of(result)
+    text = error["text"]
+    if "kubectl patch node" in text:
+        del cluster.node(name)["metadata"]["finalizers"]
+        return command
+    suggested = [line for line in COMMAND.findall(error["hint"]) if "dry_run" not in line]
+    if suggested:
+        return suggested[0]
+    assert re.search("switch (it|the node's host) off, and then use force=True", text), text
+    if "switch it off" in text:
+        cluster.host(name).ssh_failure = "time-out"
+    # The node's own host may be at its address or elsewhere.
+    if cluster.host(name).facts["names"] == [name]:
+        cluster.host(name).ssh_failure = "time-out"
+    cluster.stop_kubelet(name)
+    cluster.stop_etcd(name)
+    return f"salt-run metalk8s_expand.remove_node {name} force=True"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("first_option", ["", " force=True"], ids=["plain", "force"])
+@pytest.mark.parametrize("name", ["w-1", "cp-1"])
+@pytest.mark.parametrize("is_declared", [True, False], ids=["declared", "undeclared"])
+@pytest.mark.parametrize("node_state", ["present", "terminating", "absent"])
+@pytest.mark.parametrize("kubelet_is_alive", [True, False], ids=["alive", "dead"])
+@pytest.mark.parametrize("host", HOSTS)
+def test_advice_ends_with_the_node_removed(
+    cluster, host, kubelet_is_alive, node_state, is_declared, name, first_option
+):
+    own_host = prepare(cluster, name, host, kubelet_is_alive, node_state, is_declared)
+    machine = cluster.host(name)
+    command = f"salt-run metalk8s_expand.remove_node {name}{first_option}"
+    errors = []
+
+    for attempt in itertools.count(1):
+        is_running = name in cluster.kube.nodes_by_name and name not in cluster.kube.dead_kubelets
+        prediction = cluster.run(f"{command} dry_run=True")
+        result = cluster.run(command)
+        if own_host.is_wiped:
+            cluster.stop_kubelet(name)
+        if "error" in result:
+            assert prediction["retcode"] == result["retcode"]
+        else:
+            assert prediction["retcode"] == 0
+            assert own_host.is_wiped or not is_running, "a live node was removed without a reset"
+        if result["retcode"] == 0:
+            break
+        errors.append((command, error_of(result)["text"]))
+        assert errors[-1] not in errors[:-1], f"the advice goes in a circle: {errors}"
+        assert attempt < MAX_COMMANDS, errors
+        command = follow_advice(cluster, name, command, result)
+
+    assert cluster.is_removed(name)
+    assert machine is own_host or machine.requests == [], "another machine was changed"
+    if host == "reachable" and (is_declared or node_state != "absent"):
+        assert own_host.is_wiped
+
+
+@pytest.mark.parametrize("host", HOSTS)
+@pytest.mark.parametrize("force", [False, True])
+def test_no_command_is_suggested_that_would_cost_the_quorum(cluster, host, force):
+    prepare(cluster, "cp-1", host, False, "present", True)
+    cluster.power_off("cp-2")
+
+    plan = cluster.remove("cp-1", force=force, dry_run=True)
+
+    assert (plan["retcode"], plan["next_command"]) == (6, None)
+
+
+@pytest.mark.parametrize(
+    ("host", "commands"),
+    [
+        ("off", 2),
+        ("off behind a jump host", 2),
+        ("reinstalled", 2),
+        ("reinstalled from the template", 1),
+        ("reinstalled with a new host key", 2),
+        ("replaced by another node", 2),
+    ],
+)
+def test_dead_node_needs_no_manual_work(cluster, host, commands):
+    prepare(cluster, "cp-1", host, False, "present", True)
+    command = "salt-run metalk8s_expand.remove_node cp-1"
+
+    for _ in range(commands - 1):
+        command = cluster.run(f"{command} dry_run=True")["next_command"]
+
+    assert cluster.run(command)["retcode"] == 0
+
+
+class TestAddressOfAnotherNode:
+    """The old name is no longer declared, and a new one has its address."""
+
+    def rename(self, cluster, name):
+        nodes = cluster.pillar["nodes"]
+        nodes["new"] = {**nodes.pop(name), "ssh": {"user": "admin"}}
+        cluster.host(name).user = "admin"
+
+    def test_renamed_node_is_reached_with_the_new_ssh_settings(self, cluster):
+        self.rename(cluster, "w-1")
+
+        assert cluster.remove("w-1")["retcode"] == 0
+        assert cluster.host("w-1").is_wiped
+
+    @pytest.mark.parametrize("member_name", ["cp-1", "restored", ""])
+    @pytest.mark.parametrize("is_reinstalled", [False, True])
+    def test_member_leaves_with_its_old_name(self, cluster, member_name, is_reinstalled):
+        if is_reinstalled:
+            cluster.power_off("cp-1")
+            cluster.hosts[ADDRESSES["cp-1"]] = FakeHost(machine_id="new")
+        self.rename(cluster, "cp-1")
+        cluster.etcd.put(replace(cluster.etcd.listed[1], name=member_name))
+
+        assert cluster.remove("cp-1", force=is_reinstalled)["retcode"] == 0
+        assert list(cluster.etcd.listed) == [2, 3]
+
+    def test_quorum_guard_counts_the_member_of_a_renamed_node(self, cluster):
+        self.rename(cluster, "cp-1")
+        cluster.stop_etcd("cp-2")
+
+        assert (cluster.remove("cp-1")["retcode"], cluster.changes) == (6, [])
+
+    def test_failed_login_under_the_new_name_may_still_be_the_node(self, cluster):
+        self.rename(cluster, "w-1")
+        cluster.stop_kubelet("w-1")
+        cluster.host("w-1").ssh_failure = "sudo-needs-password"
+
+        plan = cluster.remove("w-1", dry_run=True, force=True)
+
+        assert plan["refusal_codes"] == ["login-failed"]
+        assert "fix SSH" in plan["refused"][0]
+
+    def test_failed_login_to_a_deployed_successor_is_no_sign_of_life(self, cluster):
+        cluster.power_off("cp-1")
+        del cluster.pillar["nodes"]["cp-1"]
+        cluster.kube.nodes_by_name["new"] = ready_node("new", "node", address=ADDRESSES["cp-1"])
+        cluster.host("cp-1").ssh_failure = "key-refused-or-user-unknown"
+
+        command = cluster.remove("cp-1", dry_run=True)["next_command"]
+
+        assert cluster.run(command)["retcode"] == 0
+        assert list(cluster.etcd.listed) == [2, 3]
+
+    def test_member_of_a_successor_stays(self, cluster):
+        cluster.stop_kubelet("cp-1")
+        cluster.hosts[ADDRESSES["cp-1"]] = FakeHost("new", machine_id="new")
+        self.rename(cluster, "cp-1")
+        cluster.etcd.put(replace(cluster.etcd.listed[1], name="new"))
+
+        assert cluster.remove("cp-1", force=True)["retcode"] == 0
+        assert cluster.etcd.changed == []
+
+
+@pytest.mark.parametrize("cause", ["host-key-changed", "no-sudo", "time-out"])
+def test_advice_for_a_live_node_includes_the_hint_for_ssh(cluster, cause):
+    cluster.host("w-1").ssh_failure = cause
+
+    [problem] = error_of(cluster.remove("w-1"))["problems"]
+
+    assert "SSH failed" in problem
+    assert "make it reachable: fix SSH" in problem
+
+
+def test_own_host_with_a_new_machine_id_is_wiped_rather_than_abandoned(cluster):
+    cluster.host("w-1").facts["machine_id"] = "new"
+    assert "restart the kubelet" in error_of(cluster.remove("w-1"))["problems"][0]
+    cluster.stop_kubelet("w-1")
+
+    command = cluster.remove("w-1", force=True, dry_run=True)["next_command"]
+
+    assert cluster.run(command)["retcode"] == 0
+    assert cluster.host("w-1").is_wiped
+
+
+def test_command_without_force_includes_the_options_for_the_drain(cluster):
+    cluster.kube.put_pod(pod("bare", ""), "w-1")
+
+    command = cluster.remove("w-1", force=True, dry_run=True)["next_command"]
+
+    assert cluster.run(command)["retcode"] == 0
+
+
+@pytest.mark.parametrize("machine", ["rejects the login", "is another node"])
+def test_host_that_was_not_wiped_after_a_forced_removal_is_a_warning(cluster, machine):
+    del cluster.pillar["nodes"]["cp-1"]
+    cluster.power_off("cp-1")
+    cluster.remove("cp-1", force=True)
+    cluster.hosts[ADDRESSES["cp-1"]] = FakeHost("other")
+    cluster.host("cp-1").ssh_failure = "no-sudo" if machine == "rejects the login" else None
+
+    report = cluster.remove("cp-1")
+
+    assert (report["unchanged"], len(report["plan"]["warnings"])) == (True, 1)
+
+
+@pytest.mark.parametrize("cause", ["key-refused-or-user-unknown", "connection-refused", "no-sudo"])
+def test_unrelated_machine_that_rejects_the_login_can_be_ignored(cluster, cause):
+    cluster.stop_kubelet("w-1")
+    cluster.host("w-1").ssh_failure = cause
+    former_hosts.save_manifest(cluster.opts, settings.parse(cluster.pillar).node("w-1"))
+
+    refusal = cluster.remove("w-1", force=True)
+    assert refusal["retcode"] == 5
+    assert f"kubectl annotate node w-1 {ssh_annotations.HOST}-" in error_of(refusal)["text"]
+
+    del cluster.pillar["nodes"]["w-1"]
+    del cluster.node("w-1")["metadata"]["annotations"][ssh_annotations.HOST]
+    [saved_settings] = re.findall(r": rm (\S+);", error_of(refusal)["text"])
+    Path(saved_settings).unlink()
+    assert cluster.remove("w-1", force=True)["retcode"] == 0
+
+
+def test_live_node_is_removed_once_its_address_is_corrected(cluster):
+    cluster.hosts["192.0.2.44"] = FakeHost(machine_id="m")
+    cluster.pillar["nodes"]["w-1"]["address"] = "192.0.2.44"
+
+    [problem] = error_of(cluster.remove("w-1"))["problems"]
+    [address] = re.findall(r"last reported ([\d.]+)", problem)
+    cluster.pillar["nodes"]["w-1"]["address"] = address
+
+    assert cluster.remove("w-1")["retcode"] == 0
+    assert cluster.kube.evicted == ["web"]
+
+
+@pytest.mark.parametrize("has_key", [True, False])
+def test_undeclared_node_is_wiped_after_a_rollback(cluster, has_key):
+    former_hosts.save_manifest(cluster.opts, settings.parse(cluster.pillar).node("w-1"))
+    del cluster.pillar["nodes"]["w-1"]
+    del cluster.kube.nodes_by_name["w-1"]
+    if not has_key:
+        del cluster.keys.known["w-1"]
+
+    assert cluster.remove("w-1")["retcode"] == 0
+    assert cluster.host("w-1").is_wiped
+
+
+def test_unstarted_member_of_an_undeclared_node_is_found_by_its_ssh_address(cluster):
+    del cluster.pillar["nodes"]["cp-1"]
+    cluster.kube.nodes_by_name["cp-1"] = {**ready_node("cp-1", "master", "etcd"), "status": {}}
+    cluster.etcd.led_by = 2
+    del cluster.etcd.listed[1]
+    cluster.etcd.add_learner("https://192.0.2.1:2380")
+
+    assert cluster.remove("cp-1")["retcode"] == 0
+    assert list(cluster.etcd.listed) == [2, 3]
+
+
+def move_member_of_cp_1(cluster):
+    """Leave the etcd member of cp-1 at an address and under a name that no node has."""
+    del cluster.etcd.listed[1]
+    cluster.etcd.led_by = 2
+    cluster.etcd.put(voter(26, None, name="lost"))
+
+
+def test_unknown_member_is_removed_through_the_pod_of_a_healthy_voter(cluster):
+    move_member_of_cp_1(cluster)
+
+    [problem] = cluster.remove("cp-1", dry_run=True)["refused"]
+
+    words = shlex.split(problem.rpartition("bootstrap node: ")[2])
+    assert words[:7] == ["kubectl", "-n", "kube-system", "exec", "etcd-boot", "--", "etcdctl"]
+    assert words[-3:-1] == ["member", "remove"]
+    del cluster.etcd.listed[int(words[-1], 16)]
+    assert cluster.remove("cp-1")["retcode"] == 0
+
+
+def test_removal_of_a_member_that_the_quorum_needs_is_not_suggested(cluster):
+    move_member_of_cp_1(cluster)
+    cluster.etcd.put(voter(26, name="lost"))
+    cluster.stop_etcd("cp-2")
+
+    [problem] = cluster.remove("cp-1", dry_run=True)["refused"]
+
+    assert "no known node" in problem
+    assert "etcdctl" not in problem
+
+
+def test_dropping_force_is_not_called_a_loss(cluster):
+    hint = error_of(cluster.remove("w-1", force=True))["hint"]
+
+    advice, _, command = hint.partition(": ")
+    assert advice == "remove the node without force"
+    assert cluster.run(command)["retcode"] == 0
+
+
+def test_deleting_a_slow_pod_is_not_suggested_before_its_eviction(cluster):
+    """A deletion would bypass the Pod's disruption budget."""
+    slow_pod = pod("slow")
+    slow_pod.setdefault("spec", {})["terminationGracePeriodSeconds"] = 7200
+    cluster.kube.put_pod(slow_pod, "w-1")
+
+    [blocked] = cluster.remove("w-1", dry_run=True)["blocked_pods"]
+
+    assert blocked["hint"] == "increase drain_timeout_s to more than 7200"
+    assert cluster.remove("w-1", dry_run=True, drain_timeout_s=7201)["blocked_pods"] == []

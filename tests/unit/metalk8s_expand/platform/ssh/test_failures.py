@@ -1,0 +1,15 @@
+"""Every cause of an SSH failure has a hint and a row in the documentation."""
+
+from __future__ import annotations
+
+import pytest
+
+from metalk8s_expand.platform.ssh.failures import HINTS, SSHFailure
+from metalk8s_expand.platform.ssh.target import Target
+
+
+@pytest.mark.parametrize("cause", HINTS)
+def test_hint_has_no_unfilled_placeholder(cause: str) -> None:
+    remedy = SSHFailure(cause, "x").format_hint(Target("w-1", "h", 23, "me", "/k"))
+    assert remedy
+    assert "{" not in remedy
