@@ -1,7 +1,4 @@
-"""Find the work that MetalK8s leaves to the operator after new nodes have joined.
-
-A run is one execution of the ``expand`` command, which adds nodes to the cluster.
-"""
+"""Find the work that MetalK8s leaves to the operator after new nodes have joined."""
 
 from __future__ import annotations
 
@@ -70,7 +67,7 @@ def _find_nodes_with_volumes(kube: Kube) -> set[str]:
     try:
         volumes = kube.list_all(STORAGE_VOLUMES)
     except UnreachableError as error:
-        # A new node rarely has any, so the advice is better given than withheld.
+        # A new node rarely has any, so the hint is better given than withheld.
         log.debug("cannot list the Volumes: %s", error)
         return set()
     return {str((volume.get("spec") or {}).get("nodeName")) for volume in volumes}

@@ -23,7 +23,7 @@ class PeerLimit:
 
     def __init__(self, expansion: Expansion, plan: Plan) -> None:
         self._expansion = expansion
-        self._may_refuse = plan.allows_canary
+        self._may_reject = plan.allows_canary
         self._limited: set[str] = set()
         self._running: set[str] = set()
         self._working: set[str] = set()
@@ -53,8 +53,8 @@ class PeerLimit:
         while self._running and self._count_unreachable_with(name) >= len(self._working):
             yield None
         is_outnumbered = len(self._broken) > len(self._working)
-        if is_outnumbered and self._may_refuse and name not in self._broken:
-            self._expansion.errors[name] = build_node_error(name, self._build_refusal())
+        if is_outnumbered and self._may_reject and name not in self._broken:
+            self._expansion.errors[name] = build_node_error(name, self._build_error())
             return
         self._running.add(name)
         try:
@@ -77,7 +77,7 @@ class PeerLimit:
             log.debug("node %s: assuming that its Node still exists: %s", name, error.message)
             return True
 
-    def _build_refusal(self) -> DeployError:
+    def _build_error(self) -> DeployError:
         names = sorted(self._broken)
         return DeployError(
             f"not added, because the unfinished or unreachable nodes ({format_first_names(names)})"

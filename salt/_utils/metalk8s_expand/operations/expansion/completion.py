@@ -1,11 +1,4 @@
-"""Complete a run after the steps of all nodes: clean up, do deferred work and verify the result.
-
-Deferred work replaces the disruptive states that the run skips in MetalK8s's deployment. For
-example, CoreDNS is restarted once instead of once per node. The journal (the ConfigMap that records
-a run's progress) lists that work, and any etcd learners that have not been promoted yet.
-
-A run is one execution of the ``expand`` command, which adds nodes to the cluster.
-"""
+"""Complete a run after the steps of all nodes: clean up, do deferred work and verify the result."""
 
 from __future__ import annotations
 
@@ -43,8 +36,8 @@ def finish_run(
     """Clean up and check the cluster after all nodes' steps.
 
     This promotes or removes remaining etcd learners, does postponed work such as restarting
-    CoreDNS, updates the API proxies (the local load balancer through which each node reaches the
-    API servers), waits for unhealthy nodes and Pods, and calls ``check_cluster``.
+    CoreDNS, updates the API proxies, waits for unhealthy nodes and Pods, and calls
+    ``check_cluster``.
 
     ``already_unready`` names the Pods that were not Ready before the run. The cluster has been
     changed by now, so errors are recorded in ``expansion`` instead of being raised.

@@ -1,8 +1,8 @@
-"""Choose the advice for a failed deployment from the cause of its first failure.
+"""Choose the hint for a failed deployment from the cause of its first failure.
 
 This project's states diagnose their own failures. Those of Salt and MetalK8s only pass on the
 output of a program, so their cause is recognized by well-known messages. An unknown cause gets no
-specific advice. This module does no I/O.
+specific hint. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _METALK8S_REPOSITORY_HINT = (
     " running; on the bootstrap node: kubectl get pods --namespace=kube-system"
     " --selector=app=repositories"
 )
-# Pairs of a message and its advice. The first match wins, so a full disk precedes the errors that
+# Pairs of a message and its hint. The first match wins, so a full disk precedes the errors that
 # it causes. A group named ``subject`` must not match characters that a shell would interpret.
 _RULES: Sequence[tuple[str, str]] = (
     (
@@ -100,12 +100,12 @@ def explain_failure(job_return: object, node: str, job: str) -> Explanation:
     problems = orchestration_result.find_problems(job_return)
     failure = orchestration_result.find_first_failure(job_return)
     if failure and failure.hint:
-        # The advice moves from the problems to the hint, so that it is printed once.
+        # The state's hint is taken out of the problem, so that it is printed once.
         inline_hint = orchestration_result.format_inline_hint(failure.hint)
         problems[0] = problems[0].replace(inline_hint, "", 1)
         return Explanation(problems, failure.hint)
-    if failure and (advice := _advise(failure, node)):
-        return Explanation(problems, advice)
+    if failure and (hint := _choose_hint(failure, node)):
+        return Explanation(problems, hint)
     return Explanation(
         problems,
         "fix the first of these problems and run the same command again; for the whole result,"
@@ -113,7 +113,7 @@ def explain_failure(job_return: object, node: str, job: str) -> Explanation:
     )
 
 
-def _advise(failure: Failure, node: str) -> str | None:
+def _choose_hint(failure: Failure, node: str) -> str | None:
     # A deployment also runs states on other minions, such as the CA's.
     host = failure.minion or node
     # A runner's own file operations fail on the master, although its other errors concern the node.

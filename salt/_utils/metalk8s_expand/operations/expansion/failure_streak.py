@@ -1,9 +1,7 @@
 """Stop deploying workers if the first few deployments all fail for the same reason.
 
 The cause is then usually in the cluster or the pillar, so continuing would only leave more hosts
-half installed. A run is one execution of the ``expand`` command, which adds nodes to the cluster.
-To deploy a node is to run the Salt orchestration ``deploy_node``, which installs it and joins it to
-the cluster.
+half installed.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Check the cluster as a whole at the end of an expansion.
-
-An expansion, or run, is one execution of the ``expand`` command, which adds nodes to the cluster.
-"""
+"""Check the cluster as a whole at the end of an expansion."""
 
 from __future__ import annotations
 
@@ -28,7 +25,7 @@ ROLLOUT_TIMEOUT_S = 120.0
 def run_final_checks(expansion: Expansion, plan: Plan, names: Sequence[str] | None) -> list[str]:
     """Wait for CoreDNS at the end of a run, and return cluster-wide problems.
 
-    The nodes that still need the smoke test are tested next, and failures are recorded
+    The nodes that still need the Pod test are tested next, and failures are recorded
     as errors of those nodes. Nothing is checked if the run was already stopped. A stop request
     during the checks raises StoppedError.
     """

@@ -1,9 +1,4 @@
-"""Check that the minions which an expansion depends on are responding.
-
-An expansion, or run, is one execution of the ``expand`` command, which adds nodes to the cluster.
-To deploy a node is to run the Salt orchestration ``deploy_node``, which installs it and joins it to
-the cluster.
-"""
+"""Check that the minions which an expansion depends on are responding."""
 
 from __future__ import annotations
 
@@ -85,7 +80,7 @@ def list_metalk8s_deployments(cluster: ClusterContext, plan: Plan) -> list[NodeP
 def _list_hints(
     settings: Settings, unresponsive: Sequence[str], node_objects: Iterable[NodeObject]
 ) -> list[str]:
-    """Return advice for the operator on how to reconnect or remove each unresponsive minion."""
+    """Return hints for the operator on how to reconnect or remove each unresponsive minion."""
     terminating = {get_name(obj): obj for obj in node_objects if termination.is_terminating(obj)}
     active = [name for name in unresponsive if name not in terminating]
     hints = list(format_minion_hints(settings.nodes, active))

@@ -1,7 +1,4 @@
-"""The ``verify`` step: wait until a node is healthy and matches its entry in the pillar.
-
-A run is one execution of the ``expand`` command, which adds nodes to the cluster.
-"""
+"""The ``verify`` step: wait until a node is healthy and matches its entry in the pillar."""
 
 from __future__ import annotations
 
@@ -30,7 +27,7 @@ def verify_node(expansion: Expansion, node: NodeSpec) -> Task:
     """Wait until the node is healthy and its kubelet has renewed its Lease during this run.
 
     Where applicable, this first waits for the node's DaemonSet Pods and its Pod network. A node
-    that is about to enter service must then pass the smoke test. Raises DeployError on failure.
+    that is about to enter service must then pass the Pod test. Raises DeployError on failure.
 
     The controller manager is not checked, because MetalK8s's deployment may just have killed it.
     The run waits for it once, at the end, so that it does not hold up the next node.

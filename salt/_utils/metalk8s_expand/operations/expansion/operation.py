@@ -1,7 +1,4 @@
-"""The state that the steps of one expansion share.
-
-An expansion, or run, is one execution of the ``expand`` command, which adds nodes to the cluster.
-"""
+"""The state that the steps of one expansion share."""
 
 from __future__ import annotations
 
@@ -62,18 +59,17 @@ class Expansion(Operation):
     monitors_pod_network: bool = False
     # See ``ExpandOptions.probe``.
     probe: bool | None = None
-    # The result of each node's latest smoke test, which is None if it passed.
-    probe_results: dict[str, DeployError | None] = field(default_factory=dict)
+    # The result of each node's latest Pod test, which is None if it passed.
+    pod_test_results: dict[str, DeployError | None] = field(default_factory=dict)
     # The nodes that failed the Pod test in an earlier run.
-    earlier_probe_failures: set[str] = field(default_factory=set)
+    earlier_pod_test_failures: set[str] = field(default_factory=set)
 
     @classmethod
     def create(cls, run: RunContext, settings: Settings, probe: bool | None = None) -> Expansion:
         """Return the initial state of an expansion.
 
-        The journal (the ConfigMap that records a run's progress) may list Nodes that an interrupted
-        run created and no kubelet has reported on. They count as created by this run, so that it
-        can delete them if their deployment fails.
+        The journal may list Nodes that an interrupted run created and no kubelet has reported on.
+        They count as created by this run, so that it can delete them if their deployment fails.
         """
         return cls(
             run,
@@ -93,7 +89,7 @@ class Expansion(Operation):
         return DeferredWorkRunner(self.run, self.notes, self.phases)
 
     @cached_property
-    def smoke_test(self) -> SmokeTest:
+    def pod_test(self) -> SmokeTest:
         cluster = self.run.cluster
         images = SmokeTestImages(cluster, self.settings)
         return SmokeTest(cluster.kube, images.select, self.run.clock, deletes_leftovers=True)
@@ -105,7 +101,7 @@ class Expansion(Operation):
     def build_node_reports(self, plan: Plan) -> list[NodeReport]:
         """Return a report for each node of the plan, and for any other node that has failed.
 
-        The smoke test can fail on a node that the plan left unchanged.
+        The Pod test can fail on a node that the plan left unchanged.
         """
         planned_steps = {
             node_plan.name: tuple(step.name for step in node_plan.steps) for node_plan in plan.nodes

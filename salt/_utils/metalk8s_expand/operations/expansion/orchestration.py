@@ -1,7 +1,4 @@
-"""Run a Salt orchestration for one node, and record its states as step results.
-
-An expansion, or run, is one execution of the ``expand`` command, which adds nodes to the cluster.
-"""
+"""Run a Salt orchestration for one node, and record its states as step results."""
 
 from __future__ import annotations
 
@@ -41,8 +38,7 @@ from metalk8s_expand.runs.reports.report import StepResult
 log = logging.getLogger(__name__)
 
 # The ID of the state in ``orchestrate/deploy_node.sls`` that updates the API proxies of the other
-# nodes: the local load balancers through which they reach the API servers. The ID is an interface
-# between that file and this module: change both or neither.
+# nodes. The ID is an interface between that file and this module: change both or neither.
 PROXY_STATE_ID = "Let every API proxy know {node}"
 # Salt's error for a minion that is already applying states for another job.
 CONFLICTING_JOB_PATTERN = re.compile(
@@ -122,8 +118,7 @@ def _start_job(
 ) -> str:
     """Start the orchestration as a Salt job, and return the job ID.
 
-    The ID is first recorded in the report and in the journal (the ConfigMap that records a run's
-    progress), so that a later run can find the job.
+    The ID is first recorded in the report and in the journal, so that a later run can find the job.
     """
     run = expansion.run
     start_time = run.clock.monotonic()
@@ -292,8 +287,8 @@ def _record_tolerated_failures(
 ) -> None:
     """Add a note to the report about a Salt state that succeeded despite failing on other nodes.
 
-    If that state updates each node's local proxy to the API servers, the nodes on which it failed
-    are also marked as outdated, so that their proxies are updated at the end of the run.
+    If that state updates the API proxies, the nodes on which it failed are also marked as outdated,
+    so that their proxies are updated at the end of the run.
     """
     failures = "; ".join(orchestration_result.truncate_failures(state.failures))
     note = f"{state.name!r} failed on other nodes: {failures}"

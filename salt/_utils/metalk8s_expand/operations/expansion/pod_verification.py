@@ -1,4 +1,4 @@
-"""Decide when an expansion runs the smoke test on a node, and act on the result.
+"""Decide when an expansion runs the Pod test on a node, and act on the result.
 
 A node is tested before it is uncordoned. If that is inconclusive, for example because CoreDNS is
 waiting for this very node, it is tested again at the end of the run.
@@ -76,7 +76,7 @@ def verify_pods(expansion: Expansion, name: str, notice: WaitNotice) -> Task:
         for pause in _test_node(expansion, name):
             notice.update("waiting for the test Pods")
             yield pause
-    error = expansion.probe_results.get(name)
+    error = expansion.pod_test_results.get(name)
     if error and _must_hold(expansion, name, error) and not _may_restore_dns(expansion, name):
         yield from _hold(expansion, name)
         raise _explain_hold(error)
@@ -86,22 +86,22 @@ def verify_pods(expansion: Expansion, name: str, notice: WaitNotice) -> Task:
 
 def _test_node(expansion: Expansion, name: str) -> Task:
     yield from _read_earlier_failure(expansion, name)
-    test = expansion.smoke_test.test_node(name, _is_optional(expansion, name))
-    expansion.probe_results[name] = yield from test
+    test = expansion.pod_test.test_node(name, _is_optional(expansion, name))
+    expansion.pod_test_results[name] = yield from test
 
 
 def _is_optional(expansion: Expansion, name: str) -> bool:
-    return not expansion.probe and name not in expansion.earlier_probe_failures
+    return not expansion.probe and name not in expansion.earlier_pod_test_failures
 
 
 def _must_hold(expansion: Expansion, name: str, error: DeployError) -> bool:
-    return is_node_at_fault(error) or name in expansion.earlier_probe_failures
+    return is_node_at_fault(error) or name in expansion.earlier_pod_test_failures
 
 
 def _may_restore_dns(expansion: Expansion, name: str) -> bool:
     """Return whether CoreDNS may be waiting for this node, which then cannot pass cordoned."""
     is_infra = roles.INFRA in expansion.plans[name].node.roles
-    return is_infra and name in expansion.smoke_test.blocked_by_dns
+    return is_infra and name in expansion.pod_test.blocked_by_dns
 
 
 def _explain_hold(error: DeployError) -> DeployError:
@@ -124,7 +124,7 @@ def _build_failure(error: DeployError, message: str, hint: str | None) -> Deploy
 
 
 def _needs_second_test(expansion: Expansion, name: str) -> bool:
-    error = expansion.probe_results.get(name)
+    error = expansion.pod_test_results.get(name)
     return error is not None and bool(error.retry or expansion.probe)
 
 
@@ -136,7 +136,7 @@ def verify_remaining_nodes(expansion: Expansion, plan: Plan, names: Sequence[str
     run = expansion.run
     repeated = {
         name
-        for name in expansion.probe_results
+        for name in expansion.pod_test_results
         if name not in expansion.errors and _needs_second_test(expansion, name)
     }
     selected = sorted(repeated)
@@ -146,10 +146,10 @@ def verify_remaining_nodes(expansion: Expansion, plan: Plan, names: Sequence[str
         return
     run.progress("", "probe", f"starting a test Pod on {format_first_names(selected)}")
     run.lock.check()
-    expansion.smoke_test.start_new_round()
+    expansion.pod_test.start_new_round()
     optional = {name for name in selected if _is_optional(expansion, name)}
-    results = expansion.smoke_test.test_nodes(selected, run.stoppable_clock, optional)
-    expansion.probe_results.update(results)
+    results = expansion.pod_test.test_nodes(selected, run.stoppable_clock, optional)
+    expansion.pod_test_results.update(results)
     for name, error in results.items():
         if error is None:
             continue
@@ -172,7 +172,7 @@ def verify_remaining_nodes(expansion: Expansion, plan: Plan, names: Sequence[str
 def _select_other_nodes(expansion: Expansion, plan: Plan, names: Sequence[str] | None) -> list[str]:
     """Return the selected nodes that are healthy and schedulable, and have not been tested."""
     candidates = {*plan.unchanged, *(node_plan.name for node_plan in plan.nodes)}
-    candidates -= {*expansion.errors, *expansion.skipped, *expansion.probe_results}
+    candidates -= {*expansion.errors, *expansion.skipped, *expansion.pod_test_results}
     cordoned = {get_name(node_obj) for node_obj in expansion.run.cluster.kube.cordoned_nodes()}
     for name in sorted(candidates & cordoned):
         message = "is cordoned, so probe=True runs no Pod there"
@@ -183,10 +183,10 @@ def _select_other_nodes(expansion: Expansion, plan: Plan, names: Sequence[str] |
 
 def list_untested(expansion: Expansion, plan: Plan) -> list[str]:
     """Return the report's entries for the tests that did not run or were inconclusive."""
-    if not expansion.probe_results:
+    if not expansion.pod_test_results:
         return [] if expansion.probe or plan.is_empty else [UNTESTED_NOTE]
     names_by_reason: dict[str, list[str]] = {}
-    for name, error in expansion.probe_results.items():
+    for name, error in expansion.pod_test_results.items():
         if error and not is_node_at_fault(error):
             names_by_reason.setdefault(error.summary, []).append(name)
     return [
@@ -198,14 +198,14 @@ def list_untested(expansion: Expansion, plan: Plan) -> list[str]:
 def mark_pending(expansion: Expansion, name: str) -> Task:
     """Record on the Node that it has to be tested, without overwriting a failure."""
     yield from _read_earlier_failure(expansion, name)
-    if name not in expansion.earlier_probe_failures:
+    if name not in expansion.earlier_pod_test_failures:
         yield from _annotate(expansion, name, "true")
 
 
 def _read_earlier_failure(expansion: Expansion, name: str) -> Task:
     def read() -> list[str]:
         if has_failed_smoke_test(expansion.run.cluster.kube.node(name) or {}):
-            expansion.earlier_probe_failures.add(name)
+            expansion.earlier_pod_test_failures.add(name)
         return []
 
     if expansion.plans[name].is_deployed:

@@ -1,7 +1,4 @@
-"""Wait for unhealthy nodes and restarted Pods to recover.
-
-A run is one execution of the ``expand`` command, which adds nodes to the cluster.
-"""
+"""Wait for unhealthy nodes and restarted Pods to recover."""
 
 from __future__ import annotations
 

@@ -5,11 +5,9 @@ blocks the controllers. It also removes an unresponsive etcd learner, which woul
 member from joining, and a voter that never started, which counts toward the quorum.
 
 Everything else stays for the next run to resume: installed software, an accepted minion key, and
-the cordon that this tool has set. In the standalone deployment (used without MetalK8s), a learner
-that is replicating stays too. On MetalK8s such a learner is promoted, because MetalK8s's own etcd
-requests can fail while it exists.
-
-A run is one execution of the ``expand`` command, which adds nodes to the cluster.
+the cordon that this tool has set. In the standalone deployment, a learner that is replicating stays
+too. On MetalK8s such a learner is promoted, because MetalK8s's own etcd requests can fail while it
+exists.
 """
 
 from __future__ import annotations
@@ -68,8 +66,8 @@ def clean_up_failed(expansion: Expansion, node: NodeSpec) -> Task:
     """Roll back a failed node if that is safe, and record its final state for the report.
 
     A step can fail while its Salt job keeps running. If that may be the case, the Node is kept, and
-    the job stays in the journal (the ConfigMap that records a run's progress) for the next run to
-    find. Nothing is rolled back after a stop request, a timeout or the loss of the lock.
+    the job stays in the journal for the next run to find. Nothing is rolled back after a stop
+    request, a timeout or the loss of the lock.
     """
     run = expansion.run
     error = expansion.errors[node.name]

@@ -1,10 +1,7 @@
-"""Decide which steps a node needs in order to match its declaration (its entry in the pillar).
+"""Decide which steps a node needs in order to match its declaration.
 
 Each ``reason_to_*`` function returns the reason that the plan shows, or None if the step is not
 needed.
-
-A run is one execution of the ``expand`` command, which adds nodes to the cluster. To deploy a node
-is to run the Salt orchestration ``deploy_node``, which installs it and joins it to the cluster.
 """
 
 from __future__ import annotations
@@ -16,7 +13,7 @@ from metalk8s_expand.cluster.nodes import health
 from metalk8s_expand.cluster.nodes.cordon import awaits_smoke_test, is_cordoned_by_us
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 
-# ``render_plan.py`` recognizes a new node by these two reasons.
+# ``planning/render.py`` recognizes a new node by these two reasons.
 NO_NODE = "no Node of this name exists"
 NEVER_DEPLOYED = "it was never deployed"
 AWAITS_RECOVERY = "it is deployed but unhealthy, so expand only waits for it to recover"

@@ -3,9 +3,6 @@
 In each entry, ``purpose`` says what is true after the step, ``reason`` decides whether a node needs
 the step, and ``run`` does the work. The first two steps have no ``run``, because all hosts are
 checked together beforehand.
-
-"The declaration" is the node's entry in the pillar. "Standalone" refers to the Salt states that
-this extension ships for Salt masters without MetalK8s.
 """
 
 from __future__ import annotations

@@ -1,10 +1,7 @@
 """The functions that carry out the steps of an expansion.
 
-``step_table.py`` lists the steps in order. A step that has to wait is a generator, and yields so
-that the scheduler can advance other nodes. All steps share one ``Expansion``, which holds the
+``step_table.py`` lists the steps in order. All steps share one ``Expansion``, which holds the
 results so far.
-
-An expansion, or run, is one execution of the ``expand`` command, which adds nodes to the cluster.
 """
 
 from __future__ import annotations

@@ -2,6 +2,4 @@
 
 A run skips or postpones the disruptive states of that orchestration, and adds etcd members as
 learners first.
-
-A run is one execution of the ``expand`` command, which adds nodes to the cluster.
 """

@@ -1,10 +1,8 @@
 """Check DaemonSet Pods and restart CoreDNS after MetalK8s has deployed nodes.
 
 A run skips the disruptive states of MetalK8s's ``deploy_node``, and this module does their work
-afterwards, as "deferred work". The journal (the ConfigMap that records a run's progress) lists that
-work before the deployment starts, so that a later run can finish it if this one is interrupted.
-
-A run is one execution of the ``expand`` command, which adds nodes to the cluster.
+afterwards, as "deferred work". The journal lists that work before the deployment starts, so that a
+later run can finish it if this one is interrupted.
 """
 
 from __future__ import annotations
@@ -55,8 +53,7 @@ def find_deferred_work(
 ) -> dict[str, list[str]]:
     """Return the postponed work that can be done now, such as ``{"restart-coredns": ["node-1"]}``.
 
-    ``record`` is the content of the journal, the ConfigMap in which runs record their progress. As
-    in MetalK8s's own states, a node's work is due only once the node is deployed and uncordoned.
+    As in MetalK8s's own states, a node's work is due only once the node is deployed and uncordoned.
     The cleanup of an etcd learner that a run has left behind is always due. ``finishing`` names
     nodes that a plan is about to put in service.
     """
@@ -83,8 +80,7 @@ class DeferredWorkRunner:
     """Does the work that replaces the disruptive states skipped in MetalK8s's deployment.
 
     It checks that new nodes have their DaemonSet Pods, instead of killing the controller managers,
-    and restarts CoreDNS once instead of once per node. Finished work is removed from the journal,
-    the ConfigMap that records a run's progress.
+    and restarts CoreDNS once instead of once per node. Finished work is removed from the journal.
     """
 
     run: RunContext
@@ -144,7 +140,7 @@ class DeferredWorkRunner:
         run.journal.clear_deferred_work(RESTART_COREDNS, names)
 
     def forget_deleted_nodes(self) -> None:
-        """Drop the deferred work of deleted Nodes from the ConfigMap that records it."""
+        """Drop the deferred work of deleted Nodes from the journal."""
         journal = self.run.journal
         for name, kinds in journal.record.deferred.items():
             if self.run.cluster.kube.node(name) is None:

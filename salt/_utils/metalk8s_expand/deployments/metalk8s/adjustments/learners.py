@@ -8,8 +8,6 @@ deployment runs.
 Two things must not happen. A learner must not be removed while its deployment runs, because
 MetalK8s would then add the voter. And MetalK8s must not add a voter while another learner has not
 started: it leaves that learner out of the voter's configuration, which etcd then rejects.
-
-A run is one execution of the ``expand`` command, which adds nodes to the cluster.
 """
 
 from __future__ import annotations
@@ -92,9 +90,9 @@ class Learner:
     def add(self) -> Task:
         """Add the node to etcd as a learner, and retry while that is unsafe or etcd rejects it.
 
-        The learner is first recorded in the journal (the ConfigMap that records a run's progress),
-        so that a later run can clean it up. Raises QuorumError on timeout, and PreflightError if
-        MetalK8s has chosen another of the host's addresses than the one in the peer URL.
+        The learner is first recorded in the journal, so that a later run can clean it up. Raises
+        QuorumError on timeout, and PreflightError if MetalK8s has chosen another of the host's
+        addresses than the one in the peer URL.
         """
         run = self._run
         if address := self._find_other_address_in_use():

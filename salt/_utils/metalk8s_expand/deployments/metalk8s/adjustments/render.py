@@ -1,9 +1,8 @@
 """Render how a plan modifies MetalK8s's deployment, and what earlier runs have left to do.
 
-A run is one execution of the ``expand`` command, which adds nodes to the cluster. It skips or
-postpones the disruptive states of MetalK8s's ``deploy_node`` orchestration, so an interrupted run
-can leave work such as a restart of CoreDNS undone. The renderers return ``Block`` objects: sections
-of terminal output, such as a table or a titled list.
+It skips or postpones the disruptive states of MetalK8s's ``deploy_node`` orchestration, so an
+interrupted run can leave work such as a restart of CoreDNS undone. The renderers return ``Block``
+objects: sections of terminal output, such as a table or a titled list.
 """
 
 from __future__ import annotations

@@ -57,8 +57,7 @@ DNS_PATTERN = re.compile(r"coredns|kube-dns", re.IGNORECASE)
 ETCD_CLIENT_PATTERN = re.compile(r"metalk8s_etcd\.|etcdctl")
 
 # The kinds of deferred work: what a run does later instead of the kill state and the CoreDNS
-# restart state. These values are stored in the journal, the ConfigMap that records a run's
-# progress.
+# restart state. These values are stored in the journal.
 VERIFY_DAEMON_SETS = "verify-daemon-sets"
 # The same check, once a restart of the controller managers has not helped.
 RECHECK_DAEMON_SETS = "recheck-daemon-sets"

@@ -74,14 +74,14 @@ def clear(run: RunContext, settings: Settings, node: NodeSpec) -> None:
             f"cannot clear the etcd Pod of an earlier deployment, so no member was added: {error}",
             code="stale-etcd-not-cleared",
             problems=[f"already done on the host: {changes}"] if changes else (),
-            hint=_advise(node, bool(response.get("is_other_member"))),
+            hint=_choose_hint(node, bool(response.get("is_other_member"))),
             log=etcd_learner.LOG_LOCATION,
         )
     if changes:
         run.progress(node.name, "etcd", f"cleared the stale Pod: {sanitize(changes)}")
 
 
-def _advise(node: NodeSpec, is_other_member: bool) -> str:
+def _choose_hint(node: NodeSpec, is_other_member: bool) -> str:
     if is_other_member:
         # Do not suggest a reset: that etcd may be a voter that some cluster needs.
         return (

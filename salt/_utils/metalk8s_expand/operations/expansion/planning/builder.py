@@ -1,8 +1,4 @@
-"""Build the plan of an expansion by comparing the nodes in the pillar with the Node objects.
-
-An expansion, or run, is one execution of the ``expand`` command, which adds nodes to the cluster. A
-node is "declared" if the pillar has an entry for it.
-"""
+"""Build the plan of an expansion by comparing the nodes in the pillar with the Node objects."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Decide whether two expansion plans are the same, and describe how they differ.
 
-An operator reviews a plan and then runs it by passing its digest (a hash) to ``expand``. The digest
-must change if the run would do something else, and only then. So it leaves out:
+An operator reviews a plan and then runs it by passing its digest to ``expand``. The digest must
+change if the run would do something else, and only then. So it leaves out:
 
 - All messages. Another release may word them differently, and a failing request may give a
   different error each time.
@@ -9,10 +9,6 @@ must change if the run would do something else, and only then. So it leaves out:
 - How many deployments the Salt master can run at once, which varies. The requested ``max_parallel``
   is used instead.
 - ``api_proxies``, which follows from the nodes' steps and the pending work.
-
-A run is one execution of the ``expand`` command, which adds nodes to the cluster. A plan deploys
-its nodes in up to two groups, called waves: the control-plane nodes and the workers. Each wave has
-its own concurrency.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""Check the health of nodes that are already deployed, and decide what would repair them.
-
-A run is one execution of the ``expand`` command, which adds nodes to the cluster. To deploy a node
-is to run the Salt orchestration ``deploy_node``, which installs it and joins it to the cluster.
-"""
+"""Check the health of nodes that are already deployed, and decide what would repair them."""
 
 from __future__ import annotations
 
@@ -47,9 +43,8 @@ def read_unfinished_deployments(
 ) -> dict[str, LastDeployment]:
     """Return the last deployment of each of these nodes that no run has recorded as successful.
 
-    The journal (the ConfigMap that records a run's progress) lists these deployments. An
-    orchestration keeps running if its runner is killed, so it may have finished since. Its result
-    is therefore looked up in the master's job cache.
+    The journal lists these deployments. An orchestration keeps running if its runner is killed, so
+    it may have finished since. Its result is therefore looked up in the master's job cache.
     """
     journal = read_journal(cluster.kube) if names else None
     unfinished_jobs = journal.unfinished if journal else {}
@@ -99,7 +94,7 @@ def diagnose_nodes(
 ) -> dict[str, NodeDiagnosis]:
     """Return each deployed node's health problems and what would repair it, by node name.
 
-    A repair is a reconnection of the minion, a new deployment, or advice for the operator. This
+    A repair is a reconnection of the minion, a new deployment, or a hint for the operator. This
     pings the minions, and connects to unhealthy hosts over SSH. ``members`` are the etcd members,
     or None if etcd was not queried. ``last_deployments`` has the deployments that were started but
     never recorded as successful.

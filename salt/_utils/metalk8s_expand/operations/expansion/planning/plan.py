@@ -1,16 +1,12 @@
 """The plan of an expansion: the ``plan`` command prints it, and ``expand`` executes it.
 
-A plan lists the steps that make each node match its declaration (its entry in the pillar). A node
-that the run cannot add or repair is rejected: it has no steps, and its ``blocker`` says why.
+A plan lists the steps that make each node match its declaration. A node that the run cannot add or
+repair is rejected: it has no steps, and its ``blocker`` says why.
 
 An unhealthy node that is already deployed needs a new deployment, more time, or an operator.
 Deploying drains the node, so it is only planned for the problems that it fixes: an earlier
 deployment that did not succeed, or a host that has lost deployed files. Any other problem may go
 away by itself. For example, the kubelet waits up to five minutes to restart a crash-looping Pod.
-
-An expansion, or run, is one execution of the ``expand`` command, which adds nodes to the cluster.
-To deploy a node is to run the Salt orchestration ``deploy_node``, which installs it and joins it to
-the cluster.
 """
 
 from __future__ import annotations
@@ -179,7 +175,7 @@ class Plan:
 
     @property
     def rejected(self) -> tuple[NodePlan, ...]:
-        """The nodes that the run refuses to change. Each one's ``blocker`` gives the reason."""
+        """The nodes that the run cannot add or repair. Each one's ``blocker`` gives the reason."""
         return tuple(plan for plan in self.nodes if plan.blocker is not None)
 
     @property
@@ -301,8 +297,7 @@ class Plan:
     def rejection(self) -> ExpandError | None:
         """The error to raise if all nodes that need something are rejected, or else None.
 
-        A node is rejected if the run cannot add or repair it. If only some nodes are rejected, the
-        run goes ahead with the others.
+        If only some nodes are rejected, the run goes ahead with the others.
         """
         rejected = self.rejected
         if not rejected or len(rejected) < len(self.nodes):
@@ -319,7 +314,7 @@ class Plan:
     def digest(self) -> str:
         """A hash of what the plan does. ``expand plan=DIGEST`` runs only a plan that matches it.
 
-        ``plan_identity.py`` explains what the hash covers.
+        ``identity.py`` explains what the hash covers.
         """
         return compute_digest(compute_identity(self._serialize_content()))
 

@@ -1,10 +1,4 @@
-"""Compute the plan of an expansion, without changing anything.
-
-The planner compares the declaration (the node list in the pillar) with the running cluster. A node
-that the run cannot add or repair gets a blocker: a message that explains why it is rejected.
-
-An expansion, or run, is one execution of the ``expand`` command, which adds nodes to the cluster.
-"""
+"""Compute the plan of an expansion, without changing anything."""
 
 from __future__ import annotations
 
@@ -172,9 +166,9 @@ def _add_subnet_warning(cluster: ClusterContext, plan: Plan) -> Plan:
 def _add_pod_network(cluster: ClusterContext, settings: Settings, plan: Plan) -> Plan:
     """Return the plan with the Pod network's health, as node-problem-detector reports it.
 
-    That determines whether one new node (the canary) has to test the network before the others are
-    deployed. A warning is added if node-problem-detector should be reporting, but is not. The plan
-    is returned unchanged unless MetalK8s's own Salt states deploy one of its nodes.
+    That determines whether one new node has to test the network before the others are deployed. A
+    warning is added if node-problem-detector should be reporting, but is not. The plan is returned
+    unchanged unless MetalK8s's own Salt states deploy one of its nodes.
     """
     versions = {settings.nodes[name].version for name in plan.deploying}
     if not any(cluster.uses_metalk8s(version) for version in versions):

@@ -1,9 +1,4 @@
-"""Decide whether a node that is already deployed has to be deployed again.
-
-A node is deployed either by MetalK8s's own Salt states (``uses_metalk8s`` is True), or by the
-standalone deployment: the states that this extension ships for Salt masters without MetalK8s. A run
-is one execution of the ``expand`` command, which adds nodes to the cluster.
-"""
+"""Decide whether a node that is already deployed has to be deployed again."""
 
 from __future__ import annotations
 
@@ -31,10 +26,7 @@ ETCD_WAL_DIRECTORY = "/var/lib/etcd/member/wal"
 
 @dataclass(frozen=True)
 class LastDeployment:
-    """A node's most recent deployment, which a run has started but not recorded as successful.
-
-    It comes from the journal, the ConfigMap that records a run's progress.
-    """
+    """A node's most recent deployment, which a run has started but not recorded as successful."""
 
     # The Salt job ID. It is ``REMOVAL_STARTED`` if a removal has started, and empty if the record
     # comes from an older release.

@@ -3,9 +3,8 @@
 ``plan`` and dry runs return these dictionaries, and the master caches them so that a later run can
 report what has changed. The keys are part of the public interface.
 
-An expansion, or run, is one execution of the ``expand`` command, which adds nodes to the cluster. A
-wave is a group of nodes that are deployed with the same concurrency: either the control-plane nodes
-or the workers. A "declared" value is the one in the pillar.
+A wave is a group of nodes that are deployed with the same concurrency: either the control-plane
+nodes or the workers.
 """
 
 from __future__ import annotations
@@ -99,7 +98,7 @@ class WaveData(_RequiredWaveData, total=False):
 
 
 class PlanContent(TypedDict):
-    """The JSON form of a plan, without the digest (hash) that is computed from it."""
+    """The JSON form of a plan, without the digest that is computed from it."""
 
     waves: list[WaveData]
     control_plane: list[NodePlanData]

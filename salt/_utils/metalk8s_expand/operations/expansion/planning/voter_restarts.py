@@ -2,8 +2,6 @@
 
 MetalK8s lists the current members in the flags of each etcd Pod. Deploying a node again therefore
 restarts its member if the membership has changed since the last deployment.
-
-To deploy a node is to run the Salt orchestration ``deploy_node`` for it.
 """
 
 from __future__ import annotations
@@ -34,12 +32,12 @@ def find_error(cluster: ClusterContext, node_plans: Iterable[NodePlan]) -> Quoru
         "a deployment may restart an etcd voter that the quorum needs, so nothing was started",
         code="voter-restart-unsafe",
         problems=problems,
-        hint=_advise(list_members(cluster.access()) or []),
+        hint=_choose_hint(list_members(cluster.access()) or []),
         log=verification.LOG_LOCATION,
     )
 
 
-def _advise(members: Sequence[Member]) -> str | None:
+def _choose_hint(members: Sequence[Member]) -> str | None:
     """Return how to give etcd a voter to spare."""
     voters = quorum.list_voters(members)
     if unhealthy := [voter.display_name for voter in voters if not voter.healthy]:

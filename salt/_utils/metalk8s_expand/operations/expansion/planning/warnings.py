@@ -1,8 +1,4 @@
-"""Collect what an operator should know about a plan, even though it does not block the run.
-
-A run is one execution of the ``expand`` command, which adds nodes to the cluster. Its plan lists
-the steps for each node. A node is "declared" if the pillar has an entry for it.
-"""
+"""Collect what an operator should know about a plan, even though it does not block the run."""
 
 from __future__ import annotations
 
