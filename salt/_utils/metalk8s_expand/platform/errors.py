@@ -1,8 +1,4 @@
-"""The library's exceptions. The class of an exception determines the exit code of ``salt-run``.
-
-"The declaration" is the operator's configuration in the pillar under ``metalk8s_expand``, which
-lists the nodes that the cluster should have.
-"""
+"""The library's exceptions. The class of an exception determines the exit code of ``salt-run``."""
 
 from __future__ import annotations
 
@@ -10,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, ClassVar, TypedDict
 
+from metalk8s_expand.platform.hints import Command, Hint, Text, join_hints, serialize_commands
 from metalk8s_expand.platform.problems import Problem, ProblemData, to_problem
 from metalk8s_expand.platform.redaction import redact_keys, redact_value
 from metalk8s_expand.platform.sanitize import (
@@ -51,6 +48,8 @@ class ErrorData(TypedDict):
     hint: str | None
     # Which log file or command shows more detail.
     log: str | None
+    # The commands in ``hint`` and ``log``. Reports of earlier releases do not have this key.
+    commands: list[str]
     # The ID of the Salt job that failed.
     job: str | None
     problems: list[InvalidFieldData | str]
@@ -58,6 +57,10 @@ class ErrorData(TypedDict):
     problem_details: list[ProblemData]
     # All of the above, formatted for a terminal.
     text: str
+
+
+def _clean_quoted_input(text: str) -> str:
+    return sanitize(redact_keys(text), MAX_MESSAGE_LENGTH)
 
 
 def _make_safe_to_print(value: object) -> object:
@@ -89,18 +92,25 @@ class InvalidField:
     # What is wrong, phrased to follow the path: "is not a list".
     message: str
     # How to fix it.
-    remedy: str = ""
+    hint: Text = ""
 
     def __post_init__(self) -> None:
         # These strings may quote keys and values from a file or an API object.
-        for name in ("path", "message", "remedy"):
-            text = sanitize(redact_keys(str(getattr(self, name))), MAX_MESSAGE_LENGTH)
-            object.__setattr__(self, name, text)
+        object.__setattr__(self, "path", _clean_quoted_input(str(self.path)))
+        object.__setattr__(self, "message", _clean_quoted_input(self.message))
+        object.__setattr__(self, "hint", Hint(self.hint).transform(_clean_quoted_input))
         object.__setattr__(self, "value", _make_safe_to_print(self.value))
 
     def __str__(self) -> str:
-        remedy = f"; {self.remedy}" if self.remedy else ""
-        return f"{self.path}: {self.message} (found {self.value!r}){remedy}"
+        return self.text
+
+    @property
+    def text(self) -> str:
+        return join_hints([f"{self.path}: {self.message} (found {self.value!r})", self.hint]).text
+
+    @property
+    def commands(self) -> tuple[Command, ...]:
+        return Hint(self.hint).commands
 
     def as_dict(self) -> InvalidFieldData:
         # An invalid pillar may contain any type, including ones that JSON does not support.
@@ -109,20 +119,22 @@ class InvalidField:
             "path": self.path,
             "value": self.value if is_json_scalar else repr(self.value),
             "message": self.message,
-            "remedy": self.remedy,
+            "remedy": str(self.hint),
         }
 
 
-def _sanitize_problem(problem: InvalidField | str) -> InvalidField | str:
+def _sanitize_problem(problem: InvalidField | Problem) -> InvalidField | Problem:
     if isinstance(problem, InvalidField):
         return problem
     return to_problem(problem).transform(lambda text: sanitize(text, MAX_MESSAGE_LENGTH))
 
 
-def _serialize_problem_details(problem: InvalidField | str) -> ProblemData:
+def _serialize_problem_details(problem: InvalidField | Problem) -> ProblemData:
     if isinstance(problem, InvalidField):
         # Its path, value and hint are already fields in ``problems``, and the hint can be long.
-        return Problem("invalid-field", problem.message).as_dict()
+        details = Problem("invalid-field", problem.message).as_dict()
+        details["commands"] = serialize_commands(problem)
+        return details
     return to_problem(problem).as_dict()
 
 
@@ -145,17 +157,17 @@ class ExpandError(Exception):
         *,
         code: str | None = None,
         node: str | None = None,
-        hint: str | None = None,
-        log: str | None = None,
-        problems: Sequence[InvalidField | str] = (),
+        hint: Text | None = None,
+        log: Text | None = None,
+        problems: Sequence[InvalidField | Problem] = (),
         job: str | None = None,
         retry: bool | None = None,
     ) -> None:
         self.message = sanitize(message, MAX_MESSAGE_LENGTH)
         super().__init__(self.message)
         self.node = None if node is None else escape_control_chars(node)
-        self.hint = None if hint is None else escape_control_chars(hint)
-        self.log = log
+        self.hint = None if hint is None else Hint(hint).transform(escape_control_chars)
+        self.log = None if log is None else Hint(log)
         self.problems = tuple(_sanitize_problem(problem) for problem in problems)
         self.job = job
         if code is not None:
@@ -165,23 +177,22 @@ class ExpandError(Exception):
 
     def __str__(self) -> str:
         lines = [f"{self._prefix}{self.message}"]
-        lines += [f"  - {problem}" for problem in self.problems]
+        lines += [f"  - {problem!s}" for problem in self.problems]
         if self.hint:
-            lines.append(f"  do next: {self.hint}")
-        lines += [f"  {detail}" for detail in self._format_details()]
+            lines.append(f"  do next: {self.hint!s}")
+        lines += [f"  {detail.text}" for detail in self._format_details()]
         return "\n".join(lines)
 
     @property
-    def summary(self) -> str:
+    def summary(self) -> Hint:
         """Return the error's message and the individual problems that it lists, on one line."""
-        problems = "; ".join(str(problem) for problem in self.problems)
-        return f"{self.message}: {problems}" if problems else self.message
+        return join_hints([self.message, join_hints(self.problems)], ": ")
 
     @property
     def as_problem(self) -> Problem:
         """Return the whole error as a one-line message, to include in another error or a note."""
         # The label "do next" belongs to the error that contains this one.
-        message = "; ".join(filter(None, [self.summary, self.hint, *self._format_details()]))
+        message = join_hints([self.summary, self.hint, *self._format_details()])
         return Problem(self.code, message, self.node, self._prefix)
 
     @property
@@ -189,10 +200,10 @@ class ExpandError(Exception):
         """Return ``node NAME: `` if the error is about a node, or else an empty string."""
         return f"node {self.node}: " if self.node else ""
 
-    def _format_details(self) -> list[str]:
+    def _format_details(self) -> list[Hint]:
         """Return a labeled line for each of the job ID and the log, if set."""
-        details = {"job": self.job, "log": self.log}
-        return [f"{label}: {value}" for label, value in details.items() if value]
+        details: dict[str, Text | None] = {"job": self.job, "log": self.log}
+        return [Hint(f"{label}: ", value) for label, value in details.items() if value]
 
     def as_dict(self) -> ErrorData:
         return {
@@ -203,8 +214,9 @@ class ExpandError(Exception):
             "cause": self.cause,
             "message": self.message,
             "node": self.node,
-            "hint": self.hint,
-            "log": self.log,
+            "hint": None if self.hint is None else str(self.hint),
+            "log": None if self.log is None else str(self.log),
+            "commands": serialize_commands(self.hint, self.log),
             "job": self.job,
             "problems": [
                 problem.as_dict() if isinstance(problem, InvalidField) else str(problem)
@@ -226,21 +238,25 @@ class SettingsError(ExpandError):
         message: str,
         *,
         node: str | None = None,
-        hint: str | None = None,
-        problems: Sequence[InvalidField | str] = (),
+        hint: Text | None = None,
+        problems: Sequence[InvalidField | Problem] = (),
         **kwargs: Any,
     ) -> None:
         # These messages quote the operator's input, which may be a misplaced secret.
-        redacted_problems: list[InvalidField | str] = [
-            to_problem(problem).transform(redact_keys) if isinstance(problem, str) else problem
+        redacted_problems: list[InvalidField | Problem] = [
+            problem
+            if isinstance(problem, InvalidField)
+            else to_problem(problem).transform(redact_keys)
             for problem in problems[:MAX_PROBLEMS]
         ]
         if len(problems) > MAX_PROBLEMS:
-            redacted_problems.append(f"and {len(problems) - MAX_PROBLEMS} more problems")
+            redacted_problems.append(
+                to_problem(f"and {len(problems) - MAX_PROBLEMS} more problems")
+            )
         super().__init__(
             redact_keys(message),
-            node=node and sanitize(redact_keys(str(node)), MAX_MESSAGE_LENGTH),
-            hint=hint and redact_keys(hint),
+            node=node and _clean_quoted_input(str(node)),
+            hint=hint and Hint(hint).transform(redact_keys),
             problems=redacted_problems,
             **kwargs,
         )

@@ -1,11 +1,21 @@
-"""Format the commands that error messages suggest, so that they can be pasted into a shell."""
+"""Text for the operator, together with the commands that it suggests.
+
+Operators paste commands into a shell, so the console must know where they are to keep each on one
+line. Compose with ``Hint("uncordon it: ", command)``: an f-string would keep only the characters.
+In JSON, text is a plain string, and the key ``commands`` of the same object lists its commands.
+"""
 
 from __future__ import annotations
 
 import json
 import re
 import shlex
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
 from decimal import Decimal
+from typing import TYPE_CHECKING, Protocol
+
+RUNNER_PREFIX = "salt-run metalk8s_expand."
 
 # Salt parses each argument as YAML, which turns these strings into a number, a boolean or null.
 _YAML_NON_STRING = re.compile(
@@ -18,10 +28,132 @@ _YAML_PLAIN_STRING = re.compile(r"[A-Za-z0-9_./]([\w./*?,@+=%-]|:(?! |$)| (?!$))
 _SHELL_SPECIAL = re.compile(r'["$`\\!]')
 
 
+if TYPE_CHECKING:
+    Transitional = object
+else:
+
+    class Transitional(str):
+        """Keeps callers working that still treat messages as strings."""
+
+        def __new__(cls, *args, **kwargs):
+            draft = str.__new__(cls)
+            draft.__init__(*args, **kwargs)
+            return str.__new__(cls, draft.text)
+
+        def __reduce__(self):
+            return _restore, (type(self), self.text), self.__dict__
+
+    def _restore(cls, text):
+        return str.__new__(cls, text)
+
+
 def format_command(function: str, *args: object, **kwargs: object) -> str:
+    return build_command(function, *args, **kwargs).text
+
+
+class Message(Protocol):
+    """Anything that has a text and knows the commands in it."""
+
+    @property
+    def text(self) -> str: ...
+
+    @property
+    def commands(self) -> tuple[Command, ...]: ...
+
+
+@dataclass(frozen=True, eq=False)
+class Command(Transitional):
+    """A command line that is ready to be pasted into a shell."""
+
+    text: str
+
+    def __str__(self) -> str:
+        return self.text
+
+    @property
+    def commands(self) -> tuple[Command, ...]:
+        return (self,)
+
+
+@dataclass(frozen=True, init=False, eq=False)
+class Hint(Transitional):
+    """Text that may suggest commands. It is built by concatenating its parts."""
+
+    text: str
+    # Each of these occurs in the text.
+    commands: tuple[Command, ...]
+
+    def __init__(self, *parts: str | Message) -> None:
+        commands: list[Command] = []
+        for part in parts:
+            commands += getattr(part, "commands", ())
+        object.__setattr__(self, "text", "".join(map(str, parts)))
+        object.__setattr__(self, "commands", tuple(dict.fromkeys(commands)))
+
+    def __str__(self) -> str:
+        return self.text
+
+    def __bool__(self) -> bool:
+        return bool(self.text)
+
+    def transform(self, function: Callable[[str], str]) -> Hint:
+        """Return a copy that ``function`` has escaped, truncated or redacted.
+
+        Limits and secrets apply to the text as a whole. A command that is no longer in the text is
+        dropped, so that it cannot reveal what was removed.
+        """
+        return load_hint(function(self.text), [function(command.text) for command in self.commands])
+
+    def split_at_commands(self) -> list[str | Command]:
+        """Return the commands and the text around them, in reading order."""
+        return _split_at_commands(self.text, serialize_commands(self))
+
+
+# A plain string suggests no command.
+Text = str | Command | Hint
+
+
+def join_hints(hints: Iterable[str | Message | None], separator: str = "; ") -> Hint:
+    """Join the hints that are not empty."""
+    parts: list[str | Message] = []
+    for hint in hints:
+        if hint:
+            parts += [separator, hint]
+    return Hint(*parts[1:])
+
+
+def serialize_commands(*hints: str | Message | None) -> list[str]:
+    """Return the commands of these hints, for the key ``commands`` in JSON output."""
+    return [command.text for command in join_hints(hints).commands]
+
+
+def load_hint(text: str | None, commands: Iterable[str] | None) -> Hint:
+    """Rebuild a hint from JSON, with those of the commands that occur in its text.
+
+    Data that an earlier release stored has no commands.
+    """
+    return Hint(*_split_at_commands(text or "", commands or ()))
+
+
+def _split_at_commands(text: str, commands: Iterable[str]) -> list[str | Command]:
+    present = [command for command in commands if command and command in text]
+    if not present:
+        return [text]
+    # One command can be the start of another, so the longest has to match first.
+    present.sort(key=len, reverse=True)
+    pieces = re.split(f"({'|'.join(map(re.escape, present))})", text)
+    return [Command(piece) if piece in present else piece for piece in pieces]
+
+
+def chain_commands(*commands: Command) -> Command:
+    """Return one command line that runs each command if the previous one succeeded."""
+    return Command(" && ".join(command.text for command in commands))
+
+
+def build_command(function: str, *args: object, **kwargs: object) -> Command:
     """Return the ``salt-run`` command that calls a runner function with these arguments.
 
-    For example, ``format_command("expand", "w-1", redeploy=True)`` returns
+    For example, ``build_command("expand", "w-1", redeploy=True)`` returns
     ``salt-run metalk8s_expand.expand w-1 redeploy=True``. Each argument is quoted so that it
     survives both the shell and Salt's YAML parsing. Keyword arguments that are None are omitted.
     """
@@ -29,7 +161,7 @@ def format_command(function: str, *args: object, **kwargs: object) -> str:
     for name, value in kwargs.items():
         if value is not None:
             words.append(f"{name}={_format_yaml_value(value)}")
-    return " ".join(["salt-run", f"metalk8s_expand.{function}", *map(_quote_for_shell, words)])
+    return Command(" ".join([RUNNER_PREFIX + function, *map(_quote_for_shell, words)]))
 
 
 def _quote_for_shell(word: str) -> str:

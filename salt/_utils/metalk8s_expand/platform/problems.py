@@ -4,7 +4,7 @@ The class ``Problem`` is used for all of them: problems, which make a command fa
 warnings, which only inform.
 
 In JSON output, a list of message texts such as ``notes`` is accompanied by a list such as
-``note_details``, which has the code and the node of each message, in the same order.
+``note_details``, which has the code, node and commands of each message, in the same order.
 """
 
 from __future__ import annotations
@@ -12,6 +12,16 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import TypedDict
+
+from metalk8s_expand.platform.hints import (
+    Command,
+    Hint,
+    Message,
+    Text,
+    Transitional,
+    load_hint,
+    serialize_commands,
+)
 
 # The code of a message that has no specific one.
 GENERAL_CODE = "general"
@@ -24,37 +34,48 @@ class ProblemData(TypedDict):
     node: str | None
     # The text without the prefix that names the node, such as "node w-1: ".
     message: str
+    # The commands that the message suggests. Reports of earlier releases do not have this key.
+    commands: list[str]
 
 
-@dataclass(frozen=True, eq=False, repr=False)
-class Problem(str):
-    """A message for the operator, with a machine-readable code and the node that it is about.
-
-    A Problem is also a string, ``prefix + message``, so that one list can hold both Problems and
-    plain strings. String operations return plain strings; use ``extend`` or ``transform`` to keep
-    the fields. Convert it with ``str`` before returning it to Salt, which expects plain types.
-    """
+@dataclass(frozen=True, init=False, eq=False)
+class Problem(Transitional):
+    """A message for the operator, with a machine-readable code and the node that it is about."""
 
     # Identifies the cause. Codes are part of the public interface.
     code: str
-    message: str
+    message: Hint
     # The node that the message is about, if it is about exactly one.
-    node: str | None = None
+    node: str | None
     # The start of the text, which names the node, such as "node w-1: " or "Node w-1 ". When the
     # terminal output merges identical messages about several nodes, it replaces the prefix with the
     # list of names. The prefix is empty if the message names the node elsewhere.
-    prefix: str = ""
+    prefix: str
 
-    def __new__(cls, code: str, message: str, node: str | None = None, prefix: str = "") -> Problem:
-        return super().__new__(cls, prefix + message)
+    def __init__(self, code: str, message: Text, node: str | None = None, prefix: str = "") -> None:
+        object.__setattr__(self, "code", code)
+        object.__setattr__(self, "message", Hint(message))
+        object.__setattr__(self, "node", node)
+        object.__setattr__(self, "prefix", prefix)
 
-    def __getnewargs__(self) -> tuple[str, str, str | None, str]:  # type: ignore[override]
-        """Support pickle, which carries errors from a child process to its parent."""
-        return self.code, self.message, self.node, self.prefix
+    def __str__(self) -> str:
+        return self.text
 
-    def extend(self, text: str) -> Problem:
-        """Return a copy with ``text`` appended to the message."""
-        return Problem(self.code, self.message + text, self.node, self.prefix)
+    @property
+    def text(self) -> str:
+        return self.prefix + self.message.text
+
+    @property
+    def commands(self) -> tuple[Command, ...]:
+        return self.message.commands
+
+    def prepend(self, *parts: str | Message) -> Problem:
+        """Return a copy with ``parts`` in front of the whole text, including its prefix."""
+        return Problem(self.code, Hint(*parts, self), self.node)
+
+    def extend(self, *parts: str | Message) -> Problem:
+        """Return a copy with ``parts`` appended to the message."""
+        return Problem(self.code, Hint(self.message, *parts), self.node, self.prefix)
 
     def transform(self, function: Callable[[str], str]) -> Problem:
         """Return a copy with ``function`` applied to the text and to the node name.
@@ -62,15 +83,21 @@ class Problem(str):
         Use this to escape, truncate or redact a message without losing its fields.
         """
         # Limits and secrets apply to the text as a whole, not to each part.
-        text = function(str(self))
+        whole = Hint(self).transform(function)
         prefix = function(self.prefix)
-        if not text.startswith(prefix):
+        if not whole.text.startswith(prefix):
             prefix = ""
         node = None if self.node is None else function(self.node)
-        return Problem(self.code, text.removeprefix(prefix), node, prefix)
+        message = load_hint(whole.text.removeprefix(prefix), serialize_commands(whole))
+        return Problem(self.code, message, node, prefix)
 
     def as_dict(self) -> ProblemData:
-        return {"code": str(self.code), "node": self.node, "message": str(self.message)}
+        return {
+            "code": str(self.code),
+            "node": self.node,
+            "message": self.message.text,
+            "commands": serialize_commands(self),
+        }
 
 
 @dataclass(frozen=True)
@@ -81,36 +108,29 @@ class MessageList:
     messages: Sequence[Problem]
 
 
-def describe_node(code: str, name: str, predicate: str) -> Problem:
+def describe_node(code: str, name: str, predicate: Text) -> Problem:
     """Build a message about a Node object, such as "Node w-1 is not Ready"."""
     return Problem(code, predicate, name, prefix=f"Node {name} ")
 
 
-def label_with_node(code: str, name: str, message: str) -> Problem:
+def label_with_node(code: str, name: str, message: Text) -> Problem:
     """Build a message that follows the node's name and a colon: "w-1: nothing to change"."""
     return Problem(code, message, name, prefix=f"{name}: ")
 
 
-def to_problem(message: str) -> Problem:
-    """Return the message as a ``Problem``: a string that also has a machine-readable code.
-
-    A plain string gets the code "general". A ``Problem`` is returned unchanged.
-    """
+def to_problem(message: Text | Problem) -> Problem:
+    """Give a text the code "general". A ``Problem`` keeps its own code."""
     if isinstance(message, Problem):
         return message
     return Problem(GENERAL_CODE, message)
 
 
-def serialize_texts(messages: Iterable[str]) -> list[str]:
-    """Convert messages to plain ``str`` objects, for a list such as ``notes`` in JSON output.
-
-    A message may be a ``Problem``: a subclass of ``str`` that also has a code and a node name.
-    Results that are returned to Salt must contain only built-in types.
-    """
+def serialize_texts(messages: Iterable[Problem]) -> list[str]:
+    """Return each message's text, for a JSON list such as ``notes``."""
     return [str(message) for message in messages]
 
 
-def serialize_details(messages: Iterable[str]) -> list[ProblemData]:
+def serialize_details(messages: Iterable[Problem]) -> list[ProblemData]:
     """Return each message's code, node and text, for a JSON list such as ``note_details``."""
     return [to_problem(message).as_dict() for message in messages]
 
@@ -128,5 +148,6 @@ def load_problems(texts: Sequence[str], details: Sequence[ProblemData] | None) -
     for text, detail in zip(texts, details, strict=True):
         prefix_length = max(len(text) - len(detail["message"]), 0) if detail["node"] else 0
         prefix = text[:prefix_length]
-        problems.append(Problem(detail["code"], text[prefix_length:], detail["node"], prefix))
+        message = load_hint(text[prefix_length:], detail.get("commands"))
+        problems.append(Problem(detail["code"], message, detail["node"], prefix))
     return problems

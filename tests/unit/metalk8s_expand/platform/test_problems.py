@@ -37,6 +37,7 @@ def test_health_gives_code_and_node_of_each_problem(make_runner: MakeRunner) -> 
         "code": "node-not-ready",
         "node": "w-1",
         "message": NOT_READY,
+        "commands": [],
     }
     assert result["warning_details"] == []
 
@@ -47,7 +48,7 @@ def test_status_gives_details_and_merges_problems(make_runner: MakeRunner) -> No
 
     assert nodes["w-2"]["problems"] == [f"Node w-2 {NOT_READY}"]
     assert nodes["w-2"]["problem_details"] == [
-        {"code": "node-not-ready", "node": "w-2", "message": NOT_READY}
+        {"code": "node-not-ready", "node": "w-2", "message": NOT_READY, "commands": []}
     ]
     assert f"w-1, w-2 (2 nodes): {NOT_READY}" in text
 
@@ -62,6 +63,7 @@ def test_report_gives_details_of_each_note(make_runner: MakeRunner) -> None:
         "code": "node-unchanged",
         "node": "w-1",
         "message": "nothing to change",
+        "commands": [],
     }
     assert runner.report(None)["note_details"] == report["note_details"]
 

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
 from metalk8s_expand.platform.console.wrapping import measure_longest_unit, wrap
+from metalk8s_expand.platform.hints import Message
 from metalk8s_expand.platform.sanitize import escape_control_chars
 
 # The width of output that does not go to a terminal.
@@ -47,7 +48,7 @@ class Segment(NamedTuple):
 
 WARNING = Segment("Warning: ", "warn")
 # A plain string stands for a segment without a style.
-Part = str | Segment
+Part = str | Message | Segment
 Line = tuple[Segment, ...]
 Row = Sequence[Part]
 
@@ -117,7 +118,9 @@ def build_text_block(*parts: Part, joined: bool = False) -> Block:
     return Block(build_paragraph(*parts), joined=joined)
 
 
-def build_list_block(title: Paragraph | None, items: Iterable[str], noun: str = "entries") -> Block:
+def build_list_block(
+    title: Paragraph | None, items: Iterable[str | Message], noun: str = "entries"
+) -> Block:
     """Build a section of terminal output that shows ``items`` as a bulleted list.
 
     Further lines of an item are indented below its first line. ``noun`` is used if the list has to
@@ -125,7 +128,7 @@ def build_list_block(title: Paragraph | None, items: Iterable[str], noun: str = 
     """
     entries = []
     for text in items:
-        first_line, *further_lines = text.split("\n")
+        first_line, *further_lines = str(text).split("\n")
         paragraphs = [build_paragraph(f"- {first_line.strip()}")]
         for line in further_lines:
             if line.strip():
@@ -189,7 +192,7 @@ def locate_styles(lines: Iterable[Line]) -> list[tuple[int, int, int, str]]:
 
 
 def _to_segment(part: Part) -> Segment:
-    return part if isinstance(part, Segment) else Segment(part)
+    return part if isinstance(part, Segment) else Segment(str(part))
 
 
 def _join_text(segments: Iterable[Segment]) -> str:
