@@ -4,8 +4,6 @@ When MetalK8s deploys a node, it adds the node to objects such as the control-pl
 It has no procedure that takes a node out again. This module compares each of these objects with the
 existing Nodes and, where they differ, runs the MetalK8s SLS that rewrites the object. That does not
 depend on knowing which node was removed, so repeating an interrupted removal completes the cleanup.
-
-A removal, or run, is one execution of the ``remove_node`` command.
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""Remove a node from the cluster. Start reading at ``remove_node`` in ``commands.py``."""
+"""Remove a node from the cluster. Start reading at ``workflow.py`` and ``step_table.py``."""

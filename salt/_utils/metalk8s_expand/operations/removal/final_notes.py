@@ -1,13 +1,10 @@
-"""Tell the operator what remains to be done after a node's removal.
-
-A removal, or run, is one execution of the ``remove_node`` command.
-"""
+"""Tell the operator what remains to be done after a node's removal."""
 
 from __future__ import annotations
 
 from metalk8s_expand.cluster.nodes import termination
 from metalk8s_expand.operations.removal.operation import Removal
-from metalk8s_expand.operations.removal.planning.credentials import advise_on_credentials
+from metalk8s_expand.operations.removal.planning.credentials import build_credential_notes
 from metalk8s_expand.platform.hints import format_command
 from metalk8s_expand.platform.problems import Problem
 from metalk8s_expand.runs.reports.report import NodeReport
@@ -25,7 +22,7 @@ def build_notes(removal: Removal, result: NodeReport) -> list[str]:
 
     notes = []
     if plan.host_abandoned:
-        notes += advise_on_credentials(name, plan.roles)
+        notes += build_credential_notes(name, plan.roles)
     if name in removal.settings.nodes:
         notes.append(
             f"the pillar still declares {name}; remove it there, or the next expand adds it again."

@@ -1,9 +1,6 @@
 """Inspect or reset a node's host by running ``remote/reset_host.py`` in a single SSH call.
 
 To reset a host is to stop the cluster's services on it and wipe their files.
-
-A removal, or run, is one execution of the ``remove_node`` command. Its lock (a Lease) has a number,
-the epoch, that grows with each new holder.
 """
 
 from __future__ import annotations
@@ -170,7 +167,7 @@ def apply_action(
     epoch: int | None,
     identity: str = "",
 ) -> tuple[list[str], list[str]]:
-    """Stop the API server on a node's host, or wipe the host, depending on ``mode``.
+    """Stop the API server on a node's host, or reset the host, depending on ``mode``.
 
     ``mode`` is ``STOP_API_SERVER`` or ``RESET``. ``epoch`` is the fencing token of this run's lock,
     with which the host rejects requests from older runs. It also rejects them unless it still has
@@ -217,9 +214,8 @@ def run_action(
 ) -> Mapping[str, object]:
     """Run ``remote/reset_host.py`` on a host, and return its validated and sanitized response.
 
-    ``mode`` is ``INSPECT``, ``STOP_API_SERVER`` or ``RESET``. ``epoch`` is the fencing token of
-    this run's lock, with which the host rejects requests from older runs. Raises UnreachableError
-    if there is no valid response.
+    ``mode`` is ``INSPECT``, ``STOP_API_SERVER`` or ``RESET``. Raises UnreachableError if there is
+    no valid response.
     """
     script_timeout_s = SCRIPT_TIMEOUTS_S[mode]
     target = build_target(cluster, settings, node)

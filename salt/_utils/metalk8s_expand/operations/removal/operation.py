@@ -1,7 +1,4 @@
-"""The state that the steps of one removal share.
-
-A removal, or run, is one execution of the ``remove_node`` command.
-"""
+"""The state that the steps of one removal share."""
 
 from __future__ import annotations
 

@@ -1,9 +1,6 @@
 """The checks that a removal repeats before its destructive steps.
 
 A drain may take minutes, so the plan can be out of date by the time those steps run.
-
-A removal, or run, is one execution of the ``remove_node`` command. It holds a cluster-wide lock (a
-Lease), so that only one run changes the cluster at a time.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Decide which steps the removal of a node needs.
 
-Each ``reason_to_*`` function examines the node's inventory (what was found about the node in
-Kubernetes, in etcd, on the Salt master and on its host). It returns the reason that the plan shows
-for the step, or None if the step is not needed.
+Each ``reason_to_*`` function returns the reason that the plan shows for a step, or None if the step
+is not needed.
 """
 
 from __future__ import annotations
@@ -67,7 +66,7 @@ def reason_to_remove_member(inventory: NodeInventory) -> str | None:
 
 
 def reason_to_reset_host(inventory: NodeInventory) -> str | None:
-    """Return a summary of what must be wiped from the host, or None if no wipe is planned."""
+    """Return a summary of what must be wiped from the host, or None if no reset is planned."""
     report = inventory.host_report
     if inventory.host_abandoned or report is None:
         return None

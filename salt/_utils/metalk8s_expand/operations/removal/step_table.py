@@ -4,14 +4,7 @@ Each component is removed before the ones it depends on. The Node is deleted las
 the removal is known to be unfinished, and no StatefulSet starts a second copy of a Pod.
 
 The cluster can change while a removal runs, so a step may do the work of another: ``reset_host``
-drains the Node again if it was uncordoned, and deletes the minion key before it wipes the host.
-
-The ownership record, which the last step deletes, is the ConfigMap that lists the labels and taints
-that this extension has set on the Node.
-
-In each entry, ``purpose`` says what is true after the step, ``reason`` decides whether the node
-needs the step, and ``run`` does the work. The first step, ``guard``, changes nothing: it checks
-that the cluster keeps working without the node.
+drains the Node again if it was uncordoned, and deletes the minion key before it resets the host.
 """
 
 from __future__ import annotations

@@ -2,8 +2,6 @@
 
 Each step reads the current state, checks its preconditions again, and returns a summary of what it
 did for the report. ``step_table.py`` lists these steps along with those from other modules.
-
-A removal, or run, is one execution of the ``remove_node`` command.
 """
 
 from __future__ import annotations
@@ -104,15 +102,14 @@ def has_node(removal: Removal) -> bool:
 def delete_node(removal: Removal) -> str:
     """Delete the Node object and its ownership record, and wait until the Node is gone.
 
-    The ownership record is the ConfigMap that lists the labels and taints that this extension has
-    set on the Node. It is deleted first, because no later run would look for it without the Node.
-    If the host is permanently off, its address is saved on the Salt master for a later wipe.
+    The record is deleted first, because no later run would look for it without the Node.
+    If the host is permanently off, its address is saved on the Salt master for a later reset.
     """
     kube = removal.run.cluster.kube
     name = removal.name
     ensure_safe_to_continue(removal)
     if removal.plan.host_abandoned and removal.inventory.contact:
-        # Save the address, so that a later removal can wipe the host if it comes back.
+        # Save the address, so that a later removal can reset the host if it comes back.
         former_hosts.save_manifest(removal.run.cluster.opts, removal.inventory.contact)
     delete_record(kube, name)
     node = kube.node(name)

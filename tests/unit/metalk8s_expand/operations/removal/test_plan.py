@@ -15,7 +15,7 @@ from metalk8s_expand.operations.removal.host_reset import parse_host_report
 from metalk8s_expand.operations.removal.planning.blockers import BlockerCode
 from metalk8s_expand.operations.removal.planning.builder import build_removal_plan
 from metalk8s_expand.operations.removal.planning.credentials import (
-    advise_on_credentials,
+    build_credential_notes,
     list_credentials,
 )
 from metalk8s_expand.operations.removal.planning.inventory import HostInventory, NodeInventory
@@ -419,8 +419,8 @@ def test_credentials_of_lost_host_depend_on_its_roles() -> None:
     assert any("kubelet-client" in credential for credential in worker_credentials)
     for word in ("sa.key", "encryption.conf", "apiserver-etcd-client", "etcd-peer", "minion"):
         assert any(word in credential for credential in master_credentials), word
-    assert advise_on_credentials("cp-1", MASTER)[-1].endswith("remove_node cp-1")
-    assert "etcd" not in advise_on_credentials("w-1", ("node",))[-1]
+    assert build_credential_notes("cp-1", MASTER)[-1].endswith("remove_node cp-1")
+    assert "etcd" not in build_credential_notes("w-1", ("node",))[-1]
 
 
 def test_roles_are_union_of_declaration_and_member() -> None:

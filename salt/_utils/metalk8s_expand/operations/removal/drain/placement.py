@@ -5,15 +5,16 @@ This is an estimate. It ignores Pod affinity, topology spread, host ports and pr
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+import re
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TypedDict
 
 from metalk8s_expand.cluster.nodes import health, selectors
 from metalk8s_expand.cluster.nodes.cordon import is_cordoned
 from metalk8s_expand.operations.removal.drain import rules
-from metalk8s_expand.operations.removal.drain.resources import compute_requests, parse_resources
 from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_metadata, get_name
-from metalk8s_expand.platform.kubernetes.types import NodeObject, PodObject
+from metalk8s_expand.platform.kubernetes.types import Container, NodeObject, PodObject, PodSpec
 
 # The Pods of only this many Nodes are read, so that the cost does not grow with the cluster. Any
 # further Node is assumed to be empty.
@@ -24,6 +25,12 @@ CAUSES = {
     "taints": "the matching nodes are tainted, cordoned or not Ready",
     "anti-affinity": "their anti-affinity excludes the matching nodes",
     "resources": "the matching nodes have no room for their requests",
+}
+
+_QUANTITY = re.compile(r"\+?(\d{1,30}(?:\.\d*)?(?:[eE][-+]?\d{1,2})?)([KMGTPE]i|[numkMGTPE]?)")
+_FACTORS = {
+    **{unit: 1000.0**power for power, unit in enumerate([*"num", "", *"kMGTPE"], -3)},
+    **{f"{unit}i": 1024.0**power for power, unit in enumerate("KMGTPE", 1)},
 }
 
 
@@ -91,7 +98,7 @@ class _NodeLoad:
 
     def __init__(self, node: NodeObject, pods: Iterable[PodObject]) -> None:
         self._node = node
-        self._free = parse_resources((node.get("status") or {}).get("allocatable"))
+        self._free = _parse_resources((node.get("status") or {}).get("allocatable"))
         self._is_capacity_known = bool(self._free)
         self._pods: list[PodObject] = []
         for pod in pods:
@@ -100,10 +107,10 @@ class _NodeLoad:
 
     def add(self, pod: PodObject) -> None:
         self._pods.append(pod)
-        self._free -= compute_requests(pod)
+        self._free -= _compute_requests(pod)
 
     def has_room_for(self, pod: PodObject) -> bool:
-        return not self._is_capacity_known or compute_requests(pod) <= self._free
+        return not self._is_capacity_known or _compute_requests(pod) <= self._free
 
     def repels(self, pod: PodObject) -> bool:
         return any(self._avoids(pod, other) or self._avoids(other, pod) for other in self._pods)
@@ -125,3 +132,34 @@ class _NodeLoad:
             ):
                 return True
         return False
+
+
+def _parse_resources(quantities: Mapping[str, str] | None) -> Counter[str]:
+    """Convert quantities such as ``500m`` or ``2Gi`` to thousandths. Skip malformed ones."""
+    matches = {name: _QUANTITY.fullmatch(str(text)) for name, text in (quantities or {}).items()}
+    return Counter(
+        {
+            name: round(float(match[1]) * _FACTORS[match[2]] * 1000)
+            for name, match in matches.items()
+            if match
+        }
+    )
+
+
+def _compute_requests(pod: PodObject) -> Counter[str]:
+    """Return what a Pod takes from a Node's allocatable resources, in thousandths."""
+    spec = pod.get("spec") or {}
+    running: Counter[str] = Counter()
+    peak = _read_requests(spec)
+    for container in spec.get("initContainers") or ():
+        peak |= running + _read_requests(container)
+        # A sidecar keeps running next to all later containers.
+        if container.get("restartPolicy") == "Always":
+            running += _read_requests(container)
+    for container in spec.get("containers") or ():
+        running += _read_requests(container)
+    return (running | peak) + _parse_resources({**(spec.get("overhead") or {}), "pods": "1"})
+
+
+def _read_requests(owner: Container | PodSpec) -> Counter[str]:
+    return _parse_resources((owner.get("resources") or {}).get("requests"))

@@ -59,7 +59,7 @@ DETACH_TIMEOUT_S = 90.0
 RETRY_HINT = "resolve what blocks the Pods and run the same command again; the node stays cordoned"
 
 
-class PodsRefusedError(ConflictError):
+class EvictionNotAllowedError(ConflictError):
     """Evicting a Pod would lose data. Retrying does not help: the operator must accept the loss."""
 
     retry = False
@@ -84,8 +84,8 @@ def drain_node(removal: Removal) -> str:
 
     Return a summary for the report. Raises DeadlineError on a timeout, with the remaining Pods and
     what blocks them. Raises DeployError if overlapping disruption budgets make all remaining
-    evictions impossible, and PodsRefusedError if a Pod has appeared whose loss the operator has not
-    accepted.
+    evictions impossible, and EvictionNotAllowedError if a Pod has appeared whose loss the
+    operator has not accepted.
     """
     drain = _Drain(removal)
     wait = Wait(
@@ -102,7 +102,7 @@ def drain_node(removal: Removal) -> str:
         removal.blocked_pods = drain.blocked
         raise
     removal.notes += drain.describe_remaining_pods()
-    # If the kubelet could not stop some Pods, their volumes stay mounted until the host is wiped.
+    # If the kubelet could not stop some Pods, their volumes stay mounted until the host is reset.
     if not drain.abandoned:
         _wait_for_volumes(removal)
     evicted_count = len(drain.selected) - len(drain.abandoned)
@@ -175,7 +175,7 @@ class _Drain:
         # The Pods to evict, by UID.
         self.selected: dict[str, PodObject] = {}
         # The UIDs of terminating Pods that the kubelet cannot stop. The drain does not wait for
-        # them; they are killed when the host is wiped.
+        # them; they are killed when the host is reset.
         self.abandoned: set[str] = set()
         # The selected Pods that were still on the node at the last poll, with the cause.
         self.blocked: list[BlockedPod] = []
@@ -222,7 +222,7 @@ class _Drain:
         """Return notes about the Pods that are still on the node after the drain.
 
         These are Pods that the kubelet could not stop, and replacements that came back despite the
-        cordon. They stop when the host is wiped.
+        cordon. They stop when the host is reset.
         """
         name = self._removal.name
         notes = []
@@ -252,7 +252,7 @@ class _Drain:
     def _select_new_pods(self) -> None:
         """Add new Pods to those to evict, except replacements that tolerate the cordon.
 
-        Raises PodsRefusedError if the operator has not accepted the loss of one of them.
+        Raises EvictionNotAllowedError if the operator has not accepted the loss of one of them.
         """
         evicted_owners = {describe_owner(pod) for pod in self.selected.values()}
 
@@ -342,13 +342,13 @@ class _Drain:
 
 
 def _ensure_evictable(removal: Removal, pods: Sequence[PodObject]) -> None:
-    """Raise PodsRefusedError for Pods whose loss the operator has not accepted."""
+    """Raise EvictionNotAllowedError for Pods whose loss the operator has not accepted."""
     allowed = removal.options.allowed
     local_claims = discovery.find_local_claims(removal.run.cluster.kube, removal.name, pods)
     obstacles = find_obstacles(pods, allowed, local_claims)
     if obstacles:
         options = dict.fromkeys((obstacle.option for obstacle in obstacles), True)
-        raise PodsRefusedError(
+        raise EvictionNotAllowedError(
             "there are Pods that may not be evicted",
             code="eviction-not-allowed",
             node=removal.name,

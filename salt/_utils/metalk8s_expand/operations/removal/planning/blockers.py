@@ -1,8 +1,4 @@
-"""Find the blockers of a node's removal: the reasons to reject it before anything is changed.
-
-They are derived from the node's inventory (what was found about the node in Kubernetes, in etcd, on
-the Salt master and on its host). All blockers are reported together.
-"""
+"""Find all blockers of a node's removal in its inventory."""
 
 from __future__ import annotations
 
@@ -32,7 +28,7 @@ VOLUME_RESOURCE = "volumes.storage.metalk8s.scality.com"
 
 
 class BlockerCode(StrEnum):
-    """The kinds of reason to refuse a node's removal, most serious first.
+    """The kinds of reason to reject a node's removal, most serious first.
 
     The values are part of the JSON output.
     """
@@ -53,7 +49,7 @@ class BlockerCode(StrEnum):
 
 @dataclass(frozen=True)
 class Blocker:
-    """A reason to refuse the removal of a node before anything is changed."""
+    """A reason to reject the removal of a node before anything is changed."""
 
     code: BlockerCode
     message: str
@@ -87,7 +83,7 @@ def find_blockers(
 
 
 def _find_indispensable_blockers(inventory: NodeInventory) -> Iterator[Blocker]:
-    """Yield a reason to refuse the removal if the node runs the Salt master or holds the CA."""
+    """Yield a blocker if the node runs the Salt master or holds the CA."""
     name = inventory.name
     report = inventory.host_report
     has_ca_key = report is not None and report.has_ca_key
@@ -136,10 +132,10 @@ def _describe_unclaimed_member(inventory: NodeInventory, member: Member) -> str:
 
 
 def _find_host_blockers(inventory: NodeInventory, force: bool) -> Iterator[Blocker]:
-    """Yield a reason to refuse the removal unless the host can be wiped or is known to be off.
+    """Yield a blocker unless the host can be reset or is known to be off.
 
-    ``force`` is the operator's statement that the host is permanently off. It is refused if there
-    is evidence to the contrary. The advice in the message depends on the state of the host, not on
+    ``force`` is the operator's statement that the host is permanently off. It is rejected if there
+    is evidence to the contrary. The hint in the message depends on the state of the host, not on
     ``force``, so it never sends the operator back and forth between running with and without it.
     """
     host = inventory.host
@@ -214,7 +210,7 @@ def suggest_proof(inventory: NodeInventory) -> str | None:
 
 
 def _suggest_how_to_reach(inventory: NodeInventory) -> str:
-    """Return advice on what to fix so that the removal can log in to the right host over SSH."""
+    """Return a hint on what to fix so that the removal can log in to the right host over SSH."""
     report = inventory.host_report
     if report is not None and report.names:
         return "If you have changed the machine ID, restart the kubelet"
@@ -228,18 +224,18 @@ def _suggest_how_to_reach(inventory: NodeInventory) -> str:
             return f"If that is its host, make it reachable: {ssh_hint}"
         return "If its host has moved, declare the node with its new address"
 
-    advice = "Declare the node with the address of its own host"
+    hint = "Declare the node with the address of its own host"
     if address:
-        advice += f" (its kubelet last reported {address})"
+        hint += f" (its kubelet last reported {address})"
     if ssh_hint:
-        advice += f", or fix SSH: {ssh_hint}"
-    return advice
+        hint += f", or fix SSH: {ssh_hint}"
+    return hint
 
 
 def _find_pod_blockers(
     inventory: NodeInventory, force: bool, allowed: AllowedLosses
 ) -> Iterator[Blocker]:
-    """Yield a reason to refuse the removal for each Pod or data loss that ``allowed`` forbids."""
+    """Yield a blocker for each Pod or data loss that ``allowed`` forbids."""
     if not inventory.node or inventory.is_blank:
         return
     # With ``force`` there is no drain, so the Pods do not matter. But ``force`` is rejected if the
@@ -251,7 +247,7 @@ def _find_pod_blockers(
 
 
 def _find_volume_blockers(inventory: NodeInventory, allowed: AllowedLosses) -> Iterator[Blocker]:
-    """Yield reasons to refuse the removal because volumes would be unavailable without the node."""
+    """Yield blockers if volumes would be unavailable without the node."""
     # A Volume of MetalK8s's storage operator has the same name as its PersistentVolume, and
     # ``volumes=True`` covers both.
     pinned = [volume for volume in inventory.pinned_volumes if volume.name not in inventory.volumes]

@@ -1,4 +1,4 @@
-"""Build the plan of a removal from the node's inventory (what was found out about the node)."""
+"""Build the plan of a removal from the node's inventory."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from metalk8s_expand.runs.steps import PlannedStep, select_steps
 def build_removal_plan(inventory: NodeInventory, options: RemovalOptions) -> RemovalPlan:
     """Plan a node's removal from what is known about the node, without any I/O.
 
-    The plan has either blockers (reasons to refuse the removal), or steps and warnings.
+    The plan has either blockers, or steps and warnings.
     """
     blockers = tuple(find_blockers(inventory, options.force, options.allowed))
     inventory = replace(inventory, host_abandoned=options.force and not inventory.is_blank)
@@ -81,12 +81,12 @@ def _collect_warnings(inventory: NodeInventory) -> Iterator[str]:
     yield from _warn_about_kept_data(inventory)
     if not inventory.exists:
         if inventory.host_mismatch:
-            advice = (
+            hint = (
                 suggest_proof(inventory) or "To wipe a host, declare it under the name that it has"
             )
             yield Problem(
                 "host-not-wiped",
-                f"the host of {name} was not wiped, because {inventory.host_mismatch}. {advice}",
+                f"the host of {name} was not wiped, because {inventory.host_mismatch}. {hint}",
             )
         elif inventory.contact and inventory.host.report is None:
             reason = "; ".join(filter(None, (inventory.host.failure, inventory.host.hint)))

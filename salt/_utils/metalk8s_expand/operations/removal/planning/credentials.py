@@ -1,8 +1,4 @@
-"""Describe the credentials that stay on the host of a node removed with ``force=True``.
-
-With ``force``, the operator states that the host is permanently off. The removal cannot wipe such a
-host, so its certificates and keys stay on its disk.
-"""
+"""Describe the credentials that stay on the host of a node removed with ``force=True``."""
 
 from __future__ import annotations
 
@@ -58,17 +54,17 @@ def _describe_certificates(node_roles: Sequence[str]) -> str:
     return f"the certificates {', '.join(names)}: their holder can {'; '.join(privileges)}"
 
 
-def advise_on_credentials(name: str, node_roles: Sequence[str]) -> list[str]:
-    """Return the report's notes about the credentials on a host that could not be wiped."""
+def build_credential_notes(name: str, node_roles: Sequence[str]) -> list[str]:
+    """Return the report's notes about the credentials on a host that could not be reset."""
     etcd_note = " etcd rejects its member, but" if roles.ETCD in node_roles else ""
     restart_note = (
         f"if the host of {name} starts again,{etcd_note} its kubelet may register the Node again;"
         f" in that case, wipe the host: {format_command('remove_node', name)}"
     )
-    wipe_note = (
+    disk_note = (
         f"wipe or destroy the disk of {name}: it still holds credentials, and Kubernetes and etcd"
         " cannot revoke certificates, which stay valid until they expire. If another person may"
         " have read the disk, replace the CAs"
     )
     contents = [f"the disk holds {credential}" for credential in list_credentials(node_roles)]
-    return [wipe_note, *contents, restart_note]
+    return [disk_note, *contents, restart_note]

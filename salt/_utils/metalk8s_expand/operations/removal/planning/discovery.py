@@ -2,8 +2,6 @@
 
 This module queries the Kubernetes API, etcd, the Salt master and the node's host, and changes
 nothing. The result is the node's inventory (``NodeInventory``), from which the removal is planned.
-
-A removal, or run, is one execution of the ``remove_node`` command.
 """
 
 from __future__ import annotations
@@ -123,7 +121,7 @@ def discover_node(
             problem = "; ".join(filter(None, (error.message, error.hint)))
             inventory = replace(inventory, snapshot_problem=problem)
     # Waiting for a Lease renewal takes time, so skip it if SSH has confirmed that the machine is
-    # this node. Such a host is wiped whether or not its kubelet is alive.
+    # this node. Such a host is reset whether or not its kubelet is alive.
     if not inventory.is_host_confirmed:
         kubelet = KubeletMonitor(kube, name, clock)
         log.debug("the host of %s is not identified: watching its kubelet's Lease", sanitize(name))
@@ -171,14 +169,14 @@ def _add_api_servers(inventory: NodeInventory, nodes: Sequence[NodeObject]) -> N
     all_problems: list[str] = []
     for master in masters:
         # A Node stays Ready while its API server is down.
-        problems = _probe_api_server(master) if inventory.may_serve_api else []
+        problems = _check_api_server(master) if inventory.may_serve_api else []
         all_problems += [sanitize(f"{get_name(master)}: {problem}") for problem in problems]
         if not problems:
             working.append(get_name(master))
     return replace(inventory, other_masters=tuple(working), api_server_problems=tuple(all_problems))
 
 
-def _probe_api_server(master: NodeObject) -> list[str]:
+def _check_api_server(master: NodeObject) -> list[str]:
     address = get_internal_ip(master)
     if not address:
         return ["its Node reports no address"]
@@ -290,7 +288,7 @@ def _find_contact(
     """Return the node's address and SSH settings, or None if they are unknown.
 
     They come from the node's entry in the pillar, else from the Node object, else from the file
-    that an earlier run saved on the Salt master when it deleted the Node without wiping the host.
+    that an earlier run saved when it deleted the Node without resetting the host.
     """
     if name in settings.nodes:
         return settings.nodes[name]
@@ -314,11 +312,7 @@ def _parse_contact(node: NodeObject | None) -> NodeSpec | None:
 
 
 def _was_removed(cluster: ClusterContext, name: str) -> bool:
-    """Return whether an earlier run has removed this node, or at least started to.
-
-    The evidence is either the journal (the ConfigMap that records a run's progress) or a report
-    that a successful removal has saved on the Salt master.
-    """
+    """Return whether an earlier run has removed this node, or at least started to."""
     # A run that was killed, or that timed out on a finalizer, may still have deleted the Node.
     record = read_journal(cluster.kube)
     if record and record.unfinished.get(name) == REMOVAL_STARTED:

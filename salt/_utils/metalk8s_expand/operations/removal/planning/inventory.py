@@ -1,8 +1,7 @@
 """The inventory of a node to remove: everything that was found out about it.
 
 It covers the node's roles, Node object, etcd member, minion key, Pods, volumes and host.
-``discovery.py`` collects it, and the removal is planned from it. A node is "declared" if the pillar
-has an entry for it.
+``discovery.py`` collects it, and the removal is planned from it.
 """
 
 from __future__ import annotations
@@ -120,7 +119,6 @@ class NodeInventory:
     other_masters: tuple[str, ...] = ()
     # Why the API servers of the remaining Ready masters do not count.
     api_server_problems: tuple[str, ...] = ()
-    # Whether a ConfigMap lists the labels and taints that this extension has set on the Node.
     has_ownership_record: bool = False
     # Whether the queue has a request to add the node.
     is_queued: bool = False
@@ -142,11 +140,7 @@ class NodeInventory:
 
     @property
     def exists(self) -> bool:
-        """Whether any part of the node is left in the cluster or on the Salt master.
-
-        That is a Node object, an etcd member, a minion key, or the ConfigMap that lists the labels
-        and taints that this extension has set on the Node.
-        """
+        """Whether any part of the node is left in the cluster or on the Salt master."""
         return bool(self.node or self.member or self.key_directory or self.has_ownership_record)
 
     @property
@@ -359,7 +353,7 @@ class NodeInventory:
     def _find_mismatch_of_unnamed_host(self, report: HostReport) -> str | None:
         """Return why a machine with no configured node name cannot be this node, or None.
 
-        A wipe removes the name, so such a machine may be this node's host after an earlier wipe.
+        A reset removes the name, so such a machine may be this node's host after an earlier reset.
         Its deployment may also have failed before the minion was configured.
         """
         if self.machine_id_conflict:

@@ -1,7 +1,4 @@
-"""The options and the plan of a node's removal, and the plan's JSON format.
-
-A removal, or run, is one execution of the ``remove_node`` command.
-"""
+"""The options and the plan of a node's removal, and the plan's JSON format."""
 
 from __future__ import annotations
 
@@ -54,10 +51,10 @@ class RemovalPlanData(TypedDict):
 
     node: str
     roles: list[str]
-    # Whether the operator has stated that the host is permanently off, so that it is not wiped.
+    # Whether the operator has stated that the host is permanently off, so that it is not reset.
     given_up: bool
     steps: list[StepData]
-    # The message of each blocker (a reason to refuse the removal).
+    # The message of each blocker.
     refused: list[str]
     guard: GuardData | None
     digest: str
@@ -75,7 +72,7 @@ class RemovalPlanData(TypedDict):
 class RemovalOptions:
     """The arguments of ``remove_node`` that control how the node is removed."""
 
-    # The operator confirms that the host is permanently off, so it is neither drained nor wiped.
+    # The operator confirms that the host is permanently off, so it is neither drained nor reset.
     force: bool = False
     allowed: AllowedLosses = field(default_factory=AllowedLosses)
     drain_timeout_s: float = 600.0
@@ -101,7 +98,7 @@ class RemovalOptions:
 
 @dataclass(frozen=True)
 class RemovalPlan:
-    """The steps that remove a node, or the reasons why it cannot be removed (its blockers)."""
+    """The steps that remove a node, or the blockers of its removal."""
 
     # The name of the node.
     name: str
@@ -110,7 +107,7 @@ class RemovalPlan:
     steps: tuple[PlannedStep, ...] = ()
     blockers: tuple[Blocker, ...] = ()
     # Whether the operator has stated, with ``force``, that the host is permanently off. The run
-    # then neither drains the node nor wipes its host.
+    # then neither drains the node nor resets its host.
     host_abandoned: bool = False
     # Whether etcd and the API keep working without the node. None if the node is already gone.
     guard: GuardData | None = None
@@ -145,8 +142,8 @@ class RemovalPlan:
     def next_command(self) -> str | None:
         """The ``remove_node`` command line with the extra arguments that this removal requires.
 
-        If the removal is refused, arguments such as ``delete_emptydir_data=True`` may override the
-        reasons. None if the removal is not refused, or if one of the reasons cannot be overridden.
+        If the removal is rejected, arguments such as ``delete_emptydir_data=True`` may override the
+        reasons. None if the removal is not rejected, or if one of the reasons cannot be overridden.
         """
         if not self.blockers:
             return None
@@ -159,9 +156,9 @@ class RemovalPlan:
 
     @property
     def rejection(self) -> ExpandError | None:
-        """The error that lists every reason to refuse the removal, or None if there is none.
+        """The error that lists every blocker, or None if there is none.
 
-        The most serious reason determines the class of the error.
+        The most serious blocker determines the class of the error.
         """
         if not self.blockers:
             return None

@@ -1,8 +1,4 @@
-"""Plan a removal from the current state of the cluster, and predict what would stop it.
-
-A removal, or run, is one execution of the ``remove_node`` command. The node's inventory is what was
-found about it in Kubernetes, in etcd, on the Salt master and on its host.
-"""
+"""Plan a removal from the current state of the cluster, and predict what would stop it."""
 
 from __future__ import annotations
 
@@ -100,10 +96,8 @@ def preview(
 def _find_harmless_jobs(cluster: ClusterContext, plan: RemovalPlan, clock: Clock) -> set[str]:
     """Return the IDs of this extension's Salt jobs that would not prevent the removal.
 
-    The candidates are the jobs of the current or last run, as listed in the journal (the ConfigMap
-    that records a run's progress). All of them are harmless, except in one case: that run has
-    ended, and the node to remove runs etcd. Jobs on other etcd nodes could then change the
-    membership during the removal.
+    All jobs in the journal are harmless, except in one case: their run has ended, and the node to
+    remove runs etcd.
     """
     kube = cluster.kube
     record = read_journal(kube)

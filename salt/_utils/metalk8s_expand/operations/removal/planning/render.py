@@ -1,8 +1,4 @@
-"""Render the plan of a removal for the terminal.
-
-The plan lists the steps that ``remove_node`` would run, or the reasons to refuse the removal. The
-renderers return ``Block`` objects: sections of terminal output, such as a table or a titled list.
-"""
+"""Render the plan of a removal for the terminal."""
 
 from __future__ import annotations
 
@@ -45,12 +41,7 @@ PENDING_ACTIONS = {
 
 
 def render_removal_plan(plan: RemovalPlanData, command: str | None = None) -> list[Block]:
-    """Render the plan of a node's removal as blocks of text for the terminal.
-
-    The output shows any reasons why the removal is refused, whether the cluster keeps working
-    without the node, the steps, the Pods that would hold up the drain, the warnings and a summary.
-    It ends with ``command``, if given, which performs the removal.
-    """
+    """Render a plan, followed by the ``command`` that applies it, if one is given."""
     blocks = [build_text_block(Segment(f"Removal of {plan['node']}", "title"))]
     pending_work = plan.get("pending_work") or {}
     if not plan["steps"] and not plan["refused"] and not pending_work:
@@ -105,7 +96,7 @@ def _render_guard(guard: GuardData) -> Block:
     """Render whether the cluster works without the node, and how etcd's fault tolerance changes.
 
     The problems that this check found are omitted, because the plan already lists them among the
-    reasons to refuse the removal.
+    blockers.
     """
     result = Segment("passed", "good") if guard["agrees"] else Segment("failed", "bad")
     tolerance = guard["etcd"]
