@@ -18,13 +18,14 @@ from metalk8s_expand.operations.preflight import hosts
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.remote import host_facts
 from metalk8s_expand.platform.salt import running_jobs, salt_ssh
-from metalk8s_expand.platform.ssh.command import CommandResult
+from metalk8s_expand.platform.ssh.scripts import ScriptResult
 from metalk8s_expand.platform.ssh.target import Target
 from tests.fakes.clock import FakeClock
 from tests.fakes.cluster import FakeCluster
 from tests.fakes.kube import FakeKube
 from tests.fakes.orchestrations import FakeOrchestrations
 from tests.fakes.runner import RunnerCalls
+from tests.fakes.scripts import build_script_result
 
 OPTIONS = salt.config.master_config(None)
 
@@ -32,10 +33,10 @@ OPTIONS = salt.config.master_config(None)
 def patch_host_facts(patches: ExitStack, facts: dict[str, dict[str, Any]]) -> None:
     """Let each host report its entry of ``facts``, by node name. Other hosts are unreachable."""
 
-    def run_script(target: Target, source: str, argument: str, timeout: float) -> CommandResult:
+    def run_script(target: Target, script: object, argument: str, timeout: float) -> ScriptResult:
         if target.name not in facts:
             raise UnreachableError("no response", node=target.name, cause="time-out")
-        return CommandResult(0, f"{host_facts.MARK}{json.dumps(facts[target.name])}\n", "", 0.1)
+        return build_script_result(target.name, host_facts, facts[target.name])
 
     patches.enter_context(mock.patch.object(hosts, "run_script", run_script))
 

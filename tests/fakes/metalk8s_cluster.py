@@ -31,7 +31,6 @@ from metalk8s_expand.operations.preflight.findings import PreflightResult
 from metalk8s_expand.platform.kubernetes.client import NODES_PATH
 from metalk8s_expand.platform.remote import clear_etcd
 from metalk8s_expand.platform.salt import capacity, minions, running_jobs, salt_ssh, sls_renderer
-from metalk8s_expand.platform.ssh.command import CommandResult
 from metalk8s_expand.runs.journal import record
 from metalk8s_expand.runs.locking.rules import STOP_ANNOTATION
 from metalk8s_expand.runs.output.progress import Progress
@@ -43,6 +42,7 @@ from tests.fakes.kube import CONFIG_MAPS, PODS, FakeKube
 from tests.fakes.minions import FakeMinions
 from tests.fakes.removal_cluster import ready_node
 from tests.fakes.runner import Heard, load_runner
+from tests.fakes.scripts import build_script_result
 
 IMITATION = ROOT / "lab" / "metalk8s_134"
 MASTER_OPTIONS = salt.config.master_config(None)
@@ -421,12 +421,12 @@ class MetalK8sCluster:
             return {name: {"killed": [7]}}
         return dict.fromkeys(names, [] if function == "saltutil.running" else True)
 
-    def _clear_etcd(self, target, source, argument, timeout):
+    def _clear_etcd(self, target, script, argument, timeout):
         assert self.member(target.name) is None, "the Pod of a member was removed"
         self.events.append(("etcd cleared", target.name))
         self.hosts[target.name].has_stale_etcd = False
         response = {"changes": ["removed"], "error": ""}
-        return CommandResult(0, clear_etcd.MARK + json.dumps(response), "", 0.1)
+        return build_script_result(target.name, script, response)
 
     def _check_hosts(self, cluster, nodes, *arguments):
         facts = {}

@@ -23,9 +23,7 @@ from metalk8s_expand.commands.context import CommandContext
 from metalk8s_expand.operations.removal import host_reset
 from metalk8s_expand.operations.removal.planning import discovery
 from metalk8s_expand.platform.errors import UnreachableError
-from metalk8s_expand.platform.remote import reset_host
 from metalk8s_expand.platform.salt import minions, running_jobs, saltenv
-from metalk8s_expand.platform.ssh.command import CommandResult
 from metalk8s_expand.runs.locking.rules import STOP_ANNOTATION
 from metalk8s_expand.runs.output.progress import Progress
 from tests.fakes.cluster import FakeCluster
@@ -37,6 +35,7 @@ from tests.fakes.minions import FakeMinions
 from tests.fakes.operator import FakeOperator
 from tests.fakes.pods import pod
 from tests.fakes.runner import Heard, load_runner
+from tests.fakes.scripts import build_script_result
 
 ADDRESSES = {"cp-1": "192.0.2.1", "boot": "192.0.2.2", "cp-2": "192.0.2.3", "w-1": "192.0.2.4"}
 MASTER_KEY = "the master's public key"
@@ -291,14 +290,14 @@ class RemovalCluster:
         declared = settings.parse(self.pillar)
         return replace(declared, ca_minion=self.ca_minion, pod_cidr="10.233.0.0/16")
 
-    def _run_script(self, target, source, argument, timeout):
+    def _run_script(self, target, script, argument, timeout):
         host = self.hosts.get(target.host)
         if host is None:
             raise UnreachableError("SSH failed", cause="no-route")
         if target.user != host.user and not host.ssh_failure:
             raise UnreachableError("SSH failed", cause="key-refused-or-user-unknown")
         response = host.respond(json.loads(argument))
-        return CommandResult(0, reset_host.MARK + json.dumps(response), "", 0.1)
+        return build_script_result(target.name, script, response)
 
     def _probe_api_server(self, address, authority):
         host = self.hosts.get(address)

@@ -36,6 +36,7 @@ from metalk8s_expand.runs.locking import rules
 from metalk8s_expand.runs.output.log_lines import LogLine
 from metalk8s_expand.runs.output.progress import Progress
 from tests.fakes.clock import FakeClock
+from tests.fakes.scripts import build_script_result
 from tests.unit.metalk8s_expand.conftest import Sshd
 
 DECLARED = {
@@ -160,7 +161,7 @@ def test_host_reset_response_is_escaped(sshd: Sshd) -> None:
         "machine_id": HOSTILE, "names": [HOSTILE], "master_key": "a\nb", "authority": False,
         "api_server": False, "services": [], "traces": [HOSTILE], "containers": 0,
     }  # fmt: skip
-    response = command.CommandResult(0, host_reset.reset_host.MARK + json.dumps(reported), "", 0.1)
+    response = build_script_result("w-1", host_reset.reset_host, reported)
     with (
         mock.patch.object(host_reset, "read_master_key", return_value=""),
         mock.patch.object(host_reset, "build_target", lambda *_: sshd.target()),

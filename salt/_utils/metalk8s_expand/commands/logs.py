@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import logging
 from collections.abc import Callable
-from pathlib import Path
 
 from metalk8s_expand.cluster.config.settings import INVALID_ARGUMENTS_MESSAGE, Settings
 from metalk8s_expand.cluster.hosts import roster
@@ -22,14 +21,10 @@ from metalk8s_expand.platform.errors import (
     UnreachableError,
 )
 from metalk8s_expand.platform.parsing.suggestions import suggest
-from metalk8s_expand.platform.remote import host_facts, read_logs
+from metalk8s_expand.platform.remote import read_logs
 from metalk8s_expand.platform.salt import orchestration_result
 from metalk8s_expand.platform.salt.minions import Minions
-from metalk8s_expand.platform.ssh.command import (
-    build_no_output_error,
-    format_check_hint,
-    run_script,
-)
+from metalk8s_expand.platform.ssh.scripts import build_ssh_hint, run_script
 from metalk8s_expand.platform.ssh.target import Target
 
 log = logging.getLogger(__name__)
@@ -116,7 +111,7 @@ def fetch_node_logs(
             code="logs-unavailable",
             node=node,
             problems=[f"Salt: {salt_failure}", f"SSH: {error.summary}"],
-            hint=error.hint or format_check_hint(node),
+            hint=error.hint or build_ssh_hint(node),
             log=error.log,
             cause=error.cause,
         ) from error
@@ -138,11 +133,11 @@ def _fetch_over_salt(node: str, max_lines: int, minions: Minions) -> list[LogPar
 
 def _fetch_over_ssh(node: str, max_lines: int, target: Target, timeout_s: float) -> list[LogPart]:
     """Run ``remote/read_logs.py`` on the host and return the logs that it prints."""
-    script = Path(read_logs.__file__).read_text(encoding="utf-8")
     request = json.dumps({"lines": max_lines, "node": node, "seconds": SCRIPT_TIMEOUT_S})
-    process = run_script(target, script, request, timeout_s + SCRIPT_TIMEOUT_S + SCRIPT_OVERHEAD_S)
-    response = host_facts.parse_output(process.stdout, read_logs.OUTPUT_MARKER)  # type: ignore[no-untyped-call]
-    parts = sanitize_logs((response or {}).get("parts"), max_lines)
+    result = run_script(
+        target, read_logs, request, timeout_s + SCRIPT_TIMEOUT_S + SCRIPT_OVERHEAD_S
+    )
+    parts = sanitize_logs((result.response or {}).get("parts"), max_lines)
     if parts is None:
-        raise build_no_output_error(node, "the script", process)
+        raise result.build_error()
     return parts

@@ -7,7 +7,6 @@ import json
 import os
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import mock
@@ -29,6 +28,7 @@ from tests.fakes.cluster import FakeCluster
 from tests.fakes.kube import FakeKube
 from tests.fakes.nodes import infra
 from tests.fakes.runner import PILLAR, RunnerCalls, drifted, node
+from tests.fakes.scripts import build_script_result
 from tests.timing import assert_scales_linearly
 from tests.unit.metalk8s_expand.operations.preflight.checks import hosts
 
@@ -366,10 +366,10 @@ def preflight(make: Make, place: Path, changes: dict[str, Any]) -> dict[str, Any
     nodes = {**PILLAR["nodes"], "w-2": {"profile": "control-plane", "address": "192.0.2.4"}}
     (place / "pillar/a.sls").write_text(json.dumps({"metalk8s_expand": {**PILLAR, "nodes": nodes}}))
 
-    def answer(target: Any, *more: Any) -> SimpleNamespace:
+    def answer(target: Any, *more: Any) -> Any:
         own = {"hostname": target.name, "addresses": [target.host], "time": call.clock.now()}
         facts = hosts.other(11, own) if target.name == "w-1" else hosts.other(12, own | changes)
-        return SimpleNamespace(stdout=host_facts.MARK + json.dumps(facts))
+        return build_script_result(target.name, host_facts, facts)
 
     with (
         mock.patch.object(preflight_hosts, "run_script", answer),

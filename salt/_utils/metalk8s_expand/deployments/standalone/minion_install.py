@@ -14,21 +14,19 @@ import json
 import logging
 import tarfile
 from collections.abc import Mapping
-from pathlib import Path
 from typing import Any, TypedDict
 
 from metalk8s_expand.cluster.hosts import minion_key
 from metalk8s_expand.deployments.standalone import install_hints, minion_script
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import DeployError
-from metalk8s_expand.platform.parsing.schema import Schema, find_schema_error
-from metalk8s_expand.platform.remote import host_facts
+from metalk8s_expand.platform.parsing.schema import Schema
 from metalk8s_expand.platform.salt.file_server import FileServer
 from metalk8s_expand.platform.salt.keys import Keys
 from metalk8s_expand.platform.salt.master import read_master_key
 from metalk8s_expand.platform.salt.minions import Minions
 from metalk8s_expand.platform.sanitize import sanitize, sanitize_json
-from metalk8s_expand.platform.ssh.command import build_no_output_error, run_script
+from metalk8s_expand.platform.ssh.scripts import run_script
 from metalk8s_expand.platform.ssh.target import Target
 
 log = logging.getLogger(__name__)
@@ -183,13 +181,8 @@ def _run_minion_script(
     ``mode`` is ``install`` or ``start``. Raise DeployError if the script reports an error.
     """
     log.debug("Running the minion installer on %r in mode %s", target.name, mode)
-    script = Path(minion_script.__file__).read_text(encoding="utf-8")
-    source = f"import json\nREQUEST = json.loads({json.dumps(request)!r})\n{script}"
-    process = run_script(target, source, mode, timeout_s)
-    response = host_facts.parse_output(process.stdout, minion_script.RESPONSE_MARKER)  # type: ignore[no-untyped-call]
-    if response is None or find_schema_error(response, _RESPONSE_SCHEMA):
-        context = f"the host returned no result for the {mode} of its minion, its command"
-        raise build_no_output_error(target.name, context, process)
+    result = run_script(target, minion_script, mode, timeout_s, request)
+    response = result.require(_RESPONSE_SCHEMA, invalid_code="script-failed")
     if "error" in response:
         subject = sanitize(response.get("subject", ""))
         raise DeployError(
@@ -202,5 +195,5 @@ def _run_minion_script(
         )
     # Everything but the key is shown to the operator. The key must keep its line breaks.
     sanitized: _ScriptResponse = sanitize_json(response)
-    sanitized["public_key"] = response.get("public_key")
+    sanitized["public_key"] = response.get("public_key", "")
     return sanitized

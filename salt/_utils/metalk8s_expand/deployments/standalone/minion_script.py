@@ -37,7 +37,7 @@ import urllib.error
 import urllib.request
 
 # Precedes the JSON result, to distinguish it from anything that the login shell prints.
-RESPONSE_MARKER = "metalk8s-expand-minion:"
+MARK = "metalk8s-expand-minion:"
 CACHE = "/var/cache/metalk8s"
 UNIT = "salt-minion"
 KEY_DIRECTORY = "/etc/salt/pki/minion"
@@ -100,7 +100,7 @@ def main(mode, request):
         result = {"error": str(error), "cause": error.cause, "subject": error.subject}
     except (OSError, subprocess.SubprocessError, tarfile.TarError) as error:
         result = {"error": str(error)}
-    print(RESPONSE_MARKER + json.dumps(result))
+    print(MARK + json.dumps(result))
 
 
 def install(request):

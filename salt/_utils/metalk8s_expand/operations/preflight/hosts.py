@@ -10,7 +10,7 @@ import json
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from pathlib import Path
+from typing import cast
 
 from metalk8s_expand.cluster.config.check_names import CheckName
 from metalk8s_expand.cluster.config.settings import Settings
@@ -32,13 +32,12 @@ from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.console.formatting import format_count
 from metalk8s_expand.platform.console.names import format_names
 from metalk8s_expand.platform.errors import UnreachableError
-from metalk8s_expand.platform.parsing.schema import find_schema_error
 from metalk8s_expand.platform.remote import host_facts
 from metalk8s_expand.platform.salt.master import read_extension_options
 from metalk8s_expand.platform.salt.minions import Minions
 from metalk8s_expand.platform.ssh import process
-from metalk8s_expand.platform.ssh.command import CommandResult, run_script
 from metalk8s_expand.platform.ssh.diagnosis import build_error
+from metalk8s_expand.platform.ssh.scripts import ScriptResult, run_script
 from metalk8s_expand.platform.ssh.target import Target
 from metalk8s_expand.runs.steps import StepName
 
@@ -100,14 +99,13 @@ def find_missing_files(
     sources = _read_source_overrides(cluster)
     nodes = [settings.nodes[name] for name in files]
     targets = roster.build_ssh_targets(nodes, roster.build_settings(cluster.opts, settings))
-    script = _read_facts_script()
 
     def find_on_host(target: Target) -> list[str]:
         request: FactsRequest = {
             "leftovers": list(files[target.name]),
             "sources": sources.get(target.name) or {},
         }
-        facts = _gather_facts(target, script, request, settings)
+        facts = _gather_facts(target, request, settings)
         existing = facts.get("leftovers")
         if facts.get("uid") != 0 or not isinstance(existing, list):
             raise UnreachableError(
@@ -143,10 +141,9 @@ def gather_facts_and_check_hosts(
     for node in nodes:
         overrides = sources.get(node.name) or {}
         requests[node.name] = build_request(node, cluster_facts, thresholds, new_members, overrides)
-    script = _read_facts_script()
 
     def gather(target: Target) -> _FactsResponse:
-        facts = _gather_facts(target, script, requests[target.name], settings)
+        facts = _gather_facts(target, requests[target.name], settings)
         return _FactsResponse(facts, received_at=clock.now())
 
     # New etcd members listen only briefly, and all of them must do so while the existing members
@@ -235,42 +232,24 @@ def _read_source_overrides(cluster: ClusterContext) -> Mapping[str, HostReadOver
     return read_extension_options(cluster.opts).get("probe_sources") or {}
 
 
-def _read_facts_script() -> str:
-    return Path(host_facts.__file__).read_text(encoding="utf-8")
-
-
-def _gather_facts(
-    target: Target, script: str, request: FactsRequest, settings: Settings
-) -> HostFacts:
+def _gather_facts(target: Target, request: FactsRequest, settings: Settings) -> HostFacts:
     """Run the fact-gathering script on a host over SSH, and return the facts that it prints.
 
     Raises UnreachableError if stdout has no valid facts, or if it has other text as well, such as a
     banner from the login shell.
     """
     timeout = settings.ssh_timeout + settings.thresholds.probe_timeout_s
-    result = run_script(target, script, json.dumps(request), timeout)
-    facts: HostFacts | None = host_facts.parse_output(result.stdout)  # type: ignore[no-untyped-call]
-    if facts is None:
+    result = run_script(target, host_facts, json.dumps(request), timeout)
+    if result.response is None:
         raise _diagnose_script_failure(target, result, settings.ssh_timeout)
-    if problem := find_schema_error(facts, host_facts.FACTS_SCHEMA, "its response"):
-        raise UnreachableError(
-            f"the host's facts cannot be used: {problem}",
-            code="invalid-host-response",
-            node=target.name,
-            hint="log in by hand, and find the program that replaces python3 or its output",
-        )
-    other_lines = [
-        line
-        for line in result.stdout.splitlines()
-        if line.strip() and not line.startswith(host_facts.MARK)
-    ]
-    if other_lines:
-        raise build_error(target, ssh.build_noise_failure(target, "\n".join(other_lines)))
+    facts = cast("HostFacts", result.require(host_facts.FACTS_SCHEMA))
+    if result.other_lines:
+        raise build_error(target, ssh.build_noise_failure(target, "\n".join(result.other_lines)))
     return facts
 
 
 def _diagnose_script_failure(
-    target: Target, result: CommandResult, timeout: float
+    target: Target, result: ScriptResult, timeout: float
 ) -> UnreachableError:
     """Find out why the fact-gathering script printed no facts on a host, and return the error.
 
@@ -280,11 +259,6 @@ def _diagnose_script_failure(
     diagnosis = ssh.check_ssh([target], timeout)[target.name]
     if isinstance(diagnosis, UnreachableError):
         return diagnosis
-    output = result.stderr.strip() or result.stdout.strip() or "no output"
-    return UnreachableError(
-        f"the script that gathers facts exited with {result.returncode}: {output[:300]}",
-        code="host-inspection-failed",
-        node=target.name,
-        hint="log in by hand, run python3 and read its output",
-        log="journalctl --unit ssh --unit sshd on the host",
+    return result.build_error(
+        "log in by hand, run python3 and read its output", code="host-inspection-failed"
     )

@@ -8,7 +8,6 @@ from __future__ import annotations
 import json
 import logging
 from collections.abc import Mapping
-from pathlib import Path
 from typing import TypedDict, cast
 
 from metalk8s_expand.cluster.config import cluster_values
@@ -26,12 +25,12 @@ from metalk8s_expand.platform.errors import (
     SettingsError,
     UnreachableError,
 )
-from metalk8s_expand.platform.parsing.schema import Schema, find_schema_error
-from metalk8s_expand.platform.remote import host_facts, reset_host
+from metalk8s_expand.platform.parsing.schema import Schema
+from metalk8s_expand.platform.remote import reset_host
 from metalk8s_expand.platform.salt.master import read_master_key
 from metalk8s_expand.platform.salt_calls.ssh import list_thin_directories
 from metalk8s_expand.platform.sanitize import sanitize, sanitize_json
-from metalk8s_expand.platform.ssh.command import build_no_output_error, run_script
+from metalk8s_expand.platform.ssh.scripts import run_script
 from metalk8s_expand.platform.ssh.target import Target
 
 log = logging.getLogger(__name__)
@@ -229,13 +228,11 @@ def run_action(
         "thin_directories": list_thin_directories(target.user),
         "seconds": script_timeout_s,
     }
-    source = Path(reset_host.__file__).read_text(encoding="utf-8")
     timeout_s = settings.ssh_timeout + script_timeout_s + SSH_MARGIN_S
 
     log.debug("running reset_host.py on %s: mode %s, epoch %s", sanitize(node.name), mode, epoch)
-    result = run_script(target, source, json.dumps(request), timeout_s)
-    response = host_facts.parse_output(result.stdout, reset_host.MARK)  # type: ignore[no-untyped-call]
-    if response is None:
+    result = run_script(target, reset_host, json.dumps(request), timeout_s)
+    if result.response is None:
         # Diagnose the failure like every other command that uses SSH.
         ssh_result = check_ssh([target], settings.ssh_timeout)[target.name]
         if isinstance(ssh_result, ExpandError):
@@ -243,18 +240,9 @@ def run_action(
         hint = (
             "find out why with: salt-run metalk8s_expand.check_ssh; then run the same command again"
         )
-        description = f"the host gave no answer to {mode}, its command"
-        raise build_no_output_error(node.name, description, result, hint)
+        raise result.build_error(hint)
 
-    schema = _INSPECTION_SCHEMA if mode == INSPECT else _CHANGE_SCHEMA
-    problem = find_schema_error(response, schema, "its answer")
-    if problem:
-        raise UnreachableError(
-            f"the answer of the host to {mode} cannot be used: {problem}",
-            code="invalid-host-response",
-            node=node.name,
-            hint="log in by hand, and find the program that replaces python3 or its output",
-        )
+    response = result.require(_INSPECTION_SCHEMA if mode == INSPECT else _CHANGE_SCHEMA)
     # The master's key has several lines and is only compared. The other fields are displayed.
     return {
         field: value if field == "master_key" else sanitize_json(value)

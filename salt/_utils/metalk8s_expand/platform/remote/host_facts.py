@@ -1901,22 +1901,6 @@ def gather_facts(request):
     return dict(quick_facts, elapsed=elapsed, time=now, **slow_facts)
 
 
-def parse_output(text, mark=MARK):
-    """Extract the JSON object from the last line of a script's output that starts with ``mark``.
-
-    Returns None if there is no such line or it is invalid. This function runs on the master, for
-    this script and for the other remote scripts.
-    """
-    lines = [line for line in text.splitlines() if line.startswith(mark)]
-    if not lines:
-        return None
-    try:
-        document = json.loads(lines[-1][len(mark) :])
-    except (ValueError, RecursionError):
-        return None
-    return document if isinstance(document, dict) else None
-
-
 def main(arguments):
     """Print the facts as one line, and exit without waiting for threads that hang."""
     request = json.loads(arguments[0]) if arguments else {}

@@ -24,7 +24,7 @@ import threading
 import time
 
 # Separates the response from anything else that a login shell prints.
-OUTPUT_MARKER = "metalk8s-expand-logs:"
+MARK = "metalk8s-expand-logs:"
 
 DEFAULT_REQUEST = {
     # The maximum number of lines and of bytes to return per log.
@@ -507,7 +507,7 @@ def collect_logs(request):
 def main(arguments):
     """Print the response on one line, and exit without waiting for hung threads."""
     parts = collect_logs(json.loads(arguments[0]) if arguments else {})
-    print(OUTPUT_MARKER + json.dumps({"parts": parts}), flush=True)
+    print(MARK + json.dumps({"parts": parts}), flush=True)
     os._exit(0)
 
 

@@ -12,12 +12,10 @@ import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from metalk8s_expand.platform.errors import UnreachableError
-from metalk8s_expand.platform.hints import format_command
 from metalk8s_expand.platform.sanitize import sanitize
 from metalk8s_expand.platform.ssh import known_messages, process, proxy
 from metalk8s_expand.platform.ssh.diagnosis import SSH_ERROR_EXIT_CODE, LoginDiagnoser, build_error
-from metalk8s_expand.platform.ssh.failures import SSHD_LOG, SSHFailure
+from metalk8s_expand.platform.ssh.failures import SSHFailure
 from metalk8s_expand.platform.ssh.process import ProcessResult, TimeBudget
 from metalk8s_expand.platform.ssh.target import Target
 
@@ -201,7 +199,7 @@ def _diagnose_killed_process(result: ProcessResult, timeout: float) -> SSHFailur
     )
 
 
-def run_script(target: Target, source: str, argument: str, timeout: float) -> CommandResult:
+def run_python(target: Target, source: str, argument: str, timeout: float) -> CommandResult:
     """Run Python source code on a host over SSH, with ``argument`` as its only argument.
 
     The source is passed on standard input, so no file is copied to the host. Timeouts and errors
@@ -211,33 +209,6 @@ def run_script(target: Target, source: str, argument: str, timeout: float) -> Co
     # As in salt-ssh, only the Python interpreter runs under sudo, not the shell that starts it:
     # sudoers may permit nothing else.
     return run(replace(target, sudo=False), arguments, stdin=source, timeout=timeout)
-
-
-def format_check_hint(node: str) -> str:
-    """Return an error hint that suggests diagnosing SSH access with the ``check_ssh`` command.
-
-    That command needs the node's pillar entry, so the hint also says to add one if it is missing.
-    """
-    command = format_command("check_ssh", node)
-    return f"add the node to the pillar if it is not there, and test SSH on the master: {command}"
-
-
-def build_no_output_error(
-    node: str, what: str, result: CommandResult, hint: str = ""
-) -> UnreachableError:
-    """Build the error for a script that ran on a node over SSH but did not print its result.
-
-    ``what`` describes the script. The message is "WHAT ended with EXIT_CODE", followed by the end
-    of the output. The default hint suggests the ``check_ssh`` command.
-    """
-    output = result.stderr.strip() or result.stdout.strip() or "no output"
-    return UnreachableError(
-        f"{what} ended with {result.returncode}: {output[-300:]}",
-        code="script-failed",
-        node=node,
-        hint=hint or format_check_hint(node),
-        log=SSHD_LOG,
-    )
 
 
 def build_python_launcher(sudo: bool) -> str:

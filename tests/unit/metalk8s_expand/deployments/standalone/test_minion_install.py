@@ -43,9 +43,7 @@ class Host:
     def answer(self, install: dict[str, Any] | None, start: dict[str, Any] | None = None) -> None:
         """Set the script's result for each mode. With None, it prints no result."""
         for mode, reply in (("install", install), ("start", start or {"started": True})):
-            text = (
-                "x\n" if reply is None else f"{minion_script.RESPONSE_MARKER}{json.dumps(reply)}\n"
-            )
+            text = "x\n" if reply is None else f"{minion_script.MARK}{json.dumps(reply)}\n"
             (self.sshd.base / mode).write_text(f"banner of a login\n{text}")
         base = self.sshd.base
         self.sshd.force(
@@ -124,8 +122,9 @@ def test_hint_follows_the_cause_that_the_host_found(host: Host, cause: str, comm
 
 def test_host_without_result_is_unreachable(host: Host) -> None:
     host.answer(None)
-    with pytest.raises(UnreachableError, match="no result for the install of its minion") as error:
+    with pytest.raises(UnreachableError) as error:
         host.run()
+    assert error.value.code == "script-failed"
     assert "banner of a login" in error.value.message
     assert "check_ssh w-1" in str(error.value.hint)
     assert host.keys.known == {}

@@ -20,8 +20,8 @@ import mock
 import pytest
 
 from metalk8s_expand.deployments.standalone import minion_script
-from metalk8s_expand.platform.remote import host_facts
 from metalk8s_expand.platform.ssh import command
+from metalk8s_expand.platform.ssh.scripts import parse_response
 from tests import old_python
 from tests.fakes.artifact_store import ArtifactStore, Entry, tar_of
 
@@ -111,7 +111,7 @@ class Host:
             env={"PATH": f"{self.bin}:/usr/bin:/bin", "LC_ALL": "C.UTF-8"},
         )
         assert (done.returncode, done.stderr) == (0, "")
-        answer = host_facts.parse_output(done.stdout, minion_script.RESPONSE_MARKER)
+        answer = parse_response(done.stdout, minion_script.MARK)
         assert answer is not None
         return dict(answer)
 

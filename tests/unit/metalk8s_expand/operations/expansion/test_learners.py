@@ -13,8 +13,8 @@ from metalk8s_expand.deployments.metalk8s.adjustments import inspection as adjus
 from metalk8s_expand.deployments.metalk8s.adjustments import stale_etcd
 from metalk8s_expand.platform.errors import QuorumError, UnreachableError
 from metalk8s_expand.platform.remote import clear_etcd
-from metalk8s_expand.platform.ssh.command import CommandResult
 from tests.fakes.metalk8s_cluster import VERSION, read_deployment
+from tests.fakes.scripts import build_script_result
 
 
 def list_changes(metalk8s):
@@ -139,7 +139,7 @@ def test_stale_etcd_pod_is_cleared_before_the_member_is_added(metalk8s, adjusts)
 def test_reset_is_suggested_only_for_the_nodes_own_stale_etcd(metalk8s, is_other_member):
     metalk8s.declare("cp-1", has_stale_etcd=True)
     response = {"changes": ["removed x"], "error": "failed", "is_other_member": is_other_member}
-    result = CommandResult(0, clear_etcd.MARK + json.dumps(response), "", 0.1)
+    result = build_script_result("cp-1", clear_etcd, response)
 
     with mock.patch.object(stale_etcd, "run_script", return_value=result):
         [node] = metalk8s.expand()["nodes"]

@@ -18,6 +18,7 @@ from metalk8s_expand.platform.errors import (
     ExpandError,
     UnreachableError,
 )
+from metalk8s_expand.platform.ssh import scripts
 from metalk8s_expand.platform.ssh.command import CommandResult
 from tests.unit.metalk8s_expand.conftest import Sshd, free_port
 
@@ -65,8 +66,8 @@ def test_script_without_output_reports_its_stderr(cluster: ClusterContext, sshd:
     with (
         mock.patch.object(host_reset, "build_target", lambda *_: sshd.target()),
         mock.patch.object(
-            host_reset,
-            "run_script",
+            scripts,
+            "run_python",
             lambda *_, **__: CommandResult(1, "", "sudo: a password is required", 0.1),
         ),
         pytest.raises(UnreachableError, match="a password is required"),

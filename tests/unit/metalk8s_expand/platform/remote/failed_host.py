@@ -10,8 +10,9 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from metalk8s_expand.platform.remote import host_facts, read_logs
+from metalk8s_expand.platform.remote import read_logs
 from metalk8s_expand.platform.ssh import command
+from metalk8s_expand.platform.ssh.scripts import parse_response
 
 RECORDED = Path(__file__).parent / "recorded"
 SOURCE = Path(read_logs.__file__).read_text(encoding="utf-8")
@@ -70,7 +71,7 @@ class FailedHost:
             },
         )
         assert (process.returncode, process.stderr) == (0, "")
-        response = host_facts.parse_output(process.stdout, read_logs.OUTPUT_MARKER)
+        response = parse_response(process.stdout, read_logs.MARK)
         return list(response["parts"])
 
     def read_log(self, name: str, **request: Any) -> dict[str, Any]:

@@ -30,6 +30,7 @@ from metalk8s_expand.operations.preflight.facts_request import DEFAULT_REQUEST, 
 from metalk8s_expand.platform.parsing.schema import find_schema_error
 from metalk8s_expand.platform.remote import host_facts
 from metalk8s_expand.platform.ssh.command import PYTHON_OPTIONS
+from metalk8s_expand.platform.ssh.scripts import parse_response
 from tests.fakes.clock import FakeClock
 from tests.timing import GENEROUS_S, HANG_S, does_not_hang
 from tests.unit.metalk8s_expand.conftest import free_port
@@ -58,7 +59,7 @@ def run(
         command, input=SOURCE, capture_output=True, text=True, timeout=timeout, check=False
     )
     assert (done.returncode, done.stderr) == (0, "")
-    result = host_facts.parse_output(done.stdout)
+    result = parse_response(done.stdout, host_facts.MARK)
     assert result is not None
     return result
 
@@ -226,7 +227,7 @@ def test_failure_of_a_fact_does_not_affect_other_facts(make_host: Any) -> None:
     ],
 )
 def test_output_is_found_among_other_output(text: str, expected: Any) -> None:
-    assert host_facts.parse_output(text) == expected
+    assert parse_response(text, host_facts.MARK) == expected
 
 
 def test_the_clock_is_shifted() -> None:
@@ -964,7 +965,9 @@ def test_facts_of_any_files_match_the_schema(make_host: Any, files: dict[str, st
 
 @hypothesis.given(st.text(alphabet='{}[]"\\:,0e-n \n', max_size=60))
 def test_any_output_parses_to_a_dict_or_none(text: str) -> None:
-    assert isinstance(host_facts.parse_output(f"noise\n{host_facts.MARK}{text}"), dict | None)
+    assert isinstance(
+        parse_response(f"noise\n{host_facts.MARK}{text}", host_facts.MARK), dict | None
+    )
 
 
 def test_reachable_address_has_a_route() -> None:

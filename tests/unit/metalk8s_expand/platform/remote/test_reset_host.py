@@ -16,8 +16,9 @@ import mock
 import pytest
 from hypothesis import strategies as st
 
-from metalk8s_expand.platform.remote import host_facts, reset_host
+from metalk8s_expand.platform.remote import reset_host
 from metalk8s_expand.platform.ssh.command import PYTHON_OPTIONS
+from metalk8s_expand.platform.ssh.scripts import parse_response
 from tests.timing import GENEROUS_S
 
 SOURCE = Path(reset_host.__file__).read_text(encoding="utf-8")
@@ -353,7 +354,7 @@ def by_command_line(blank: HostFiles, programs: str = "/nowhere") -> dict[str, A
         input=SOURCE.replace(reset_host.ENVIRONMENT["PATH"], programs),
         capture_output=True, text=True, timeout=GENEROUS_S, check=True,
     )  # fmt: skip
-    result: dict[str, Any] = host_facts.parse_output(process.stdout, reset_host.MARK)
+    result: dict[str, Any] = parse_response(process.stdout, reset_host.MARK)
     return result
 
 
@@ -643,7 +644,7 @@ class TestNodeOfMetalk8s:
             input=SOURCE.replace(reset_host.ENVIRONMENT["PATH"], str(programs)),
             capture_output=True, text=True, timeout=GENEROUS_S, check=False,
         )  # fmt: skip
-        response = host_facts.parse_output(process.stdout, reset_host.MARK)
+        response = parse_response(process.stdout, reset_host.MARK)
         assert response["failed"] == []
         assert "removed 8 rules of iptables" in response["changes"]
         assert (programs / "iptables-restore.given").read_text() == DELETIONS
@@ -791,9 +792,9 @@ def test_script_runs_as_sent_over_ssh(python: str, node: HostFiles) -> None:
         command, input=SOURCE, capture_output=True, text=True, timeout=GENEROUS_S, check=False
     )
     assert (process.returncode, process.stderr) == (0, "")
-    assert host_facts.parse_output("noise\n" + process.stdout, reset_host.MARK)["names"] == ["w-1"]
-    assert host_facts.parse_output("noise", reset_host.MARK) is None
-    assert host_facts.parse_output(reset_host.MARK + "no JSON", reset_host.MARK) is None
+    assert parse_response("noise\n" + process.stdout, reset_host.MARK)["names"] == ["w-1"]
+    assert parse_response("noise", reset_host.MARK) is None
+    assert parse_response(reset_host.MARK + "no JSON", reset_host.MARK) is None
 
 
 def test_directory_of_another_device_is_not_entered(node: HostFiles) -> None:
@@ -840,7 +841,7 @@ def test_real_mounts_are_never_entered(node: HostFiles) -> None:
         input=SOURCE.replace(reset_host.ENVIRONMENT["PATH"], "/nowhere"),
         capture_output=True, text=True, timeout=GENEROUS_S, check=False, env=empty,
     )  # fmt: skip
-    result = host_facts.parse_output(process.stdout, reset_host.MARK)
+    result = parse_response(process.stdout, reset_host.MARK)
     assert result is not None, process.stderr
     assert result["refused"] == ""
     assert sorted(item.rpartition(str(node.root))[2] for item in result["left"]) == [

@@ -7,8 +7,6 @@ from starting at all.
 
 from __future__ import annotations
 
-import inspect
-import json
 import logging
 
 from metalk8s_expand.cluster.config.settings import Settings
@@ -22,14 +20,16 @@ from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.operations.preflight.checks.facts import HostFacts
 from metalk8s_expand.platform.errors import DeployError, QuorumError
 from metalk8s_expand.platform.hints import format_command
+from metalk8s_expand.platform.parsing.schema import Schema
 from metalk8s_expand.platform.remote import clear_etcd
 from metalk8s_expand.platform.sanitize import sanitize
-from metalk8s_expand.platform.ssh.command import build_no_output_error, run_script
+from metalk8s_expand.platform.ssh.scripts import run_script
 from metalk8s_expand.runs.context import RunContext
 
 log = logging.getLogger(__name__)
 
 SCRIPT_TIMEOUT_S = clear_etcd.STOP_TIMEOUT_S + clear_etcd.COMMAND_TIMEOUT_S + 15.0
+RESPONSE_SCHEMA: Schema = {"changes": [str], "error": str, "is_other_member?": bool}
 ETCD_PATHS = ("/etc/kubernetes/manifests", clear_etcd.DATA_DIRECTORY)
 
 
@@ -60,15 +60,10 @@ def clear(run: RunContext, settings: Settings, node: NodeSpec) -> None:
     run.lock.check()
     log.debug("node %s: clearing the etcd Pod and data of an earlier deployment", node.name)
     with run.lock.renewing(2 * SCRIPT_TIMEOUT_S):
-        result = run_script(target, inspect.getsource(clear_etcd), peer_url, SCRIPT_TIMEOUT_S)
-    try:
-        response = json.loads(result.stdout.rpartition(clear_etcd.MARK)[2])
-        error = response["error"]
-        changes = ", ".join(response["changes"])
-    except (ValueError, KeyError, TypeError):
-        raise build_no_output_error(
-            node.name, "the script that clears its stale etcd Pod", result
-        ) from None
+        result = run_script(target, clear_etcd, peer_url, SCRIPT_TIMEOUT_S)
+    response = result.require(RESPONSE_SCHEMA, invalid_code="script-failed")
+    error = response["error"]
+    changes = ", ".join(response["changes"])
     if error:
         raise DeployError(
             f"cannot clear the etcd Pod of an earlier deployment, so no member was added: {error}",

@@ -16,6 +16,7 @@ import sys
 from pathlib import Path
 
 from metalk8s_expand.platform.remote import host_facts
+from metalk8s_expand.platform.ssh.scripts import parse_response
 
 RECORDING = Path(__file__).with_suffix(".json")
 OPEN, BLOCKED, UNKNOWN = "open", "error", "unknown"
@@ -113,7 +114,7 @@ def record() -> None:
         probe = [sys.executable, "-I", host_facts.__file__, request]
         command = ["unshare", "--net", "sh", "-ec", f'{setup}; exec "$@"', "sh", *probe]
         output = subprocess.run(command, stdout=subprocess.PIPE, text=True, timeout=60, check=True)
-        filters = host_facts.parse_output(output.stdout)["filters"]
+        filters = parse_response(output.stdout, host_facts.MARK)["filters"]
         lines.append(f"{json.dumps(name)}: {json.dumps(filters)}")
     RECORDING.write_text("{\n" + ",\n".join(lines) + "\n}\n", encoding="utf-8")
 
