@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import re
 
+from metalk8s_expand.platform.hints import Text
 
-def extract_command(advice: str) -> str:
+
+def extract_command(hint: Text) -> str:
     """Return the first command in a hint. It follows ": " and ends at "; " or with the hint."""
-    match = re.search(r": (.+?)(?:; |$)", advice)
-    assert match, f"there is no command in {advice!r}"
+    match = re.search(r": (.+?)(?:; |$)", str(hint))
+    assert match, f"there is no command in {hint!r}"
     return match[1]

@@ -19,6 +19,10 @@ from metalk8s_expand.platform.console.text import (
     build_paragraph,
 )
 from metalk8s_expand.platform.errors import InvalidFieldData
+from metalk8s_expand.platform.hints import (
+    Hint,
+    load_hint,
+)
 from metalk8s_expand.platform.problems import Problem, load_problems
 
 
@@ -51,6 +55,11 @@ def get_error_message(error: Mapping[str, Any]) -> str:
     return str(error.get("message") or error.get("text"))
 
 
+def get_hint(error: Mapping[str, Any], key: str = "hint") -> Hint:
+    """Return a text of an error in JSON form, such as ``hint`` or ``log``, with its commands."""
+    return load_hint(str(error.get(key) or ""), error.get("commands"))
+
+
 def list_problems(error: Mapping[str, Any]) -> list[Problem]:
     """Return the individual problems that an error in JSON form lists, as ``Problem`` objects.
 
@@ -63,7 +72,7 @@ def list_problems(error: Mapping[str, Any]) -> list[Problem]:
 def format_problems(problems: Sequence[InvalidFieldData | str]) -> list[str]:
     """Format each entry of an error's ``problems`` as one line.
 
-    A string is kept as it is. An invalid field becomes ``PATH: MESSAGE (found VALUE); REMEDY``.
+    A string is kept as it is. An invalid field becomes ``PATH: MESSAGE (found VALUE); HINT``.
     """
     lines = []
     for problem in problems:
@@ -84,5 +93,7 @@ def render_next_steps(error: Mapping[str, Any], indent: int = 2) -> tuple[Paragr
     lines = []
     for label, key in (("do next:", "hint"), ("job:", "job"), ("log:", "log")):
         if error.get(key):
-            lines.append(build_paragraph(Segment(label, "title"), f" {error[key]}", indent=indent))
+            lines.append(
+                build_paragraph(Segment(label, "title"), " ", get_hint(error, key), indent=indent)
+            )
     return tuple(lines)

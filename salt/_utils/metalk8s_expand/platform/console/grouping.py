@@ -20,6 +20,9 @@ from metalk8s_expand.platform.console.text import (
     build_paragraph,
     build_text_block,
 )
+from metalk8s_expand.platform.hints import (
+    Hint,
+)
 from metalk8s_expand.platform.problems import MessageList, Problem, to_problem
 
 T = TypeVar("T")
@@ -106,31 +109,32 @@ def group_by_cause(
     return labeled_groups
 
 
-def group_messages(messages: Iterable[str], known: Collection[str] = ()) -> list[str]:
+def group_messages(messages: Iterable[Problem], known: Collection[str] = ()) -> list[Hint]:
     """Merge messages that differ only in node names and numbers into one line each.
 
     For example, ``node w-1: timed out`` and ``node w-2: timed out`` become ``w-1, w-2 (2 nodes):
     timed out``. A message that resembles no other is returned unchanged.
 
-    Node names are not parsed from the text: they come from messages that are ``Problem`` objects,
-    which have a ``node`` field. If such a message starts with the bare name (``w-1: timed out``),
-    it is merged with those of other nodes only if that name is in ``known``.
+    A message that starts with the bare name (``w-1: timed out``) is merged with those of other
+    nodes only if that name is in ``known``.
     """
 
     def describe(problem: Problem) -> tuple[str, str]:
         return _get_node_and_cause(problem, known)
 
-    problems = dict.fromkeys(map(to_problem, messages))
+    unique: dict[str, Problem] = {}
+    for message in map(to_problem, messages):
+        unique.setdefault(message.text, message)
     lines = []
-    for label, similar_messages in group_by_cause(problems, describe):
+    for label, similar_messages in group_by_cause(unique.values(), describe):
         first = similar_messages[0]
-        name, text = describe(first)
+        name, _ = describe(first)
         if label != name:
-            lines.append(f"{label}: {text}")
+            lines.append(Hint(f"{label}: ", first.message))
         elif len(similar_messages) > 1:
-            lines.append(f"{first} (and {len(similar_messages) - 1} more like it)")
+            lines.append(Hint(first, f" (and {len(similar_messages) - 1} more like it)"))
         else:
-            lines.append(str(first))
+            lines.append(Hint(first))
     return lines
 
 
@@ -145,7 +149,7 @@ def build_message_block(listing: MessageList, noun: str, known: Collection[str] 
 
 
 def render_warnings(
-    warnings: Iterable[str], title: Segment = WARNING, known: Collection[str] = ()
+    warnings: Iterable[Problem], title: Segment = WARNING, known: Collection[str] = ()
 ) -> list[Block]:
     """Render each warning for the terminal, prefixed with ``title``.
 
@@ -169,7 +173,7 @@ def _get_node_and_cause(problem: Problem, known: Collection[str]) -> tuple[str, 
     has_name_only = problem.prefix in (f"{problem.node}: ", f"{problem.node} ")
     if has_name_only and problem.node not in known:
         return "", str(problem)
-    return problem.node, problem.message
+    return problem.node, problem.message.text
 
 
 def _normalize_message(name: str, message: str) -> str:

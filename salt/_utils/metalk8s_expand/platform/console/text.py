@@ -16,7 +16,13 @@ from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
 from metalk8s_expand.platform.console.wrapping import measure_longest_unit, wrap
-from metalk8s_expand.platform.hints import Message
+from metalk8s_expand.platform.hints import (
+    Command,
+    Hint,
+    Message,
+    load_hint,
+    serialize_commands,
+)
 from metalk8s_expand.platform.sanitize import escape_control_chars
 
 # The width of output that does not go to a terminal.
@@ -47,7 +53,7 @@ class Segment(NamedTuple):
 
 
 WARNING = Segment("Warning: ", "warn")
-# A plain string stands for a segment without a style.
+# Only a segment has a style.
 Part = str | Message | Segment
 Line = tuple[Segment, ...]
 Row = Sequence[Part]
@@ -60,6 +66,15 @@ class Paragraph:
     segments: Line
     # The left margin, in columns.
     indent: int = 0
+    # The commands that occur in the text.
+    commands: tuple[Command, ...] = ()
+
+
+class _Cell(NamedTuple):
+    """A table cell that is ready to be wrapped."""
+
+    content: Hint
+    style: Style
 
 
 # One item of a list. When a document is shortened, its paragraphs are kept or omitted together.
@@ -106,8 +121,9 @@ class _WrappedBlock:
 
 
 def build_paragraph(*parts: Part, indent: int = 0) -> Paragraph:
-    """Build a paragraph of terminal output from plain strings and styled pieces of text."""
-    return Paragraph(tuple(_to_segment(part) for part in parts), indent)
+    """Build a paragraph of terminal output from strings, messages and styled pieces of text."""
+    commands = Hint(*map(_to_hint, parts)).commands
+    return Paragraph(tuple(_to_segment(part) for part in parts), indent, commands)
 
 
 def build_text_block(*parts: Part, joined: bool = False) -> Block:
@@ -127,12 +143,13 @@ def build_list_block(
     be cut short, as in "and 5 more entries".
     """
     entries = []
-    for text in items:
-        first_line, *further_lines = str(text).split("\n")
-        paragraphs = [build_paragraph(f"- {first_line.strip()}")]
+    for item in items:
+        commands = serialize_commands(item)
+        first_line, *further_lines = str(item).split("\n")
+        paragraphs = [build_paragraph("- ", load_hint(first_line, commands))]
         for line in further_lines:
             if line.strip():
-                paragraphs.append(build_paragraph(line.strip(), indent=4))
+                paragraphs.append(build_paragraph(load_hint(line, commands), indent=4))
         entries.append(tuple(paragraphs))
     return Block(title, entries=tuple(entries), noun=noun)
 
@@ -193,6 +210,15 @@ def locate_styles(lines: Iterable[Line]) -> list[tuple[int, int, int, str]]:
 
 def _to_segment(part: Part) -> Segment:
     return part if isinstance(part, Segment) else Segment(str(part))
+
+
+def _to_hint(part: Part) -> Hint:
+    return Hint(part.text if isinstance(part, Segment) else part)
+
+
+def _clean_text(text: str) -> str:
+    """Collapse whitespace and escape control characters."""
+    return escape_control_chars(" ".join(text.split()))
 
 
 def _join_text(segments: Iterable[Segment]) -> str:
@@ -267,7 +293,7 @@ def _shorten_entry(entry: list[Line], width: int) -> list[Line]:
             break
         lines.append(line)
     if not lines:
-        # A host can send any amount of text that looks like one path or command.
+        # A host can send any amount of text that looks like one path.
         lines.append((Segment(_join_text(entry[0])[:width]),))
     return [*lines, (Segment("    …"),)]
 
@@ -280,7 +306,8 @@ def _count_screen_lines(lines: Iterable[Line], width: int) -> int:
 def _wrap_paragraph(paragraph: Paragraph, width: int) -> list[Line]:
     """Wrap a paragraph, preserving the style of each character."""
     characters = _split_characters(paragraph.segments)
-    text = _join_text(characters).rstrip()
+    commands = [_clean_text(command.text) for command in paragraph.commands]
+    text = load_hint(_join_text(characters).rstrip(), commands)
     indent = paragraph.indent
     lines = []
     for start, end in wrap(text, width - indent, width - indent - HANGING_INDENT):
@@ -318,7 +345,7 @@ def _wrap_table(header: Sequence[str], rows: Sequence[Row], width: int) -> list[
     """Return the lines of each table row, starting with the header if there is one."""
     table = []
     if header:
-        table.append([Segment(heading, "title") for heading in header])
+        table.append([_Cell(Hint(heading), "title") for heading in header])
     for row in rows:
         table.append([_clean_cell(cell) for cell in row])
     columns = list(zip(*table, strict=True))
@@ -327,13 +354,11 @@ def _wrap_table(header: Sequence[str], rows: Sequence[Row], width: int) -> list[
     return [_wrap_row(row, widths) for row in table]
 
 
-def _clean_cell(cell: Part) -> Segment:
-    """Collapse the whitespace in a cell and escape its control characters."""
-    text, style = _to_segment(cell)
-    return Segment(escape_control_chars(" ".join(text.split())), style)
+def _clean_cell(cell: Part) -> _Cell:
+    return _Cell(_to_hint(cell).transform(_clean_text), _to_segment(cell).style)
 
 
-def _fit_columns(columns: Sequence[Sequence[Segment]], available_width: int) -> list[int]:
+def _fit_columns(columns: Sequence[Sequence[_Cell]], available_width: int) -> list[int]:
     """Return column widths that fit in ``available_width``, shrinking the widest columns first.
 
     A column becomes narrower than its longest word only if no other column can shrink.
@@ -341,8 +366,8 @@ def _fit_columns(columns: Sequence[Sequence[Segment]], available_width: int) -> 
     widths = []
     word_widths = []
     for column in columns:
-        widths.append(max(len(cell.text) for cell in column))
-        longest_word = max(1, *(measure_longest_unit(cell.text) for cell in column))
+        widths.append(max(len(cell.content.text) for cell in column))
+        longest_word = max(1, *(measure_longest_unit(cell.content) for cell in column))
         word_widths.append(min(longest_word, MAX_UNBROKEN_WORD_LENGTH))
 
     for min_widths in (word_widths, [1] * len(widths)):
@@ -355,10 +380,11 @@ def _fit_columns(columns: Sequence[Sequence[Segment]], available_width: int) -> 
     return widths
 
 
-def _wrap_row(row: Sequence[Segment], widths: Sequence[int]) -> list[Line]:
+def _wrap_row(row: Sequence[_Cell], widths: Sequence[int]) -> list[Line]:
     wrapped_cells = []
     for cell, width in zip(row, widths, strict=True):
-        wrapped_cells.append([cell.text[start:end] for start, end in wrap(cell.text, width)])
+        spans = wrap(cell.content, width)
+        wrapped_cells.append([cell.content.text[start:end] for start, end in spans])
 
     lines = []
     for texts in itertools.zip_longest(*wrapped_cells, fillvalue=""):

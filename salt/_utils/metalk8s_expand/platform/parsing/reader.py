@@ -7,6 +7,9 @@ from collections.abc import Callable, Mapping
 from typing import TypeVar
 
 from metalk8s_expand.platform.errors import InvalidField
+from metalk8s_expand.platform.hints import (
+    Text,
+)
 from metalk8s_expand.platform.parsing.scalars import InvalidValueError
 from metalk8s_expand.platform.parsing.suggestions import suggest
 from metalk8s_expand.platform.redaction import redact_value
@@ -47,11 +50,11 @@ class Reader:
         """Return the full pillar path of a key in this mapping."""
         return f"{self.path}:{key}"
 
-    def add_problem(self, path: str, value: object, message: str, hint: str) -> None:
+    def add_problem(self, path: str, value: object, message: str, hint: Text) -> None:
         """Record that ``value`` is invalid. ``path`` is a full pillar path, such as ``a:b:c``."""
         self.problems.append(InvalidField(path, value, message, hint))
 
-    def reject(self, key: str, message: str, hint: str) -> None:
+    def reject(self, key: str, message: str, hint: Text) -> None:
         """Record a problem with a key of this mapping, even if the key is absent."""
         self.add_problem(self.get_path(key), self._mapping.get(key), message, hint)
 

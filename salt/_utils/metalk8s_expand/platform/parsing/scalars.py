@@ -12,6 +12,9 @@ import posixpath
 import re
 from collections.abc import Callable, Iterable
 
+from metalk8s_expand.platform.hints import (
+    Text,
+)
 from metalk8s_expand.platform.parsing import addresses
 
 Parser = Callable[[object], str]
@@ -42,10 +45,10 @@ RESERVED_NAMES = ("kubernetes", "localhost")
 class InvalidValueError(ValueError):
     """A parser rejected a value. ``hint`` says what to write instead."""
 
-    def __init__(self, message: str, remedy: str) -> None:
+    def __init__(self, message: str, hint: Text) -> None:
         super().__init__(message)
         self.message = message
-        self.hint = remedy
+        self.hint = hint
 
 
 def _reject_yaml_conversion(value: object, expected: str) -> None:

@@ -1,8 +1,7 @@
 """Build the events that are sent on Salt's event bus while nodes are added or removed.
 
-A run (one execution of such a command) sends an event when it starts and ends, and when each step
-of a node starts and ends. Tags and payloads are part of the public interface; see
-docs/reference.md.
+A run sends an event when it starts and ends, and when each step of a node starts and ends. Tags and
+payloads are part of the public interface; see docs/reference.md.
 """
 
 from __future__ import annotations

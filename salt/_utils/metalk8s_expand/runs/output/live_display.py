@@ -1,6 +1,6 @@
 """Show the progress of adding or removing nodes as terminal lines that are redrawn in place.
 
-The nodes and their steps mostly come from the journal, the ConfigMap that records a run's progress.
+The nodes and their steps mostly come from the journal.
 The display has no thread of its own, because Salt forks to start a job. Instead, the run's clock
 redraws it while the run sleeps between polls.
 """

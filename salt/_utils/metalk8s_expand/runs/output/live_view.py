@@ -2,8 +2,6 @@
 
 The lines are redrawn in place, so they must fit on the screen. Nodes that do not fit are summarized
 in a line such as "12 more nodes are in progress".
-
-A run is one execution of a command that adds or removes nodes.
 """
 
 from __future__ import annotations

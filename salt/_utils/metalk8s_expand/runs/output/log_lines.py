@@ -1,7 +1,6 @@
 """The lines of progress output that are printed while nodes are added or removed.
 
-They are also stored in the journal (the ConfigMap that records a run's progress), so that other
-processes can follow the run.
+They are also stored in the journal, so that other processes can follow the run.
 """
 
 from __future__ import annotations

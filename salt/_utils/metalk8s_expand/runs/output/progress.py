@@ -1,8 +1,7 @@
 """Report the progress of a command on stderr, in the journal and on Salt's event bus.
 
-The journal is the ConfigMap from which other processes follow a run (one execution of a command
-that adds or removes nodes). Progress goes to stderr, so that stdout contains only the result. A
-terminal gets a live display that is redrawn in place; anything else gets one line per message.
+Progress goes to stderr, so that stdout contains only the result. A terminal gets a live display
+that is redrawn in place; anything else gets one line per message.
 
 The start and end of every step, and each job ID, are logged at the debug level. Scripts and the
 chaos tests read these lines, so their format is stable::
@@ -26,6 +25,9 @@ from typing import Any
 
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.console.formatting import format_duration
+from metalk8s_expand.platform.hints import (
+    Message,
+)
 from metalk8s_expand.platform.salt_calls.terminal_logs import is_salt_run
 from metalk8s_expand.platform.sanitize import escape_control_chars
 from metalk8s_expand.runs.journal.record import JournalRecord
@@ -71,7 +73,7 @@ class Progress:
         self._get_record: Callable[[], JournalRecord | None] = lambda: None
 
     def __call__(
-        self, node: str, step: str, message: str, *, is_step_boundary: bool = False
+        self, node: str, step: str, message: str | Message, *, is_step_boundary: bool = False
     ) -> None:
         """Report a message about a step of a node, or of the cluster if ``node`` is empty.
 
@@ -80,14 +82,14 @@ class Progress:
         """
         update = None
         if node and step != WARNING:
-            update = NodeUpdate(node, "" if is_step_boundary else message)
+            update = NodeUpdate(node, "" if is_step_boundary else str(message))
         self._publish(LogLine(self._format(node, step, message), update))
 
-    def set_detail(self, node: str, step: str, detail: str) -> None:
+    def set_detail(self, node: str, step: str, detail: str | Message) -> None:
         """Show what a step is doing right now on the live display, and in the debug log."""
         log.debug("%s %s: %s", node or CLUSTER, step, escape_control_chars(detail))
         if node:
-            self._publish(LogLine("", NodeUpdate(node, detail)))
+            self._publish(LogLine("", NodeUpdate(node, str(detail))))
 
     def report_wait(self, node: str, step: str, reason: str, waited_s: float) -> None:
         """Print why a step is taking long. ``WaitNotice`` decides when to call this."""
@@ -146,7 +148,7 @@ class Progress:
         """Log the ID of the Salt job that a step is about to start."""
         self._log_step(node, step, f"job job={job}")
 
-    def line(self, text: str) -> None:
+    def line(self, text: str | Message) -> None:
         """Print a line that is not about a particular node, escaping control characters."""
         self._publish(LogLine(escape_control_chars(text)))
 
@@ -195,8 +197,8 @@ class Progress:
             display.draw(record, self._clock.now(), force=True)
         display.close()
 
-    def _format(self, node: str, step: str, message: str) -> str:
-        text = format_line(self.elapsed(), node, step, message, self._name_width)
+    def _format(self, node: str, step: str, message: str | Message) -> str:
+        text = format_line(self.elapsed(), node, step, str(message), self._name_width)
         return escape_control_chars(text)
 
     def _publish(self, line: LogLine) -> None:

@@ -5,6 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from metalk8s_expand.platform.clock import Clock, collect_problems
+from metalk8s_expand.platform.hints import (
+    Message,
+)
+from metalk8s_expand.platform.problems import Problem
 from metalk8s_expand.platform.sanitize import sanitize
 from metalk8s_expand.runs.output.progress import Progress
 
@@ -38,8 +42,9 @@ class WaitNotice:
         self._next_line_s = first_line_s
         self._reason = ""
 
-    def update(self, reason: str) -> None:
+    def update(self, reason: str | Message) -> None:
         """Set the current reason, such as "waiting for the lock". Call this on every poll."""
+        reason = str(reason)
         if reason != self._reason:
             self._reason = reason
             self._progress.set_detail(self._node, self._step, reason)
@@ -50,10 +55,12 @@ class WaitNotice:
             self._next_line_s += min(self._next_line_s, MAX_PAUSE_S)
         self._progress.report_wait(self._node, self._step, reason, waited_s)
 
-    def watch(self, find_problems: Callable[[], Sequence[str]]) -> Callable[[], Sequence[str]]:
+    def watch(
+        self, find_problems: Callable[[], Sequence[Problem]]
+    ) -> Callable[[], Sequence[Problem]]:
         """Wrap a polled check, so that its problems are reported as the reason for the wait."""
 
-        def find_and_report() -> Sequence[str]:
+        def find_and_report() -> Sequence[Problem]:
             problems = collect_problems(find_problems)
             if problems:
                 self.update(describe_problems(problems))
@@ -62,7 +69,7 @@ class WaitNotice:
         return find_and_report
 
 
-def describe_problems(problems: Sequence[str]) -> str:
+def describe_problems(problems: Sequence[Problem]) -> str:
     """Describe a wait by the first of the problems that keep it from ending."""
     text = f"waiting: {sanitize(problems[0], MAX_PROBLEM_LENGTH)}"
     if len(problems) > 1:

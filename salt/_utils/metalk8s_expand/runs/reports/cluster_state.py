@@ -1,7 +1,4 @@
-"""The state of the cluster that a report records before and after a run.
-
-A run is one execution of a command that adds or removes nodes.
-"""
+"""The state of the cluster that a report records before and after a run."""
 
 from __future__ import annotations
 

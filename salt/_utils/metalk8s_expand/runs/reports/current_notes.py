@@ -2,8 +2,6 @@
 
 The JSON report keeps the warnings as the plan worded them. Some are predictions, which a rendered
 report omits or restates as facts. They are recognized by their codes.
-
-A run is one execution of a command that adds or removes nodes.
 """
 
 from __future__ import annotations

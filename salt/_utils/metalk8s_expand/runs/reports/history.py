@@ -1,4 +1,4 @@
-"""Summarize past runs (commands that added or removed nodes) for ``status`` and ``health``."""
+"""Summarize past runs for ``status`` and ``health``."""
 
 from __future__ import annotations
 
@@ -6,15 +6,16 @@ from collections.abc import Mapping, Sequence
 from typing import Any, TypedDict
 
 from metalk8s_expand.platform.console.text import Block, Row, Segment, build_text_block
+from metalk8s_expand.platform.hints import (
+    RUNNER_PREFIX,
+)
 from metalk8s_expand.platform.sanitize import escape_control_chars
 from metalk8s_expand.runs.reports.render import OUTCOME_LABELS
 from metalk8s_expand.runs.reports.report import RunOutcome, classify_run
 
-COMMAND_PREFIX = "salt-run metalk8s_expand."
-
 
 class HistoryEntry(TypedDict):
-    """A past command that added or removed nodes, as ``status`` returns it.
+    """A past run, as ``status`` returns it.
 
     If its stored report is unreadable, only ``id`` is set.
     """
@@ -71,6 +72,6 @@ def _build_row(entry: HistoryEntry) -> Row:
     nodes_done = "none"
     if entry["nodes"]:
         nodes_done = f"{entry['nodes'] - (entry['failed'] or 0)} of {entry['nodes']}"
-    command = (entry["command"] or "-").removeprefix(COMMAND_PREFIX)
+    command = (entry["command"] or "-").removeprefix(RUNNER_PREFIX)
     seconds = f"{float(entry['elapsed'] or 0):.0f}"
     return (entry["id"], command, label, nodes_done, seconds)

@@ -1,7 +1,4 @@
-"""Prepare the section of the HTML report that shows the cluster before and after the run.
-
-A run is one execution of a command that adds or removes nodes.
-"""
+"""Prepare the section of the HTML report that shows the cluster before and after the run."""
 
 from __future__ import annotations
 

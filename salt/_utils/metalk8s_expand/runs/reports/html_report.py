@@ -2,8 +2,6 @@
 
 This module, ``html_cluster`` and ``html_timeline`` compute what is shown; ``html_template`` lays it
 out. Every value is HTML-escaped, and control characters in it are shown as escape sequences.
-
-A run is one execution of a command that adds or removes nodes.
 """
 
 from __future__ import annotations
@@ -26,6 +24,10 @@ from metalk8s_expand.platform.console.grouping import (
     group_messages,
 )
 from metalk8s_expand.platform.console.names import format_names
+from metalk8s_expand.platform.hints import (
+    RUNNER_PREFIX,
+    Hint,
+)
 from metalk8s_expand.platform.problems import Problem
 from metalk8s_expand.platform.sanitize import escape_control_chars
 from metalk8s_expand.runs.reports import html_cluster, html_timeline
@@ -131,6 +133,7 @@ def _load_template() -> jinja2.Template:
     environment = jinja2.Environment(autoescape=True, trim_blocks=True, finalize=_escape_value)
     environment.globals.update(
         stylesheet=Markup(STYLESHEET),
+        runner_prefix=RUNNER_PREFIX,
         symbols=SYMBOLS,
         css_classes=CSS_CLASSES,
         format_count=format_count,
@@ -230,7 +233,7 @@ def _group_skipped_nodes(nodes: Sequence[NodeData]) -> list[list[NodeData]]:
     return [group for _, group in groups]
 
 
-def _select_notes(report: LoadedReport, notes: Sequence[Problem]) -> list[str]:
+def _select_notes(report: LoadedReport, notes: Sequence[Problem]) -> list[Hint]:
     """Return the messages for the "Notes" section, merging those that several nodes share.
 
     Notes about unchanged and skipped nodes are omitted, because those nodes are shown elsewhere.

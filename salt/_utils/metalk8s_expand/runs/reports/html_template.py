@@ -580,7 +580,7 @@ _DOCUMENT = """\
       {% endif %}
     </main>
     <footer>
-      <p>This report as JSON: <code>salt-run metalk8s_expand.report {{ report.id }} --out=json</code>.</p>
+      <p>This report as JSON: <code>{{ runner_prefix }}report {{ report.id }} --out=json</code>.</p>
     </footer>
   </div>
 </body>

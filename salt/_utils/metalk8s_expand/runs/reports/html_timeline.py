@@ -2,8 +2,6 @@
 
 Each row of the chart is called a lane. The critical path is the chain of steps that determined the
 duration of the run.
-
-A run is one execution of a command that adds or removes nodes.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Record the phases of a run: work on the cluster as a whole, as opposed to a node's steps.
-
-A run is one execution of a command that adds or removes nodes.
-"""
+"""Record the phases of a run: work on the cluster as a whole, as opposed to a node's steps."""
 
 from __future__ import annotations
 

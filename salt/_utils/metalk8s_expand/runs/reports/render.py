@@ -1,7 +1,4 @@
-"""Render the report of a run for the terminal.
-
-A run is one execution of a command that adds or removes nodes.
-"""
+"""Render the report of a run for the terminal."""
 
 from __future__ import annotations
 
@@ -36,10 +33,14 @@ from metalk8s_expand.platform.console.text import (
     build_text_block,
 )
 from metalk8s_expand.platform.errors import ErrorData
-from metalk8s_expand.platform.problems import Problem
+from metalk8s_expand.platform.hints import (
+    Command,
+    Hint,
+    load_hint,
+)
+from metalk8s_expand.platform.problems import Problem, load_problems
 from metalk8s_expand.runs.reports.current_notes import list_current_notes
-from metalk8s_expand.runs.reports.node_outcomes import is_stopped
-from metalk8s_expand.runs.reports.node_steps import format_step_count, list_steps
+from metalk8s_expand.runs.reports.node_outcomes import format_step_count, is_stopped, list_steps
 from metalk8s_expand.runs.reports.report import RunOutcome, classify_run
 from metalk8s_expand.runs.reports.schema import (
     FollowUpData,
@@ -82,7 +83,7 @@ class FailureGroup:
         return get_error_message(self.error)
 
     @property
-    def problems(self) -> list[str]:
+    def problems(self) -> list[Hint]:
         return group_messages(list_problems(self.error))
 
 
@@ -99,7 +100,7 @@ def render_report(data: Mapping[str, Any], confirm: bool = False) -> list[Block]
     if report["command"] and not report["ok"]:
         # The stored command is also for programs, which cannot answer a prompt.
         command = report["command"] + (" confirm=True" if confirm else "")
-        blocks.append(build_text_block(Segment("Continue with:", "title"), f" {command}"))
+        blocks.append(build_text_block(Segment("Continue with:", "title"), " ", Command(command)))
     if nodes:
         blocks.append(_render_table(nodes))
     if report["snapshot"]:
@@ -109,7 +110,8 @@ def render_report(data: Mapping[str, Any], confirm: bool = False) -> list[Block]
     if report["follow_up"]:
         blocks.append(_render_follow_up(report["follow_up"]))
     if report["ok"]:
-        blocks += render_warnings(report["untested"], Segment("Not tested: ", "warn"))
+        untested = load_problems(report["untested"], report["untested_details"])
+        blocks += render_warnings(untested, Segment("Not tested: ", "warn"))
     if report["page"]:
         blocks.append(build_text_block(Segment("HTML report:", "title"), f" {report['page']}"))
     return blocks
@@ -161,13 +163,16 @@ def _render_failure(group: FailureGroup) -> Entry:
     node = group.nodes[0]
     lines = [build_paragraph(Segment(f"{group.label}:", "title"), f" {group.message}", indent=2)]
     for problem in group.problems:
-        lines.append(build_paragraph(f"- {problem}", indent=4))
+        lines.append(build_paragraph("- ", problem, indent=4))
     lines += render_next_steps(group.error, indent=4)
     for change in node["undone"]:
-        lines.append(build_paragraph(Segment("rolled back:", "title"), f" {change}", indent=4))
+        label = Segment("rolled back:", "title")
+        lines.append(build_paragraph(label, " ", load_hint(change, node["commands"]), indent=4))
     if node["state"]:
         label = Segment("current state:", "title")
-        lines.append(build_paragraph(label, f" {node['state']}", indent=4))
+        lines.append(
+            build_paragraph(label, " ", load_hint(node["state"], node["commands"]), indent=4)
+        )
     return tuple(lines)
 
 
@@ -223,12 +228,16 @@ def _render_snapshot(snapshot: SnapshotData) -> list[Block]:
         text += f", copied to {snapshot['copied_to']}"
     blocks = [build_text_block(Segment("etcd snapshot: ", "title"), text)]
     if snapshot.get("warning"):
-        blocks.append(build_text_block(WARNING, snapshot["warning"]))
+        warning = load_hint(snapshot["warning"], snapshot.get("commands"))
+        blocks.append(build_text_block(WARNING, warning))
     return blocks
 
 
 def _render_follow_up(tasks: Sequence[FollowUpData]) -> Block:
-    items = [f"{format_names(task['nodes'])}: {task['message']}" for task in tasks]
+    items = []
+    for task in tasks:
+        message = load_hint(task["message"], task.get("commands"))
+        items.append(Hint(format_names(task["nodes"]), ": ", message))
     return build_list_block(build_paragraph(Segment("Follow-up work:", "title")), items, "tasks")
 
 

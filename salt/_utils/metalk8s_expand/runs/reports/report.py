@@ -11,6 +11,12 @@ from typing import Any, cast
 
 from metalk8s_expand.platform.enums import StrEnum
 from metalk8s_expand.platform.errors import ErrorData, StoppedError
+from metalk8s_expand.platform.hints import (
+    Hint,
+    Message,
+    Text,
+    serialize_commands,
+)
 from metalk8s_expand.platform.problems import Problem, serialize_details, serialize_texts
 from metalk8s_expand.runs.reports.schema import (
     SKIPPED_CODE,
@@ -22,7 +28,7 @@ from metalk8s_expand.runs.reports.schema import (
 
 
 class RunOutcome(StrEnum):
-    """How a command that added or removed nodes ended."""
+    """How a run ended."""
 
     SUCCEEDED = "succeeded"
     FAILED = "failed"
@@ -38,9 +44,9 @@ def classify_run(ok: bool, retcode: int | None) -> RunOutcome:
     return RunOutcome.FAILED
 
 
-def build_skip_note(node: str, reason: str) -> Problem:
+def build_skip_note(node: str, reason: Text) -> Problem:
     """Return the note that a report contains for a skipped node."""
-    return Problem(SKIPPED_CODE, f"was skipped: {reason}", node, prefix=f"{node} ")
+    return Problem(SKIPPED_CODE, Hint("was skipped: ", reason), node, prefix=f"{node} ")
 
 
 @dataclass(frozen=True)
@@ -53,7 +59,7 @@ class StepResult:
     # In seconds.
     elapsed: float
     ok: bool
-    detail: str = ""
+    detail: str | Message = ""
 
     def as_dict(self) -> StepData:
         return {
@@ -61,7 +67,7 @@ class StepResult:
             "started": self.started,
             "elapsed": round(self.elapsed, 3),
             "ok": self.ok,
-            "detail": self.detail,
+            "detail": str(self.detail),
         }
 
 
@@ -74,11 +80,11 @@ class NodeReport:
     ok: bool = True
     error: ErrorData | None = None
     # Why the node was skipped.
-    skipped: str | None = None
+    skipped: Text | None = None
     # The changes that were rolled back after a failure.
-    undone: tuple[str, ...] = ()
+    undone: tuple[Text, ...] = ()
     # The state in which a failed node was left.
-    state: str | None = None
+    state: Text | None = None
     # The names of the node's steps in the plan.
     planned_steps: tuple[str, ...] = ()
 
@@ -86,18 +92,19 @@ class NodeReport:
         return {
             "name": self.name,
             "ok": self.ok,
-            "skipped": self.skipped,
+            "skipped": None if self.skipped is None else str(self.skipped),
             "steps": [step.as_dict() for step in self.steps],
             "planned_steps": list(self.planned_steps),
             "error": None if self.error is None else self.error.copy(),
-            "undone": list(self.undone),
-            "state": self.state,
+            "undone": [str(change) for change in self.undone],
+            "state": None if self.state is None else str(self.state),
+            "commands": serialize_commands(self.skipped, *self.undone, self.state),
         }
 
 
 @dataclass(frozen=True)
 class Report:
-    """The result of one command that added or removed nodes, with the result of each node."""
+    """The result of a run, with the result of each node."""
 
     # The run ID.
     id: str
@@ -109,7 +116,7 @@ class Report:
     ok: bool
     # The exit code of ``salt-run``.
     retcode: int = 0
-    notes: tuple[str, ...] = ()
+    notes: tuple[Problem, ...] = ()
     # The etcd snapshot taken before the first membership change.
     snapshot: Mapping[str, Any] | None = None
 

@@ -1,4 +1,4 @@
-"""The JSON form of the report of a run (one execution of a command that adds or removes nodes).
+"""The JSON form of the report of a run.
 
 Commands return this form and the master stores it, so its keys are part of the public interface.
 Renderers call ``load_report``, which fills in the keys that reports of earlier releases lack.
@@ -63,6 +63,8 @@ class NodeData(TypedDict):
     undone: list[str]
     # The state in which a failed node was left.
     state: str | None
+    # The commands in ``skipped``, ``undone`` and ``state``. Earlier releases did not store them.
+    commands: list[str]
 
 
 class PhaseData(TypedDict):
@@ -83,6 +85,8 @@ class FollowUpData(TypedDict):
     nodes: list[str]
     # The text without the names of the nodes.
     message: str
+    # The commands in the message. Earlier releases did not store them.
+    commands: list[str]
 
 
 class SnapshotData(TypedDict, total=False):
@@ -94,6 +98,8 @@ class SnapshotData(TypedDict, total=False):
     member: str
     copied_to: str | None
     warning: str
+    # The commands in the warning.
+    commands: list[str]
 
 
 class NodeStateData(TypedDict):
@@ -187,6 +193,7 @@ class LoadedReport(ReportData):
     changes: list[ChangeData]
     # When adding nodes: what the final checks of the cluster did not cover.
     untested: list[str]
+    untested_details: list[ProblemData]
     # When removing a node: the planned steps, as JSON. It is None when adding nodes.
     plan: Mapping[str, Any] | None
     # When removing a node: its name, if it was removed successfully.
@@ -223,6 +230,7 @@ def load_report(stored: Mapping[str, Any]) -> LoadedReport:
         "unchanged_nodes": _load_unchanged_nodes(stored, notes),
         "changes": list(stored.get("changes") or ()),
         "untested": list(stored.get("untested") or ()),
+        "untested_details": list(stored.get("untested_details") or ()),
         "plan": _load_removal_plan(stored),
         "removed": stored.get("removed"),
         "page": stored.get("page"),
@@ -234,7 +242,7 @@ def list_notes(report: ReportData) -> list[Problem]:
     return load_problems(report["notes"], report["note_details"])
 
 
-def add_note(report: dict[str, Any], note: str) -> None:
+def add_note(report: dict[str, Any], note: Problem) -> None:
     """Add a note to a report that is already in its JSON form."""
     notes = [*_load_notes(report), note]
     report["notes"] = serialize_texts(notes)
@@ -242,7 +250,7 @@ def add_note(report: dict[str, Any], note: str) -> None:
 
 
 def _load_notes(stored: Mapping[str, Any]) -> list[Problem]:
-    texts = serialize_texts(stored.get("notes") or ())
+    texts = [str(text) for text in stored.get("notes") or ()]
     details = stored.get("note_details")
     if details is None:
         return [_parse_legacy_message(text) for text in texts]
@@ -259,6 +267,7 @@ def _load_node(stored: Mapping[str, Any]) -> NodeData:
         "error": _load_error(stored.get("error")),
         "undone": list(stored.get("undone") or ()),
         "state": stored.get("state"),
+        "commands": list(stored.get("commands") or ()),
     }
 
 

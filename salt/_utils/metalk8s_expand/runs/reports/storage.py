@@ -1,8 +1,6 @@
 """Save the report of a run on the master, as JSON and as HTML.
 
 A report is only for later reference, so a failure to collect or save it never fails the run.
-
-A run is one execution of a command that adds or removes nodes.
 """
 
 from __future__ import annotations

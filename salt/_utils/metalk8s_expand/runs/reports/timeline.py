@@ -1,8 +1,6 @@
 """Compute the timeline of a run from its report: when each step ran, and the critical path.
 
 ``build_trace`` exports it in Chrome's Trace Event Format, which Perfetto can display.
-
-A run is one execution of a command that adds or removes nodes.
 """
 
 from __future__ import annotations
@@ -12,7 +10,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from metalk8s_expand.runs.reports.node_steps import STATE_SEPARATOR
+from metalk8s_expand.runs.reports.node_outcomes import STATE_SEPARATOR
 from metalk8s_expand.runs.reports.phases import PHASE_LABELS
 from metalk8s_expand.runs.reports.schema import LoadedReport, NodeData, ReportData, load_report
 
