@@ -2,12 +2,11 @@
 Accept a minion's key. An orchestration applies this state on the master.
 """
 
+from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.hosts import minion_key, roster
 from metalk8s_expand.commands.boundary import state_boundary
 from metalk8s_expand.loader import detect_mixed_installation
 from metalk8s_expand.platform.clock import Clock
-from metalk8s_expand.platform.salt.keys import Keys
-from metalk8s_expand.platform.salt.minions import Minions
 from metalk8s_expand.platform.ssh.target import Target
 
 __virtualname__ = "metalk8s_expand_key"
@@ -31,8 +30,9 @@ def accepted(name, timeout=60):
 
     Fails if the key on the master belongs to another host.
     """
-    keys = Keys(__opts__)
+    cluster = ClusterContext.from_opts(__opts__)
+    keys = cluster.keys()
     if __opts__["test"]:
         return minion_key.predict_change(keys, name)
     target = Target.from_roster(name, roster.resolve_entries(__opts__, name)[name])
-    return minion_key.accept(keys, Minions(__opts__), target, timeout, Clock())
+    return minion_key.accept(keys, cluster.minions(), target, timeout, Clock())

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field
+from typing import Any
 
 from metalk8s_expand.cluster.access import ClusterAccess
 from metalk8s_expand.cluster.context import ClusterContext
@@ -20,10 +22,15 @@ from tests.fakes.nodes import READY
 class FakeCluster(ClusterContext):
     """A cluster with one etcd member, unless it gets another etcd or none. All minions answer."""
 
-    kube: FakeKube
+    opts: Mapping[str, Any]
+    # Without field(), the inherited property would become the default.
+    kube: FakeKube = field()
     etcd: FakeEtcd | None = field(default_factory=lambda: FakeEtcd(voter(1, name="boot")))
     shared: FakeLeases = field(default_factory=FakeLeases)
     salt: FakeMinions = field(default_factory=live_minions)
+    _member_caches: list[list[etcd_members.Member]] = field(
+        default_factory=list, init=False, compare=False
+    )
 
     def access(self) -> ClusterAccess:
         return ClusterAccess(self.kube, self.etcd)  # type: ignore[arg-type]

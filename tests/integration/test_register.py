@@ -30,7 +30,7 @@ from metalk8s_expand.cluster.nodes.manifest import OwnedFields
 from metalk8s_expand.cluster.nodes.roles import Taint
 from metalk8s_expand.cluster.nodes.spec import NodeSpec, SshSpec
 from metalk8s_expand.operations.registration import node_registration, ownership_record
-from metalk8s_expand.operations.registration.conflicts import MAX_ATTEMPTS
+from metalk8s_expand.operations.registration.node_registration import MAX_ATTEMPTS
 from metalk8s_expand.platform.errors import ConflictError, UnreachableError
 from metalk8s_expand.platform.kubernetes.api import PAGE_SIZE
 from metalk8s_expand.platform.kubernetes.client import NODES_PATH, Kube

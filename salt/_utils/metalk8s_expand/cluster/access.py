@@ -28,6 +28,12 @@ class ClusterAccess:
     # The path of the cluster's CA certificate, for connecting to individual API servers.
     ca_path: str = "/etc/kubernetes/pki/ca.crt"
 
+    def connect_etcd(self) -> Etcd | None:
+        return self.etcd
+
+    def list_members(self) -> list[Member] | None:
+        return list_members(self)
+
 
 def build_access(
     kube: Kube, nodes: Sequence[NodeObject], credentials: Credentials | None = None

@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
 
@@ -18,12 +17,13 @@ from metalk8s_expand.cluster.config.sources import (
     read_cluster_configuration,
     read_complete_declaration,
 )
+from metalk8s_expand.cluster.etcd.client import Etcd
 from metalk8s_expand.cluster.etcd.members import Member
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.cluster.nodes.manifest import VERSION_LABEL
 from metalk8s_expand.cluster.nodes.observed import infer_spec
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
-from metalk8s_expand.platform.errors import SettingsError, UnreachableError
+from metalk8s_expand.platform.errors import ExpandError, SettingsError, UnreachableError
 from metalk8s_expand.platform.hints import format_command
 from metalk8s_expand.platform.kubernetes.api import FORBIDDEN
 from metalk8s_expand.platform.kubernetes.client import Kube
@@ -51,20 +51,31 @@ log = logging.getLogger(__name__)
 VERSION_ANNOTATION = "metalk8s.scality.com/cluster-version"
 
 
-@dataclass(frozen=True)
 class ClusterContext:
     """Access to a cluster: its settings in the pillar, and Kubernetes, etcd and Salt clients."""
 
-    # The Salt master's configuration.
-    opts: Mapping[str, Any]
-    kube: Kube
-    # One cache of etcd members for each active ``cache_reads`` block, the innermost last.
-    _member_caches: list[list[Member]] = field(default_factory=list, init=False, compare=False)
+    # The cluster's CA certificate, for connecting to individual API servers.
+    ca_path = "/etc/kubernetes/pki/ca.crt"
+
+    def __init__(self, opts: Mapping[str, Any], kube: Kube | None = None) -> None:
+        # The Salt master's configuration.
+        self.opts = opts
+        self._kube = kube
+        # One cache of etcd members for each active ``cache_reads`` block, the innermost last.
+        self._member_caches: list[list[Member]] = []
 
     @classmethod
     def from_opts(cls, opts: Mapping[str, Any]) -> ClusterContext:
-        """Connect to the cluster with the kubeconfig that the master's configuration names."""
-        return cls(opts, find_kubeconfig(opts).connect())
+        """Return the cluster that the master's configuration names, without contacting it."""
+        return cls(opts)
+
+    @cached_property
+    def kube(self) -> Kube:
+        """The API client. Raises UnreachableError if the kubeconfig cannot be loaded.
+
+        It is created on first use, so that the pillar and the minions stay usable without it.
+        """
+        return self._kube or find_kubeconfig(self.opts).connect()
 
     def settings(self) -> Settings:
         """Return the operator's parsed nodes and settings under the pillar key ``metalk8s_expand``.
@@ -157,6 +168,24 @@ class ClusterContext:
         if access.etcd and self._member_caches:
             access.etcd.member_cache = self._member_caches[-1]
         return access
+
+    def connect_etcd(self, nodes: Sequence[NodeObject] | None = None) -> Etcd | None:
+        """Return a client for the etcd Nodes, or None if none of them has reported an address.
+
+        With ``nodes``, only the etcd Nodes among them are contacted, and nothing is cached.
+        """
+        return (self.access() if nodes is None else build_access(self.kube, nodes)).etcd
+
+    def list_members(self) -> list[Member] | None:
+        """Return etcd's members with their health, or None if etcd is unavailable."""
+        etcd = self.connect_etcd()
+        if etcd is None:
+            return None
+        try:
+            return etcd.members()
+        except ExpandError as error:
+            log.debug("etcd: the members are unknown (%s)", error.code)
+            return None
 
     @contextmanager
     def cache_reads(self) -> Iterator[None]:

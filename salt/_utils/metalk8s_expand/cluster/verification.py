@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
-from metalk8s_expand.cluster.access import ClusterAccess, list_members
+from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd import members as etcd_members
 from metalk8s_expand.cluster.etcd import quorum
 from metalk8s_expand.cluster.etcd.client import Etcd
@@ -58,7 +58,7 @@ _HINTS_BY_CODE: Mapping[str, str] = {
 
 
 def find_node_problems(
-    access: ClusterAccess,
+    cluster: ClusterContext,
     node: NodeSpec,
     members: Sequence[Member] | None = None,
     observed: NodeObject | None = None,
@@ -81,19 +81,19 @@ def find_node_problems(
 
     Raises ConflictError if the Node is terminating, because waiting will not make it healthy.
     """
-    node_obj = observed or access.kube.node(node.name)
+    node_obj = observed or cluster.kube.node(node.name)
     termination.ensure_not_terminating(node_obj, "verify", node)
     problems = health.find_node_problems(node, node_obj)
     if observed is None:
-        problems += find_node_daemon_problems(access, [node.name])
-    problems += _find_component_problems(access, node, members, restarting_components)
+        problems += find_node_daemon_problems(cluster, [node.name])
+    problems += _find_component_problems(cluster, node, members, restarting_components)
     if observed is None and node_obj and not problems:
         problems = find_kubelet_problems([node_obj])[node.name]
     return problems
 
 
 def find_local_problems(
-    access: ClusterAccess, node: NodeSpec, node_obj: NodeObject, members: Sequence[Member] | None
+    cluster: ClusterContext, node: NodeSpec, node_obj: NodeObject, members: Sequence[Member] | None
 ) -> list[str]:
     """Check that a Node is Ready and that its control-plane components are running.
 
@@ -102,7 +102,7 @@ def find_local_problems(
     ``members`` is None.
     """
     problems = health.find_ready_problems(node_obj)
-    return problems + _find_component_problems(access, node, members, check_cluster_id=False)
+    return problems + _find_component_problems(cluster, node, members, check_cluster_id=False)
 
 
 def find_kubelet_problems(nodes: Iterable[NodeObject]) -> dict[str, list[str]]:
@@ -129,7 +129,7 @@ def find_kubelet_problems(nodes: Iterable[NodeObject]) -> dict[str, list[str]]:
     return problems
 
 
-def find_node_daemon_problems(access: ClusterAccess, names: Sequence[str]) -> list[str]:
+def find_node_daemon_problems(cluster: ClusterContext, names: Sequence[str]) -> list[str]:
     """Check that the Pods that every node needs are Ready on these nodes, using one API request.
 
     These are the CNI plugin's Pods and the node's local load balancer for the API servers. Return a
@@ -140,24 +140,24 @@ def find_node_daemon_problems(access: ClusterAccess, names: Sequence[str]) -> li
         query["fieldSelector"] = f"spec.nodeName={names[0]}"
     selected_names = set(names)
     selected_pods = []
-    for pod in access.kube.pods(SYSTEM_NAMESPACE, query):
+    for pod in cluster.kube.pods(SYSTEM_NAMESPACE, query):
         spec = pod.get("spec") or {}
         if spec.get("nodeName") in selected_names:
             selected_pods.append(pod)
     return health.find_node_daemon_problems(selected_pods)
 
 
-def find_running_problems(access: ClusterAccess, name: str) -> list[str]:
+def find_running_problems(cluster: ClusterContext, name: str) -> list[str]:
     """Check that a Node is Ready and runs the components that its role labels call for.
 
     The node need not be listed in the pillar. Raises ConflictError if the Node is terminating.
     """
-    node_obj = access.kube.node(name)
+    node_obj = cluster.kube.node(name)
     termination.ensure_not_terminating(node_obj, "verify")
     if node_obj is None:
         return [describe_node("node-not-registered", name, "is not registered")]
     problems = health.find_ready_problems(node_obj)
-    return problems + _find_component_problems(access, _build_actual_spec(node_obj))
+    return problems + _find_component_problems(cluster, _build_actual_spec(node_obj))
 
 
 def find_unready_control_plane_pods(
@@ -194,7 +194,7 @@ def find_unready_essential_pods(kube: Kube, node_obj: NodeObject) -> dict[str, l
 
 
 def find_addon_problems(
-    access: ClusterAccess, nodes: Iterable[NodeObject] | None = None
+    cluster: ClusterContext, nodes: Iterable[NodeObject] | None = None
 ) -> list[str]:
     """Check that enough CoreDNS replicas are available.
 
@@ -204,7 +204,7 @@ def find_addon_problems(
     """
     infra_label = roles.format_label_key(roles.INFRA)
     if nodes is None:
-        nodes = access.kube.nodes(infra_label)
+        nodes = cluster.kube.nodes(infra_label)
     infra_nodes = [node_obj for node_obj in nodes if infra_label in get_labels(node_obj)]
     schedulable = [node_obj for node_obj in infra_nodes if not is_cordoned(node_obj)]
     down = sum(
@@ -212,7 +212,7 @@ def find_addon_problems(
         for node_obj in schedulable
         if health.find_ready_problems(node_obj)
     )
-    deployment = access.kube.deployment(SYSTEM_NAMESPACE, COREDNS)
+    deployment = cluster.kube.deployment(SYSTEM_NAMESPACE, COREDNS)
     if deployment is None:
         return health.find_deployment_problems(None)
     desired, available = health.count_replicas(deployment)
@@ -224,7 +224,11 @@ def find_addon_problems(
 
 
 def wait_until_healthy(
-    access: ClusterAccess, node: NodeSpec, timeout: float, clock: Clock, renewed: str | None = None
+    cluster: ClusterContext,
+    node: NodeSpec,
+    timeout: float,
+    clock: Clock,
+    renewed: str | None = None,
 ) -> float:
     """Wait until the node is healthy and has the roles, labels and taints of ``node``.
 
@@ -234,30 +238,30 @@ def wait_until_healthy(
     Return the elapsed seconds. Raises DeployError with the remaining problems after ``timeout``
     seconds.
     """
-    watch = watch_kubelet(access.kube, node.name, renewed)
+    watch = watch_kubelet(cluster.kube, node.name, renewed)
     return _wait_for_node(
         _build_wait("the node to match its declaration", timeout, node.name),
-        lambda: find_node_problems(access, node) + watch.find_problems(node.name),
+        lambda: find_node_problems(cluster, node) + watch.find_problems(node.name),
         clock,
     )
 
 
-def wait_until_running(access: ClusterAccess, name: str, timeout: float, clock: Clock) -> float:
+def wait_until_running(cluster: ClusterContext, name: str, timeout: float, clock: Clock) -> float:
     """Wait until a Node is Ready, renews its Lease, and runs the components of its role labels.
 
     Unlike ``wait_until_healthy``, this compares nothing with the pillar. Return the elapsed
     seconds. Raises DeployError with the remaining problems after ``timeout`` seconds.
     """
-    watch = watch_kubelet(access.kube, name)
+    watch = watch_kubelet(cluster.kube, name)
     return _wait_for_node(
         _build_wait("the node to become healthy", timeout, name),
-        lambda: find_running_problems(access, name) + watch.find_problems(name),
+        lambda: find_running_problems(cluster, name) + watch.find_problems(name),
         clock,
     )
 
 
 def find_broken_members(
-    access: ClusterAccess,
+    cluster: ClusterContext,
     nodes: Iterable[NodeSpec],
     declared: Mapping[str, NodeSpec],
     members: Sequence[Member] | None = None,
@@ -275,10 +279,10 @@ def find_broken_members(
     if not etcd_nodes:
         return {}
     if members is None:
-        members = list_members(access)
+        members = cluster.list_members()
     if not members:
         return {}
-    registered = access.kube.nodes(roles.format_label_key(roles.ETCD))
+    registered = cluster.kube.nodes(roles.format_label_key(roles.ETCD))
     addresses = collect_node_addresses(declared, registered)
     broken = {}
     for node in etcd_nodes:
@@ -289,14 +293,14 @@ def find_broken_members(
             broken[node.name] = describe_address_change(member, node)
         elif member.responder_id not in (None, member.id):
             broken[node.name] = describe_data_mismatch(member, node)
-        elif has_panicked(access.kube.list_system_pods(node.name), node.name):
+        elif has_panicked(cluster.kube.list_system_pods(node.name), node.name):
             broken[node.name] = describe_panic(member, node)
     return broken
 
 
-def ensure_no_alarm(access: ClusterAccess) -> None:
+def ensure_no_alarm(cluster: ClusterContext) -> None:
     """Raise QuorumError if etcd has an alarm, because an alarm blocks all writes."""
-    problems = quorum.find_alarm_problems(list_members(access) or ())
+    problems = quorum.find_alarm_problems(cluster.list_members() or ())
     if problems:
         raise QuorumError(
             "etcd has an alarm, so nothing was started",
@@ -307,13 +311,14 @@ def ensure_no_alarm(access: ClusterAccess) -> None:
 
 
 def find_cluster_problems(
-    access: ClusterAccess, members: Sequence[Member] | None = None
+    cluster: ClusterContext, members: Sequence[Member] | None = None
 ) -> list[str]:
     """Check the health of the API and of etcd. Pass ``members`` to avoid querying etcd again."""
-    problems = find_api_problems(access.kube)
-    if access.etcd is None:
+    problems = find_api_problems(cluster.kube)
+    etcd = cluster.connect_etcd()
+    if etcd is None:
         return [*problems, "no Node has the etcd role"]
-    return problems + find_etcd_problems(access.etcd, members)
+    return problems + find_etcd_problems(etcd, members)
 
 
 def find_etcd_problems(etcd: Etcd, members: Sequence[Member] | None = None) -> list[str]:
@@ -370,7 +375,7 @@ def _build_actual_spec(node_obj: NodeObject) -> NodeSpec:
 
 
 def _find_component_problems(
-    access: ClusterAccess,
+    cluster: ClusterContext,
     node: NodeSpec,
     members: Sequence[Member] | None = None,
     restarting_components: Collection[str] = (),
@@ -379,7 +384,7 @@ def _find_component_problems(
     """Check the static Pods, the etcd member and the API server that the node's roles call for."""
     problems: list[str] = []
     if node.is_control_plane:
-        pods = access.kube.list_system_pods(node.name)
+        pods = cluster.kube.list_system_pods(node.name)
         existing_pods = {get_name(pod) for pod in pods}
         restarting_pods = {f"{component}-{node.name}" for component in restarting_components}
         tolerated_pods = restarting_pods & existing_pods
@@ -387,23 +392,27 @@ def _find_component_problems(
             if pod_name not in tolerated_pods:
                 problems += pod_problems
     if node.is_etcd:
-        problems += _find_etcd_member_problems(access, node, members, check_cluster_id)
+        problems += _find_etcd_member_problems(cluster, node, members, check_cluster_id)
     if node.is_master:
-        problems += find_api_server_problems(node.address, access.ca_path)
-        endpoint_slices = access.kube.kubernetes_endpoints()
+        problems += find_api_server_problems(node.address, cluster.ca_path)
+        endpoint_slices = cluster.kube.kubernetes_endpoints()
         problems += health.find_endpoint_problems([node.address], {"items": endpoint_slices})
     return problems
 
 
 def _find_etcd_member_problems(
-    access: ClusterAccess, node: NodeSpec, members: Sequence[Member] | None, check_cluster_id: bool
+    cluster: ClusterContext,
+    node: NodeSpec,
+    members: Sequence[Member] | None,
+    check_cluster_id: bool,
 ) -> list[str]:
     if members is not None:
         return find_member_problems(node, members, check_cluster_id)
-    if access.etcd is None:
+    etcd = cluster.connect_etcd()
+    if etcd is None:
         return ["etcd has no reachable member"]
     try:
-        members = access.etcd.members()
+        members = etcd.members()
     except ExpandError as exc:
         return [exc.message]
     return quorum.find_alarm_problems(members) + find_member_problems(node, members)

@@ -1,23 +1,64 @@
-"""Replace files atomically."""
+"""Replace files atomically: readers see the old or the new content, even after a crash."""
 
 from __future__ import annotations
 
+import errno
 import os
+import secrets
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import BinaryIO
+
+PRIVATE_MODE = 0o600
 
 
-def replace_file(path: Path, text: str, mode: int) -> None:
-    """Replace a file atomically: readers see the old or the new text, even after a crash."""
+def replace_file(
+    path: Path, content: str | bytes, mode: int = PRIVATE_MODE, *, concurrent: bool = False
+) -> None:
+    """Replace or create a file, and create its directory if needed.
+
+    Pass ``concurrent`` if other processes may write the same file. Otherwise the temporary file
+    has a fixed name, so that the next write cleans up after a crash.
+    """
     path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
-    temporary = path.with_name(f".{path.name}.new")
+    name = secrets.token_hex(8) if concurrent else path.name
+    with open_replacement(path, path.with_name(f".{name}.new"), mode) as stream:
+        stream.write(content.encode() if isinstance(content, str) else content)
+
+
+@contextmanager
+def open_replacement(path: Path, temporary: Path, mode: int = PRIVATE_MODE) -> Iterator[BinaryIO]:
+    """Open ``temporary`` for writing, and rename it to ``path`` if the block succeeds."""
     try:
-        descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
-        with os.fdopen(descriptor, "w", encoding="utf-8") as stream:
-            os.fchmod(descriptor, mode)
-            stream.write(text)
+        temporary.unlink(missing_ok=True)
+        descriptor = os.open(
+            temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW, PRIVATE_MODE
+        )
+        with os.fdopen(descriptor, "wb") as stream:
+            # Some network file systems reject chmod, so it is called only when needed.
+            if mode != PRIVATE_MODE:
+                os.fchmod(descriptor, mode)
+            yield stream
             stream.flush()
             os.fsync(descriptor)
         os.replace(temporary, path)
     except BaseException:
-        temporary.unlink(missing_ok=True)
+        # A partial file could use up the last free space.
+        with suppress(OSError):
+            temporary.unlink()
         raise
+    _sync_directory(path.parent)
+
+
+def _sync_directory(directory: Path) -> None:
+    """Flush a directory's entries to disk, so that a rename survives a crash."""
+    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        os.fsync(descriptor)
+    except OSError as exc:
+        # Some network file systems do not support fsync on a directory.
+        if exc.errno not in (errno.EINVAL, errno.ENOTSUP):
+            raise
+    finally:
+        os.close(descriptor)

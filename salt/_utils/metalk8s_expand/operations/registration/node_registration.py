@@ -26,7 +26,6 @@ from metalk8s_expand.cluster.nodes.manifest import NOTHING_OWNED, OwnedFields
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.operations.registration import ownership_record
 from metalk8s_expand.operations.registration.blockers import find_blocker
-from metalk8s_expand.operations.registration.conflicts import retry_on_conflict
 from metalk8s_expand.operations.registration.ownership_record import LEGACY_CONFIG_MAP
 from metalk8s_expand.operations.registration.ownership_store import (
     migrate_legacy_records,
@@ -39,12 +38,16 @@ from metalk8s_expand.platform.errors import (
     SettingsError,
     raise_if_error,
 )
+from metalk8s_expand.platform.hints import Command, Hint
 from metalk8s_expand.platform.kubernetes.api import JsonObject
 from metalk8s_expand.platform.kubernetes.client import Kube
+from metalk8s_expand.platform.kubernetes.conflicts import AttemptLimit, retry_on_conflict
 from metalk8s_expand.platform.kubernetes.metadata import get_labels
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 
 log = logging.getLogger(__name__)
+
+MAX_ATTEMPTS = 15
 
 # The differences between a Node and its pillar entry, each with ``path``, ``found`` and ``wanted``.
 Changes = list[Mapping[str, Any]]
@@ -99,7 +102,9 @@ def register(kube: Kube, node: NodeSpec, test: bool = False) -> Changes:
     Raises ConflictError if the Node is terminating, if the version or roles of a deployed Node
     would change, or if other clients keep writing it.
     """
-    changes, blocker = retry_on_conflict(lambda: _try_register(kube, node, test), node.name)
+    changes, blocker = retry_on_conflict(
+        lambda: _try_register(kube, node, test), _limit_attempts(node.name)
+    )
     # Raised outside the retry loop, because another attempt would not help.
     if blocker is not None:
         raise ConflictError(
@@ -155,7 +160,7 @@ def cordon(kube: Kube, name: str) -> None:
         metadata = {**_build_preconditions(node_obj), "annotations": {CORDON_ANNOTATION: "true"}}
         kube.merge_patch_node(name, {"metadata": metadata, "spec": {"unschedulable": True}})
 
-    retry_on_conflict(attempt, name)
+    retry_on_conflict(attempt, _limit_attempts(name))
 
 
 def uncordon(kube: Kube, name: str, test: bool = False, declared: NodeSpec | None = None) -> bool:
@@ -187,7 +192,22 @@ def uncordon(kube: Kube, name: str, test: bool = False, declared: NodeSpec | Non
             _ensure_node_exists(kube.merge_patch_node(name, patch), name)
         return was_cordoned_by_us
 
-    return retry_on_conflict(attempt, name)
+    return retry_on_conflict(attempt, _limit_attempts(name))
+
+
+def _limit_attempts(name: str) -> AttemptLimit:
+    def build_error(conflict: ExpandError) -> ConflictError:
+        return ConflictError(
+            f"the Node could not be changed in {MAX_ATTEMPTS} attempts: {conflict.message}",
+            code="too-many-conflicts",
+            node=name,
+            hint=Hint(
+                "find out which client writes this Node, on the bootstrap node: ",
+                Command(f"kubectl get node {name} --show-managed-fields -o yaml"),
+            ),
+        )
+
+    return AttemptLimit(MAX_ATTEMPTS, build_error)
 
 
 def _apply(

@@ -10,13 +10,12 @@ from __future__ import annotations
 import gzip
 import json
 import logging
-import os
-import tempfile
 import zlib
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from metalk8s_expand.platform.files import replace_file
 from metalk8s_expand.platform.parsing.scalars import unquote_number
 from metalk8s_expand.platform.salt.master import read_extension_options
 
@@ -185,15 +184,6 @@ def store_file(folder: str, name: str, text: str) -> str:
 
 
 def _write(target: Path, content: str | bytes) -> Path:
-    """Write a file atomically: other processes may read it at the same time."""
-    descriptor, temporary = tempfile.mkstemp(prefix=".", dir=target.parent)
-    try:
-        with os.fdopen(descriptor, "wb") as stream:
-            stream.write(content.encode() if isinstance(content, str) else content)
-        os.replace(temporary, target)
-    except OSError:
-        # A partial file would use up the last free space, and no later run would delete it.
-        Path(temporary).unlink(missing_ok=True)
-        raise
+    replace_file(target, content, concurrent=True)
     log.debug("wrote %s", target)
     return target

@@ -16,7 +16,7 @@ from metalk8s_expand.cluster.nodes.cordon import CORDON_ANNOTATION, is_cordoned_
 from metalk8s_expand.cluster.nodes.roles import Taint
 from metalk8s_expand.cluster.nodes.spec import NodeSpec, SshSpec
 from metalk8s_expand.operations.registration import node_registration
-from metalk8s_expand.operations.registration.conflicts import MAX_ATTEMPTS
+from metalk8s_expand.operations.registration.node_registration import MAX_ATTEMPTS
 from metalk8s_expand.operations.registration.ownership_record import LEGACY_CONFIG_MAP
 from metalk8s_expand.operations.registration.ownership_store import (
     MAX_WRITE_ATTEMPTS,

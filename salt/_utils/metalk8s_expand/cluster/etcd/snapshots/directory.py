@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-import errno
 import logging
 import os
 import stat
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
-from typing import TypeVar
+from typing import BinaryIO, TypeVar
 
 from metalk8s_expand.cluster.etcd.snapshots import snapshot_policy
 from metalk8s_expand.cluster.etcd.snapshots.bbolt import CHUNK_BYTES
 from metalk8s_expand.platform.errors import PreflightError
+from metalk8s_expand.platform.files import open_replacement
 from metalk8s_expand.platform.sanitize import escape_control_chars
 
 log = logging.getLogger(__name__)
@@ -118,18 +118,13 @@ class SnapshotDirectory:
         Return the result of ``verify``. If ``chunks`` or ``verify`` raises, no file is left behind.
         """
         partial = self.path(snapshot_policy.format_partial_name(name))
-        try:
-            with self._translate_errors("be written to"):
-                _write_file(partial, chunks)
+        with (
+            self._translate_errors("be written to"),
+            open_replacement(self.path(name), partial) as stream,
+        ):
+            _write_to_disk(stream, chunks)
             with self._translate_errors("be read again"):
-                result = verify(partial)
-            with self._translate_errors("be written to"):
-                os.replace(partial, self.path(name))
-                _sync_directory(self.directory)
-            return result
-        finally:
-            with suppress(OSError):
-                partial.unlink(missing_ok=True)
+                return verify(partial)
 
     def remove(self, names: Iterable[str]) -> None:
         """Delete these files, ignoring any that another process has already deleted."""
@@ -168,32 +163,16 @@ def read_chunks(path: Path) -> Iterator[bytes]:
             yield chunk
 
 
-def _write_file(path: Path, chunks: Iterable[bytes]) -> None:
-    """Write a new file that only its owner can read, and flush it to disk."""
-    path.unlink(missing_ok=True)
-    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW, 0o600)
-    with os.fdopen(descriptor, "wb") as stream:
-        pending_bytes = 0
-        for chunk in chunks:
-            pending_bytes += stream.write(chunk)
-            if pending_bytes >= _WRITEBACK_BYTES:
-                # On Linux this starts writing the data to disk, without waiting for it.
-                os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
-                pending_bytes = 0
-        stream.flush()
-        os.fsync(descriptor)
-        # Drop the file from the page cache, so that verification reads what is on the disk.
-        os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
-
-
-def _sync_directory(directory: Path) -> None:
-    """Flush a directory's entries to disk, so that a rename survives a crash."""
-    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(descriptor)
-    except OSError as exc:
-        # Some network file systems do not support fsync on a directory.
-        if exc.errno not in (errno.EINVAL, errno.ENOTSUP):
-            raise
-    finally:
-        os.close(descriptor)
+def _write_to_disk(stream: BinaryIO, chunks: Iterable[bytes]) -> None:
+    descriptor = stream.fileno()
+    pending_bytes = 0
+    for chunk in chunks:
+        pending_bytes += stream.write(chunk)
+        if pending_bytes >= _WRITEBACK_BYTES:
+            # On Linux this starts writing the data to disk, without waiting for it.
+            os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
+            pending_bytes = 0
+    stream.flush()
+    os.fsync(descriptor)
+    # Drop the file from the page cache, so that verification reads what is on the disk.
+    os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
