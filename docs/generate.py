@@ -32,6 +32,7 @@ from metalk8s_expand.cluster.nodes.roles import PROFILES, format_label_key
 from metalk8s_expand.operations.expansion.step_table import EXPANSION_STEPS
 from metalk8s_expand.operations.preflight import findings
 from metalk8s_expand.operations.removal.step_table import REMOVAL_STEPS
+from metalk8s_expand.platform.hints import Command, Hint, build_command, chain_commands
 from metalk8s_expand.platform.remote import reset_host
 from metalk8s_expand.platform.ssh.failures import HINTS
 from metalk8s_expand.runs.output import events
@@ -246,7 +247,7 @@ def _checks() -> str:
     for name, check in findings.CHECKS.items():
         text = " ".join((check.__doc__ or "").split("\n\n")[0].split()).removeprefix("Check that ")
         text = text.replace(", and that ", ", and ")
-        severities, remedies = _failures(functions[name], check.__globals__)
+        severities, hints = _failures(functions[name], check.__globals__)
         read = {
             item.attr
             for function in functions[name]
@@ -259,7 +260,7 @@ def _checks() -> str:
                 f"`{name}`",
                 severities,
                 text[:1].upper() + text[1:],
-                "<br>".join(map(_escape_markdown, remedies)),
+                "<br>".join(map(_escape_markdown, hints)),
                 ", ".join(limits),
             )
         )
@@ -307,9 +308,9 @@ def _called(start: ast.FunctionDef, local: Mapping[str, ast.FunctionDef]) -> lis
 def _failures(
     functions: Sequence[ast.FunctionDef], constants: Mapping[str, object]
 ) -> tuple[str, list[str]]:
-    """Return with which severities a check can fail, and its remedies."""
+    """Return with which severities a check can fail, and its hints."""
     severities: set[str] = set()
-    remedies: dict[str, None] = {}
+    hints: dict[str, None] = {}
     for function in functions:
         assigned = {
             target.id: item.value
@@ -318,43 +319,67 @@ def _failures(
             for target in item.targets
             if isinstance(target, ast.Name)
         }
+        commands = {
+            name: text
+            for name, value in assigned.items()
+            if isinstance(value, ast.Call) and (text := _text(value, constants))
+        }
         for item in ast.walk(function):
             if not isinstance(item, ast.Call) or ast.unparse(item.func) != "CheckFailure":
                 continue
-            given = dict(zip(("found", "wanted", "remedy", "severity"), item.args, strict=False))
+            given = dict(zip(("found", "wanted", "hint", "severity"), item.args, strict=False))
             given.update({keyword.arg: keyword.value for keyword in item.keywords if keyword.arg})
             severity = ast.unparse(given["severity"]) if "severity" in given else "ERROR"
             severities.update(re.findall(r"ERROR|WARNING", severity) or ("ERROR", "WARNING"))
-            remedy = given["remedy"]
-            if isinstance(remedy, ast.Name):
-                remedy = assigned.get(remedy.id, remedy)
-            text = _text(remedy, constants)
+            hint = given["hint"]
+            if isinstance(hint, ast.Name):
+                hint = assigned.get(hint.id, hint)
+            text = _text(hint, {**constants, **commands})
             if text:
-                remedies[text] = None
+                hints[text] = None
     return " or ".join(name.lower() for name in ("ERROR", "WARNING") if name in severities), list(
-        remedies
+        hints
     )
 
 
 def _text(value: ast.expr, constants: Mapping[str, object]) -> str:
-    """Return the text of a string or f-string. Variables are shown in capitals."""
+    """Return the text of a string, hint or command. Variables are shown in capitals."""
     if isinstance(value, ast.Constant):
         return str(value.value)
     if isinstance(value, ast.JoinedStr):
         return "".join(_text(part, constants) for part in value.values)
     if isinstance(value, ast.FormattedValue):
-        expression = ast.unparse(value.value)
-        if isinstance(constant := constants.get(expression), str):
-            return constant
-        names = re.findall(r"[a-z_]{2,}", expression)
-        return names[-1].upper() if names else "VALUE"
+        return _format_variable(value.value, constants)
+    if isinstance(value, ast.Call):
+        return _format_call(value, constants)
     return ""
+
+
+def _format_call(call: ast.Call, constants: Mapping[str, object]) -> str:
+    parts = [_text(part, constants) or _format_variable(part, constants) for part in call.args]
+    match ast.unparse(call.func):
+        case "Hint" | "Command":
+            return "".join(parts)
+        case "chain_commands":
+            return chain_commands(*map(Command, parts)).text
+        case "build_command":
+            options = [f"{item.arg}={ast.unparse(item.value)}" for item in call.keywords]
+            return build_command(*parts, *options).text
+    return ""
+
+
+def _format_variable(value: ast.expr, constants: Mapping[str, object]) -> str:
+    expression = ast.unparse(value)
+    if isinstance(constant := constants.get(expression), (str, Command, Hint)):
+        return str(constant)
+    names = re.findall(r"[a-z_]{2,}", expression)
+    return names[-1].upper() if names else "VALUE"
 
 
 def _ssh() -> str:
     rows = [
-        (f"`{cause}`", re.sub(r"\{(\w+)\}", lambda name: name[1].upper(), remedy))
-        for cause, remedy in HINTS.items()
+        (f"`{cause}`", re.sub(r"\{(\w+)\}", lambda name: name[1].upper(), str(hint)))
+        for cause, hint in HINTS.items()
     ]
     text = "In the JSON output, the `cause` of an SSH error is one of these."
     return f"## SSH failures\n\n{text}\n\n{_table(('Cause', 'Fix'), rows)}"
