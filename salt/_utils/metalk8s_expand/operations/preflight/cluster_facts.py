@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 from metalk8s_expand.cluster.config import cluster_values
@@ -21,6 +22,13 @@ from metalk8s_expand.cluster.hosts import roster
 from metalk8s_expand.cluster.nodes import health, roles, termination
 from metalk8s_expand.cluster.nodes.address_conflicts import ConflictingNode
 from metalk8s_expand.cluster.nodes.manifest import VERSION_LABEL
+from metalk8s_expand.deployments.host_profile import HostProfile
+from metalk8s_expand.deployments.known_profiles import ALL_PROFILES
+from metalk8s_expand.deployments.metalk8s.host_profile import (
+    DEFAULTS_FILE,
+    PROFILE,
+    parse_host_requirements,
+)
 from metalk8s_expand.operations.preflight.checks.context import ClusterFacts, ExistingNode
 from metalk8s_expand.operations.preflight.endpoints import collect_role_addresses, list_endpoints
 from metalk8s_expand.platform.errors import SettingsError, UnreachableError
@@ -32,12 +40,7 @@ from metalk8s_expand.platform.salt.keys import Keys
 from metalk8s_expand.platform.salt.master import read_master_key
 from metalk8s_expand.platform.salt.minions import Minions
 from metalk8s_expand.platform.salt.pillar.compilation import read_master_pillar
-from metalk8s_expand.platform.salt.saltenv import (
-    DEFAULTS_FILE,
-    HostRequirements,
-    format_saltenv,
-    parse_host_requirements,
-)
+from metalk8s_expand.platform.salt.saltenv import format_saltenv
 from metalk8s_expand.platform.salt_calls.master import get_python_version
 
 log = logging.getLogger(__name__)
@@ -67,13 +70,13 @@ def collect_cluster_facts(
     master_key = read_master_key(cluster.opts)
     names = list(settings.nodes if names is None else names)
     minion_keys = Keys(cluster.opts).public_keys(names)
-    host_requirements, unreadable_versions = _read_host_requirements(cluster, settings, names)
+    profiles, unreadable_versions = _read_profiles(cluster, settings, names)
     # The host of a terminating Node may already be wiped, so new hosts need not reach it.
     active_nodes = [node for node in nodes if not termination.is_terminating(node)]
     kubelet_options = cluster_pillar.get("kubelet") or {}
     facts = ClusterFacts(
         nodes=_describe_nodes(cluster, nodes, settings.nodes),
-        endpoints=list_endpoints(cluster, cluster_pillar, active_nodes, host_requirements.values()),
+        endpoints=list_endpoints(cluster, cluster_pillar, active_nodes, profiles.values()),
         etcd_peers=collect_role_addresses(active_nodes, roles.ETCD),
         keys={name: compute_fingerprint(key) for name, key in minion_keys.items()},
         master_key=compute_fingerprint(master_key) if master_key else "",
@@ -84,7 +87,7 @@ def collect_cluster_facts(
         service_cidr=settings.service_cidr or config.single(cluster_values.SERVICE) or None,
         control_plane=config.items(cluster_values.CONTROL_PLANE),
         workload_plane=config.items(cluster_values.WORKLOAD_PLANE),
-        host_requirements=host_requirements,
+        profiles=profiles,
         accepts_swap=kubelet_options.get("failSwapOn") is False,
         refuses_cgroup_v1=_refuses_cgroup_v1(kubelet_options, bootstrap_node),
         unreadable_versions=unreadable_versions,
@@ -125,9 +128,9 @@ def _refuses_cgroup_v1(kubelet_options: Mapping[str, Any], bootstrap: NodeObject
     return version is not None and (int(version[1]), int(version[2])) >= FAIL_CGROUP_V1_SINCE
 
 
-def _read_host_requirements(
+def _read_profiles(
     cluster: ClusterContext, settings: Settings, names: Sequence[str]
-) -> tuple[dict[str, HostRequirements], frozenset[str]]:
+) -> tuple[dict[str, HostProfile], frozenset[str]]:
     """Read what MetalK8s requires of a host, for each MetalK8s version that the named nodes use.
 
     The requirements come from a file in the version's saltenv, with the overrides of the master's
@@ -148,7 +151,7 @@ def _read_host_requirements(
             documents[version] = document
     pillar = _read_pillar(cluster) if documents else {}
     requirements = {
-        version: parse_host_requirements(document, pillar)
+        version: replace(PROFILE, requirements=parse_host_requirements(document, pillar))
         for version, document in documents.items()
     }
     return requirements, frozenset(unreadable)
@@ -177,9 +180,7 @@ def _describe_nodes(
         interfaces = grains.get("hwaddr_interfaces")
         if isinstance(interfaces, Mapping):
             macs[name] = tuple(str(mac).lower() for mac in interfaces.values())
-        metalk8s_grains = grains.get("metalk8s")
-        if isinstance(metalk8s_grains, Mapping):
-            workload_addresses[name] = str(metalk8s_grains.get("workload_plane_ip") or "")
+        workload_addresses[name] = _get_workload_address(grains)
     existing_nodes = {}
     for node in nodes:
         name = get_name(node)
@@ -202,6 +203,16 @@ def _describe_nodes(
             workload_address=workload_addresses.get(name, ""),
         )
     return existing_nodes
+
+
+def _get_workload_address(grains: Mapping[str, Any]) -> str:
+    """Return the workload-plane address that a node's deployment recorded, or an empty string."""
+    for profile in ALL_PROFILES:
+        if profile.planes:
+            grain, key = profile.planes.workload_address_grain
+            if isinstance(grains.get(grain), Mapping):
+                return str(grains[grain].get(key) or "")
+    return ""
 
 
 def _read_configuration(

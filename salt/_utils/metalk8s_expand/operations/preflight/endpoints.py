@@ -14,33 +14,31 @@ from metalk8s_expand.cluster.config.check_names import CheckName
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.nodes import health, roles
 from metalk8s_expand.cluster.nodes.node_addresses import get_internal_ip
+from metalk8s_expand.deployments.host_profile import HostProfile
+from metalk8s_expand.deployments.known_profiles import ALL_PROFILES
 from metalk8s_expand.operations.preflight.checks.context import Endpoint
 from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE, get_labels, get_name
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.parsing.addresses import canonicalize
 from metalk8s_expand.platform.salt.master import read_extension_options
-from metalk8s_expand.platform.salt.saltenv import HostRequirements
 
 log = logging.getLogger(__name__)
 
 API_PORT = 6443
 DEFAULT_PORT_BY_SCHEME = {"http": 80, "https": 443}
 DESCRIPTIONS = {CheckName.ARTIFACTS: "artifact store", CheckName.SALT_MASTER: "Salt master"}
-# MetalK8s minions take their endpoints from these Services in kube-system.
-SERVICE_NAMES = {CheckName.ARTIFACTS: "repositories", CheckName.SALT_MASTER: "salt-master"}
 
 
 def list_endpoints(
     cluster: ClusterContext,
     cluster_pillar: Mapping[str, Any],
     nodes: Sequence[NodeObject],
-    host_requirements: Iterable[HostRequirements],
+    profiles: Iterable[HostProfile],
 ) -> tuple[Endpoint, ...]:
     """Return the endpoints that new hosts must reach: API servers, artifact store, Salt master.
 
-    The artifact store is the HTTP server from which hosts download the cluster's software.
-    ``cluster_pillar`` is the pillar key ``metalk8s:cluster``. ``host_requirements`` provide the
-    port of MetalK8s's package repository, in case no other artifact store is found.
+    ``cluster_pillar`` is the pillar key ``metalk8s:cluster``. ``profiles`` provide the port of the
+    package repository, in case no other artifact store is found.
     """
     # A new host is not to blame for an API server that is down.
     ready_nodes = [node for node in nodes if not health.find_ready_problems(node)]
@@ -50,11 +48,11 @@ def list_endpoints(
     ]
     artifacts = _list_artifact_endpoints(cluster, cluster_pillar)
     if not artifacts:
-        # MetalK8s serves its packages from the bootstrap node, even if the Service is missing.
+        # The package repository runs on the bootstrap node, even if the Service is missing.
         ports = [
-            requirements.repository_port
-            for requirements in host_requirements
-            if requirements.repository_port
+            profile.requirements.repository_port
+            for profile in profiles
+            if profile.requirements.repository_port
         ]
         for address in collect_role_addresses(nodes, roles.BOOTSTRAP).values():
             for port in dict.fromkeys(ports):
@@ -78,7 +76,7 @@ def _list_artifact_endpoints(
     """Return the endpoints of the server from which hosts download the cluster's software.
 
     Its URL is taken from the Salt master's configuration, or else from the pillar. Without a URL,
-    MetalK8s's ``repositories`` Service is used. The list is empty if no usable address is found.
+    its Service is used. The list is empty if no usable address is found.
     """
     url = read_extension_options(cluster.opts).get("artifacts")
     if not url:
@@ -105,7 +103,7 @@ def _list_master_endpoints(
 ) -> list[Endpoint]:
     """Return the addresses and ports at which a new minion will connect to the Salt master.
 
-    The address comes from the pillar, or else from MetalK8s's ``salt-master`` Service, or else from
+    The address comes from the pillar, or else from the Salt master's Service, or else from
     the bootstrap Node. The list is empty if none of them has one.
     """
     ports = [int(cluster.opts[key]) for key in ("publish_port", "ret_port")]
@@ -124,12 +122,18 @@ def _list_master_endpoints(
 
 
 def _list_service_endpoints(cluster: ClusterContext, check: CheckName) -> list[Endpoint]:
-    """Return the ready endpoints of the MetalK8s Service that ``check`` tests connections to.
+    """Return the ready endpoints of the Service that ``check`` tests, if the cluster has one."""
+    endpoints = []
+    # The cluster's Services do not depend on the version that a new node is declared with.
+    for profile in ALL_PROFILES:
+        if service := profile.endpoint_services.get(check):
+            endpoints += _read_service(cluster, check, service)
+    return endpoints
 
-    That is ``repositories`` or ``salt-master``. The list is empty if the Service does not exist.
-    """
+
+def _read_service(cluster: ClusterContext, check: CheckName, service: str) -> list[Endpoint]:
     path = f"/apis/discovery.k8s.io/v1/namespaces/{SYSTEM_NAMESPACE}/endpointslices"
-    query = {"labelSelector": f"kubernetes.io/service-name={SERVICE_NAMES[check]}"}
+    query = {"labelSelector": f"kubernetes.io/service-name={service}"}
     endpoints = []
     for endpoint_slice in cluster.kube.list_all(path, query):
         port_entries = endpoint_slice.get("ports") or ()

@@ -1,7 +1,4 @@
-"""Build the request that tells the script ``remote/host_facts.py`` which facts to gather.
-
-The script runs on each new host over SSH, and the preflight checks evaluate what it reports.
-"""
+"""Build the request that tells the facts script which facts to gather."""
 
 from __future__ import annotations
 
@@ -13,11 +10,11 @@ from typing import TypedDict
 from metalk8s_expand.cluster.config.check_names import CheckName
 from metalk8s_expand.cluster.config.thresholds import Thresholds
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.deployments.known_profiles import DEFAULT_PROFILE
 from metalk8s_expand.operations.preflight.checks import (
     firewall,
     leftovers,
     links,
-    repositories,
     resources,
     software,
     sysctls,
@@ -83,7 +80,7 @@ class ClusterRules(TypedDict):
 
 
 class FactsRequest(TypedDict, total=False):
-    """The JSON argument of ``remote/host_facts.py``, the script that gathers a host's facts.
+    """The JSON argument of the facts script.
 
     A missing key skips the corresponding test or selects its default.
     """
@@ -98,7 +95,7 @@ class FactsRequest(TypedDict, total=False):
     window: float
     modules: Sequence[str]
     sysctls: Sequence[str]
-    # Whether to also read the sysctl files in the way that MetalK8s does.
+    # Whether to also read the sysctl files as INI files, as some deployments do.
     sysctl_ini: bool
     directories: Sequence[str]
     packages: Sequence[str]
@@ -130,13 +127,13 @@ class FactsRequest(TypedDict, total=False):
 
 
 # The part of the request that does not depend on the node. ``build_request`` adapts the packages,
-# services and sysctls to the node's MetalK8s version.
+# services and sysctls to the node's deployment.
 DEFAULT_REQUEST: FactsRequest = {
     "modules": system.MODULES,
-    "sysctls": sysctls.list_sysctls_to_query(None),
+    "sysctls": sysctls.list_sysctls_to_query(DEFAULT_PROFILE),
     "directories": resources.DIRECTORIES,
-    "packages": software.list_packages_to_query(None),
-    "services": software.list_services_to_query(None),
+    "packages": software.list_packages_to_query(DEFAULT_PROFILE.requirements),
+    "services": software.list_services_to_query(DEFAULT_PROFILE.requirements),
     "leftovers": leftovers.LEFTOVERS,
 }
 
@@ -148,7 +145,7 @@ def build_request(
     new_members: Mapping[str, str] = {},
     sources: HostReadOverrides | None = None,
 ) -> FactsRequest:
-    """Return the request that tells ``remote/host_facts.py`` what to gather on a node's host.
+    """Return the request that tells the facts script what to gather on a node's host.
 
     ``new_members`` has the addresses of all new etcd nodes by name. They all listen at the same
     time, so they can test their connections to each other. ``sources`` is for test labs: it
@@ -162,12 +159,13 @@ def build_request(
         for endpoint in endpoints
         if endpoint.check == CheckName.API and endpoint.host not in hostnames
     ]
-    requirements = cluster.host_requirements.get(node.version)
+    profile = cluster.get_profile(node)
+    requirements = profile.requirements
     request: FactsRequest = {
         **DEFAULT_REQUEST,
         "packages": software.list_packages_to_query(requirements),
         "services": software.list_services_to_query(requirements),
-        "sysctls": sysctls.list_sysctls_to_query(requirements),
+        "sysctls": sysctls.list_sysctls_to_query(profile),
         "ports": software.list_ports_to_query(requirements, node.roles),
         "node": node.name,
         "seconds": thresholds.probe_timeout_s,
@@ -181,11 +179,12 @@ def build_request(
         "route": _get_first_address(cluster.service_cidr) if cluster.service_cidr else None,
         "sources": dict(sources or {}),
     }
-    if requirements is not None:
+    if requirements.sysctls:
         request["sysctl_ini"] = True
+    if profile.os_repositories:
         request["repositories"] = {
-            "channels": repositories.CHANNELS,
-            "packages": repositories.OS_PACKAGES,
+            "channels": profile.os_repositories.channels,
+            "packages": profile.os_repositories.packages,
         }
     if cluster.workload_mtu and (peers := links.select_ping_targets(node, cluster)):
         request["workload_paths"] = {"peers": peers, "mtu": cluster.workload_mtu}
@@ -210,7 +209,7 @@ def _add_etcd_tests(
     thresholds: Thresholds,
     new_members: Mapping[str, str],
 ) -> None:
-    """Add the tests for a future etcd node to the fact-gathering ``request``, in place.
+    """Add the tests for a future etcd node to ``request``, in place.
 
     They are TCP connections to and from the other etcd nodes, and a benchmark of the disk.
     ``new_members`` has the addresses of all etcd nodes that are being added, by name.

@@ -356,9 +356,9 @@ def test_lists_come_from_the_saltenvs_of_the_nodes(
     roots = write_saltenvs(tmp_path, a=LISTS, b="", c="{", e=LISTS)
     context = make_context(FakeKube(BOOT), **roots)
     facts = cluster_facts.collect_cluster_facts(context, declared, ["a", "b", "c", "d"])
-    assert set(facts.host_requirements) == {"a"}
+    assert set(facts.profiles) == {"a"}
     assert facts.unreadable_versions == {"c"}
-    assert facts.host_requirements["a"].packages == {"docker": ()}
+    assert facts.profiles["a"].requirements.packages == {"docker": ()}
 
 
 def test_repository_without_service_is_on_the_bootstrap_node(
@@ -377,6 +377,8 @@ def test_pillar_overrides_the_lists(make_context: ContextFactory, tmp_path: Path
 
     roots = write_saltenvs(tmp_path, **{"2.0": build_lists("firewalld", {"a": 1, "b": 1})})
     context = make_context(FakeKube(BOOT), build_lists("nftables", {"b": 2}), **roots)
-    requirements = cluster_facts.collect_cluster_facts(context, SETTINGS).host_requirements["2.0"]
+    requirements = (
+        cluster_facts.collect_cluster_facts(context, SETTINGS).profiles["2.0"].requirements
+    )
     assert requirements.services == ("nftables",)
     assert requirements.sysctls == {"a": "1", "b": "2"}

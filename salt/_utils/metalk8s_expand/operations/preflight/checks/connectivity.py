@@ -45,8 +45,8 @@ class _Attempt(NamedTuple):
 def check_api(host: CheckContext) -> CheckFailure | None:
     """Check that the host can reach the API servers.
 
-    Reaching only some of them is a warning, because the node connects through a local load balancer
-    (``apiserver-proxy``), which can use the remaining ones.
+    Reaching only some of them is a warning, because the node connects through its API proxy, which
+    can use the remaining ones.
     """
     failures, endpoint_count = _list_failed_connections(host, CheckName.API)
     if not failures:
@@ -64,7 +64,7 @@ def check_api(host: CheckContext) -> CheckFailure | None:
 def check_artifacts(host: CheckContext) -> CheckFailure | None:
     """Check that the host can reach the server from which it will download the cluster's software.
 
-    That is either an HTTP file server (the artifact store) or MetalK8s's package repository.
+    That is either an HTTP file server (the artifact store) or a package repository.
     """
     failures, _ = _list_failed_connections(host, CheckName.ARTIFACTS)
     if not failures:
@@ -176,9 +176,8 @@ def check_etcd_peers(host: CheckContext) -> CheckFailure | None:
 def check_etcd_inbound(host: CheckContext) -> CheckFailure | None:
     """Check that every current etcd member and every other new etcd node can reach the host.
 
-    etcd does not run on the host yet, so the script that gathers the host's facts over SSH listens
-    on the etcd ports while those nodes connect. The check is skipped if an earlier ``expand``
-    command has already deployed the node.
+    etcd does not run on the host yet, so the facts script listens on the etcd ports while those
+    nodes connect. The check is skipped if an earlier run has already deployed the node.
     """
     if not host.node.is_etcd or host.is_already_deployed:
         return None

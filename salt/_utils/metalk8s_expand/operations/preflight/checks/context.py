@@ -3,9 +3,6 @@
 A preflight check tests whether a host is fit to become a node. It reads the facts gathered on that
 host over SSH, the facts of the cluster that the host will join, and an index of the identifiers and
 clocks of all new hosts and existing Nodes.
-
-Many checks depend on how the node will be deployed: by MetalK8s's own Salt states, or by the
-"standalone deployment", the states that this project provides for a Salt master without MetalK8s.
 """
 
 from __future__ import annotations
@@ -21,10 +18,11 @@ from metalk8s_expand.cluster.config.check_names import CheckName
 from metalk8s_expand.cluster.config.thresholds import Thresholds
 from metalk8s_expand.cluster.nodes.address_conflicts import ConflictingNode
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.deployments.host_profile import HostProfile
+from metalk8s_expand.deployments.known_profiles import DEFAULT_PROFILE
 from metalk8s_expand.operations.preflight.checks.facts import HostFacts, InterfaceFacts
 from metalk8s_expand.platform.enums import StrEnum
 from metalk8s_expand.platform.salt.fingerprint import compute_fingerprint
-from metalk8s_expand.platform.salt.saltenv import HostRequirements
 
 T = TypeVar("T")
 
@@ -160,7 +158,7 @@ class ExistingNode:
     deployed: bool = False
     # Whether the Node is Ready, declared in the pillar or terminating. None if that is unknown.
     state: ConflictingNode | None = None
-    # The address that MetalK8s selected for the node in the workload plane (the network for Pods).
+    # The address that the deployment selected for the node in the workload plane.
     workload_address: str = ""
 
     @property
@@ -186,7 +184,7 @@ class ClusterFacts:
     keys: Mapping[str, str] = field(default_factory=dict)
     # The fingerprint of the master's public key, in the format of the minion option master_finger.
     master_key: str = ""
-    # The cluster's MetalK8s version.
+    # The cluster's version.
     version: str = ""
     pod_cidr: str | None = None
     service_cidr: str | None = None
@@ -196,26 +194,28 @@ class ClusterFacts:
     master_python: tuple[int, int] | None = None
     # The CIDRs of the control plane network.
     control_plane: tuple[str, ...] = ()
-    # The CIDRs of the workload plane, the host network that carries the traffic of Pods.
+    # The CIDRs of the workload plane.
     workload_plane: tuple[str, ...] = ()
-    # MetalK8s's host requirements (conflicting packages and services, required ports), by version.
-    # A version has no entry if its saltenv does not contain MetalK8s or could not be read.
-    host_requirements: Mapping[str, HostRequirements] = field(default_factory=dict)
+    # The profile of the deployment in each saltenv, by version.
+    profiles: Mapping[str, HostProfile] = field(default_factory=dict)
     # Whether the cluster's kubelets are configured to start on hosts with swap.
     accepts_swap: bool = False
     # Whether they refuse cgroup v1, as far as their version and the pillar tell.
     refuses_cgroup_v1: bool = False
-    # Versions whose saltenv could not be read, so it is unknown whether MetalK8s deploys them.
+    # Versions whose saltenv could not be read, so their profile lacks its requirements.
     unreadable_versions: frozenset[str] = frozenset()
     # The bootstrap node's architecture in Go's notation, such as amd64.
     architecture: str = ""
     workload_mtu: int | None = None
-    # Whether bootstrap.yaml, MetalK8s's configuration file, sets an HTTP or HTTPS proxy.
+    # Whether the cluster's configuration sets an HTTP or HTTPS proxy.
     has_proxy: bool = False
-    # Whether the pillar of the standalone deployment gives CoreDNS no name server to forward to.
+    # Whether the bootstrap node's pillar gives CoreDNS no name server to forward to.
     lacks_dns_upstream: bool = False
     # The kubelet's option resolvConf, if that pillar sets it.
     resolv_conf: str | None = None
+
+    def get_profile(self, node: NodeSpec) -> HostProfile:
+        return self.profiles.get(node.version, DEFAULT_PROFILE)
 
     def select_endpoints(self, check: CheckName) -> list[Endpoint]:
         """Return the endpoints tested by a preflight check, such as API servers for ``api``."""
@@ -283,21 +283,8 @@ class CheckContext:
         return self.node.name
 
     @property
-    def host_requirements(self) -> HostRequirements | None:
-        """MetalK8s's lists of conflicting packages and services and of required ports.
-
-        They come from the saltenv of the node's version. None if MetalK8s does not deploy the node.
-        """
-        return self.cluster.host_requirements.get(self.node.version)
-
-    @property
-    def uses_metalk8s(self) -> bool:
-        """Whether MetalK8s's Salt states deploy this node.
-
-        False means the standalone deployment: the states that this project provides for a Salt
-        master without MetalK8s.
-        """
-        return self.host_requirements is not None
+    def profile(self) -> HostProfile:
+        return self.cluster.get_profile(self.node)
 
     @property
     def distribution(self) -> str:
@@ -342,10 +329,9 @@ class CheckContext:
         return sorted(names)
 
     def find_plane_addresses(self, cidrs: Iterable[str]) -> list[str]:
-        """Return the host's IP addresses that lie in ``cidrs``, in MetalK8s's order of preference.
+        """Return the host's IP addresses in a plane, the one that the deployment uses first.
 
-        ``cidrs`` are those of the control plane or of the workload plane (the network for Pods).
-        The result follows their order, and the lowest address of each network comes first.
+        They follow the order of ``cidrs``, and the lowest address of each network comes first.
         """
         host_addresses: set[ipaddress.IPv4Address | ipaddress.IPv6Address] = set()
         for interface in (self.facts.get("interfaces") or {}).values():

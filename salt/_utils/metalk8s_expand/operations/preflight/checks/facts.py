@@ -138,7 +138,7 @@ class RepositoryFacts(TypedDict):
     enabled: list[RepositoryStatus]
     # The enabled plugins that may add repositories or modify requests.
     plugins: list[str]
-    # Whether the packages that MetalK8s needs from the OS are already installed.
+    # Whether the packages that the deployment needs from the OS are already installed.
     is_prepared: bool
 
 
@@ -174,7 +174,7 @@ class HostFacts(TypedDict, total=False):
     sysctls: dict[str, str | None] | None
     # (file, key, value) of the sysctls that are set at boot.
     sysctl_files: list[tuple[str, str, str]] | None
-    # The sysctl files as MetalK8s reads them, by path.
+    # The sysctl files as the deployment reads them, by path.
     sysctl_ini: dict[str, SysctlFileFacts] | None
     selinux: SelinuxFacts | None
     directories: dict[str, DirectoryFacts | None] | None

@@ -41,9 +41,6 @@ INBOUND_HOOKS = ("ingress", "prerouting", "input")
 OUTBOUND_HOOKS = ("output", "postrouting")
 FORWARD_HOOKS = ("ingress", "prerouting", "forward", "postrouting")
 TCP_FLAGS_BY_STATE = {"new": frozenset({"syn"}), "established": frozenset({"ack"})}
-# Flannel attaches all Pods to one bridge. Calico creates one interface per Pod, named like this.
-FLANNEL_INTERFACE = "cni0"
-CALICO_INTERFACE = "cali0123456789a"
 # How many existing nodes are traced as API clients. This bounds the work in a large cluster.
 MAX_CLIENTS = 16
 POD_TRAFFIC = "the traffic of Pods"
@@ -156,8 +153,9 @@ def _trace_traffic(
     if not tables:
         return dropped, possibly_dropped
     traffic = [*_list_node_traffic(host), *_list_pod_traffic(host)]
+    plugin = host.profile.network_plugin
     for table in tables:
-        effective = _apply_calico(table) if host.uses_metalk8s else table
+        effective = _accept_forwarding(table) if plugin.accepts_forwarding else table
         for name, chain in table.chains.items():
             hooked = [(label, packet) for label, packet in traffic if chain.hook in packet.hooks]
             certain, possible = _trace_chain(effective, name, hooked)
@@ -195,13 +193,13 @@ def _trace_chain(
     return list(dict.fromkeys(certain)), list(dict.fromkeys(possible))
 
 
-def _apply_calico(table: Table) -> Table:
-    """Return a firewall table as it will behave once Calico runs on the host.
+def _accept_forwarding(table: Table) -> Table:
+    """Return a firewall table as it will behave once the network plugin runs on the host.
 
-    Calico appends a rule that accepts Pod traffic to the FORWARD chain of the IPv4 filter table.
+    It appends a rule that accepts Pod traffic to the FORWARD chain of the IPv4 filter table.
     The rule overrides the chain's policy but not its earlier rules, so it is modeled as the policy
-    ACCEPT. For iptables-legacy the policy becomes UNKNOWN, because Calico only chooses between
-    iptables-legacy and iptables-nft when it starts.
+    ACCEPT. For iptables-legacy the policy becomes UNKNOWN, because the plugin only chooses
+    between iptables-legacy and iptables-nft when it starts.
     """
     forward = table.chains.get("FORWARD")
     if table.name != "ip filter" or forward is None or forward.policy is Verdict.ACCEPT:
@@ -272,12 +270,11 @@ def _parse_clients(host: CheckContext, addresses: Sequence[str]) -> list[Range |
 def _list_pod_traffic(host: CheckContext) -> Iterator[tuple[str, Packet]]:
     """Yield (label, packet) for the traffic that the host must forward to and from its Pods."""
     pods = parse_network(host.cluster.pod_cidr or "")
-    if host.uses_metalk8s:
-        local = CALICO_INTERFACE
+    local = host.profile.network_plugin.pod_interface
+    if host.profile.planes:
         addresses = host.find_plane_addresses(host.cluster.workload_plane)
         uplink = _find_interface(host, addresses[0]) if addresses else None
     else:
-        local = FLANNEL_INTERFACE
         uplink = _find_interface(host, host.node.address)
     directions = ((uplink, local), (local, uplink), (local, local))
     # If the rules accept only some ports, the result for ANY_PORT is inconclusive. DNS is traced

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from posixpath import dirname
 
 from metalk8s_expand.cluster.config.check_names import CheckName
+from metalk8s_expand.cluster.nodes.manifest import VERSION_LABEL
 from metalk8s_expand.operations.preflight.checks.context import (
     CheckContext,
     CheckFailure,
@@ -20,9 +21,6 @@ from metalk8s_expand.platform.salt import saltenv
 from metalk8s_expand.platform.salt.fingerprint import compute_fingerprint
 
 MINION_KEY = "/etc/salt/pki/minion/minion.pem"
-# The minion configuration that MetalK8s writes. The standalone deployment (this project's states
-# for a master without MetalK8s) writes /etc/salt/minion instead.
-METALK8S_MINION_CONFIG = "/etc/salt/minion.d/99-metalk8s.conf"
 MAIN_MINION_CONFIG = "/etc/salt/minion"
 # Spelling out one of Salt's defaults changes nothing.
 DEFAULT_OPTIONS = {
@@ -72,8 +70,7 @@ def check_leftovers(host: CheckContext) -> CheckFailure | None:
     if host.is_already_deployed:
         return None
     interfaces = [path.removeprefix(SYSFS_NET) for path in leftovers if path.startswith(SYSFS_NET)]
-    # The standalone deployment removes these interfaces itself.
-    if interfaces and host.uses_metalk8s:
+    if interfaces and not host.profile.removes_old_interfaces:
         delete_commands = " && ".join(f"ip link delete {name}" for name in interfaces)
         return CheckFailure(
             f"the interfaces {', '.join(interfaces)} of another Pod network",
@@ -114,7 +111,7 @@ def _format_move_command(paths: Sequence[str]) -> str:
         f"mv --backup=numbered {shlex.join(sources)} {BACKUP_DIRECTORY}",
     ]
     if MANIFESTS in paths:
-        # MetalK8s does not create it again if the kubelet package is already installed.
+        # The deployment may not create it again if the kubelet package is already installed.
         commands.append(f"mkdir {MANIFESTS}")
     return " && ".join(commands)
 
@@ -152,19 +149,18 @@ def check_minion_options(host: CheckContext) -> CheckFailure | None:
 def _is_harmless_option(host: CheckContext, path: str, option: str, value: str) -> bool:
     """Return whether an option in an existing minion configuration file can stay.
 
-    It can if it has the value that the new minion needs, or if MetalK8s's configuration file will
+    It can if it has the value that the new minion needs, or if the deployment's own file will
     overwrite or override it. A ``master_finger`` also passes if the right value is unknown.
     """
     if DEFAULT_OPTIONS.get(option) == value:
         return True
-    # The standalone deployment replaces this file, but MetalK8s keeps it.
-    if path == MAIN_MINION_CONFIG and (host.is_already_deployed or not host.uses_metalk8s):
+    deployed_file = host.profile.minion_config
+    if path == deployed_file or (path == MAIN_MINION_CONFIG and host.is_already_deployed):
         return True
-    if host.uses_metalk8s:
-        # The minion reads the files in alphabetical order, and the last value wins.
-        is_overridden = path < METALK8S_MINION_CONFIG and option in DEPLOYED_OPTIONS
-        if path == METALK8S_MINION_CONFIG or is_overridden:
-            return True
+    # The minion reads its main file, then the others in alphabetical order. The last value wins.
+    is_read_earlier = deployed_file != MAIN_MINION_CONFIG and path < deployed_file
+    if is_read_earlier and option in DEPLOYED_OPTIONS:
+        return True
     if option == "master_finger":
         fingerprint = host.cluster.master_key
         return not fingerprint or value in ("", fingerprint)
@@ -236,13 +232,12 @@ def _find_key_conflict(host: CheckContext) -> str | None:
 
 @check(CheckName.VERSION)
 def check_version(host: CheckContext) -> CheckFailure | None:
-    """Check that the node's MetalK8s version in the pillar matches the cluster's version."""
+    """Check that the node's version in the pillar matches the cluster's version."""
     cluster_version = host.cluster.version
     if not cluster_version:
         raise UnknownFactError(
             "the cluster's version is unknown",
-            "look it up on the bootstrap node:"
-            " kubectl get nodes --label-columns metalk8s.scality.com/version",
+            f"look it up on the bootstrap node: kubectl get nodes --label-columns {VERSION_LABEL}",
         )
     if host.node.version != cluster_version:
         return CheckFailure(
@@ -253,8 +248,7 @@ def check_version(host: CheckContext) -> CheckFailure | None:
     if cluster_version in host.cluster.unreadable_versions:
         name = saltenv.format_saltenv(cluster_version)
         raise UnknownFactError(
-            f"{saltenv.DEFAULTS_FILE} of {name} cannot be read, so MetalK8s's own requirements"
-            " were not checked",
+            f"the host requirements in the saltenv {name} cannot be read, so they were not checked",
             f"check that the Salt master serves it: salt-run fileserver.file_list saltenv={name}",
         )
     return None

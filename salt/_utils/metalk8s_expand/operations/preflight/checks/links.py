@@ -1,10 +1,4 @@
-"""Check that the host's interfaces can carry the traffic of the control plane and of the Pods.
-
-MetalK8s has two networks, or "planes", which may be the same: the control plane for Kubernetes and
-Salt, and the workload plane for Pods. Its configuration file, bootstrap.yaml, defines both.
-
-A node's "declared" address is the one that the pillar gives for it.
-"""
+"""Check that the host's interfaces can carry the traffic of the control plane and of the Pods."""
 
 from __future__ import annotations
 
@@ -25,8 +19,6 @@ from metalk8s_expand.operations.preflight.checks.context import (
 )
 from metalk8s_expand.operations.preflight.checks.registry import check
 
-# The overhead of Calico's IP-in-IP tunnels. MetalK8s subtracts it from the workload plane's MTU.
-TUNNEL_HEADER_BYTES = 20
 # The IPv4 and ICMP headers, which ping's size argument excludes.
 PING_HEADER_BYTES = 28
 # How many existing nodes a host pings in the workload plane.
@@ -36,16 +28,15 @@ NO_ROUTE_ERRORS = ("no route to the host", "no route to the network")
 
 @check(CheckName.LINKS)
 def check_links(host: CheckContext) -> CheckFailure | None:
-    """Check that the host's control plane and workload plane (Pod traffic) interfaces work.
+    """Check that the host's control plane and workload plane interfaces work.
 
-    They must be up and have a carrier, and the workload plane must carry packets of the MTU set in
-    MetalK8s's bootstrap.yaml. A missing address is reported by the ``address`` and ``planes``
-    checks.
+    They must be up and have a carrier, and the workload plane must carry packets of its configured
+    MTU. A missing address is reported by the ``address`` and ``planes`` checks.
     """
     workload = host.find_plane_addresses(host.cluster.workload_plane)
     failures = list(_check_link_state(host, host.node.address, "control plane", Severity.ERROR))
-    # MetalK8s uses the first workload-plane address, so a problem with it is an error. The other
-    # addresses get a warning, because Calico may autodetect any of them.
+    # The node uses the first workload-plane address, so a problem with it is an error. The other
+    # addresses get a warning, because the network plugin may autodetect any of them.
     severities = {
         address: Severity.ERROR if address == workload[0] else Severity.WARNING
         for address in workload
@@ -75,10 +66,9 @@ def _find_error(failures: Iterable[CheckFailure]) -> CheckFailure | None:
 
 
 def select_ping_targets(node: NodeSpec, cluster: ClusterFacts) -> list[str]:
-    """Return the addresses of a few Ready nodes that the new host should ping.
+    """Return the addresses of a few Ready nodes for the host to ping in the workload plane.
 
-    The pings test the workload plane (MetalK8s's network for Pods), so these are addresses in that
-    network. The list is empty if the node has no separate workload plane to test.
+    The list is empty if the node has no separate workload plane to test.
     """
     if not _has_separate_workload_plane(node, cluster):
         return []
@@ -98,12 +88,10 @@ def select_ping_targets(node: NodeSpec, cluster: ClusterFacts) -> list[str]:
 def _has_separate_workload_plane(node: NodeSpec, cluster: ClusterFacts) -> bool:
     """Return whether the node's Pod traffic uses another network than its address in the pillar.
 
-    This is only possible if MetalK8s deploys the node. Such a network needs its own ping test,
-    because the ``api`` and ``mtu`` checks do not cover it.
+    Such a network needs its own ping test, because the ``api`` and ``mtu`` checks do not cover it.
     """
-    return node.version in cluster.host_requirements and not _is_in_workload_plane(
-        node.address, cluster
-    )
+    has_planes = cluster.get_profile(node).planes is not None
+    return has_planes and not _is_in_workload_plane(node.address, cluster)
 
 
 def _is_in_workload_plane(address: str, cluster: ClusterFacts) -> bool:
@@ -169,22 +157,25 @@ def _check_link_state(
 def _check_mtu(host: CheckContext, address: str, severity: Severity) -> Iterator[CheckFailure]:
     """Yield a failure for each interface with this address whose MTU is too small for Pods."""
     required = host.cluster.workload_mtu
+    planes = host.profile.planes
     if required is None:
-        if not host.uses_metalk8s:
+        if planes is None:
             return
         raise UnknownFactError(
             "the MTU of the workload plane is unknown",
-            "read networks:workloadPlane:mtu in /etc/metalk8s/bootstrap.yaml on the bootstrap node",
+            f"read {planes.mtu_key} in {planes.file} on the bootstrap node",
         )
+    source = f" ({planes.mtu_key} in {planes.file})" if planes else ""
+    header_bytes = host.profile.network_plugin.tunnel_header_bytes
     for name in _find_interfaces(host, address):
         actual = _require_link_property(host, name, "mtu")
         if actual >= required:
             continue
-        # Calico tunnels only between subnets, and Flannel derives its MTU from the interface.
-        may_work = actual >= required - TUNNEL_HEADER_BYTES or not host.uses_metalk8s
+        # Tunnels are used only between subnets. A plugin without them adopts the interface's MTU.
+        may_work = header_bytes is None or actual >= required - header_bytes
         yield CheckFailure(
             f"{name} ({address}, workload plane) has the MTU {actual}",
-            f"at least {required} (networks:workloadPlane:mtu in bootstrap.yaml)",
+            f"at least {required}{source}",
             "if the network carries such packets, set this MTU in the host's network configuration,"
             f" and run as root on the host: ip link set {shlex.quote(name)} mtu {required}",
             Severity.WARNING if may_work else severity,

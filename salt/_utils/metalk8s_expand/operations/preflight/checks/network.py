@@ -1,9 +1,4 @@
-"""Check the host's addresses, routes and DNS against the cluster's networks.
-
-Besides the Pod and Service networks, MetalK8s has two host networks, or "planes", which may be the
-same: the control plane for Kubernetes and Salt, and the workload plane for Pod traffic. A node's
-"declared" address is the one that the pillar gives for it.
-"""
+"""Check the host's addresses, routes and DNS against the cluster's networks."""
 
 from __future__ import annotations
 
@@ -30,7 +25,6 @@ VIRTUAL_INTERFACE_PREFIXES = (
     "cilium", "lo",
 )  # fmt: skip
 RESOLVED_STUB = "127.0.0.53"
-PLANES_HINT = "read networks in /etc/metalk8s/bootstrap.yaml on the bootstrap node"
 
 
 @check(CheckName.NETWORK)
@@ -78,19 +72,19 @@ def check_network(host: CheckContext) -> CheckFailure | None:
 def check_planes(host: CheckContext) -> CheckFailure | None:
     """Check that the host has an address in both the control plane and the workload plane.
 
-    These are MetalK8s's two host networks: one for Kubernetes and Salt, one for Pod traffic.
-    MetalK8s uses the host's first address in each, and fails if there is none. The node's address
-    in the pillar must be the control plane address that MetalK8s picks, which is not guaranteed if
-    the host has several.
+    A deployment with planes uses the host's first address in each, and fails if there is none. It
+    must pick the declared address, which is not guaranteed if the host has several.
     """
+    config = host.profile.planes
     control_plane = host.cluster.control_plane
     planes = {"control plane": control_plane, "workload plane": host.cluster.workload_plane}
     known_planes = {name: cidrs for name, cidrs in planes.items() if cidrs}
     if not known_planes:
-        if not host.uses_metalk8s:
+        if config is None:
             return None
         raise UnknownFactError(
-            "the networks of the control plane and of the workload plane are unknown", PLANES_HINT
+            "the networks of the control plane and of the workload plane are unknown",
+            f"read networks in {config.file} on the bootstrap node",
         )
     declared = host.node.address
     addresses = _list_host_addresses(host)
@@ -111,9 +105,11 @@ def check_planes(host: CheckContext) -> CheckFailure | None:
             "configure the missing address on the host, or correct the address in the pillar",
             code="planes-no-address",
         )
-    if len(control_addresses) > 1 and host.uses_metalk8s:
+    if config is None:
+        return None
+    if len(control_addresses) > 1:
         # The etcd member is added as a learner with the declared address, and could never start if
-        # MetalK8s picked another one.
+        # the deployment picked another one.
         is_fatal = (
             host.node.is_etcd
             and not host.is_already_deployed
@@ -122,19 +118,22 @@ def check_planes(host: CheckContext) -> CheckFailure | None:
         return CheckFailure(
             f"{', '.join(control_addresses)} are all in the control plane",
             f"{declared} alone",
-            "MetalK8s may not deploy the node at the declared address; remove the other addresses"
-            " from the host, or narrow networks:controlPlane in bootstrap.yaml",
+            "the node may not be deployed at the declared address; remove the other addresses"
+            f" from the host, or narrow {config.control_plane_key} in {config.file}",
             Severity.ERROR if is_fatal else Severity.WARNING,
             code="planes-several-addresses",
         )
     unknown = planes.keys() - known_planes.keys()
-    if unknown and host.uses_metalk8s:
-        raise UnknownFactError(f"the network of the {unknown.pop()} is unknown", PLANES_HINT)
+    if unknown:
+        raise UnknownFactError(
+            f"the network of the {unknown.pop()} is unknown",
+            f"read networks in {config.file} on the bootstrap node",
+        )
     return None
 
 
 def _predict_address(addresses: Sequence[str], cidrs: Sequence[str]) -> str | None:
-    """Return which of a host's addresses MetalK8s will use in the network made of ``cidrs``.
+    """Return which of a host's addresses the deployment will use in the plane of ``cidrs``.
 
     It is the lowest address in the first CIDR that contains any, or None if no CIDR does.
     """
@@ -193,10 +192,9 @@ def check_route(host: CheckContext) -> CheckFailure | None:
 def check_subnet(host: CheckContext) -> CheckFailure | None:
     """Check that there is no router between the host and the other nodes.
 
-    This applies only to the standalone deployment (this project's states for a master without
-    MetalK8s), whose Pod network routes directly to each node (host-gw). MetalK8s uses tunnels.
+    This applies only to a Pod network without tunnels, which routes directly to each node.
     """
-    if host.uses_metalk8s:
+    if host.profile.network_plugin.tunnel_header_bytes is not None:
         return None
     paths = require_fact(host.facts.get("paths"), "paths")
     routed = [
@@ -268,8 +266,8 @@ def check_dns(host: CheckContext) -> CheckFailure | None:
 
     A name server that does not respond is only a warning, because a cluster can run without one.
 
-    CoreDNS runs on infra nodes. On MetalK8s, it forwards queries for external names to the node's
-    name servers. In the standalone deployment, it forwards them only to ``dns_upstream``.
+    CoreDNS runs on infra nodes. Depending on the deployment, it forwards queries for external
+    names to the node's name servers, or only to ``dns_upstream``.
     """
     lookups = require_fact(host.facts.get("resolve"), "resolve")
     unresolved = [
@@ -305,13 +303,13 @@ def check_dns(host: CheckContext) -> CheckFailure | None:
         )
     if roles.INFRA not in host.node.roles:
         return None
-    if not host.uses_metalk8s and host.cluster.lacks_dns_upstream:
+    upstream_hint = host.profile.dns_upstream_hint
+    if upstream_hint and host.cluster.lacks_dns_upstream:
         raise UnknownFactError(
             "CoreDNS has no upstream name server",
-            "if Pods must resolve names outside the cluster, set metalk8s:cluster:dns_upstream in"
-            " the pillar, and apply metalk8s.roles.bootstrap on the bootstrap node",
+            f"if Pods must resolve names outside the cluster, {upstream_hint}",
         )
-    if host.uses_metalk8s and not servers:
+    if not upstream_hint and not servers:
         raise UnknownFactError(
             "/etc/resolv.conf has no name server",
             "add one if Pods must resolve names outside the cluster",
@@ -324,18 +322,18 @@ def _check_pod_name_servers(host: CheckContext, servers: Sequence[str]) -> Check
 
     In a Pod, such an address is the Pod itself. ``servers`` are those of /etc/resolv.conf.
     """
-    if not host.uses_metalk8s:
+    if host.profile.sets_resolv_conf:
         if host.cluster.resolv_conf not in (None, "/etc/resolv.conf"):
             return None
-        # The standalone deployment makes the kubelet bypass the stub of systemd-resolved.
+        # The deployment makes the kubelet bypass the stub of systemd-resolved.
         if host.cluster.resolv_conf is None and RESOLVED_STUB in servers:
             upstream = require_fact(host.facts.get("resolved_servers"), "resolved_servers")
             servers = upstream or servers
     addresses = [parse_address(server) for server in servers]
     if not servers or not all(ip and (ip.is_loopback or ip.is_unspecified) for ip in addresses):
         return None
-    # MetalK8s's CoreDNS would forward to itself, and it exits when it detects that loop.
-    breaks_coredns = host.uses_metalk8s and roles.INFRA in host.node.roles
+    # Without its own upstream, CoreDNS would forward to itself, and exit on detecting that loop.
+    breaks_coredns = host.profile.dns_upstream_hint is None and roles.INFRA in host.node.roles
     return CheckFailure(
         f"only name servers on loopback: {', '.join(servers)}",
         "a name server that Pods can reach",

@@ -1,8 +1,4 @@
-"""Check the OS repositories of a host that MetalK8s deploys.
-
-MetalK8s serves only its own packages. Their dependencies, such as container-selinux, come from the
-host's BaseOS, AppStream and Extras repositories, which may have any name.
-"""
+"""Check the OS repositories, from which a deployment installs its packages' dependencies."""
 
 from __future__ import annotations
 
@@ -19,45 +15,39 @@ from metalk8s_expand.operations.preflight.checks.context import (
 from metalk8s_expand.operations.preflight.checks.facts import RepositoryStatus
 from metalk8s_expand.operations.preflight.checks.registry import check
 
-# A repository is recognized by one of these keywords in its ID, name or URL.
-CHANNELS = ("baseos", "appstream", "extras")
-# RHEL has no Extras repository, so MetalK8s requires it only on the other systems.
-RHEL_CHANNELS = ("baseos", "appstream")
-# MetalK8s installs these from the OS repositories. A host that already has them may have been
-# prepared for an offline installation.
-OS_PACKAGES = ("yum-utils", "container-selinux")
-WANTED = "working BaseOS and AppStream repositories, and Extras on Rocky Linux"
 MAX_LISTED_REPOSITORIES = 5
 
 
 @check(CheckName.REPOSITORIES)
 def check_repositories(host: CheckContext) -> CheckFailure | None:
-    """Check that the host can read its OS repositories, from which MetalK8s installs packages.
+    """Check that the host can read its OS repositories, if the deployment installs packages.
 
     It is an error only if dnf would certainly fail.
     """
-    if not host.uses_metalk8s:
+    required = host.profile.os_repositories
+    if required is None:
         return None
+    wanted = f"working {required.description}"
     dnf = require_fact(host.facts.get("repositories"), "repositories")
     enabled = dnf["enabled"]
     if not enabled and not dnf["has_dnf"]:
         raise UnknownFactError(
             "the host has no dnf, so its repositories were not tested",
-            "use a system that MetalK8s supports",
+            "use a supported system",
             (CheckName.OS,),
         )
     # Plugins can add repositories and rewrite their URLs. A deployed node already has its packages.
     is_conclusive = not dnf["plugins"] and not host.is_already_deployed
     if not enabled:
-        return _report_none_enabled(host, is_conclusive and not dnf["is_prepared"])
+        return _report_none_enabled(host, wanted, is_conclusive and not dnf["is_prepared"])
     failed = [repo for repo in enabled if repo["problem"]]
     if failed:
         required_repo_fails = any(repo["is_certain"] and not repo["is_optional"] for repo in failed)
         all_repos_fail = all(repo["problem"] and repo["is_certain"] for repo in enabled)
         dnf_fails = required_repo_fails or (all_repos_fail and not dnf["is_prepared"])
-        return _report_failed(host, failed, is_conclusive and dnf_fails)
+        return _report_failed(host, failed, wanted, is_conclusive and dnf_fails)
     missing = []
-    for channel in RHEL_CHANNELS if host.distribution == "rhel" else CHANNELS:
+    for channel in required.channels_by_system.get(host.distribution, required.channels):
         if not any(channel in repo["channels"] for repo in enabled):
             missing.append(channel)
     if missing:
@@ -69,7 +59,7 @@ def check_repositories(host: CheckContext) -> CheckFailure | None:
     return None
 
 
-def _report_none_enabled(host: CheckContext, is_fatal: bool) -> CheckFailure:
+def _report_none_enabled(host: CheckContext, wanted: str, is_fatal: bool) -> CheckFailure:
     release = host.facts.get("system")
     severity = Severity.ERROR if is_fatal else Severity.WARNING
     if release and release.get("id") == "rhel":
@@ -79,14 +69,14 @@ def _report_none_enabled(host: CheckContext, is_fatal: bool) -> CheckFailure:
         )
         return CheckFailure(
             "no OS repository is enabled",
-            WANTED,
+            wanted,
             remedy,
             severity,
             code="repositories-none-enabled",
         )
     return CheckFailure(
         "no OS repository is enabled",
-        WANTED,
+        wanted,
         "enable them in /etc/yum.repos.d; to test them, run as root on the host: dnf makecache",
         severity,
         code="repositories-none-enabled",
@@ -94,7 +84,7 @@ def _report_none_enabled(host: CheckContext, is_fatal: bool) -> CheckFailure:
 
 
 def _report_failed(
-    host: CheckContext, failed: Sequence[RepositoryStatus], is_fatal: bool
+    host: CheckContext, failed: Sequence[RepositoryStatus], wanted: str, is_fatal: bool
 ) -> CheckFailure:
     problems = [f"{repo['id']}: {repo['problem']}" for repo in failed[:MAX_LISTED_REPOSITORIES]]
     if len(failed) > MAX_LISTED_REPOSITORIES:
@@ -106,11 +96,11 @@ def _report_failed(
             " bootstrap.yaml; to test it, run as root on the host: dnf makecache"
         )
         return CheckFailure(
-            "; ".join(problems), WANTED, remedy, severity, code="repositories-unavailable"
+            "; ".join(problems), wanted, remedy, severity, code="repositories-unavailable"
         )
     return CheckFailure(
         "; ".join(problems),
-        WANTED,
+        wanted,
         "correct their URLs in /etc/yum.repos.d or the network path to them, or set enabled=0 for"
         " those that are not needed; to test them, run as root on the host: dnf makecache",
         severity,

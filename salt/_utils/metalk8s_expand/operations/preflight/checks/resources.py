@@ -1,17 +1,14 @@
-"""Check that the host has enough CPUs, memory and disk capacity for the node's roles.
-
-Each check's ``host`` argument holds the facts gathered on the host, the node's pillar entry and the
-configured thresholds.
-"""
+"""Check that the host has enough CPUs, memory and disk capacity for the node's roles."""
 
 from __future__ import annotations
 
 import shlex
 from collections.abc import Mapping, Sequence
-from typing import NamedTuple
 
 from metalk8s_expand.cluster.config.check_names import CheckName
 from metalk8s_expand.cluster.config.thresholds import get_largest
+from metalk8s_expand.deployments.host_profile import DiskUsage
+from metalk8s_expand.deployments.known_profiles import ALL_PROFILES
 from metalk8s_expand.operations.preflight.checks.context import (
     CheckContext,
     CheckFailure,
@@ -22,46 +19,12 @@ from metalk8s_expand.operations.preflight.checks.context import (
 from metalk8s_expand.operations.preflight.checks.facts import DirectoryFacts
 from metalk8s_expand.operations.preflight.checks.registry import check
 
-
-class DiskUsage(NamedTuple):
-    """An amount of disk space and inodes."""
-
-    megabytes: int
-    inodes: int
-
-
 CONTAINERD = "/var/lib/containerd"
 KUBELET = "/var/lib/kubelet"
 ETCD = "/var/lib/etcd"
 DATA_DIRECTORIES = (CONTAINERD, KUBELET, ETCD)
-# The space needed outside the data directories by the standalone deployment (this project's states
-# for a master without MetalK8s).
-STANDALONE_FOOTPRINT = {
-    "/etc": DiskUsage(10, 200),
-    # Salt and the CNI plugins.
-    "/opt": DiskUsage(250, 12_000),
-    # containerd, the kubelet and the clients.
-    "/usr/local": DiskUsage(350, 200),
-    # Archives are unpacked here before they are moved, and images are kept until their import.
-    "/var/cache": DiskUsage(300, 12_000),
-    "/var/log": DiskUsage(100, 200),
-    # salt-ssh unpacks itself here.
-    "/var/tmp": DiskUsage(50, 3_000),
-}
-# The same for MetalK8s. These are low estimates, since its packages change with every release.
-METALK8S_FOOTPRINT = {
-    "/etc": DiskUsage(10, 200),
-    # Calico's CNI plugins, and Salt since MetalK8s 134.
-    "/opt": DiskUsage(250, 12_000),
-    "/usr": DiskUsage(400, 5_000),
-    # The metadata and the downloads of dnf.
-    "/var/cache": DiskUsage(300, 1_000),
-    # The RPM database, backups and the image cache.
-    "/var/lib": DiskUsage(200, 200),
-    "/var/log": DiskUsage(100, 200),
-    "/var/tmp": DiskUsage(50, 3_000),
-}
-DIRECTORIES = tuple(dict.fromkeys((*DATA_DIRECTORIES, *STANDALONE_FOOTPRINT, *METALK8S_FOOTPRINT)))
+_SOFTWARE_DIRECTORIES = [path for profile in ALL_PROFILES for path in profile.footprint]
+DIRECTORIES = tuple(dict.fromkeys((*DATA_DIRECTORIES, *_SOFTWARE_DIRECTORIES)))
 SUITABLE_FILESYSTEMS = ("ext4", "xfs", "btrfs", "zfs", "f2fs", "ext3")
 # The container runtime uses overlayfs, which works neither on another overlay nor on a network
 # file system. In-memory file systems lose their data on reboot.
@@ -126,7 +89,7 @@ def check_disk(host: CheckContext) -> CheckFailure | None:
         if shortage:
             shortages.append(shortage)
             requirements.append(f"{required.megabytes} MB and {required.inodes} inodes at {mount}")
-            remedies.append(_advise_on_shortage(directories[paths[0]], paths, required))
+            remedies.append(_format_shortage_hint(directories[paths[0]], paths, required))
             # If an earlier deployment has installed the software, that may be what used up the
             # space, so a shortage outside the data directories is only a warning.
             if any(path in DATA_DIRECTORIES for path in paths) or not host.is_already_deployed:
@@ -162,7 +125,7 @@ def _find_shortage(directories: Mapping[str, DirectoryFacts], required: DiskUsag
     return None
 
 
-def _advise_on_shortage(
+def _format_shortage_hint(
     directory: DirectoryFacts, paths: Sequence[str], required: DiskUsage
 ) -> str:
     """Return what to do about the file system of ``paths``, which lacks space or inodes."""
@@ -181,7 +144,7 @@ def _advise_on_shortage(
 
 def _compute_required_space(host: CheckContext, paths: Sequence[str]) -> DiskUsage:
     """Return the free space and inodes required on the file system that holds these directories."""
-    footprint = _get_footprint(host)
+    footprint = host.profile.footprint
     megabytes = sum(footprint[path].megabytes for path in paths if path in footprint)
     inodes = sum(footprint[path].inodes for path in paths if path in footprint)
     if any(path in DATA_DIRECTORIES for path in paths):
@@ -264,13 +227,9 @@ def check_fsync(host: CheckContext) -> CheckFailure | None:
     )
 
 
-def _get_footprint(host: CheckContext) -> Mapping[str, DiskUsage]:
-    return METALK8S_FOOTPRINT if host.uses_metalk8s else STANDALONE_FOOTPRINT
-
-
 def _list_used_directories(host: CheckContext) -> list[str]:
     data = [path for path in DATA_DIRECTORIES if path != ETCD or host.node.is_etcd]
-    return [*data, *_get_footprint(host)]
+    return [*data, *host.profile.footprint]
 
 
 def _get_reported_directories(host: CheckContext) -> dict[str, DirectoryFacts]:

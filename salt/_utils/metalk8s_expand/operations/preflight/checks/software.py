@@ -1,8 +1,6 @@
 """Check for software on the host that conflicts with the deployment.
 
-If MetalK8s deploys the node, its saltenv has lists of conflicting packages and services and of
-required ports, which take precedence over the lists in this module. The alternative is the
-"standalone deployment", the states that this project provides for a Salt master without MetalK8s.
+A saltenv's lists of packages, services and ports take precedence over those in this module.
 """
 
 from __future__ import annotations
@@ -12,6 +10,12 @@ from collections.abc import Mapping, Sequence
 
 from metalk8s_expand.cluster.config.check_names import CheckName
 from metalk8s_expand.cluster.nodes import roles
+from metalk8s_expand.deployments.host_profile import (
+    CONTROL_PLANE_IP,
+    WORKLOAD_PLANE_IP,
+    HostRequirements,
+    RequiredPort,
+)
 from metalk8s_expand.operations.preflight.checks.context import (
     DEBIAN_FAMILY,
     RHEL_FAMILY,
@@ -21,14 +25,8 @@ from metalk8s_expand.operations.preflight.checks.context import (
     require_fact,
 )
 from metalk8s_expand.operations.preflight.checks.registry import check
-from metalk8s_expand.platform.salt.saltenv import (
-    CONTROL_PLANE_IP,
-    WORKLOAD_PLANE_IP,
-    HostRequirements,
-    RequiredPort,
-)
 
-# Every node runs the API proxy, although MetalK8s lists its port only for masters.
+# Every node runs the API proxy, even if the saltenv lists its port only for masters.
 API_PROXY_PORT = 7443
 # These apply only if the saltenv lists no ports.
 COMMON_PORTS = (10248, 10249, 10250, 10256)
@@ -64,45 +62,31 @@ DEPLOYED_SERVICES = ("containerd", "kubelet")
 WILDCARD_ADDRESSES = ("", "0.0.0.0", "::")
 
 
-def list_packages_to_query(requirements: HostRequirements | None) -> tuple[str, ...]:
-    """Return the names of the conflicting packages to look for on a new host.
-
-    ``requirements`` holds the packages, services and ports that MetalK8s checks on a host. If it is
-    None, because MetalK8s does not deploy the node, a built-in list is returned.
-    """
-    if requirements is None or requirements.packages is None:
+def list_packages_to_query(requirements: HostRequirements) -> tuple[str, ...]:
+    """Return the names of the conflicting packages to look for on a new host."""
+    if requirements.packages is None:
         return PACKAGES
     return tuple(requirements.packages)
 
 
-def list_services_to_query(requirements: HostRequirements | None) -> tuple[str, ...]:
-    """Return the names of the conflicting systemd services to look for on a new host.
-
-    These are a built-in list, plus the services that MetalK8s forbids according to ``requirements``
-    (None if MetalK8s does not deploy the node).
-    """
-    metalk8s_services = requirements.services if requirements else None
-    return tuple(dict.fromkeys([*(metalk8s_services or ()), *SERVICES]))
+def list_services_to_query(requirements: HostRequirements) -> tuple[str, ...]:
+    """Return the names of the conflicting systemd services to look for on a new host."""
+    return tuple(dict.fromkeys([*(requirements.services or ()), *SERVICES]))
 
 
 def list_ports_to_query(
-    requirements: HostRequirements | None, node_roles: Sequence[str]
+    requirements: HostRequirements, node_roles: Sequence[str]
 ) -> tuple[int, ...]:
-    """Return the ports on which to identify the listening process on a new host.
-
-    These are the ports that MetalK8s needs for ``node_roles``, according to its host requirements,
-    ``requirements``. There are none if ``requirements`` is None, meaning that MetalK8s does not
-    deploy the node.
-    """
-    port_rules = requirements.get_ports(node_roles) if requirements else ()
+    """Return the ports on which to identify the listening process on a new host."""
+    port_rules = requirements.get_ports(node_roles)
     return tuple(dict.fromkeys(rule.port for rule in port_rules))
 
 
 @check(CheckName.PORTS)
 def check_ports(host: CheckContext) -> CheckFailure | None:
     """Check that no other process listens on the ports that the node's roles need."""
-    # MetalK8s's rules permit a specific process on each port. All other ports must be free.
-    requirements = host.host_requirements or HostRequirements()
+    # The saltenv's rules permit a specific process on each port. All other ports must be free.
+    requirements = host.profile.requirements
     port_rules = requirements.get_ports(host.node.roles)
     required = {API_PROXY_PORT}
     if not requirements.ports:
@@ -142,10 +126,10 @@ def _resolve_address(host: CheckContext, rule: RequiredPort) -> str:
 
 @check(CheckName.PACKAGES)
 def check_packages(host: CheckContext) -> CheckFailure | None:
-    """Check that no other container runtime or kubelet is installed, and that MetalK8s's kubelet
+    """Check that no other container runtime or kubelet is installed, and that a kubelet
     package still has its directory for static Pods.
 
-    If MetalK8s rejects only some versions of a package, finding that package is a warning.
+    If the saltenv rejects only some versions of a package, finding that package is a warning.
     """
     conflict = None if host.is_already_deployed else _find_conflicting_packages(host)
     if conflict and conflict.severity == Severity.ERROR:
@@ -156,29 +140,27 @@ def check_packages(host: CheckContext) -> CheckFailure | None:
 def _find_missing_directories(host: CheckContext) -> CheckFailure | None:
     """Return a failure if the kubelet package is installed but one of its directories is missing.
 
-    MetalK8s needs these directories and does not create them, and release 0.1.0 of this project
-    deleted them when it wiped a removed node. Hosts that MetalK8s does not deploy always pass,
-    because this project's own states create the directories.
+    Release 0.1.0 of this project deleted them when it reset a host.
     """
-    if not host.uses_metalk8s:
+    if host.profile.creates_kubelet_directories:
         return None
     missing = require_fact(host.facts.get("missing_directories"), "missing_directories")
     if not missing:
         return None
     return CheckFailure(
         f"the kubelet package is installed, but {', '.join(missing)} is missing",
-        "the directories of the package, because MetalK8s does not create them",
+        "the directories of the package, because the deployment does not create them",
         f"run as root on the host: mkdir -p -Z {shlex.join(missing)}",
         code="packages-missing-directory",
     )
 
 
 def _find_conflicting_packages(host: CheckContext) -> CheckFailure | None:
-    requirements = host.host_requirements
+    requirements = host.profile.requirements
     queried = list_packages_to_query(requirements)
     packages = require_fact(host.facts.get("packages"), "packages")
     installed = [name for name in packages if name in queried]
-    rejected_versions = requirements.packages if requirements and requirements.packages else {}
+    rejected_versions = requirements.packages or {}
     version_dependent = [name for name in installed if rejected_versions.get(name)]
     conflicting = [name for name in installed if name not in version_dependent]
     if conflicting:
@@ -220,9 +202,9 @@ def check_services(host: CheckContext) -> CheckFailure | None:
     """Check that no firewall service, other container runtime or other Kubernetes distribution is
     active or enabled.
 
-    MetalK8s's deployment has its own list of conflicting services. A service on that list is an
-    error, whether it is active or only enabled, and any other is a warning. On a cluster without
-    MetalK8s, an active service is an error, and one that is only enabled is a warning.
+    If the saltenv lists conflicting services, those are an error, whether active or only enabled,
+    and any other is a warning. Without such a list, an active service is an error, and one that is
+    only enabled is a warning.
     """
     states = require_fact(host.facts.get("services"), "services")
     conflicting = [name for name in states if _is_conflicting_service(host, name)]
@@ -233,7 +215,7 @@ def check_services(host: CheckContext) -> CheckFailure | None:
         return None
     descriptions = [f"{name} runs" for name in active]
     descriptions += [f"{name} is enabled" for name in enabled]
-    rejected = host.host_requirements.services if host.host_requirements else None
+    rejected = host.profile.requirements.services
     is_fatal = bool(active) if rejected is None else any(name in rejected for name in names)
     return CheckFailure(
         ", ".join(descriptions),
@@ -246,11 +228,11 @@ def check_services(host: CheckContext) -> CheckFailure | None:
 def _is_conflicting_service(host: CheckContext, name: str) -> bool:
     """Return whether the ``services`` check should report this service if it is active or enabled.
 
-    A service on MetalK8s's list of forbidden services is always reported. Any other is exempt if
+    A service on the saltenv's list is always reported. Any other is exempt if
     the ``packages`` check already reports the package that it comes from, or if it may be the
     containerd or kubelet that deploying this node installs.
     """
-    rejected = host.host_requirements.services if host.host_requirements else None
+    rejected = host.profile.requirements.services
     if rejected is not None and name in rejected:
         return True
     if name in DEPLOYED_SERVICES and (host.is_already_deployed or rejected is not None):
@@ -261,14 +243,12 @@ def _is_conflicting_service(host: CheckContext, name: str) -> bool:
 
 @check(CheckName.SELINUX)
 def check_selinux(host: CheckContext) -> CheckFailure | None:
-    """Check that SELinux is not enforcing, unless MetalK8s deploys the node.
+    """Check that SELinux is not enforcing, unless the deployment installs a policy.
 
-    On a cluster without MetalK8s, this project's Salt states deploy the node. No policy covers the
-    files that they write, so SELinux would keep static Pods from reading them. MetalK8s installs a
-    policy for its container runtime and works in any SELinux mode.
+    Without one, SELinux would keep static Pods from reading the files that the deployment writes.
     """
     selinux = require_fact(host.facts.get("selinux"), "selinux")
-    if host.uses_metalk8s:
+    if host.profile.has_selinux_policy:
         return None
     remedy = (
         "run as root on the host: setenforce 0"

@@ -1,8 +1,8 @@
 """Check the host's sysctls and the files that set them.
 
 The deployment sets the sysctls that it needs, so their current values do not matter. However, no
-file that is applied after the deployment's file may set different values. MetalK8s enforces this,
-and its deployment also fails if it cannot parse such a file.
+file that is applied after the deployment's file may set different values. A saltenv that lists
+its sysctls enforces this, and also fails if it cannot parse such a file.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from fnmatch import fnmatchcase
 from posixpath import basename
 
 from metalk8s_expand.cluster.config.check_names import CheckName
+from metalk8s_expand.deployments.host_profile import HostProfile
 from metalk8s_expand.operations.preflight.checks.context import (
     CheckContext,
     CheckFailure,
@@ -23,23 +24,14 @@ from metalk8s_expand.operations.preflight.checks.context import (
 )
 from metalk8s_expand.operations.preflight.checks.facts import SysctlFileFacts
 from metalk8s_expand.operations.preflight.checks.registry import check
-from metalk8s_expand.platform.salt.saltenv import HostRequirements
 
 # These apply only if the saltenv lists no sysctls.
-STANDALONE_SYSCTLS: Mapping[str, str] = {
+DEFAULT_SYSCTLS: Mapping[str, str] = {
     "net.ipv4.ip_forward": "1",
     "net.bridge.bridge-nf-call-iptables": "1",
 }
-STANDALONE_IPV6_SYSCTLS: Mapping[str, str] = {
-    "net.ipv6.conf.all.forwarding": "1",
-    "net.bridge.bridge-nf-call-ip6tables": "1",
-}
 # The interfaces that Flannel and Calico create to forward the traffic of Pods.
 POD_INTERFACES = ("cni0", "tunl0", "cali0")
-STANDALONE_FILE = "/etc/sysctl.d/90-metalk8s.conf"
-METALK8S_FILE = "/etc/sysctl.d/60-metalk8s.conf"
-# MetalK8s ranks /run above /etc, so it considers its own file hidden by this one.
-SHADOWING_FILE = "/run/sysctl.d/60-metalk8s.conf"
 # The kernel's defaults are sufficient, but a host with lower values fails under load.
 MIN_VALUES: Mapping[str, int] = {
     "fs.inotify.max_user_instances": 128,
@@ -50,21 +42,21 @@ MIN_VALUES: Mapping[str, int] = {
 LIMITS_FILE = "/etc/sysctl.d/zz-kubernetes-limits.conf"
 
 
-def list_sysctls_to_query(requirements: HostRequirements | None) -> tuple[str, ...]:
+def list_sysctls_to_query(profile: HostProfile) -> tuple[str, ...]:
     """Return the names of the sysctls to look for on a new host."""
-    return tuple({**_get_deployed_values(requirements), **STANDALONE_IPV6_SYSCTLS, **MIN_VALUES})
+    return tuple({**_get_deployed_values(profile), **profile.ipv6_sysctls, **MIN_VALUES})
 
 
 @check(CheckName.SYSCTLS)
 def check_sysctls(host: CheckContext) -> CheckFailure | None:
-    """Check that no file overrides the deployment's sysctls or is rejected by MetalK8s,
+    """Check that no file overrides the deployment's sysctls or makes the deployment fail,
     and that no kernel limit is too low.
 
     A low limit alone is a warning.
     """
-    deployed = _get_deployed_values(host.host_requirements)
-    if not host.uses_metalk8s and ":" in (host.cluster.pod_cidr or ""):
-        deployed = {**deployed, **STANDALONE_IPV6_SYSCTLS}
+    deployed = _get_deployed_values(host.profile)
+    if ":" in (host.cluster.pod_cidr or ""):
+        deployed = {**deployed, **host.profile.ipv6_sysctls}
     overrides = _find_overrides(host, deployed)
     rejected = _find_rejected_files(host)
     # Raising a limit that the deployment sets would itself be an override.
@@ -97,7 +89,7 @@ def check_sysctls(host: CheckContext) -> CheckFailure | None:
         return CheckFailure(
             "; ".join([*rejected, *too_low]),
             "files that have only comments and KEY = VALUE lines, with each key once",
-            "correct these files on the host, because MetalK8s's deployment fails on them",
+            "correct these files on the host, because the deployment fails on them",
             code="sysctls-file-rejected",
         )
     if too_low:
@@ -117,28 +109,28 @@ def check_sysctls(host: CheckContext) -> CheckFailure | None:
     return None
 
 
-def _get_deployed_values(requirements: HostRequirements | None) -> Mapping[str, str]:
-    if requirements is None or requirements.sysctls is None:
-        return STANDALONE_SYSCTLS
-    return requirements.sysctls
+def _get_deployed_values(profile: HostProfile) -> Mapping[str, str]:
+    if profile.requirements.sysctls is None:
+        return DEFAULT_SYSCTLS
+    return profile.requirements.sysctls
 
 
-def _get_metalk8s_files(host: CheckContext) -> Mapping[str, SysctlFileFacts]:
-    """Return the sysctl files as MetalK8s reads them. It reads none unless it sets a sysctl."""
-    if host.host_requirements is None or not host.host_requirements.sysctls:
+def _get_parsed_files(host: CheckContext) -> Mapping[str, SysctlFileFacts]:
+    """Return the sysctl files as the deployment parses them, if its saltenv lists sysctls."""
+    if not host.profile.requirements.sysctls:
         return {}
     return require_fact(host.facts.get("sysctl_ini"), "sysctl_files")
 
 
 def _is_applied_later(host: CheckContext, path: str) -> bool:
-    # /etc/sysctl.conf is applied last, and its name also sorts after both files.
-    return basename(path) > basename(METALK8S_FILE if host.uses_metalk8s else STANDALONE_FILE)
+    # /etc/sysctl.conf is applied last, and its name also sorts after the deployment's file.
+    return basename(path) > basename(host.profile.sysctl_file)
 
 
 def _find_overrides(host: CheckContext, deployed: Mapping[str, str]) -> dict[str, dict[str, str]]:
-    """Return the conflicting values by file and key, as either systemd or MetalK8s reads them."""
+    """Return the conflicting values by file and key, as systemd or the deployment reads them."""
     settings = list(require_fact(host.facts.get("sysctl_files"), "sysctl_files"))
-    for path, file in _get_metalk8s_files(host).items():
+    for path, file in _get_parsed_files(host).items():
         settings += [(path, key, value) for key, value in file["values"].items()]
     overrides: dict[str, dict[str, str]] = {}
     for path, key, value in settings:
@@ -166,11 +158,11 @@ def _controls_forwarding(host: CheckContext, path: str, pattern: str) -> bool:
 
 
 def _find_rejected_files(host: CheckContext) -> list[str]:
-    """Describe each file on which MetalK8s's deployment fails, whatever values it sets."""
+    """Describe each file on which the deployment fails, whatever values it sets."""
     problems = []
-    for path, file in _get_metalk8s_files(host).items():
-        if path == SHADOWING_FILE:
-            problems.append(f"{path} has the name of MetalK8s's own file and must be removed")
+    for path, file in _get_parsed_files(host).items():
+        if path in host.profile.forbidden_sysctl_files:
+            problems.append(f"{path} has the name of the deployment's file and must be removed")
         elif file["problem"] and _is_applied_later(host, path):
             problems.append(f"{path} {file['problem']}")
     return problems

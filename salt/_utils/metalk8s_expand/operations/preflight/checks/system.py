@@ -1,8 +1,4 @@
-"""Check the host's operating system, kernel and clock.
-
-Some requirements depend on how the node is deployed: by MetalK8s, or by the "standalone
-deployment", the states that this project provides for a Salt master without MetalK8s.
-"""
+"""Check the host's operating system, kernel and clock."""
 
 from __future__ import annotations
 
@@ -20,22 +16,10 @@ from metalk8s_expand.operations.preflight.checks.context import (
 )
 from metalk8s_expand.operations.preflight.checks.registry import check
 
-# The oldest supported major version of each distribution, by its ID in os-release.
-STANDALONE_SYSTEMS: Mapping[str, int] = {
-    "debian": 12,
-    "ubuntu": 22,
-    "rhel": 8,
-    "rocky": 8,
-    "almalinux": 8,
-    "centos": 8,
-}
-# MetalK8s builds its packages for these distributions only.
-METALK8S_SYSTEMS: Mapping[str, int] = {"rhel": 8, "rocky": 8}
 # Maps Kubernetes architecture names to the kernel's names.
 KERNEL_ARCHITECTURES = {"amd64": "x86_64", "arm64": "aarch64"}
-METALK8S_ARCHITECTURE = "x86_64"
 # The host's Python only has to run the copy of the master's Salt that salt-ssh sends. That also
-# runs on the master's own Python, if it is older than this: MetalK8s 128 to 133 have 3.6.
+# runs on the master's own Python, if it is older than this.
 MIN_PYTHON_VERSION = (3, 9)
 # The deployment loads these kernel modules.
 MODULES = ("overlay", "br_netfilter", "nf_conntrack")
@@ -50,13 +34,9 @@ DISABLE_FSTAB_SWAP = r"sed -i.bak -E 's/^\s*[^#[:space:]]\S*\s+\S+\s+swap\b/#&/'
 
 @check(CheckName.OS)
 def check_os(host: CheckContext) -> CheckFailure | None:
-    """Check that the host's operating system is supported.
-
-    If MetalK8s deploys the node, it must be one that MetalK8s supports. Otherwise this project's
-    Salt states deploy the node, and it is compared with the systems that they are tested on.
-    """
+    """Check that the deployment supports the host's operating system."""
     release = require_fact(host.facts.get("system"), "system")
-    supported = METALK8S_SYSTEMS if host.uses_metalk8s else STANDALONE_SYSTEMS
+    supported = host.profile.systems
     major = str(release["version"]).partition(".")[0]
     oldest = supported.get(release["id"])
     if oldest is not None and major.isdigit() and int(major) >= oldest:
@@ -73,14 +53,11 @@ def check_os(host: CheckContext) -> CheckFailure | None:
 def check_architecture(host: CheckContext) -> CheckFailure | None:
     """Check that the host's CPU architecture matches the binaries that will be installed.
 
-    MetalK8s requires x86_64. On a cluster without MetalK8s, every node gets the same binaries, so
-    the host must have the architecture of the bootstrap node.
+    Unless the deployment requires a particular one, that is the bootstrap node's architecture.
     """
     actual = require_fact(host.facts.get("architecture"), "architecture")
-    if host.uses_metalk8s:
-        expected = METALK8S_ARCHITECTURE
-    else:
-        expected = KERNEL_ARCHITECTURES.get(host.cluster.architecture, host.cluster.architecture)
+    bootstrap = KERNEL_ARCHITECTURES.get(host.cluster.architecture, host.cluster.architecture)
+    expected = host.profile.architecture or bootstrap
     if actual == expected:
         return None
     if not expected and actual in KERNEL_ARCHITECTURES.values():
@@ -177,7 +154,7 @@ def check_clock(host: CheckContext) -> CheckFailure | None:
 def check_swap(host: CheckContext) -> CheckFailure | None:
     """Check that swap is off. The kubelet does not start with swap unless failSwapOn is false.
 
-    MetalK8s turns swap off during the deployment, and disables only the entries of /etc/fstab.
+    A deployment that turns swap off itself disables only the entries of /etc/fstab.
     """
     has_swap: bool = require_fact(host.facts.get("swap"), "swap")
     units = host.facts.get("swap_units")
@@ -189,14 +166,14 @@ def check_swap(host: CheckContext) -> CheckFailure | None:
             f"turned on at each boot by {', '.join(units)}",
             "off",
             f"run as root on the host: {command}",
-            Severity.ERROR if has_swap and not host.uses_metalk8s else Severity.WARNING,
+            Severity.ERROR if has_swap and not host.profile.disables_swap else Severity.WARNING,
             code="swap-on" if has_swap else "swap-at-boot",
         )
-    if has_swap and host.uses_metalk8s:
+    if has_swap and host.profile.disables_swap:
         return CheckFailure(
             "on",
             "off",
-            "no action is needed if the host has enough memory, because MetalK8s turns swap off",
+            "no action is needed if the host has enough memory; the deployment turns swap off",
             Severity.WARNING,
             code="swap-on",
         )
@@ -207,7 +184,7 @@ def check_swap(host: CheckContext) -> CheckFailure | None:
         remedy = f"run as root on the host: swapoff --all && {disable_at_boot}"
         severity = Severity.WARNING if host.cluster.accepts_swap else Severity.ERROR
         return CheckFailure("on", "off", remedy, severity, code="swap-on")
-    if host.uses_metalk8s or host.cluster.accepts_swap:
+    if host.profile.disables_swap or host.cluster.accepts_swap:
         return None
     has_swap_at_boot: bool = require_fact(host.facts.get("swap_at_boot"), "swap_at_boot")
     if not has_swap_at_boot:
@@ -236,7 +213,7 @@ def check_cgroups(host: CheckContext) -> CheckFailure | None:
         )
     if cgroups["version"] != 1 or not host.cluster.refuses_cgroup_v1:
         return None
-    # Only a warning, because the options that MetalK8s gives its kubelets are not known here.
+    # Only a warning, because the options that the deployment gives its kubelets may be unknown.
     return CheckFailure(
         "version 1",
         "version 2, without which the kubelet of Kubernetes 1.35 and newer does not start",

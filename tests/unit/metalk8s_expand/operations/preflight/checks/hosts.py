@@ -15,6 +15,7 @@ from typing import Any
 from metalk8s_expand.cluster.config.thresholds import Thresholds
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.deployments.metalk8s.host_profile import PROFILE, parse_host_requirements
 from metalk8s_expand.operations.preflight import findings
 from metalk8s_expand.operations.preflight.checks import context as checks_context
 from metalk8s_expand.operations.preflight.checks import resources
@@ -25,7 +26,6 @@ from metalk8s_expand.operations.preflight.checks.context import (
     ExistingNode,
 )
 from metalk8s_expand.operations.preflight.findings import Finding
-from metalk8s_expand.platform.salt import saltenv
 from metalk8s_expand.platform.salt.fingerprint import compute_fingerprint
 from tests.unit.metalk8s_expand.operations.preflight.checks import firewalls
 
@@ -231,7 +231,7 @@ NAMED = cluster_with(
 )
 
 # The lists of MetalK8s's saltenv for version 2.0, in the form of 134.
-LISTS = saltenv.parse_host_requirements(
+LISTS = parse_host_requirements(
     {
         "conflicting_services": ["firewalld"],
         "kubeadm_preflight": {"mandatory": {"sysctl_values": {"net.ipv4.ip_forward": 1, "fs.inotify.max_user_instances": 8192}}},
@@ -244,9 +244,10 @@ LISTS = saltenv.parse_host_requirements(
         }},
     }
 )  # fmt: skip
+METALK8S_PROFILE = dataclasses.replace(PROFILE, requirements=LISTS)
 PLANES = {"control_plane": ("192.0.2.0/24", "10.200.0.0/24"), "workload_plane": ("10.150.0.0/24",)}
 METALK8S = cluster_with(
-    host_requirements={"2.0": LISTS},
+    profiles={"2.0": METALK8S_PROFILE},
     control_plane=("10.200.0.0/24",),
     workload_plane=("10.200.0.0/16",),
 )

@@ -30,9 +30,9 @@ from tests.unit.metalk8s_expand.operations.preflight.checks.hosts import (
     ETCD,
     FAULTS,
     KUBELET,
-    LISTS,
     MASTER_KEY,
     METALK8S,
+    METALK8S_PROFILE,
     MINION_KEY,
     NAME,
     PLANES,
@@ -281,7 +281,7 @@ UNKNOWN: list[tuple[list[str], CheckContext]] = [
     (["version"], host(cluster=cluster_with(version=""))),
     (
         ["planes"],
-        host({"system": ROCKY["system"]}, cluster=cluster_with(host_requirements={"2.0": LISTS})),
+        host({"system": ROCKY["system"]}, cluster=cluster_with(profiles={"2.0": METALK8S_PROFILE})),
     ),
     (["stale-node"], host(cluster=cluster_with_node(NAME, deployed=True))),
 ]

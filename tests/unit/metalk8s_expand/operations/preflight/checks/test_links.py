@@ -88,7 +88,7 @@ def test_configured_mtu_applies_to_a_shared_plane(mtu: int | None, severity: str
 
 
 def test_small_mtu_is_only_a_warning_with_flannel() -> None:
-    cluster = dataclasses.replace(SEPARATE, host_requirements={})
+    cluster = dataclasses.replace(SEPARATE, profiles={})
     assert checks(make_host({"interfaces|eth1|mtu": 1280}, cluster)) == [
         ("links", Severity.WARNING)
     ]

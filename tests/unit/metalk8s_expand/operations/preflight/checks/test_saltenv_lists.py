@@ -11,12 +11,12 @@ import pytest
 from metalk8s_expand.cluster.config.thresholds import Thresholds
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.deployments.host_profile import HostRequirements, RequiredPort
+from metalk8s_expand.deployments.metalk8s.host_profile import PROFILE, parse_host_requirements
 from metalk8s_expand.operations.preflight.checks import software
 from metalk8s_expand.operations.preflight.checks.context import ClusterFacts
 from metalk8s_expand.operations.preflight.facts_request import build_request
 from metalk8s_expand.platform.remote import host_facts
-from metalk8s_expand.platform.salt import saltenv
-from metalk8s_expand.platform.salt.saltenv import HostRequirements, RequiredPort
 from tests.unit.metalk8s_expand.operations.preflight.checks import hosts
 
 
@@ -32,26 +32,23 @@ from tests.unit.metalk8s_expand.operations.preflight.checks import hosts
     ],
 )  # fmt: skip
 def test_conflicting_packages(listed: Any, expected: Any) -> None:
-    assert (
-        saltenv.parse_host_requirements({"repo": {"conflicting_packages": listed}}).packages
-        == expected
-    )
+    assert parse_host_requirements({"repo": {"conflicting_packages": listed}}).packages == expected
 
 
 @pytest.mark.parametrize(
     ("listed", "expected"), [("a", ("a",)), (["a", "b"], ("a", "b")), ([], ()), (None, None)]
 )
 def test_conflicting_services(listed: Any, expected: Any) -> None:
-    assert saltenv.parse_host_requirements({"conflicting_services": listed}).services == expected
+    assert parse_host_requirements({"conflicting_services": listed}).services == expected
 
 
 @pytest.mark.parametrize("document", [None, [], "x", {}, {"repo": 1, "networks": []}])
 def test_file_without_lists_has_none(document: Any) -> None:
-    assert saltenv.parse_host_requirements(document) == HostRequirements()
+    assert parse_host_requirements(document) == HostRequirements()
 
 
 def test_ports_of_a_node_are_those_of_its_roles_and_of_every_node() -> None:
-    lists = saltenv.parse_host_requirements(
+    lists = parse_host_requirements(
         {
             "networks": {
                 "listening_process_per_role": {
@@ -76,14 +73,14 @@ def test_ports_of_a_node_are_those_of_its_roles_and_of_every_node() -> None:
 
 
 def test_probe_looks_for_what_the_saltenv_lists() -> None:
-    lists = saltenv.parse_host_requirements(
+    lists = parse_host_requirements(
         {
             "conflicting_services": ["iptables"],
             "repo": {"conflicting_packages": ["docker"]},
             "networks": {"listening_process_per_role": {"node": {"127.0.0.1:9099": {}}}},
         }
     )
-    cluster = ClusterFacts(host_requirements={"1": lists})
+    cluster = ClusterFacts(profiles={"1": replace(PROFILE, requirements=lists)})
     standalone = build_request(NodeSpec("w", "2", (roles.NODE,), ()), cluster, Thresholds())
     metalk8s = build_request(NodeSpec("w", "1", (roles.NODE,), ()), cluster, Thresholds())
     assert (metalk8s["packages"], metalk8s["ports"]) == (("docker",), (9099,))
@@ -121,7 +118,9 @@ SYSCTL_CASES = [
 
 
 def list_codes(lists: HostRequirements, facts: dict[str, Any], **cluster: Any) -> list[str]:
-    cluster_facts = replace(hosts.METALK8S, host_requirements={"2.0": lists}, **cluster)
+    cluster_facts = replace(
+        hosts.METALK8S, profiles={"2.0": replace(PROFILE, requirements=lists)}, **cluster
+    )
     host = replace(hosts.metalk8s(facts), cluster=cluster_facts)
     findings = hosts.run_checks(host)
     return [finding.code for finding in findings if finding.check in ("sysctls", "ports")]
@@ -134,10 +133,10 @@ def test_sysctl_files_are_judged_as_by_metalk8s(
     for name, text in files.items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text, encoding="latin-1")
-    lists = saltenv.parse_host_requirements(
+    lists = parse_host_requirements(
         {"kubeadm_preflight": {"mandatory": {"sysctl_values": SYSCTLS}}}
     )
-    cluster = ClusterFacts(host_requirements={"2.0": lists})
+    cluster = ClusterFacts(profiles={"2.0": replace(PROFILE, requirements=lists)})
     sources = {f"/{name}": str(tmp_path / name) for name in ("etc", "run", "usr", "lib")}
     host = host_facts.InspectedHost(build_request(hosts.node(), cluster, Thresholds(), {}, sources))
     facts = {name: host_facts.QUICK_FACTS[name](host) for name in ("sysctl_files", "sysctl_ini")}
@@ -154,7 +153,7 @@ def test_low_limit_that_the_deployment_raises_is_accepted() -> None:
     [("192.0.2.7", 179, ["ports"]), (hosts.ADDRESS, 179, []), ("0.0.0.0", 10249, [])],
 )
 def test_only_the_listed_ports_must_be_free(address: str, port: int, codes: list[str]) -> None:
-    lists = saltenv.parse_host_requirements(
+    lists = parse_host_requirements(
         {"networks": {"listening_process_per_role": {"node": {"workload_plane_ip:179": {}}}}}
     )
     facts = {

@@ -1,0 +1,148 @@
+"""What a deployment needs from a host and does to it, as data for the preflight checks."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from metalk8s_expand.cluster.config.check_names import CheckName
+
+# The ports of this role apply to every node.
+EVERY_NODE = "node"
+# These placeholders stand for the node's own addresses.
+CONTROL_PLANE_IP = "control_plane_ip"
+WORKLOAD_PLANE_IP = "workload_plane_ip"
+
+
+class DiskUsage(NamedTuple):
+    """An amount of disk space and inodes."""
+
+    megabytes: int
+    inodes: int
+
+
+@dataclass(frozen=True)
+class RequiredPort:
+    """A TCP port that a node needs, and the processes that may already be listening on it."""
+
+    # An IP address, a placeholder such as ``CONTROL_PLANE_IP``, or empty for all addresses.
+    address: str
+    port: int
+    # Regular expressions for the names of the processes that may listen.
+    expected: tuple[str, ...] = ()
+
+    def permits(self, process: str) -> bool:
+        """Return whether a process of this name may listen on the port. False for an empty name."""
+        return bool(process) and any(re.match(pattern, process) for pattern in self.expected)
+
+
+@dataclass(frozen=True)
+class HostRequirements:
+    """What a saltenv requires of a host: no conflicting packages or services, free ports, sysctls.
+
+    ``packages``, ``services`` and ``sysctls`` are None if the saltenv does not list them.
+    """
+
+    # The conflicting versions of each package. An empty tuple means all versions.
+    packages: Mapping[str, tuple[str, ...]] | None = None
+    # The conflicting services.
+    services: tuple[str, ...] | None = None
+    # The required ports by role.
+    ports: Mapping[str, tuple[RequiredPort, ...]] = field(default_factory=dict)
+    # The port of the package repository on the bootstrap node, or 0 if unknown.
+    repository_port: int = 0
+    # The values that the deployment sets.
+    sysctls: Mapping[str, str] | None = None
+
+    def get_ports(self, roles: Sequence[str]) -> tuple[RequiredPort, ...]:
+        """Return the ports that a node with these roles needs."""
+        ports = {}
+        # A later role replaces the rule for the same address and port.
+        for role in dict.fromkeys((EVERY_NODE, *roles)):
+            for rule in self.ports.get(role, ()):
+                ports[rule.address, rule.port] = rule
+        return tuple(ports.values())
+
+
+@dataclass(frozen=True)
+class OsRepositories:
+    """The host's own dnf repositories from which a deployment installs packages."""
+
+    description: str
+    # A repository is recognized by one of these keywords in its ID, name or URL.
+    channels: tuple[str, ...]
+    # Replaces ``channels`` on some systems, by their ID in os-release.
+    channels_by_system: Mapping[str, tuple[str, ...]]
+    # A host that already has these packages may have been prepared for an offline installation.
+    packages: tuple[str, ...]
+
+
+@dataclass(frozen=True)
+class NetworkPlugin:
+    """How the Pod network uses a host."""
+
+    # An example of the interfaces that Pods are attached to.
+    pod_interface: str
+    # The overhead of its tunnels between subnets. None if it needs all nodes in one subnet.
+    tunnel_header_bytes: int | None
+    # Whether it appends a rule that accepts Pod traffic to the FORWARD chain.
+    accepts_forwarding: bool
+
+
+@dataclass(frozen=True)
+class Planes:
+    """How a deployment configures its two host networks, which may be the same.
+
+    The control plane carries the traffic of Kubernetes and Salt, and the workload plane that of
+    Pods. The deployment uses the host's first address in each, whichever address is declared.
+    """
+
+    # The file on the bootstrap node that defines them, and two of its keys.
+    file: str
+    control_plane_key: str
+    mtu_key: str
+    # The grain, and the key in it, with a node's address in the workload plane.
+    workload_address_grain: tuple[str, str]
+
+
+@dataclass(frozen=True)
+class HostProfile:
+    """Everything in which the preflight checks differ between deployments."""
+
+    # The oldest supported major version of each distribution, by its ID in os-release.
+    systems: Mapping[str, int]
+    # As the kernel names it. None if every node gets the binaries of the bootstrap node.
+    architecture: str | None
+    # The space needed outside the data directories, by directory.
+    footprint: Mapping[str, DiskUsage]
+    # None if the software does not come in packages.
+    os_repositories: OsRepositories | None
+    # The Services in kube-system from which minions take their endpoints.
+    endpoint_services: Mapping[CheckName, str]
+
+    # The files that the deployment writes.
+    minion_config: str
+    sysctl_file: str
+    # Sysctl files whose mere existence makes the deployment fail.
+    forbidden_sysctl_files: tuple[str, ...]
+    # What it sets in addition for an IPv6 Pod network.
+    ipv6_sysctls: Mapping[str, str]
+
+    # Whether it turns swap off and disables the entries of /etc/fstab.
+    disables_swap: bool
+    has_selinux_policy: bool
+    creates_kubelet_directories: bool
+    # Whether it deletes the interfaces of an earlier Pod network.
+    removes_old_interfaces: bool
+
+    network_plugin: NetworkPlugin
+    # None if all traffic uses the node's declared address.
+    planes: Planes | None
+    # How to give CoreDNS an upstream name server. None if it uses those of its host.
+    dns_upstream_hint: str | None
+    # Whether it sets the kubelet's resolvConf, by default to bypass the stub of systemd-resolved.
+    sets_resolv_conf: bool
+
+    requirements: HostRequirements = field(default_factory=HostRequirements)

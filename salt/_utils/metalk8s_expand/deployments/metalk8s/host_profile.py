@@ -1,0 +1,157 @@
+"""What MetalK8s's deployment needs from a host and does to it.
+
+It stops if a host has a conflicting package or service, if a required port is in use, or if a file
+overrides a required sysctl. It takes these lists from a file in the saltenv. The preflight checks
+use the same file, to find such problems before a deployment starts.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from metalk8s_expand.cluster.config.check_names import CheckName
+from metalk8s_expand.deployments.host_profile import (
+    DiskUsage,
+    HostProfile,
+    HostRequirements,
+    NetworkPlugin,
+    OsRepositories,
+    Planes,
+    RequiredPort,
+)
+
+# Relative to the root of the saltenv.
+DEFAULTS_FILE = "metalk8s/defaults.yaml"
+
+# It creates one interface per Pod, and uses IP-in-IP tunnels.
+CALICO = NetworkPlugin(
+    pod_interface="cali0123456789a", tunnel_header_bytes=20, accepts_forwarding=True
+)
+
+PROFILE = HostProfile(
+    # MetalK8s builds its packages for these distributions only.
+    systems={"rhel": 8, "rocky": 8},
+    architecture="x86_64",
+    # These are low estimates, since the packages change with every release.
+    footprint={
+        "/etc": DiskUsage(10, 200),
+        # Calico's CNI plugins, and Salt since MetalK8s 134.
+        "/opt": DiskUsage(250, 12_000),
+        "/usr": DiskUsage(400, 5_000),
+        # The metadata and the downloads of dnf.
+        "/var/cache": DiskUsage(300, 1_000),
+        # The RPM database, backups and the image cache.
+        "/var/lib": DiskUsage(200, 200),
+        "/var/log": DiskUsage(100, 200),
+        "/var/tmp": DiskUsage(50, 3_000),
+    },
+    # MetalK8s serves its own packages, but not their dependencies.
+    os_repositories=OsRepositories(
+        description="BaseOS and AppStream repositories, and Extras on Rocky Linux",
+        channels=("baseos", "appstream", "extras"),
+        # RHEL has no Extras repository.
+        channels_by_system={"rhel": ("baseos", "appstream")},
+        packages=("yum-utils", "container-selinux"),
+    ),
+    endpoint_services={CheckName.ARTIFACTS: "repositories", CheckName.SALT_MASTER: "salt-master"},
+    minion_config="/etc/salt/minion.d/99-metalk8s.conf",
+    sysctl_file="/etc/sysctl.d/60-metalk8s.conf",
+    # MetalK8s ranks /run above /etc, so it considers its own file hidden by this one.
+    forbidden_sysctl_files=("/run/sysctl.d/60-metalk8s.conf",),
+    ipv6_sysctls={},
+    disables_swap=True,
+    has_selinux_policy=True,
+    # It relies on the kubelet package for them.
+    creates_kubelet_directories=False,
+    removes_old_interfaces=False,
+    network_plugin=CALICO,
+    planes=Planes(
+        file="/etc/metalk8s/bootstrap.yaml",
+        control_plane_key="networks:controlPlane",
+        mtu_key="networks:workloadPlane:mtu",
+        workload_address_grain=("metalk8s", "workload_plane_ip"),
+    ),
+    dns_upstream_hint=None,
+    sets_resolv_conf=False,
+)
+
+
+def parse_host_requirements(document: Any, pillar: Mapping[str, Any] = {}) -> HostRequirements:
+    """Extract the requirements for hosts from MetalK8s's defaults.
+
+    ``document`` is the parsed ``metalk8s/defaults.yaml`` of a saltenv. The same keys in ``pillar``
+    override it, as in MetalK8s's ``map.jinja``. Malformed values are ignored.
+    """
+    values = _merge(_as_mapping(document), pillar)
+    mandatory = _as_mapping(_as_mapping(values.get("kubeadm_preflight")).get("mandatory"))
+    repository = _as_mapping(values.get("repo"))
+    networks = _as_mapping(values.get("networks"))
+    listening = _as_mapping(networks.get("listening_process_per_role"))
+    ports = {str(role): tuple(_parse_ports(value)) for role, value in listening.items()}
+    port = repository.get("port")
+    return HostRequirements(
+        _parse_packages(repository.get("conflicting_packages")),
+        _parse_names(values.get("conflicting_services")),
+        ports,
+        port if isinstance(port, int) and not isinstance(port, bool) else 0,
+        _parse_sysctls(mandatory.get("sysctl_values")),
+    )
+
+
+def _merge(defaults: Mapping[Any, Any], overrides: Mapping[Any, Any]) -> dict[Any, Any]:
+    """Merge mappings recursively. Any other value, including a list, replaces the default."""
+    merged = dict(defaults)
+    for key, value in overrides.items():
+        if isinstance(value, Mapping) and isinstance(defaults.get(key), Mapping):
+            merged[key] = _merge(defaults[key], value)
+        else:
+            merged[key] = value
+    return merged
+
+
+def _parse_sysctls(values: Any) -> dict[str, str] | None:
+    if not isinstance(values, Mapping):
+        return None
+    return {str(key): " ".join(str(value).split()) for key, value in values.items()}
+
+
+def _parse_packages(value: Any) -> dict[str, tuple[str, ...]] | None:
+    """Map each conflicting package to its conflicting versions, where ``()`` means all versions.
+
+    ``value`` is a package name, a list of names, or a mapping from names to versions. For anything
+    else, this returns None.
+    """
+    if isinstance(value, Mapping):
+        return {str(name): _parse_names(versions) or () for name, versions in value.items()}
+    names = _parse_names(value)
+    return None if names is None else dict.fromkeys(names, ())
+
+
+def _parse_names(value: Any) -> tuple[str, ...] | None:
+    if isinstance(value, str):
+        return (value,)
+    if not isinstance(value, list):
+        return None
+    return tuple(str(name) for name in value if name is not None)
+
+
+def _parse_ports(value: Any) -> Iterator[RequiredPort]:
+    for endpoint, process in _as_mapping(value).items():
+        address, _, port = str(endpoint).rpartition(":")
+        expected = _parse_names(_as_mapping(process).get("expected")) or ()
+        if port.isdigit():
+            yield RequiredPort(address, int(port), tuple(map(_to_valid_pattern, expected)))
+
+
+def _to_valid_pattern(text: str) -> str:
+    try:
+        re.compile(text)
+    except re.error:
+        return re.escape(text)
+    return text
+
+
+def _as_mapping(value: Any) -> Mapping[Any, Any]:
+    return value if isinstance(value, Mapping) else {}
