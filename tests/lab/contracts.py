@@ -29,12 +29,12 @@ KEYED_BY_NAME = {
 
 
 def load_calls() -> list[Any]:
-    """Return each recorded call of each release, as a parameter of a test."""
-    return [
-        pytest.param(recorded_call, id=f"{commit}: {' '.join(recorded_call['call'])}")
-        for commit in releases.RELEASES
-        for recorded_call in json.loads((releases.CONTRACTS / commit / "results.json").read_text())
-    ]
+    """Return each distinct call and its records by release, as the parameters of a test."""
+    records: dict[tuple[str, ...], dict[str, Any]] = {}
+    for commit in releases.RELEASES:
+        for record in json.loads((releases.CONTRACTS / commit / "results.json").read_text()):
+            records.setdefault(tuple(record["call"]), {})[commit] = record
+    return [pytest.param(list(call), records[call], id=" ".join(call)) for call in records]
 
 
 def find_missing_keys(released: Any, current: Any, path: str = "") -> Iterator[str]:
@@ -74,12 +74,13 @@ def get_event_kind(event: dict[str, Any]) -> tuple[str, str | None]:
 
 
 def assert_result_keeps_its_keys(released: dict[str, Any], call: list[str]) -> None:
-    """Make a call, and compare its result with one of ``load_calls``."""
+    """Make a call, and compare its result with that of each release."""
     exit_code, result, _ = runner(*call)
 
-    assert list(find_missing_keys(released["result"], result)) == []
-    # The first release's exit codes were not recorded.
-    assert exit_code == released.get("exit_code", exit_code)
+    for commit, record in released.items():
+        assert list(find_missing_keys(record["result"], result)) == [], commit
+        # The first release's exit codes were not recorded.
+        assert exit_code == record.get("exit_code", exit_code), commit
 
 
 def assert_events_keep_their_keys(absent_steps: Collection[str] = ()) -> None:

@@ -7,9 +7,9 @@ import pytest
 from tests.lab import contracts
 
 
-@pytest.mark.parametrize("released", contracts.load_calls())
-def test_result_keeps_its_keys(released):
-    contracts.assert_result_keeps_its_keys(released, released["call"])
+@pytest.mark.parametrize(("call", "released"), contracts.load_calls())
+def test_result_keeps_its_keys(call, released):
+    contracts.assert_result_keeps_its_keys(released, call)
 
 
 def test_events_keep_their_tags_and_keys():

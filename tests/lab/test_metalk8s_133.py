@@ -95,9 +95,9 @@ def test_logs_are_read_through_the_minion() -> None:
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("released", contracts.load_calls())
-def test_result_has_the_keys_of_earlier_releases(released) -> None:
-    call = [argument.replace("worker-1", INFRA) for argument in released["call"]]
+@pytest.mark.parametrize(("call", "released"), contracts.load_calls())
+def test_result_has_the_keys_of_earlier_releases(call, released) -> None:
+    call = [argument.replace("worker-1", INFRA) for argument in call]
 
     contracts.assert_result_keeps_its_keys(released, call)
 
