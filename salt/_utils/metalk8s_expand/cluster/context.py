@@ -24,7 +24,10 @@ from metalk8s_expand.cluster.nodes.manifest import VERSION_LABEL
 from metalk8s_expand.cluster.nodes.observed import infer_spec
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.platform.errors import ExpandError, SettingsError, UnreachableError
-from metalk8s_expand.platform.hints import format_command
+from metalk8s_expand.platform.hints import (
+    Hint,
+    build_command,
+)
 from metalk8s_expand.platform.kubernetes.api import FORBIDDEN
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.kubeconfig import find_kubeconfig
@@ -100,7 +103,7 @@ class ClusterContext:
                 "the pillar does not declare this node, and no Node of this name exists",
                 code="node-not-found",
                 node=name,
-                hint=f"list the known nodes on the master: {format_command('status')}",
+                hint=Hint("list the known nodes on the master: ", build_command("status")),
             )
         return infer_spec(node_obj)
 

@@ -17,7 +17,7 @@ from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE, get_n
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import Problem, describe_node
 
-ADVICE = "free a subnet by removing an unused Node, or enlarge the Pod network"
+HINT = "free a subnet by removing an unused Node, or enlarge the Pod network"
 
 
 def are_used(kube: Kube) -> bool:
@@ -25,9 +25,9 @@ def are_used(kube: Kube) -> bool:
     return bool(_find_system_pod(kube, f"{NODE_DAEMON_LABEL}=flannel"))
 
 
-def find_missing_subnets(nodes: Iterable[NodeObject]) -> list[str]:
+def find_missing_subnets(nodes: Iterable[NodeObject]) -> list[Problem]:
     """Return a problem for each Node without a podCIDR."""
-    message = f"has no podCIDR, so no Pod can start on it; if the Pod network is full, {ADVICE}"
+    message = f"has no podCIDR, so no Pod can start on it; if the Pod network is full, {HINT}"
     return [
         describe_node("pod-cidr-missing", get_name(node_obj), message)
         for node_obj in nodes
@@ -35,7 +35,7 @@ def find_missing_subnets(nodes: Iterable[NodeObject]) -> list[str]:
     ]
 
 
-def predict_shortage(kube: Kube, names: Collection[str]) -> list[str]:
+def predict_shortage(kube: Kube, names: Collection[str]) -> list[Problem]:
     """Return a warning if the Pod network has too few free subnets for these nodes."""
     if not names or not are_used(kube):
         return []
@@ -58,7 +58,7 @@ def predict_shortage(kube: Kube, names: Collection[str]) -> list[str]:
         return []
     message = (
         f"the Pod network {network} has a free subnet (podCIDR) for {free} of these nodes, and a"
-        f" node without one will fail: {format_first_names(waiting)}; {ADVICE}"
+        f" node without one will fail: {format_first_names(waiting)}; {HINT}"
     )
     return [Problem("pod-cidr-exhausted", message)]
 

@@ -31,6 +31,10 @@ from metalk8s_expand.cluster.nodes.node_addresses import collect_node_addresses,
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.platform.clock import Clock, Wait, wait_until
 from metalk8s_expand.platform.errors import DeployError, ExpandError, QuorumError
+from metalk8s_expand.platform.hints import (
+    Command,
+    Hint,
+)
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE, get_labels, get_name
 from metalk8s_expand.platform.kubernetes.readiness import (
@@ -39,22 +43,14 @@ from metalk8s_expand.platform.kubernetes.readiness import (
     find_unreachable_kubelets,
 )
 from metalk8s_expand.platform.kubernetes.types import NodeObject
-from metalk8s_expand.platform.problems import Problem, describe_node
+from metalk8s_expand.platform.problems import Problem, describe_node, to_problem
 
 # The name of the cluster's DNS Deployment.
 COREDNS = "coredns"
-LOG_LOCATION = "journalctl --unit kubelet, --unit containerd and /var/log/pods on the node"
-_KUBELET_HINT = "to see why, run as root on {node}: journalctl --unit kubelet --lines 30"
-_HINTS_BY_CODE: Mapping[str, str] = {
-    "node-not-ready": _KUBELET_HINT,
-    "kubelet-lease-missing": _KUBELET_HINT,
-    "kubelet-lease-stale": _KUBELET_HINT,
-    "kubelet-unreachable": "allow TCP 10250 from the control-plane nodes to {node}",
-    "node-rejects-pods": (
-        "relieve the pressure or fix the network on {node}; for details, run on the bootstrap node:"
-        " kubectl describe node {node}"
-    ),
-}
+LOG_LOCATION = Hint(
+    Command("journalctl --unit kubelet"), ", --unit containerd and /var/log/pods on the node"
+)
+_KUBELET_CODES = ("node-not-ready", "kubelet-lease-missing", "kubelet-lease-stale")
 
 
 def find_node_problems(
@@ -63,7 +59,7 @@ def find_node_problems(
     members: Sequence[Member] | None = None,
     observed: NodeObject | None = None,
     restarting_components: Collection[str] = (),
-) -> list[str]:
+) -> list[Problem]:
     """Check that a node is healthy and has the roles, labels and taints of ``node``.
 
     Return a message for each problem. A failed query of etcd or of the node's API server is
@@ -94,7 +90,7 @@ def find_node_problems(
 
 def find_local_problems(
     cluster: ClusterContext, node: NodeSpec, node_obj: NodeObject, members: Sequence[Member] | None
-) -> list[str]:
+) -> list[Problem]:
     """Check that a Node is Ready and that its control-plane components are running.
 
     Unlike ``find_node_problems``, this does not compare labels and taints with the pillar, and does
@@ -105,7 +101,7 @@ def find_local_problems(
     return problems + _find_component_problems(cluster, node, members, check_cluster_id=False)
 
 
-def find_kubelet_problems(nodes: Iterable[NodeObject]) -> dict[str, list[str]]:
+def find_kubelet_problems(nodes: Iterable[NodeObject]) -> dict[str, list[Problem]]:
     """Check that each Ready node accepts Pods and that its kubelet's port is reachable.
 
     A kubelet pushes its status to the API server, so a Node is Ready even if a firewall blocks that
@@ -129,7 +125,7 @@ def find_kubelet_problems(nodes: Iterable[NodeObject]) -> dict[str, list[str]]:
     return problems
 
 
-def find_node_daemon_problems(cluster: ClusterContext, names: Sequence[str]) -> list[str]:
+def find_node_daemon_problems(cluster: ClusterContext, names: Sequence[str]) -> list[Problem]:
     """Check that the Pods that every node needs are Ready on these nodes, using one API request.
 
     These are the CNI plugin's Pods and the node's local load balancer for the API servers. Return a
@@ -147,7 +143,7 @@ def find_node_daemon_problems(cluster: ClusterContext, names: Sequence[str]) -> 
     return health.find_node_daemon_problems(selected_pods)
 
 
-def find_running_problems(cluster: ClusterContext, name: str) -> list[str]:
+def find_running_problems(cluster: ClusterContext, name: str) -> list[Problem]:
     """Check that a Node is Ready and runs the components that its role labels call for.
 
     The node need not be listed in the pillar. Raises ConflictError if the Node is terminating.
@@ -162,7 +158,7 @@ def find_running_problems(cluster: ClusterContext, name: str) -> list[str]:
 
 def find_unready_control_plane_pods(
     kube: Kube, excluded: Collection[str] = ()
-) -> dict[str, list[str]]:
+) -> dict[str, list[Problem]]:
     """Find essential Pods that are not Ready on the Ready Nodes that have the master role.
 
     ``excluded`` names nodes to skip, because the caller checks them itself. The result has the same
@@ -179,7 +175,7 @@ def find_unready_control_plane_pods(
     return problems
 
 
-def find_unready_essential_pods(kube: Kube, node_obj: NodeObject) -> dict[str, list[str]]:
+def find_unready_essential_pods(kube: Kube, node_obj: NodeObject) -> dict[str, list[Problem]]:
     """Find the essential Pods that are not Ready on one node, using one API request.
 
     These are the static Pods of its roles and the "agents": the API proxy and network Pods. Return
@@ -195,7 +191,7 @@ def find_unready_essential_pods(kube: Kube, node_obj: NodeObject) -> dict[str, l
 
 def find_addon_problems(
     cluster: ClusterContext, nodes: Iterable[NodeObject] | None = None
-) -> list[str]:
+) -> list[Problem]:
     """Check that enough CoreDNS replicas are available.
 
     That means all of them, or one per usable infra node if there are fewer such nodes. A node that
@@ -265,7 +261,7 @@ def find_broken_members(
     nodes: Iterable[NodeSpec],
     declared: Mapping[str, NodeSpec],
     members: Sequence[Member] | None = None,
-) -> dict[str, str]:
+) -> dict[str, Problem]:
     """Find the nodes whose etcd member cannot recover and must be replaced.
 
     That is an unhealthy or unresponsive member whose node has a new address, that runs with another
@@ -312,35 +308,48 @@ def ensure_no_alarm(cluster: ClusterContext) -> None:
 
 def find_cluster_problems(
     cluster: ClusterContext, members: Sequence[Member] | None = None
-) -> list[str]:
+) -> list[Problem]:
     """Check the health of the API and of etcd. Pass ``members`` to avoid querying etcd again."""
     problems = find_api_problems(cluster.kube)
     etcd = cluster.connect_etcd()
     if etcd is None:
-        return [*problems, "no Node has the etcd role"]
+        return [*problems, to_problem("no Node has the etcd role")]
     return problems + find_etcd_problems(etcd, members)
 
 
-def find_etcd_problems(etcd: Etcd, members: Sequence[Member] | None = None) -> list[str]:
+def find_etcd_problems(etcd: Etcd, members: Sequence[Member] | None = None) -> list[Problem]:
     """Check the health of etcd as a whole. Pass ``members`` to avoid querying it again."""
     if members is None:
         try:
             members = etcd.members()
         except ExpandError as exc:
-            return [exc.message]
+            return [to_problem(exc.message)]
     return quorum.find_health_problems(members)
 
 
-def advise_on_problems(name: str, problems: Iterable[object]) -> str | None:
+def advise_on_problems(name: str, problems: Iterable[object]) -> Hint | None:
     """Return advice for the first of a node's health problems that has any, or None."""
     codes = [problem.code for problem in problems if isinstance(problem, Problem)]
     for code in codes:
-        if code in _HINTS_BY_CODE:
-            return _HINTS_BY_CODE[code].format(node=name)
+        if code in _KUBELET_CODES:
+            return Hint(
+                f"to see why, run as root on {name}: ",
+                Command("journalctl --unit kubelet --lines 30"),
+            )
+        if code == "kubelet-unreachable":
+            return Hint(f"allow TCP 10250 from the control-plane nodes to {name}")
+        if code == "node-rejects-pods":
+            return Hint(
+                f"relieve the pressure or fix the network on {name}; for details, run on the"
+                " bootstrap node: ",
+                Command(f"kubectl describe node {name}"),
+            )
     return None
 
 
-def _wait_for_node(wait: Wait, find_problems: Callable[[], Sequence[str]], clock: Clock) -> float:
+def _wait_for_node(
+    wait: Wait, find_problems: Callable[[], Sequence[Problem]], clock: Clock
+) -> float:
     """Wait until a node has no problems. On timeout, the hint is that of a remaining problem."""
     try:
         return wait_until(wait, find_problems, clock)
@@ -380,9 +389,9 @@ def _find_component_problems(
     members: Sequence[Member] | None = None,
     restarting_components: Collection[str] = (),
     check_cluster_id: bool = True,
-) -> list[str]:
+) -> list[Problem]:
     """Check the static Pods, the etcd member and the API server that the node's roles call for."""
-    problems: list[str] = []
+    problems: list[Problem] = []
     if node.is_control_plane:
         pods = cluster.kube.list_system_pods(node.name)
         existing_pods = {get_name(pod) for pod in pods}
@@ -405,14 +414,14 @@ def _find_etcd_member_problems(
     node: NodeSpec,
     members: Sequence[Member] | None,
     check_cluster_id: bool,
-) -> list[str]:
+) -> list[Problem]:
     if members is not None:
         return find_member_problems(node, members, check_cluster_id)
     etcd = cluster.connect_etcd()
     if etcd is None:
-        return ["etcd has no reachable member"]
+        return [to_problem("etcd has no reachable member")]
     try:
         members = etcd.members()
     except ExpandError as exc:
-        return [exc.message]
+        return [to_problem(exc.message)]
     return quorum.find_alarm_problems(members) + find_member_problems(node, members)

@@ -27,6 +27,10 @@ from metalk8s_expand.operations.registration.description import (
     select_names,
 )
 from metalk8s_expand.platform.errors import ConflictError, raise_if_error
+from metalk8s_expand.platform.hints import (
+    Hint,
+    build_command,
+)
 from metalk8s_expand.platform.problems import label_with_node
 from metalk8s_expand.platform.salt.master import get_pillar_id
 from metalk8s_expand.platform.salt.pillar.compilation import PILLAR_KEY, read_declared_pillar
@@ -100,7 +104,7 @@ def declare(ctx: CommandContext, nodes: Names = None) -> Result | str:
                 label_with_node("node-not-describable", name, description.undescribed[name])
                 for name in rejected
             ],
-            hint="fix these problems, or leave the Nodes out: salt-run metalk8s_expand.declare",
+            hint=Hint("fix these problems, or leave the Nodes out: ", build_command("declare")),
         )
     text = render_declaration(description, get_pillar_id(ctx.opts))
     if ctx.renders_text:
@@ -108,7 +112,7 @@ def declare(ctx: CommandContext, nodes: Names = None) -> Result | str:
     return {
         "declaration": {PILLAR_KEY: description.pillar},
         "yaml": text,
-        "undescribed": description.undescribed,
+        "undescribed": {name: reason.text for name, reason in description.undescribed.items()},
         "left_out": description.left_out,
     }
 
@@ -122,13 +126,13 @@ def _describe_observed_nodes(
     (the ConfigMap that lists the labels and taints this project has set on it) is corrupt.
     """
     excluded = {
-        name: observation.describe_record_error(name)
+        name: Hint(observation.describe_record_error(name))
         for name in names
         if name in observation.record_errors
     }
     for name in names:
         if termination.is_terminating(observation.nodes[name]):
-            excluded[name] = str(termination.explain(observation.nodes[name]))
+            excluded[name] = Hint(termination.explain(observation.nodes[name]))
     included = {name: observation.nodes[name] for name in names if name not in excluded}
     api_version = ctx.cluster.version(list(observation.nodes.values()))
     cluster_version = api_version.items[0] if api_version else ""
@@ -149,7 +153,7 @@ def render_declaration(description: GeneratedPillar, master_id: str) -> str:
     noun = "Node" if count == 1 else "Nodes"
     lines = [f"# {count} {noun} as the cluster has them, for the pillar of {master_id}."]
     for name, reason in description.undescribed.items():
-        lines.append(f"# {name} is not described: {reason}")
+        lines.append(f"# {name} is not described: {reason.text}")
     for name, omitted in description.left_out.items():
         lines.append(f"# {name} keeps what no declaration can state: {', '.join(omitted)}")
     # The width keeps long values, such as host keys, on one line.

@@ -14,6 +14,12 @@ from metalk8s_expand.cluster.certificates.expiry import (
     SaltenvsByNode,
 )
 from metalk8s_expand.platform.errors import UnreachableError
+from metalk8s_expand.platform.hints import (
+    Hint,
+    Text,
+    join_hints,
+    serialize_commands,
+)
 from metalk8s_expand.platform.salt import orchestration_result
 from metalk8s_expand.platform.salt.minions import BATCH_SIZE, NO_KEY, NO_RESPONSE, Minions
 from metalk8s_expand.platform.sanitize import sanitize_json
@@ -25,13 +31,13 @@ FUNCTION = "metalk8s_expand_host.certificates"
 
 def collect_certificates(
     minions: Minions, names: Sequence[str], saltenvs: SaltenvsByNode
-) -> dict[str, NodeCertificates | str]:
+) -> dict[str, NodeCertificates | Text]:
     """Return the certificates of each node, or the reason why they are unknown.
 
     If some minions are down, this takes about ten seconds per thousand nodes.
     """
     log.debug("Requesting the certificates of %d nodes", len(names))
-    results: dict[str, NodeCertificates | str] = {}
+    results: dict[str, NodeCertificates | Text] = {}
     for start in range(0, len(names), BATCH_SIZE):
         batch = names[start : start + BATCH_SIZE]
         try:
@@ -58,21 +64,28 @@ def summarize_expiry(
 
 
 def _summarize_node(
-    name: str, certificates: NodeCertificates | str, saltenvs: SaltenvsByNode
+    name: str, certificates: NodeCertificates | Text, saltenvs: SaltenvsByNode
 ) -> ExpirySummary:
-    if isinstance(certificates, str):
-        return {"unknown": certificates}
+    if not isinstance(certificates, Mapping):
+        return _describe_unknown(certificates)
     summary = expiry.find_first_to_expire(certificates)
     if summary is None:
         return {"unknown": "it has no readable certificate"}
     if reasons := expiry.describe_unreadable(name, certificates, saltenvs):
-        summary["unknown"] = "; ".join(reasons)
+        summary.update(_describe_unknown(join_hints(reasons)))
+    return summary
+
+
+def _describe_unknown(reason: Text) -> ExpirySummary:
+    summary: ExpirySummary = {"unknown": str(reason)}
+    if commands := serialize_commands(reason):
+        summary["commands"] = commands
     return summary
 
 
 def _parse_response(
     name: str, response: object, has_accepted_key: bool, saltenvs: SaltenvsByNode
-) -> NodeCertificates | str:
+) -> NodeCertificates | Text:
     """Return the certificates in a minion's response, or why it contains none."""
     if response is None or response is False:
         return NO_RESPONSE if has_accepted_key else NO_KEY
@@ -92,5 +105,5 @@ def _parse_response(
     summary = orchestration_result.summarize_return(response) or "nothing"
     if "is not available" in summary:
         command = expiry.format_sync_command(name, saltenvs.get(name))
-        return f"its minion has an older library; update it: {command}"
+        return Hint("its minion has an older library; update it: ", command)
     return f"its minion returned: {summary}"

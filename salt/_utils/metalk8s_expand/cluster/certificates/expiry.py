@@ -14,15 +14,20 @@ from typing import TypedDict
 from metalk8s_expand.cluster.certificates import files, signing_policies
 from metalk8s_expand.cluster.certificates.entries import CertificateEntry, KeyStatus
 from metalk8s_expand.platform.console.formatting import format_count
+from metalk8s_expand.platform.hints import (
+    Command,
+    Hint,
+    Text,
+)
 from metalk8s_expand.platform.parsing import scalars
 from metalk8s_expand.platform.parsing.reader import Reader
-from metalk8s_expand.platform.problems import Problem
+from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.salt.saltenv import METALK8S_RENEWAL, RENEWAL
 
 # The certificates of one node, by purpose.
 NodeCertificates = Mapping[str, CertificateEntry]
-# The certificates of each node. A string is the reason why they could not be retrieved.
-CertificatesByNode = Mapping[str, "NodeCertificates | str"]
+# The certificates of each node. A text is the reason why they could not be retrieved.
+CertificatesByNode = Mapping[str, NodeCertificates | Text]
 # The saltenv of each node whose version is known.
 SaltenvsByNode = Mapping[str, str]
 
@@ -62,8 +67,10 @@ class ExpirySummary(TypedDict, total=False):
     first: str
     not_after: str
     days_left: float
-    # Why some or all certificates could not be read. If none could, this is the only key.
+    # Why some or all certificates could not be read. If none could, the keys above are absent.
     unknown: str
+    # The commands that this reason suggests, if any.
+    commands: list[str]
 
 
 @dataclass(frozen=True)
@@ -79,7 +86,7 @@ class Renewal:
     # Returns where a documentation file, such as ``docs/security.md``, is installed.
     locate_document: Callable[[str], str] = lambda name: name
 
-    def format_hint(self, node: str, purpose: str, path: str) -> str | None:
+    def format_hint(self, node: str, purpose: str, path: str) -> Text | None:
         """Return the command that renews a certificate, or a pointer to the documentation.
 
         Without a saltenv, it is unknown whose states renew certificates, so there is no command.
@@ -96,12 +103,18 @@ class Renewal:
         if self.saltenv is None:
             return None
         if not self.uses_metalk8s:
-            return f"renew it: salt-run state.orchestrate {RENEWAL} saltenv={self.saltenv}"
+            return Hint(
+                "renew it: ",
+                Command(f"salt-run state.orchestrate {RENEWAL} saltenv={self.saltenv}"),
+            )
         target = self.master if node == MASTER else node
         pillar = json.dumps({"orchestrate": {"target": target, "certificates": [path]}})
-        return (
-            f"renew it: salt-run state.orchestrate {METALK8S_RENEWAL} saltenv={self.saltenv}"
-            f" pillar={shlex.quote(pillar)}"
+        return Hint(
+            "renew it: ",
+            Command(
+                f"salt-run state.orchestrate {METALK8S_RENEWAL} saltenv={self.saltenv}"
+                f" pillar={shlex.quote(pillar)}"
+            ),
         )
 
 
@@ -150,32 +163,32 @@ def find_first_to_expire(certificates: NodeCertificates) -> ExpirySummary | None
     }
 
 
-def format_sync_command(node: str, saltenv: str | None) -> str:
+def format_sync_command(node: str, saltenv: str | None) -> Command:
     """Return the command that updates this project's modules on a node's minion."""
     saltenv = saltenv or "metalk8s-VERSION"
-    return shlex.join(["salt", node, "saltutil.sync_all", f"saltenv={saltenv}"])
+    return Command(shlex.join(["salt", node, "saltutil.sync_all", f"saltenv={saltenv}"]))
 
 
 def describe_unreadable(
     node: str, certificates: NodeCertificates, saltenvs: SaltenvsByNode
-) -> list[str]:
+) -> list[Problem]:
     """Return a message for each unreadable certificate of a node.
 
     There is also a message if the node did not report its kubelet's client certificate.
     """
     messages = [
-        f"{entry['path']}: {entry['error']}"
+        to_problem(f"{entry['path']}: {entry['error']}")
         for entry in _select_known(certificates).values()
         if "error" in entry
     ]
     if message := _describe_missing_kubelet(node, certificates, saltenvs):
-        messages.append(message)
+        messages.append(to_problem(message))
     return messages
 
 
 def find_problems(
     certificates_by_node: CertificatesByNode, limits: ExpiryThresholds, renewal: Renewal = Renewal()
-) -> list[str]:
+) -> list[Problem]:
     """Return a message for each certificate problem that is an error rather than a warning.
 
     These are: fewer than ``limits.error`` days left, an unreadable file, a missing or wrong key, a
@@ -183,8 +196,10 @@ def find_problems(
     """
     problems = []
     for node, certificates in _drop_duplicate_master(certificates_by_node).items():
-        if isinstance(certificates, str):
-            problems.append(f"the certificates of {node} are unknown: {certificates}")
+        if not isinstance(certificates, Mapping):
+            problems.append(
+                to_problem(Hint(f"the certificates of {node} are unknown: ", certificates))
+            )
             continue
         for purpose, entry in _select_known(certificates).items():
             problems.extend(_find_entry_problems(node, purpose, entry, limits, renewal))
@@ -193,14 +208,14 @@ def find_problems(
 
 def find_warnings(
     certificates_by_node: CertificatesByNode, limits: ExpiryThresholds, renewal: Renewal = Renewal()
-) -> list[str]:
+) -> list[Problem]:
     """Return a warning for each certificate that expires soon, but not soon enough to be an error.
 
     Such a certificate has at least ``limits.error`` but fewer than ``limits.warning`` days left.
     """
     warnings = []
     for node, certificates in _drop_duplicate_master(certificates_by_node).items():
-        if isinstance(certificates, str):
+        if not isinstance(certificates, Mapping):
             continue
         for purpose, entry in _select_known(certificates).items():
             if "seconds_left" not in entry:
@@ -212,18 +227,18 @@ def find_warnings(
 
 def find_missing_certificates(
     certificates_by_node: CertificatesByNode, saltenvs: SaltenvsByNode
-) -> list[str]:
+) -> list[Problem]:
     """Return a message for each node that did not report its kubelet's client certificate."""
     problems = []
     for node, certificates in certificates_by_node.items():
-        if isinstance(certificates, str):
+        if not isinstance(certificates, Mapping):
             continue
         if reason := _describe_missing_kubelet(node, certificates, saltenvs):
-            problems.append(f"some certificates of {node} are unknown: {reason}")
+            problems.append(to_problem(Hint(f"some certificates of {node} are unknown: ", reason)))
     return problems
 
 
-def find_stale_ports(certificates: NodeCertificates) -> list[str]:
+def find_stale_ports(certificates: NodeCertificates) -> list[Problem]:
     """Return a message for each port that does not serve the certificate that is on disk."""
     problems = []
     for purpose, entry in certificates.items():
@@ -238,13 +253,14 @@ def _select_known(certificates: NodeCertificates) -> NodeCertificates:
 
 def _describe_missing_kubelet(
     node: str, certificates: NodeCertificates, saltenvs: SaltenvsByNode
-) -> str | None:
+) -> Hint | None:
     if node == MASTER or any(purpose in certificates for purpose in _KUBELET_CLIENT_PURPOSES):
         return None
     # The minion may have an earlier release of this library, which does not read kubeconfigs.
-    return (
-        "its minion reports no client certificate of the kubelet; if /etc/kubernetes/kubelet.conf"
-        f" exists, update the minion's library: {format_sync_command(node, saltenvs.get(node))}"
+    return Hint(
+        "its minion reports no client certificate of the kubelet; if"
+        " /etc/kubernetes/kubelet.conf exists, update the minion's library: ",
+        format_sync_command(node, saltenvs.get(node)),
     )
 
 
@@ -264,7 +280,7 @@ def _drop_duplicate_master(certificates_by_node: CertificatesByNode) -> Certific
 
 def _has_kubeconfig_with_serial(certificates_by_node: CertificatesByNode, serial: str) -> bool:
     for certificates in certificates_by_node.values():
-        if isinstance(certificates, str):
+        if not isinstance(certificates, Mapping):
             continue
         for purpose in files.KUBECONFIGS:
             if purpose in certificates and certificates[purpose].get("serial") == serial:
@@ -274,19 +290,19 @@ def _has_kubeconfig_with_serial(certificates_by_node: CertificatesByNode, serial
 
 def _find_entry_problems(
     node: str, purpose: str, entry: CertificateEntry, limits: ExpiryThresholds, renewal: Renewal
-) -> Iterator[str]:
+) -> Iterator[Problem]:
     label = f"certificate {purpose} of {node}"
     if "error" in entry:
-        yield f"{label}: {entry['path']}: {entry['error']}"
+        yield to_problem(f"{label}: {entry['path']}: {entry['error']}")
     elif _has_key_problem(purpose, entry):
-        yield f"{label}: {entry['path']}: its key {entry['key']}"
+        yield to_problem(f"{label}: {entry['path']}: its key {entry['key']}")
 
     seconds_left = entry.get("seconds_left")
     if seconds_left is not None and (seconds_left <= 0 or seconds_left < limits.error * DAY_S):
         yield _describe_expiry(node, purpose, entry, renewal)
 
     if problem := _find_port_problem(purpose, entry):
-        yield f"{label}: {problem}"
+        yield problem.prepend(f"{label}: ")
 
 
 def _has_key_problem(purpose: str, entry: CertificateEntry) -> bool:
@@ -297,15 +313,15 @@ def _has_key_problem(purpose: str, entry: CertificateEntry) -> bool:
     return status != KeyStatus.MATCHES
 
 
-def _describe_expiry(node: str, purpose: str, entry: CertificateEntry, renewal: Renewal) -> str:
+def _describe_expiry(node: str, purpose: str, entry: CertificateEntry, renewal: Renewal) -> Problem:
     label = f"certificate {purpose} of {node}"
     hint = renewal.format_hint(node, purpose, entry["path"])
-    advice = f"; {hint}" if hint else ""
+    hint_suffix = Hint("; ", hint) if hint else ""
     if entry["seconds_left"] <= 0:
-        message = f"{label} expired on {entry['not_after']}{advice}"
+        message = Hint(f"{label} expired on {entry['not_after']}", hint_suffix)
         return Problem("certificate-expired", message, node)
     time_left = _format_time_left(int(entry["seconds_left"]))
-    message = f"{label} expires on {entry['not_after']}, in {time_left}{advice}"
+    message = Hint(f"{label} expires on {entry['not_after']}, in {time_left}", hint_suffix)
     return Problem("certificate-expiring", message, node)
 
 
@@ -317,15 +333,17 @@ def _format_time_left(seconds: int) -> str:
     return format_count(seconds, "second")
 
 
-def _find_port_problem(purpose: str, entry: CertificateEntry) -> str | None:
+def _find_port_problem(purpose: str, entry: CertificateEntry) -> Problem | None:
     served = entry.get("served")
     if served is None:
         return None
     if "error" in served:
-        return f"port {served['port']}, which serves {purpose}, does not respond: {served['error']}"
+        return to_problem(
+            f"port {served['port']}, which serves {purpose}, does not respond: {served['error']}"
+        )
     if served["serial"] != entry["serial"]:
-        return (
-            f"port {served['port']} serves a different certificate than {entry['path']}; "
-            f"the served one expires on {served['not_after']}"
+        return to_problem(
+            f"port {served['port']} serves a different certificate than {entry['path']};"
+            f" the served one expires on {served['not_after']}"
         )
     return None

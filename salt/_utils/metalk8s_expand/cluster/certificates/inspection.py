@@ -22,6 +22,10 @@ from metalk8s_expand.cluster.certificates.expiry import (
 )
 from metalk8s_expand.platform.clock import Clock, Wait, wait_until
 from metalk8s_expand.platform.errors import DeployError
+from metalk8s_expand.platform.hints import (
+    Command,
+    Hint,
+)
 from metalk8s_expand.platform.remote import host_facts, read_certificates
 
 log = logging.getLogger(__name__)
@@ -30,7 +34,7 @@ log = logging.getLogger(__name__)
 # processes reload the file. Before 1.35, the kubelet serves the new certificate only to clients
 # that connect by name, but API servers connect by address.
 _UNITS_TO_RESTART: Mapping[str, str] = {"kubelet-server": "kubelet"}
-_LOG_LOCATION = "journalctl --unit kubelet, and /var/log/pods on the node"
+_LOG_LOCATION = Hint(Command("journalctl --unit kubelet"), ", and /var/log/pods on the node")
 
 
 class Locations(TypedDict):

@@ -20,6 +20,10 @@ from metalk8s_expand.cluster.certificates.signing_policies import CertificateCon
 from metalk8s_expand.cluster.certificates.x509 import Certificate
 from metalk8s_expand.platform.errors import DeployError, UnreachableError
 from metalk8s_expand.platform.files import replace_file
+from metalk8s_expand.platform.hints import (
+    Hint,
+)
+from metalk8s_expand.platform.problems import to_problem
 from metalk8s_expand.platform.sanitize import sanitize
 
 log = logging.getLogger(__name__)
@@ -155,7 +159,7 @@ def extract_signed_certificates(
         # Salt reports a missing function only in these words.
         if isinstance(response, str) and "is not available" in response:
             command = format_sync_command(ca_server, saltenv)
-            hint = f"update the modules of the CA minion; on the Salt master, run: {command}"
+            hint = Hint("update the modules of the CA minion; on the Salt master, run: ", command)
         raise DeployError(
             f"the CA minion {ca_server} returned an unexpected response: {sanitize(response)}",
             code="ca-invalid-response",
@@ -166,7 +170,9 @@ def extract_signed_certificates(
         raise DeployError(
             f"the CA minion {ca_server} rejected the request for certificates",
             code="certificate-rejected",
-            problems=[f"{purpose}: {reason}" for purpose, reason in sorted(rejections.items())],
+            problems=[
+                to_problem(f"{purpose}: {reason}") for purpose, reason in sorted(rejections.items())
+            ],
             hint="check the node's name, roles and address in the declaration",
             log=_LOG_LOCATION,
         )

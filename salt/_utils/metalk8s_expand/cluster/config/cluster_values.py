@@ -13,6 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, TypedDict
 
+from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.sanitize import sanitize
 
 CONTROL_PLANE = "networks.control_plane"
@@ -71,7 +72,7 @@ class ClusterConfiguration:
     # and proxy URLs have their credentials masked.
     values: Mapping[str, SourcedValue] = field(default_factory=dict)
     # A message for each source or value that could not be used.
-    problems: tuple[str, ...] = ()
+    problems: tuple[Problem, ...] = ()
 
     def items(self, key: str) -> tuple[str, ...]:
         """Return all values of a key, or an empty tuple if it is unknown."""
@@ -101,11 +102,13 @@ class ClusterConfiguration:
 def parse_bootstrap_file(document: object, path: str) -> ClusterConfiguration:
     """Parse a BootstrapConfiguration, v1alpha2 or v1alpha3, that was loaded from ``path``."""
     if not isinstance(document, Mapping) or document.get("kind") != KIND:
-        return ClusterConfiguration(problems=(f"{path} is not a {KIND}, so it is ignored",))
+        return ClusterConfiguration(
+            problems=(to_problem(f"{path} is not a {KIND}, so it is ignored"),)
+        )
     version = document.get("apiVersion")
     if version not in API_VERSIONS:
         supported = " and ".join(API_VERSIONS)
-        problem = (
+        problem = to_problem(
             f"{path} has the apiVersion {sanitize(version)}, but only {supported} are supported"
         )
         return ClusterConfiguration(problems=(problem,))
@@ -152,7 +155,7 @@ class _SourceReader:
     def __init__(self, source: str) -> None:
         self.source = source
         self.values: dict[str, SourcedValue] = {}
-        self.problems: list[str] = []
+        self.problems: list[Problem] = []
 
     def build(self) -> ClusterConfiguration:
         return ClusterConfiguration(self.values, tuple(self.problems))
@@ -215,7 +218,7 @@ class _SourceReader:
 
     def _add_problem(self, path: str, value: object, expected: str) -> None:
         actual = _mask_credentials(sanitize(value))
-        self.problems.append(f"{path} in {self.source} is {actual}, and not {expected}")
+        self.problems.append(to_problem(f"{path} in {self.source} is {actual}, and not {expected}"))
 
 
 def _parse_cidr(value: object) -> str:

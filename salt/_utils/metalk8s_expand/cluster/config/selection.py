@@ -12,7 +12,11 @@ from dataclasses import dataclass
 
 from metalk8s_expand.cluster.config.settings import INVALID_ARGUMENTS_MESSAGE, PILLAR, Settings
 from metalk8s_expand.platform.errors import InvalidField, SettingsError
-from metalk8s_expand.platform.hints import format_command
+from metalk8s_expand.platform.hints import (
+    Hint,
+    Text,
+    build_command,
+)
 from metalk8s_expand.platform.parsing.suggestions import join_names, suggest, suggest_names
 from metalk8s_expand.platform.redaction import redact_keys
 
@@ -211,7 +215,7 @@ def _build_no_match_error(problems: Sequence[InvalidField]) -> SettingsError:
     """Return the error for names, globs and profiles that match no node."""
     patterns = [str(problem.value) for problem in problems if problem.path != PROFILES]
     code = "no-matching-node"
-    hint = None
+    hint: Text | None = None
     if len(patterns) < len(problems):
         message = "the profiles select no node"
     elif any(map(is_glob, patterns)):
@@ -222,8 +226,8 @@ def _build_no_match_error(problems: Sequence[InvalidField]) -> SettingsError:
     else:
         code = "node-not-declared"
         message = "the pillar does not declare this node"
-        command = format_command("add_node", patterns[0], profile="PROFILE", address="ADDRESS")
-        hint = f"if the name is right, declare the node in the pillar, or run: {command}"
+        command = build_command("add_node", patterns[0], profile="PROFILE", address="ADDRESS")
+        hint = Hint("if the name is right, declare the node in the pillar, or run: ", command)
     if any(str(problem.value).endswith((".yaml", ".yml")) for problem in problems):
         hint = "put the glob into quotes, otherwise the shell expands it to file names"
     node = join_names(patterns) if patterns else None

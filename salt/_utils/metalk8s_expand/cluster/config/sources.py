@@ -19,6 +19,7 @@ from metalk8s_expand.cluster.config.cluster_defaults import complete_settings
 from metalk8s_expand.cluster.config.cluster_values import ClusterConfiguration, SourcedValue
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.platform.errors import SettingsError
+from metalk8s_expand.platform.problems import to_problem
 from metalk8s_expand.platform.salt.master import get_pillar_id
 from metalk8s_expand.platform.salt.pillar.compilation import (
     PILLAR_KEY,
@@ -100,7 +101,9 @@ def _read_bootstrap_file(path: str) -> ClusterConfiguration:
 
 
 def _describe_unreadable_file(path: str, reason: object) -> ClusterConfiguration:
-    return ClusterConfiguration(problems=(f"{path} cannot be read: {sanitize(reason)}",))
+    return ClusterConfiguration(
+        problems=(to_problem(f"{path} cannot be read: {sanitize(reason)}"),)
+    )
 
 
 def read_raw_declaration(opts: Mapping[str, Any]) -> tuple[Settings, dict[str, Any]]:

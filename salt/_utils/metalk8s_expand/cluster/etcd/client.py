@@ -23,6 +23,11 @@ from metalk8s_expand.cluster.etcd import responses
 from metalk8s_expand.cluster.etcd.members import CLIENT_PORT, Member, format_client_url
 from metalk8s_expand.cluster.etcd.responses import MemberList, Response, quote
 from metalk8s_expand.platform.errors import ConflictError, ExpandError, UnreachableError
+from metalk8s_expand.platform.hints import (
+    Command,
+    Hint,
+    Text,
+)
 
 __all__ = ["Credentials", "Etcd", "MemberList"]
 
@@ -242,7 +247,7 @@ class Etcd:
         raise UnreachableError(
             f"no etcd member answers {path}: {reasons}",
             code="etcd-unreachable",
-            hint=self._advise(causes),
+            hint=self._choose_hint(causes),
             log="/var/log/pods/kube-system_etcd-*/etcd/*.log on the control-plane nodes",
         )
 
@@ -271,7 +276,7 @@ class Etcd:
                 code="etcd-invalid-response",
             ) from exc
 
-    def _advise(self, causes: Set[str | None]) -> str:
+    def _choose_hint(self, causes: Set[str | None]) -> Text:
         """Return what to check after every endpoint has failed for one of these causes."""
         credentials = self._credentials
         if causes == {_BAD_CREDENTIALS}:
@@ -285,12 +290,13 @@ class Etcd:
                 f" {credentials.cert} nor etcd's server certificates have expired"
             )
         if not causes:
-            return (
-                "check that the etcd Nodes have an internal IP address, on the bootstrap node:"
-                " kubectl get nodes --output wide"
+            return Hint(
+                "check that the etcd Nodes have an internal IP address, on the bootstrap node: ",
+                Command("kubectl get nodes --output wide"),
             )
-        return (
-            "check the etcd containers; on a control-plane node, run: crictl ps --all --name etcd"
+        return Hint(
+            "check the etcd containers; on a control-plane node, run: ",
+            Command("crictl ps --all --name etcd"),
         )
 
     def _post(self, url: str, path: str, body: RequestBody) -> Response:

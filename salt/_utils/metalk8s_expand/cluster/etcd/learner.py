@@ -20,6 +20,7 @@ from metalk8s_expand.cluster.etcd.client import Etcd
 from metalk8s_expand.cluster.etcd.members import Member, find_by_peer_url
 from metalk8s_expand.platform.clock import Pending
 from metalk8s_expand.platform.errors import ConflictError, UnreachableError
+from metalk8s_expand.platform.problems import to_problem
 
 LOG_LOCATION = "/var/log/pods/kube-system_etcd-*/etcd/*.log on the node"
 # The problems name their own fixes: an alarm or a leftover learner is not a matter of health.
@@ -45,7 +46,7 @@ def try_add(
     try:
         etcd.add_learner(peer_url)
     except ConflictError as error:
-        return Pending((error.message,))
+        return Pending((to_problem(error.message),))
     return True
 
 
@@ -68,7 +69,7 @@ def try_promote(
     members = etcd.members()
     member = find_by_peer_url(members, peer_url)
     if member is None:
-        return Pending(("it is not a member of the cluster",))
+        return Pending((to_problem("it is not a member of the cluster"),))
     validate(members, member)
     if not member.learner and member.name:
         return True
@@ -79,5 +80,5 @@ def try_promote(
     try:
         etcd.promote(member.id)
     except (ConflictError, UnreachableError) as error:
-        return Pending((error.message,))
-    return Pending(("the promotion was requested and is not visible yet",))
+        return Pending((to_problem(error.message),))
+    return Pending((to_problem("the promotion was requested and is not visible yet"),))

@@ -19,7 +19,13 @@ from typing import TypedDict
 
 from metalk8s_expand.cluster.etcd.members import CLIENT_PORT, Alarm, Member
 from metalk8s_expand.platform.console.formatting import format_count
-from metalk8s_expand.platform.hints import format_command
+from metalk8s_expand.platform.hints import (
+    Command,
+    Hint,
+    build_command,
+    chain_commands,
+)
+from metalk8s_expand.platform.problems import Problem, to_problem
 
 # The number of Raft log entries by which a learner may trail when it is promoted. etcd itself
 # requires only 90% of the leader's index, which is far behind if the log is long.
@@ -54,18 +60,18 @@ class FaultTolerance(TypedDict):
     failures: int
 
 
-def format_replace_commands(name: str, add_command: str | None = None) -> str:
+def format_replace_commands(name: str, add_command: Command | None = None) -> Command:
     """Return the shell commands that replace a node's etcd member, for use in error messages.
 
     The commands remove the node and then add it again. By default, the second command is
     ``expand``, which can add only nodes that are listed in the pillar. For any other node, pass the
     command line that adds it as ``add_command``.
     """
-    add_command = add_command or format_command("expand", name)
-    return f"{format_command('remove_node', name)} && {add_command}"
+    add_command = add_command or build_command("expand", name)
+    return chain_commands(build_command("remove_node", name), add_command)
 
 
-def format_member_removal(members: Sequence[Member], member: Member) -> str | None:
+def format_member_removal(members: Sequence[Member], member: Member) -> Command | None:
     """Return the kubectl command that removes a member, or None if that would be unsafe.
 
     Neither the Salt master's container nor the hosts of MetalK8s have etcdctl, so the command runs
@@ -75,9 +81,11 @@ def format_member_removal(members: Sequence[Member], member: Member) -> str | No
     if not others or find_remove_problems(members, member.id):
         return None
     pod = shlex.quote(f"etcd-{others[0].name}")
-    return (
-        f"kubectl -n kube-system exec {pod} -- etcdctl --endpoints=https://127.0.0.1:{CLIENT_PORT}"
-        f" --cacert={_PKI_DIRECTORY}/ca.crt --cert={_PKI_DIRECTORY}/healthcheck-client.crt"
+    return Command(
+        f"kubectl -n kube-system exec {pod} -- etcdctl"
+        f" --endpoints=https://127.0.0.1:{CLIENT_PORT}"
+        f" --cacert={_PKI_DIRECTORY}/ca.crt"
+        f" --cert={_PKI_DIRECTORY}/healthcheck-client.crt"
         f" --key={_PKI_DIRECTORY}/healthcheck-client.key member remove {member.id:x}"
     )
 
@@ -115,7 +123,7 @@ def compute_lag(members: Iterable[Member], member: Member) -> int | None:
     return max(0, max(indexes) - member.applied_index)
 
 
-def find_add_problems(members: Sequence[Member], name: str, peer_url: str) -> list[str]:
+def find_add_problems(members: Sequence[Member], name: str, peer_url: str) -> list[Problem]:
     """Return the reasons why adding an etcd member with this name and peer URL is unsafe, if any.
 
     An existing learner at the same peer URL is not a problem: an interrupted command added it.
@@ -131,7 +139,7 @@ def find_add_problems(members: Sequence[Member], name: str, peer_url: str) -> li
 
 def find_promote_problems(
     members: Sequence[Member], learner_id: int, max_lag: int = MAX_LAG
-) -> list[str]:
+) -> list[Problem]:
     """Return the reasons why promoting this learner to a voter is unsafe, if any.
 
     ``max_lag`` is the number of Raft log entries by which the learner may trail. A member that is
@@ -139,7 +147,7 @@ def find_promote_problems(
     """
     learner = _find_by_id(members, learner_id)
     if learner is None:
-        return [f"etcd has no member {learner_id:x}: nothing to promote; add it again"]
+        return [to_problem(f"etcd has no member {learner_id:x}: nothing to promote; add it again")]
     if not learner.learner:
         return []
     others = [member for member in members if member.id != learner_id]
@@ -151,7 +159,7 @@ def find_promote_problems(
     ]
 
 
-def find_remove_problems(members: Sequence[Member], member_id: int) -> list[str]:
+def find_remove_problems(members: Sequence[Member], member_id: int) -> list[Problem]:
     """Return the reasons why removing this etcd member is unsafe, if any.
 
     While another member is still joining, only a learner or an unstarted member may be removed,
@@ -160,7 +168,7 @@ def find_remove_problems(members: Sequence[Member], member_id: int) -> list[str]
     """
     leaving = _find_by_id(members, member_id)
     if leaving is None:
-        return [f"etcd has no member {member_id:x}: nothing to remove"]
+        return [to_problem(f"etcd has no member {member_id:x}: nothing to remove")]
     remaining = [member for member in members if member.id != member_id]
     problems = find_alarm_problems(members)
     problems += find_identity_problems(remaining if list_voters(remaining) else members)
@@ -170,7 +178,7 @@ def find_remove_problems(members: Sequence[Member], member_id: int) -> list[str]
     return problems
 
 
-def find_restart_problems(members: Sequence[Member], member: Member) -> list[str]:
+def find_restart_problems(members: Sequence[Member], member: Member) -> list[Problem]:
     """Return a message if etcd would lose quorum while this member restarts, or else nothing."""
     healthy_voters = list_healthy_voters(members)
     voters = len(list_voters(members))
@@ -179,13 +187,15 @@ def find_restart_problems(members: Sequence[Member], member: Member) -> list[str
     if member not in healthy_voters or remaining >= needed:
         return []
     return [
-        f"etcd needs {needed} of its {format_count(voters, 'voter')}, and only {remaining} would"
-        f" be left while {member.display_name} restarts"
-        f" ({_summarize_unhealthy_voters(members)})"
+        to_problem(
+            f"etcd needs {needed} of its {format_count(voters, 'voter')}, and only {remaining}"
+            f" would be left while {member.display_name} restarts"
+            f" ({_summarize_unhealthy_voters(members)})"
+        )
     ]
 
 
-def find_cluster_problems(members: Sequence[Member]) -> list[str]:
+def find_cluster_problems(members: Sequence[Member]) -> list[Problem]:
     """Return a message for each condition that makes any change to etcd's membership unsafe.
 
     These are an etcd alarm, a member list without voters, and members that report different cluster
@@ -194,7 +204,7 @@ def find_cluster_problems(members: Sequence[Member]) -> list[str]:
     return find_alarm_problems(members) + find_identity_problems(members)
 
 
-def find_alarm_problems(members: Sequence[Member]) -> list[str]:
+def find_alarm_problems(members: Sequence[Member]) -> list[Problem]:
     """Return one message per etcd alarm, with its fix. Alarms affect the whole cluster."""
     names = {member.id: member.name for member in members}
     alarms: list[Alarm] = []
@@ -204,16 +214,18 @@ def find_alarm_problems(members: Sequence[Member]) -> list[str]:
     for alarm in dict.fromkeys(alarms):
         name = names.get(alarm.member_id) or "unnamed"
         problems.append(
-            f"etcd has the alarm {alarm.kind} of member {name} ({alarm.member_id:x}):"
-            f" {_format_alarm_hint(alarm)}"
+            to_problem(
+                f"etcd has the alarm {alarm.kind} of member {name} ({alarm.member_id:x}):"
+                f" {_format_alarm_hint(alarm)}"
+            )
         )
     return problems
 
 
-def find_identity_problems(members: Sequence[Member]) -> list[str]:
+def find_identity_problems(members: Sequence[Member]) -> list[Problem]:
     """Check that the members include a voter and all report the same cluster ID."""
     if not list_voters(members):
-        return ["no voting etcd member is known"]
+        return [to_problem("no voting etcd member is known")]
     cluster_ids = {member.cluster_id for member in members if member.cluster_id is not None}
     if len(cluster_ids) < 2:
         return []
@@ -223,24 +235,26 @@ def find_identity_problems(members: Sequence[Member]) -> list[str]:
         if member.cluster_id is not None
     )
     return [
-        f"etcd members report different cluster IDs ({reported_ids}): they belong to"
-        " different clusters"
+        to_problem(
+            f"etcd members report different cluster IDs ({reported_ids}): they belong to"
+            " different clusters"
+        )
     ]
 
 
-def find_health_problems(members: Sequence[Member]) -> list[str]:
+def find_health_problems(members: Sequence[Member]) -> list[Problem]:
     """Check that the cluster has no alarms, only healthy voters, and a single cluster ID."""
     problems = find_alarm_problems(members)
     for member in members:
         if member.learner:
-            problems.append(f"etcd member {member.display_name} is still a learner")
+            problems.append(to_problem(f"etcd member {member.display_name} is still a learner"))
     for member in members:
         if member.healthy is not True:
             problems.append(_describe_unhealthy(member))
     return problems + find_identity_problems(members)
 
 
-def find_steady_state_problems(members: Sequence[Member]) -> list[str]:
+def find_steady_state_problems(members: Sequence[Member]) -> list[Problem]:
     """Check that etcd is healthy enough for a command that neither adds nor removes members.
 
     Return a message for each alarm and each member that has not finished joining, and for mixed
@@ -251,8 +265,10 @@ def find_steady_state_problems(members: Sequence[Member]) -> list[str]:
     for member in members:
         if _is_joining(member):
             problems.append(
-                f"etcd member {member.display_name} is a learner or has never started: finish its"
-                " addition or remove it first"
+                to_problem(
+                    f"etcd member {member.display_name} is a learner or has never started:"
+                    " finish its addition or remove it first"
+                )
             )
     voters = len(list_voters(members))
     healthy = len(list_healthy_voters(members))
@@ -263,31 +279,36 @@ def find_steady_state_problems(members: Sequence[Member]) -> list[str]:
             if not member.healthy
         )
         problems.append(
-            f"etcd has no quorum: {healthy} of {format_count(voters, 'voter')} healthy ({errors})"
+            to_problem(
+                f"etcd has no quorum: {healthy} of {format_count(voters, 'voter')} healthy"
+                f" ({errors})"
+            )
         )
     return problems
 
 
 def find_readiness_problems(
     members: Sequence[Member], member: Member, max_lag: int = MAX_LAG
-) -> list[str]:
+) -> list[Problem]:
     """Check that a learner or voter has started, is healthy and has caught up."""
     if not member.name:
-        return [f"etcd member {member.display_name} has never started"]
+        return [to_problem(f"etcd member {member.display_name} has never started")]
     if member.healthy is not True:
         return [_describe_unhealthy(member)]
     lag = compute_lag(members, member)
     if lag is None:
-        return [f"the lag of etcd member {member.display_name} is unknown"]
+        return [to_problem(f"the lag of etcd member {member.display_name} is unknown")]
     if lag <= max_lag:
         return []
     return [
-        f"etcd member {member.display_name} lags {lag} entries behind, at most {max_lag} are"
-        " allowed"
+        to_problem(
+            f"etcd member {member.display_name} lags {lag} entries behind, at most {max_lag}"
+            " are allowed"
+        )
     ]
 
 
-def _find_growth_problems(members: Sequence[Member], new_member: str) -> list[str]:
+def _find_growth_problems(members: Sequence[Member], new_member: str) -> list[Problem]:
     """Check that the healthy voters alone would be a quorum after one more voter is added."""
     voters = len(list_voters(members))
     healthy = len(list_healthy_voters(members))
@@ -296,66 +317,84 @@ def _find_growth_problems(members: Sequence[Member], new_member: str) -> list[st
     if healthy >= needed or is_single_healthy_voter:
         return []
     return [
-        f"etcd would have {voters + 1} voters with {new_member} and need {needed} of the current"
-        f" {voters} healthy, but has {healthy} ({_summarize_unhealthy_voters(members)}); repair the"
-        " other members first"
+        to_problem(
+            f"etcd would have {voters + 1} voters with {new_member} and need {needed} of the"
+            f" current {voters} healthy, but has {healthy}"
+            f" ({_summarize_unhealthy_voters(members)}); repair the other members first"
+        )
     ]
 
 
 def _find_shrink_problems(
     members: Sequence[Member], remaining: Sequence[Member], leaving: Member
-) -> list[str]:
+) -> list[Problem]:
     """Check that the cluster has quorum both before and after the removal."""
     problems = []
     before = compute_tolerance(members)
     if before["healthy"] < before["needed"]:
         problems.append(
-            f"etcd has no quorum: {before['healthy']} of"
-            f" {format_count(before['voters'], 'voter')} healthy"
-            f" ({_summarize_unhealthy_voters(members)}); repair a member first"
+            to_problem(
+                f"etcd has no quorum: {before['healthy']} of"
+                f" {format_count(before['voters'], 'voter')} healthy"
+                f" ({_summarize_unhealthy_voters(members)}); repair a member first"
+            )
         )
     after = compute_tolerance(remaining)
     if leaving.learner:
         return problems
     if not after["voters"]:
-        problems.append(f"{leaving.display_name} is the last voter of etcd")
+        problems.append(to_problem(f"{leaving.display_name} is the last voter of etcd"))
     elif after["healthy"] < after["needed"]:
         problems.append(
-            f"without {leaving.display_name} etcd would have"
-            f" {format_count(after['voters'], 'voter')} and need"
-            f" {after['needed']} healthy, but has {after['healthy']}"
-            f" ({_summarize_unhealthy_voters(remaining)})"
+            to_problem(
+                f"without {leaving.display_name} etcd would have"
+                f" {format_count(after['voters'], 'voter')} and need {after['needed']}"
+                f" healthy, but has {after['healthy']}"
+                f" ({_summarize_unhealthy_voters(remaining)})"
+            )
         )
     return problems
 
 
-def _find_unfinished_additions(members: Iterable[Member]) -> list[str]:
+def _find_unfinished_additions(members: Iterable[Member]) -> list[Problem]:
     """Return a message for each member that is still a learner or has never started."""
     problems = []
     for member in members:
         if _is_joining(member):
             kind = "a learner" if member.learner else "an unstarted member"
             problems.append(
-                f"etcd has {kind} from another run, {member.display_name}: finish or remove it"
-                " first"
+                to_problem(
+                    f"etcd has {kind} from another run, {member.display_name}: finish or"
+                    " remove it first"
+                )
             )
     return problems
 
 
-def _find_duplicates(members: Sequence[Member], name: str, peer_url: str) -> list[str]:
+def _find_duplicates(members: Sequence[Member], name: str, peer_url: str) -> list[Problem]:
     """Check that no voter has the new member's peer URL, and no other member has its name."""
     problems = []
     for member in members:
         has_same_url = peer_url in member.peer_urls
         if has_same_url and not member.learner:
             problems.append(
-                f"etcd member {member.display_name} is already a voter at {peer_url}: if its data"
-                f" is lost, replace it: {format_replace_commands(name)}"
+                to_problem(
+                    Hint(
+                        f"etcd member {member.display_name} is already a voter at {peer_url}: if"
+                        " its data is lost, replace it: ",
+                        format_replace_commands(name),
+                    )
+                )
             )
         elif member.name == name and not has_same_url:
             problems.append(
-                f"etcd member {member.display_name} has the name {name} at another peer URL:"
-                f" replace it: {format_replace_commands(name)}"
+                to_problem(
+                    Hint(
+                        f"etcd member {member.display_name} has the name {name} at another peer"
+                        " URL: replace it: ",
+                        format_replace_commands(name),
+                    )
+                )
             )
     return problems
 
@@ -371,9 +410,11 @@ def _format_alarm_hint(alarm: Alarm) -> str:
     return f"{ALARM_HINTS[alarm.kind]}; the commands are in {alarm.guide}"
 
 
-def _describe_unhealthy(member: Member) -> str:
+def _describe_unhealthy(member: Member) -> Problem:
     state = "unhealthy" if member.healthy is False else "of unknown health"
-    return f"etcd member {member.display_name} is {state}: {member.error or 'no answer'}"
+    return to_problem(
+        f"etcd member {member.display_name} is {state}: {member.error or 'no answer'}"
+    )
 
 
 def _summarize_unhealthy_voters(members: Iterable[Member]) -> str:

@@ -13,7 +13,12 @@ from metalk8s_expand.platform.errors import (
     DeployError,
     UnreachableError,
 )
-from metalk8s_expand.platform.hints import format_command
+from metalk8s_expand.platform.hints import (
+    Command,
+    Hint,
+    build_command,
+)
+from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.salt.fingerprint import compute_fingerprint
 from metalk8s_expand.platform.salt.keys import Keys
 from metalk8s_expand.platform.salt.minions import Minions
@@ -35,12 +40,15 @@ PUBLIC_KEY_PATH = "/etc/salt/pki/minion/minion.pub"
 # The directories in which the master stores accepted and pending keys.
 ACCEPTED = "minions"
 PENDING = "minions_pre"
-LOG_LOCATION = (
-    "/var/log/salt/minion and journalctl --unit salt-minion on the node; /var/log/salt/master"
+LOG_LOCATION = Hint(
+    "/var/log/salt/minion and ",
+    Command("journalctl --unit salt-minion"),
+    " on the node; /var/log/salt/master",
 )
-CONNECTION_HINT = (
-    "check that the host can reach the master on ports 4505 and 4506, and that the minion runs"
-    " there: systemctl status salt-minion"
+CONNECTION_HINT = Hint(
+    "check that the host can reach the master on ports 4505 and 4506, and that the minion"
+    " runs there: ",
+    Command("systemctl status salt-minion"),
 )
 
 
@@ -56,7 +64,10 @@ def read_fingerprint(target: Target) -> str:
             f"the minion's public key cannot be read over SSH: {reason}",
             code="minion-key-unreadable",
             node=target.name,
-            hint="check on the host that the minion has started: systemctl status salt-minion",
+            hint=Hint(
+                "check on the host that the minion has started: ",
+                Command("systemctl status salt-minion"),
+            ),
             log=LOG_LOCATION,
         )
     return compute_fingerprint(result.stdout)
@@ -133,8 +144,10 @@ def preaccept(keys: Keys, name: str, public_key: str) -> bool:
             code="minion-key-rejected",
             node=name,
             hint=(
-                "find out why the key was rejected or denied, then delete it on the master:"
-                f" salt-key --delete {name}"
+                Hint(
+                    "find out why the key was rejected or denied, then delete it on the master: ",
+                    Command(f"salt-key --delete {name}"),
+                )
             ),
             log="/var/log/salt/master",
         )
@@ -191,7 +204,7 @@ def reconnect(
         try:
             return _accept_and_ping(keys, minions, target.name, read_fingerprint(target))
         except UnreachableError as error:
-            return Pending([error.summary])
+            return Pending([to_problem(error.summary)])
 
     yield from poll(wait, attempt, clock)
 
@@ -220,8 +233,10 @@ def _wait_for_key(keys: Keys, target: Target, wait: Wait, clock: Clock) -> None:
     A running minion whose key was deleted does not send it again until it restarts.
     """
 
-    def check_key() -> list[str]:
-        return [] if keys.public_key(target.name) else ["no key of this name has arrived"]
+    def check_key() -> list[Problem]:
+        return (
+            [] if keys.public_key(target.name) else [to_problem("no key of this name has arrived")]
+        )
 
     before_restart = replace(wait, timeout=min(KEY_ARRIVAL_TIMEOUT_S, wait.timeout))
     after_restart = replace(wait, timeout=max(0.0, wait.timeout - KEY_ARRIVAL_TIMEOUT_S))
@@ -232,10 +247,10 @@ def _wait_for_key(keys: Keys, target: Target, wait: Wait, clock: Clock) -> None:
         wait_until(after_restart, check_key, clock)
 
 
-def _format_redeploy_hint(name: str) -> str:
-    command = format_command("expand", name, redeploy=True)
-    return (
-        f"add the node to the pillar if it is not there, and redeploy it on the master: {command}"
+def _format_redeploy_hint(name: str) -> Hint:
+    command = build_command("expand", name, redeploy=True)
+    return Hint(
+        "add the node to the pillar if it is not there, and redeploy it on the master: ", command
     )
 
 
@@ -248,10 +263,17 @@ def _accept_and_ping(keys: Keys, minions: Minions, name: str, fingerprint: str) 
         is_accepted = keys.accept(name)
     if not is_accepted:
         return Pending(
-            [f"its key is in {directory} and not accepted; show it with: salt-key --print {name}"]
+            [
+                to_problem(
+                    Hint(
+                        f"its key is in {directory} and not accepted; show it with: ",
+                        Command(f"salt-key --print {name}"),
+                    )
+                )
+            ]
         )
     if not minions.ping(name):
-        return Pending(["the minion does not respond to test.ping"])
+        return Pending([to_problem("the minion does not respond to test.ping")])
     return None
 
 
@@ -272,9 +294,12 @@ def _verify_stored_key(keys: Keys, name: str, host_fingerprint: str) -> str:
         code="minion-key-mismatch",
         node=name,
         hint=(
-            "if the host was reinstalled, delete the old key on the master:"
-            f" salt-key --delete {name}; then run the same command again; otherwise find out which"
-            " other machine uses this minion ID"
+            Hint(
+                "if the host was reinstalled, delete the old key on the master: ",
+                Command(f"salt-key --delete {name}"),
+                "; then run the same command again; otherwise find out which other machine"
+                " uses this minion ID",
+            )
         ),
         log="/var/log/salt/master",
     )

@@ -19,7 +19,10 @@ from metalk8s_expand.cluster.hosts import salt_targets
 from metalk8s_expand.cluster.nodes import roles, ssh_annotations
 from metalk8s_expand.cluster.nodes.spec import DEFAULT_KEY_DIRECTORY, NodeSpec, SshSpec
 from metalk8s_expand.platform.errors import SettingsError
-from metalk8s_expand.platform.hints import format_command
+from metalk8s_expand.platform.hints import (
+    Hint,
+    build_command,
+)
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.kubeconfig import find_kubeconfig
 from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_name
@@ -164,7 +167,7 @@ def _resolve_ssh(
             "no Node of this name exists, and the pillar does not declare it",
             code="node-not-found",
             node=name,
-            hint=f"list the known nodes on the master: {format_command('status')}",
+            hint=Hint("list the known nodes on the master: ", build_command("status")),
         )
     annotations = nodes[name]["metadata"].get("annotations")
     return ssh_annotations.parse_annotations(name, annotations, key_directory)

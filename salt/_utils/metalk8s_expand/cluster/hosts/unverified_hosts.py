@@ -20,7 +20,11 @@ from metalk8s_expand.cluster.config.settings import HOST_KEYS_ACCEPT_NEW, Settin
 from metalk8s_expand.cluster.hosts import roster
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.platform.console.names import MAX_FIRST_NAMES, format_names
-from metalk8s_expand.platform.hints import format_command
+from metalk8s_expand.platform.hints import (
+    Hint,
+    build_command,
+)
+from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.ssh.host_keys import REVOKED_MARKER, format_known_name
 
 HASHED_NAME_PREFIX = "|1|"
@@ -31,7 +35,7 @@ MAX_COMPARISONS = 100_000
 
 def find_warnings(
     opts: Mapping[str, Any], settings: Settings, nodes: Iterable[NodeSpec]
-) -> list[str]:
+) -> list[Problem]:
     """Return a warning that names the ``nodes`` for which any host key would be accepted."""
     option = roster.find_option_that_skips_host_keys(opts)
     if not option or settings.host_keys != HOST_KEYS_ACCEPT_NEW:
@@ -43,10 +47,15 @@ def find_warnings(
         return []
     selection = [",".join(names)] if len(names) <= MAX_FIRST_NAMES else []
     return [
-        f"nothing verifies the SSH host key of {format_names(names)}: it is not in"
-        f" {access.known_hosts}, the pillar has host_keys: {HOST_KEYS_ACCEPT_NEW}, and the master"
-        f" has {option}. Check the fingerprints, and declare ssh:host_key as shown by:"
-        f" {format_command('host_keys', *selection)}"
+        to_problem(
+            Hint(
+                f"nothing verifies the SSH host key of {format_names(names)}: it is not in"
+                f" {access.known_hosts}, the pillar has host_keys: {HOST_KEYS_ACCEPT_NEW}, and the"
+                f" master has {option}. Check the fingerprints, and declare ssh:host_key as shown"
+                " by: ",
+                build_command("host_keys", *selection),
+            )
+        )
     ]
 
 

@@ -12,9 +12,15 @@ from dataclasses import dataclass
 
 from metalk8s_expand.cluster.nodes import health, roles, termination
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
-from metalk8s_expand.platform.hints import format_command
+from metalk8s_expand.platform.hints import (
+    Hint,
+    Text,
+    build_command,
+    chain_commands,
+)
 from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_name
 from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.problems import Problem
 
 
 @dataclass(frozen=True)
@@ -22,12 +28,12 @@ class Termination:
     """The text that tells the operator that a Node is being deleted, and how to finish that."""
 
     # Says that the Node is terminating, and names its finalizers.
-    problem: str
+    problem: Problem
     # How to finish the deletion.
-    advice: str
+    advice: Hint
 
-    def __str__(self) -> str:
-        return f"{self.problem}: {self.advice}"
+    def explain(self) -> Problem:
+        return self.problem.extend(": ", self.advice)
 
 
 @dataclass(frozen=True)
@@ -69,7 +75,7 @@ class ConflictingNode:
         return not self.ready or self.termination is not None
 
 
-def advise_rename(node: NodeSpec, existing: ConflictingNode, has_moved: bool = False) -> str:
+def advise_rename(node: NodeSpec, existing: ConflictingNode, has_moved: bool = False) -> Text:
     """Say what to do if the new node's host is already in the cluster as ``existing``.
 
     A node cannot be renamed in place, so the usual advice is to remove it and add it again.
@@ -79,32 +85,34 @@ def advise_rename(node: NodeSpec, existing: ConflictingNode, has_moved: bool = F
         return f"{existing.name} is the bootstrap node: correct the address of {node.name}"
     if has_moved:
         # remove_node would look for the host at its old address, and leave it unwiped.
-        return (
-            f"a node cannot be renamed in place, so declare this host as {existing.name} again and"
-            f" remove it: {format_command('remove_node', existing.name)}; then declare it as"
-            f" {node.name} and add it: {node.command()}"
+        return Hint(
+            f"a node cannot be renamed in place, so declare this host as {existing.name}"
+            " again and remove it: ",
+            build_command("remove_node", existing.name),
+            f"; then declare it as {node.name} and add it: ",
+            node.command(),
         )
     if existing.termination:
-        return f"{existing.termination}; then run: {node.command()}"
-    return (
-        f"a node cannot be renamed in place, so remove {existing.name} first:"
-        f" {format_command('remove_node', existing.name)} && {node.command()}; if"
-        f" {node.name} is meant to be another host, correct its address"
+        return Hint(existing.termination.explain(), "; then run: ", node.command())
+    return Hint(
+        f"a node cannot be renamed in place, so remove {existing.name} first: ",
+        chain_commands(build_command("remove_node", existing.name), node.command()),
+        f"; if {node.name} is meant to be another host, correct its address",
     )
 
 
-def advise_replacement(node: NodeSpec, existing: ConflictingNode) -> str:
+def advise_replacement(node: NodeSpec, existing: ConflictingNode) -> Hint:
     """Tell the operator how to remove the dead Node ``existing``, whose address ``node`` reuses."""
     if existing.termination:
-        return f"{existing.termination}; then run: {node.command()}"
-    return (
-        f"if the host of {existing.name} was reinstalled or is gone for good, remove that node"
-        f" first: {format_command('remove_node', existing.name, force=True)} &&"
-        f" {node.command()}"
+        return Hint(existing.termination.explain(), "; then run: ", node.command())
+    return Hint(
+        f"if the host of {existing.name} was reinstalled or is gone for good, remove that"
+        " node first: ",
+        chain_commands(build_command("remove_node", existing.name, force=True), node.command()),
     )
 
 
-def explain_conflict(node: NodeSpec, existing: ConflictingNode, is_blank: bool | None) -> str:
+def explain_conflict(node: NodeSpec, existing: ConflictingNode, is_blank: bool | None) -> Hint:
     """Return a message saying that ``node`` has the address of ``existing``, and how to fix that.
 
     ``is_blank`` is True if the host at that address has none of the cluster's software installed,
@@ -112,15 +120,20 @@ def explain_conflict(node: NodeSpec, existing: ConflictingNode, is_blank: bool |
     """
     conflict = f"the address {node.address} of {node.name} belongs to Node {existing.name}"
     if existing.declared and not existing.termination:
-        return (
+        return Hint(
             f"{conflict}, which is declared at another address: correct the addresses; if"
-            f" {existing.name} has moved, first run: {format_command('expand', existing.name)}"
+            f" {existing.name} has moved, first run: ",
+            build_command("expand", existing.name),
         )
     if not existing.may_be_replaced or is_blank is False:
-        return f"{conflict}, so this host is node {existing.name}: {advise_rename(node, existing)}"
+        return Hint(
+            f"{conflict}, so this host is node {existing.name}: ", advise_rename(node, existing)
+        )
     if is_blank or existing.termination:
-        return f"{conflict}: {advise_replacement(node, existing)}"
-    return (
-        f"{conflict}, which is not Ready and has to be removed first:"
-        f" {format_command('remove_node', existing.name)}; {advise_replacement(node, existing)}"
+        return Hint(f"{conflict}: ", advise_replacement(node, existing))
+    return Hint(
+        f"{conflict}, which is not Ready and has to be removed first: ",
+        build_command("remove_node", existing.name),
+        "; ",
+        advise_replacement(node, existing),
     )

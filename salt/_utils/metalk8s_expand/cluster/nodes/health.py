@@ -17,7 +17,12 @@ from metalk8s_expand.cluster.nodes.cordon import (
 )
 from metalk8s_expand.cluster.nodes.roles import ETCD, MASTER
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
-from metalk8s_expand.platform.hints import format_command
+from metalk8s_expand.platform.hints import (
+    Command,
+    Hint,
+    Text,
+    build_command,
+)
 from metalk8s_expand.platform.kubernetes.metadata import (
     SYSTEM_NAMESPACE,
     get_annotations,
@@ -26,7 +31,7 @@ from metalk8s_expand.platform.kubernetes.metadata import (
 )
 from metalk8s_expand.platform.kubernetes.types import Condition, NodeObject, PodObject
 from metalk8s_expand.platform.parsing.addresses import canonicalize
-from metalk8s_expand.platform.problems import Problem, describe_node
+from metalk8s_expand.platform.problems import Problem, describe_node, to_problem
 from metalk8s_expand.platform.sanitize import sanitize
 
 JsonMapping = Mapping[str, Any]
@@ -48,8 +53,8 @@ NODE_DAEMON_SELECTOR = f"{NODE_DAEMON_LABEL} in ({','.join(NODE_DAEMONS)})"
 # A Node with one of these conditions stays Ready, but no new Pods are scheduled on it.
 BLOCKING_CONDITIONS = ("DiskPressure", "PIDPressure", "NetworkUnavailable")
 # Tells the operator what these checks leave untested, because it would take starting a Pod.
-UNTESTED_NOTE = (
-    f"whether the nodes start new Pods; test it with {format_command('health', probe=True)}"
+UNTESTED_NOTE = to_problem(
+    Hint("whether the nodes start new Pods; test it with ", build_command("health", probe=True))
 )
 
 
@@ -60,7 +65,7 @@ def is_deployed(node_obj: NodeObject) -> bool:
     return bool(node_info.get("kubeletVersion"))
 
 
-def find_node_problems(node: NodeSpec, node_obj: NodeObject | None) -> list[str]:
+def find_node_problems(node: NodeSpec, node_obj: NodeObject | None) -> list[Problem]:
     """Check that the Node is Ready and has the roles, labels and taints that ``node`` declares.
 
     Labels and taints that others have added to the Node are ignored. ``node_obj`` is None if the
@@ -79,7 +84,7 @@ def find_node_problems(node: NodeSpec, node_obj: NodeObject | None) -> list[str]
     return problems
 
 
-def find_ready_problems(node_obj: NodeObject | PodObject) -> list[str]:
+def find_ready_problems(node_obj: NodeObject | PodObject) -> list[Problem]:
     """Check that the Node's Ready condition is True."""
     reason = _explain_not_ready(node_obj)
     if reason is None:
@@ -87,7 +92,7 @@ def find_ready_problems(node_obj: NodeObject | PodObject) -> list[str]:
     return [describe_node("node-not-ready", get_name(node_obj), f"is not Ready: {reason}")]
 
 
-def find_scheduling_problems(node_obj: NodeObject) -> list[str]:
+def find_scheduling_problems(node_obj: NodeObject) -> list[Problem]:
     """Check for conditions that keep new Pods off the Node or disconnect them from the network."""
     problems = pod_network.find_problems(node_obj)
     for condition in _get_conditions(node_obj):
@@ -110,7 +115,7 @@ def observe_pod_network(nodes: Iterable[NodeObject]) -> pod_network.PodNetworkSt
     return pod_network.observe(ready, not_ready)
 
 
-def find_cordon_problems(node_obj: NodeObject, declared: bool = True) -> list[str]:
+def find_cordon_problems(node_obj: NodeObject, declared: bool = True) -> list[Problem]:
     """Return a message if the Node is cordoned, saying who cordoned it and what to run next.
 
     ``declared`` says whether the node is in the pillar. If it is not, a cordon set by this project
@@ -120,22 +125,25 @@ def find_cordon_problems(node_obj: NodeObject, declared: bool = True) -> list[st
         return []
     name = get_name(node_obj)
     cordoned_by = describe_external_cordon(node_obj)
+    hint: Text
     if cordoned_by is None and not declared:
         cordoned_by = "this project until its addition or removal has ended"
-        hint = (
-            f"repeat its add_node, or {format_command('remove_node', name)}, or to keep the node:"
-            f" kubectl uncordon {name}"
+        hint = Hint(
+            "repeat its add_node, or ",
+            build_command("remove_node", name),
+            ", or to keep the node: ",
+            Command(f"kubectl uncordon {name}"),
         )
     elif cordoned_by is None:
         cordoned_by = "this project until its deployment has succeeded"
-        hint = format_command("expand", name)
+        hint = build_command("expand", name)
     elif is_cordoned_by_deployment(node_obj):
         prerequisite = "" if declared else "declare the node and "
-        command = format_command("expand", name, redeploy=True)
-        hint = f"if it has failed, {prerequisite}finish it with {command}"
+        command = build_command("expand", name, redeploy=True)
+        hint = Hint(f"if it has failed, {prerequisite}finish it with ", command)
     else:
-        hint = f"kubectl uncordon {name}"
-    return [describe_node("node-cordoned", name, f"is cordoned by {cordoned_by}: {hint}")]
+        hint = Command(f"kubectl uncordon {name}")
+    return [describe_node("node-cordoned", name, Hint(f"is cordoned by {cordoned_by}: ", hint))]
 
 
 def list_static_pod_components(node: NodeSpec) -> tuple[str, ...]:
@@ -146,7 +154,7 @@ def list_static_pod_components(node: NodeSpec) -> tuple[str, ...]:
     return tuple(components)
 
 
-def find_unready_static_pods(node: NodeSpec, pods: Iterable[PodObject]) -> dict[str, list[str]]:
+def find_unready_static_pods(node: NodeSpec, pods: Iterable[PodObject]) -> dict[str, list[Problem]]:
     """Return the problems of the node's static Pods that are missing or not Ready, by Pod name."""
     pods_by_name = {}
     for pod in pods:
@@ -157,13 +165,13 @@ def find_unready_static_pods(node: NodeSpec, pods: Iterable[PodObject]) -> dict[
     for component in list_static_pod_components(node):
         name = f"{component}-{node.name}"
         if name not in pods_by_name:
-            unready[name] = [f"Pod {SYSTEM_NAMESPACE}/{name} does not exist"]
+            unready[name] = [to_problem(f"Pod {SYSTEM_NAMESPACE}/{name} does not exist")]
         elif problems := _check_ready_condition(f"Pod {name}", pods_by_name[name]):
             unready[name] = problems
     return unready
 
 
-def find_node_daemon_problems(pods: Iterable[PodObject]) -> list[str]:
+def find_node_daemon_problems(pods: Iterable[PodObject]) -> list[Problem]:
     """Return a message for each per-node system Pod among ``pods`` that is not Ready.
 
     These are ``calico-node``, ``flannel`` and ``apiserver-proxy``, the local load balancer through
@@ -184,15 +192,19 @@ def find_node_daemon_problems(pods: Iterable[PodObject]) -> list[str]:
     return problems
 
 
-def find_deployment_problems(deployment: JsonMapping | None, minimum: int = 1) -> list[str]:
+def find_deployment_problems(deployment: JsonMapping | None, minimum: int = 1) -> list[Problem]:
     """Check that all of a Deployment's replicas, and at least ``minimum``, are available."""
     if deployment is None:
-        return ["the Deployment does not exist"]
+        return [to_problem("the Deployment does not exist")]
     desired, available = count_replicas(deployment)
     desired = max(minimum, desired)
     if available >= desired:
         return []
-    return [f"Deployment {get_name(deployment)}: {available} of {desired} replicas available"]
+    return [
+        to_problem(
+            f"Deployment {get_name(deployment)}: {available} of {desired} replicas available"
+        )
+    ]
 
 
 def count_replicas(deployment: JsonMapping) -> tuple[int, int]:
@@ -202,7 +214,9 @@ def count_replicas(deployment: JsonMapping) -> tuple[int, int]:
     return int(spec.get("replicas", 1)), status.get("availableReplicas") or 0
 
 
-def find_endpoint_problems(addresses: Sequence[str], endpoints: JsonMapping | None) -> list[str]:
+def find_endpoint_problems(
+    addresses: Sequence[str], endpoints: JsonMapping | None
+) -> list[Problem]:
     """Check that each address is a ready endpoint of a Service.
 
     ``endpoints`` is an Endpoints object, an EndpointSlice or an EndpointSliceList.
@@ -212,7 +226,7 @@ def find_endpoint_problems(addresses: Sequence[str], endpoints: JsonMapping | No
     name = get_name(endpoints) or "of the Service"
     ready_list = ", ".join(sorted(ready_addresses)) or "none"
     return [
-        f"endpoints {name} lack {address}: the ready addresses are {ready_list}"
+        to_problem(f"endpoints {name} lack {address}: the ready addresses are {ready_list}")
         for address in map(canonicalize, addresses)
         if address not in ready_addresses
     ]
@@ -241,10 +255,10 @@ def _get_conditions(obj: NodeObject | PodObject) -> Sequence[Condition]:
     return status.get("conditions") or ()
 
 
-def _check_ready_condition(subject: str, obj: NodeObject | PodObject) -> list[str]:
+def _check_ready_condition(subject: str, obj: NodeObject | PodObject) -> list[Problem]:
     """Return a message that starts with ``subject`` unless the Ready condition is True."""
     reason = _explain_not_ready(obj)
-    return [] if reason is None else [f"{subject} is not Ready: {reason}"]
+    return [] if reason is None else [to_problem(f"{subject} is not Ready: {reason}")]
 
 
 def _explain_not_ready(obj: NodeObject | PodObject) -> str | None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
-from metalk8s_expand.platform.problems import describe_node
+from metalk8s_expand.platform.problems import Problem, describe_node
 
 # A kubelet has missed a renewal if its Lease trails the newest one by more than this fraction of
 # the Lease duration. That is one and a half renewal intervals.
@@ -83,7 +83,7 @@ def find_unrenewed(baseline: Heartbeats, current: Heartbeats, names: Iterable[st
     return unrenewed
 
 
-def describe_missing_renewal(name: str, heartbeats: Heartbeats) -> str:
+def describe_missing_renewal(name: str, heartbeats: Heartbeats) -> Problem:
     """Return a message that says that a node's kubelet has no Lease or has stopped renewing it."""
     heartbeat = heartbeats.get(name)
     if heartbeat is None:

@@ -23,6 +23,7 @@ from metalk8s_expand.platform.kubernetes.api import JsonObject
 from metalk8s_expand.platform.kubernetes.client import Kube, drop_managed_fields, explain_forbidden
 from metalk8s_expand.platform.kubernetes.metadata import get_name
 from metalk8s_expand.platform.kubernetes.timestamps import parse_timestamp
+from metalk8s_expand.platform.problems import Problem
 
 log = logging.getLogger(__name__)
 
@@ -90,7 +91,7 @@ class HeartbeatWatch:
     # The last renewal of each kubelet's Lease at the time the watch started, by node name.
     baseline: Heartbeats
 
-    def find_problems(self, name: str) -> list[str]:
+    def find_problems(self, name: str) -> list[Problem]:
         """Return a message unless the node's kubelet has renewed its Lease since the baseline.
 
         The baseline is the earlier reading of the Leases that this object was created with.
@@ -100,7 +101,7 @@ class HeartbeatWatch:
             return [describe_missing_renewal(name, current)]
         return []
 
-    def find_unrenewed_leases(self, names: Sequence[str]) -> dict[str, str]:
+    def find_unrenewed_leases(self, names: Sequence[str]) -> dict[str, Problem]:
         """Return a problem for each node whose Lease was not renewed since the watch started."""
         current: dict[str, Heartbeat] = {}
         if self._should_list(names):
@@ -111,7 +112,7 @@ class HeartbeatWatch:
         unrenewed = find_unrenewed(self.baseline, current, names)
         return {name: describe_missing_renewal(name, current) for name in unrenewed}
 
-    def wait(self, names: Sequence[str], clock: Clock) -> dict[str, str]:
+    def wait(self, names: Sequence[str], clock: Clock) -> dict[str, Problem]:
         """Wait up to ``RENEWAL_TIMEOUT_S`` for these kubelets to renew their Leases.
 
         Return a problem for each node whose kubelet has not done so.
@@ -119,7 +120,7 @@ class HeartbeatWatch:
         log.debug("waiting for %s kubelets to renew their Leases", len(names))
         pending = {name: describe_missing_renewal(name, self.baseline) for name in names}
 
-        def poll_pending() -> list[str]:
+        def poll_pending() -> list[Problem]:
             nonlocal pending
             # A Lease that was renewed is not checked again.
             pending = self.find_unrenewed_leases(list(pending))
@@ -163,7 +164,9 @@ def watch_kubelet(kube: Kube, name: str, renewed: str | None = None) -> Heartbea
     return HeartbeatWatch(kube, restore_heartbeat(name, renewed))
 
 
-def find_unresponsive_kubelets(kube: Kube, names: Sequence[str], clock: Clock) -> dict[str, str]:
+def find_unresponsive_kubelets(
+    kube: Kube, names: Sequence[str], clock: Clock
+) -> dict[str, Problem]:
     """Return a problem for each of these nodes whose kubelet has stopped renewing its Lease.
 
     This takes one request if no kubelet has missed a renewal. Otherwise it waits up to

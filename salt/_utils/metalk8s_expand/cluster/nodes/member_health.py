@@ -8,37 +8,50 @@ from metalk8s_expand.cluster.etcd import members as etcd_members
 from metalk8s_expand.cluster.etcd import quorum
 from metalk8s_expand.cluster.etcd.members import Member, find_by_peer_url
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.platform.hints import (
+    Hint,
+)
 from metalk8s_expand.platform.kubernetes.metadata import get_name
 from metalk8s_expand.platform.kubernetes.types import ContainerStatus, PodObject
+from metalk8s_expand.platform.problems import Problem, to_problem
 
 # The exit code of a Go program that panics. etcd exits with 1 if its configuration is invalid.
 PANIC_EXIT_CODE = 2
 
 
-def describe_address_change(member: Member, node: NodeSpec) -> str:
+def describe_address_change(member: Member, node: NodeSpec) -> Problem:
     """Explain that a node's etcd member is not at the node's address in the pillar, and the fix."""
-    return (
-        f"the etcd member of {node.name}, {member.display_name}, is not at {node.address}, the"
-        " declared address: if the host has moved to that address, replace the member:"
-        f" {node.replace_commands()}"
+    return to_problem(
+        Hint(
+            f"the etcd member of {node.name}, {member.display_name}, is not at {node.address},"
+            " the declared address: if the host has moved to that address, replace the"
+            " member: ",
+            node.replace_commands(),
+        )
     )
 
 
-def describe_data_mismatch(member: Member, node: NodeSpec) -> str:
+def describe_data_mismatch(member: Member, node: NodeSpec) -> Problem:
     """Explain that the node's etcd runs with another member's data, and how to fix that."""
-    return (
-        f"the etcd at the address of {node.name} has the data of another etcd member"
-        f" ({member.responder_id or 0:x}), not that of {member.display_name}. Correct the address"
-        f" or the disk of the host, or replace the member: {node.replace_commands()}"
+    return to_problem(
+        Hint(
+            f"the etcd at the address of {node.name} has the data of another etcd member"
+            f" ({member.responder_id or 0:x}), not that of {member.display_name}. Correct the"
+            " address or the disk of the host, or replace the member: ",
+            node.replace_commands(),
+        )
     )
 
 
-def describe_panic(member: Member, node: NodeSpec) -> str:
+def describe_panic(member: Member, node: NodeSpec) -> Problem:
     """Explain that the member panics on startup, and how to replace it."""
-    return (
-        f"the etcd member of {node.name}, {member.display_name}, panics at each start: its data is"
-        " damaged, or older than what it has acknowledged, as after the rollback of a VM to a"
-        f" snapshot. Replace the member: {node.replace_commands()}"
+    return to_problem(
+        Hint(
+            f"the etcd member of {node.name}, {member.display_name}, panics at each start: its"
+            " data is damaged, or older than what it has acknowledged, as after the rollback"
+            " of a VM to a snapshot. Replace the member: ",
+            node.replace_commands(),
+        )
     )
 
 
@@ -67,7 +80,7 @@ def _has_container_panicked(container: ContainerStatus) -> bool:
 
 def find_member_problems(
     node: NodeSpec, members: Sequence[Member], check_cluster_id: bool = True
-) -> list[str]:
+) -> list[Problem]:
     """Check that an etcd node's member is a healthy, up-to-date voter in the same cluster.
 
     Alarms are not checked here, because they affect the whole cluster. See
@@ -76,12 +89,12 @@ def find_member_problems(
     if not node.is_etcd:
         return []
     if not node.address:
-        return [f"the address of {node.name} is unknown, and with it its etcd member"]
+        return [to_problem(f"the address of {node.name} is unknown, and with it its etcd member")]
     url = etcd_members.format_peer_url(node.address)
     member = find_by_peer_url(members, url)
     if member is None:
-        return [f"etcd has no member at {url}, the address of {node.name}"]
+        return [to_problem(f"etcd has no member at {url}, the address of {node.name}")]
     problems = quorum.find_identity_problems(members) if check_cluster_id else []
     if member.learner:
-        problems.append(f"etcd member {member.display_name} is still a learner")
+        problems.append(to_problem(f"etcd member {member.display_name} is still a learner"))
     return problems + quorum.find_readiness_problems(members, member)

@@ -11,9 +11,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
+from metalk8s_expand.platform.hints import (
+    Hint,
+)
 from metalk8s_expand.platform.kubernetes.metadata import get_name
 from metalk8s_expand.platform.kubernetes.types import Condition, NodeObject
-from metalk8s_expand.platform.problems import Problem, describe_node, to_problem
+from metalk8s_expand.platform.problems import Problem, describe_node
 from metalk8s_expand.platform.sanitize import sanitize
 
 CONDITION = "PodNetworkUnavailable"
@@ -31,7 +34,7 @@ class PodNetworkStatus:
     # The names of the nodes that report a working Pod network.
     connected: frozenset[str]
     # For each remaining Ready node, by name: what is wrong, or that it has not reported yet.
-    problems: Mapping[str, str]
+    problems: Mapping[str, Problem]
     # Whether the detector counts nodes that are still being deployed as unreachable peers.
     counts_unfinished: bool = False
     # The nodes that are not Ready, although their deployment has at least begun.
@@ -67,14 +70,14 @@ def observe(
     if not conditions:
         return None
     connected = set()
-    problems: dict[str, str] = {}
+    problems: dict[str, Problem] = {}
     for node in nodes:
         name = get_name(node)
         if not has_network_condition(node):
             problems[name] = describe_missing_report(name)
         elif node_problems := find_problems(node):
             first, *others = node_problems
-            problems[name] = to_problem(first).extend("".join(f"; {other}" for other in others))
+            problems[name] = first.extend(*(Hint("; ", other) for other in others))
         else:
             connected.add(name)
     counts_unfinished = any(condition["type"] == LEGACY_CONDITION for condition in conditions)
@@ -94,10 +97,10 @@ def describe_missing_report(name: str) -> Problem:
     return describe_node("pod-network-unreported", name, f"has not reported {ANY_CONDITION} yet")
 
 
-def find_problems(node: NodeObject) -> list[str]:
+def find_problems(node: NodeObject) -> list[Problem]:
     """Check the Node for the condition and the taint that indicate a broken Pod network."""
     name = get_name(node)
-    problems: list[str] = []
+    problems: list[Problem] = []
     condition = _find_condition(node)
     if condition is not None and condition.get("status") != "False":
         # An isolated node often reports Unknown, because it needs DNS to find the other nodes.

@@ -7,7 +7,10 @@ from dataclasses import dataclass, field
 
 from metalk8s_expand.cluster.etcd.quorum import format_replace_commands
 from metalk8s_expand.cluster.nodes.roles import ETCD, MASTER, Taint
-from metalk8s_expand.platform.hints import format_command
+from metalk8s_expand.platform.hints import (
+    Command,
+    build_command,
+)
 
 DEFAULT_KEY_DIRECTORY = "/etc/metalk8s/pki"
 KEY_NAME = "salt-bootstrap"
@@ -61,15 +64,15 @@ class NodeSpec:
     def is_master(self) -> bool:
         return MASTER in self.roles
 
-    def command(self, **options: object) -> str:
+    def command(self, **options: object) -> Command:
         """Return the ``salt-run`` command that adds or repairs this node, for error messages.
 
         That is ``expand NAME`` for a node in the pillar. For any other node, it is ``add_node``
         with the original arguments. ``options`` are appended as keyword arguments.
         """
         function = "add_node" if self.arguments else "expand"
-        return format_command(function, self.name, **self.arguments, **options)
+        return build_command(function, self.name, **self.arguments, **options)
 
-    def replace_commands(self) -> str:
+    def replace_commands(self) -> Command:
         """Return the commands that remove and re-add this node, which replaces its etcd member."""
         return format_replace_commands(self.name, self.command())

@@ -11,6 +11,10 @@ from typing import TypeVar
 
 from metalk8s_expand.cluster.nodes.spec import DEFAULT_KEY_DIRECTORY, KEY_NAME, SshSpec
 from metalk8s_expand.platform.errors import InvalidField, SettingsError
+from metalk8s_expand.platform.hints import (
+    Command,
+    Hint,
+)
 from metalk8s_expand.platform.parsing import scalars
 
 _T = TypeVar("_T")
@@ -91,9 +95,9 @@ def parse_annotations(
             return default
 
     if HOST not in values:
-        hint = (
-            "declare the node in the pillar, or run on the bootstrap node:"
-            f" kubectl annotate node {name} {HOST}=ADDRESS"
+        hint = Hint(
+            "declare the node in the pillar, or run on the bootstrap node: ",
+            Command(f"kubectl annotate node {name} {HOST}=ADDRESS"),
         )
         actual = sorted(map(str, values)) if isinstance(annotations, Mapping) else annotations
         problems.append(InvalidField(f"{name}:{HOST}", actual, "is missing", hint))

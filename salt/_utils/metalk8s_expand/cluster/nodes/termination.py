@@ -10,7 +10,11 @@ from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.errors import ConflictError, ExpandError
-from metalk8s_expand.platform.hints import format_command
+from metalk8s_expand.platform.hints import (
+    Command,
+    Hint,
+    build_command,
+)
 from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_name
 from metalk8s_expand.platform.kubernetes.types import ApiObject, NodeObject
 from metalk8s_expand.platform.problems import Problem, describe_node
@@ -42,7 +46,7 @@ def describe(node_obj: NodeObject) -> Problem:
     return describe_node("node-terminating", get_name(node_obj), message)
 
 
-def advise(node_obj: NodeObject, declared: NodeSpec | None = None) -> str:
+def advise(node_obj: NodeObject, declared: NodeSpec | None = None) -> Hint:
     """Return advice for the operator on how to finish deleting a terminating Node.
 
     If ``declared``, the node's desired configuration, is given, the advice includes the command
@@ -51,23 +55,26 @@ def advise(node_obj: NodeObject, declared: NodeSpec | None = None) -> str:
     name = get_name(node_obj)
     if roles.format_label_key(roles.BOOTSTRAP) in get_labels(node_obj):
         # remove_node rejects this node, and the cluster needs its labels and annotations.
-        return (
-            "it is the bootstrap node, so create it again once it is gone; save it now, on its"
-            f" host: kubectl get node {name} --output yaml"
+        return Hint(
+            "it is the bootstrap node, so create it again once it is gone; save it now,"
+            " on its host: ",
+            Command(f"kubectl get node {name} --output yaml"),
         )
-    hint = (
-        f"finish its removal: {format_command('remove_node', name)}; if the Node remains, check"
-        " the finalizer's controller; if that no longer exists, on the bootstrap node:"
-        f" kubectl patch node {name} {CLEAR_FINALIZERS}"
+    hint = Hint(
+        "finish its removal: ",
+        build_command("remove_node", name),
+        "; if the Node remains, check the finalizer's controller; if that no longer"
+        " exists, on the bootstrap node: ",
+        Command(f"kubectl patch node {name} {CLEAR_FINALIZERS}"),
     )
     if declared:
-        hint += f"; then add the node again: {declared.command()}"
+        hint = Hint(hint, "; then add the node again: ", declared.command())
     return hint
 
 
-def explain(node_obj: NodeObject, declared: NodeSpec | None = None) -> str:
+def explain(node_obj: NodeObject, declared: NodeSpec | None = None) -> Problem:
     """Return one line that says that the Node is terminating and what to do about it."""
-    return describe(node_obj).extend(f": {advise(node_obj, declared)}")
+    return describe(node_obj).extend(": ", advise(node_obj, declared))
 
 
 def ensure_not_terminating(
@@ -83,7 +90,7 @@ def build_error(
 ) -> ConflictError:
     """Build the error for an operation that is rejected because the Node is terminating."""
     error = ConflictError(
-        f"cannot {operation} the node: {describe(node_obj)}",
+        f"cannot {operation} the node: {describe(node_obj).text}",
         code="node-terminating",
         node=get_name(node_obj),
         hint=advise(node_obj, declared),

@@ -11,20 +11,25 @@ from collections.abc import Iterable
 
 from metalk8s_expand.cluster.nodes import health, manifest
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.platform.hints import (
+    Command,
+    Hint,
+)
 from metalk8s_expand.platform.kubernetes.metadata import get_annotations, get_labels
 from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.sanitize import sanitize
 
 # The annotation in which newer MetalK8s releases record the last fully deployed version.
 APPLIED_VERSION_ANNOTATION = "metalk8s.scality.com/version-applied"
 
 
-def format_upgrade_command(version: str) -> str:
+def format_upgrade_command(version: str) -> Command:
     """Return the command that starts or resumes a MetalK8s upgrade on the bootstrap node."""
-    return f"/srv/scality/metalk8s-{version}/upgrade.sh"
+    return Command(f"/srv/scality/metalk8s-{version}/upgrade.sh")
 
 
-def explain_relabeling(node: NodeSpec, node_obj: NodeObject) -> str | None:
+def explain_relabeling(node: NodeSpec, node_obj: NodeObject) -> Problem | None:
     """Return an error message if ``node.version`` differs from a deployed Node's version label.
 
     Return None if the label is missing or already matches, or if the Node is not deployed yet.
@@ -32,18 +37,21 @@ def explain_relabeling(node: NodeSpec, node_obj: NodeObject) -> str | None:
     label = get_labels(node_obj).get(manifest.VERSION_LABEL)
     if not label or label == node.version or not health.is_deployed(node_obj):
         return None
-    return (
-        f"{node.name} is deployed with version {sanitize(label)}, but is expected to have"
-        f" {node.version}, and only an upgrade changes the version of a node. If an upgrade to"
-        f" {node.version} was interrupted, resume it on the bootstrap node:"
-        f" {format_upgrade_command(node.version)}. Otherwise correct the version in the"
-        f" declaration, or the label {manifest.VERSION_LABEL} if it was edited"
+    return to_problem(
+        Hint(
+            f"{node.name} is deployed with version {sanitize(label)}, but is expected to have"
+            f" {node.version}, and only an upgrade changes the version of a node. If an"
+            f" upgrade to {node.version} was interrupted, resume it on the bootstrap node: ",
+            format_upgrade_command(node.version),
+            ". Otherwise correct the version in the declaration, or the label"
+            f" {manifest.VERSION_LABEL} if it was edited",
+        )
     )
 
 
 def explain_interrupted_upgrade(
     node: NodeSpec, node_obj: NodeObject, control_plane: Iterable[NodeObject]
-) -> str | None:
+) -> Problem | None:
     """Return a message if a MetalK8s upgrade was interrupted at this deployed Node, or else None.
 
     Such a Node already has the new version label, so it resembles a Node whose first deployment is
@@ -63,9 +71,12 @@ def explain_interrupted_upgrade(
         is_upgrade = any(version != node_version for version in control_plane_versions)
     if not is_upgrade:
         return None
-    return (
-        f"MetalK8s's upgrade to {sanitize(target)} stopped at {node.name}. Resume it on the"
-        f" bootstrap node: {format_upgrade_command(sanitize(target))}"
+    return to_problem(
+        Hint(
+            f"MetalK8s's upgrade to {sanitize(target)} stopped at {node.name}. Resume it on"
+            " the bootstrap node: ",
+            format_upgrade_command(sanitize(target)),
+        )
     )
 
 

@@ -6,14 +6,19 @@ from metalk8s_expand.cluster.nodes import health, manifest, roles, termination, 
 from metalk8s_expand.cluster.nodes.health import is_deployed
 from metalk8s_expand.cluster.nodes.node_addresses import list_internal_ips
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.platform.hints import (
+    Command,
+    Hint,
+)
 from metalk8s_expand.platform.kubernetes.metadata import get_labels
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.parsing.addresses import canonicalize
+from metalk8s_expand.platform.problems import Problem, to_problem
 
 
 def find_blocker(
-    node: NodeSpec, node_obj: NodeObject, known_blocker: str | None = None
-) -> str | None:
+    node: NodeSpec, node_obj: NodeObject, known_blocker: Problem | None = None
+) -> Problem | None:
     """Return why an existing Node must not be changed to match its pillar entry, or None if it may.
 
     The bootstrap node and terminating Nodes are never changed. Neither is a deployed node whose
@@ -22,7 +27,7 @@ def find_blocker(
     pass a more specific message as ``known_blocker``, which is returned instead of the generic one.
     """
     if roles.BOOTSTRAP in roles.parse_roles(get_labels(node_obj)):
-        return f"{node.name} is the bootstrap node: remove it from the declaration"
+        return to_problem(f"{node.name} is the bootstrap node: remove it from the declaration")
     if termination.is_terminating(node_obj):
         return termination.explain(node_obj, node)
     if not is_deployed(node_obj):
@@ -33,8 +38,8 @@ def find_blocker(
 
 
 def _explain_mismatch(
-    node: NodeSpec, node_obj: NodeObject, known_blocker: str | None
-) -> str | None:
+    node: NodeSpec, node_obj: NodeObject, known_blocker: Problem | None
+) -> Problem | None:
     """Return why a deployed Node's address or roles conflict with its pillar entry, or None.
 
     ``known_blocker``, if given, replaces the message about a conflicting address.
@@ -49,16 +54,22 @@ def _explain_mismatch(
         # recognized that case from the node's etcd member, and then passes a better message.
         repair = node.replace_commands() if node.is_etcd else node.command(redeploy=True)
         return known_blocker or (
-            f"{node.name} is deployed and Ready at {', '.join(internal_ips)}, but declared at"
-            f" {node.address}: correct the address, or choose another name for a new node; if the"
-            " host's address has changed, run on that host: systemctl stop kubelet; wait a minute"
-            f" until the Node is not Ready, and then run: {repair}"
+            to_problem(
+                Hint(
+                    f"{node.name} is deployed and Ready at {', '.join(internal_ips)}, but declared"
+                    f" at {node.address}: correct the address, or choose another name for a new"
+                    " node; if the host's address has changed, run on that host: ",
+                    Command("systemctl stop kubelet"),
+                    "; wait a minute until the Node is not Ready, and then run: ",
+                    repair,
+                )
+            )
         )
     keeps_roles = roles.select_core_roles(observed_roles) == roles.select_core_roles(node.roles)
     if keeps_roles or manifest.is_self_registered(node_obj):
         return None
-    return (
-        f"{node.name} is deployed with the roles {', '.join(observed_roles) or 'none'}, but"
-        f" declared with {', '.join(node.roles)}: the roles of a deployed node cannot be changed;"
-        " remove the node and add it again, or declare its current roles"
+    return to_problem(
+        f"{node.name} is deployed with the roles {', '.join(observed_roles) or 'none'},"
+        f" but declared with {', '.join(node.roles)}: the roles of a deployed node cannot"
+        " be changed; remove the node and add it again, or declare its current roles"
     )

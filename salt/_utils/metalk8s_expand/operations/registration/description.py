@@ -29,6 +29,11 @@ from metalk8s_expand.cluster.nodes.node_addresses import get_internal_ip
 from metalk8s_expand.cluster.nodes.roles import PROFILES, Profile, Taint
 from metalk8s_expand.cluster.nodes.spec import DEFAULT_KEY_DIRECTORY, KEY_NAME, SshSpec
 from metalk8s_expand.platform.errors import InvalidField, SettingsError
+from metalk8s_expand.platform.hints import (
+    Command,
+    Hint,
+    Text,
+)
 from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_name
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.parsing import scalars
@@ -78,13 +83,17 @@ class GeneratedPillar:
 
     pillar: DeclarationData
     # Why each omitted Node cannot be declared, by node name.
-    undescribed: Mapping[str, str] = field(default_factory=dict)
+    undescribed: Mapping[str, Hint] = field(default_factory=dict)
     # Labels and taints that cannot be declared and will stay on the Node, by node name.
     left_out: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
 
 
 class _NotDescribableError(Exception):
-    """An existing Node cannot be expressed as a pillar entry. The message says why."""
+    """An existing Node cannot be expressed as a pillar entry."""
+
+    def __init__(self, reason: Text) -> None:
+        super().__init__(str(reason))
+        self.reason = Hint(reason)
 
 
 def describe_nodes(
@@ -101,7 +110,7 @@ def describe_nodes(
     that the pillar cannot express is listed in the result's ``undescribed``, with the reason.
     """
     entries: dict[str, EntryData] = {}
-    undescribed: dict[str, str] = {}
+    undescribed: dict[str, Hint] = {}
     left_out: dict[str, tuple[str, ...]] = {}
     for name, node_obj in nodes.items():
         record = owned.get(name, NOTHING_OWNED)
@@ -111,7 +120,7 @@ def describe_nodes(
             )
             _ensure_no_difference(entry, node_obj, record, defaults)
         except _NotDescribableError as error:
-            undescribed[name] = sanitize(error)
+            undescribed[name] = error.reason.transform(sanitize)
             continue
         entries[name] = entry
         if undeclarable:
@@ -121,7 +130,7 @@ def describe_nodes(
     for problem in problems:
         name = problem.path.removeprefix(f"{PILLAR}:nodes:").partition(":")[0]
         if entries.pop(name, None) is not None:
-            undescribed[name] = sanitize(problem)
+            undescribed[name] = Hint(problem).transform(sanitize)
             left_out.pop(name, None)
     declaration = _build_declaration(entries, defaults, cluster_version)
     return GeneratedPillar(declaration, undescribed, left_out)
@@ -165,8 +174,10 @@ def _build_entry(
     version = str(labels.get(manifest.VERSION_LABEL) or "")
     if not version:
         raise _NotDescribableError(
-            f"it has no label {manifest.VERSION_LABEL}; set it on the bootstrap node:"
-            f" kubectl label node {name} {manifest.VERSION_LABEL}=VERSION"
+            Hint(
+                f"it has no label {manifest.VERSION_LABEL}; set it on the bootstrap node: ",
+                Command(f"kubectl label node {name} {manifest.VERSION_LABEL}=VERSION"),
+            )
         )
     annotations = (node_obj.get("metadata") or {}).get("annotations")
     try:

@@ -38,12 +38,17 @@ from metalk8s_expand.platform.errors import (
     SettingsError,
     raise_if_error,
 )
-from metalk8s_expand.platform.hints import Command, Hint
+from metalk8s_expand.platform.hints import (
+    Command,
+    Hint,
+    join_hints,
+)
 from metalk8s_expand.platform.kubernetes.api import JsonObject
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.conflicts import AttemptLimit, retry_on_conflict
 from metalk8s_expand.platform.kubernetes.metadata import get_labels
 from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.problems import Problem, to_problem
 
 log = logging.getLogger(__name__)
 
@@ -66,14 +71,14 @@ class Observation:
     # The error for each record that cannot be parsed.
     record_errors: Mapping[str, SettingsError]
 
-    def describe_record_error(self, name: str) -> str:
+    def describe_record_error(self, name: str) -> Problem:
         """Return the error and its fix for a Node whose ownership record cannot be parsed.
 
         The record is the ConfigMap that lists the labels and taints this project has set on the
         Node.
         """
         error = self.record_errors[name]
-        return f"{error.message}; {error.hint}"
+        return to_problem(join_hints([error.message, error.hint]))
 
 
 def observe(kube: Kube, names: Sequence[str] | None = None) -> Observation:
@@ -108,12 +113,12 @@ def register(kube: Kube, node: NodeSpec, test: bool = False) -> Changes:
     # Raised outside the retry loop, because another attempt would not help.
     if blocker is not None:
         raise ConflictError(
-            f"the Node was not changed: {blocker}", code="node-change-blocked", node=node.name
+            f"the Node was not changed: {blocker.text}", code="node-change-blocked", node=node.name
         )
     return changes
 
 
-def _try_register(kube: Kube, node: NodeSpec, test: bool) -> tuple[Changes, str | None]:
+def _try_register(kube: Kube, node: NodeSpec, test: bool) -> tuple[Changes, Problem | None]:
     """Make one attempt to create or patch the Node. With ``test``, only compare.
 
     Returns the needed changes, and the reason why they are not allowed (None if they are). Nothing
@@ -140,7 +145,7 @@ def _try_register(kube: Kube, node: NodeSpec, test: bool) -> tuple[Changes, str 
     return changes, blocker
 
 
-def _find_patch_blocker(node: NodeSpec, node_obj: NodeObject, changes: Changes) -> str | None:
+def _find_patch_blocker(node: NodeSpec, node_obj: NodeObject, changes: Changes) -> Problem | None:
     """Return why the Node's roles or version must not be changed, or None."""
     current_roles = roles.parse_roles(get_labels(node_obj))
     blocker = None

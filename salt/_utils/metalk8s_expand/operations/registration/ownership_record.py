@@ -19,6 +19,10 @@ from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.cluster.nodes.manifest import NOTHING_OWNED, OwnedFields, TaintIdentity
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.platform.errors import SettingsError
+from metalk8s_expand.platform.hints import (
+    Command,
+    Hint,
+)
 from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_uid
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.sanitize import sanitize
@@ -125,9 +129,11 @@ def parse(name: str, line: str, shared: bool = False) -> OwnedFields:
             code="ownership-record-corrupt",
             node=name,
             hint=(
-                "delete the entry, on the bootstrap node:"
-                f" kubectl -n {namespace} {verb} configmap {config_map}; the Node keeps its labels"
-                " and taints"
+                Hint(
+                    "delete the entry, on the bootstrap node: ",
+                    Command(f"kubectl -n {namespace} {verb} configmap {config_map}"),
+                    "; the Node keeps its labels and taints",
+                )
             ),
         ) from error
 

@@ -29,8 +29,13 @@ from metalk8s_expand.operations.registration.ownership_record import (
     NAMESPACE,
 )
 from metalk8s_expand.platform.errors import ConflictError, SettingsError, UnreachableError
+from metalk8s_expand.platform.hints import (
+    Command,
+    Hint,
+)
 from metalk8s_expand.platform.kubernetes.api import MAX_CONNECTIONS, JsonObject
 from metalk8s_expand.platform.kubernetes.client import Kube, explain_forbidden, store_config_map
+from metalk8s_expand.platform.kubernetes.conflicts import AttemptLimit, retry_on_conflict
 from metalk8s_expand.platform.kubernetes.metadata import get_name
 
 log = logging.getLogger(__name__)
@@ -86,25 +91,35 @@ def write_record(kube: Kube, name: str, old: OwnedFields, new: OwnedFields) -> N
     """
     if old == new:
         return
-    for _ in range(MAX_WRITE_ATTEMPTS):
+
+    def replace_if_unchanged() -> bool:
         config_map = _read_config_maps(kube, [name]).get(name)
         if _parse_config_map(name, config_map) != old:
-            raise ConflictError(
-                "the record of this Node changed during the registration",
-                code="ownership-record-changed",
-                node=name,
-            )
-        with suppress(ConflictError):
-            _write_config_map(kube, name, ownership_record.serialize(new), config_map)
-            log.debug("Node %s: updated the ownership record", name)
-            return
-    raise ConflictError(
+            return False
+        _write_config_map(kube, name, ownership_record.serialize(new), config_map)
+        return True
+
+    limit = AttemptLimit(MAX_WRITE_ATTEMPTS, lambda _: _build_contention_error(name))
+    if not retry_on_conflict(replace_if_unchanged, limit):
+        raise ConflictError(
+            "the record of this Node changed during the registration",
+            code="ownership-record-changed",
+            node=name,
+        )
+    log.debug("Node %s: updated the ownership record", name)
+
+
+def _build_contention_error(name: str) -> ConflictError:
+    return ConflictError(
         f"ConfigMap {NAMESPACE}/{name} could not be changed in {MAX_WRITE_ATTEMPTS} attempts",
         code="too-many-conflicts",
         hint=(
-            "find out which client writes it, on the bootstrap node:"
-            f" kubectl -n {NAMESPACE} get configmap {name}"
-            " --show-managed-fields -o yaml"
+            Hint(
+                "find out which client writes it, on the bootstrap node: ",
+                Command(
+                    f"kubectl -n {NAMESPACE} get configmap {name} --show-managed-fields -o yaml"
+                ),
+            )
         ),
     )
 

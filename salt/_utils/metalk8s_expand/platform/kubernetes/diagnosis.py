@@ -13,6 +13,11 @@ from dataclasses import dataclass, field
 from urllib.parse import urlsplit
 
 from metalk8s_expand.platform.documentation import locate_document
+from metalk8s_expand.platform.hints import (
+    Command,
+    Hint,
+    Text,
+)
 from metalk8s_expand.platform.kubernetes import credentials
 from metalk8s_expand.platform.kubernetes.credentials import Credentials
 from metalk8s_expand.platform.kubernetes.repairs import Repairs
@@ -22,12 +27,13 @@ FORBIDDEN = "forbidden"
 # Every node runs a load balancer for the API servers at this address.
 LOCAL_PROXY = "127.0.0.1:7443"
 API_LOG = "/var/log/containers/kube-apiserver-*.log on the control-plane nodes"
-_CHECK_API_SERVERS = (
-    "check the API server and etcd on each control-plane node:"
-    " crictl ps --all --name 'kube-apiserver|etcd'"
+_CHECK_API_SERVERS = Hint(
+    "check the API server and etcd on each control-plane node: ",
+    Command("crictl ps --all --name 'kube-apiserver|etcd'"),
 )
-_CHECK_CLOCKS = (
-    "compare the clocks of the bootstrap and control-plane nodes, with this on each: date -u"
+_CHECK_CLOCKS = Hint(
+    "compare the clocks of the bootstrap and control-plane nodes, with this on each: ",
+    Command("date -u"),
 )
 _FOLLOW_MESSAGE = "fix what the API server's message names, then run the same command again"
 
@@ -41,9 +47,12 @@ _WEBHOOK_DENIAL = re.compile(r'admission webhook "([^"]+)" denied')
 _WEBHOOK_FAILURE = re.compile(r'failed calling webhook "([^"]+)"')
 _POLICY_DENIAL = re.compile(r"ValidatingAdmissionPolicy '([^']+)'")
 _UNKNOWN_CONTEXT = re.compile(r"Expected object with name (.+) in .*/contexts list")
-_LIST_WEBHOOKS = (
-    "list the webhooks on the bootstrap node: kubectl --kubeconfig /etc/kubernetes/admin.conf"
-    " get validatingwebhookconfigurations,mutatingwebhookconfigurations"
+_LIST_WEBHOOKS = Hint(
+    "list the webhooks on the bootstrap node: ",
+    Command(
+        "kubectl --kubeconfig /etc/kubernetes/admin.conf get"
+        " validatingwebhookconfigurations,mutatingwebhookconfigurations"
+    ),
 )
 
 
@@ -54,7 +63,7 @@ class Diagnosis:
     cause: str | None = None
     # What the error message should add to the server's or the library's own words.
     detail: str = ""
-    hint: str | None = None
+    hint: Text | None = None
     log: str | None = None
 
 
@@ -87,6 +96,7 @@ class ApiDiagnoser:
 
         if rejection := find(ssl.SSLCertVerificationError, ssl.CertificateError):
             return self._diagnose_server_certificate(getattr(rejection, "verify_code", None))
+        hint: Text
         if has_proxy:
             hint = (
                 f"check the proxy, or remove proxy-url from {self._kubeconfig} if the master can"
@@ -95,9 +105,10 @@ class ApiDiagnoser:
             return Diagnosis("proxy-failed", hint=hint)
         if find(socket.gaierror):
             host = shlex.quote(urlsplit(self.url).hostname or "")
-            hint = (
-                f"correct the server in {self._kubeconfig}, or add the name to DNS; test it on the"
-                f" master: getent hosts {host}"
+            hint = Hint(
+                f"correct the server in {self._kubeconfig}, or add the name to DNS; test"
+                " it on the master: ",
+                Command(f"getent hosts {host}"),
             )
             return Diagnosis("name-does-not-resolve", hint=hint)
         if getattr(find(ssl.SSLError), "reason", None) == "WRONG_VERSION_NUMBER":
@@ -135,9 +146,10 @@ class ApiDiagnoser:
         if self._endpoint == LOCAL_PROXY:
             detail = "the local API proxy is not running"
             return Diagnosis("connection-refused", detail, self.repairs.start_local_proxy())
-        hint = (
+        hint = Hint(
             f"if {self._endpoint} is not the API's address, correct the server in"
-            f" {self._kubeconfig}; otherwise {_CHECK_API_SERVERS}"
+            f" {self._kubeconfig}; otherwise ",
+            _CHECK_API_SERVERS,
         )
         return Diagnosis("connection-refused", hint=hint, log=API_LOG)
 
@@ -146,13 +158,15 @@ class ApiDiagnoser:
         if cause in (credentials.CERTIFICATE_EXPIRED, credentials.CERTIFICATE_UNTRUSTED):
             return Diagnosis(cause, detail, self.repairs.renew_client_certificate())
         if cause == credentials.CERTIFICATE_NOT_YET_VALID:
-            hint = f"{_CHECK_CLOCKS}; correct any that is wrong, or wait until that time"
+            hint = Hint(_CHECK_CLOCKS, "; correct any that is wrong, or wait until that time")
             return Diagnosis(cause, detail, hint)
         if cause == credentials.TOKEN_REJECTED:
             return Diagnosis(cause, detail, f"put a new token in {self._kubeconfig}")
         if cause == credentials.CREDENTIALS_MISSING:
             return Diagnosis(cause, detail, self.repairs.replace_kubeconfig())
-        hint = f"the API server's log has the reason; to rule out a wrong time, {_CHECK_CLOCKS}"
+        hint = Hint(
+            "the API server's log has the reason; to rule out a wrong time, ", _CHECK_CLOCKS
+        )
         return Diagnosis(cause, detail, hint, API_LOG)
 
     def _diagnose_forbidden(self, reason: str) -> Diagnosis:
@@ -167,6 +181,7 @@ class ApiDiagnoser:
 
     def _diagnose_server_certificate(self, verify_code: int | None) -> Diagnosis:
         now = credentials.format_time(datetime.datetime.now(datetime.timezone.utc))
+        hint: Text
         if verify_code == _EXPIRED:
             detail = f"the certificate of the API server or of its CA has expired (it is now {now})"
             hint = self.repairs.renew_server_certificate()
@@ -176,10 +191,12 @@ class ApiDiagnoser:
             return Diagnosis("server-certificate-not-yet-valid", detail, _CHECK_CLOCKS)
         # urllib3 raises an error without a code if it compares the names itself.
         if verify_code in (*_NAME_MISMATCHES, None):
-            hint = (
-                f"set the server in {self._kubeconfig} to a name or address in the certificate;"
-                " list them on a control-plane node:"
-                " openssl x509 -noout -ext subjectAltName -in /etc/kubernetes/pki/apiserver.crt"
+            hint = Hint(
+                f"set the server in {self._kubeconfig} to a name or address in the"
+                " certificate; list them on a control-plane node: ",
+                Command(
+                    "openssl x509 -noout -ext subjectAltName -in /etc/kubernetes/pki/apiserver.crt"
+                ),
             )
             detail = "the API server's certificate is for another name"
             return Diagnosis("server-certificate-name-mismatch", detail, hint)
@@ -221,6 +238,7 @@ def diagnose_kubeconfig(path: str, error: Exception, repairs: Repairs) -> Diagno
 
 def _diagnose_server_failure(status: int, reason: str) -> Diagnosis:
     """Explain an error status that has nothing to do with the client's identity."""
+    hint: Text
     if "database space exceeded" in reason:
         hint = (
             "etcd has reached its quota and accepts no writes; compact and defragment it, then"
@@ -233,7 +251,7 @@ def _diagnose_server_failure(status: int, reason: str) -> Diagnosis:
     if status in (408, 410):
         return Diagnosis(hint="run the same command again")
     if status >= 500:
-        hint = f"run the same command again; if it fails again, {_CHECK_API_SERVERS}"
+        hint = Hint("run the same command again; if it fails again, ", _CHECK_API_SERVERS)
         return Diagnosis("server-error", hint=hint, log=API_LOG)
     return Diagnosis(hint=_FOLLOW_MESSAGE)
 
@@ -242,16 +260,20 @@ def _diagnose_admission(status: int, reason: str) -> Diagnosis | None:
     """Explain a request that an admission webhook or policy has stopped, or return None."""
     # Callers rely on this cause for every 403.
     denied = FORBIDDEN if status == 403 else "admission-denied"
+    hint: Text
     if match := _WEBHOOK_DENIAL.search(reason):
-        hint = f"meet the rule of the webhook {match[1]}, or exempt this request; {_LIST_WEBHOOKS}"
+        hint = Hint(
+            f"meet the rule of the webhook {match[1]}, or exempt this request; ", _LIST_WEBHOOKS
+        )
         return Diagnosis(denied, hint=hint)
     if match := _POLICY_DENIAL.search(reason):
         hint = f"meet the rule of the ValidatingAdmissionPolicy {match[1]}, or exempt this request"
         return Diagnosis(denied, hint=hint)
     if match := _WEBHOOK_FAILURE.search(reason):
-        hint = (
-            f"repair the service behind the webhook {match[1]}, or delete its configuration if it"
-            f" is obsolete; {_LIST_WEBHOOKS}"
+        hint = Hint(
+            f"repair the service behind the webhook {match[1]}, or delete its"
+            " configuration if it is obsolete; ",
+            _LIST_WEBHOOKS,
         )
         return Diagnosis("webhook-failed", hint=hint)
     return None

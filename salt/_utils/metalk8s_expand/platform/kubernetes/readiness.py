@@ -15,6 +15,7 @@ from typing import cast
 
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.parsing.addresses import join_host_port, parse_address
+from metalk8s_expand.platform.problems import Problem, to_problem
 
 log = logging.getLogger(__name__)
 
@@ -27,15 +28,17 @@ KUBELET_TIMEOUT_S = 2.5
 MAX_OPEN_SOCKETS = 500
 
 
-def find_api_problems(kube: Kube) -> list[str]:
+def find_api_problems(kube: Kube) -> list[Problem]:
     """Request ``/readyz`` with this client, and return why the API is not ready, or ``[]``."""
     status, text = kube.get_text("/readyz")
     return (
-        [] if status == 200 else [f"the API is not ready, /readyz returned {status}: {text[:200]}"]
+        []
+        if status == 200
+        else [to_problem(f"the API is not ready, /readyz returned {status}: {text[:200]}")]
     )
 
 
-def find_api_server_problems(address: str, authority: str) -> list[str]:
+def find_api_server_problems(address: str, authority: str) -> list[Problem]:
     """Return why the API server at this address is not ready, or an empty list.
 
     The request goes directly to ``address``. The load-balancing proxy that runs on each node could
@@ -53,9 +56,9 @@ def find_api_server_problems(address: str, authority: str) -> list[str]:
         finally:
             connection.close()
     except (OSError, http.client.HTTPException) as exc:
-        return [f"the API server at {endpoint} does not respond: {exc}"]
+        return [to_problem(f"the API server at {endpoint} does not respond: {exc}")]
     if status != 200:
-        return [f"the API server at {endpoint} is not ready, /readyz returned {status}"]
+        return [to_problem(f"the API server at {endpoint} is not ready, /readyz returned {status}")]
     return []
 
 

@@ -16,6 +16,12 @@ from typing import Any
 
 from metalk8s_expand.platform.documentation import locate_document
 from metalk8s_expand.platform.errors import UnreachableError
+from metalk8s_expand.platform.hints import (
+    Command,
+    Hint,
+    Text,
+    chain_commands,
+)
 from metalk8s_expand.platform.salt import saltenv
 from metalk8s_expand.platform.salt.file_server import FileServer
 from metalk8s_expand.platform.salt.master import get_master_node
@@ -49,35 +55,36 @@ class Repairs:
     # The Salt master's configuration. Without it, the hints name no state.
     opts: Mapping[str, Any] = field(default_factory=dict)
 
-    def replace_kubeconfig(self) -> str:
+    def replace_kubeconfig(self) -> Text:
         """Return the hint for a kubeconfig that cannot be used."""
         return self._rewrite_with_metalk8s() or SELECT_KUBECONFIG
 
-    def renew_client_certificate(self) -> str:
+    def renew_client_certificate(self) -> Text:
         """Return the hint for a client certificate that has expired or is from another CA."""
         if hint := self._rewrite_with_metalk8s():
             return hint
         if self.kubeconfig in STANDALONE_KUBECONFIGS and (command := self._renew_standalone()):
-            return f"renew it on the master: {command}"
+            return Hint("renew it on the master: ", command)
         return (
             "on the bootstrap node, sign a new client certificate with the cluster's CA as"
             f" described in {locate_document('docs/security.md')}, and put it in the kubeconfig"
         )
 
-    def renew_server_certificate(self) -> str:
+    def renew_server_certificate(self) -> Hint:
         """Return the hint for an API server whose own certificate has expired."""
         if command := self._renew_standalone():
-            return (
-                f"renew the bootstrap node's certificates on the master: {command}; for the other"
-                f" nodes, see {locate_document('docs/standalone.md')}"
+            return Hint(
+                "renew the bootstrap node's certificates on the master: ",
+                command,
+                f"; for the other nodes, see {locate_document('docs/standalone.md')}",
             )
-        return (
-            "renew the API server's certificate on each control-plane node where it has expired;"
-            " show the date there:"
-            " openssl x509 -noout -enddate -in /etc/kubernetes/pki/apiserver.crt"
+        return Hint(
+            "renew the API server's certificate on each control-plane node where it has"
+            " expired; show the date there: ",
+            Command("openssl x509 -noout -enddate -in /etc/kubernetes/pki/apiserver.crt"),
         )
 
-    def grant_permissions(self, user: str = RBAC_USER) -> str:
+    def grant_permissions(self, user: str = RBAC_USER) -> Text:
         """Return the hint for a request that RBAC denies to this user."""
         manifest = locate_document(RBAC_MANIFEST)
         if user != RBAC_USER:
@@ -87,22 +94,29 @@ class Repairs:
             )
         if environment := self._find_saltenv(ADDONS_SLS):
             command = self._format_salt("state.apply", ADDONS_SLS, f"saltenv={environment}")
-            return f"grant the permissions that this release needs, on the master: {command}"
-        command = shlex.join(["kubectl", "--kubeconfig", ADMIN_KUBECONFIG, "apply", "-f", manifest])
-        return f"grant the permissions that this release needs, on the bootstrap node: {command}"
+            return Hint("grant the permissions that this release needs, on the master: ", command)
+        command = Command(
+            shlex.join(["kubectl", "--kubeconfig", ADMIN_KUBECONFIG, "apply", "-f", manifest])
+        )
+        return Hint(
+            "grant the permissions that this release needs, on the bootstrap node: ", command
+        )
 
-    def start_local_proxy(self) -> str:
+    def start_local_proxy(self) -> Hint:
         """Return the hint for a bootstrap node on which the local API proxy does not listen."""
         if self._find_saltenv(saltenv.APISERVER_PROXY) and not self._find_saltenv(
             saltenv.METALK8S_PROXY
         ):
-            return "start it on the bootstrap node: systemctl restart apiserver-proxy"
-        return (
-            "the kubelet runs it as the static Pod apiserver-proxy; check both on the bootstrap"
-            " node: systemctl status kubelet && crictl ps --all --name nginx"
+            return Hint(
+                "start it on the bootstrap node: ", Command("systemctl restart apiserver-proxy")
+            )
+        return Hint(
+            "the kubelet runs it as the static Pod apiserver-proxy; check both on the"
+            " bootstrap node: ",
+            Command("systemctl status kubelet && crictl ps --all --name nginx"),
         )
 
-    def _rewrite_with_metalk8s(self) -> str | None:
+    def _rewrite_with_metalk8s(self) -> Hint | None:
         if self.kubeconfig != METALK8S_KUBECONFIG:
             return None
         environment = self._find_saltenv(METALK8S_KUBECONFIG_SLS)
@@ -117,21 +131,21 @@ class Repairs:
         endpoint = {"ip": self.opts.get("interface"), "ports": {"http": METALK8S_REPOSITORY_PORT}}
         pillar = {"metalk8s": {"endpoints": {"repositories": endpoint}}}
         argument = shlex.quote(json.dumps(pillar, separators=(",", ":")))
-        return (
-            "let MetalK8s write a new kubeconfig, on the bootstrap node:"
-            f" {shlex.join(words)} pillar={argument}"
+        return Hint(
+            "let MetalK8s write a new kubeconfig, on the bootstrap node: ",
+            Command(f"{shlex.join(words)} pillar={argument}"),
         )
 
-    def _renew_standalone(self) -> str | None:
+    def _renew_standalone(self) -> Command | None:
         environment = self._find_saltenv(CERTIFICATES_SLS)
         if environment is None:
             return None
         refresh = self._format_salt("saltutil.refresh_pillar", "wait=True")
         renew = self._format_salt("state.apply", CERTIFICATES_SLS, f"saltenv={environment}")
-        return f"{refresh} && {renew}"
+        return chain_commands(refresh, renew)
 
-    def _format_salt(self, *words: str) -> str:
-        return shlex.join(["salt", get_master_node(self.opts), *words])
+    def _format_salt(self, *words: str) -> Command:
+        return Command(shlex.join(["salt", get_master_node(self.opts), *words]))
 
     def _find_saltenv(self, sls: str) -> str | None:
         """Return the newest saltenv that has this SLS, or None."""

@@ -13,6 +13,12 @@ from pathlib import Path
 from typing import Any
 
 from metalk8s_expand.platform.console.formatting import format_count
+from metalk8s_expand.platform.hints import (
+    Command,
+    Hint,
+    Text,
+)
+from metalk8s_expand.platform.problems import Problem, to_problem
 
 # Salt's defaults.
 DEFAULT_WORKER_THREADS = 5
@@ -40,7 +46,7 @@ class Limit:
     # Which resource of the master imposes the limit.
     reason: str
     # How the operator can raise it.
-    hint: str
+    hint: Text
 
 
 def find_deployment_limit(opts: Mapping[str, Any], desired: int) -> Limit | None:
@@ -83,7 +89,7 @@ def _compute_memory_limit(total_mb: int, desired: int) -> Limit:
         f"its host has {total_mb} MB of memory, and each deployment needs about"
         f" {MEMORY_PER_DEPLOYMENT_MB} MB, with half of the memory reserved for other services",
         # The hint refers to free -m because the kernel reserves part of the installed memory.
-        f"add memory until free -m shows a total of {required_mb}",
+        Hint("add memory until ", Command("free -m"), f" shows a total of {required_mb}"),
     )
 
 
@@ -98,7 +104,7 @@ def _compute_cpu_limit(cores: int, desired: int) -> Limit:
 
 def find_open_file_problems(
     opts: Mapping[str, Any], minions: int, proc: str = "/proc"
-) -> list[str]:
+) -> list[Problem]:
     """Check that the Salt master may open enough files to keep this many minions connected.
 
     Returns a message for the operator if its limit is too low, and otherwise an empty list.
@@ -111,8 +117,11 @@ def find_open_file_problems(
     if limit >= required:
         return []
     return [
-        f"the master needs {required} open files for {minions} minions, but its limit is {limit}:"
-        " raise max_open_files in its configuration, and LimitNOFILE of its service"
+        to_problem(
+            f"the master needs {required} open files for {minions} minions, but its limit is"
+            f" {limit}: raise max_open_files in its configuration, and LimitNOFILE of its"
+            " service"
+        )
     ]
 
 

@@ -13,6 +13,10 @@ from pathlib import Path
 from typing import Any
 
 from metalk8s_expand.platform.errors import UnreachableError
+from metalk8s_expand.platform.hints import (
+    Command,
+    Hint,
+)
 from metalk8s_expand.platform.salt_calls.files import Fileserver
 
 
@@ -98,6 +102,9 @@ def _translate_errors() -> Iterator[None]:
         raise UnreachableError(
             f"the master's file server cannot be read: {type(error).__name__}: {error}",
             code="file-server-unreadable",
-            hint="check file_roots, fileserver_backend and their sources: salt-run fileserver.envs",
+            hint=Hint(
+                "check file_roots, fileserver_backend and their sources: ",
+                Command("salt-run fileserver.envs"),
+            ),
             log="/var/log/salt/master",
         ) from error

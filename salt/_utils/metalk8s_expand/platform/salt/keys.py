@@ -9,6 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from metalk8s_expand.platform.files import replace_file
 from metalk8s_expand.platform.salt_calls.keys import KeyManager
 from metalk8s_expand.platform.sanitize import sanitize
 
@@ -87,9 +88,7 @@ class Keys:
             return
         directory = Path(self._opts["pki_dir"]) / ACCEPTED
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-        temporary = directory / f".{minion}.new"
-        temporary.write_text(public_key, encoding="ascii")
-        temporary.replace(directory / minion)
+        replace_file(directory / minion, public_key.encode("ascii"), 0o644)
 
     def delete(self, minion: str) -> bool:
         """Delete all keys of a minion, and return whether there were any."""

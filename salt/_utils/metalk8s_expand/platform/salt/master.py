@@ -7,6 +7,10 @@ from pathlib import Path
 from typing import Any
 
 from metalk8s_expand.platform.errors import SettingsError
+from metalk8s_expand.platform.hints import (
+    Command,
+    Hint,
+)
 from metalk8s_expand.platform.salt_calls.master import read_master_id
 from metalk8s_expand.platform.sanitize import sanitize
 
@@ -56,8 +60,11 @@ def read_extension_options(opts: Mapping[str, Any]) -> Mapping[str, Any]:
             " mapping, so nothing was changed",
             code="invalid-master-config",
             hint=(
-                "write each option below it as KEY: VALUE, with a space after the colon and without"
-                " a dash; find the file: grep -r ^metalk8s_expand /etc/salt/master*"
+                Hint(
+                    "write each option below it as KEY: VALUE, with a space after the colon"
+                    " and without a dash; find the file: ",
+                    Command("grep -r ^metalk8s_expand /etc/salt/master*"),
+                )
             ),
         )
     return options

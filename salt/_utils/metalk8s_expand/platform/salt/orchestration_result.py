@@ -14,7 +14,13 @@ from dataclasses import dataclass
 from typing import Any, TypedDict, cast
 
 from metalk8s_expand.platform.console.names import MAX_FIRST_NAMES
-from metalk8s_expand.platform.problems import label_with_node
+from metalk8s_expand.platform.hints import (
+    Hint,
+    Text,
+    join_hints,
+    load_hint,
+)
+from metalk8s_expand.platform.problems import Problem, label_with_node, to_problem
 from metalk8s_expand.platform.sanitize import sanitize
 
 # If a runner raises TypeError, Salt returns this text and gives no other sign of failure.
@@ -28,6 +34,8 @@ FAILED_MINIONS_MARKER = "failed on minions: "
 # A warning starts with its file and line number, and is followed by the indented source line.
 PYTHON_WARNING = re.compile(r"^\S+:\d+: \w*Warning: .*\n?(?:[ \t]+\S.*\n?)?", re.MULTILINE)
 TRACEBACK = "Traceback (most recent call last)"
+# Bounds the work that a minion can cause with the commands of one error.
+MAX_COMMANDS = 20
 # The key prefix of the states that add and promote an etcd member.
 ETCD_STATE_PREFIX = "metalk8s_expand_etcd_|-"
 
@@ -64,11 +72,11 @@ class State:
     # False if the state was skipped because a requisite failed.
     ran: bool = True
     # Why the state failed. A successful state lists the minion failures that it tolerated.
-    failures: tuple[str, ...] = ()
+    failures: tuple[Problem, ...] = ()
     # The minions that failed or did not return, even if the state tolerates that.
     failed_minions: tuple[str, ...] = ()
     # The comment as one line that is safe to print.
-    reason: str = ""
+    reason: Text = ""
 
 
 @dataclass(frozen=True)
@@ -83,7 +91,7 @@ class Failure:
     # None if the state ran on the master.
     minion: str | None = None
     # Only this project's states have one.
-    hint: str | None = None
+    hint: Hint | None = None
 
 
 def parse_state_event(data: object) -> str:
@@ -101,7 +109,7 @@ def parse_states(job_return: object) -> tuple[State, ...]:
     return tuple(_parse_state(key, raw_state) for key, raw_state in raw_states)
 
 
-def find_problems(job_return: object) -> list[str]:
+def find_problems(job_return: object) -> list[Problem]:
     """Return one message for each failure in the result of an orchestration, or ``[]`` on success.
 
     States that were skipped because a requisite failed are left out. A result without any states,
@@ -110,16 +118,16 @@ def find_problems(job_return: object) -> list[str]:
     states = parse_states(job_return)
     if not states:
         summary = summarize_return(_join_if_list(_unwrap(job_return)))
-        return [f"the orchestration returned no states: {summary}"]
+        return [to_problem(f"the orchestration returned no states: {summary}")]
     problems = []
     for state in states:
         if not state.ok and state.ran:
-            reason = "; ".join(truncate_failures(state.failures)) or state.reason
+            reason = join_hints(truncate_failures(state.failures)) or state.reason
             job = f" (job {state.job})" if state.job else ""
-            problems.append(f"state {state.name!r}: {reason}{job}")
+            problems.append(to_problem(Hint(f"state {state.name!r}: ", reason, f"{job}")))
     retcode = _as_mapping(job_return).get("retcode")
     if not problems and retcode:
-        return [f"the orchestration ended with the return code {retcode}"]
+        return [to_problem(f"the orchestration ended with the return code {retcode}")]
     return problems
 
 
@@ -135,25 +143,25 @@ def find_first_failure(job_return: object) -> Failure | None:
         for minion, minion_return in _get_minion_returns(changes, state.comment).items():
             for minion_key, minion_state in _sort_states(minion_return):
                 if minion_state["result"] is False and not _is_requisite_failure(minion_state):
-                    text = _summarize_comment(minion_state)
+                    text = str(_summarize_comment(minion_state))
                     return _build_failure(minion_key, minion_state, text, sanitize(minion))
-        text = state.failures[0] if state.failures else state.reason
+        text = str(state.failures[0] if state.failures else state.reason)
         return _build_failure(key, raw_state, text, next(iter(state.failed_minions), None))
     return None
 
 
-def format_inline_hint(hint: str) -> str:
+def format_inline_hint(hint: Text) -> str:
     """Return a state's hint in the form in which it follows the state's error in a message."""
-    return f"; {hint}"
+    return f"; {hint!s}"
 
 
-def find_replaced_members(job_return: object) -> list[str]:
+def find_replaced_members(job_return: object) -> list[Problem]:
     """Return a message for each etcd member that an orchestration removed and added again.
 
     The states that deploy a node do this if the node's etcd member has lost its data, and record it
     under ``removed`` in their changes. ``job_return`` is the result of the orchestration.
     """
-    notes: list[str] = []
+    notes: list[Problem] = []
     for _, raw_state in _iterate_states(_unwrap(job_return)):
         changes = _as_mapping(raw_state.get("changes"))
         for minion, minion_return in _as_mapping(changes.get("ret")).items():
@@ -168,7 +176,7 @@ def find_replaced_members(job_return: object) -> list[str]:
     return notes
 
 
-def find_minion_failures(returns: Mapping[str, Any]) -> Iterator[str]:
+def find_minion_failures(returns: Mapping[str, Any]) -> Iterator[Problem]:
     """Yield a line such as ``on w-1, state 'x': REASON`` for each failure in a job's results.
 
     ``returns`` maps minion names to their results. The orchestration state that started the job may
@@ -177,29 +185,31 @@ def find_minion_failures(returns: Mapping[str, Any]) -> Iterator[str]:
     for name, minion_return in returns.items():
         minion = sanitize(name)
         if minion_return is False or minion_return is None:
-            yield f"on {minion}: {NO_RESPONSE}"
+            yield to_problem(f"on {minion}: {NO_RESPONSE}")
         elif isinstance(minion_return, (list, str)) and minion_return:
-            yield f"on {minion}: {summarize_return(_join_if_list(minion_return))}"
+            yield to_problem(f"on {minion}: {summarize_return(_join_if_list(minion_return))}")
         elif isinstance(minion_return, Mapping) and minion_return.get("retcode"):
             # salt-ssh returns the output of a failed command.
             output = minion_return.get("stderr") or minion_return.get("stdout")
             if output:
-                yield f"on {minion}: {summarize_return(output)}"
+                yield to_problem(f"on {minion}: {summarize_return(output)}")
         for key, raw_state in _sort_states(minion_return):
             # A state that was skipped because of a requisite does not explain the failure.
             if raw_state["result"] is False and not _is_requisite_failure(raw_state):
                 state = sanitize(raw_state.get("__id__") or key)
-                yield f"on {minion}, state {state!r}: {_summarize_comment(raw_state)}"
+                yield to_problem(
+                    Hint(f"on {minion}, state {state!r}: ", _summarize_comment(raw_state))
+                )
 
 
-def truncate_failures(failures: Sequence[str]) -> list[str]:
+def truncate_failures(failures: Sequence[Problem]) -> list[Problem]:
     """Keep the first few messages and replace the rest with "and N more".
 
     A state may fail on every node of a large cluster, with one message for each.
     """
     truncated = list(failures[:MAX_FIRST_NAMES])
     if len(failures) > MAX_FIRST_NAMES:
-        truncated.append(f"and {len(failures) - MAX_FIRST_NAMES} more")
+        truncated.append(to_problem(f"and {len(failures) - MAX_FIRST_NAMES} more"))
     return truncated
 
 
@@ -246,7 +256,7 @@ def _sort_states(state_return: object) -> list[tuple[str, _RawState]]:
     return sorted(states, key=lambda pair: _parse_number(pair[1].get("__run_num__")))
 
 
-def _summarize_comment(raw_state: _RawState) -> str:
+def _summarize_comment(raw_state: _RawState) -> Text:
     """Return why a state failed, as one line that is safe to print."""
     error = _as_mapping(raw_state.get("error"))
     if not error:
@@ -259,7 +269,15 @@ def _summarize_comment(raw_state: _RawState) -> str:
         text += format_inline_hint(sanitize(error["hint"]))
     if error.get("log"):
         text += f"; log: {sanitize(error['log'])}"
-    return text
+    return load_hint(text, _list_commands(error))
+
+
+def _list_commands(error: Mapping[str, object]) -> list[str]:
+    """Return the commands that a state's error suggests. A minion can return any type."""
+    commands = error.get("commands")
+    if not isinstance(commands, list):
+        return []
+    return [sanitize(command) for command in commands[:MAX_COMMANDS]]
 
 
 def _build_failure(key: str, raw_state: _RawState, text: str, minion: str | None) -> Failure:
@@ -271,7 +289,9 @@ def _build_failure(key: str, raw_state: _RawState, text: str, minion: str | None
         subject=sanitize(key_parts[2]) if len(key_parts) > 2 else "",
         text=text,
         minion=minion,
-        hint=sanitize(error["hint"]) if error.get("hint") else None,
+        hint=load_hint(sanitize(error["hint"]), _list_commands(error))
+        if error.get("hint")
+        else None,
     )
 
 
@@ -299,7 +319,7 @@ def _parse_state(key: str, raw_state: _RawState) -> State:
             }
     elif not runner_failures and isinstance(runner_return, str) and runner_return.strip():
         # A failed runner returns the text of its exception.
-        runner_failures = [summarize_return(runner_return)]
+        runner_failures = [to_problem(summarize_return(runner_return))]
 
     failed_minions = []
     for minion, value in minion_returns.items():
@@ -331,10 +351,10 @@ def _get_minion_returns(changes: Mapping[str, object], comment: str) -> Mapping[
     return {minion: changes[minion] for minion in failed_minions if minion in changes}
 
 
-def _find_runner_failures(value: object) -> list[str]:
+def _find_runner_failures(value: object) -> list[Problem]:
     """Return the failures in a runner's return value, regardless of the state's result."""
     if isinstance(value, str) and value.lstrip().startswith(INVALID_ARGUMENTS):
-        return [summarize_return(value.partition("\n\nUsage:")[0])]
+        return [to_problem(summarize_return(value.partition("\n\nUsage:")[0]))]
     if not isinstance(value, Mapping):
         return []
     if isinstance(value.get("data"), Mapping):
@@ -342,7 +362,9 @@ def _find_runner_failures(value: object) -> list[str]:
         return find_problems(value) if value.get("retcode") or _unwrap(value) else []
     if value.get("retcode") or value.get("result") is False:
         reason = value.get("error") or value.get("errors") or value.get("comment") or value
-        return [f"the runner returned a failure: {summarize_return(_join_if_list(reason))}"]
+        return [
+            to_problem(f"the runner returned a failure: {summarize_return(_join_if_list(reason))}")
+        ]
     return []
 
 

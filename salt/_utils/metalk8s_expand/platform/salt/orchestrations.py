@@ -14,6 +14,11 @@ from pathlib import Path
 from typing import Any
 
 from metalk8s_expand.platform.errors import SettingsError
+from metalk8s_expand.platform.hints import (
+    Command,
+    Hint,
+    Text,
+)
 from metalk8s_expand.platform.salt import no_op_states, running_jobs
 from metalk8s_expand.platform.salt.pillar.compilation import PILLAR_KEY
 from metalk8s_expand.platform.salt.pillar.overlay import PillarOverlay
@@ -50,9 +55,11 @@ def ensure_job_cache_has_space(opts: Mapping[str, Any]) -> None:
             file.write(bytes(MAX_RESULT_BYTES))
     except OSError as error:
         quoted = shlex.quote(str(directory))
+        hint: Text
         if error.errno in (errno.ENOSPC, errno.EDQUOT):
-            hint = (
-                f"free space or inodes; on the Salt master, see: df -h {quoted} && df -i {quoted}"
+            hint = Hint(
+                "free space or inodes; on the Salt master, see: ",
+                Command(f"df -h {quoted} && df -i {quoted}"),
             )
         else:
             hint = f"make {directory} a directory that the user of the Salt master can write to"

@@ -55,7 +55,7 @@ def observed(minions: FakeMinions, names: list[str]) -> dict[str, Any]:
 def test_summary_of_unresponsive_node_gives_reason(answer: Any, wanted: str) -> None:
     by_node = observed(FakeMinions({"a": answer}), ["a"])
     assert wanted in str(by_node["a"])
-    assert set(summarize_expiry(by_node, {})["a"]) == {"unknown"}
+    assert set(summarize_expiry(by_node, {})["a"]) - {"commands"} == {"unknown"}
 
 
 def test_overview_lists_first_certificate_to_expire() -> None:

@@ -31,6 +31,7 @@ from metalk8s_expand.platform.errors import (
     QuorumError,
     UnreachableError,
 )
+from metalk8s_expand.platform.problems import to_problem
 
 log = logging.getLogger(__name__)
 
@@ -179,7 +180,7 @@ class _Download:
         for member in sources:
             if self._compute_time_left() <= 0:
                 problems.append(
-                    f"{member.display_name}: skipped because the time limit was reached"
+                    to_problem(f"{member.display_name}: skipped because the time limit was reached")
                 )
                 continue
             self.progress("", STEP, f"saving a snapshot of etcd member {member.name}")
@@ -187,7 +188,7 @@ class _Download:
                 snapshot = self._save_from(member)
             except (UnreachableError, ConflictError) as exc:
                 log.debug("etcd snapshot: member %x failed with %s", member.id, exc.code)
-                problems.append(f"{member.display_name}: {exc.message}")
+                problems.append(to_problem(f"{member.display_name}: {exc.message}"))
             else:
                 log.debug("etcd snapshot: saved %s bytes from member %x", snapshot.size, member.id)
                 self.progress("", STEP, f"saved {format_size(snapshot.size)} to {path}")
@@ -255,7 +256,7 @@ def _describe_download(received: int, total: int) -> str:
 
 def _build_no_source_error(members: Sequence[Member]) -> UnreachableError:
     problems = [
-        f"{voter.display_name}: {voter.error or 'not healthy'}"
+        to_problem(f"{voter.display_name}: {voter.error or 'not healthy'}")
         for voter in quorum.list_voters(members)
     ]
     return UnreachableError(

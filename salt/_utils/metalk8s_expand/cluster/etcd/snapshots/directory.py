@@ -14,6 +14,11 @@ from metalk8s_expand.cluster.etcd.snapshots import snapshot_policy
 from metalk8s_expand.cluster.etcd.snapshots.bbolt import CHUNK_BYTES
 from metalk8s_expand.platform.errors import PreflightError
 from metalk8s_expand.platform.files import open_replacement
+from metalk8s_expand.platform.hints import (
+    Command,
+    Hint,
+    Text,
+)
 from metalk8s_expand.platform.sanitize import escape_control_chars
 
 log = logging.getLogger(__name__)
@@ -26,7 +31,6 @@ _WRITEBACK_BYTES = 8 * 1024 * 1024
 # Paths on the root file system. In a container, "/" is not the host's root, but MetalK8s mounts
 # /etc/salt from the host into the Salt master's container.
 ROOT_FILESYSTEM_PATHS = ("/", "/etc/salt")
-_ACCESS_HINT = "make this directory accessible:"
 
 
 class SnapshotDirectory:
@@ -55,13 +59,13 @@ class SnapshotDirectory:
             mode = stat.S_IMODE(status.st_mode)
             raise self._build_error(
                 f"is writable by other users than its owner (mode {mode:04o})",
-                "chmod go-w",
+                Command(f"chmod go-w {self.directory}"),
                 code="snapshot-directory-insecure",
             )
         if status.st_uid not in (0, os.geteuid()):
             raise self._build_error(
                 f"belongs to the user {status.st_uid}",
-                "chown root",
+                Command(f"chown root {self.directory}"),
                 code="snapshot-directory-insecure",
             )
 
@@ -76,7 +80,9 @@ class SnapshotDirectory:
         """Raise PreflightError if files cannot be created here. Nothing is written."""
         if not self.directory.is_dir() or not os.access(self.directory, os.W_OK):
             raise self._build_error(
-                "is not a writable directory", _ACCESS_HINT, code="snapshot-directory-inaccessible"
+                "is not a writable directory",
+                f"make this directory accessible: {self.directory}",
+                code="snapshot-directory-inaccessible",
             )
 
     def total_size(self, names: Iterable[str]) -> int:
@@ -141,17 +147,19 @@ class SnapshotDirectory:
         except OSError as exc:
             raise self._build_error(
                 f"cannot {action}: {exc.strerror or exc}",
-                _ACCESS_HINT,
+                f"make this directory accessible: {self.directory}",
                 code="snapshot-directory-inaccessible",
             ) from exc
 
-    def _build_error(self, problem: str, fix: str, code: str) -> PreflightError:
+    def _build_error(self, problem: str, fix: Text, code: str) -> PreflightError:
         return PreflightError(
             f"the directory of etcd's snapshots, {self.directory}, {problem}",
             code=code,
             hint=(
-                f"{fix} {self.directory}, or set metalk8s_expand:etcd_snapshot:{self.setting} to"
-                " another directory"
+                Hint(
+                    fix,
+                    f", or set metalk8s_expand:etcd_snapshot:{self.setting} to another directory",
+                )
             ),
         )
 

@@ -15,6 +15,7 @@ from typing import Any
 
 from metalk8s_expand.pillar_guard import isolation
 from metalk8s_expand.platform.errors import InvalidField, SettingsError
+from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.salt.master import get_pillar_id
 from metalk8s_expand.platform.salt.pillar import diagnosis, merge
 from metalk8s_expand.platform.salt.pillar.merge import PillarFile
@@ -34,7 +35,7 @@ class CompiledPillar:
     data: dict[str, Any]
     # The minion ID for which the pillar was compiled, such as ``bootstrap_master``.
     name: str
-    problems: tuple[InvalidField | str, ...] = ()
+    problems: tuple[InvalidField | Problem, ...] = ()
     # The data of each file merged with its includes, in rendering order.
     files: Mapping[Path, Any] = field(default_factory=dict)
 
@@ -84,11 +85,11 @@ def compile_pillar(opts: Mapping[str, Any], master_id: str | None = None) -> Com
     data, rendered = render_pillar(pillar_opts, name)
     files = {Path(path): PillarFile(*file) for path, file in rendered.items()}
 
-    problems: list[InvalidField | str] = []
+    problems: list[InvalidField | Problem] = []
     for error in data.pop("_errors", ()):
-        problems += diagnosis.explain_error(str(error), files, pillar_opts)
+        problems += map(to_problem, diagnosis.explain_error(str(error), files, pillar_opts))
     if not problems and PILLAR_KEY not in data:
-        problems += diagnosis.explain_missing_key(files, opts)
+        problems += map(to_problem, diagnosis.explain_missing_key(files, opts))
     problems += merge.find_merge_problems(files, data)
     unique_problems = tuple(dict.fromkeys(problems))
     log.debug("compiled the master's pillar: %d files, %d problems", len(files), len(problems))

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from metalk8s_expand.platform.errors import InvalidField
+from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.salt.pillar.syntax import UNICODE_SPACE, find_file_problems
 
 PILLAR_KEY = "metalk8s_expand"
@@ -47,7 +48,7 @@ class PillarFile:
 
 def find_merge_problems(
     files: Mapping[Path, PillarFile], pillar: Mapping[str, Any]
-) -> list[InvalidField | str]:
+) -> list[InvalidField | Problem]:
     """Return the mistakes in the ``metalk8s_expand`` pillar files that Salt accepts silently.
 
     These are a node that two files define differently, a ``nodes`` key that is not indented, an
@@ -92,7 +93,9 @@ def _find_conflicting_nodes(files: Mapping[Path, PillarFile]) -> Iterator[Invali
             earlier_entries.append((path, entry))
 
 
-def _find_misplaced_nodes(contents: Mapping[Path, Any], pillar: Mapping[str, Any]) -> Iterator[str]:
+def _find_misplaced_nodes(
+    contents: Mapping[Path, Any], pillar: Mapping[str, Any]
+) -> Iterator[Problem]:
     """Yield a message for each file whose ``nodes`` key is not under ``metalk8s_expand``.
 
     This detects ``nodes`` at the top level of a file, which usually means that it was not indented.
@@ -108,12 +111,12 @@ def _find_misplaced_nodes(contents: Mapping[Path, Any], pillar: Mapping[str, Any
             for name, entry in hosts.items()
         )
         if has_undeclared_host or (hosts and not declared_nodes):
-            yield f"{path}: nodes stands beside {PILLAR_KEY}, not below it: indent it"
+            yield to_problem(f"{path}: nodes stands beside {PILLAR_KEY}, not below it: indent it")
 
 
 def _find_overwriting_empty_keys(
     contents: Mapping[Path, Any], pillar: Mapping[str, Any]
-) -> Iterator[str]:
+) -> Iterator[Problem]:
     """Yield a message for each empty key, such as a bare ``nodes:``, that erased other data.
 
     YAML reads such a key as None. When Salt merges the pillar files, that None replaces whatever an
@@ -132,12 +135,14 @@ def _find_overwriting_empty_keys(
                 # Report each empty key only once: there may be a file for every node.
                 for empty_path in files_by_empty_key.pop(keys):
                     yield (
-                        f"{empty_path}: {':'.join(map(str, keys))} has nothing below it, so Salt"
-                        f" drops what {path} declares there: delete the empty key"
+                        to_problem(
+                            f"{empty_path}: {':'.join(map(str, keys))} has nothing below it,"
+                            f" so Salt drops what {path} declares there: delete the empty key"
+                        )
                     )
 
 
-def _find_unicode_spaces(files: Mapping[Path, PillarFile]) -> Iterator[str]:
+def _find_unicode_spaces(files: Mapping[Path, PillarFile]) -> Iterator[Problem]:
     """Yield messages for ``metalk8s_expand`` files with a space look-alike, such as U+00A0."""
     for path, file in files.items():
         if file.declaration is None:
@@ -146,7 +151,7 @@ def _find_unicode_spaces(files: Mapping[Path, PillarFile]) -> Iterator[str]:
         top_level_keys = list(file.content)
         strings = _iterate_strings([file.declaration, top_level_keys])
         if any(UNICODE_SPACE.search(string) for string in strings):
-            yield from find_file_problems(path)
+            yield from map(to_problem, find_file_problems(path))
 
 
 def _iterate_strings(value: object) -> Iterator[str]:
