@@ -39,10 +39,10 @@ def find_in_call(call: ast.Call) -> Iterator[Suggestion]:
     """Yield the command that a call of one of the functions that format commands builds."""
     keywords = tuple(keyword.arg for keyword in call.keywords if keyword.arg)
     name = ast.unparse(call.func)
-    if name in ("format_command", "hints.format_command"):
+    if name in ("build_command", "hints.build_command", "format_command"):
         if isinstance(call.args[0], ast.Constant):
             yield Suggestion(str(call.args[0].value), keywords)
-    elif name.endswith(".format_command"):
+    elif name.endswith((".format_command", ".build_command")):
         # The methods of RemovalPlan and RemovalOptions.
         yield Suggestion("remove_node", keywords)
     elif name.endswith(".command"):
@@ -100,7 +100,7 @@ def test_suggested_functions_and_arguments_exist() -> None:
         '"run: salt-run metalk8s_expand.repair w-1"',
         'f"run: salt-run metalk8s_expand.expand {name} force=True; then wait"',
         '("run: salt-run" " metalk8s_expand.stop now=True")',
-        'format_command("add_node", name, adress=address)',
+        'build_command("add_node", name, adress=address)',
         "node.command(force=True)",
         "plan.format_command(redeploy=True)",
     ],
