@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
+from metalk8s_expand.platform.child_process import ensure_can_fork
 from metalk8s_expand.platform.salt.saltenv import PREPARATION
 from tests.fakes.clock import FakeClock
 
@@ -80,6 +81,7 @@ class FakeOrchestrations:
         return f"job-{self.made}"
 
     def start(self, jid: str, sls: str, saltenv: str, pillar: dict[str, Any], no_ops=()) -> None:
+        ensure_can_fork()
         self.epochs.add(pillar["orchestrate"]["epoch"])
         name = pillar["orchestrate"]["node_name"]
         prepares = sls == PREPARATION

@@ -109,7 +109,7 @@ def exclusive_run(
                 unfinished = orphaned_jobs.select_etcd_nodes(ctx.cluster.kube, journal.record.nodes)
                 nodes = {*nodes, *unfinished}
             waiting_clock = TickingClock(run.clock, lambda: while_waiting(run))
-            waiting_run = replace(run, clock=waiting_clock)
+            waiting_run = replace(run, base_clock=waiting_clock)
             busy = _wait_for_earlier_jobs(waiting_run, nodes, jobs_timeout_s, skip_busy_nodes)
             lock.check()
             waited = ctx.clock.monotonic() - started_at > MAX_DECLARATION_AGE_S

@@ -1,7 +1,7 @@
-"""Call a function in a child process.
+"""Call a function in a child process, and guard against forking at the wrong time.
 
-Threads are not an option: Salt forks to start a job, and forking is unsafe while another thread
-is running.
+Forking is unsafe while another thread is running: the child inherits the mutexes that the thread
+holds, but not the thread that would release them.
 """
 
 from __future__ import annotations
@@ -11,8 +11,9 @@ import os
 import signal
 import threading
 import time
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from multiprocessing.connection import Connection, Pipe
 from typing import Generic, NoReturn, TypeVar
 
@@ -26,6 +27,27 @@ Result = TypeVar("Result")
 
 PARENT_POLL_INTERVAL_S = 0.5
 
+_is_fork_forbidden = ContextVar("is_fork_forbidden", default=False)
+
+
+@contextmanager
+def forbid_forks() -> Iterator[None]:
+    """Make ``ensure_can_fork`` raise in this block, during which another thread is running."""
+    token = _is_fork_forbidden.set(True)
+    try:
+        yield
+    finally:
+        _is_fork_forbidden.reset(token)
+
+
+def ensure_can_fork() -> None:
+    """Raise RuntimeError inside ``forbid_forks``. Call this before starting an orchestration.
+
+    Publishing a job to minions does not fork, and running a program replaces the child at once.
+    """
+    if _is_fork_forbidden.get():
+        raise RuntimeError("cannot fork a job while another thread is running")
+
 
 class ChildCall(Generic[Result]):
     """A function call that runs in a forked process, which starts when this object is created.
@@ -36,6 +58,7 @@ class ChildCall(Generic[Result]):
     """
 
     def __init__(self, function: Callable[[], Result], calls_salt: bool = False) -> None:
+        ensure_can_fork()
         self._receiver, sender = Pipe(duplex=False)
         parent_pid = os.getpid()
         self._pid: int | None = os.fork()

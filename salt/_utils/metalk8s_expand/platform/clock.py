@@ -1,10 +1,16 @@
-"""Clocks that tests can replace, and helpers that poll or retry with a timeout."""
+"""Clocks that tests can replace, and tasks that poll or retry with a timeout.
+
+A task is a generator that never sleeps. It yields the seconds to wait instead, so that other tasks
+can run meanwhile. ``run_task`` runs one task, and ``runs/scheduler.py`` several. The functions
+named ``*_until`` block, and are for code during which nothing else has to run.
+"""
 
 from __future__ import annotations
 
 import logging
 import time
 from collections.abc import Callable, Generator, Sequence
+from contextlib import closing
 from dataclasses import dataclass
 from typing import TypeVar
 
@@ -14,11 +20,20 @@ from metalk8s_expand.platform.errors import (
     ExpandError,
     UnreachableError,
 )
+from metalk8s_expand.platform.hints import Text
+from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.sanitize import sanitize
 
 log = logging.getLogger(__name__)
 
 Result = TypeVar("Result")
+
+Task = Generator[float, None, Result]
+# What a task yields while it waits for another task. It is resumed whenever any task is, so its
+# check must not involve a request.
+NEXT_TURN = 0.0
+# The longest wait after ``NEXT_TURN``.
+TURN_INTERVAL_S = 0.2
 
 
 class Clock:
@@ -34,6 +49,9 @@ class Clock:
 
     def sleep(self, seconds: float) -> None:
         time.sleep(seconds)
+
+    def tick(self) -> None:
+        """Do the periodic work of a sleep without sleeping. Only a TickingClock has any."""
 
 
 class TickingClock(Clock):
@@ -63,6 +81,10 @@ class TickingClock(Clock):
                 return
             self._clock.sleep(min(remaining, self.TICK_S))
 
+    def tick(self) -> None:
+        self._tick()
+        self._clock.tick()
+
 
 @dataclass(frozen=True)
 class Wait:
@@ -76,8 +98,8 @@ class Wait:
     interval: float | Callable[[], float] = 0.5
     # The next five fields describe the error that is raised on timeout.
     node: str | None = None
-    hint: str | None = None
-    log: str | None = None
+    hint: Text | None = None
+    log: Text | None = None
     error: type[ExpandError] = DeadlineError
     code: str | None = None
     # Called after each unsuccessful attempt. If it returns True, the timeout starts again.
@@ -89,19 +111,16 @@ class Pending:
     """Returned by a polled function to say "not yet", so that ``poll`` calls it again."""
 
     # Why the condition is not met yet.
-    reasons: Sequence[str]
+    reasons: Sequence[Problem]
     # If set, this is raised on timeout instead of the error of the ``Wait``.
     error: ExpandError | None = None
 
 
-def poll(
-    wait: Wait, attempt: Callable[[], Result | Pending], clock: Clock
-) -> Generator[float, None, Result]:
+def poll(wait: Wait, attempt: Callable[[], Result | Pending], clock: Clock) -> Task[Result]:
     """Call ``attempt`` until it returns something other than Pending, and return that value.
 
-    Between attempts, this generator yields the number of seconds to pause, so the caller can
-    either sleep or advance other work. On timeout, it raises ``wait.error`` with the most recent
-    reasons.
+    On timeout, raise ``wait.error`` with the most recent reasons. Unlike in ``retry``, every
+    exception from ``attempt`` ends the wait, even a retryable one.
     """
     started = progressed_at = clock.monotonic()
     is_first_attempt = True
@@ -131,12 +150,13 @@ def poll(
 
 
 def poll_problems(
-    wait: Wait, problems: Callable[[], Sequence[str]], clock: Clock
-) -> Generator[float, None, float]:
+    wait: Wait, problems: Callable[[], Sequence[Problem]], clock: Clock
+) -> Task[float]:
     """Poll ``problems`` until it returns an empty list, and return the elapsed seconds.
 
-    ``problems`` returns the reasons why the awaited condition is not met yet. Like ``poll``, this
-    generator yields the seconds to pause between attempts and raises ``wait.error`` on timeout.
+    ``problems`` returns the reasons why the awaited condition is not met yet, such as "Node w-1 is
+    not Ready", and must not change anything. If it raises a retryable ExpandError, that counts as
+    one such reason. On timeout, raises ``wait.error`` with the most recent reasons.
     """
     started = clock.monotonic()
 
@@ -147,27 +167,7 @@ def poll_problems(
     return (yield from poll(wait, check, clock))
 
 
-def wait_until(wait: Wait, problems: Callable[[], Sequence[str]], clock: Clock) -> float:
-    """Block until ``problems`` returns an empty list, and return the elapsed seconds.
-
-    ``problems`` returns the reasons why the awaited condition is not met yet, such as "Node w-1 is
-    not Ready", and must not change anything. If it raises a retryable ExpandError, that counts as
-    one such reason. On timeout, raises ``wait.error`` with the most recent reasons.
-    """
-    return run_polling(poll_problems(wait, problems, clock), clock)
-
-
-def poll_until(wait: Wait, attempt: Callable[[], Result | Pending], clock: Clock) -> Result:
-    """Block until ``attempt`` returns something other than Pending, and return that value.
-
-    Raises ``wait.error`` on timeout. Unlike in ``retry_until``, every exception from ``attempt``
-    ends the wait, even a retryable one. ``attempt`` can therefore also do work whose failure must
-    not be ignored, such as renewing a lock or recording progress.
-    """
-    return run_polling(poll(wait, attempt, clock), clock)
-
-
-def retry_until(wait: Wait, attempt: Callable[[], Result | Pending], clock: Clock) -> Result:
+def retry(wait: Wait, attempt: Callable[[], Result | Pending], clock: Clock) -> Task[Result]:
     """Call ``attempt`` until it neither returns Pending nor raises a retryable ExpandError.
 
     Returns its result, or raises ``wait.error`` on timeout. An attempt that makes a change must
@@ -180,9 +180,9 @@ def retry_until(wait: Wait, attempt: Callable[[], Result | Pending], clock: Cloc
         except ExpandError as error:
             if not error.retry:
                 raise
-            return Pending((error.summary,))
+            return Pending((to_problem(error.summary),))
 
-    return run_polling(poll(wait, attempt_once, clock), clock)
+    return (yield from poll(wait, attempt_once, clock))
 
 
 def retry_on_conflict(
@@ -207,7 +207,7 @@ def retry_on_conflict(
     return run_polling(poll(wait, attempt_once, clock), clock)
 
 
-def collect_problems(problems: Callable[[], Sequence[str]]) -> tuple[str, ...]:
+def collect_problems(problems: Callable[[], Sequence[Problem]]) -> tuple[Problem, ...]:
     """Call ``problems`` once, and return its messages about why a condition is not met yet.
 
     If it raises a retryable ExpandError, for example because the API server is restarting, the
@@ -218,18 +218,50 @@ def collect_problems(problems: Callable[[], Sequence[str]]) -> tuple[str, ...]:
     except ExpandError as error:
         if not error.retry:
             raise
-        return (error.summary,)
+        return (to_problem(error.summary),)
 
 
-def run_polling(polling: Generator[float, None, Result], clock: Clock) -> Result:
-    """Exhaust a generator such as ``poll``, and return the generator's return value.
+def call_while_waiting(task: Task[Result], callback: Callable[[], object]) -> Task[Result]:
+    """Run ``task``, and call ``callback`` at least twice a second during its pauses."""
+    with closing(task):
+        while True:
+            try:
+                remaining = next(task) or TURN_INTERVAL_S
+            except StopIteration as stop:
+                result: Result = stop.value
+                return result
+            callback()
+            while remaining > 0:
+                yield min(remaining, TickingClock.TICK_S)
+                remaining -= TickingClock.TICK_S
+                callback()
 
-    Each value that it yields is a number of seconds to sleep before resuming it.
-    """
-    while True:
-        try:
-            pause = next(polling)
-        except StopIteration as stop:
-            result: Result = stop.value
-            return result
-        clock.sleep(pause)
+
+def run_task(task: Task[Result], clock: Clock) -> Result:
+    """Run one task to its end, sleeping for as long as it asks, and return its result."""
+    with closing(task):
+        while True:
+            try:
+                pause = next(task)
+            except StopIteration as stop:
+                result: Result = stop.value
+                return result
+            clock.sleep(pause or TURN_INTERVAL_S)
+
+
+def poll_until(wait: Wait, attempt: Callable[[], Result | Pending], clock: Clock) -> Result:
+    """Block until ``poll`` has finished."""
+    return run_task(poll(wait, attempt, clock), clock)
+
+
+def wait_until(wait: Wait, problems: Callable[[], Sequence[Problem]], clock: Clock) -> float:
+    """Block until ``poll_problems`` has finished."""
+    return run_task(poll_problems(wait, problems, clock), clock)
+
+
+def retry_until(wait: Wait, attempt: Callable[[], Result | Pending], clock: Clock) -> Result:
+    """Block until ``retry`` has finished."""
+    return run_task(retry(wait, attempt, clock), clock)
+
+
+run_polling = run_task

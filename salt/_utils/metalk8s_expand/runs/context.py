@@ -1,23 +1,21 @@
-"""The objects that steps use during a run (one execution of a command that adds or removes nodes).
-
-They include the cluster's clients, the progress output, the lock (a Lease that allows one run at a
-time) and the journal (the ConfigMap that records the run's progress).
-"""
+"""The context of a run: one execution of a command that adds or removes nodes."""
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 from typing import TypeVar
 
 from metalk8s_expand.cluster import etcd_snapshot
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.cluster.etcd.snapshots.backup import COPY_TIMEOUT_S, SnapshotReport
+from metalk8s_expand.cluster.etcd.snapshots.backup import SnapshotReport
+from metalk8s_expand.platform.child_process import forbid_forks
 from metalk8s_expand.platform.clock import Clock, TickingClock
 from metalk8s_expand.platform.errors import ExpandError, StoppedError
+from metalk8s_expand.platform.hints import Hint, Text
 from metalk8s_expand.platform.problems import Problem
 from metalk8s_expand.platform.sanitize import escape_control_chars
 from metalk8s_expand.platform.signals import SignalFlag
@@ -32,14 +30,11 @@ T = TypeVar("T")
 
 @dataclass(frozen=True)
 class RunContext:
-    """The clients and state of the active run, which is adding or removing nodes.
-
-    The run holds ``lock``, the Lease that keeps other runs out, from start to finish. It records
-    its progress in ``journal``, a ConfigMap from which a later run can resume.
-    """
+    """The clients and state of the active run, which holds ``lock`` from start to finish."""
 
     cluster: ClusterContext
-    clock: Clock
+    # The command's clock. Wait on ``clock`` or ``stoppable_clock`` instead.
+    base_clock: Clock
     progress: Progress
     lock: Lock
     journal: JournalWriter
@@ -80,8 +75,13 @@ class RunContext:
             )
 
     @property
+    def clock(self) -> Clock:
+        """A clock that renews the lock and writes the journal while it sleeps."""
+        return TickingClock(self.base_clock, self._tick)
+
+    @property
     def stoppable_clock(self) -> Clock:
-        """A clock whose ``sleep`` renews the lock and raises StoppedError on a stop request.
+        """Like ``clock``, but it also raises StoppedError on a stop request.
 
         Use it for waits between steps, where the run can safely stop.
         """
@@ -111,21 +111,38 @@ class RunContext:
         with self.lock.renewing(timeout_s), self.signal.interruptible():
             yield
 
+    @contextmanager
+    def keep_alive(self, interruptible: bool = False) -> Iterator[None]:
+        """Keep the lock alive during blocking calls, by renewing it from a thread.
+
+        Starting an orchestration in the block raises RuntimeError, because Salt would fork. A task
+        must not yield in it, since another task may start one.
+
+        With ``interruptible``, a signal such as Ctrl-C aborts the block with StoppedError. The
+        block must then either change nothing or undo its changes.
+        """
+        interruption = self.signal.interruptible() if interruptible else nullcontext()
+        with forbid_forks(), self.lock.renewing(), interruption:
+            yield
+
     def take_etcd_snapshot(self, settings: Settings) -> SnapshotReport | None:
         """Save an etcd snapshot, and return a description of it for the run's report.
 
-        Return None if snapshots are disabled or the cluster has no etcd yet. Meanwhile, a thread
-        renews the lock, and a signal aborts the snapshot.
+        Return None if snapshots are disabled or the cluster has no etcd yet. A signal aborts it.
         """
-        with self.interruptible(settings.etcd_snapshot.timeout_s + COPY_TIMEOUT_S):
+        with self.keep_alive(interruptible=True):
             return etcd_snapshot.take_etcd_snapshot(
                 self.cluster, settings, self.progress.run, self.clock, self._report_snapshot
             )
 
-    def _report_snapshot(self, node: str, step: str, message: str) -> None:
+    def _report_snapshot(self, node: str, step: str, message: Text) -> None:
         self.progress(node, step, message)
         # A download never sleeps, so the clock neither redraws the display nor writes the journal.
-        self.progress.tick()
+        self.clock.tick()
+
+    def _tick(self) -> None:
+        # Any wait may outlast the Lease, and other processes should see what it is waiting for.
+        self.lock.tick()
         self.journal.flush_if_due()
 
 
@@ -134,7 +151,7 @@ def describe_failure(what: str, error: Exception) -> Problem:
     if isinstance(error, StoppedError):
         return Problem(error.code, f"{what} was left out: {error.message}")
     if isinstance(error, ExpandError):
-        return Problem(error.code, f"{what} failed: {error.as_problem}", error.node)
+        return Problem(error.code, Hint(f"{what} failed: ", error.as_problem), error.node)
     log.exception("%s failed with an unexpected error", what)
     message = f"{what} failed: unexpected {type(error).__name__}: {error}"
     return Problem(ExpandError.code, escape_control_chars(message))

@@ -1,8 +1,4 @@
-"""Run each node's steps and collect the results, both when adding and when removing nodes.
-
-A step is one unit of work on a node, such as ``drain``. A run is one execution of a command that
-adds or removes nodes.
-"""
+"""Run each node's steps and collect the results, both when adding and when removing nodes."""
 
 from __future__ import annotations
 
@@ -21,13 +17,13 @@ from metalk8s_expand.platform.errors import (
     LockedError,
     StoppedError,
 )
-from metalk8s_expand.platform.hints import format_command
-from metalk8s_expand.platform.problems import Problem
+from metalk8s_expand.platform.hints import Text, build_command, join_hints
+from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.runs.context import RunContext, describe_failure
 from metalk8s_expand.runs.output import step_messages
 from metalk8s_expand.runs.output.events import StepState
 from metalk8s_expand.runs.reports.report import NodeReport, Report, StepResult, build_skip_note
-from metalk8s_expand.runs.steps import Step, StepOutcome
+from metalk8s_expand.runs.steps import Step, StepName, StepOutcome
 
 log = logging.getLogger(__name__)
 
@@ -35,7 +31,7 @@ MASTER_LOG = "/var/log/salt/master on the master"
 STOPPED_NOTE = "the run was stopped, so its final checks were skipped"
 
 # The work on one node. It yields whenever it waits, so that other nodes can make progress.
-Task = Generator[object, None, None]
+Task = Generator[float, None, None]
 
 
 def build_node_error(node: str, error: Exception) -> ExpandError:
@@ -49,7 +45,7 @@ def build_node_error(node: str, error: Exception) -> ExpandError:
         error = ExpandError(f"unexpected {type(error).__name__}: {error}", hint=INTERNAL_HINT)
     error.node = error.node or node
     # The ``logs`` command saves the operator from searching the logs on the node.
-    error.log = f"{format_command('logs', node)}; {error.log or MASTER_LOG}"
+    error.log = join_hints([build_command("logs", node), error.log or MASTER_LOG])
     return error
 
 
@@ -64,19 +60,19 @@ class Operation:
     # The error of each failed node.
     errors: dict[str, ExpandError] = field(default_factory=dict)
     # The reason for each skipped node.
-    skipped: dict[str, str] = field(default_factory=dict)
+    skipped: dict[str, Text] = field(default_factory=dict)
     # The changes that were rolled back on each failed node.
-    rolled_back: dict[str, list[str]] = field(default_factory=dict)
+    rolled_back: dict[str, list[Text]] = field(default_factory=dict)
     # The state in which each failed node was left.
-    states: dict[str, str] = field(default_factory=dict)
+    states: dict[str, Text] = field(default_factory=dict)
     # The Salt job ID of each orchestration, by node and step.
     jobs: dict[tuple[str, str], str] = field(default_factory=dict)
     # Anything else that the operator should know, such as effects on other nodes.
-    notes: list[str] = field(default_factory=list)
+    notes: list[Problem] = field(default_factory=list)
     # Planned work that is not done, and damage to the cluster. Any entry fails the run.
-    problems: list[str] = field(default_factory=list)
+    problems: list[Problem] = field(default_factory=list)
     # What the run could not check.
-    untested: list[str] = field(default_factory=list)
+    untested: list[Problem] = field(default_factory=list)
     # The report's entry for the etcd snapshot taken before the first membership change.
     snapshot: Mapping[str, Any] | None = None
     # When each node started its first step, by the monotonic clock.
@@ -96,17 +92,37 @@ class Operation:
         except Exception as error:
             self.problems.append(describe_failure(what, error))
             if is_check:
-                self.untested.append(f"{what} was not completed")
+                self.untested.append(to_problem(f"{what} was not completed"))
             if isinstance(error, (StoppedError, LockedError)):
                 self._problem_retcode = error.retcode
 
-    def run_steps(self, node: str, steps: Iterable[Step], *args: object) -> Task:
+    @contextmanager
+    def attempt(self, what: str) -> Iterator[None]:
+        """Like ``require``, but a failure only adds a note to the report.
+
+        This is for work whose failure leaves nothing undone, such as collecting details.
+        """
+        try:
+            yield
+        except Exception as error:
+            self.notes.append(describe_failure(what, error))
+
+    def run_steps(
+        self,
+        node: str,
+        steps: Iterable[Step],
+        *args: object,
+        is_planned: Callable[[StepName], bool] = lambda name: True,
+    ) -> Task:
         """Run a node's steps in order. If one fails, record the error and skip the rest.
 
-        ``args`` are passed to each step's function.
+        ``args`` are passed to each step's functions. A step that is not planned runs only if it
+        has become necessary by the time its turn comes.
         """
         try:
             for step in steps:
+                if not is_planned(step.name) and not (yield from _is_needed_now(step, args)):
+                    continue
                 self.run.ensure_step_can_start(step.name)
                 assert step.run is not None, "host checks run before the steps of a node"
                 yield from self._run_step(node, step, partial(step.run, *args))
@@ -116,9 +132,8 @@ class Operation:
     def _run_step(self, node: str, definition: Step, work: Callable[[], StepOutcome]) -> Task:
         """Run one step of a node by calling ``work``, and add its result to ``self.steps``.
 
-        Its start is recorded in the journal (the ConfigMap that tracks the run's progress). Its
-        start and end are sent on Salt's event bus, and printed if ``step_messages`` has a line for
-        them. An exception from ``work`` is re-raised.
+        Its start is recorded in the journal. Its start and end are sent on Salt's event bus, and
+        printed if ``step_messages`` has a line for them. An exception from ``work`` is re-raised.
         """
         step = definition.name.value
         clock = self.run.clock
@@ -202,6 +217,16 @@ class Operation:
             notes=tuple(notes),
             snapshot=self.snapshot,
         )
+
+
+def _is_needed_now(step: Step, args: Sequence[object]) -> Generator[float, None, bool]:
+    if step.is_needed_now is None:
+        return False
+    outcome = step.is_needed_now(*args)
+    is_needed = (yield from outcome) if isinstance(outcome, Generator) else outcome
+    if is_needed:
+        log.debug("adding the step %s: it has become necessary since planning", step.name)
+    return is_needed
 
 
 def _choose_exit_code(nodes: Sequence[NodeReport], stopped: bool) -> int:

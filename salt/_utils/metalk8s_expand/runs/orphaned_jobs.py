@@ -4,24 +4,31 @@ An orchestration is a separate process that outlives a killed runner, and a mini
 state job even after both have died. States applied to the node in the meantime would fail, or make
 the same change concurrently. So a failed orchestration does not prove that the job on the node has
 finished: only the minion can confirm that.
-
-A run is one execution of a command that adds or removes nodes.
 """
 
 from __future__ import annotations
 
 import logging
 import shlex
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.deployments.metalk8s import running_operations
-from metalk8s_expand.platform.clock import Pending, Wait, poll_until
+from metalk8s_expand.platform.clock import (
+    Pending,
+    Task,
+    Wait,
+    call_while_waiting,
+    poll,
+    poll_until,
+    run_task,
+)
 from metalk8s_expand.platform.errors import LockedError
-from metalk8s_expand.platform.hints import format_command
+from metalk8s_expand.platform.hints import Command, Hint, build_command
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.metadata import get_name
+from metalk8s_expand.platform.problems import to_problem
 from metalk8s_expand.platform.salt import running_jobs
 from metalk8s_expand.platform.sanitize import sanitize
 from metalk8s_expand.runs.context import RunContext
@@ -34,7 +41,7 @@ MINION_POLL_INTERVAL_S = 5.0
 # How long an unresponsive minion is presumed busy. If the master was killed too, minions reconnect
 # within about ten seconds (recon_max), and learn of its new session key only from its next message.
 RECONNECT_TIMEOUT_S = 30.0
-# How long a query waits for minions to respond. A thread renews the lock meanwhile.
+# How long a query waits for minions to respond.
 QUERY_TIMEOUT_S = 20.0
 KILL_TIMEOUT_S = 30.0
 # A minion's response is untrusted, so its size is limited.
@@ -73,7 +80,7 @@ class JobWatch:
         """
         minions = self._run.cluster.minions()
         self.unresponsive = set(nodes)
-        with self._run.lock.renewing(2 * QUERY_TIMEOUT_S):
+        with self._run.keep_alive():
             responses = minions.run_job(
                 sorted(nodes), "saltutil.running", [], limit_s=QUERY_TIMEOUT_S
             )
@@ -100,31 +107,41 @@ class JobWatch:
                 nodes.append(node)
         return nodes
 
-    def pause(self) -> Iterator[None]:
-        """Wait for one polling interval, yielding so that work on other nodes can continue."""
-        next_query_at = self._run.clock.monotonic() + MINION_POLL_INTERVAL_S
-        while self._run.clock.monotonic() < next_query_at:
-            yield
+    def pause(self) -> Task[None]:
+        """Wait until the next query is due."""
+        yield MINION_POLL_INTERVAL_S
 
 
 def wait_for_jobs(
-    run: RunContext, timeout: float, selected_nodes: Collection[str], skip_busy_nodes: bool
+    run: RunContext,
+    timeout: float,
+    selected_nodes: Collection[str],
+    skip_busy_nodes: bool,
+    while_waiting: Callable[[RunContext], None] = lambda run: None,
 ) -> dict[str, str]:
     """Wait up to ``timeout`` seconds for the jobs of earlier runs on the selected nodes to finish.
 
     On timeout, raise LockedError or, with ``skip_busy_nodes``, return a description of the
     remaining jobs by node. An orchestration whose node is unknown always causes an error.
+    ``while_waiting`` is called twice a second.
     """
+    task = _poll_jobs(run, timeout, selected_nodes, skip_busy_nodes)
+    return run_task(call_while_waiting(task, lambda: while_waiting(run)), run.clock)
+
+
+def _poll_jobs(
+    run: RunContext, timeout: float, selected_nodes: Collection[str], skip_busy_nodes: bool
+) -> Task[dict[str, str]]:
     steps = run.journal.record.nodes
     deadline = run.clock.monotonic() + timeout
     nodes_by_job = {step.job: node for node, step in steps.items() if step.job}
     nodes = set(steps).intersection(selected_nodes)
     log.debug("checking for jobs of earlier runs on the master and on %d nodes", len(nodes))
 
-    busy = _wait_until_idle(
+    busy = yield from _wait_until_idle(
         run,
         lambda: _list_orchestrations(run, nodes_by_job, nodes),
-        _advise_on_orchestrations,
+        _build_orchestration_hint,
         ORCHESTRATION_POLL_INTERVAL_S,
         deadline,
         skip_busy_nodes,
@@ -134,10 +151,10 @@ def wait_for_jobs(
         watch = JobWatch(run)
         # However short the timeout is, give unresponsive minions time to reconnect.
         deadline = max(deadline, run.clock.monotonic() + RECONNECT_TIMEOUT_S)
-        busy |= _wait_until_idle(
+        busy |= yield from _wait_until_idle(
             run,
             lambda: _list_state_jobs(watch, remaining_nodes),
-            lambda: _advise_on_state_jobs(watch),
+            lambda: _build_state_job_hint(watch),
             MINION_POLL_INTERVAL_S,
             deadline,
             skip_busy_nodes,
@@ -172,11 +189,12 @@ def find_membership_conflict(run: RunContext, node: str) -> LockedError | None:
         " one member at a time",
         code="membership-change-in-progress",
         node=node,
-        problems=[run.busy[name] for name in other_nodes],
+        problems=[to_problem(run.busy[name]) for name in other_nodes],
         # Killing the job could leave etcd with a voter that never starts. A removal handles that.
-        hint=(
-            f"wait for the job to finish, then run the same command again; if it is stuck, remove"
-            f" its node: {format_command('remove_node', other_nodes[0])}"
+        hint=Hint(
+            "wait for the job to finish, then run the same command again; if it is stuck, remove"
+            " its node: ",
+            build_command("remove_node", other_nodes[0]),
         ),
     )
 
@@ -195,7 +213,7 @@ def kill_jobs(run: RunContext, node: str) -> None:
         _kill_orchestration(run, node, step.job)
     for job_id in JobWatch(run).query([node]).get(node, ()):
         log.debug("node %s: killing state job %s", node, sanitize(job_id, MAX_DESCRIPTION_LENGTH))
-        with run.lock.renewing(2 * QUERY_TIMEOUT_S):
+        with run.keep_alive():
             minions = run.cluster.minions()
             minions.run_job([node], "saltutil.kill_job", [job_id], limit_s=QUERY_TIMEOUT_S)
 
@@ -208,7 +226,7 @@ def _kill_orchestration(run: RunContext, node: str, job_id: str) -> None:
             if runner.runs_job(job_id):
                 log.debug("node %s: killing process %s of job %s", node, runner.pid, job_id)
                 running_jobs.kill(runner)
-                survivors.append(f"process {runner.pid} still runs")
+                survivors.append(to_problem(f"process {runner.pid} still runs"))
         return Pending(survivors) if survivors else True
 
     wait = Wait(
@@ -256,14 +274,14 @@ def _list_state_jobs(watch: JobWatch, nodes: Collection[str]) -> JobsByNode:
 def _wait_until_idle(
     run: RunContext,
     list_jobs: Callable[[], JobsByNode],
-    advise: Callable[[], str],
+    build_hint: Callable[[], Hint],
     interval: float,
     deadline: float,
     skip_busy_nodes: bool,
-) -> dict[str, str]:
+) -> Task[dict[str, str]]:
     """Poll ``list_jobs`` until it reports no running Salt jobs, and then return an empty dict.
 
-    If jobs remain at ``deadline``, raise LockedError with the hint from ``advise``. With
+    If jobs remain at ``deadline``, raise LockedError with the hint from ``build_hint``. With
     ``skip_busy_nodes``, return their descriptions by node instead, provided that the node of every
     job is known.
     """
@@ -288,33 +306,35 @@ def _wait_until_idle(
         error = LockedError(
             "jobs of an interrupted run are still active, so nothing was started",
             code="earlier-job-running",
-            problems=descriptions,
-            hint=advise(),
+            problems=[to_problem(description) for description in descriptions],
+            hint=build_hint(),
             log="/var/log/salt/master; /var/log/salt/minion on the node",
         )
         return Pending((), error)
 
     timeout = max(0.0, deadline - run.clock.monotonic())
     wait = Wait("jobs of an earlier run", timeout, interval=interval)
-    return poll_until(wait, check_jobs, run.clock)
+    return (yield from poll(wait, check_jobs, run.clock))
 
 
-def _advise_on_orchestrations() -> str:
-    return f"{_WAIT_HINT}; if an orchestration is stuck, {running_operations.KILL_ADVICE}"
+def _build_orchestration_hint() -> Hint:
+    return Hint(f"{_WAIT_HINT}; if an orchestration is stuck, ", running_operations.KILL_ADVICE)
 
 
-def _advise_on_state_jobs(watch: JobWatch) -> str:
+def _build_state_job_hint(watch: JobWatch) -> Hint:
     """Return what to do about state jobs that outlast the wait, with a command for the first."""
     for node, jobs in watch.jobs.items():
         job_id = sanitize(next(iter(jobs)), MAX_DESCRIPTION_LENGTH)
-        command = shlex.join(["salt", node, "saltutil.kill_job", job_id])
+        command = Command(shlex.join(["salt", node, "saltutil.kill_job", job_id]))
         # Killing the job could leave etcd with a voter that never starts. A removal handles that.
-        return (
-            f"{_WAIT_HINT}; to kill a job that is stuck, unless {node} is an etcd node: {command};"
-            f" remove an etcd node instead: {format_command('remove_node', node)}"
+        return Hint(
+            f"{_WAIT_HINT}; to kill a job that is stuck, unless {node} is an etcd node: ",
+            command,
+            "; remove an etcd node instead: ",
+            build_command("remove_node", node),
         )
     # A minion that does not respond would not receive the command.
-    return _WAIT_HINT
+    return Hint(_WAIT_HINT)
 
 
 def _parse_state_jobs(node: str, response: object) -> dict[str, str]:

@@ -6,11 +6,13 @@ that remove one.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from metalk8s_expand.platform.clock import Task
 from metalk8s_expand.platform.enums import StrEnum
+from metalk8s_expand.platform.hints import Text
 
 
 class StepName(StrEnum):
@@ -35,6 +37,7 @@ class StepName(StrEnum):
     LEADERSHIP = "leadership"
     API_SERVER = "api_server"
     MEMBER = "member"
+    RESET = "retire"
     RETIRE = "retire"
     KEY = "key"
     NODE = "node"
@@ -43,9 +46,8 @@ class StepName(StrEnum):
 # One SSH call performs both ``check_ssh`` and ``preflight``, so reports list them as one step.
 HOST_CHECKS = f"{StepName.CHECK_SSH}, {StepName.PREFLIGHT}"
 
-# A step returns a detail for the report, or None. A step that waits can instead be a generator,
-# which yields so that other nodes make progress.
-StepOutcome = Generator[object, None, str | None] | str | None
+# A step returns a detail for the report, or None. A step that waits is a task.
+StepOutcome = Task[Text | None] | Text | None
 
 
 @dataclass(frozen=True)
@@ -64,12 +66,12 @@ class Step:
     # For a step that is not in the plan: returns whether it has become necessary since planning.
     # It takes the same arguments as ``run``, and is called when the step's turn comes. Only
     # removals use it.
-    is_needed_now: Callable[..., bool] | None = None
+    is_needed_now: Callable[..., Task[bool] | bool] | None = None
     # Whether the step changes the node or its host.
     changes: bool = True
     # Whether the node needs a new deployment to work again once this step has started. If so, the
-    # journal (the ConfigMap that records a run's progress) marks the node as partly removed, and
-    # the ``run`` function must call ``ensure_safe_to_continue`` right before it changes anything.
+    # journal marks the node as partly removed, and the ``run`` function must call
+    # ``ensure_safe_to_continue`` right before it changes anything.
     disables_node: bool = False
     # Control-plane nodes join one at a time. This says whether such a node may run the step while
     # it is still waiting for its turn.

@@ -18,7 +18,6 @@ from metalk8s_expand.runs.locking.lock import Lock, acquire
 from tests.fakes.clock import FakeClock, OffsetClock
 from tests.fakes.kube import DOWN
 from tests.fakes.leases import FakeLeases, hold, outlast_lease, who
-from tests.timing import eventually
 
 
 @pytest.fixture
@@ -375,15 +374,15 @@ def test_constant_writes_of_other_client_lose_lock(leases: FakeLeases, clock: Fa
 def test_long_call_renews_lease_for_bounded_time(leases: FakeLeases, clock: FakeClock) -> None:
     # The renewal thread pauses in real time, for a fraction of the duration.
     held = acquire(leases, who("a"), clock=clock, duration=1)
-    with held.renewing(timeout_s=10):
+    with held.renewing():
         outlast_lease(leases, clock)
         held.check()
     held.check()
-    threads = set(threading.enumerate())
-    with held.renewing(timeout_s=0.5):
+    with mock.patch("metalk8s_expand.runs.locking.lock.MAX_BLOCKED_S", 0.5), held.renewing():
         clock.sleep(0.6)
-        eventually("the renewal thread has ended", lambda: set(threading.enumerate()) <= threads)
-        clock.sleep(1)
+        # The thread wakes up several times, and must not renew the Lease.
+        Clock().sleep(0.2)
+        clock.sleep(0.6)
         with pytest.raises(LockedError, match="the run was busy or frozen"):
             held.check()
 
@@ -391,7 +390,7 @@ def test_long_call_renews_lease_for_bounded_time(leases: FakeLeases, clock: Fake
 def test_renewal_thread_ends_with_the_call() -> None:
     before = threading.active_count()
     held = acquire(FakeLeases(), who("a"), clock=Clock())
-    with pytest.raises(ZeroDivisionError), held.renewing(timeout_s=100):
+    with pytest.raises(ZeroDivisionError), held.renewing():
         assert threading.active_count() == before + 1
         raise ZeroDivisionError
     assert threading.active_count() == before

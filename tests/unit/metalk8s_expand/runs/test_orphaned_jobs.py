@@ -55,7 +55,7 @@ class Site(FakeMinions):
         run: Any = SimpleNamespace(
             cluster=SimpleNamespace(opts={}, minions=lambda: self),
             clock=self.clock,
-            lock=self.lock,
+            keep_alive=self.lock.renewing,
             journal=SimpleNamespace(record=before),
             progress=lambda node, step, text: self.messages.append(text),
             ensure_not_stopped=self.stop,

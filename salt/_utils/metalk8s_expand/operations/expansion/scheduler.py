@@ -1,16 +1,10 @@
-"""Schedule the steps of all nodes of an expansion.
-
-A single thread takes turns between the nodes. Each node is a generator that yields while it waits.
-Threads are not an option, because Salt forks to start a job and threads do not survive a fork. A
-single order of events is also easier to reason about.
-
-An expansion, or run, is one execution of the ``expand`` command, which adds nodes to the cluster.
-"""
+"""Decide when each node of an expansion may start its steps."""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Generator, Iterable
+from collections.abc import Iterable
+from contextlib import closing
 from dataclasses import dataclass, field
 from typing import TypeVar
 
@@ -22,19 +16,18 @@ from metalk8s_expand.operations.expansion.operation import Expansion
 from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan
 from metalk8s_expand.operations.expansion.rollback import clean_up_failed, roll_back
 from metalk8s_expand.operations.expansion.step_table import HEALTH_STEP
+from metalk8s_expand.platform import clock
+from metalk8s_expand.platform.clock import NEXT_TURN, Task
 from metalk8s_expand.platform.errors import INTERNAL_HINT, ExpandError, StoppedError
 from metalk8s_expand.platform.sanitize import escape_control_chars
 from metalk8s_expand.runs.context import RunContext
-from metalk8s_expand.runs.operation import Task, build_node_error
+from metalk8s_expand.runs.operation import build_node_error
+from metalk8s_expand.runs.scheduler import Scheduler
 from metalk8s_expand.runs.steps import Step, StepName
 
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
-
-# The pause after every task has had its turn.
-TICK_S = 0.2
-_EXHAUSTED = object()
 
 
 @dataclass
@@ -76,38 +69,29 @@ def schedule(
         peers.run(worker.name, run_worker(expansion, worker, streak))
         for worker in reversed(plan.workers)
     ]
-    queued: list[Task] = []
+    queued: list[Task[None]] = []
     for node_plan in reversed(plan.control_plane):
         if node_plan.has_step(StepName.PREPARE):
             queued.append(prepare_control_plane_node(expansion, node_plan, progress))
         else:
             progress.ready.add(node_plan.name)
-    serial = [run_control_plane(expansion, plan, progress, peers)] if plan.control_plane else []
-    parallel: list[Task] = []
-    workers_wait = plan.workers_wait
+    joins = _contain_errors(run_control_plane(expansion, plan, progress, peers))
+    promotions = _promote_learners(expansion)
+    workers_wait = plan.workers_wait and bool(plan.control_plane)
 
-    with expansion.run.journal.batch_writes():
-        while serial or parallel or queued or held_workers:
+    run = expansion.run
+    with run.journal.batch_writes(), closing(Scheduler[None](run.clock)) as scheduler:
+        scheduler.start(joins)
+        scheduler.start(promotions)
+        while queued or held_workers or scheduler.running != {promotions}:
             may_overlap = progress.has_joined and plan.waves_may_overlap
-            must_hold_workers = bool(serial) and workers_wait and not may_overlap
+            must_hold_workers = joins in scheduler.running and workers_wait and not may_overlap
             if held_workers and not must_hold_workers:
                 queued = held_workers + queued
                 held_workers = []
-            while queued and len(parallel) < plan.max_parallel:
-                parallel.append(queued.pop())
-            serial = advance_all(expansion, serial)
-            parallel = advance_all(expansion, parallel)
-            # Promote etcd learners here rather than in the deploy step: after that step has timed
-            # out, its Salt job keeps running and still waits for the promotion.
-            for learner in expansion.learners.values():
-                learner.promote_if_ready()
-            if expansion.background_snapshot:
-                expansion.background_snapshot.report_progress()
-            expansion.run.journal.flush_if_due()
-            # Once repeated failures have stopped the deployments, the queued nodes are only marked
-            # as skipped, which needs no pause.
-            if not streak.should_skip_remaining or not queued:
-                expansion.run.clock.sleep(TICK_S)
+            while queued and len(scheduler.running - {joins, promotions}) < plan.max_parallel:
+                scheduler.start(_contain_errors(queued.pop()))
+            scheduler.advance()
     _fail_nodes_without_result(expansion, plan)
 
 
@@ -119,42 +103,34 @@ def _fail_nodes_without_result(expansion: Expansion, plan: Plan) -> None:
         expansion.errors[node_plan.name] = build_node_error(node_plan.name, error)
 
 
-def advance_all(expansion: Expansion, tasks: list[Task]) -> list[Task]:
-    """Run each task (a generator) up to its next ``yield``, and return the unfinished tasks.
-
-    An unexpected error is logged and only ends the task that raised it, because other nodes may
-    have jobs running.
-    """
-    unfinished = []
-    for task in tasks:
-        # A single turn can take long, so renew the lock before each one.
-        expansion.run.lock.tick()
-        try:
-            if next(task, _EXHAUSTED) is not _EXHAUSTED:
-                unfinished.append(task)
-        except Exception:
-            log.exception("the steps of a node ended with an unexpected error")
-    return unfinished
+def _contain_errors(task: Task[None]) -> Task[None]:
+    """Let an unexpected error end only this task, because other nodes may have jobs running."""
+    try:
+        yield from task
+    except Exception:
+        log.exception("the steps of a node ended with an unexpected error")
 
 
-def run_task(run: RunContext, task: Generator[object, None, T]) -> T:
-    """Run a generator to completion, sleeping briefly at each ``yield``, and return its result.
+def _promote_learners(expansion: Expansion) -> Task[None]:
+    """Promote each learner as soon as it has caught up. This task never ends.
 
-    Like ``schedule``, and unlike ``clock.run_polling``, this ignores the values that the generator
-    yields, which may be None.
+    The deploy step cannot do this: after it has timed out, its Salt job keeps running and still
+    waits for the promotion.
     """
     while True:
-        try:
-            next(task)
-        except StopIteration as stop:
-            result: T = stop.value
-            return result
-        run.clock.sleep(TICK_S)
+        for learner in expansion.learners.values():
+            learner.promote_if_ready()
+        # Each learner limits the rate of its own requests.
+        yield NEXT_TURN
+
+
+def run_task(run: RunContext, task: Task[T]) -> T:
+    return clock.run_task(task, run.clock)
 
 
 def run_control_plane(
     expansion: Expansion, plan: Plan, progress: ControlPlaneProgress, peers: PeerLimit
-) -> Task:
+) -> Task[None]:
     """Deploy the control-plane nodes one at a time.
 
     Once a node has failed to join, the cluster may be unhealthy, so the remaining nodes are
@@ -163,7 +139,7 @@ def run_control_plane(
     for node_plan in plan.control_plane:
         name = node_plan.name
         while name not in progress.ready:
-            yield None
+            yield NEXT_TURN
         if name in expansion.errors or name in expansion.skipped:
             continue
         if progress.failed_node:
@@ -181,15 +157,14 @@ def run_control_plane(
 
 def _join_control_plane(
     expansion: Expansion, node_plan: NodePlan, progress: ControlPlaneProgress
-) -> Task:
+) -> Task[None]:
     """Wait for a healthy control plane, then run the remaining steps of one control-plane node.
 
     Whether the node has joined or failed is recorded in ``progress``.
     """
     name = node_plan.name
     if skip_if_stopped(expansion, name):
-        # Do not roll back the Node. If this run created it, the next run finds it in the
-        # journal (the ConfigMap that records a run's progress).
+        # Do not roll back the Node. If this run created it, the next run finds it in the journal.
         if name in expansion.prepared:
             expansion.run.journal.node_stopped(name)
         return
@@ -209,7 +184,7 @@ def _join_control_plane(
 
 def prepare_control_plane_node(
     expansion: Expansion, node_plan: NodePlan, progress: ControlPlaneProgress
-) -> Task:
+) -> Task[None]:
     """Run the steps of a control-plane node that need not wait for other nodes to finish joining.
 
     These steps create the Node, reconnect the minion and install software. Afterwards the node is
@@ -231,7 +206,7 @@ def prepare_control_plane_node(
         progress.ready.add(name)
 
 
-def run_worker(expansion: Expansion, node_plan: NodePlan, streak: FailureStreak) -> Task:
+def run_worker(expansion: Expansion, node_plan: NodePlan, streak: FailureStreak) -> Task[None]:
     """Run all steps of a worker node, or mark it as skipped.
 
     It is skipped if the operator has requested a stop, or if it needs a deployment and ``streak``
@@ -262,7 +237,7 @@ def skip_if_stopped(expansion: Expansion, name: str) -> bool:
 
 def run_node(
     expansion: Expansion, node: NodeSpec, steps: Iterable[Step], is_final: bool = True
-) -> Task:
+) -> Task[None]:
     """Run these steps of a node. If one fails, clean up that node and leave the others running.
 
     If ``is_final`` is true, the node is marked as finished once the steps have succeeded.

@@ -24,7 +24,7 @@ PROXY_POD_PATH = "/api/v1/namespaces/kube-system/pods/apiserver-proxy-{node}"
 METALK8S_REGISTRY = "metalk8s-registry-from-config.invalid"
 
 
-class SmokeTestImages:
+class PodTestImages:
     """Selects the container image for the smoke test's Pods on each node.
 
     If the ``probe_image`` setting is given, every node uses it.
@@ -75,3 +75,6 @@ def _get_nested_string(value: object, *keys: str) -> str | None:
     for key in keys:
         value = value.get(key) if isinstance(value, dict) else None
     return value if isinstance(value, str) else None
+
+
+SmokeTestImages = PodTestImages

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Callable, Container, Generator, Iterator, Sequence
-from contextlib import ExitStack, closing, contextmanager
+from collections.abc import Callable, Container, Iterator, Sequence
+from contextlib import contextmanager
 from functools import cached_property
 from itertools import chain, islice
 
@@ -18,7 +18,7 @@ from metalk8s_expand.cluster.nodes.cordon import awaits_smoke_test, is_cordoned
 from metalk8s_expand.cluster.nodes.node_addresses import get_internal_ip
 from metalk8s_expand.operations.pod_test import pods
 from metalk8s_expand.operations.pod_test.pods import PodPair, Stage
-from metalk8s_expand.platform.clock import Clock
+from metalk8s_expand.platform.clock import NEXT_TURN, Clock, Task
 from metalk8s_expand.platform.errors import (
     ConflictError,
     DeployError,
@@ -27,11 +27,14 @@ from metalk8s_expand.platform.errors import (
     StoppedError,
     UnreachableError,
 )
+from metalk8s_expand.platform.hints import Command, Hint, Text
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.metadata import get_name
 from metalk8s_expand.platform.kubernetes.readiness import KUBELET_PORT
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.parsing.addresses import join_host_port
+from metalk8s_expand.platform.problems import to_problem
+from metalk8s_expand.runs.scheduler import run_tasks
 
 log = logging.getLogger(__name__)
 
@@ -61,12 +64,12 @@ START_HINT = "repair the node's container runtime or network Pod, then run the s
 NETWORK_HINT = (
     "check that the host forwards IP packets, that no other host has its address, that no firewall"
     " drops Pod traffic, and that kube-proxy and the network Pod are running, then run the same"
-    " command again; to list these Pods, run on the bootstrap node: kubectl get pods"
-    " --namespace=kube-system --field-selector=spec.nodeName={node}"
+    " command again; to list these Pods, run on the bootstrap node: "
 )
+LIST_PODS_COMMAND = "kubectl get pods --namespace=kube-system --field-selector=spec.nodeName={node}"
 
-# Yields while it waits. Returns None if the node has passed.
-NodeTest = Generator[None, None, DeployError | None]
+# Returns None if the node has passed.
+NodeTest = Task[DeployError | None]
 
 
 def is_node_at_fault(error: DeployError) -> bool:
@@ -74,7 +77,7 @@ def is_node_at_fault(error: DeployError) -> bool:
     return error.code == "probe-failed"
 
 
-class SmokeTest:
+class PodTest:
     """Tests the nodes of one command. ``select_image`` returns the image for a node name.
 
     Only the holder of the lock may set ``deletes_leftovers``, which clears the whole namespace.
@@ -99,24 +102,8 @@ class SmokeTest:
         self, names: Sequence[str], clock: Clock, optional: Container[str] = ()
     ) -> dict[str, DeployError | None]:
         """Test the nodes concurrently, sleeping on ``clock``, and return each one's result."""
-        results: dict[str, DeployError | None] = {}
-        queued = deque(names)
-        active: dict[str, NodeTest] = {}
-        with ExitStack() as cleanup:
-            while queued or active:
-                while queued and len(active) < MAX_CONCURRENT_TESTS:
-                    name = queued.popleft()
-                    test = self.test_node(name, is_optional=name in optional)
-                    active[name] = cleanup.enter_context(closing(test))
-                for name, test in list(active.items()):
-                    try:
-                        next(test)
-                    except StopIteration as stop:
-                        results[name] = stop.value
-                        del active[name]
-                if active:
-                    clock.sleep(POLL_INTERVAL_S)
-        return {name: results[name] for name in names}
+        tests = {name: self.test_node(name, is_optional=name in optional) for name in names}
+        return run_tasks(tests, clock, MAX_CONCURRENT_TESTS)
 
     def test_node(self, name: str, is_optional: bool = False) -> NodeTest:
         """Test one node. An inconclusive result has ``retry`` set if a later test may differ.
@@ -124,7 +111,7 @@ class SmokeTest:
         An optional test is skipped after too many failed controls.
         """
         while self._active_tests >= MAX_CONCURRENT_TESTS:
-            yield
+            yield NEXT_TURN
         if is_optional and self._failed_controls >= MAX_FAILED_CONTROLS:
             reason = "it was skipped, because it keeps failing between other nodes"
             return _build_inconclusive(name, [reason], retry=True)
@@ -136,7 +123,10 @@ class SmokeTest:
                     "the Pod test needs a second node that is Ready and schedulable",
                     code="probe-no-client-node",
                     node=name,
-                    hint="check the other nodes; on the bootstrap node: kubectl describe nodes",
+                    hint=Hint(
+                        "check the other nodes; on the bootstrap node: ",
+                        Command("kubectl describe nodes"),
+                    ),
                     retry=True,
                 )
             yield from self._wait_for_admission(name)
@@ -170,7 +160,7 @@ class SmokeTest:
         self._peers.rotate(-1)
         return [peer for peer in candidates if peer != name][:2]
 
-    def _wait_for_admission(self, name: str) -> Iterator[None]:
+    def _wait_for_admission(self, name: str) -> Task[None]:
         """Prepare the namespace. Raise the API's error if it does not accept a test Pod."""
         kube = self._kube
         if self._namespace_deadline is None:
@@ -191,7 +181,7 @@ class SmokeTest:
                     # MetalK8s's deployment may have killed the controller manager.
                     error.retry = error.retry or "serviceaccount" in error.message
                     raise
-                yield from self._pause()
+                yield POLL_INTERVAL_S
 
     def _test_with_peers(self, name: str, peers: Sequence[str]) -> NodeTest:
         with self._run_pair(name, peers[0]) as first:
@@ -242,7 +232,7 @@ class SmokeTest:
                 # The result still holds. The Pods stop by themselves, and a later run deletes them.
                 log.warning("cannot delete the test Pods of %s: %s", node, error.summary)
 
-    def _watch(self, pairs: Sequence[PodPair], timeout: float) -> Iterator[None]:
+    def _watch(self, pairs: Sequence[PodPair], timeout: float) -> Task[None]:
         """Poll until a pair passes, none can run, or none makes progress for ``timeout``."""
         best_progress = -1
         deadline = 0.0
@@ -261,12 +251,7 @@ class SmokeTest:
                 if not any(pair.is_starting() for pair in recent):
                     return
                 deadline = now + EVENT_POLL_INTERVAL_S
-            yield from self._pause()
-
-    def _pause(self) -> Iterator[None]:
-        end = self._clock.monotonic() + POLL_INTERVAL_S
-        while self._clock.monotonic() < end:
-            yield
+            yield POLL_INTERVAL_S
 
 
 def _can_be_peer(node_obj: NodeObject) -> bool:
@@ -303,21 +288,21 @@ def _judge(pair: PodPair, control: PodPair, fails_external_check: bool) -> Deplo
 
     control_nodes = " and ".join(dict.fromkeys([control.node, control.peer]))
     problems = [f"{_describe(pair)}, although that works on {control_nodes}"]
-    hint = NETWORK_HINT.format(node=name)
+    hint = Hint(NETWORK_HINT, Command(LIST_PODS_COMMAND.format(node=name)))
     if pair.stage == Stage.START:
         failure = pair.read_start_failure()
         if failure is None:
             # The node may just be slow to pull the image.
             return _build_inconclusive(name, [*problems, "no event gives a reason"], retry=True)
         problems.append(failure)
-        hint = START_HINT
+        hint = Hint(START_HINT)
     return DeployError(
         "the node failed the Pod test",
         code="probe-failed",
         node=name,
-        problems=problems,
+        problems=[to_problem(problem) for problem in problems],
         hint=hint,
-        log="journalctl --unit kubelet --unit containerd on the node",
+        log=Hint(Command("journalctl --unit kubelet --unit containerd"), " on the node"),
     )
 
 
@@ -327,13 +312,16 @@ def _describe(pair: PodPair) -> str:
 
 
 def _build_inconclusive(
-    name: str, reasons: Sequence[str], retry: bool, hint: str | None = None
+    name: str, reasons: Sequence[Text], retry: bool, hint: Text | None = None
 ) -> DeployError:
     return DeployError(
         "the Pod test was inconclusive",
         code="probe-inconclusive",
         node=name,
-        problems=reasons,
+        problems=[to_problem(reason) for reason in reasons],
         hint=hint or "fix these problems, then run the same command again",
         retry=retry,
     )
+
+
+SmokeTest = PodTest

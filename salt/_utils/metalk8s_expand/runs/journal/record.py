@@ -42,7 +42,7 @@ REMOVAL_STARTED = "removal"
 # The steps that dismantled a node in the older releases whose journals have no ``unfinished``
 # field. This set describes those releases, so it must not be updated.
 LEGACY_DESTRUCTIVE_STEPS = frozenset(
-    {StepName.API_SERVER, StepName.MEMBER, StepName.RETIRE, StepName.KEY, StepName.NODE}
+    {StepName.API_SERVER, StepName.MEMBER, StepName.RESET, StepName.KEY, StepName.NODE}
 )
 
 

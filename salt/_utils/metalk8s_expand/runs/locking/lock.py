@@ -1,10 +1,8 @@
 """The lock that lets only one run at a time change the cluster. It is a Kubernetes Lease.
 
-A run is one execution of a command that adds or removes nodes. Its main loop renews the Lease by
-calling ``Lock.tick``. There is no permanent background thread, for two reasons: a loop that hangs
-must lose the Lease, and threads do not survive the fork with which Salt starts a job. For long
-calls that do not fork, such as the preflight checks of many hosts, ``Lock.renewing`` starts a
-thread for a limited time.
+The run's clock renews the Lease by calling ``Lock.tick``. There is no permanent background thread,
+for two reasons: a run that hangs must lose the Lease, and Salt forks to start a job. During a
+blocking call, ``RunContext.keep_alive`` renews it from a temporary thread.
 
 A Lease cannot stop a former holder from acting, so every job also carries ``Lock.epoch`` as a
 fencing token: a number that increases with each holder, so that hosts can reject the jobs of former
@@ -21,7 +19,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 
-from metalk8s_expand.platform.clock import Clock, Pending, Wait, poll_until
+from metalk8s_expand.platform.clock import Clock, Pending, Wait, call_while_waiting, poll, run_task
 from metalk8s_expand.platform.errors import (
     ConflictError,
     ExpandError,
@@ -50,6 +48,9 @@ POLL_INTERVAL_S = 0.5
 MAX_LEASE_AGE_S = 1.0
 # How often a write is attempted if it conflicts. A waiting candidate then goes back to polling.
 MAX_WRITE_ATTEMPTS = 5
+# A run that has not ticked for this long counts as hung, and its Lease is left to expire. Blocking
+# calls have their own timeouts. The slowest is the planning of a large expansion.
+MAX_BLOCKED_S = 3600.0
 
 STATUS_HINT = f"kubectl -n {LEASE_NAMESPACE} get lease {LEASE_NAME} -o yaml"
 FOLLOW_HINT = "salt-run metalk8s_expand.status follow=True"
@@ -63,12 +64,14 @@ def acquire(
     clock: Clock,
     duration: int = DURATION_S,
     waiting: Callable[[str], None] = lambda holder: None,
+    on_poll: Callable[[], None] = lambda: None,
 ) -> Lock:
     """Acquire the cluster-wide lock, waiting up to ``wait_s`` seconds, or raise LockedError.
 
     ``claim`` describes this process, and is written into the lock's Lease. Taking over from a dead
     holder on another host needs a ``wait_s`` longer than the lease duration. ``waiting`` is called
-    once for each holder that we wait for, with a description of that holder.
+    once for each holder that we wait for, with a description of that holder. ``on_poll`` is called
+    regularly during the wait, and may raise an exception to end it.
     """
     candidate = Candidate(leases, claim, duration, clock)
     announced_holder = ""
@@ -92,7 +95,7 @@ def acquire(
         return Pending((), _build_locked_error(lease, wait_s))
 
     wait = Wait("the lock", wait_s, interval=lambda: POLL_INTERVAL_S * random.uniform(0.5, 1.5))
-    return poll_until(wait, try_acquire, clock)
+    return run_task(call_while_waiting(poll(wait, try_acquire, clock), on_poll), clock)
 
 
 @dataclass
@@ -177,6 +180,7 @@ class Lock:
         # When the last successful renewal was sent, by the monotonic clock.
         self._renewed_at = renewed_at
         self._last_attempt_at = renewed_at
+        self._ticked_at = renewed_at
         self._renewal_error: ExpandError | None = None
         # Whether the operator has been warned since the last successful renewal.
         self._has_warned = False
@@ -196,7 +200,8 @@ class Lock:
 
         Unlike ``check``, it does not raise if the lock is lost.
         """
-        self._renew_if_older_than(self._lease.duration / rules.RENEWALS_PER_DURATION)
+        self._ticked_at = self._clock.monotonic()
+        self._renew_if_due()
 
     @property
     def stop_requested_by(self) -> str:
@@ -224,19 +229,15 @@ class Lock:
             )
 
     @contextmanager
-    def renewing(self, timeout_s: float) -> Iterator[None]:
-        """Renew the Lease from a thread during the ``with`` block, for up to ``timeout_s`` seconds.
-
-        Do not use this around a call in which Salt forks to start a job.
-        """
-        deadline = self._clock.monotonic() + timeout_s
+    def renewing(self, timeout_s: float = 0) -> Iterator[None]:
+        """Renew the Lease from a thread during the block. Use ``RunContext.keep_alive``."""
+        self._ticked_at = self._clock.monotonic()
         block_finished = threading.Event()
 
         def renew_periodically() -> None:
-            while self._clock.monotonic() < deadline:
-                if block_finished.wait(self._retry_interval_s):
-                    return
-                self.tick()
+            while not block_finished.wait(self._retry_interval_s):
+                if self._clock.monotonic() - self._ticked_at < MAX_BLOCKED_S:
+                    self._renew_if_due()
 
         thread = threading.Thread(target=renew_periodically, name="renew the lock", daemon=True)
         thread.start()
@@ -269,6 +270,9 @@ class Lock:
     def _retry_interval_s(self) -> float:
         """How long to wait after a failed renewal before trying again."""
         return self._lease.duration / 30
+
+    def _renew_if_due(self) -> None:
+        self._renew_if_older_than(self._lease.duration / rules.RENEWALS_PER_DURATION)
 
     def _renew_if_older_than(self, max_age_s: float) -> None:
         """Renew the Lease if the last successful renewal is at least ``max_age_s`` seconds old."""

@@ -460,6 +460,7 @@ def test_report_of_skipped_node_has_no_steps(setting: Any) -> None:
         "planned_steps": [],
         "error": None,
         "undone": [],
+        "commands": [],
         "state": None,
     }
 
