@@ -155,7 +155,7 @@ class ClusterContext:
         return saltenv.uses_metalk8s(self.files.has_sls, saltenv.format_saltenv(version))
 
     def leases(self) -> LeaseClient:
-        """Return a client for the Lease that lets only one command change the cluster at a time."""
+        """Return a client for the Lease of the lock."""
         return LeaseClient(self.kube)
 
     def minions(self) -> Minions:

@@ -18,13 +18,13 @@ def take_etcd_snapshot(
 ) -> SnapshotReport | None:
     """Save and verify a snapshot of the cluster's etcd, and return its ``SnapshotReport``.
 
-    ``run_id`` identifies this execution of the command, and becomes part of the file name. Return
-    None if snapshots are disabled, or if there is no etcd endpoint because no Node with the etcd
-    role has reported an address. See ``backup.take_snapshot`` for the errors.
+    ``run_id`` becomes part of the file name. Return None if snapshots are disabled, or if there is
+    no etcd endpoint because no Node with the etcd role has reported an address. See
+    ``backup.take_snapshot`` for the errors.
     """
     if not settings.etcd_snapshot.enabled:
         return None
-    etcd = cluster.access().etcd
+    etcd = cluster.connect_etcd()
     if etcd is None:
         return None
     return backup.take_snapshot(etcd, settings.etcd_snapshot, run_id, clock, progress)

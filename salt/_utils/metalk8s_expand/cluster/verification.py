@@ -2,10 +2,6 @@
 
 Each ``find_*_problems`` function returns messages for the operator, and none if the check passes.
 The rules themselves are in ``nodes.health``, ``nodes.member_health`` and ``etcd.quorum``.
-
-A node's "declaration" is its desired state from the pillar (a ``NodeSpec``). Every node needs two
-kinds of Pods, called node daemons or "agents": the API proxy, a local load balancer through which
-the node reaches the API servers, and the network Pods, which run the CNI plugin.
 """
 
 from __future__ import annotations
@@ -128,8 +124,7 @@ def find_kubelet_problems(nodes: Iterable[NodeObject]) -> dict[str, list[Problem
 def find_node_daemon_problems(cluster: ClusterContext, names: Sequence[str]) -> list[Problem]:
     """Check that the Pods that every node needs are Ready on these nodes, using one API request.
 
-    These are the CNI plugin's Pods and the node's local load balancer for the API servers. Return a
-    message for each problem.
+    These are the CNI plugin's Pods and the API proxy. Return a message for each problem.
     """
     query = {"labelSelector": health.NODE_DAEMON_SELECTOR}
     if len(names) == 1:
@@ -328,7 +323,7 @@ def find_etcd_problems(etcd: Etcd, members: Sequence[Member] | None = None) -> l
 
 
 def advise_on_problems(name: str, problems: Iterable[object]) -> Hint | None:
-    """Return advice for the first of a node's health problems that has any, or None."""
+    """Return a hint for the first of a node's health problems that has any, or None."""
     codes = [problem.code for problem in problems if isinstance(problem, Problem)]
     for code in codes:
         if code in _KUBELET_CODES:

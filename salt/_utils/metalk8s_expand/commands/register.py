@@ -1,8 +1,7 @@
 """The ``manifest``, ``register`` and ``declare`` commands.
 
 ``manifest`` prints the Node object for a node in the pillar, and ``register`` creates or updates
-that object. ``declare`` does the reverse: it generates the declaration (the node list in the
-pillar) from existing Nodes.
+that object. ``declare`` does the reverse: it generates the declaration from existing Nodes.
 """
 
 from __future__ import annotations
@@ -122,8 +121,8 @@ def _describe_observed_nodes(
 ) -> GeneratedPillar:
     """Generate pillar data for the named Nodes.
 
-    A Node is listed as ``undescribed`` instead if it is terminating, or if its ownership record
-    (the ConfigMap that lists the labels and taints this project has set on it) is corrupt.
+    A Node is listed as ``undescribed`` instead if it is terminating, or if its ownership record is
+    corrupt.
     """
     excluded = {
         name: Hint(observation.describe_record_error(name))

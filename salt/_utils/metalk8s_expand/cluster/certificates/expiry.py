@@ -1,7 +1,4 @@
-"""Evaluate the certificates that nodes report: which expire soon, and how to renew them.
-
-Certificates are identified by their purpose, such as ``apiserver`` or ``kubelet-client``.
-"""
+"""Evaluate the certificates that nodes report: which expire soon, and how to renew them."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """The locations of kubeconfigs, and of the certificates that only MetalK8s nodes have.
 
-Each table maps a certificate's purpose (the name under which it is reported) to its path relative
-to ``/etc``. As in ``signing_policies.PATHS``, certificate paths have no file extension.
+Each table maps a certificate's purpose to its path relative to ``/etc``. As in
+``signing_policies.PATHS``, certificate paths have no file extension.
 """
 
 from __future__ import annotations

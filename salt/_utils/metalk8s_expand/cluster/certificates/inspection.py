@@ -1,8 +1,6 @@
 """Inspect this host's certificates, and restart the kubelet if it still serves an old one.
 
 Renewing a file is not enough: a process keeps using the old certificate until it reloads the file.
-
-Certificates are keyed by "purpose", a name such as ``kubelet-server`` or ``admin.conf``.
 """
 
 from __future__ import annotations
@@ -88,9 +86,8 @@ def inspect_certificates(
 ) -> dict[str, CertificateEntry]:
     """Return the details of all certificates that this host has or should have.
 
-    The result is keyed by purpose, a name such as ``kubelet-server``, or by path for a certificate
-    that has no known name. For server certificates, this also connects to the local TLS port to
-    see which certificate it serves.
+    The result is keyed by purpose, or by path for a certificate that has no known name. For server
+    certificates, this also connects to the local TLS port to see which certificate it serves.
 
     ``expected`` maps each purpose to a path without the file extension. ``address`` is the node's
     address. ``directory`` is the PKI directory; kubeconfigs and MetalK8s's other certificates are

@@ -3,8 +3,7 @@
 A request through the Salt master costs seconds of CPU time on three hosts. A node therefore
 requests all of its certificates at once, and sends no request while they are up to date.
 
-The CA minion is the minion that holds the CA keys. Certificates are keyed by "purpose", a name such
-as ``kubelet-client``.
+The CA minion is the minion that holds the CA keys.
 """
 
 from __future__ import annotations

@@ -4,8 +4,6 @@ A requester must control nothing but its public key. x509_v2 takes any argument 
 policy omits from the requester, so the policies set all of them, and set the forbidden ones to
 None. Otherwise x509_v2 would copy the extensions of a CSR, ``copypath`` would write to the CA's
 disk, and a requester could add ``O=system:masters`` to a subject that has no organization.
-
-A certificate's "purpose" is its name, such as ``kubelet-client`` or ``etcd-peer``.
 """
 
 from __future__ import annotations

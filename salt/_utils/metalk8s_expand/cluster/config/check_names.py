@@ -1,4 +1,4 @@
-"""The names of the preflight checks, which test a host before it is added to the cluster.
+"""The names of the preflight checks.
 
 Operators use these names to skip checks.
 """
@@ -9,7 +9,7 @@ from metalk8s_expand.platform.enums import StrEnum
 
 
 class CheckName(StrEnum):
-    """The name of a preflight check, which tests a host before it is added to the cluster.
+    """The name of a preflight check.
 
     Checks run, and their results are reported, in this order.
     """

@@ -1,7 +1,6 @@
 """Fill in settings that the operator omitted, using the cluster's own configuration.
 
-The settings are those of the declaration (the pillar key ``metalk8s_expand``). The cluster provides
-the version, the Pod and Service networks, and the CA minion.
+The cluster provides the version, the Pod and Service networks, and the CA minion.
 """
 
 from __future__ import annotations

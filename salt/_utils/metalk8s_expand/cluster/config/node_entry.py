@@ -1,7 +1,4 @@
-"""Parse the ``nodes``, ``profiles`` and ``defaults`` of the pillar key ``metalk8s_expand``.
-
-A profile is a named set of roles, taints and labels that a node entry can refer to.
-"""
+"""Parse the ``nodes``, ``profiles`` and ``defaults`` of the pillar key ``metalk8s_expand``."""
 
 from __future__ import annotations
 
@@ -117,10 +114,7 @@ def _parse_custom_profile_name(value: object) -> str:
 
 @dataclass(frozen=True)
 class NodeDefaults:
-    """The pillar settings that node entries inherit or refer to: profiles, version and SSH options.
-
-    A profile is a named set of roles, taints and labels.
-    """
+    """The settings that node entries inherit or refer to: profiles, version and SSH options."""
 
     # The built-in and custom profiles, by name.
     profiles: Mapping[str, Profile] = field(default_factory=lambda: PROFILES)

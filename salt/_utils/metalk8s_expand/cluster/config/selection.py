@@ -1,6 +1,6 @@
-"""Select nodes from the pillar's node list ("declared" nodes) by name, glob and profile.
+"""Select declared nodes by name, glob and profile.
 
-A profile is a named set of roles, taints and labels. A selection that matches no node is an error.
+A selection that matches no node is an error.
 """
 
 from __future__ import annotations
@@ -38,8 +38,7 @@ MAX_LISTED_NODES = 20
 class Selection:
     """The nodes that a command should act on, from its ``nodes`` and ``profiles`` arguments.
 
-    A profile is a named set of roles, taints and labels. If both arguments are given, a node must
-    match both.
+    If both arguments are given, a node must match both.
     """
 
     # Node names and globs, or None for any node.

@@ -1,8 +1,6 @@
 """Parse the declaration strictly, returning valid settings or reporting all problems.
 
-The declaration is what the operator writes under the pillar key ``metalk8s_expand``: the list of
-nodes and the settings for adding them. ``completion.py`` then fills in omitted values from the
-cluster's own configuration.
+``cluster_defaults`` then fills in omitted values from the cluster's own configuration.
 """
 
 from __future__ import annotations

@@ -1,7 +1,5 @@
 """Read the declaration and the cluster's configuration from the Salt master.
 
-The declaration is the operator's node list and settings under the pillar key ``metalk8s_expand``.
-
 Each value of the cluster's configuration comes from the first of these that has it: MetalK8s's
 pillar for the master, the BootstrapConfiguration file, and ``metalk8s:cluster`` in the pillar of a
 master without MetalK8s.

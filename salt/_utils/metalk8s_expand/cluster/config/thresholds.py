@@ -1,7 +1,4 @@
-"""The preflight thresholds and timeouts that an operator can set, with their defaults.
-
-Preflight is the set of checks that a host must pass before it is added to the cluster.
-"""
+"""The preflight thresholds and timeouts that an operator can set, with their defaults."""
 
 from __future__ import annotations
 
@@ -148,7 +145,7 @@ def _validate_consistency(thresholds: Thresholds, reader: Reader) -> None:
             "is smaller than fsync_warning_ms",
             f"write at least {thresholds.fsync_warning_ms}, the value of fsync_warning_ms",
         )
-    # The fact-gathering script on the host must stop waiting for connections early enough to send
+    # The facts script on the host must stop waiting for connections early enough to send
     # its response within ``probe_timeout_s``.
     for key in ("connect_timeout_s", "etcd_window_s"):
         timeout_s = getattr(thresholds, key)

@@ -1,14 +1,11 @@
 """Add and promote etcd learners, but only when ``etcd.quorum`` finds the change safe.
 
-The same code serves MetalK8s clusters and clusters that this project deploys without MetalK8s.
-
 Each function makes one attempt, and returns ``Pending`` if the caller should retry. Every attempt
 starts by reading the members: an earlier command may have been killed at any point, and etcd may
 have applied a change whose response was lost.
 
 ``before_change`` is called immediately before the change is sent to etcd. It should raise if the
-caller is no longer allowed to make the change, for example because it has lost the cluster-wide
-lock that keeps two commands from changing the cluster at once.
+caller is no longer allowed to make the change, for example because it has lost the lock.
 """
 
 from __future__ import annotations
@@ -34,7 +31,6 @@ def try_add(
 
     Return True if the learner was added or a member already has this peer URL. Return ``Pending``
     with the reasons if the change would risk quorum or etcd rejects it; the caller should retry.
-    ``before_change`` is called just before the request is sent, and may raise to prevent it.
     """
     members = etcd.members()
     if find_by_peer_url(members, peer_url) is not None:
@@ -62,7 +58,6 @@ def try_promote(
     Return True once etcd reports the member as a started voter. Otherwise return ``Pending`` with
     the reasons, even if the promotion has just been requested; the caller should retry.
 
-    ``before_change`` is called just before the request is sent, and may raise to prevent it.
     ``validate`` is called on each attempt with all members and the member to promote. It should
     raise if retrying cannot succeed.
     """

@@ -1,8 +1,8 @@
-"""Remember how to reach a host whose Node was deleted although the host was not wiped.
+"""Remember how to reach a host whose Node was deleted although the host was not reset.
 
 This happens when a failed deployment is rolled back, and when a node is removed by force. Unless
 the node is listed in the pillar, its Node was the only record of its address, which ``remove_node``
-needs to wipe the host later. So the Node's manifest is saved in the master's cache.
+needs to reset the host later. So the Node's manifest is saved in the master's cache.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ log = logging.getLogger(__name__)
 def save_manifest(opts: Mapping[str, Any], node: NodeSpec) -> None:
     """Save the Node manifest of ``node``, which includes its SSH settings, in the master's cache.
 
-    This allows the host to be reached and wiped after its Node has been deleted. A failure is only
+    This allows the host to be reached and reset after its Node has been deleted. A failure is only
     logged: the operator can still supply the address by adding the node to the pillar.
     """
     path = locate_manifest(opts, node.name)
@@ -42,7 +42,7 @@ def load_manifest(opts: Mapping[str, Any], name: str) -> NodeObject | None:
 
 
 def delete_manifest(opts: Mapping[str, Any], name: str) -> None:
-    """Delete the saved manifest of a node whose host has been wiped."""
+    """Delete the saved manifest of a node whose host has been reset."""
     with suppress(OSError):
         locate_manifest(opts, name).unlink()
 

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Generator
 from dataclasses import replace
 
-from metalk8s_expand.platform.clock import Clock, Pending, Wait, poll, retry_until, wait_until
+from metalk8s_expand.platform.clock import Clock, Pending, Task, Wait, poll, retry_until, wait_until
 from metalk8s_expand.platform.errors import (
     ConflictError,
     DeadlineError,
@@ -177,13 +176,10 @@ def wait_for_response(
     retry_until(wait, lambda: _accept_and_ping(keys, minions, name, fingerprint), clock)
 
 
-def reconnect(
-    keys: Keys, minions: Minions, target: Target, clock: Clock
-) -> Generator[float, None, None]:
+def reconnect(keys: Keys, minions: Minions, target: Target, clock: Clock) -> Task[None]:
     """Restart the minion, accept its key if it matches the host's, and poll until it responds.
 
-    The restart makes a minion whose key was deleted send it again. The generator yields the number
-    of seconds to sleep between attempts.
+    The restart makes a minion whose key was deleted send it again.
 
     Raises ConflictError if the key on the master is not the host's, and DeployError if the minion
     cannot be started or does not respond.

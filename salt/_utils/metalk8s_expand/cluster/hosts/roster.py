@@ -97,8 +97,8 @@ def resolve_entries(
     settings.raise_problems(
         "the declaration of this node is invalid", target_problems, ", ".join(names)
     )
-    access = build_settings(opts, declared)
-    return build_entries(lambda: find_kubeconfig(opts).connect(), declared, tgt, tgt_type, access)
+    shared = build_settings(opts, declared)
+    return build_entries(lambda: find_kubeconfig(opts).connect(), declared, tgt, tgt_type, shared)
 
 
 def build_entries(
@@ -106,11 +106,11 @@ def build_entries(
     declared: Settings,
     tgt: str | Iterable[str],
     tgt_type: str,
-    access: RosterSettings,
+    shared: RosterSettings,
 ) -> dict[str, RosterEntry]:
     """Return the salt-ssh roster entries for a Salt target, by node name.
 
-    ``declared`` is the parsed ``metalk8s_expand`` pillar, and ``access`` holds the SSH settings
+    ``declared`` is the parsed ``metalk8s_expand`` pillar, and ``shared`` holds the SSH settings
     that all hosts share. ``connect`` creates a Kubernetes client, and is called only if Node
     objects are needed. Raises SettingsError if a node that is targeted by its exact name does not
     exist or has invalid SSH settings.
@@ -122,15 +122,15 @@ def build_entries(
         roles_by_node[name] = node.roles
 
     entries = {}
-    for name in salt_targets.match_target(tgt, tgt_type, roles_by_node, access.nodegroups):
+    for name in salt_targets.match_target(tgt, tgt_type, roles_by_node, shared.nodegroups):
         try:
-            ssh = _resolve_ssh(name, nodes, declared.nodes, access.key_directory)
+            ssh = _resolve_ssh(name, nodes, declared.nodes, shared.key_directory)
         except SettingsError as error:
             if name in literal_names:
                 raise
             log.warning("left out of the roster: %s", error)
         else:
-            entries[name] = build_entry(name, ssh, access)
+            entries[name] = build_entry(name, ssh, shared)
     log.debug("roster: the target matches %s hosts", len(entries))
     return entries
 
@@ -208,14 +208,14 @@ def locate_pre_flight_script(opts: Mapping[str, Any]) -> str:
     return str(script) if script.is_file() else ""
 
 
-def build_ssh_targets(nodes: Iterable[NodeSpec], access: RosterSettings) -> list[Target]:
+def build_ssh_targets(nodes: Iterable[NodeSpec], shared: RosterSettings) -> list[Target]:
     """Return SSH targets that connect to these nodes the same way that salt-ssh would."""
     return [
-        Target.from_roster(node.name, build_entry(node.name, node.ssh, access)) for node in nodes
+        Target.from_roster(node.name, build_entry(node.name, node.ssh, shared)) for node in nodes
     ]
 
 
-def build_entry(name: str, ssh: SshSpec, access: RosterSettings) -> RosterEntry:
+def build_entry(name: str, ssh: SshSpec, shared: RosterSettings) -> RosterEntry:
     """Return the salt-ssh roster entry of one host.
 
     If the pillar gives the host's public SSH key, it is also written to a file in the master's
@@ -228,16 +228,16 @@ def build_entry(name: str, ssh: SshSpec, access: RosterSettings) -> RosterEntry:
         "user": ssh.user,
         "priv": ssh.key_path,
         "sudo": ssh.sudo,
-        "ssh_options": _build_host_key_options(name, ssh, access),
+        "ssh_options": _build_host_key_options(name, ssh, shared),
     }
-    if access.pre_flight:
-        entry["ssh_pre_flight"] = access.pre_flight
+    if shared.pre_flight:
+        entry["ssh_pre_flight"] = shared.pre_flight
         # The script calls sudo itself if it gets this argument.
         entry["ssh_pre_flight_args"] = "sudo" if ssh.sudo else ""
     return entry
 
 
-def _build_host_key_options(name: str, ssh: SshSpec, access: RosterSettings) -> list[str]:
+def _build_host_key_options(name: str, ssh: SshSpec, shared: RosterSettings) -> list[str]:
     """Return the OpenSSH options that verify the host's key.
 
     If the pillar gives the key (``ssh.host_key``), it is written to a file that is passed as
@@ -245,16 +245,16 @@ def _build_host_key_options(name: str, ssh: SshSpec, access: RosterSettings) -> 
     option, and Salt may already have set that one.
     """
     if not ssh.host_key:
-        strict = f"StrictHostKeyChecking={STRICT_HOST_KEY_CHECKING[access.host_keys]}"
-        if not access.accepted_keys:
-            return [strict, f"UserKnownHostsFile={access.known_hosts}"]
+        strict = f"StrictHostKeyChecking={STRICT_HOST_KEY_CHECKING[shared.host_keys]}"
+        if not shared.accepted_keys:
+            return [strict, f"UserKnownHostsFile={shared.known_hosts}"]
         return [
             strict,
-            f"UserKnownHostsFile={access.accepted_keys}",
-            f"GlobalKnownHostsFile={access.known_hosts}",
+            f"UserKnownHostsFile={shared.accepted_keys}",
+            f"GlobalKnownHostsFile={shared.known_hosts}",
         ]
     alias = DECLARED_ALIAS_PREFIX + name
-    key_file = cache.store_file(access.declared_keys, name, f"{alias} {ssh.host_key}\n")
+    key_file = cache.store_file(shared.declared_keys, name, f"{alias} {ssh.host_key}\n")
     return [
         "StrictHostKeyChecking=yes",
         "UserKnownHostsFile=/dev/null",

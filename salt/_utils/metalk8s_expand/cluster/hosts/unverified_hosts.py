@@ -40,8 +40,8 @@ def find_warnings(
     option = roster.find_option_that_skips_host_keys(opts)
     if not option or settings.host_keys != HOST_KEYS_ACCEPT_NEW:
         return []
-    access = roster.build_settings(opts, settings)
-    known_names = _read_host_names(filter(None, (access.known_hosts, access.accepted_keys)))
+    shared = roster.build_settings(opts, settings)
+    known_names = _read_host_names(filter(None, (shared.known_hosts, shared.accepted_keys)))
     names = _list_unknown([node for node in nodes if not node.ssh.host_key], known_names)
     if not names:
         return []
@@ -50,7 +50,7 @@ def find_warnings(
         to_problem(
             Hint(
                 f"nothing verifies the SSH host key of {format_names(names)}: it is not in"
-                f" {access.known_hosts}, the pillar has host_keys: {HOST_KEYS_ACCEPT_NEW}, and the"
+                f" {shared.known_hosts}, the pillar has host_keys: {HOST_KEYS_ACCEPT_NEW}, and the"
                 f" master has {option}. Check the fingerprints, and declare ssh:host_key as shown"
                 " by: ",
                 build_command("host_keys", *selection),

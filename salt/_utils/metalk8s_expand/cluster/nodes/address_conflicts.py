@@ -1,8 +1,8 @@
-"""Advice for the operator when a new node's host or address belongs to a differently named Node.
+"""Hints for the operator when a new node's host or address belongs to a differently named Node.
 
 There are two common causes: the node was renamed in the pillar, or a freshly installed host has
 taken over the address of a dead node. Planning and the preflight checks of hosts can both detect
-the conflict, and use this module to give the same advice.
+the conflict, and use this module to give the same hints.
 """
 
 from __future__ import annotations
@@ -78,13 +78,13 @@ class ConflictingNode:
 def advise_rename(node: NodeSpec, existing: ConflictingNode, has_moved: bool = False) -> Text:
     """Say what to do if the new node's host is already in the cluster as ``existing``.
 
-    A node cannot be renamed in place, so the usual advice is to remove it and add it again.
+    A node cannot be renamed in place, so the usual hint is to remove it and add it again.
     ``has_moved`` means that the host's address has changed since it joined as ``existing``.
     """
     if existing.bootstrap:
         return f"{existing.name} is the bootstrap node: correct the address of {node.name}"
     if has_moved:
-        # remove_node would look for the host at its old address, and leave it unwiped.
+        # remove_node would look for the host at its old address, and not reset it.
         return Hint(
             f"a node cannot be renamed in place, so declare this host as {existing.name}"
             " again and remove it: ",

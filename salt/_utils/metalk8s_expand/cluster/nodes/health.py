@@ -174,8 +174,7 @@ def find_unready_static_pods(node: NodeSpec, pods: Iterable[PodObject]) -> dict[
 def find_node_daemon_problems(pods: Iterable[PodObject]) -> list[Problem]:
     """Return a message for each per-node system Pod among ``pods`` that is not Ready.
 
-    These are ``calico-node``, ``flannel`` and ``apiserver-proxy``, the local load balancer through
-    which a node reaches the API servers. All other Pods are ignored.
+    These are ``calico-node``, ``flannel`` and ``apiserver-proxy``. All other Pods are ignored.
 
     A missing Pod is not reported, because which ones a node needs depends on how it was deployed.
     Terminating Pods are skipped, because newer ones are replacing them.

@@ -1,8 +1,6 @@
 """Build the Node object for a node in the pillar, and the smallest patch for an existing Node.
 
-A node's "declaration" is its desired state from the pillar (a ``NodeSpec``), and "registration"
-means creating or updating its Node object to match. Registration changes only the fields that this
-project owns:
+Registration changes only the fields that this project owns:
 
 - always: the SSH annotations, the version label, and the labels and NoSchedule taints of the core
   roles (``roles.CORE``);
@@ -30,8 +28,8 @@ from metalk8s_expand.platform.sanitize import sanitize
 VERSION_LABEL = "metalk8s.scality.com/version"
 # The annotation that marks a Node as created by this project.
 OWNED_ANNOTATION = "metalk8s-expand.scality.com/owned"
-# Marks a Node whose API proxy (the local load balancer through which it reaches the API servers)
-# has an outdated list of API servers. It is a label so that one request can find all such Nodes.
+# Marks a Node whose API proxy has an outdated list of API servers. It is a label so that one
+# request can find all such Nodes.
 STALE_PROXY_LABEL = "metalk8s-expand.scality.com/api-proxy-behind"
 # A kubelet sets this label and this annotation when it creates its own Node. Without them, Pods
 # that select the node by hostname do not start, and volumes are not attached.

@@ -47,7 +47,7 @@ class NodeSpec:
     ssh: SshSpec = field(default_factory=lambda: SshSpec(""))
     # The node's IP address on the control-plane network.
     address: str = ""
-    # The name of the node's profile (a named set of roles, taints and labels), if it has one.
+    # The name of the node's profile, if it has one.
     profile: str | None = None
     # The ``add_node`` arguments that declared the node. Empty if the pillar declares it.
     arguments: Mapping[str, object] = field(default_factory=dict, compare=False)

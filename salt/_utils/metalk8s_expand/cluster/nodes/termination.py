@@ -47,10 +47,10 @@ def describe(node_obj: NodeObject) -> Problem:
 
 
 def advise(node_obj: NodeObject, declared: NodeSpec | None = None) -> Hint:
-    """Return advice for the operator on how to finish deleting a terminating Node.
+    """Return a hint for the operator on how to finish deleting a terminating Node.
 
-    If ``declared``, the node's desired configuration, is given, the advice includes the command
-    that adds the node again. For the bootstrap node, the advice is to save and recreate the Node.
+    If ``declared``, the node's desired configuration, is given, the hint includes the command that
+    adds the node again. For the bootstrap node, the hint is to save and recreate the Node.
     """
     name = get_name(node_obj)
     if roles.format_label_key(roles.BOOTSTRAP) in get_labels(node_obj):

@@ -1,10 +1,8 @@
-"""Generate a declaration (the node list in the pillar) from existing Nodes.
+"""Generate a declaration from existing Nodes.
 
 This is the inverse of creating Node objects from the pillar. A Node is included only if applying
 the generated entry would not change it. Labels and taints that are set automatically by the
 kubelet, Kubernetes controllers, MetalK8s's deployment or this project are omitted.
-
-A "profile" is a named set of roles, taints and labels that a node's entry can refer to.
 """
 
 from __future__ import annotations
@@ -54,7 +52,7 @@ CONTROLLER_TAINT_PREFIXES = (RESERVED_TAINT_PREFIX, "node.cloudprovider.kubernet
 class EntryData(TypedDict, total=False):
     """The settings of one node as written in the pillar, such as its address and roles.
 
-    The pillar's ``defaults`` and ``profiles`` (named sets of shared settings) have the same form.
+    The pillar's ``defaults`` and ``profiles`` have the same form.
     """
 
     profile: str
@@ -105,9 +103,9 @@ def describe_nodes(
     """Generate pillar data that declares these Nodes exactly as they are.
 
     ``owned`` has, by Node name, the labels and taints that this project is recorded to have set.
-    ``defaults`` provides the profiles (named sets of roles, taints and labels) and the SSH key
-    directory that the entries may use. Nodes at ``cluster_version`` get no ``version`` key. A Node
-    that the pillar cannot express is listed in the result's ``undescribed``, with the reason.
+    ``defaults`` provides the profiles and the SSH key directory that the entries may use. Nodes at
+    ``cluster_version`` get no ``version`` key. A Node that the pillar cannot express is listed in
+    the result's ``undescribed``, with the reason.
     """
     entries: dict[str, EntryData] = {}
     undescribed: dict[str, Hint] = {}
@@ -273,7 +271,7 @@ def _find_profile(
     labels: Mapping[str, str],
     profiles: Mapping[str, Profile],
 ) -> Profile | None:
-    """Return the profile (a named set of roles, taints and labels) that best fits a Node, or None.
+    """Return the profile that best fits a Node, or None.
 
     The profile must have exactly these roles and taints, and a subset of ``labels``. If several do,
     the one with the most labels is chosen.
@@ -363,10 +361,7 @@ def _build_declaration(
 def _describe_custom_profiles(
     entries: Iterable[EntryData], profiles: Mapping[str, Profile]
 ) -> dict[str, EntryData]:
-    """Return the pillar's ``profiles`` section for the user-defined profiles that the entries use.
-
-    A profile is a named set of roles, taints and labels.
-    """
+    """Return the pillar's ``profiles`` section for the custom profiles that the entries use."""
     used = {entry.get("profile") for entry in entries}
     definitions = {}
     for name, profile in profiles.items():

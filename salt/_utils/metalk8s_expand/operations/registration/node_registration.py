@@ -2,9 +2,8 @@
 
 A dry run and a real run make the same comparison, so the dry run shows exactly what would change.
 
-Each Node's ownership record, a ConfigMap, lists the custom labels and taints that this project has
-set, so that they can be removed once the pillar no longer declares them. A label or taint is added
-to the record before it is set, and stays there until it has been removed from the Node.
+A label or taint is added to the Node's ownership record before it is set, and stays there until it
+has been removed from the Node.
 """
 
 from __future__ import annotations
@@ -60,7 +59,7 @@ Changes = list[Mapping[str, Any]]
 
 @dataclass(frozen=True)
 class Observation:
-    """Existing Nodes, and the records of which labels and taints this project has set on them.
+    """Existing Nodes, and their ownership records.
 
     All mappings are keyed by node name.
     """
@@ -72,17 +71,13 @@ class Observation:
     record_errors: Mapping[str, SettingsError]
 
     def describe_record_error(self, name: str) -> Problem:
-        """Return the error and its fix for a Node whose ownership record cannot be parsed.
-
-        The record is the ConfigMap that lists the labels and taints this project has set on the
-        Node.
-        """
+        """Return the error and its fix for a Node whose ownership record cannot be parsed."""
         error = self.record_errors[name]
         return to_problem(join_hints([error.message, error.hint]))
 
 
 def observe(kube: Kube, names: Sequence[str] | None = None) -> Observation:
-    """Read Nodes, and the records of which labels and taints this project has set on them.
+    """Read Nodes, and their ownership records.
 
     If ``names`` has exactly one name, only that Node is read. Otherwise all Nodes are returned.
     Records are returned for the nodes in ``names``, or for all nodes if it is None.
@@ -100,9 +95,8 @@ def observe(kube: Kube, names: Sequence[str] | None = None) -> Observation:
 def register(kube: Kube, node: NodeSpec, test: bool = False) -> Changes:
     """Create or patch the Node object so that it matches ``node``, and return the changes.
 
-    A new Node is created cordoned. The ConfigMap that records which labels and taints this project
-    has set is updated too. With ``test``, nothing is written. The list is empty if the Node is up
-    to date.
+    A new Node is created cordoned. Its ownership record is updated too. With ``test``, nothing is
+    written. The list is empty if the Node is up to date.
 
     Raises ConflictError if the Node is terminating, if the version or roles of a deployed Node
     would change, or if other clients keep writing it.
@@ -222,7 +216,7 @@ def _apply(
     owned: OwnedFields,
     shared: JsonObject | None,
 ) -> None:
-    """Create or patch the Node, and update the record of the labels and taints that we set on it.
+    """Create or patch the Node, and update its ownership record.
 
     The record is a ConfigMap. It is written before the change, listing both the old and the new
     labels and taints, so that an interruption loses none. Afterward it is reduced to the new ones.

@@ -81,7 +81,7 @@ def build_interim_record(
 
 
 def is_outdated(node: NodeSpec, observed: NodeObject, recorded: OwnedFields) -> bool:
-    """Return whether the record of the labels and taints that we set on a Node needs rewriting.
+    """Return whether a Node's ownership record needs rewriting.
 
     It does if it lists one that the pillar no longer declares, or if its UID is not the Node's.
     """
@@ -101,7 +101,7 @@ def bind_to_uid(owned: OwnedFields, observed: NodeObject) -> OwnedFields:
 
 
 def serialize(owned: OwnedFields) -> str:
-    """Return the record of the labels and taints that we set on a Node as one line of JSON."""
+    """Return a Node's ownership record as one line of JSON."""
     if owned == NOTHING_OWNED:
         return EMPTY_RECORD
     taints = sorted(f"{key}:{effect}" for key, effect in owned.taints)

@@ -1,8 +1,5 @@
 """Store ownership records in ConfigMaps, and migrate those of this project's first release.
 
-A Node's ownership record lists the labels and taints that this project has set on it; see the
-module ``ownership_record``.
-
 Each Node has its own ConfigMap, so updating a record costs the same among thousands of Nodes as
 among ten. The first release kept all records in one shared ConfigMap, the "legacy" one. It is
 migrated the next time that a Node is created or updated: the missing per-Node ConfigMaps are
@@ -46,10 +43,7 @@ _READ_PURPOSE = "read what registrations have set on Nodes"
 
 
 def has_record(kube: Kube, name: str) -> bool:
-    """Return whether an ownership record is stored for the Node ``name``, even a corrupt one.
-
-    The record lists the labels and taints that this project has set on the Node.
-    """
+    """Return whether an ownership record is stored for the Node ``name``, even a corrupt one."""
     records, errors = read_records(kube, [name], kube.config_map(*LEGACY_CONFIG_MAP))
     return bool(records or errors)
 
@@ -57,7 +51,7 @@ def has_record(kube: Kube, name: str) -> bool:
 def read_records(
     kube: Kube, names: Sequence[str] | None, shared: JsonObject | None
 ) -> tuple[dict[str, OwnedFields], dict[str, SettingsError]]:
-    """Read the records of which labels and taints this project has set on the named Nodes.
+    """Read the ownership records of the named Nodes.
 
     ``names=None`` reads all records. Returns the valid records and an error for each corrupt one,
     both by Node name.
@@ -84,7 +78,7 @@ def read_records(
 
 
 def write_record(kube: Kube, name: str, old: OwnedFields, new: OwnedFields) -> None:
-    """Replace the stored record of which labels and taints this project has set on a Node.
+    """Replace the stored ownership record of a Node.
 
     Does nothing if ``old`` equals ``new``. Raises ConflictError if the stored record is not
     ``old``, or if other clients keep writing its ConfigMap.
@@ -125,7 +119,7 @@ def _build_contention_error(name: str) -> ConflictError:
 
 
 def delete_record(kube: Kube, name: str) -> None:
-    """Delete the ConfigMap that lists the labels and taints we set on a Node being removed.
+    """Delete the ownership record of a Node being removed.
 
     Any records in the legacy shared ConfigMap are migrated first, so that no copy remains there.
     """
@@ -136,8 +130,8 @@ def delete_record(kube: Kube, name: str) -> None:
 def migrate_legacy_records(kube: Kube, shared: JsonObject | None) -> None:
     """Split the legacy ConfigMap ``shared`` into one ConfigMap per Node, then empty it.
 
-    Each entry records which labels and taints this project has set on one Node. Per-Node ConfigMaps
-    that already exist are left unchanged. Does nothing if ``shared`` is None or empty.
+    Per-Node ConfigMaps that already exist are left unchanged. Does nothing if ``shared`` is None or
+    empty.
     """
     lines = _get_data(shared)
     if shared is None or not lines:
@@ -165,7 +159,7 @@ def migrate_legacy_records(kube: Kube, shared: JsonObject | None) -> None:
 
 
 def _read_config_maps(kube: Kube, names: Collection[str] | None) -> dict[str, JsonObject]:
-    """Return the ConfigMaps that list the labels and taints we set on each Node, by Node name.
+    """Return the ConfigMaps of the ownership records, by Node name.
 
     If ``names`` has exactly one name, only that ConfigMap is fetched. Otherwise all are returned.
     """

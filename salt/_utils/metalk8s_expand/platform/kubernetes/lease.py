@@ -1,4 +1,4 @@
-"""Read and write the Lease that lets only one command at a time add or remove nodes."""
+"""Read and write the Lease of the lock."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from metalk8s_expand.platform.kubernetes.metadata import LEASE_NAME, LEASE_NAMES
 
 
 class LeaseClient:
-    """A client for the Lease that lets only one command at a time add or remove nodes.
+    """A client for the Lease of the lock.
 
     Every write is a compare-and-swap, and raises ConflictError if another process wrote first.
     """

@@ -11,7 +11,7 @@ JsonMapping = Mapping[str, Any]
 
 FIELD_MANAGER = "metalk8s-expand"
 SYSTEM_NAMESPACE = "kube-system"
-# The Lease that lets only one command at a time add or remove nodes.
+# The Lease of the lock.
 LEASE_NAMESPACE = SYSTEM_NAMESPACE
 LEASE_NAME = "metalk8s-expand"
 

@@ -1,8 +1,7 @@
 """Store this extension's files on the Salt master, mostly in the master's cache directory.
 
-The main ones are reports, which record what one run of a command such as ``expand`` did, and plans,
-which list the steps that a command would take on each node. Other modules store small files here
-too, such as the SSH host keys from the pillar.
+The main ones are reports and plans. Other modules store small files here too, such as the SSH host
+keys from the pillar.
 """
 
 from __future__ import annotations
@@ -81,18 +80,14 @@ def _read_report_retention(opts: Mapping[str, Any]) -> int:
 
 
 def locate_html_report(opts: Mapping[str, Any], run: str) -> Path:
-    """Return the path of the HTML report on one execution of a command. It may not exist.
-
-    ``run`` is the ID of that execution.
-    """
+    """Return the path of the HTML report on a run. It may not exist."""
     return locate_directory(opts) / f"report-{run}.html"
 
 
 def save_html_report(opts: Mapping[str, Any], run: str, page: str) -> Path:
-    """Store the HTML report on one execution of a command, and return the file's path.
+    """Store the HTML report on a run, and return the file's path.
 
-    ``run`` is the ID of that execution, and ``page`` is the HTML. The oldest HTML reports are
-    deleted to limit their number.
+    The oldest HTML reports are deleted to limit their number.
     """
     path = _write(ensure_directory(opts) / locate_html_report(opts, run).name, page)
     for old in sorted(ensure_directory(opts).glob("report-*.html"))[:-MAX_STORED_HTML_REPORTS]:
@@ -107,10 +102,7 @@ def list_reports(opts: Mapping[str, Any]) -> list[Path]:
 
 
 def index_reports(opts: Mapping[str, Any]) -> dict[str, Path]:
-    """Map the ID of each run with a stored JSON report to that report's path, oldest first.
-
-    A run is one execution of a command such as ``expand``.
-    """
+    """Map the ID of each run with a stored JSON report to that report's path, oldest first."""
     reports = {}
     for path in list_reports(opts):
         run_id = path.name.partition(".")[0].removeprefix("report-")
@@ -129,10 +121,9 @@ def load_report(path: Path) -> dict[str, Any] | None:
 
 
 def save_plan(opts: Mapping[str, Any], plan: Mapping[str, Any]) -> Path:
-    """Store a plan (the intended steps for each node) as JSON, and return the file's path.
+    """Store a plan as JSON, and return the file's path.
 
-    The file is named after ``plan["digest"]``, the hash that identifies the plan. Only the newest
-    ``MAX_STORED_PLANS`` plans are kept.
+    The file is named after ``plan["digest"]``. Only the newest ``MAX_STORED_PLANS`` plans are kept.
     """
     path = _write(
         ensure_directory(opts) / f"plan-{plan['digest']}.json",
@@ -149,7 +140,7 @@ def save_plan(opts: Mapping[str, Any], plan: Mapping[str, Any]) -> Path:
 
 
 def load_plan(opts: Mapping[str, Any], digest: str) -> dict[str, Any] | None:
-    """Return the plan that ``save_plan`` stored under this digest, the hash that identifies it.
+    """Return the plan that ``save_plan`` stored under this digest.
 
     ``digest`` may be abbreviated, like a Git commit ID. Returns None if no plan or several plans
     match, or if the file is unreadable.

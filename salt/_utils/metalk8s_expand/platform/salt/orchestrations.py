@@ -13,6 +13,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
+from metalk8s_expand.platform.child_process import ensure_can_fork
 from metalk8s_expand.platform.errors import SettingsError
 from metalk8s_expand.platform.hints import (
     Command,
@@ -109,6 +110,7 @@ class Orchestrations:
 
         ``no_ops`` lists the IDs of states that must succeed without doing anything.
         """
+        ensure_can_fork()
         for name, mode in SHARED_CACHE_DIRECTORIES.items():
             # If the job needs a directory that cannot be created, it will report that itself.
             with suppress(OSError):

@@ -2,10 +2,7 @@
 
 The snapshot is the operator's last resort for restoring the cluster. One that cannot be restored is
 worthless, so the command stops before the change unless a snapshot was both saved and verified. A
-"run" is one execution of such a command, and saves at most one snapshot.
-
-These functions may run in a forked child process. They open new connections, keep no global state
-and leave no threads running.
+run saves at most one snapshot.
 """
 
 from __future__ import annotations
@@ -112,8 +109,8 @@ def take_snapshot(
 ) -> SnapshotReport:
     """Save and verify an etcd snapshot, copy it if configured, and delete expired snapshots.
 
-    ``run_id`` identifies this execution of the command and is part of the file name. If a valid
-    snapshot with that name already exists, it is reused.
+    ``run_id`` is part of the file name. If a valid snapshot with that name already exists, it is
+    reused.
 
     Raises PreflightError if the snapshot cannot be stored, UnreachableError if no member provides a
     valid one, and QuorumError if etcd has an alarm or its members are not a single cluster.

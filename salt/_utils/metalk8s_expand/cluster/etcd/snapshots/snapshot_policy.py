@@ -72,8 +72,8 @@ def parse_settings(reader: Reader) -> SnapshotSettings:
 def format_snapshot_name(cluster_id: int, run_id: str) -> str:
     """Return a snapshot's file name, ``etcd-CLUSTER_ID-RUN_ID.db``.
 
-    ``run_id`` identifies the execution of the command that takes the snapshot. The name contains
-    the cluster ID because several clusters may copy their snapshots to the same directory.
+    The name contains the cluster ID because several clusters may copy their snapshots to the same
+    directory.
     """
     return f"etcd-{cluster_id:016x}-{run_id}.db"
 

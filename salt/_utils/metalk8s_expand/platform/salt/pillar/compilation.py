@@ -1,8 +1,4 @@
-"""Compile the Salt master's own pillar, and explain any mistakes in its files.
-
-That pillar contains the declaration: the nodes that the operator wants in the cluster and their
-settings, under the key ``metalk8s_expand``.
-"""
+"""Compile the Salt master's own pillar, and explain any mistakes in its files."""
 
 from __future__ import annotations
 
@@ -106,8 +102,7 @@ def _build_pillar_opts(opts: Mapping[str, Any], master_id: str) -> dict[str, Any
             # The errors of a pillar that is already in the options would carry over.
             "pillar": {},
             "pillarenv": None,
-            # Omit the pillar guard, an extra pillar root that filters out broken files so that they
-            # cannot block other orchestrations. Our commands have to report those files.
+            # Omit the pillar guard, which hides the broken files that we have to report.
             "pillar_roots": isolation.remove_guard(opts["pillar_roots"]),
             "pillar_safe_render_error": False,
         }

@@ -50,8 +50,7 @@ def explain_missing_key(files: Mapping[Path, PillarFile], opts: Mapping[str, Any
             return find_file_problems(path) or [
                 f"{path} has no key {PILLAR_KEY}; it begins with {first_keys}"
             ]
-    # The "guard" is a pillar root that this project ships. It precedes the operator's roots and
-    # filters out broken files. It has a top.sls, so Salt does not notice if the operator has none.
+    # The pillar guard has a top.sls, so Salt does not notice if the operator has none.
     configured_roots = list(opts["pillar_roots"].get("base", ()))
     roots = [root for root in configured_roots if not isolation.is_guard(root)]
     # The two lists differ only if that root is configured.

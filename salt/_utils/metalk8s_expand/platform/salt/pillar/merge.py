@@ -1,7 +1,6 @@
 """Find mistakes in pillar files that render without errors, but lose or mix up data when merged.
 
-Only the declaration is checked: the operator's nodes and settings under the pillar key
-``metalk8s_expand``, which may be spread over many files.
+Only the declaration is checked. It may be spread over many files.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Speed up the orchestration that deploys a node by hiding all other nodes from its pillar.
 
-Only the operator's list of nodes under ``metalk8s_expand:nodes`` is reduced. A node in that list is
-called "declared".
+Only the operator's list of nodes under ``metalk8s_expand:nodes`` is reduced.
 """
 
 from __future__ import annotations
@@ -117,8 +116,7 @@ def _create_overlay_roots(opts: Mapping[str, Any], files: Sequence[Path]) -> dic
     ``DECLARATIONS_OPTION``. Each orchestration can thus supply a different node through its
     options.
     """
-    # The pillar guard, an extra root that filters out broken pillar files, would hide the files to
-    # replace. They are known to render, so it is not needed.
+    # The pillar guard would hide the files to replace. They are known to render.
     pillar_roots = remove_guard(opts["pillar_roots"])
     stubs = []
     for saltenv, roots in pillar_roots.items():
