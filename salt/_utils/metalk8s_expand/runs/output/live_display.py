@@ -41,7 +41,7 @@ DEFAULT_DETAILS: Mapping[str, str] = {
     StepName.DRAIN: "evicting Pods",
     StepName.API_SERVER: "stopping the API server",
     StepName.MEMBER: "removing the etcd member",
-    StepName.RETIRE: "stopping services and wiping the host",
+    StepName.RESET: "stopping services and wiping the host",
 }
 
 

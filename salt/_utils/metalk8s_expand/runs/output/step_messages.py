@@ -26,7 +26,7 @@ START_MESSAGES: Mapping[str, str] = {
     StepName.DEPLOY: "deploying the node",
     StepName.LEAVE_REGISTRY: "releasing the registry's archives",
     StepName.DRAIN: "evicting Pods",
-    StepName.RETIRE: "stopping services and wiping the host",
+    StepName.RESET: "stopping services and wiping the host",
 }
 # ``{result}`` is the summary that the step returns.
 END_MESSAGES: Mapping[str, str] = {
@@ -39,7 +39,7 @@ END_MESSAGES: Mapping[str, str] = {
     StepName.LEADERSHIP: "etcd leadership moved to another member",
     StepName.API_SERVER: "API server stopped",
     StepName.MEMBER: "etcd member removed",
-    StepName.RETIRE: "host wiped",
+    StepName.RESET: "host wiped",
     StepName.KEY: "minion key deleted",
     StepName.NODE: "Node deleted",
 }

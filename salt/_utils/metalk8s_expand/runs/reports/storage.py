@@ -11,7 +11,6 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from metalk8s_expand.cluster.access import list_members
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.platform.errors import ExpandError
 from metalk8s_expand.platform.problems import Problem
@@ -28,7 +27,7 @@ log = logging.getLogger(__name__)
 def read_cluster_state(cluster: ClusterContext) -> ClusterStateData | None:
     """Read the Nodes and etcd members for a report. Return None if the API server fails."""
     try:
-        members = list_members(cluster.access())
+        members = cluster.list_members()
         return describe_cluster(cluster.kube.nodes(), members)
     except ExpandError as error:
         log.warning("cannot read the state of the cluster for the report: %s", error)
