@@ -51,7 +51,7 @@ def load_declaration(stored):
 @pytest.fixture(scope="module")
 def master(salt_factories, server, stored, tmp_path_factory):
     """Return a master whose API server and cache hold the stored data."""
-    master = Master(salt_factories, server, stored, tmp_path_factory.mktemp("stored"))
+    master = Master(salt_factories, server, tmp_path_factory.mktemp("stored"))
     master.declare(load_declaration(stored))
     kube = Kube.from_kubeconfig(str(server.admin))
     eventually("kube-system exists", lambda: kube.namespace("kube-system"))
