@@ -22,7 +22,8 @@ from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.hosts import roster
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.deployments.metalk8s import references
-from metalk8s_expand.deployments.metalk8s.registry.api import list_archives
+from metalk8s_expand.deployments.metalk8s.registry import list_archives
+from metalk8s_expand.deployments.metalk8s.volumes import list_storage_volumes
 from metalk8s_expand.deployments.standalone import orchestration_data
 from metalk8s_expand.operations.pod_test import pods
 from metalk8s_expand.operations.pod_test.runner import SmokeTest
@@ -36,7 +37,6 @@ from metalk8s_expand.operations.removal.drain.api import (
     list_attachments,
     list_persistent_volumes,
     list_pods,
-    list_storage_volumes,
 )
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import DeployError, SettingsError, UnreachableError

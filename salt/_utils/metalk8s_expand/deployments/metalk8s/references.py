@@ -20,15 +20,20 @@ from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.nodes import health, roles
 from metalk8s_expand.cluster.nodes.manifest import VERSION_LABEL
 from metalk8s_expand.cluster.nodes.node_addresses import collect_node_addresses
-from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
+from metalk8s_expand.deployments.departure import DepartingNode
 from metalk8s_expand.platform.clock import Pending, Wait, poll_until
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.errors import ExpandError, LockedError, StoppedError, UnreachableError
+from metalk8s_expand.platform.hints import (
+    Command,
+    Hint,
+    join_hints,
+)
 from metalk8s_expand.platform.kubernetes.client import Kube, explain_forbidden
 from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_name
 from metalk8s_expand.platform.kubernetes.types import PodObject
 from metalk8s_expand.platform.parsing.addresses import canonicalize
-from metalk8s_expand.platform.problems import Problem
+from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.salt import orchestration_result, orchestrations, saltenv
 from metalk8s_expand.platform.sanitize import sanitize
 from metalk8s_expand.runs.context import RunContext
@@ -119,7 +124,7 @@ NODE_LISTS = (
 )
 
 
-def find_ingress_address_warnings(cluster: ClusterContext, node: NodeInventory) -> list[str]:
+def find_ingress_address_warnings(cluster: ClusterContext, node: DepartingNode) -> list[Problem]:
     """Return a warning if the control-plane ingress is reached at one of a node's addresses."""
     name = node.name
     try:
@@ -128,19 +133,20 @@ def find_ingress_address_warnings(cluster: ClusterContext, node: NodeInventory) 
             return []
         external_ips = _read_ingress_addresses(cluster.kube)
     except ExpandError as error:
-        return [f"cannot tell whether {name} has the ingress address: {error.as_problem}"]
-    if not external_ips or external_ips[0] not in _find_released_addresses(node):
+        return [error.as_problem.prepend(f"cannot tell whether {name} has the ingress address: ")]
+    if not external_ips or external_ips[0] not in node.released_addresses:
         return []
-    return [
+    hint = Hint(
         f"{external_ips[0]}, the address of {name}, is the address of the control-plane ingress:"
         " the MetalK8s UI, Grafana and OIDC logins do not work without this node. To move it,"
         " follow 'Changing the Control Plane Ingress IP' in the MetalK8s documentation: change"
-        " spec.controlPlane.ingress of the ClusterConfig main, and then run:"
-        f" {_format_command(saltenv.CHANGE_INGRESS_ADDRESS, version)}"
-    ]
+        " spec.controlPlane.ingress of the ClusterConfig main, and then run: ",
+        _build_command(saltenv.CHANGE_INGRESS_ADDRESS, version),
+    )
+    return [to_problem(hint)]
 
 
-def plan_updates(
+def plan_list_updates(
     cluster: ClusterContext, settings: Settings, leaving: Mapping[str, Collection[str]]
 ) -> dict[str, list[str]]:
     """Return the entries to take out of each list, by kind. ``leaving`` has roles by node name."""
@@ -158,7 +164,7 @@ def plan_updates(
     return updates
 
 
-def update_node_lists(removal: Operation, node: NodeInventory, kinds: Collection[str]) -> None:
+def update_node_lists(removal: Operation, node: DepartingNode, kinds: Collection[str]) -> None:
     """Take removed nodes out of the Kubernetes objects in which MetalK8s lists nodes.
 
     The objects are those in ``NODE_LISTS`` of the planned ``kinds``, and each is rewritten by a
@@ -172,33 +178,26 @@ def update_node_lists(removal: Operation, node: NodeInventory, kinds: Collection
         return
     for node_list in NODE_LISTS:
         if node_list.kind in kinds:
-            for failure in _update_list(removal, node_list, version):
+            failure = _update_list(removal, node_list, version)
+            if failure:
                 removal.problems.append(Problem("node-list-outdated", failure))
-    addresses = _find_released_addresses(node)
+    addresses = node.released_addresses
     removal.notes += _describe_stale_etcd_endpoints(cluster.kube, node.name, addresses, version)
 
 
-def _find_released_addresses(node: NodeInventory) -> set[str]:
-    """Return the addresses of a node, except those that another Node's kubelet now reports."""
-    addresses = {address for address in node.addresses[node.name] if address}
-    for _declared, *reported in node.other_addresses.values():
-        addresses.difference_update(reported)
-    return addresses
-
-
-def _update_list(removal: Operation, node_list: NodeList, version: str) -> list[str]:
+def _update_list(removal: Operation, node_list: NodeList, version: str) -> Hint | None:
     """Run the SLS that rewrites a Kubernetes object, if that object still lists removed nodes.
 
-    Return the failures.
+    Return what failed, or None.
     """
     run = removal.run
     settings = removal.settings
     kube = run.cluster.kube
-    command = _format_command(node_list.sls, version)
+    command = _build_command(node_list.sls, version)
     try:
         stale = node_list.find_stale_entries(kube, settings)
         if not stale:
-            return []
+            return None
         log.debug("%s has %d stale entries", node_list.description, len(stale))
         problems = _find_upgrade_problems(kube, version)
         if not problems:
@@ -208,23 +207,30 @@ def _update_list(removal: Operation, node_list: NodeList, version: str) -> list[
     except (StoppedError, LockedError):
         raise
     except ExpandError as error:
-        return [
-            f"{node_list.description} may still list removed nodes: {error.as_problem}. To update"
-            f" it, run: {command}"
-        ]
+        return Hint(
+            f"{node_list.description} may still list removed nodes: ",
+            error.as_problem,
+            ". To update it, run: ",
+            command,
+        )
     if remaining:
-        reason = "; ".join(problems) or f"{node_list.sls} succeeded but did not change that"
-        return [
-            f"{node_list.description} still lists {format_first_names(remaining)}: {reason}."
-            f" To update it, fix the cause and run: {command}"
-        ]
-    removal.notes.append(f"{node_list.description} no longer lists {format_first_names(stale)}")
+        reason = join_hints(problems) or f"{node_list.sls} succeeded but did not change that"
+        return Hint(
+            f"{node_list.description} still lists {format_first_names(remaining)}: ",
+            reason,
+            ". To update it, fix the cause and run: ",
+            command,
+        )
+    note = f"{node_list.description} no longer lists {format_first_names(stale)}"
+    removal.notes.append(to_problem(note))
     if problems:
-        return [f"{node_list.sls} failed: {'; '.join(problems)}. To repeat it, run: {command}"]
-    return []
+        return Hint(
+            f"{node_list.sls} failed: ", join_hints(problems), ". To repeat it, run: ", command
+        )
+    return None
 
 
-def _find_upgrade_problems(kube: Kube, version: str) -> list[str]:
+def _find_upgrade_problems(kube: Kube, version: str) -> list[Problem]:
     """Return a message if some Nodes are not at ``version``, as in an unfinished upgrade.
 
     The orchestrations that update MetalK8s's lists of nodes must not run then. Each also deploys an
@@ -238,21 +244,21 @@ def _find_upgrade_problems(kube: Kube, version: str) -> list[str]:
     if not outdated_nodes:
         return []
     names = format_first_names(outdated_nodes)
-    return [f"the upgrade or downgrade of {names} to {version} is not finished"]
+    return [to_problem(f"the upgrade or downgrade of {names} to {version} is not finished")]
 
 
-def _orchestrate(run: RunContext, sls: str, version: str) -> list[str]:
+def _orchestrate(run: RunContext, sls: str, version: str) -> list[Problem]:
     """Run an SLS as an orchestration, wait for its result, and return its failures."""
     run.ensure_step_can_start("references")
     jobs = orchestrations.Orchestrations(run.cluster.opts)
     job = jobs.generate_job_id()
 
-    def read_failures() -> list[str] | Pending:
+    def read_failures() -> list[Problem] | Pending:
         result = jobs.result(job)
         if result is not None:
             return orchestration_result.find_problems(result)
         if jobs.is_dead(job):
-            return [f"job {job} exited without a result"]
+            return [to_problem(f"job {job} exited without a result")]
         return Pending((f"job {job} is still running",))
 
     log.debug("starting %s as job %s", sls, job)
@@ -266,7 +272,7 @@ def _orchestrate(run: RunContext, sls: str, version: str) -> list[str]:
 
 def _describe_stale_etcd_endpoints(
     kube: Kube, name: str, addresses: Collection[str], version: str
-) -> list[str]:
+) -> list[Problem]:
     """Return a note if API servers still have the removed node in their ``--etcd-servers`` flag.
 
     The flag is not updated here. That would restart every API server, so the operator chooses the
@@ -275,7 +281,9 @@ def _describe_stale_etcd_endpoints(
     try:
         pods = kube.list_all(SYSTEM_PODS, {"labelSelector": "component=kube-apiserver"})
     except ExpandError as error:
-        return [f"the API servers may still list {name} as an etcd endpoint: {error.as_problem}"]
+        return [
+            error.as_problem.prepend(f"the API servers may still list {name} as an etcd endpoint: ")
+        ]
     nodes = []
     for pod in cast("list[PodObject]", pods):
         pod_node = sanitize(pod["spec"].get("nodeName", ""))
@@ -285,11 +293,13 @@ def _describe_stale_etcd_endpoints(
             nodes.append(pod_node)
     if not nodes:
         return []
-    return [
+    hint = Hint(
         f"the API servers of {format_first_names(nodes)} still list {name} in --etcd-servers."
         " They use the other members, and updating the flag restarts them one after another."
-        f" To update it, run: {_format_command(saltenv.API_SERVERS, version)}"
-    ]
+        f" To update it, run: ",
+        _build_command(saltenv.API_SERVERS, version),
+    )
+    return [to_problem(hint)]
 
 
 def _parse_etcd_hosts(pod: PodObject) -> list[str]:
@@ -330,5 +340,5 @@ def _has_sls(cluster: ClusterContext, sls: str, version: str) -> bool:
     return cluster.files.has_sls(sls, saltenv.format_saltenv(version))
 
 
-def _format_command(sls: str, version: str) -> str:
-    return f"salt-run state.orchestrate {sls} saltenv={saltenv.format_saltenv(version)}"
+def _build_command(sls: str, version: str) -> Command:
+    return Command(f"salt-run state.orchestrate {sls} saltenv={saltenv.format_saltenv(version)}")

@@ -8,11 +8,12 @@ from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.deployments import proxy_update
-from metalk8s_expand.deployments.metalk8s import references
+from metalk8s_expand.deployments.removal import plan_list_updates, update_node_lists
 from metalk8s_expand.deployments.standalone import proxies as standalone_proxies
 from metalk8s_expand.operations.removal.operation import Removal
 from metalk8s_expand.operations.removal.planning.plan import RemovalPlan
 from metalk8s_expand.platform.kubernetes.metadata import get_name
+from metalk8s_expand.platform.problems import to_problem
 from metalk8s_expand.runs.plans import UPDATE_PROXIES
 from metalk8s_expand.runs.reports.phases import PhaseName
 
@@ -23,7 +24,7 @@ def add_pending_work(cluster: ClusterContext, settings: Settings, plan: RemovalP
         return plan
     with cluster.cache_reads():
         leaving = {plan.name: plan.roles} if plan.steps else {}
-        work = references.plan_updates(cluster, settings, leaving)
+        work = plan_list_updates(cluster, settings, leaving)
         if proxies := _select_proxies(cluster, settings, plan) - {plan.name}:
             work[UPDATE_PROXIES] = sorted(proxies)
     return replace(plan, pending_work=work)
@@ -50,9 +51,9 @@ def clean_up(removal: Removal) -> None:
     plan = removal.plan
     with (
         removal.phases.measure(PhaseName.REFERENCES),
-        removal.require("the update of MetalK8s's add-ons"),
+        removal.require("the update of the add-ons"),
     ):
-        references.update_node_lists(removal, removal.inventory, plan.pending_work)
+        update_node_lists(removal, removal.departing_node, plan.pending_work)
     with (
         removal.phases.measure(PhaseName.PROXIES),
         removal.require("the update of the API proxies"),
@@ -69,10 +70,11 @@ def _update_proxies(removal: Removal) -> None:
     cluster = removal.run.cluster
     standalone = _list_standalone_nodes(cluster)
     if was_master and standalone and plan.name in removal.settings.nodes:
-        removal.notes.append(
+        note = (
             f"the API proxies list {plan.name} as long as the pillar does; they skip it while it"
             " does not respond"
         )
+        removal.notes.append(to_problem(note))
     standalone_proxies.mark_stale(cluster.kube, standalone.intersection(planned))
     proxy_update.update_proxies(removal, planned)
 

@@ -22,6 +22,7 @@ from metalk8s_expand.operations.removal.safety_checks import (
 from metalk8s_expand.platform.clock import Pending, Wait, retry_until
 from metalk8s_expand.platform.console.formatting import format_count
 from metalk8s_expand.platform.errors import DeployError, ExpandError, PreflightError, QuorumError
+from metalk8s_expand.platform.problems import to_problem
 from metalk8s_expand.runs.output.step_messages import NOTHING_TO_DO
 from metalk8s_expand.runs.reports.phases import PhaseName
 
@@ -116,7 +117,8 @@ def remove_member(removal: Removal) -> str:
         voter_count = len(quorum.list_voters(etcd.members()))
         quorum_size = quorum.compute_quorum(voter_count)
         voters = format_count(voter_count, "voter")
-        removal.notes.append(f"etcd now has {voters}, and needs {quorum_size} for a quorum")
+        note = f"etcd now has {voters}, and needs {quorum_size} for a quorum"
+        removal.notes.append(to_problem(note))
     return "removed"
 
 
@@ -142,7 +144,7 @@ def ensure_no_member(removal: Removal) -> None:
         members = [inventory.member] if inventory.member else []
         # A new member that has not started has no name, and perhaps an unexpected address.
         members += [member for member in inventory.unclaimed_members if member.id not in known_ids]
-        problems = [f"etcd has the member {member.display_name}" for member in members]
+        problems = [to_problem(f"etcd has the member {member.display_name}") for member in members]
         return Pending(problems) if problems else True
 
     wait = Wait(

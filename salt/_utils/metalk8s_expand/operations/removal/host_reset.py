@@ -25,7 +25,11 @@ from metalk8s_expand.platform.errors import (
     SettingsError,
     UnreachableError,
 )
+from metalk8s_expand.platform.hints import (
+    join_hints,
+)
 from metalk8s_expand.platform.parsing.schema import Schema
+from metalk8s_expand.platform.problems import to_problem
 from metalk8s_expand.platform.remote import reset_host
 from metalk8s_expand.platform.salt.master import read_master_key
 from metalk8s_expand.platform.salt_calls.ssh import list_thin_directories
@@ -180,7 +184,9 @@ def apply_action(
             "ChangeResponse", run_action(cluster, settings, node, mode, epoch, identity)
         )
     except ExpandError as error:
-        error.hint = f"make the host reachable and run the same command again; {error.hint}"
+        error.hint = join_hints(
+            ["make the host reachable and run the same command again", error.hint]
+        )
         raise
     if response["refused"]:
         raise ConflictError(
@@ -194,7 +200,7 @@ def apply_action(
             f"the host could not {_ACTIONS[mode]}",
             code="host-reset-failed",
             node=node.name,
-            problems=response["failed"],
+            problems=[to_problem(failure) for failure in response["failed"]],
             hint=(
                 "fix it on the host and run the same command again, which skips what is done; if"
                 " the host is beyond repair, switch it off and use force=True"

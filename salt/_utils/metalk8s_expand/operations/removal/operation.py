@@ -8,6 +8,7 @@ from functools import cached_property
 
 from metalk8s_expand.cluster.etcd.client import Etcd
 from metalk8s_expand.cluster.etcd.members import Member, find_by_node
+from metalk8s_expand.deployments.departure import DepartingNode
 from metalk8s_expand.operations.removal.drain.blocked_pods import BlockedPod
 from metalk8s_expand.operations.removal.planning import discovery
 from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
@@ -27,12 +28,14 @@ class Removal(Operation):
     plan: RemovalPlan = field(kw_only=True)
     # The Pods that made the drain fail.
     blocked_pods: list[BlockedPod] = field(default_factory=list)
-    # The last reason that ``report_wait`` displayed.
-    _last_progress: str = field(default="", init=False)
 
     @property
     def name(self) -> str:
         return self.plan.name
+
+    @property
+    def departing_node(self) -> DepartingNode:
+        return self.inventory.as_departing_node(self.options.force)
 
     @cached_property
     def phases(self) -> PhaseLog:
@@ -50,13 +53,3 @@ class Removal(Operation):
     def find_member(self, members: Sequence[Member]) -> Member | None:
         """Return the etcd member that belongs to the node being removed, or None."""
         return find_by_node(members, self.name, self.inventory.addresses)
-
-    def report_wait(self, step: str, reason: str) -> None:
-        """Show the operator what a step is waiting for, unless the same reason was just shown.
-
-        This also renews the run's lock, and raises StoppedError if a stop was requested.
-        """
-        self.run.ensure_not_stopped()
-        if reason != self._last_progress:
-            self._last_progress = reason
-            self.run.progress(self.name, step, reason)

@@ -12,6 +12,9 @@ from metalk8s_expand.operations.removal.planning import discovery
 from metalk8s_expand.operations.removal.planning.blockers import find_control_plane_blockers
 from metalk8s_expand.platform.clock import Pending, Wait, retry_until
 from metalk8s_expand.platform.errors import ConflictError, QuorumError, UnreachableError
+from metalk8s_expand.platform.hints import (
+    Hint,
+)
 
 # How long a failing check is retried.
 CHECK_TIMEOUT_S = 30.0
@@ -34,7 +37,7 @@ def ensure_cluster_works_without_node(removal: Removal) -> str:
     def attempt() -> bool | Pending:
         removal.run.ensure_not_stopped()
         inventory = discovery.refresh_control_plane(removal.run.cluster, removal.inventory)
-        problems = [blocker.message for blocker in find_control_plane_blockers(inventory)]
+        problems = [blocker.problem for blocker in find_control_plane_blockers(inventory)]
         return Pending(problems) if problems else True
 
     retry_until(wait, attempt, removal.run.clock)
@@ -66,5 +69,7 @@ def ensure_safe_to_continue(removal: Removal) -> None:
             "its kubelet has started to renew its Lease again, so its host is not off",
             code="node-is-alive",
             node=removal.name,
-            hint=f"drain the node and wipe its host: {removal.plan.format_command(force=False)}",
+            hint=Hint(
+                "drain the node and wipe its host: ", removal.plan.format_command(force=False)
+            ),
         )

@@ -19,11 +19,11 @@ def reason_to_dequeue(inventory: NodeInventory) -> str | None:
 
 
 def reason_to_leave_registry(inventory: NodeInventory) -> str | None:
-    """Return why the node must be taken out of MetalK8s's image registry, or None."""
+    """Return why the node must be taken out of the image registry, or None."""
     if inventory.has_registry_label:
         return "it has the role registry"
     # An interrupted removal may already have removed the label.
-    if inventory.node and inventory.archives:
+    if inventory.node and inventory.add_ons.archives:
         return "the registry still has archives on it"
     return None
 

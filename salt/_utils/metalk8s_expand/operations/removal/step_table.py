@@ -9,7 +9,6 @@ drains the Node again if it was uncordoned, and deletes the minion key before it
 
 from __future__ import annotations
 
-from metalk8s_expand.deployments.metalk8s.registry.steps import leave_registry
 from metalk8s_expand.operations.removal import etcd_steps, safety_checks, step_reasons, steps
 from metalk8s_expand.operations.removal.drain.steps import cordon_node, drain_node
 from metalk8s_expand.runs.steps import Step, StepName
@@ -32,7 +31,7 @@ REMOVAL_STEPS = (
         name=StepName.LEAVE_REGISTRY,
         purpose="its registry agent has released its archives, before the drain evicts that agent",
         reason=step_reasons.reason_to_leave_registry,
-        run=leave_registry,
+        run=steps.leave_registry,
     ),
     Step(
         name=StepName.CORDON,

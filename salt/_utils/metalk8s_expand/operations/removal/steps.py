@@ -10,6 +10,7 @@ import logging
 
 from metalk8s_expand.cluster.hosts import former_hosts
 from metalk8s_expand.cluster.nodes import roles, termination
+from metalk8s_expand.deployments import removal as add_ons
 from metalk8s_expand.operations.registration.ownership_store import delete_record
 from metalk8s_expand.operations.removal import etcd_steps, host_reset, queued_request
 from metalk8s_expand.operations.removal.drain.steps import cordon_node, drain_node
@@ -20,7 +21,12 @@ from metalk8s_expand.operations.removal.safety_checks import (
 )
 from metalk8s_expand.platform.clock import Wait, wait_until
 from metalk8s_expand.platform.errors import ConflictError
+from metalk8s_expand.platform.hints import (
+    Command,
+    Hint,
+)
 from metalk8s_expand.platform.kubernetes.metadata import get_uid
+from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.runs.output.step_messages import NOTHING_TO_DO
 from metalk8s_expand.runs.steps import StepName
 
@@ -37,6 +43,13 @@ def dequeue(removal: Removal) -> str:
     run.lock.check()
     queued_request.delete_request(run.cluster.kube, removal.name, run.clock)
     return "deleted"
+
+
+def leave_registry(removal: Removal) -> str:
+    """Take the node out of the image registry. This may take as long as a drain."""
+    archives = removal.inventory.add_ons.archives
+    timeout_s = removal.options.drain_timeout_s
+    return add_ons.leave_registry(removal, removal.departing_node, archives, timeout_s)
 
 
 def stop_api_server(removal: Removal) -> str:
@@ -126,7 +139,7 @@ def _wait_for_deletion(removal: Removal, uid: str) -> None:
     """Wait until the Node with this UID is gone. Finalizers can delay that."""
     name = removal.name
 
-    def find_problems() -> list[str]:
+    def find_problems() -> list[Problem]:
         node = removal.run.cluster.kube.node(name)
         if node is None or get_uid(node) != uid:
             return []
@@ -136,10 +149,10 @@ def _wait_for_deletion(removal: Removal, uid: str) -> None:
         "the Node to be gone",
         NODE_DELETION_TIMEOUT_S,
         node=name,
-        hint=(
+        hint=Hint(
             "check the controller that owns the finalizers, and run the same command again. If"
-            " that controller no longer exists:"
-            f" kubectl patch node {name} {termination.CLEAR_FINALIZERS}"
+            " that controller no longer exists: ",
+            Command(f"kubectl patch node {name} {termination.CLEAR_FINALIZERS}"),
         ),
         code="node-terminating",
     )
@@ -161,5 +174,6 @@ def _change_host(removal: Removal, mode: str) -> str:
         changes, leftovers = host_reset.apply_action(
             run.cluster, removal.settings, contact, mode, run.lock.epoch, report.identity
         )
-    removal.notes += [f"left on the host of {removal.name}: {leftover}" for leftover in leftovers]
+    for leftover in leftovers:
+        removal.notes.append(to_problem(f"left on the host of {removal.name}: {leftover}"))
     return "; ".join(changes) or NOTHING_TO_DO

@@ -10,6 +10,9 @@ import pytest
 from metalk8s_expand.cluster.etcd.members import Member
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.deployments.departure import AddOnInventory
+from metalk8s_expand.deployments.metalk8s.volumes import describe_volumes
+from metalk8s_expand.deployments.removal import HOST_FILES
 from metalk8s_expand.operations.removal.drain.rules import AllowedLosses
 from metalk8s_expand.operations.removal.host_reset import parse_host_report
 from metalk8s_expand.operations.removal.planning.blockers import BlockerCode
@@ -89,6 +92,10 @@ def powered_off(**changes: Any) -> NodeInventory:
     return control_plane(
         **{"node": node(ready="Unknown"), "host": UNREACHABLE, "members": members, **changes}
     )
+
+
+def with_volumes(*names: str) -> AddOnInventory:
+    return AddOnInventory(describe_volumes("w-1", names))
 
 
 def step_names(plan: RemovalPlan) -> list[str]:
@@ -181,23 +188,25 @@ def test_host_that_returns_after_removal_is_wiped() -> None:
 
 
 def test_volumes_of_the_storage_operator_are_named_unless_the_operator_allows_them() -> None:
-    inventory = worker(volumes=("data-1", "data-2"))
+    inventory = worker(add_ons=with_volumes("data-1", "data-2"))
     [blocker] = build_plan(inventory).blockers
     assert blocker.code == BlockerCode.OPERATOR_VOLUMES
-    assert "the Volumes data-1, data-2 on its disks" in blocker.message
-    assert "volumes=True" in blocker.message
+    assert "the Volumes data-1, data-2 on its disks" in blocker.problem.text
+    assert "volumes=True" in blocker.problem.text
     allowed = build_plan(inventory, RemovalOptions(allowed=AllowedLosses(volumes=True)))
     assert allowed.steps == build_plan(worker()).steps
 
 
 def test_volumes_of_a_dead_node_are_named_also_with_force() -> None:
-    assert blocker_codes(powered_off(volumes=("data-1",)), FORCE) == [BlockerCode.OPERATOR_VOLUMES]
+    assert blocker_codes(powered_off(add_ons=with_volumes("data-1")), FORCE) == [
+        BlockerCode.OPERATOR_VOLUMES
+    ]
     both = RemovalOptions(force=True, allowed=AllowedLosses(volumes=True))
-    assert build_plan(powered_off(volumes=("data-1",)), both).steps
+    assert build_plan(powered_off(add_ons=with_volumes("data-1")), both).steps
 
 
 def test_volumes_of_a_removed_node_block_nothing() -> None:
-    gone = NodeInventory("w-1", declared=DECLARED, host=UNREACHABLE, volumes=("data-1",))
+    gone = NodeInventory("w-1", declared=DECLARED, host=UNREACHABLE, add_ons=with_volumes("data-1"))
     assert build_plan(gone).is_empty
 
 
@@ -410,8 +419,8 @@ def test_digest_changes_with_inventory() -> None:
 
 def test_credentials_of_lost_host_depend_on_its_roles() -> None:
     worker_credentials, master_credentials = (
-        list(list_credentials(("node",))),
-        list(list_credentials(MASTER)),
+        list(list_credentials(("node",), HOST_FILES)),
+        list(list_credentials(MASTER, HOST_FILES)),
     )
     assert not any(
         "sa.key" in credential or "etcd" in credential for credential in worker_credentials
@@ -419,8 +428,8 @@ def test_credentials_of_lost_host_depend_on_its_roles() -> None:
     assert any("kubelet-client" in credential for credential in worker_credentials)
     for word in ("sa.key", "encryption.conf", "apiserver-etcd-client", "etcd-peer", "minion"):
         assert any(word in credential for credential in master_credentials), word
-    assert build_credential_notes("cp-1", MASTER)[-1].endswith("remove_node cp-1")
-    assert "etcd" not in build_credential_notes("w-1", ("node",))[-1]
+    assert build_credential_notes("cp-1", MASTER, HOST_FILES)[-1].text.endswith("remove_node cp-1")
+    assert "etcd" not in build_credential_notes("w-1", ("node",), HOST_FILES)[-1].text
 
 
 def test_roles_are_union_of_declaration_and_member() -> None:

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from metalk8s_expand.deployments.metalk8s.registry.api import AGENT_APP_NAME, ARCHIVES
+from metalk8s_expand.deployments.metalk8s.registry import AGENT_APP_NAME, ARCHIVES
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.kubernetes.api import FORBIDDEN
 from tests.fakes.pods import pod

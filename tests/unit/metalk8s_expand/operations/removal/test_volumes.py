@@ -2,7 +2,8 @@
 
 import pytest
 
-from metalk8s_expand.operations.removal.drain.api import PERSISTENT_VOLUMES, STORAGE_VOLUMES
+from metalk8s_expand.deployments.metalk8s.volumes import STORAGE_VOLUMES
+from metalk8s_expand.operations.removal.drain.api import PERSISTENT_VOLUMES
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.kubernetes.api import FORBIDDEN
 from tests.fakes.pods import CLAIM, pod

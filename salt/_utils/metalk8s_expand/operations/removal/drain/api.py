@@ -11,7 +11,7 @@ from typing import cast
 from metalk8s_expand.operations.removal.drain.rules import Claim
 from metalk8s_expand.operations.removal.drain.volumes import PersistentVolumeObject
 from metalk8s_expand.platform.errors import ConflictError, UnreachableError
-from metalk8s_expand.platform.kubernetes.api import FORBIDDEN, JsonObject
+from metalk8s_expand.platform.kubernetes.api import JsonObject
 from metalk8s_expand.platform.kubernetes.client import Kube, drop_managed_fields, explain_forbidden
 from metalk8s_expand.platform.kubernetes.timestamps import parse_timestamp
 from metalk8s_expand.platform.kubernetes.types import PodObject
@@ -21,8 +21,6 @@ log = logging.getLogger(__name__)
 PODS = "/api/v1/pods"
 PERSISTENT_VOLUMES = "/api/v1/persistentvolumes"
 ATTACHMENTS = "/apis/storage.k8s.io/v1/volumeattachments"
-# The custom resource of MetalK8s's storage operator. Each Volume is on a disk of one node.
-STORAGE_VOLUMES = "/apis/storage.metalk8s.scality.com/v1alpha1/volumes"
 # The API server waits up to 30 s for a webhook, and may then allow the eviction without it.
 EVICTION_TIMEOUT_S = 40.0
 MAX_PARALLEL_EVICTIONS = 10
@@ -127,29 +125,6 @@ def list_attachments(kube: Kube, node: str) -> list[str]:
             volume = source.get("persistentVolumeName")
             volumes.append(str(volume or "a volume without a name"))
     return sorted(volumes)
-
-
-def list_storage_volumes(kube: Kube, node: str) -> list[str]:
-    """Return the sorted names of the Volume objects of MetalK8s's storage operator on a Node.
-
-    A cluster without the operator has none. Raises UnreachableError if the request fails.
-    """
-    try:
-        volumes = kube.list_all(STORAGE_VOLUMES)
-    except UnreachableError as error:
-        if error.cause == FORBIDDEN:
-            permission = (
-                "allow the user of the master's kubeconfig to list"
-                " volumes.storage.metalk8s.scality.com"
-            )
-            error.hint = "; ".join(filter(None, (permission, error.hint)))
-        raise
-    names = []
-    for volume in volumes:
-        spec = volume.get("spec") or {}
-        if spec.get("nodeName") == node:
-            names.append(str(volume["metadata"]["name"]))
-    return sorted(names)
 
 
 def list_persistent_volumes(kube: Kube) -> list[PersistentVolumeObject]:

@@ -8,7 +8,14 @@ from typing import TypedDict
 from metalk8s_expand.cluster.nodes.termination import CLEAR_FINALIZERS
 from metalk8s_expand.operations.removal.drain.rules import format_pod_name, has_finished
 from metalk8s_expand.platform.enums import StrEnum
+from metalk8s_expand.platform.hints import (
+    Command,
+    Hint,
+    Text,
+    serialize_commands,
+)
 from metalk8s_expand.platform.kubernetes.types import PodObject
+from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.sanitize import sanitize
 
 DEFAULT_GRACE_PERIOD_S = 30
@@ -38,6 +45,7 @@ class BlockedPodData(TypedDict):
     cause: str
     detail: str
     hint: str
+    commands: list[str]
 
 
 @dataclass(frozen=True)
@@ -50,17 +58,22 @@ class BlockedPod:
     # A description of the cause, with the API server's message if there is one.
     detail: str
     # What the operator can do about it.
-    hint: str
+    hint: Text
 
     def __str__(self) -> str:
         return f"Pod {self.pod} is blocked: {self.detail}"
+
+    @property
+    def problem(self) -> Problem:
+        return to_problem(Hint(f"{self}. To resolve it, ", self.hint))
 
     def as_dict(self) -> BlockedPodData:
         return {
             "pod": self.pod,
             "cause": self.cause.value,
             "detail": self.detail,
-            "hint": self.hint,
+            "hint": str(self.hint),
+            "commands": serialize_commands(self.hint),
         }
 
 
@@ -71,22 +84,22 @@ def explain_rejection(pod: PodObject, status: int | None, message: str) -> Block
     for overlapping budgets, an unreachable webhook and an etcd election alike.
     """
     cause = _classify_rejection(message)
-    list_budgets = (
-        "list the budgets on the bootstrap node:"
-        f" kubectl --namespace {_get_namespace(pod)} get poddisruptionbudgets"
+    list_budgets = Hint(
+        "list the budgets on the bootstrap node: ",
+        Command(f"kubectl --namespace {_get_namespace(pod)} get poddisruptionbudgets"),
     )
-    list_webhooks = (
-        "list the webhooks on the bootstrap node:"
-        " kubectl get validatingwebhookconfigurations,mutatingwebhookconfigurations"
+    list_webhooks = Hint(
+        "list the webhooks on the bootstrap node: ",
+        Command("kubectl get validatingwebhookconfigurations,mutatingwebhookconfigurations"),
     )
-    hints = {
-        Cause.DISRUPTION_BUDGET: f"add healthy replicas or relax the budget; {list_budgets}",
-        Cause.OVERLAPPING_BUDGETS: f"let only one budget select the Pod; {list_budgets}",
-        Cause.WEBHOOK_UNAVAILABLE: f"repair the webhook or delete it; {list_webhooks}",
+    hints: dict[Cause, Text] = {
+        Cause.DISRUPTION_BUDGET: Hint("add healthy replicas or relax the budget; ", list_budgets),
+        Cause.OVERLAPPING_BUDGETS: Hint("let only one budget select the Pod; ", list_budgets),
+        Cause.WEBHOOK_UNAVAILABLE: Hint("repair the webhook or delete it; ", list_webhooks),
         Cause.ADMISSION_DENIED: "ask the owner of that admission webhook or policy",
-        Cause.NAMESPACE_TERMINATING: (
-            "find out what delays the deletion of its namespace, on the bootstrap node:"
-            f" kubectl describe namespace {_get_namespace(pod)}"
+        Cause.NAMESPACE_TERMINATING: Hint(
+            "find out what delays the deletion of its namespace, on the bootstrap node: ",
+            Command(f"kubectl describe namespace {_get_namespace(pod)}"),
         ),
         Cause.API_ERROR: (
             "allow the user of the master's kubeconfig to create pods/eviction"
@@ -129,9 +142,9 @@ def explain_termination(pod: PodObject, grace_left_s: float) -> BlockedPod:
         return _explain_finalizers(pod, metadata["finalizers"])
     if grace_left_s > 0:
         detail = f"it is shutting down, and {grace_left_s:.0f} s of its grace period are left"
-        hint = (
-            "increase drain_timeout_s; to stop it now, on the bootstrap node:"
-            f" {_format_kubectl('delete', pod)} --grace-period=1"
+        hint = Hint(
+            "increase drain_timeout_s; to stop it now, on the bootstrap node: ",
+            _build_command("delete", pod, "--grace-period=1"),
         )
         return BlockedPod(format_pod_name(pod), Cause.GRACE_PERIOD, detail, hint)
     spec = pod.get("spec") or {}
@@ -140,9 +153,12 @@ def explain_termination(pod: PodObject, grace_left_s: float) -> BlockedPod:
         format_pod_name(pod),
         Cause.NOT_TERMINATED,
         "its grace period is over, but the kubelet has not terminated it",
-        f"find the cause on {node}: journalctl --unit kubelet; to continue without waiting for the"
-        " Pod, on the bootstrap node:"
-        f" {_format_kubectl('delete', pod)} --force",
+        Hint(
+            f"find the cause on {node}: ",
+            Command("journalctl --unit kubelet"),
+            "; to continue without waiting for the Pod, on the bootstrap node: ",
+            _build_command("delete", pod, "--force"),
+        ),
     )
 
 
@@ -167,13 +183,16 @@ def _explain_finalizers(pod: PodObject, finalizers: list[str]) -> BlockedPod:
         format_pod_name(pod),
         Cause.FINALIZER,
         f"its deletion waits for the finalizers {sanitize(', '.join(finalizers))}",
-        "check the controller that owns them; if it no longer exists, on the bootstrap node:"
-        f" {_format_kubectl('patch', pod)} {CLEAR_FINALIZERS}",
+        Hint(
+            "check the controller that owns them; if it no longer exists, on the bootstrap node: ",
+            _build_command("patch", pod, CLEAR_FINALIZERS),
+        ),
     )
 
 
-def _format_kubectl(verb: str, pod: PodObject) -> str:
-    return f"kubectl --namespace {_get_namespace(pod)} {verb} pod {pod['metadata']['name']}"
+def _build_command(verb: str, pod: PodObject, options: str) -> Command:
+    name = pod["metadata"]["name"]
+    return Command(f"kubectl --namespace {_get_namespace(pod)} {verb} pod {name} {options}")
 
 
 def _get_namespace(pod: PodObject) -> str:

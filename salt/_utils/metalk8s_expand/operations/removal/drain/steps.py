@@ -39,9 +39,14 @@ from metalk8s_expand.platform.clock import (
 from metalk8s_expand.platform.console.formatting import format_count
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.errors import ConflictError, DeadlineError, DeployError
+from metalk8s_expand.platform.hints import (
+    Hint,
+    join_hints,
+)
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.metadata import get_uid
 from metalk8s_expand.platform.kubernetes.types import PodObject
+from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.runs.output.step_messages import NOTHING_TO_DO
 from metalk8s_expand.runs.output.wait_notice import WaitNotice
 from metalk8s_expand.runs.steps import StepName
@@ -204,7 +209,7 @@ class _Drain:
         explanations = [self._explain_delay(pod) for pod in pending]
         self.blocked = [blocked for blocked in explanations if blocked]
         self._report_progress(len(pending))
-        problems = [f"{blocked}. To resolve it, {blocked.hint}" for blocked in self.blocked]
+        problems = [blocked.problem for blocked in self.blocked]
         overlapping = [
             blocked for blocked in self.blocked if blocked.cause is Cause.OVERLAPPING_BUDGETS
         ]
@@ -218,7 +223,7 @@ class _Drain:
             )
         return Pending(problems)
 
-    def describe_remaining_pods(self) -> list[str]:
+    def describe_remaining_pods(self) -> list[Problem]:
         """Return notes about the Pods that are still on the node after the drain.
 
         These are Pods that the kubelet could not stop, and replacements that came back despite the
@@ -239,7 +244,7 @@ class _Drain:
                 f"Pods came back to {name} despite the cordon, and stop with its host:"
                 f" {format_first_names(owners)}; check their tolerations and nodeName"
             )
-        return notes
+        return [to_problem(note) for note in notes]
 
     def _refresh_pods(self) -> None:
         self._pods = select_pods_to_evict(list_pods(self._kube, self._removal.name))
@@ -352,10 +357,11 @@ def _ensure_evictable(removal: Removal, pods: Sequence[PodObject]) -> None:
             "there are Pods that may not be evicted",
             code="eviction-not-allowed",
             node=removal.name,
-            problems=[str(obstacle) for obstacle in obstacles],
-            hint=(
+            problems=[to_problem(str(obstacle)) for obstacle in obstacles],
+            hint=Hint(
                 "the node stays cordoned; move them and run the same command again, or accept"
-                f" their loss: {removal.plan.format_command(**options)}"
+                " their loss: ",
+                removal.plan.format_command(**options),
             ),
         )
 
@@ -375,8 +381,5 @@ def _wait_for_volumes(removal: Removal) -> None:
         wait = Wait("its volumes to detach", DETACH_TIMEOUT_S, interval=POLL_INTERVAL_S)
         poll_until(wait, attempt, run.clock)
     except DeadlineError as error:
-        attached = ", ".join(map(str, error.problems))
-        removal.notes.append(
-            f"volumes are still attached to {removal.name} after {DETACH_TIMEOUT_S:.0f} s:"
-            f" {attached}"
-        )
+        note = f"volumes are still attached to {removal.name} after {DETACH_TIMEOUT_S:.0f} s: "
+        removal.notes.append(to_problem(Hint(note, join_hints(error.problems, ", "))))

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 
 from metalk8s_expand.cluster.etcd import quorum
 from metalk8s_expand.cluster.etcd.members import Member
 from metalk8s_expand.cluster.nodes import roles, ssh_annotations
 from metalk8s_expand.cluster.nodes.node_addresses import get_internal_ip
-from metalk8s_expand.cluster.nodes.termination import CLEAR_FINALIZERS
 from metalk8s_expand.operations.removal.drain.rules import AllowedLosses, find_obstacles
 from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
 from metalk8s_expand.platform.console.names import format_first_names
@@ -23,8 +22,13 @@ from metalk8s_expand.platform.errors import (
     SettingsError,
     UnreachableError,
 )
-
-VOLUME_RESOURCE = "volumes.storage.metalk8s.scality.com"
+from metalk8s_expand.platform.hints import (
+    Command,
+    Hint,
+    Text,
+    join_hints,
+)
+from metalk8s_expand.platform.problems import Problem, to_problem
 
 
 class BlockerCode(StrEnum):
@@ -52,11 +56,15 @@ class Blocker:
     """A reason to reject the removal of a node before anything is changed."""
 
     code: BlockerCode
-    message: str
+    message: Text | Problem
     # Determines the error, and so the exit code, if this is the most serious blocker.
     error_class: type[ExpandError] = ConflictError
     # The remove_node arguments that override this blocker; empty if the operator must fix it.
     overridden_by: Mapping[str, bool] = field(default_factory=dict)
+
+    @property
+    def problem(self) -> Problem:
+        return to_problem(self.message)
 
 
 def find_blockers(
@@ -98,16 +106,18 @@ def _find_indispensable_blockers(inventory: NodeInventory) -> Iterator[Blocker]:
 def find_control_plane_blockers(inventory: NodeInventory) -> Iterator[Blocker]:
     """Yield the reasons why the Kubernetes API or etcd would not work without this node."""
     if inventory.may_serve_api and not inventory.other_masters:
-        message = f"no other Node with an API server is Ready: {inventory.name} is the last one"
+        message = Hint(
+            f"no other Node with an API server is Ready: {inventory.name} is the last one"
+        )
         if inventory.api_server_problems:
-            problems = "; ".join(inventory.api_server_problems)
-            message = f"no other API server is ready, so repair one first: {problems}"
+            problems = join_hints(inventory.api_server_problems)
+            message = Hint("no other API server is ready, so repair one first: ", problems)
         yield Blocker(BlockerCode.INDISPENSABLE, message)
     for problem in _find_etcd_problems(inventory):
         yield Blocker(BlockerCode.QUORUM, problem, QuorumError)
 
 
-def _find_etcd_problems(inventory: NodeInventory) -> list[str]:
+def _find_etcd_problems(inventory: NodeInventory) -> list[Problem]:
     """Return the reasons why etcd's current state makes it unsafe to remove the node."""
     if inventory.member:
         return quorum.find_remove_problems(inventory.members, inventory.member.id)
@@ -119,16 +129,18 @@ def _find_etcd_problems(inventory: NodeInventory) -> list[str]:
     return problems
 
 
-def _describe_unclaimed_member(inventory: NodeInventory, member: Member) -> str:
-    message = (
+def _describe_unclaimed_member(inventory: NodeInventory, member: Member) -> Problem:
+    problem = to_problem(
         f"etcd has no member at the address of {inventory.name}, and the member"
         f" {member.display_name} is at the address of no known node: if it belongs to"
         f" {inventory.name}, etcd would still count it after the removal. Declare that address"
         " for its node"
     )
     if command := quorum.format_member_removal(inventory.members, member):
-        message += f"; to remove the member instead, run on the bootstrap node: {command}"
-    return message
+        return problem.extend(
+            "; to remove the member instead, run on the bootstrap node: ", command
+        )
+    return problem
 
 
 def _find_host_blockers(inventory: NodeInventory, force: bool) -> Iterator[Blocker]:
@@ -152,41 +164,43 @@ def _find_host_blockers(inventory: NodeInventory, force: bool) -> Iterator[Block
     elif host.responds and not inventory.host_mismatch:
         yield Blocker(BlockerCode.LOGIN_FAILED, _describe_failed_login(inventory), error_class)
     elif not force:
-        message = (
-            f"the removal cannot reset its host: {_describe_host_problem(inventory)}."
-            f" {_suggest_how_to_reach(inventory)}; or use force=True if you know that the node's"
-            " own host is permanently off"
+        hint = Hint(
+            f"the removal cannot reset its host: {_describe_host_problem(inventory)}. ",
+            _suggest_how_to_reach(inventory),
+            "; or use force=True if you know that the node's own host is permanently off",
         )
-        yield Blocker(BlockerCode.HOST_IS_MISSING, message, error_class, {"force": True})
+        yield Blocker(BlockerCode.HOST_IS_MISSING, hint, error_class, {"force": True})
 
 
-def _describe_live_node(inventory: NodeInventory) -> str:
-    return (
+def _describe_live_node(inventory: NodeInventory) -> Hint:
+    return Hint(
         f"the node is alive ({', '.join(inventory.signs_of_life)}), but the removal cannot reach"
-        f" its host: {_describe_host_problem(inventory)}. {_suggest_how_to_reach(inventory)};"
-        " or switch the node's host off, and then use force=True"
+        f" its host: {_describe_host_problem(inventory)}. ",
+        _suggest_how_to_reach(inventory),
+        "; or switch the node's host off, and then use force=True",
     )
 
 
-def _describe_failed_login(inventory: NodeInventory) -> str:
-    message = (
-        f"a machine answers at its address, and may be its host: {inventory.host.failure}."
-        f" {_suggest_how_to_reach(inventory)}; or switch it off, and then use force=True"
+def _describe_failed_login(inventory: NodeInventory) -> Hint:
+    message = Hint(
+        f"a machine answers at its address, and may be its host: {inventory.host.failure}. ",
+        _suggest_how_to_reach(inventory),
+        "; or switch it off, and then use force=True",
     )
     # The operator has to delete the address from every place where a removal looks it up.
-    actions = []
+    actions: list[Text] = []
     if inventory.declared:
         actions.append("delete the node from the declaration")
     if inventory.node:
-        actions.append(
-            "on the bootstrap node, run:"
-            f" kubectl annotate node {inventory.name} {ssh_annotations.HOST}-"
-        )
+        command = Command(f"kubectl annotate node {inventory.name} {ssh_annotations.HOST}-")
+        actions.append(Hint("on the bootstrap node, run: ", command))
     if inventory.contact_file:
-        actions.append(f"on the Salt master, run: rm {shlex.quote(inventory.contact_file)}")
-    if actions:
-        message += f". If it is an unrelated machine, {'; '.join(actions)}; then use force=True"
-    return message
+        command = Command(f"rm {shlex.quote(inventory.contact_file)}")
+        actions.append(Hint("on the Salt master, run: ", command))
+    if not actions:
+        return message
+    actions.append("then use force=True")
+    return Hint(message, ". If it is an unrelated machine, ", join_hints(actions))
 
 
 def _describe_host_problem(inventory: NodeInventory) -> str:
@@ -209,7 +223,7 @@ def suggest_proof(inventory: NodeInventory) -> str | None:
     )
 
 
-def _suggest_how_to_reach(inventory: NodeInventory) -> str:
+def _suggest_how_to_reach(inventory: NodeInventory) -> Text:
     """Return a hint on what to fix so that the removal can log in to the right host over SSH."""
     report = inventory.host_report
     if report is not None and report.names:
@@ -221,14 +235,14 @@ def _suggest_how_to_reach(inventory: NodeInventory) -> str:
     address = get_internal_ip(inventory.node or {})
     if inventory.contact and address == inventory.contact.address:
         if ssh_hint:
-            return f"If that is its host, make it reachable: {ssh_hint}"
+            return Hint("If that is its host, make it reachable: ", ssh_hint)
         return "If its host has moved, declare the node with its new address"
 
     hint = "Declare the node with the address of its own host"
     if address:
         hint += f" (its kubelet last reported {address})"
     if ssh_hint:
-        hint += f", or fix SSH: {ssh_hint}"
+        return Hint(hint, ", or fix SSH: ", ssh_hint)
     return hint
 
 
@@ -248,9 +262,9 @@ def _find_pod_blockers(
 
 def _find_volume_blockers(inventory: NodeInventory, allowed: AllowedLosses) -> Iterator[Blocker]:
     """Yield blockers if volumes would be unavailable without the node."""
-    # A Volume of MetalK8s's storage operator has the same name as its PersistentVolume, and
-    # ``volumes=True`` covers both.
-    pinned = [volume for volume in inventory.pinned_volumes if volume.name not in inventory.volumes]
+    managed = inventory.add_ons.volumes
+    # ``volumes=True`` also covers the PersistentVolume of a managed volume.
+    pinned = [volume for volume in inventory.pinned_volumes if volume.name not in managed.names]
     if pinned and not allowed.delete_local_volumes:
         labels = [f"{volume.name} (claim {'/'.join(volume.claim)})" for volume in pinned]
         yield Blocker(
@@ -259,24 +273,7 @@ def _find_volume_blockers(inventory: NodeInventory, allowed: AllowedLosses) -> I
             " move their data and delete their claims, or use delete_local_volumes=True",
             overridden_by={"delete_local_volumes": True},
         )
-    if inventory.volumes and not allowed.volumes:
+    if managed.names and not allowed.volumes:
         yield Blocker(
-            BlockerCode.OPERATOR_VOLUMES,
-            f"the storage operator has the Volumes {format_first_names(inventory.volumes)} on"
-            f" its disks: move their data, then delete them on the bootstrap node:"
-            f" kubectl delete {VOLUME_RESOURCE} {' '.join(inventory.volumes)}; or use volumes=True,"
-            " which keeps the Volumes and their disks as they are."
-            f" {describe_orphaned_volumes(inventory.volumes)}",
-            overridden_by={"volumes": True},
+            BlockerCode.OPERATOR_VOLUMES, managed.blocker, overridden_by={"volumes": True}
         )
-
-
-def describe_orphaned_volumes(volumes: Sequence[str]) -> str:
-    """Explain how to delete Volumes of MetalK8s's storage operator once their Node is gone."""
-    names = " ".join(volumes)
-    return (
-        "The storage operator cannot delete a Volume without its Node. After the removal, delete"
-        " the claims, and then run on the bootstrap node:"
-        f" kubectl delete --wait=false --ignore-not-found {VOLUME_RESOURCE},persistentvolumes"
-        f" {names} && kubectl patch {VOLUME_RESOURCE},persistentvolumes {names} {CLEAR_FINALIZERS}"
-    )

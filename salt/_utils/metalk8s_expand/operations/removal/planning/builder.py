@@ -6,10 +6,8 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from metalk8s_expand.cluster.etcd import quorum
-from metalk8s_expand.deployments.metalk8s.registry.rules import find_registry_warnings
 from metalk8s_expand.operations.removal.drain.placement import CAUSES
 from metalk8s_expand.operations.removal.planning.blockers import (
-    describe_orphaned_volumes,
     find_blockers,
     find_control_plane_blockers,
     suggest_proof,
@@ -23,7 +21,11 @@ from metalk8s_expand.operations.removal.planning.plan import (
 )
 from metalk8s_expand.operations.removal.step_table import REMOVAL_STEPS
 from metalk8s_expand.platform.console.names import format_first_names
-from metalk8s_expand.platform.problems import Problem
+from metalk8s_expand.platform.hints import (
+    Hint,
+    join_hints,
+)
+from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.sanitize import sanitize
 from metalk8s_expand.runs.reports import current_notes
 from metalk8s_expand.runs.steps import PlannedStep, select_steps
@@ -37,7 +39,7 @@ def build_removal_plan(inventory: NodeInventory, options: RemovalOptions) -> Rem
     blockers = tuple(find_blockers(inventory, options.force, options.allowed))
     inventory = replace(inventory, host_abandoned=options.force and not inventory.is_blank)
     steps: tuple[PlannedStep, ...] = ()
-    warnings: tuple[str, ...] = ()
+    warnings: tuple[Problem, ...] = ()
     if not blockers:
         steps = select_steps(REMOVAL_STEPS, inventory)
         warnings = tuple(_collect_warnings(inventory))
@@ -56,7 +58,7 @@ def build_removal_plan(inventory: NodeInventory, options: RemovalOptions) -> Rem
 
 def _evaluate_guard(inventory: NodeInventory) -> GuardData:
     """Return whether the cluster works without the node, and how etcd's fault tolerance changes."""
-    problems = [blocker.message for blocker in find_control_plane_blockers(inventory)]
+    problems = [blocker.problem.text for blocker in find_control_plane_blockers(inventory)]
     tolerance: ToleranceChangeData | None = None
     member = inventory.member
     if member:
@@ -73,11 +75,11 @@ def _evaluate_guard(inventory: NodeInventory) -> GuardData:
     }
 
 
-def _collect_warnings(inventory: NodeInventory) -> Iterator[str]:
+def _collect_warnings(inventory: NodeInventory) -> Iterator[Problem]:
     """Yield warnings about what the removal leaves behind or may have to wait for."""
     name = inventory.name
     yield from inventory.warnings
-    yield from find_registry_warnings(inventory)
+    yield from inventory.add_ons.warnings
     yield from _warn_about_kept_data(inventory)
     if not inventory.exists:
         if inventory.host_mismatch:
@@ -89,8 +91,9 @@ def _collect_warnings(inventory: NodeInventory) -> Iterator[str]:
                 f"the host of {name} was not wiped, because {inventory.host_mismatch}. {hint}",
             )
         elif inventory.contact and inventory.host.report is None:
-            reason = "; ".join(filter(None, (inventory.host.failure, inventory.host.hint)))
-            yield f"the host of {name} could not be checked, and may not be wiped: {reason}"
+            reason = join_hints([inventory.host.failure, inventory.host.hint])
+            message = f"the host of {name} could not be checked, and may not be wiped: "
+            yield to_problem(Hint(message, reason))
         return
     yield from _warn_about_unschedulable_pods(inventory)
     if inventory.finalizers:
@@ -101,19 +104,15 @@ def _collect_warnings(inventory: NodeInventory) -> Iterator[str]:
         )
     if inventory.pinned_volumes:
         claims = format_first_names(["/".join(volume.claim) for volume in inventory.pinned_volumes])
-        yield (
+        yield to_problem(
             f"these claims stay bound to volumes that only {name} can serve: {claims}. Their Pods"
             " stay Pending until you add the node again or delete the claims"
         )
-    if inventory.volumes:
-        volumes = format_first_names(inventory.volumes)
-        yield (
-            f"the Volumes {volumes} keep referring to {name}."
-            f" {describe_orphaned_volumes(inventory.volumes)}"
-        )
+    if inventory.add_ons.volumes.names:
+        yield to_problem(inventory.add_ons.volumes.warning)
 
 
-def _warn_about_kept_data(inventory: NodeInventory) -> Iterator[str]:
+def _warn_about_kept_data(inventory: NodeInventory) -> Iterator[Problem]:
     report = inventory.host.report
     if report is None:
         return
@@ -128,7 +127,7 @@ def _warn_about_kept_data(inventory: NodeInventory) -> Iterator[str]:
         )
 
 
-def _warn_about_unschedulable_pods(inventory: NodeInventory) -> Iterator[str]:
+def _warn_about_unschedulable_pods(inventory: NodeInventory) -> Iterator[Problem]:
     for cause, explanation in CAUSES.items():
         pods = [entry["pod"] for entry in inventory.unschedulable_pods if entry["cause"] == cause]
         if pods:

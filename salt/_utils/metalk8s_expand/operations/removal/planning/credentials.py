@@ -6,7 +6,13 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from metalk8s_expand.cluster.certificates import signing_policies
 from metalk8s_expand.cluster.nodes import roles
-from metalk8s_expand.platform.hints import format_command
+from metalk8s_expand.deployments.departure import HostFiles
+from metalk8s_expand.platform.hints import (
+    Hint,
+    Text,
+    build_command,
+)
+from metalk8s_expand.platform.problems import Problem, to_problem
 
 # What someone who obtains a certificate can do with it, by certificate name. Only privileges that
 # go beyond identifying as this node are listed.
@@ -22,7 +28,7 @@ CERTIFICATE_PRIVILEGES: Mapping[str, str] = {
 }
 
 
-def list_credentials(node_roles: Sequence[str]) -> Iterator[str]:
+def list_credentials(node_roles: Sequence[str], files: HostFiles) -> Iterator[str]:
     """Yield a description of every credential that a node with these roles has received."""
     yield _describe_certificates(node_roles)
     if roles.MASTER in node_roles:
@@ -35,11 +41,7 @@ def list_credentials(node_roles: Sequence[str]) -> Iterator[str]:
             " if the disk is not under your control, add a new key to this file and rewrite all"
             " Secrets"
         )
-        yield (
-            "/var/lib/metalk8s/backups, if MetalK8s has copied a backup there: it contains the keys"
-            " of all CAs, a snapshot of etcd and the SSH key for every host; if the disk is not"
-            " under your control, replace the CAs and the SSH key"
-        )
+        yield from files.master_secrets
     yield (
         "the minion's key: the master has deleted it, and accepts a key only after comparing it"
         " with the key on the host"
@@ -54,17 +56,21 @@ def _describe_certificates(node_roles: Sequence[str]) -> str:
     return f"the certificates {', '.join(names)}: their holder can {'; '.join(privileges)}"
 
 
-def build_credential_notes(name: str, node_roles: Sequence[str]) -> list[str]:
+def build_credential_notes(name: str, node_roles: Sequence[str], files: HostFiles) -> list[Problem]:
     """Return the report's notes about the credentials on a host that could not be reset."""
     etcd_note = " etcd rejects its member, but" if roles.ETCD in node_roles else ""
-    restart_note = (
+    restart_note = Hint(
         f"if the host of {name} starts again,{etcd_note} its kubelet may register the Node again;"
-        f" in that case, wipe the host: {format_command('remove_node', name)}"
+        f" in that case, wipe the host: ",
+        build_command("remove_node", name),
     )
     disk_note = (
         f"wipe or destroy the disk of {name}: it still holds credentials, and Kubernetes and etcd"
         " cannot revoke certificates, which stay valid until they expire. If another person may"
         " have read the disk, replace the CAs"
     )
-    contents = [f"the disk holds {credential}" for credential in list_credentials(node_roles)]
-    return [disk_note, *contents, restart_note]
+    contents = [
+        f"the disk holds {credential}" for credential in list_credentials(node_roles, files)
+    ]
+    notes: list[Text] = [disk_note, *contents, restart_note]
+    return [to_problem(note) for note in notes]

@@ -25,15 +25,13 @@ from metalk8s_expand.cluster.nodes.node_addresses import (
 )
 from metalk8s_expand.cluster.nodes.observed import infer_spec
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
-from metalk8s_expand.deployments.metalk8s import references
-from metalk8s_expand.deployments.metalk8s.registry.api import list_archives
+from metalk8s_expand.deployments.removal import HOST_FILES, inspect_add_ons
 from metalk8s_expand.operations.registration.ownership_store import has_record
 from metalk8s_expand.operations.removal import host_reset, queued_request
 from metalk8s_expand.operations.removal.drain.api import (
     get_bound_volumes,
     list_persistent_volumes,
     list_pods,
-    list_storage_volumes,
 )
 from metalk8s_expand.operations.removal.drain.placement import find_unschedulable
 from metalk8s_expand.operations.removal.drain.rules import Claim, list_claims, select_pods_to_evict
@@ -47,13 +45,17 @@ from metalk8s_expand.operations.removal.drain.volumes import (
 from metalk8s_expand.operations.removal.kubelet_monitor import KubeletMonitor
 from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
 from metalk8s_expand.platform.clock import Clock
-from metalk8s_expand.platform.documentation import locate_document
 from metalk8s_expand.platform.errors import SettingsError, UnreachableError
+from metalk8s_expand.platform.hints import (
+    Hint,
+    join_hints,
+)
 from metalk8s_expand.platform.kubernetes.api import FORBIDDEN
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_name
 from metalk8s_expand.platform.kubernetes.readiness import find_api_server_problems
 from metalk8s_expand.platform.kubernetes.types import NodeObject, PodObject
+from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.salt import cache
 from metalk8s_expand.platform.salt.master import get_master_node, read_master_key
 from metalk8s_expand.platform.sanitize import sanitize
@@ -67,7 +69,7 @@ REMOVED_NODE_KEY = "removed"
 
 
 def discover_node(
-    cluster: ClusterContext, settings: Settings, name: str, clock: Clock
+    cluster: ClusterContext, settings: Settings, name: str, force: bool, clock: Clock
 ) -> NodeInventory:
     """Collect what Kubernetes, etcd, the Salt master and the host know about a node.
 
@@ -100,7 +102,7 @@ def discover_node(
         pods=tuple(pods),
         unschedulable_pods=find_unschedulable(pods, other_nodes, partial(list_pods, kube)),
         local_claims=find_local_claims(kube, name, pods, nodes),
-        volumes=tuple(list_storage_volumes(kube, name)),
+        host_files=HOST_FILES,
         has_ownership_record=has_record(kube, name),
         is_queued=queued_request.has_request(kube, name),
         is_salt_master=get_master_node(cluster.opts) == name,
@@ -112,13 +114,12 @@ def discover_node(
         return replace(inventory, was_removed=_was_removed(cluster, name))
     inventory = _add_api_servers(inventory, nodes)
     inventory = _add_pinned_volumes(kube, inventory, nodes)
-    inventory = _add_registry(kube, inventory, nodes)
-    warnings = references.find_ingress_address_warnings(cluster, inventory)
-    inventory = replace(inventory, warnings=(*inventory.warnings, *warnings))
+    add_ons = inspect_add_ons(cluster, inventory.as_departing_node(force), nodes)
+    inventory = replace(inventory, add_ons=add_ons)
     if inventory.member:
         error = predict_failure(settings.etcd_snapshot, inventory.members)
         if error:
-            problem = "; ".join(filter(None, (error.message, error.hint)))
+            problem = join_hints([error.message, error.hint])
             inventory = replace(inventory, snapshot_problem=problem)
     # Waiting for a Lease renewal takes time, so skip it if SSH has confirmed that the machine is
     # this node. Such a host is reset whether or not its kubelet is alive.
@@ -166,21 +167,22 @@ def _add_api_servers(inventory: NodeInventory, nodes: Sequence[NodeObject]) -> N
         and not termination.is_terminating(node)
     ]
     working = []
-    all_problems: list[str] = []
+    all_problems: list[Problem] = []
     for master in masters:
         # A Node stays Ready while its API server is down.
         problems = _check_api_server(master) if inventory.may_serve_api else []
-        all_problems += [sanitize(f"{get_name(master)}: {problem}") for problem in problems]
+        for problem in problems:
+            all_problems.append(problem.prepend(f"{get_name(master)}: ").transform(sanitize))
         if not problems:
             working.append(get_name(master))
     return replace(inventory, other_masters=tuple(working), api_server_problems=tuple(all_problems))
 
 
-def _check_api_server(master: NodeObject) -> list[str]:
+def _check_api_server(master: NodeObject) -> list[Problem]:
     address = get_internal_ip(master)
     if not address:
-        return ["its Node reports no address"]
-    return find_api_server_problems(address, ClusterAccess.ca_path)
+        return [to_problem("its Node reports no address")]
+    return list(map(to_problem, find_api_server_problems(address, ClusterAccess.ca_path)))
 
 
 def _list_master_addresses(cluster: ClusterContext, nodes: Sequence[NodeObject]) -> tuple[str, ...]:
@@ -227,37 +229,10 @@ def _add_pinned_volumes(
         # The RBAC role of an earlier release lacks this permission, and removals must keep working.
         if error.cause != FORBIDDEN:
             raise
-        reason = "; ".join(filter(None, (error.message, error.hint)))
-        warning = f"only volumes in use by its Pods were checked: {reason}"
+        reason = join_hints([error.message, error.hint])
+        warning = to_problem(Hint("only volumes in use by its Pods were checked: ", reason))
         return replace(inventory, warnings=(warning,))
     return replace(inventory, pinned_volumes=tuple(_find_pinned(volumes, inventory.name, nodes)))
-
-
-def _add_registry(
-    kube: Kube, inventory: NodeInventory, nodes: Sequence[NodeObject]
-) -> NodeInventory:
-    """Return ``inventory`` with the node's part in MetalK8s's image registry filled in.
-
-    The node's archives (its NodeSolutionArchive objects) are listed even if it lacks the registry
-    role's label, because they may still exist after the label is removed.
-    """
-    label = roles.format_label_key(roles.REGISTRY)
-    registry_nodes = [get_name(node) for node in nodes if label in get_labels(node)]
-    name = inventory.name
-    archives = list_archives(kube, name)
-    warnings = list(inventory.warnings)
-    if archives is None and inventory.has_registry_label:
-        warnings.append(
-            f"whether {name} leaves registry archives behind is unknown, because the master may not"
-            f" list them; to allow it, on the bootstrap node:"
-            f" kubectl apply -f {locate_document('expand-rbac.yaml.j2')}"
-        )
-    return replace(
-        inventory,
-        archives=archives,
-        is_last_registry=registry_nodes == [name],
-        warnings=tuple(warnings),
-    )
 
 
 def _find_node(nodes: Iterable[NodeObject], name: str) -> NodeObject | None:

@@ -13,16 +13,19 @@ from metalk8s_expand.cluster.etcd.members import Member, find_by_node, find_uncl
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.cluster.nodes.node_addresses import list_internal_ips
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.deployments.departure import AddOnInventory, DepartingNode, HostFiles
 from metalk8s_expand.operations.removal.drain.placement import UnschedulablePod
 from metalk8s_expand.operations.removal.drain.rules import Claim
 from metalk8s_expand.operations.removal.drain.volumes import PinnedVolume
+from metalk8s_expand.platform.hints import (
+    Hint,
+)
 from metalk8s_expand.platform.kubernetes.metadata import get_labels
 from metalk8s_expand.platform.kubernetes.types import NodeObject, PodObject
+from metalk8s_expand.platform.problems import Problem
 from metalk8s_expand.platform.sanitize import sanitize
 
 MAX_MACHINE_ID_LENGTH = 64
-# Where MetalK8s writes before it gives the minion a name.
-EARLY_DEPLOYMENT_PATHS = ("/etc/yum", "/etc/salt/", "/var/cache/salt/", "/run/salt/")
 
 
 @dataclass(frozen=True)
@@ -64,7 +67,7 @@ class HostInventory:
     # Why the inspection failed.
     failure: str | None = None
     # How the operator can fix that failure.
-    hint: str | None = None
+    hint: Hint | None = None
     # Whether a machine responds at the address even though the login fails.
     responds: bool = False
     # Whether that machine's SSH host key differs from the one known for the node.
@@ -107,18 +110,13 @@ class NodeInventory:
     local_claims: Collection[Claim] = frozenset()
     # The bound PersistentVolumes that no other node can mount.
     pinned_volumes: tuple[PinnedVolume, ...] = ()
-    # The names of the MetalK8s storage operator's Volumes on the node's disks.
-    volumes: tuple[str, ...] = ()
-    # The names of the node's NodeSolutionArchives, which belong to MetalK8s's image registry. None
-    # if RBAC forbids listing them.
-    archives: tuple[str, ...] | None = ()
-    # Whether this is the only Node with the registry role.
-    is_last_registry: bool = False
+    add_ons: AddOnInventory = field(default_factory=AddOnInventory)
+    host_files: HostFiles = field(default_factory=HostFiles)
     # The names of the other Ready masters. If this node is a master, only those whose API server
     # has itself responded that it is ready.
     other_masters: tuple[str, ...] = ()
     # Why the API servers of the remaining Ready masters do not count.
-    api_server_problems: tuple[str, ...] = ()
+    api_server_problems: tuple[Problem, ...] = ()
     has_ownership_record: bool = False
     # Whether the queue has a request to add the node.
     is_queued: bool = False
@@ -134,9 +132,9 @@ class NodeInventory:
     # Whether the operator has confirmed, with ``force``, that the host is permanently off.
     host_abandoned: bool = False
     # Why no snapshot can be saved before the node's etcd member is removed.
-    snapshot_problem: str | None = None
+    snapshot_problem: Hint | None = None
     # Warnings from collecting this inventory, such as checks that had to be skipped.
-    warnings: tuple[str, ...] = ()
+    warnings: tuple[Problem, ...] = ()
 
     @property
     def exists(self) -> bool:
@@ -203,6 +201,13 @@ class NodeInventory:
                 addresses_by_node[name] = addresses
         addresses_by_node[self.name] = [declared, *reported]
         return addresses_by_node
+
+    def as_departing_node(self, force: bool) -> DepartingNode:
+        released = {address for address in self.addresses[self.name] if address}
+        for _declared, *reported in self.other_addresses.values():
+            released.difference_update(reported)
+        host_is_gone = force or self.is_blank
+        return DepartingNode(self.name, self.node, frozenset(released), host_is_gone)
 
     # etcd
 
@@ -360,7 +365,7 @@ class NodeInventory:
             return self.machine_id_conflict
         paths = list(report.cluster_paths)
         if self._uses_our_servers(report):
-            paths = [path for path in paths if not path.startswith(EARLY_DEPLOYMENT_PATHS)]
+            paths = [path for path in paths if not path.startswith(self.host_files.early_paths)]
         unnamed = f"the host at its address does not report the name {self.name}"
         if paths:
             return f"{unnamed}, but it holds {paths[0]}"

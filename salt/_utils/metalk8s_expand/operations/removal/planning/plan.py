@@ -11,8 +11,17 @@ from metalk8s_expand.operations.removal.drain.placement import UnschedulablePod
 from metalk8s_expand.operations.removal.drain.rules import AllowedLosses
 from metalk8s_expand.operations.removal.planning.blockers import Blocker, BlockerCode
 from metalk8s_expand.platform.errors import ExpandError
-from metalk8s_expand.platform.hints import format_command
-from metalk8s_expand.platform.problems import ProblemData, serialize_details, serialize_texts
+from metalk8s_expand.platform.hints import (
+    Hint,
+    format_command,
+    serialize_commands,
+)
+from metalk8s_expand.platform.problems import (
+    Problem,
+    ProblemData,
+    serialize_details,
+    serialize_texts,
+)
 from metalk8s_expand.runs.plans import build_rejection, compute_digest
 from metalk8s_expand.runs.steps import PlannedStep, StepName
 
@@ -60,6 +69,8 @@ class RemovalPlanData(TypedDict):
     digest: str
     # The code of each blocker, in the order of ``refused``.
     refusal_codes: list[str]
+    # The commands that ``refused`` suggests.
+    commands: list[str]
     next_command: str | None
     warnings: list[str]
     warning_details: list[ProblemData]
@@ -112,7 +123,7 @@ class RemovalPlan:
     # Whether etcd and the API keep working without the node. None if the node is already gone.
     guard: GuardData | None = None
     options: RemovalOptions = field(default_factory=RemovalOptions)
-    warnings: tuple[str, ...] = ()
+    warnings: tuple[Problem, ...] = ()
     # The Pods that would hold up the drain. They are only looked up for a dry run or a confirmation
     # prompt.
     blocked_pods: tuple[BlockedPod, ...] = ()
@@ -164,13 +175,15 @@ class RemovalPlan:
             return None
         severity_order = list(BlockerCode)
         most_serious = min(self.blockers, key=lambda blocker: severity_order.index(blocker.code))
-        problems = [blocker.message for blocker in self.blockers]
+        problems = [blocker.problem for blocker in self.blockers]
         error = build_rejection(self.preview_command, most_serious.error_class, self.name, problems)
         if self.next_command:
             if all(blocker.code == BlockerCode.HOST_IS_ON for blocker in self.blockers):
-                error.hint = f"remove the node without force: {self.next_command}"
+                error.hint = Hint("remove the node without force: ", self.next_command)
             else:
-                error.hint = f"fix these problems, or accept the consequences: {self.next_command}"
+                error.hint = Hint(
+                    "fix these problems, or accept the consequences: ", self.next_command
+                )
         return error
 
     def differences(self, before: Mapping[str, Any]) -> list[str]:
@@ -223,11 +236,12 @@ class RemovalPlan:
             "roles": list(self.roles),
             "given_up": self.host_abandoned,
             "steps": [{"name": step.name, "reason": step.reason} for step in self.steps],
-            "refused": [blocker.message for blocker in self.blockers],
+            "refused": [blocker.problem.text for blocker in self.blockers],
             "guard": self.guard,
             "digest": self.digest,
             "refusal_codes": [blocker.code.value for blocker in self.blockers],
-            "next_command": self.next_command,
+            "commands": serialize_commands(*(blocker.message for blocker in self.blockers)),
+            "next_command": str(self.next_command) if self.next_command else None,
             "warnings": serialize_texts(self.warnings),
             "warning_details": serialize_details(self.warnings),
             "blocked_pods": [pod.as_dict() for pod in self.blocked_pods],

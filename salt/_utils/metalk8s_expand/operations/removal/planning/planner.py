@@ -17,6 +17,10 @@ from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
 from metalk8s_expand.operations.removal.planning.plan import RemovalOptions, RemovalPlan
 from metalk8s_expand.platform.clock import Clock, Pending, Wait, poll_until
 from metalk8s_expand.platform.errors import LockedError
+from metalk8s_expand.platform.hints import (
+    Hint,
+    join_hints,
+)
 from metalk8s_expand.platform.sanitize import sanitize
 from metalk8s_expand.runs import orphaned_jobs
 from metalk8s_expand.runs.journal.reader import describe_current_run, read_journal
@@ -38,7 +42,7 @@ def discover_and_plan(
 
     A failed etcd quorum check is retried, so that a leader election does not block the removal.
     """
-    inventory = discovery.discover_node(cluster, settings, name, clock)
+    inventory = discovery.discover_node(cluster, settings, name, options.force, clock)
     attempts = 0
 
     def attempt() -> RemovalPlan | Pending:
@@ -84,7 +88,7 @@ def preview(
     ignored_jobs = _find_harmless_jobs(cluster, plan, clock)
     operations = running_operations.list_operations(cluster, ignored_jobs)
     if operations:
-        message = f"{'; '.join(operations)}: {running_operations.HINT}"
+        message = Hint(join_hints(operations), ": ", running_operations.HINT)
         blocker = Blocker(BlockerCode.OTHER_OPERATION, message, LockedError)
         return replace(plan, steps=(), blockers=(blocker, *plan.blockers))
     if not plan.has_step(StepName.DRAIN):

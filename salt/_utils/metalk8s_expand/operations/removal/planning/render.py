@@ -15,6 +15,12 @@ from metalk8s_expand.platform.console.text import (
     build_paragraph,
     build_text_block,
 )
+from metalk8s_expand.platform.hints import (
+    Command,
+    Hint,
+    load_hint,
+)
+from metalk8s_expand.platform.problems import load_problems
 from metalk8s_expand.runs.plans import UPDATE_PROXIES
 from metalk8s_expand.runs.reports.cluster_state import format_tolerance
 from metalk8s_expand.runs.steps import StepName
@@ -40,17 +46,17 @@ PENDING_ACTIONS = {
 }
 
 
-def render_removal_plan(plan: RemovalPlanData, command: str | None = None) -> list[Block]:
+def render_removal_plan(plan: RemovalPlanData, command: Command | None = None) -> list[Block]:
     """Render a plan, followed by the ``command`` that applies it, if one is given."""
     blocks = [build_text_block(Segment(f"Removal of {plan['node']}", "title"))]
     pending_work = plan.get("pending_work") or {}
     if not plan["steps"] and not plan["refused"] and not pending_work:
         blocks.append(build_text_block("Nothing to do: the node does not exist.", joined=True))
     if plan["refused"]:
-        blocks.append(_render_blockers(plan["refused"]))
-    if plan.get("next_command"):
+        blocks.append(_render_blockers(plan))
+    if next_command := plan.get("next_command"):
         heading = Segment("To accept the consequences:", "title")
-        blocks.append(build_text_block(heading, f" {plan['next_command']}"))
+        blocks.append(build_text_block(heading, " ", Command(next_command)))
     if plan["guard"]:
         blocks.append(_render_guard(plan["guard"]))
     if plan["steps"]:
@@ -62,7 +68,9 @@ def render_removal_plan(plan: RemovalPlanData, command: str | None = None) -> li
     blocked_pods = plan.get("blocked_pods") or []
     if blocked_pods:
         blocks.append(_render_blocked_pods(blocked_pods))
-    blocks += render_warnings(plan.get("warnings") or ())
+    blocks += render_warnings(
+        load_problems(plan.get("warnings") or (), plan.get("warning_details"))
+    )
     if plan["steps"]:
         summary = "1 node to remove"
         if blocked_pods:
@@ -86,7 +94,8 @@ def _describe_step(name: str, reason: str) -> str:
     return STEP_ACTIONS.get(name, "{reason}").format(reason=reason)
 
 
-def _render_blockers(messages: list[str]) -> Block:
+def _render_blockers(plan: RemovalPlanData) -> Block:
+    messages = [load_hint(text, plan.get("commands")) for text in plan["refused"]]
     label = Segment("REFUSED: ", "bad")
     entries = tuple((build_paragraph(label, message),) for message in messages)
     return Block(entries=entries, noun="reasons")
@@ -115,5 +124,8 @@ def _render_guard(guard: GuardData) -> Block:
 
 def _render_blocked_pods(pods: list[BlockedPodData]) -> Block:
     heading = build_paragraph(Segment("The drain would wait for these Pods:", "warn"))
-    lines = [f"{pod['pod']}: {pod['detail']}; {pod['hint']}" for pod in pods]
+    lines = [
+        Hint(f"{pod['pod']}: {pod['detail']}; ", load_hint(pod["hint"], pod.get("commands")))
+        for pod in pods
+    ]
     return build_list_block(heading, lines, "Pods")

@@ -1,0 +1,53 @@
+"""The data that a removal and the deployments exchange about a departing node."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from metalk8s_expand.platform.hints import Text
+from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.problems import Problem
+
+
+@dataclass(frozen=True)
+class DepartingNode:
+    """A node that is being removed, as it was found during planning."""
+
+    name: str
+    node_obj: NodeObject | None
+    # Its addresses, except those that another Node's kubelet now reports.
+    released_addresses: frozenset[str]
+    # Whether its host is abandoned or already reset, so that no Pod can run there.
+    host_is_gone: bool
+
+
+@dataclass(frozen=True)
+class ManagedVolumes:
+    """The volumes that a storage add-on manages on a node's disks."""
+
+    # These are also the names of their PersistentVolumes.
+    names: tuple[str, ...] = ()
+    # Why they block the removal, and how to delete them first.
+    blocker: Text = ""
+    # What is left to do if the operator removes the node anyway.
+    warning: Text = ""
+
+
+@dataclass(frozen=True)
+class AddOnInventory:
+    """What the cluster's add-ons keep on a departing node."""
+
+    volumes: ManagedVolumes = ManagedVolumes()
+    # The names of the image registry's archives on the node, as far as they could be listed.
+    archives: tuple[str, ...] = ()
+    warnings: tuple[Problem, ...] = ()
+
+
+@dataclass(frozen=True)
+class HostFiles:
+    """What a deployment may have written on a host, beyond the files of Kubernetes."""
+
+    # The prefixes of the paths that it writes before it gives the minion a name.
+    early_paths: tuple[str, ...] = ()
+    # A description of each secret that it stores on a master.
+    master_secrets: tuple[str, ...] = ()

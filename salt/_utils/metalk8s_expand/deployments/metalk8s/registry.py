@@ -1,0 +1,184 @@
+"""Take a node out of MetalK8s's container image registry while its registry agent still runs.
+
+The registry operator creates a NodeSolutionArchive (an "archive") for each image archive on each
+node with the registry role, and deletes them when the Node loses the role's label. Only the agent
+Pod on that node "releases" an archive by removing its finalizer, so the archives would stay forever
+once the node is drained or reset.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator, Sequence
+
+from metalk8s_expand.cluster.nodes import health, roles, termination
+from metalk8s_expand.deployments.departure import DepartingNode
+from metalk8s_expand.platform.clock import Wait, wait_until
+from metalk8s_expand.platform.documentation import locate_document
+from metalk8s_expand.platform.errors import UnreachableError
+from metalk8s_expand.platform.hints import Command, Hint, chain_commands
+from metalk8s_expand.platform.kubernetes.api import FORBIDDEN
+from metalk8s_expand.platform.kubernetes.client import Kube
+from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_name, get_uid
+from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.problems import Problem, to_problem
+from metalk8s_expand.platform.sanitize import sanitize
+from metalk8s_expand.runs.context import RunContext
+from metalk8s_expand.runs.operation import Operation
+from metalk8s_expand.runs.output.step_messages import NOTHING_TO_DO
+from metalk8s_expand.runs.reports import current_notes
+from metalk8s_expand.runs.steps import StepName
+
+ARCHIVES = "/apis/metalk8s.scality.com/v1alpha1/nodesolutionarchives"
+AGENT_APP_NAME = "metalk8s-registry-node-agent"
+ROLE_LABEL = roles.format_label_key(roles.REGISTRY)
+POLL_INTERVAL_S = 2.0
+
+
+def list_archives(kube: Kube, node: str) -> tuple[str, ...] | None:
+    """Return the sorted names of a node's archives.
+
+    Return None if RBAC forbids listing them. A cluster without MetalK8s's registry operator has
+    none. The objects of all nodes are fetched, but there is only one per archive and registry node,
+    so the response stays small in a large cluster.
+    """
+    try:
+        archives = kube.list_all(ARCHIVES)
+    except UnreachableError as error:
+        # The RBAC role of an earlier release lacks this permission, and removals must keep working.
+        if error.cause != FORBIDDEN:
+            raise
+        return None
+    names = []
+    for archive in archives:
+        spec = archive.get("spec") or {}
+        if spec.get("nodeName") == node:
+            names.append(get_name(archive))
+    return tuple(sorted(names))
+
+
+def find_warnings(
+    node: DepartingNode, archives: Sequence[str] | None, nodes: Sequence[NodeObject]
+) -> Iterator[Problem]:
+    """Yield warnings about how the removal of a node affects the registry."""
+    name = node.name
+    registry_nodes = [get_name(other) for other in nodes if ROLE_LABEL in get_labels(other)]
+    if archives is None and name in registry_nodes:
+        hint = Hint(
+            f"whether {name} leaves registry archives behind is unknown, because the master may not"
+            " list them; to allow it, on the bootstrap node: ",
+            Command(f"kubectl apply -f {locate_document('expand-rbac.yaml.j2')}"),
+        )
+        yield to_problem(hint)
+    if registry_nodes == [name]:
+        message = (
+            f"{name} is the last node with the role registry: without it, the registry has no copy"
+            " of its archives and serves no image. Give the role to another node first"
+        )
+        yield Problem(current_notes.LAST_REGISTRY_CODE, message)
+    if archives and not _can_agent_run(node.node_obj, node.host_is_gone):
+        yield _describe_orphaned_archives(name, archives)
+
+
+def leave_registry(
+    operation: Operation, node: DepartingNode, archives: Sequence[str], timeout_s: float
+) -> str:
+    """Remove the role's label, wait until the node's ``archives`` are gone, and return a summary.
+
+    If the agent cannot run, they stay, and the report gets a note on how to delete them.
+    """
+    run = operation.run
+    outcomes = []
+    if _remove_label(run, node.name):
+        outcomes.append("label removed")
+    _wait_for_agent(run, node, archives, timeout_s)
+    remaining = list_archives(run.cluster.kube, node.name)
+    if remaining:
+        note = _describe_orphaned_archives(node.name, remaining)
+        # The plan has the same warning if the node was already down.
+        if note not in operation.notes:
+            operation.notes.append(note)
+        outcomes.append("archives left")
+    elif remaining is not None and archives:
+        outcomes.append("archives released")
+    return "; ".join(outcomes) or NOTHING_TO_DO
+
+
+def _remove_label(run: RunContext, name: str) -> bool:
+    """Remove the role's label from the Node. Return whether it had the label."""
+    kube = run.cluster.kube
+    node_obj = kube.node(name)
+    if node_obj is None or ROLE_LABEL not in get_labels(node_obj):
+        return False
+    run.lock.check()
+    patch = {"metadata": {"uid": get_uid(node_obj), "labels": {ROLE_LABEL: None}}}
+    return kube.merge_patch_node(name, patch) is not None
+
+
+def _wait_for_agent(
+    run: RunContext, node: DepartingNode, archives: Sequence[str], timeout_s: float
+) -> None:
+    """Wait until the node's archives are gone, or its agent cannot run."""
+    kube = run.cluster.kube
+    name = node.name
+
+    def find_remaining() -> list[Problem]:
+        run.ensure_not_stopped()
+        if not _can_agent_run(kube.node(name), node.host_is_gone):
+            return []
+        remaining = list_archives(kube, name)
+        if remaining is None:
+            # RBAC forbids listing the archives, so watch the agent's Pod instead. The registry
+            # operator deletes it once the archives are gone.
+            return [to_problem(f"Pod {pod} still runs") for pod in _list_agents(kube, name)]
+        return [to_problem(f"NodeSolutionArchive {archive} still exists") for archive in remaining]
+
+    hint = Hint("check the registry operator and the node's agent, then run the same command again")
+    if archives:
+        hint = Hint(
+            hint,
+            "; to delete the archives without the agent, on the bootstrap node: ",
+            _build_cleanup_command(archives),
+        )
+    wait = Wait(
+        "the registry agent to release the node's archives",
+        timeout_s,
+        interval=POLL_INTERVAL_S,
+        node=name,
+        code="registry-archives-not-released",
+        hint=hint,
+        log="the Pods of the namespace metalk8s-registry",
+    )
+    message = "waiting for the registry agent to release its archives"
+    run.progress(name, StepName.LEAVE_REGISTRY, message)
+    wait_until(wait, find_remaining, run.clock)
+
+
+def _list_agents(kube: Kube, node: str) -> list[str]:
+    pods = kube.list_all("/api/v1/pods", {"fieldSelector": f"spec.nodeName={node}"})
+    return [
+        get_name(pod)
+        for pod in pods
+        if get_labels(pod).get("app.kubernetes.io/name") == AGENT_APP_NAME
+    ]
+
+
+def _can_agent_run(node_obj: NodeObject | None, host_is_gone: bool) -> bool:
+    return node_obj is not None and not host_is_gone and not health.find_ready_problems(node_obj)
+
+
+def _build_cleanup_command(archives: Sequence[str]) -> Command:
+    objects = shlex.join(["nodesolutionarchives", *map(sanitize, archives)])
+    return chain_commands(
+        Command(f"kubectl delete {objects} --wait=false --ignore-not-found"),
+        Command(f"kubectl patch {objects} {termination.CLEAR_FINALIZERS}"),
+    )
+
+
+def _describe_orphaned_archives(node: str, archives: Sequence[str]) -> Problem:
+    hint = Hint(
+        f"the registry agent of {node} cannot release its archives, and the registry operator"
+        " waits for them forever. After the removal, delete them on the bootstrap node: ",
+        _build_cleanup_command(archives),
+    )
+    return to_problem(hint)
