@@ -7,7 +7,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from metalk8s_expand.cluster.etcd.members import Member
-from metalk8s_expand.platform.clock import Clock
+from metalk8s_expand.platform.clock import Clock, run_task
 
 
 def _allow_change() -> None:
@@ -37,3 +37,8 @@ def removal_of(etcd: Any, name: str, admit: Callable[[], None] = _allow_change) 
         connect_to_etcd=lambda: etcd,
         find_member=find_member,
     )
+
+
+def run_step(step: Callable[[Any], Any], removal: Any) -> str:
+    """Run a step to its end, and return its summary."""
+    return run_task(step(removal), removal.run.clock)

@@ -23,6 +23,7 @@ from metalk8s_expand.commands.context import CommandContext
 from metalk8s_expand.operations.removal import host_reset
 from metalk8s_expand.operations.removal.planning import discovery
 from metalk8s_expand.platform.errors import UnreachableError
+from metalk8s_expand.platform.problems import to_problem
 from metalk8s_expand.platform.salt import minions, running_jobs, saltenv
 from metalk8s_expand.runs.locking.rules import STOP_ANNOTATION
 from metalk8s_expand.runs.output.progress import Progress
@@ -274,7 +275,6 @@ class RemovalCluster:
             (CommandContext, "settings", lambda ctx: self._settings()),
             (host_reset, "run_script", self._run_script),
             (context, "build_access", self._connect),
-            (discovery, "build_access", self._connect),
             (discovery, "find_api_server_problems", self._probe_api_server),
             (FakeCluster, "access", context.ClusterContext.access),
             (minions, "Minions", lambda opts: self.minions),
@@ -301,7 +301,7 @@ class RemovalCluster:
 
     def _probe_api_server(self, address, authority):
         host = self.hosts.get(address)
-        return [] if host and host.facts["api_server"] else ["connection refused"]
+        return [] if host and host.facts["api_server"] else [to_problem("connection refused")]
 
     def _connect(self, kube, nodes):
         etcd_role = roles.format_label_key(roles.ETCD)

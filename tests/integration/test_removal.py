@@ -34,7 +34,7 @@ from metalk8s_expand.runs.output.step_messages import NOTHING_TO_DO
 from tests.fakes.journal import FakeJournal
 from tests.fakes.keys import FakeKeys
 from tests.fakes.lock import FakeLock
-from tests.fakes.removal import removal_of
+from tests.fakes.removal import removal_of, run_step
 from tests.integration.apiserver import ApiServer
 from tests.integration.etcd_host import Host, is_up, voters
 from tests.timing import eventually
@@ -51,12 +51,12 @@ def test_leader_transfers_leadership_before_removal(trio: list[Host]) -> None:
     etcd = second.etcd([third], own=True)
     second.put("before", "kept")
     removal = removal_of(etcd, leader.name)
-    assert etcd_steps.transfer_leadership(removal) != NOTHING_TO_DO
+    assert run_step(etcd_steps.transfer_leadership, removal) != NOTHING_TO_DO
     assert not leader.leads()
-    assert etcd_steps.transfer_leadership(removal) == NOTHING_TO_DO
-    assert etcd_steps.remove_member(removal) != NOTHING_TO_DO
+    assert run_step(etcd_steps.transfer_leadership, removal) == NOTHING_TO_DO
+    assert run_step(etcd_steps.remove_member, removal) != NOTHING_TO_DO
     eventually("two voters", lambda: voters(second) == sorted([second.name, third.name]))
-    assert etcd_steps.remove_member(removal) == NOTHING_TO_DO
+    assert run_step(etcd_steps.remove_member, removal) == NOTHING_TO_DO
     assert third.get("before") == "kept"
 
 
@@ -66,7 +66,7 @@ def test_dead_member_is_removed_and_second_removal_is_rejected(trio: list[Host])
     etcd = leader.etcd([second], own=True)
     with pytest.raises(QuorumError, match="would have 2 voters and need 2 healthy"):
         wait_until(Wait("the guard", 1.0, error=QuorumError), lambda: guard(etcd, second), Clock())
-    assert etcd_steps.remove_member(removal_of(etcd, third.name)) != NOTHING_TO_DO
+    assert run_step(etcd_steps.remove_member, removal_of(etcd, third.name)) != NOTHING_TO_DO
     eventually("two healthy voters", is_up(leader, [leader, second]))
 
 
@@ -82,7 +82,7 @@ def test_cluster_of_two_members_shrinks_to_single_member(trio: list[Host]) -> No
     leader, second, third = by_leadership(trio)
     etcd = leader.etcd([], own=True)
     for host in (third, second):
-        etcd_steps.remove_member(removal_of(etcd, host.name))
+        run_step(etcd_steps.remove_member, removal_of(etcd, host.name))
         host.power_off()
         host.wipe()
     assert voters(leader) == [leader.name]
@@ -93,7 +93,7 @@ def test_cluster_of_two_members_shrinks_to_single_member(trio: list[Host]) -> No
 def test_member_removed_and_wiped_joins_again_immediately(trio: list[Host]) -> None:
     leader, second, third = by_leadership(trio)
     etcd = leader.etcd([second], own=True)
-    etcd_steps.remove_member(removal_of(etcd, third.name))
+    run_step(etcd_steps.remove_member, removal_of(etcd, third.name))
     third.power_off()
     third.wipe()
     third.files.config.unlink()

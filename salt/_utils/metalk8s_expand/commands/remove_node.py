@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -35,6 +34,7 @@ from metalk8s_expand.operations.removal.planning import discovery, planner
 from metalk8s_expand.operations.removal.planning.plan import RemovalOptions, RemovalPlan
 from metalk8s_expand.operations.removal.planning.render import render_removal_plan
 from metalk8s_expand.operations.removal.step_table import REMOVAL_STEPS
+from metalk8s_expand.platform.clock import run_task
 from metalk8s_expand.platform.errors import SettingsError, raise_if_error
 from metalk8s_expand.platform.kubernetes.metadata import get_labels
 from metalk8s_expand.runs import orphaned_jobs
@@ -43,7 +43,6 @@ from metalk8s_expand.runs.plans import find_plan_change
 from metalk8s_expand.runs.reports.render import render_report
 from metalk8s_expand.runs.reports.report import NodeReport
 from metalk8s_expand.runs.reports.storage import read_cluster_state, save_report
-from metalk8s_expand.runs.steps import Step
 
 log = logging.getLogger(__name__)
 
@@ -229,9 +228,9 @@ def _run_steps(removal: Removal) -> NodeReport:
     is deleted.
     """
     name = removal.name
-    # run_steps yields so that an expansion can interleave nodes. A removal has only one node.
-    for _ in removal.run_steps(name, _select_steps_to_run(removal), removal):
-        pass
+    if not removal.plan.is_empty:
+        task = removal.run_steps(name, REMOVAL_STEPS, removal, is_planned=removal.plan.has_step)
+        run_task(task, removal.run.clock)
     planned_steps = tuple(step.name for step in removal.plan.steps)
     report = replace(removal.build_node_report(name), planned_steps=planned_steps)
     if report.ok and removal.inventory.host_report:
@@ -239,21 +238,6 @@ def _run_steps(removal: Removal) -> NodeReport:
     error_message = report.error["message"] if report.error else ""
     removal.run.journal.node_finished(name, error_message)
     return report
-
-
-def _select_steps_to_run(removal: Removal) -> Iterator[Step]:
-    """Yield the planned steps, plus those that have become necessary since planning.
-
-    The caller must run each step before it requests the next one.
-    """
-    if removal.plan.is_empty:
-        return
-    for step in REMOVAL_STEPS:
-        if removal.plan.has_step(step.name):
-            yield step
-        elif step.is_needed_now and step.is_needed_now(removal):
-            log.debug("adding the step %s: it has become necessary since planning", step.name)
-            yield step
 
 
 def parse_options(

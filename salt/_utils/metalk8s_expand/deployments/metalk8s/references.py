@@ -21,7 +21,11 @@ from metalk8s_expand.cluster.nodes import health, roles
 from metalk8s_expand.cluster.nodes.manifest import VERSION_LABEL
 from metalk8s_expand.cluster.nodes.node_addresses import collect_node_addresses
 from metalk8s_expand.deployments.departure import DepartingNode
-from metalk8s_expand.platform.clock import Pending, Wait, poll_until
+from metalk8s_expand.platform.clock import (
+    Pending,
+    Wait,
+    poll_until,
+)
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.errors import ExpandError, LockedError, StoppedError, UnreachableError
 from metalk8s_expand.platform.hints import (
@@ -169,8 +173,6 @@ def update_node_lists(removal: Operation, node: DepartingNode, kinds: Collection
 
     The objects are those in ``NODE_LISTS`` of the planned ``kinds``, and each is rewritten by a
     MetalK8s orchestration. A note says if API servers still have the node as an etcd endpoint.
-
-    No other thread may run during the call, because Salt forks to start an orchestration.
     """
     cluster = removal.run.cluster
     version = _find_metalk8s_version(cluster)
@@ -259,7 +261,7 @@ def _orchestrate(run: RunContext, sls: str, version: str) -> list[Problem]:
             return orchestration_result.find_problems(result)
         if jobs.is_dead(job):
             return [to_problem(f"job {job} exited without a result")]
-        return Pending((f"job {job} is still running",))
+        return Pending([to_problem(f"job {job} is still running")])
 
     log.debug("starting %s as job %s", sls, job)
     try:

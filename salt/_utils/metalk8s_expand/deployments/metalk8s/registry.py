@@ -13,7 +13,11 @@ from collections.abc import Iterator, Sequence
 
 from metalk8s_expand.cluster.nodes import health, roles, termination
 from metalk8s_expand.deployments.departure import DepartingNode
-from metalk8s_expand.platform.clock import Wait, wait_until
+from metalk8s_expand.platform.clock import (
+    Task,
+    Wait,
+    poll_problems,
+)
 from metalk8s_expand.platform.documentation import locate_document
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.hints import Command, Hint, chain_commands
@@ -82,7 +86,7 @@ def find_warnings(
 
 def leave_registry(
     operation: Operation, node: DepartingNode, archives: Sequence[str], timeout_s: float
-) -> str:
+) -> Task[str]:
     """Remove the role's label, wait until the node's ``archives`` are gone, and return a summary.
 
     If the agent cannot run, they stay, and the report gets a note on how to delete them.
@@ -91,7 +95,7 @@ def leave_registry(
     outcomes = []
     if _remove_label(run, node.name):
         outcomes.append("label removed")
-    _wait_for_agent(run, node, archives, timeout_s)
+    yield from _wait_for_agent(run, node, archives, timeout_s)
     remaining = list_archives(run.cluster.kube, node.name)
     if remaining:
         note = _describe_orphaned_archives(node.name, remaining)
@@ -117,7 +121,7 @@ def _remove_label(run: RunContext, name: str) -> bool:
 
 def _wait_for_agent(
     run: RunContext, node: DepartingNode, archives: Sequence[str], timeout_s: float
-) -> None:
+) -> Task[None]:
     """Wait until the node's archives are gone, or its agent cannot run."""
     kube = run.cluster.kube
     name = node.name
@@ -151,7 +155,7 @@ def _wait_for_agent(
     )
     message = "waiting for the registry agent to release its archives"
     run.progress(name, StepName.LEAVE_REGISTRY, message)
-    wait_until(wait, find_remaining, run.clock)
+    yield from poll_problems(wait, find_remaining, run.clock)
 
 
 def _list_agents(kube: Kube, node: str) -> list[str]:

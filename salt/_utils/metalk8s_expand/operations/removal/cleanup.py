@@ -47,7 +47,7 @@ def _select_proxies(cluster: ClusterContext, settings: Settings, plan: RemovalPl
 
 
 def clean_up(removal: Removal) -> None:
-    """Do the plan's pending work. No other thread may be running, because Salt forks."""
+    """Do the plan's pending work."""
     plan = removal.plan
     with (
         removal.phases.measure(PhaseName.REFERENCES),

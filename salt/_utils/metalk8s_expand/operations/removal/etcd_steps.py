@@ -10,6 +10,7 @@ import logging
 from contextlib import suppress
 
 from metalk8s_expand.cluster.etcd import quorum
+from metalk8s_expand.cluster.etcd.client import Etcd
 from metalk8s_expand.cluster.etcd.learner import GUARD_HINT
 from metalk8s_expand.cluster.etcd.members import Member
 from metalk8s_expand.cluster.nodes import roles
@@ -19,7 +20,12 @@ from metalk8s_expand.operations.removal.safety_checks import (
     CHECK_TIMEOUT_S,
     ensure_safe_to_continue,
 )
-from metalk8s_expand.platform.clock import Pending, Wait, retry_until
+from metalk8s_expand.platform.clock import (
+    Pending,
+    Task,
+    Wait,
+    retry,
+)
 from metalk8s_expand.platform.console.formatting import format_count
 from metalk8s_expand.platform.errors import DeployError, ExpandError, PreflightError, QuorumError
 from metalk8s_expand.platform.problems import to_problem
@@ -34,7 +40,7 @@ POLL_INTERVAL_S = 0.3
 ETCD_LOG = "/var/log/pods/kube-system_etcd-*/etcd/*.log on the control-plane nodes"
 
 
-def transfer_leadership(removal: Removal) -> str:
+def transfer_leadership(removal: Removal) -> Task[str]:
     """If the node's etcd member is the leader, make the most up-to-date other voter the leader.
 
     This avoids an election when the member is removed. Return a summary for the report. Raises
@@ -51,67 +57,46 @@ def transfer_leadership(removal: Removal) -> str:
         if member is None:
             return True
         if not leader_id:
-            return Pending(("etcd has no leader at the moment",))
+            return Pending([to_problem("etcd has no leader at the moment")])
         if leader_id != member.id:
             return True
         voters = quorum.list_healthy_voters(members)
         candidates = [voter for voter in voters if voter.id != member.id and voter.name]
         if not candidates:
-            return Pending(("no other voter is healthy",))
+            return Pending([to_problem("no other voter is healthy")])
         successor = max(candidates, key=lambda voter: voter.raft_index or 0)
         removal.run.lock.check()
         was_requested = True
         log.debug("transferring etcd leadership from %x to %x", member.id, successor.id)
         etcd.move_leader(member.id, successor.id)
-        return Pending(("etcd does not report another leader yet",))
+        return Pending([to_problem("etcd does not report another leader yet")])
 
     wait = _build_wait(
         removal, "another etcd member to lead", LEADERSHIP_TIMEOUT_S, code="leader-transfer-failed"
     )
-    retry_until(wait, attempt, removal.run.clock)
+    yield from retry(wait, attempt, removal.run.clock)
     return "another member leads" if was_requested else NOTHING_TO_DO
 
 
-def has_member(removal: Removal) -> bool:
+def has_member(removal: Removal) -> Task[bool]:
     """Return whether etcd currently has a member on the node."""
-    return roles.ETCD in removal.plan.roles and read_member(removal) is not None
+    if roles.ETCD not in removal.plan.roles:
+        return False
+    member = yield from read_member(removal)
+    return member is not None
 
 
-def remove_member(removal: Removal) -> str:
+def remove_member(removal: Removal) -> Task[str]:
     """Save an etcd snapshot, remove the node's etcd member, and return a summary for the report.
 
     Raises QuorumError if the remaining members would have no quorum.
     """
-    if read_member(removal) is None:
+    member = yield from read_member(removal)
+    if member is None:
         return NOTHING_TO_DO
     save_snapshot(removal)
-    ensure_safe_to_continue(removal)
     etcd = removal.connect_to_etcd()
-
-    def attempt() -> bool | Pending:
-        members = etcd.members()
-        member = removal.find_member(members)
-        if member is None:
-            return True
-        problems = quorum.find_remove_problems(members, member.id)
-        if problems:
-            return Pending(problems)
-        if etcd.leader() == member.id:
-            # The member has won an election since the plan was built.
-            transfer_leadership(removal)
-            return Pending(("its member was the leader",))
-        removal.run.lock.check()
-        log.debug("removing etcd member %x", member.id)
-        etcd.remove(member.id)
-        return Pending(("etcd still lists the removed member",))
-
-    wait = _build_wait(
-        removal,
-        f"etcd to remove the member of {removal.name}",
-        MEMBER_REMOVAL_TIMEOUT_S,
-        code="member-removal-failed",
-    )
-    retry_until(wait, attempt, removal.run.clock)
+    yield from _request_removal(removal, etcd)
     # The member is gone, so a failure to write this note must not fail the step.
     with suppress(ExpandError):
         voter_count = len(quorum.list_voters(etcd.members()))
@@ -122,16 +107,53 @@ def remove_member(removal: Removal) -> str:
     return "removed"
 
 
-def read_member(removal: Removal) -> Member | None:
+def _request_removal(removal: Removal, etcd: Etcd) -> Task[None]:
+    """Remove the member as soon as that is safe, and wait until etcd no longer lists it."""
+    is_leader = False
+
+    def attempt() -> bool | Pending:
+        nonlocal is_leader
+        members = etcd.members()
+        member = removal.find_member(members)
+        if member is None:
+            return True
+        problems = quorum.find_remove_problems(members, member.id)
+        if problems:
+            return Pending(problems)
+        is_leader = etcd.leader() == member.id
+        if is_leader:
+            return Pending([to_problem("its member was the leader")])
+        removal.run.lock.check()
+        log.debug("removing etcd member %x", member.id)
+        etcd.remove(member.id)
+        return Pending([to_problem("etcd still lists the removed member")])
+
+    wait = _build_wait(
+        removal,
+        f"etcd to remove the member of {removal.name}",
+        MEMBER_REMOVAL_TIMEOUT_S,
+        code="member-removal-failed",
+    )
+    ensure_safe_to_continue(removal)
+    for pause in retry(wait, attempt, removal.run.clock):
+        if is_leader:
+            # The member has won an election since the plan was built.
+            yield from transfer_leadership(removal)
+        yield pause
+        # The next attempt may remove the member.
+        ensure_safe_to_continue(removal)
+
+
+def read_member(removal: Removal) -> Task[Member | None]:
     """Return the node's current etcd member, or None if it has none. Retries temporary errors."""
     wait = _build_wait(
         removal, "an etcd member to respond", CHECK_TIMEOUT_S, code="etcd-unreachable"
     )
-    members = retry_until(wait, lambda: removal.connect_to_etcd().members(), removal.run.clock)
+    members = yield from retry(wait, lambda: removal.connect_to_etcd().members(), removal.run.clock)
     return removal.find_member(members)
 
 
-def ensure_no_member(removal: Removal) -> None:
+def ensure_no_member(removal: Removal) -> Task[None]:
     """Check that the node's host has no etcd member, so that its etcd data can be wiped.
 
     A member that was added during the removal and matches no other node counts too, because it may
@@ -156,7 +178,7 @@ def ensure_no_member(removal: Removal) -> None:
         error=QuorumError,
         code="member-still-present",
     )
-    retry_until(wait, attempt, removal.run.clock)
+    yield from retry(wait, attempt, removal.run.clock)
 
 
 def save_snapshot(removal: Removal) -> None:

@@ -15,9 +15,15 @@ from metalk8s_expand.cluster.nodes.heartbeats import (
     RENEWAL_TIMEOUT_S,
     read_renewal,
 )
-from metalk8s_expand.platform.clock import Clock, Pending, Wait, retry_until
+from metalk8s_expand.platform.clock import (
+    Clock,
+    Pending,
+    Wait,
+    retry_until,
+)
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.kubernetes.client import Kube
+from metalk8s_expand.platform.problems import to_problem
 
 POLL_INTERVAL_S = 1.0
 
@@ -81,7 +87,7 @@ class KubeletMonitor:
             if self.last_renewal != first_renewal:
                 return True
             # Only gaps between the polls can leave the result undecided until the timeout.
-            return Pending(("the API server is slow",))
+            return Pending([to_problem("the API server is slow")])
 
         timeout = 5 * LEASE_DURATION_S
         wait = Wait(

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from metalk8s_expand.platform.clock import Clock, retry_on_conflict
+from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.kubernetes.client import Kube, store_config_map
+from metalk8s_expand.platform.kubernetes.conflicts import TimeLimit, retry_on_conflict
 from metalk8s_expand.runs.queue_location import CONFIG_MAP_NAME, NAMESPACE
 
 WRITE_TIMEOUT_S = 30.0
@@ -24,4 +25,4 @@ def delete_request(kube: Kube, node: str, clock: Clock) -> None:
         if entries.pop(node, None) is not None:
             store_config_map(kube, NAMESPACE, CONFIG_MAP_NAME, entries, config_map)
 
-    retry_on_conflict(attempt, WRITE_TIMEOUT_S, lambda: RETRY_DELAY_S, clock)
+    retry_on_conflict(attempt, TimeLimit(WRITE_TIMEOUT_S, clock, pause=RETRY_DELAY_S))

@@ -1,6 +1,7 @@
 """The checks that a removal repeats before its destructive steps.
 
-A drain may take minutes, so the plan can be out of date by the time those steps run.
+A drain may take minutes, so the plan can be out of date by the time those steps run. Other tasks
+can change the cluster whenever a step yields, so it must not yield between a check and its action.
 """
 
 from __future__ import annotations
@@ -10,7 +11,13 @@ from metalk8s_expand.deployments.metalk8s import running_operations
 from metalk8s_expand.operations.removal.operation import Removal
 from metalk8s_expand.operations.removal.planning import discovery
 from metalk8s_expand.operations.removal.planning.blockers import find_control_plane_blockers
-from metalk8s_expand.platform.clock import Pending, Wait, retry_until
+from metalk8s_expand.platform.clock import (
+    Pending,
+    Task,
+    Wait,
+    retry,
+    retry_until,
+)
 from metalk8s_expand.platform.errors import ConflictError, QuorumError, UnreachableError
 from metalk8s_expand.platform.hints import (
     Hint,
@@ -20,7 +27,7 @@ from metalk8s_expand.platform.hints import (
 CHECK_TIMEOUT_S = 30.0
 
 
-def ensure_cluster_works_without_node(removal: Removal) -> str:
+def ensure_cluster_works_without_node(removal: Removal) -> Task[str]:
     """Check that the Kubernetes API and etcd will keep working without the node.
 
     The check is retried, so a transient failure does not stop the removal. Return a summary for the
@@ -40,15 +47,17 @@ def ensure_cluster_works_without_node(removal: Removal) -> str:
         problems = [blocker.problem for blocker in find_control_plane_blockers(inventory)]
         return Pending(problems) if problems else True
 
-    retry_until(wait, attempt, removal.run.clock)
+    yield from retry(wait, attempt, removal.run.clock)
     return "the rest of the cluster works without it"
 
 
 def ensure_safe_to_continue(removal: Removal) -> None:
     """Raise an error if it is no longer safe to run the next destructive step of the removal.
 
-    That is the case if this run has lost the cluster-wide lock, if a MetalK8s orchestration such as
-    an upgrade has started, or if the node's kubelet was presumed dead but has renewed its Lease.
+    That is the case if this run has lost its lock, if another orchestration such as an upgrade has
+    started, or if the node's kubelet was presumed dead but has renewed its Lease.
+
+    This blocks instead of yielding, so that the checks made just before it still hold.
     """
     run = removal.run
     run.lock.check()

@@ -67,7 +67,7 @@ REMOVAL_STEPS = (
         disables_node=True,
     ),
     Step(
-        name=StepName.RETIRE,
+        name=StepName.RESET,
         purpose="the cluster's services are stopped on its host, and their files are wiped",
         reason=step_reasons.reason_to_reset_host,
         run=steps.reset_host,

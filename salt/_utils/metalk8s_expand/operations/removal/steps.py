@@ -19,7 +19,12 @@ from metalk8s_expand.operations.removal.safety_checks import (
     ensure_cluster_works_without_node,
     ensure_safe_to_continue,
 )
-from metalk8s_expand.platform.clock import Wait, wait_until
+from metalk8s_expand.platform.clock import (
+    Task,
+    Wait,
+    poll_problems,
+    run_task,
+)
 from metalk8s_expand.platform.errors import ConflictError
 from metalk8s_expand.platform.hints import (
     Command,
@@ -32,8 +37,6 @@ from metalk8s_expand.runs.steps import StepName
 
 log = logging.getLogger(__name__)
 
-# How long the lock is renewed in the background during a blocking SSH call to the host.
-HOST_CALL_TIMEOUT_S = 400.0
 NODE_DELETION_TIMEOUT_S = 20.0
 
 
@@ -45,14 +48,14 @@ def dequeue(removal: Removal) -> str:
     return "deleted"
 
 
-def leave_registry(removal: Removal) -> str:
+def leave_registry(removal: Removal) -> Task[str]:
     """Take the node out of the image registry. This may take as long as a drain."""
     archives = removal.inventory.add_ons.archives
     timeout_s = removal.options.drain_timeout_s
     return add_ons.leave_registry(removal, removal.departing_node, archives, timeout_s)
 
 
-def stop_api_server(removal: Removal) -> str:
+def stop_api_server(removal: Removal) -> Task[str]:
     """Stop the node's API server, after checking that the cluster keeps working without the node.
 
     If the node's etcd member is to be removed next, an etcd snapshot is saved first. Return a
@@ -60,27 +63,34 @@ def stop_api_server(removal: Removal) -> str:
     """
     if removal.plan.has_step(StepName.MEMBER):
         etcd_steps.save_snapshot(removal)
-    ensure_cluster_works_without_node(removal)
+    yield from ensure_cluster_works_without_node(removal)
     ensure_safe_to_continue(removal)
     return _change_host(removal, host_reset.STOP_API_SERVER)
 
 
-def reset_host(removal: Removal) -> str:
+def reset_host(removal: Removal) -> Task[str]:
     """Stop the cluster's services on the host, wipe their files, and return a summary.
 
     The Node is drained again if it was uncordoned. The minion key is deleted from the Salt master
     before it is wiped from the host. Otherwise an interruption could leave the key only on the
     master, and a later ``expand`` would conclude that it belongs to a different host.
     """
-    # If the Node was uncordoned after the drain, it may have received Pods again.
-    if cordon_node(removal) != NOTHING_TO_DO:
-        log.debug("the Node was not cordoned: draining it before the reset")
-        drain_node(removal)
-    if roles.ETCD in removal.plan.roles:
-        etcd_steps.ensure_no_member(removal)
+    yield from _vacate_host(removal)
+    # What held before one of its pauses may no longer hold, so check again without yielding.
+    run_task(_vacate_host(removal), removal.run.clock)
     ensure_safe_to_continue(removal)
     removal.run.cluster.keys().delete(removal.name)
     return _change_host(removal, host_reset.RESET)
+
+
+def _vacate_host(removal: Removal) -> Task[None]:
+    """Make sure that neither workloads nor an etcd member have returned to the host."""
+    # If the Node was uncordoned after the drain, it may have received Pods again.
+    if cordon_node(removal) != NOTHING_TO_DO:
+        log.debug("the Node was not cordoned: draining it before the reset")
+        yield from drain_node(removal)
+    if roles.ETCD in removal.plan.roles:
+        yield from etcd_steps.ensure_no_member(removal)
 
 
 def has_minion_key(removal: Removal) -> bool:
@@ -112,7 +122,7 @@ def has_node(removal: Removal) -> bool:
     return removal.run.cluster.kube.node(removal.name) is not None
 
 
-def delete_node(removal: Removal) -> str:
+def delete_node(removal: Removal) -> Task[str]:
     """Delete the Node object and its ownership record, and wait until the Node is gone.
 
     The record is deleted first, because no later run would look for it without the Node.
@@ -131,11 +141,11 @@ def delete_node(removal: Removal) -> str:
     uid = get_uid(node)
     removal.run.lock.check()
     kube.delete_node(name, uid)
-    _wait_for_deletion(removal, uid)
+    yield from _wait_for_deletion(removal, uid)
     return "deleted"
 
 
-def _wait_for_deletion(removal: Removal, uid: str) -> None:
+def _wait_for_deletion(removal: Removal, uid: str) -> Task[None]:
     """Wait until the Node with this UID is gone. Finalizers can delay that."""
     name = removal.name
 
@@ -156,21 +166,21 @@ def _wait_for_deletion(removal: Removal, uid: str) -> None:
         ),
         code="node-terminating",
     )
-    wait_until(wait, find_problems, removal.run.clock)
+    yield from poll_problems(wait, find_problems, removal.run.clock)
 
 
 def _change_host(removal: Removal, mode: str) -> str:
     """Run ``remote/reset_host.py`` on the node's host, and return a summary of its changes.
 
-    ``mode`` is ``host_reset.STOP_API_SERVER`` or ``host_reset.RESET``. The run's lock is renewed in
-    the background meanwhile. Anything that the script leaves in place is noted in the report.
+    ``mode`` is ``host_reset.STOP_API_SERVER`` or ``host_reset.RESET``. Anything that the script
+    leaves in place is noted in the report.
     """
     run = removal.run
     contact = removal.inventory.contact
     report = removal.inventory.host_report
     assert contact is not None, "steps that change a host are only planned if it has responded"
     assert report is not None
-    with run.lock.renewing(HOST_CALL_TIMEOUT_S):
+    with run.keep_alive():
         changes, leftovers = host_reset.apply_action(
             run.cluster, removal.settings, contact, mode, run.lock.epoch, report.identity
         )

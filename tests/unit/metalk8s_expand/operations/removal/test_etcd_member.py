@@ -14,7 +14,7 @@ from metalk8s_expand.runs.locking.rules import LockLostError
 from metalk8s_expand.runs.output.step_messages import NOTHING_TO_DO
 from tests.fakes.clock import FakeClock
 from tests.fakes.etcd_members import FakeEtcd, voter
-from tests.fakes.removal import removal_of
+from tests.fakes.removal import removal_of, run_step
 
 
 @pytest.fixture
@@ -23,12 +23,12 @@ def etcd(clock: FakeClock) -> FakeEtcd:
 
 
 def moved(etcd: FakeEtcd) -> bool:
-    return etcd_steps.transfer_leadership(removal_of(etcd, "m1")) != NOTHING_TO_DO
+    return run_step(etcd_steps.transfer_leadership, removal_of(etcd, "m1")) != NOTHING_TO_DO
 
 
 def removed(etcd: FakeEtcd) -> bool:
     etcd.led_by = 2
-    return etcd_steps.remove_member(removal_of(etcd, "m1")) != NOTHING_TO_DO
+    return run_step(etcd_steps.remove_member, removal_of(etcd, "m1")) != NOTHING_TO_DO
 
 
 def test_most_current_voter_becomes_leader(etcd: FakeEtcd) -> None:
@@ -100,7 +100,7 @@ def test_run_that_lost_the_lock_changes_nothing(etcd: FakeEtcd, step: Any) -> No
         raise LockLostError("lost")
 
     with pytest.raises(LockLostError):
-        step(removal_of(etcd, "m1", lost))
+        run_step(step, removal_of(etcd, "m1", lost))
     assert etcd.changed == []
 
 

@@ -394,6 +394,28 @@ class TestChangeDuringTheRun:
         assert cluster.remove("cp-1")["retcode"] == 9
         assert len(cluster.etcd.listed) == 3
 
+    def test_upgrade_starts_while_the_member_waits_for_the_quorum(self, cluster):
+        healthy = cluster.etcd.listed[3]
+        cluster.before_step("member", lambda: cluster.stop_etcd("cp-2"))
+        cluster.after(10, lambda: cluster.orchestrations.append(UPGRADE))
+        cluster.after(10, lambda: cluster.etcd.put(healthy))
+
+        assert cluster.remove("cp-1")["retcode"] == 9
+        assert len(cluster.etcd.listed) == 3
+
+    def test_node_is_uncordoned_while_the_reset_waits_for_etcd(self, cluster):
+        def uncordon():
+            cluster.node("cp-1")["spec"] = {}
+            cluster.kube.put_pod(pod("late"), "cp-1")
+            del cluster.etcd.listed[9]
+
+        unstarted = Member(9, "", ("https://192.0.2.1:2380",))
+        cluster.before_step("retire", lambda: cluster.etcd.put(unstarted))
+        cluster.after(10, uncordon)
+
+        assert cluster.remove("cp-1")["retcode"] == 0
+        assert cluster.kube.evicted == ["late"]
+
     def test_stop_request_ends_the_wait_of_the_guard(self, cluster):
         cluster.before_step("guard", lambda: cluster.stop_etcd("cp-2"))
         cluster.after(1, cluster.request_stop)

@@ -31,10 +31,11 @@ from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
 from metalk8s_expand.platform.clock import (
     Clock,
     Pending,
+    Task,
     Wait,
     collect_problems,
-    poll_until,
-    retry_until,
+    poll,
+    retry,
 )
 from metalk8s_expand.platform.console.formatting import format_count
 from metalk8s_expand.platform.console.names import format_first_names
@@ -84,7 +85,7 @@ def cordon_node(removal: Removal) -> str:
     return "cordoned"
 
 
-def drain_node(removal: Removal) -> str:
+def drain_node(removal: Removal) -> Task[str]:
     """Evict the node's Pods, wait until they are gone, and then for their volumes to detach.
 
     Return a summary for the report. Raises DeadlineError on a timeout, with the remaining Pods and
@@ -102,14 +103,16 @@ def drain_node(removal: Removal) -> str:
         code="drain-timeout",
     )
     try:
-        retry_until(wait, drain.advance, removal.run.clock)
+        while not (yield from retry(wait, drain.advance, removal.run.clock)):
+            # The node is empty. Wait briefly, in case the scheduler is binding a Pod right now.
+            yield POLL_INTERVAL_S
     except (DeadlineError, DeployError):
         removal.blocked_pods = drain.blocked
         raise
     removal.notes += drain.describe_remaining_pods()
     # If the kubelet could not stop some Pods, their volumes stay mounted until the host is reset.
     if not drain.abandoned:
-        _wait_for_volumes(removal)
+        yield from _wait_for_volumes(removal)
     evicted_count = len(drain.selected) - len(drain.abandoned)
     return f"{format_count(evicted_count, 'Pod')} evicted"
 
@@ -191,20 +194,17 @@ class _Drain:
     def advance(self) -> bool | Pending:
         """List the node's Pods once, and request or retry their evictions as needed.
 
-        Return True when the drain is complete, or ``Pending`` with the reasons why Pods remain.
+        Return ``Pending`` with the reasons why Pods remain. If none do, return whether the drain
+        is complete, which it is only after the second selection.
         """
         self._removal.run.ensure_not_stopped()
         self._refresh_pods()
         self._abandon_unstoppable_pods()
-        while self._selections_left and not self._get_pending_pods():
+        if self._selections_left and not self._get_pending_pods():
             self._select_new_pods()
-            if self._selections_left and not self._get_pending_pods():
-                # The node is empty. Wait briefly, in case the scheduler is binding a Pod right now.
-                self._clock.sleep(POLL_INTERVAL_S)
-                self._refresh_pods()
         pending = self._get_pending_pods()
         if not pending:
-            return True
+            return not self._selections_left
         self._evict_if_due([pod for pod in pending if not is_terminating(pod)])
         explanations = [self._explain_delay(pod) for pod in pending]
         self.blocked = [blocked for blocked in explanations if blocked]
@@ -366,12 +366,15 @@ def _ensure_evictable(removal: Removal, pods: Sequence[PodObject]) -> None:
         )
 
 
-def _wait_for_volumes(removal: Removal) -> None:
+def _wait_for_volumes(removal: Removal) -> Task[None]:
     """Wait for the Node's volumes to detach. A timeout only adds a note to the report."""
     run = removal.run
 
+    def find_attached() -> list[Problem]:
+        return [to_problem(volume) for volume in list_attachments(run.cluster.kube, removal.name)]
+
     def attempt() -> bool | Pending:
-        attached = collect_problems(lambda: list_attachments(run.cluster.kube, removal.name))
+        attached = collect_problems(find_attached)
         if not attached:
             return True
         run.ensure_not_stopped()
@@ -379,7 +382,7 @@ def _wait_for_volumes(removal: Removal) -> None:
 
     try:
         wait = Wait("its volumes to detach", DETACH_TIMEOUT_S, interval=POLL_INTERVAL_S)
-        poll_until(wait, attempt, run.clock)
+        yield from poll(wait, attempt, run.clock)
     except DeadlineError as error:
         note = f"volumes are still attached to {removal.name} after {DETACH_TIMEOUT_S:.0f} s: "
         removal.notes.append(to_problem(Hint(note, join_hints(error.problems, ", "))))

@@ -11,7 +11,6 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
 
-from metalk8s_expand.cluster.access import ClusterAccess, build_access
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd.client import Etcd
@@ -153,7 +152,7 @@ def connect_to_remaining_members(
     if nodes is None:
         nodes = cluster.kube.nodes(roles.format_label_key(roles.ETCD))
     other_nodes = [node for node in nodes if get_name(node) != name]
-    return build_access(cluster.kube, other_nodes).etcd or cluster.access().etcd
+    return cluster.connect_etcd(other_nodes) or cluster.connect_etcd()
 
 
 def _add_api_servers(inventory: NodeInventory, nodes: Sequence[NodeObject]) -> NodeInventory:
@@ -182,7 +181,7 @@ def _check_api_server(master: NodeObject) -> list[Problem]:
     address = get_internal_ip(master)
     if not address:
         return [to_problem("its Node reports no address")]
-    return list(map(to_problem, find_api_server_problems(address, ClusterAccess.ca_path)))
+    return find_api_server_problems(address, ClusterContext.ca_path)
 
 
 def _list_master_addresses(cluster: ClusterContext, nodes: Sequence[NodeObject]) -> tuple[str, ...]:

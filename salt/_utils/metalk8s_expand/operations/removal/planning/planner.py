@@ -15,12 +15,18 @@ from metalk8s_expand.operations.removal.planning.blockers import Blocker, Blocke
 from metalk8s_expand.operations.removal.planning.builder import build_removal_plan
 from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
 from metalk8s_expand.operations.removal.planning.plan import RemovalOptions, RemovalPlan
-from metalk8s_expand.platform.clock import Clock, Pending, Wait, poll_until
+from metalk8s_expand.platform.clock import (
+    Clock,
+    Pending,
+    Wait,
+    poll_until,
+)
 from metalk8s_expand.platform.errors import LockedError
 from metalk8s_expand.platform.hints import (
     Hint,
     join_hints,
 )
+from metalk8s_expand.platform.problems import to_problem
 from metalk8s_expand.platform.sanitize import sanitize
 from metalk8s_expand.runs import orphaned_jobs
 from metalk8s_expand.runs.journal.reader import describe_current_run, read_journal
@@ -56,7 +62,7 @@ def discover_and_plan(
         lacks_api = inventory.api_server_problems and not inventory.other_masters
         if (lacks_quorum or lacks_api) and attempts < MAX_QUORUM_ATTEMPTS:
             log.debug("the quorum check failed on attempt %d, retrying", attempts)
-            return Pending(("etcd has no healthy quorum at the moment",))
+            return Pending([to_problem("etcd has no healthy quorum at the moment")])
         return plan
 
     wait = Wait(

@@ -35,7 +35,7 @@ STEP_ACTIONS: dict[str, str] = {
     StepName.LEADERSHIP: "make another etcd member the leader",
     StepName.API_SERVER: "stop its API server",
     StepName.MEMBER: "remove its etcd member",
-    StepName.RETIRE: "stop the cluster's services on the host, and wipe their data",
+    StepName.RESET: "stop the cluster's services on the host, and wipe their data",
     StepName.KEY: "delete its minion key",
     StepName.NODE: "delete its Node and this extension's records of it",
 }
