@@ -36,6 +36,7 @@ from metalk8s_expand.operations.expansion import operation
 from metalk8s_expand.operations.expansion.planning import node_diagnosis, planner
 from metalk8s_expand.operations.preflight import hosts
 from metalk8s_expand.operations.preflight.findings import PreflightResult
+from metalk8s_expand.platform.child_process import ensure_can_fork
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import StoppedError
 from metalk8s_expand.platform.kubernetes.lease import LeaseClient
@@ -125,6 +126,7 @@ class FakeOrchestrations:
         no_ops: Sequence[str] = (),
     ) -> None:
         """Ask the parent process to make the node Ready, and wait until it has."""
+        ensure_can_fork()
         if sls == ORCHESTRATION:
             FakeOrchestrations.first_started = FakeOrchestrations.first_started or time.monotonic()
             print(pillar["orchestrate"]["node_name"], flush=True)

@@ -82,6 +82,7 @@ def _describe_missing_runner(function: str) -> Dict[str, Any]:
         "node": None,
         "hint": hint,
         "log": None,
+        "commands": [str(_INSTALLER)],
         "job": None,
         "problems": [],
         "problem_details": [],

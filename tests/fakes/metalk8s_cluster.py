@@ -28,6 +28,7 @@ from metalk8s_expand.operations.expansion import operation
 from metalk8s_expand.operations.expansion.planning import node_diagnosis, planner
 from metalk8s_expand.operations.preflight import hosts
 from metalk8s_expand.operations.preflight.findings import PreflightResult
+from metalk8s_expand.platform.child_process import ensure_can_fork
 from metalk8s_expand.platform.kubernetes.client import NODES_PATH
 from metalk8s_expand.platform.remote import clear_etcd
 from metalk8s_expand.platform.salt import capacity, minions, running_jobs, salt_ssh, sls_renderer
@@ -252,6 +253,7 @@ class MetalK8sCluster:
         return str(round(self.clock.time * 1000) * 1000 + len(self.jobs))
 
     def start(self, jid, sls, saltenv, pillar, no_ops=()):
+        ensure_can_fork()
         job = Job(pillar["orchestrate"]["node_name"], tuple(no_ops), self.clock.time)
         job.progress = self._deploy(job)
         self.jobs[jid] = job

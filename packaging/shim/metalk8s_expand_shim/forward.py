@@ -2,7 +2,7 @@
 
 import os
 import signal
-from typing import Any, Dict, Mapping, Tuple
+from typing import Any, Dict, Mapping, Sequence, Tuple
 
 import salt.exceptions
 
@@ -33,14 +33,16 @@ def call_plugin(
         exit_code = run_child(tree, Server(call))
     except OSError as error:
         cause = f"cannot be started: {error.strerror}"
-        hint = f"on the bootstrap host, run {tree}/install"
+        commands = [f"{tree}/install"]
+        hint = f"on the bootstrap host, run {commands[0]}"
     else:
         if call.outcome is not None:
             return _unpack_outcome(call.outcome, dunders)
         cause = _describe_exit(exit_code)
+        commands = []
         hint = "check whether the master ran out of memory, then run the same command again"
     message = f"{function}: the extension's Python ({tree}/{INTERPRETER}) {cause}"
-    return _fail(plugin, message, hint, args[0] if args else kwargs.get("name"), dunders)
+    return _fail(plugin, message, hint, commands, args[0] if args else kwargs.get("name"), dunders)
 
 
 def _unpack_outcome(outcome: Mapping[str, Any], dunders: Mapping[str, Any]) -> Any:
@@ -63,7 +65,14 @@ def _describe_exit(exit_code: int) -> str:
     return f"was killed by {name} before it had finished"
 
 
-def _fail(plugin: str, message: str, hint: str, state_name: Any, dunders: Mapping[str, Any]) -> Any:
+def _fail(
+    plugin: str,
+    message: str,
+    hint: str,
+    commands: Sequence[str],
+    state_name: Any,
+    dunders: Mapping[str, Any],
+) -> Any:
     """Report that the child has died. The library cannot do that, since it ran in the child."""
     text = f"{message}\n  do next: {hint}"
     kind = plugin.partition("/")[0]
@@ -91,6 +100,7 @@ def _fail(plugin: str, message: str, hint: str, state_name: Any, dunders: Mappin
         "node": None,
         "hint": hint,
         "log": None,
+        "commands": list(commands),
         "job": None,
         "problems": [],
         "problem_details": [],

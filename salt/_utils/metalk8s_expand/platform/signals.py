@@ -1,6 +1,6 @@
-"""Let a command that adds or removes nodes stop at a safe point after SIGINT or SIGTERM.
+"""Let a run stop at a safe point after SIGINT or SIGTERM.
 
-The first signal only sets a flag, which the command checks between two of its steps. A second
+The first signal only sets a flag, which the run checks between two of its steps. A second
 signal raises KeyboardInterrupt. SIGHUP is ignored.
 """
 

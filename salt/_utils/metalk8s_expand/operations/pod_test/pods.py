@@ -1,4 +1,4 @@
-"""Create and observe the smoke test's Pods: a pair that connect to each other through Services.
+"""Create and observe the Pod test's Pods: a pair that connect to each other through Services.
 
 The namespace is always the same, because RBAC can grant access to Pods in a known namespace, but
 not in namespaces that are created later. Each check is a container that exits once it has passed,

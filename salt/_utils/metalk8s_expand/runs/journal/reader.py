@@ -1,7 +1,6 @@
-"""Show or follow, from another process, a run that is adding or removing nodes.
+"""Show or follow a run from another process.
 
-The journal (the ConfigMap that records a run's progress) says what the run is doing. Only the Lease
-that the run holds as its lock says whether the run is still alive.
+The journal says what the run is doing. Only the Lease says whether the run is still alive.
 """
 
 from __future__ import annotations
@@ -13,7 +12,7 @@ from typing import Any, TypedDict, cast
 from metalk8s_expand.platform.clock import Clock, Pending, Wait, poll_until
 from metalk8s_expand.platform.console.formatting import format_count
 from metalk8s_expand.platform.errors import DeadlineError, UnreachableError
-from metalk8s_expand.platform.hints import format_command
+from metalk8s_expand.platform.hints import build_command
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.lease import LeaseClient
 from metalk8s_expand.platform.problems import MessageList, label_with_node
@@ -42,7 +41,7 @@ class CurrentStepData(TypedDict):
 
 
 class CurrentRunData(TypedDict):
-    """A running or interrupted command that adds or removes nodes, as ``status`` returns it."""
+    """An active or interrupted run, as ``status`` returns it."""
 
     run: str
     # The command and its nodes.
@@ -62,7 +61,7 @@ class CurrentRunData(TypedDict):
 
 
 def read_journal(kube: Kube) -> JournalRecord | None:
-    """Read the ConfigMap that records the progress of the active or most recent run.
+    """Read the journal of the active or most recent run.
 
     Return None if the ConfigMap does not exist or its content is invalid.
     """
@@ -135,9 +134,8 @@ def follow_run(
 ) -> None:
     """Pass each progress line of the active run to ``print_line`` until the run ends.
 
-    The lines are polled from the journal, the ConfigMap in which the run records its progress. If a
-    run is active, ``start_display`` is called once, with a function that returns the most recently
-    read journal. Raises DeadlineError if the run loses its Lease or stops renewing it.
+    If a run is active, ``start_display`` is called once, with a function that returns the most
+    recently read journal. Raises DeadlineError if the run loses its Lease or stops renewing it.
     """
     watch = HolderWatch()
     first = _read_live_journal(kube, leases, clock, watch)
@@ -165,7 +163,7 @@ def follow_run(
         printed_count = latest.line_count
         if latest.ended is None:
             return Pending(())
-        report_command = f"{format_command('report')} {first.run}"
+        report_command = f"{build_command('report').text} {first.run}"
         return f"{first.description} has {latest.outcome}. Its report: {report_command}"
 
     # There is no timeout, because a run may take hours. A dead run is detected through its Lease.
@@ -176,7 +174,7 @@ def follow_run(
 def _read_live_journal(
     kube: Kube, leases: LeaseClient, clock: Clock, watch: HolderWatch
 ) -> JournalRecord | None:
-    """Read the ConfigMap that records a run's progress, and check that the run has not died.
+    """Read the journal, and check that the run has not died.
 
     Wait for the API server if necessary. Return None if there is no valid journal. Raises
     DeadlineError if the run has not ended, but has lost its Lease or stopped renewing it.

@@ -1,8 +1,7 @@
 """The content and JSON format of the journal, the ConfigMap that records a run's progress.
 
-A run is one execution of a command that adds or removes nodes. ``status`` reads the journal to show
-a run, and after a crash the next run resumes from it. The ConfigMap is in kube-system, where no
-kubelet can write.
+``status`` reads the journal to show a run, and after a crash the next run resumes from it. The
+ConfigMap is in kube-system, where no kubelet can write.
 
 The journal does not record finished work, because every run inspects the cluster afresh. It records
 what inspection cannot reveal, such as Salt jobs that may still be running, and Node objects that a
@@ -61,7 +60,6 @@ class StepInProgress:
 class JournalRecord:
     """The content of the journal: the progress of one run, and what earlier runs left unfinished.
 
-    The journal is the ConfigMap from which an interrupted addition or removal of nodes is resumed.
     This class is immutable and does no I/O: the methods that record something return an updated
     copy.
     """
@@ -230,7 +228,7 @@ def _omit_key(mapping: Mapping[str, T], omitted_key: str) -> dict[str, T]:
 
 
 def build_next_record(previous: JournalRecord | None, new: JournalRecord) -> JournalRecord:
-    """Return the initial content of the journal, the ConfigMap that records a run's progress.
+    """Return the initial content of a run's journal.
 
     It is ``new`` plus whatever ``previous``, the journal of the last run, lists as unfinished.
     """
@@ -292,7 +290,7 @@ def _dump_update(update: NodeUpdate | None) -> list[str] | None:
 
 
 def parse_config_map(config_map: Mapping[str, Any] | None) -> JournalRecord | None:
-    """Parse the ConfigMap that records a run's progress. Return None if it is absent or invalid."""
+    """Parse the journal's ConfigMap. Return None if it is absent or invalid."""
     if config_map is None:
         return None
     data = config_map.get("data") or {}

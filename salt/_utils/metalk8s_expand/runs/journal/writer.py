@@ -1,6 +1,5 @@
-"""Write the journal: the ConfigMap that records the progress of adding or removing nodes.
+"""Write the journal before each step starts and after it ends.
 
-A run (one execution of such a command) writes it before each step starts and after the step ends.
 Only the run that holds the cluster-wide lock may do so. If the start of a step cannot be recorded,
 the step does not start, because a later run could not resume it. If the end of a step cannot be
 recorded right away, it is recorded together with the start of the next one.
@@ -9,7 +8,7 @@ While many nodes are in progress, writes are batched to one per second. Actions 
 could not discover by itself, such as starting a Salt job or creating a Node, are still recorded
 before they are taken.
 
-See ``journal_record`` for the content, and ``journal_reader`` for reading it from another process.
+See ``record.py`` for the content, and ``reader.py`` for reading it from another process.
 """
 
 from __future__ import annotations
@@ -21,11 +20,14 @@ from contextlib import contextmanager
 from dataclasses import replace
 from typing import TypeVar
 
-from metalk8s_expand.platform.clock import Clock, retry_on_conflict
+from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import ConflictError, ExpandError, UnreachableError
+from metalk8s_expand.platform.hints import Hint
 from metalk8s_expand.platform.kubernetes.client import Kube, store_config_map
+from metalk8s_expand.platform.kubernetes.conflicts import TimeLimit, retry_on_conflict
 from metalk8s_expand.runs.journal import record
 from metalk8s_expand.runs.journal.record import DATA_KEY, NAME, NAMESPACE, JournalRecord
+from metalk8s_expand.runs.locking.lock import FOLLOW_HINT
 from metalk8s_expand.runs.locking.rules import LockLostError
 from metalk8s_expand.runs.output.log_lines import LogLine
 
@@ -45,7 +47,7 @@ FAILURE_PAUSE_S = 5.0
 
 
 class JournalWriter:
-    """Keeps the journal (the ConfigMap that records this run's progress) up to date.
+    """Keeps the journal up to date.
 
     Other processes may read the journal at any time. The constructor reads the previous run's
     journal, and copies whatever that run left unfinished into ``new``, the initial content for this
@@ -76,7 +78,7 @@ class JournalWriter:
         """Within the ``with`` block, write routine progress to the journal once a second at most.
 
         Entries that a later run depends on, such as job IDs, are still written immediately. The
-        block must call ``flush_if_due`` frequently.
+        run's clock writes the rest by calling ``flush_if_due``.
         """
         self._is_batching = True
         try:
@@ -238,10 +240,10 @@ class JournalWriter:
                 raise LockLostError(
                     f"{stored.description} is newer than this run, which stops before its"
                     " next change",
-                    hint="follow it: salt-run metalk8s_expand.status follow=True",
+                    hint=Hint("follow it: ", FOLLOW_HINT),
                 ) from error
             self._config_map = config_map
             raise
 
     def _retry(self, request: Callable[[], T]) -> T:
-        return retry_on_conflict(request, RETRY_TIMEOUT_S, lambda: RETRY_INTERVAL_S, self._clock)
+        return retry_on_conflict(request, TimeLimit(RETRY_TIMEOUT_S, self._clock, RETRY_INTERVAL_S))

@@ -1,7 +1,4 @@
-"""Identify the process that holds the cluster-wide lock (a Lease), and check that it is alive.
-
-This module also chooses the ID of each run, that is, of each command execution that takes the lock.
-"""
+"""Identify the process that holds the lock, check that it is alive, and choose its run ID."""
 
 from __future__ import annotations
 

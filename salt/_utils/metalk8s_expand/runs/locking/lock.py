@@ -26,6 +26,8 @@ from metalk8s_expand.platform.errors import (
     LockedError,
     UnreachableError,
 )
+from metalk8s_expand.platform.hints import Command, Hint, build_command
+from metalk8s_expand.platform.kubernetes.conflicts import AttemptLimit, retry_on_conflict
 from metalk8s_expand.platform.kubernetes.lease import LeaseClient
 from metalk8s_expand.platform.kubernetes.metadata import LEASE_NAME, LEASE_NAMESPACE
 from metalk8s_expand.platform.kubernetes.timestamps import format_micro_time
@@ -52,8 +54,8 @@ MAX_WRITE_ATTEMPTS = 5
 # calls have their own timeouts. The slowest is the planning of a large expansion.
 MAX_BLOCKED_S = 3600.0
 
-STATUS_HINT = f"kubectl -n {LEASE_NAMESPACE} get lease {LEASE_NAME} -o yaml"
-FOLLOW_HINT = "salt-run metalk8s_expand.status follow=True"
+STATUS_HINT = Command(f"kubectl -n {LEASE_NAMESPACE} get lease {LEASE_NAME} -o yaml")
+FOLLOW_HINT = build_command("status", follow=True)
 
 
 def acquire(
@@ -100,7 +102,7 @@ def acquire(
 
 @dataclass
 class Candidate:
-    """A process that is trying to acquire the Lease that serves as the cluster-wide lock."""
+    """A process that is trying to acquire the lock."""
 
     leases: LeaseClient
     claim: LeaseHolder
@@ -221,9 +223,10 @@ class Lock:
             raise LockLostError(
                 "this run has lost the lock, so it stops before its next change:"
                 f" {self._lost_reason}",
-                hint=(
-                    f"see who holds it: {STATUS_HINT}; then run the same command again, which"
-                    " skips what is done"
+                hint=Hint(
+                    "see who holds it: ",
+                    STATUS_HINT,
+                    "; then run the same command again, which skips what is done",
                 ),
                 log="/var/log/salt/master",
             )
@@ -333,7 +336,8 @@ class Lock:
 
     def _update(self, build_body: Callable[[Lease, str], RawLease]) -> None:
         """Update the Lease, retrying on conflicts. Raise LockLostError if we no longer hold it."""
-        for _ in range(MAX_WRITE_ATTEMPTS):
+
+        def write() -> None:
             body = build_body(self._lease, format_micro_time(self._clock.now()))
             try:
                 response = self._leases.update(body)
@@ -353,9 +357,11 @@ class Lock:
             if stored.holder != self._claim.identity:
                 raise LockLostError(f"it is held by {stored.description}", hint=STATUS_HINT)
             self._lease = stored
-        raise ConflictError(
-            "another client keeps changing the Lease", code="lease-conflict", hint=STATUS_HINT
-        )
+            raise ConflictError(
+                "another client keeps changing the Lease", code="lease-conflict", hint=STATUS_HINT
+            )
+
+        retry_on_conflict(write, AttemptLimit(MAX_WRITE_ATTEMPTS, lambda conflict: conflict))
 
 
 def _build_locked_error(lease: Lease | None, wait_s: float) -> LockedError:
@@ -367,9 +373,10 @@ def _build_locked_error(lease: Lease | None, wait_s: float) -> LockedError:
     waited = f" after {wait_s:.0f} s of waiting" if wait_s else ""
     return LockedError(
         f"another run holds the lock{waited}: {lease.description}",
-        hint=(
+        hint=Hint(
             "wait for it with wait_s=SECONDS. If that run is dead, waiting more than"
-            f" {lease.duration:.0f} s takes the lock over. Inspect the lock: {STATUS_HINT}"
+            f" {lease.duration:.0f} s takes the lock over. Inspect the lock: ",
+            STATUS_HINT,
         ),
         log=f"/var/log/salt/master on {lease.host}",
     )

@@ -1,10 +1,9 @@
 """Parse and build the Lease that serves as the cluster-wide lock, and decide when it expires.
 
-The lock lets only one command at a time add or remove nodes. A candidate is a process that wants
-the lock. The rules never compare the clocks of two hosts, and ignore the timestamps in the Lease. A
-candidate takes over once it has seen no renewal for one lease duration, by its own monotonic clock.
-If the holder was a process on the candidate's host and has exited, the candidate takes over at
-once.
+A candidate is a process that wants the lock. The rules never compare the clocks of two hosts, and
+ignore the timestamps in the Lease. A candidate takes over once it has seen no renewal for one lease
+duration, by its own monotonic clock. If the holder was a process on the candidate's host and has
+exited, the candidate takes over at once.
 
 The holder measures time from just before it sent its last renewal, and stops making changes a tenth
 of the lease duration before any candidate could take over.

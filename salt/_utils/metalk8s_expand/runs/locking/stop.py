@@ -1,7 +1,6 @@
-"""Ask the active run (a command that adds or removes nodes) to stop after its current steps.
+"""Ask the active run to stop after its current steps.
 
-The request is an annotation on the Lease that the run holds as its lock, so it can come from any
-host.
+The request is an annotation on the Lease, so it can come from any host.
 """
 
 from __future__ import annotations
@@ -12,10 +11,13 @@ from typing import Any, TypedDict, cast
 
 from metalk8s_expand.platform.clock import Clock, Wait, wait_until
 from metalk8s_expand.platform.errors import ConflictError, DeadlineError
+from metalk8s_expand.platform.hints import Hint
+from metalk8s_expand.platform.kubernetes.conflicts import AttemptLimit, retry_on_conflict
 from metalk8s_expand.platform.kubernetes.lease import LeaseClient
+from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.runs.locking import rules
 from metalk8s_expand.runs.locking.holder import HolderWatch, has_ended, is_alive
-from metalk8s_expand.runs.locking.lock import FOLLOW_HINT
+from metalk8s_expand.runs.locking.lock import FOLLOW_HINT, STATUS_HINT
 from metalk8s_expand.runs.locking.rules import Lease
 
 log = logging.getLogger(__name__)
@@ -60,7 +62,9 @@ def render_stop(data: Mapping[str, Any]) -> str:
         return "No run is active."
     if result["ended"]:
         return f"Stopped: {result['holder']}"
-    return f"It will stop after its current steps: {result['holder']}\nFollow it: {FOLLOW_HINT}"
+    return (
+        f"It will stop after its current steps: {result['holder']}\nFollow it: {FOLLOW_HINT.text}"
+    )
 
 
 def _store_request(leases: LeaseClient, requested_by: str) -> Lease | None:
@@ -69,45 +73,45 @@ def _store_request(leases: LeaseClient, requested_by: str) -> Lease | None:
     Return the Lease as it was read before the update, or None if it is free or its holder has
     exited.
     """
-    for _ in range(MAX_WRITE_ATTEMPTS):
+
+    def write() -> Lease | None:
         lease = rules.parse_lease(leases.get())
         if lease is None or not lease.holder or has_ended(lease.process):
             return None
         if lease.stop:
             return lease
-        try:
-            response = leases.update(rules.build_stop_request(lease, requested_by))
-        except ConflictError:
-            # The holder renewed the Lease in the meantime.
-            continue
-        if response is not None:
-            log.debug("asked run %s to stop", lease.run)
-            return lease
-    raise ConflictError(
+        if leases.update(rules.build_stop_request(lease, requested_by)) is None:
+            raise ConflictError("the Lease was deleted", code="lease-conflict", hint=STATUS_HINT)
+        log.debug("asked run %s to stop", lease.run)
+        return lease
+
+    error = ConflictError(
         f"the Lease could not be changed in {MAX_WRITE_ATTEMPTS} attempts",
         code="lease-conflict",
         hint="run the same command again",
     )
+    # The write conflicts whenever the holder has renewed the Lease in the meantime.
+    return retry_on_conflict(write, AttemptLimit(MAX_WRITE_ATTEMPTS, lambda conflict: error))
 
 
 def _wait_for_release(leases: LeaseClient, lease: Lease, timeout_s: float, clock: Clock) -> None:
     """Wait until the holder of ``lease`` releases it or dies, without relying on its clock."""
     watch = HolderWatch()
 
-    def find_problems() -> list[str]:
+    def find_problems() -> list[Problem]:
         current = rules.parse_lease(leases.get())
         if current is None or current.holder != lease.holder:
             return []
         if watch.is_gone(current, clock.monotonic()):
             return []
-        return [f"it holds the lock: {current.description}"]
+        return [to_problem(f"it holds the lock: {current.description}")]
 
     wait = Wait(
         f"the run {lease.run} to stop",
         timeout_s,
-        hint=(
-            "it stops after its current steps, and a deployment may take minutes. Follow it:"
-            f" {FOLLOW_HINT}"
+        hint=Hint(
+            "it stops after its current steps, and a deployment may take minutes. Follow it: ",
+            FOLLOW_HINT,
         ),
         log=f"/var/log/salt/master on {lease.host}",
         error=DeadlineError,
