@@ -12,7 +12,7 @@ from metalk8s_expand.cluster import context
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.nodes.manifest import STALE_PROXY_LABEL, VERSION_LABEL
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
-from metalk8s_expand.deployments import proxy_update
+from metalk8s_expand.deployments import proxy_update, stale_proxies
 from metalk8s_expand.deployments.standalone import proxies
 from metalk8s_expand.deployments.standalone.proxies import ProxyUpdate
 from metalk8s_expand.platform.errors import UnreachableError
@@ -147,7 +147,7 @@ def test_plan_without_marked_nodes_queries_no_minion(minions: FakeMinions) -> No
 def test_mark_is_repeatable_and_ignores_what_is_no_node() -> None:
     kube = FakeKube(node("a"))
     for _ in range(2):
-        proxies.mark_stale(kube, ["a", "gone", "../b", "x\x1b[2J"])
+        stale_proxies.mark_stale(kube, ["a", "gone", "../b", "x\x1b[2J"])
     assert marked(kube) == ["a"]
 
 
@@ -159,9 +159,9 @@ def test_marking_fails_if_the_api_is_unreachable() -> None:
 
     kube.fail = fail
     with pytest.raises(UnreachableError):
-        proxies.mark_stale(kube, ["a"])
+        stale_proxies.mark_stale(kube, ["a"])
 
 
 def test_note_names_few_of_many_nodes() -> None:
     names = [f"w-{number}" for number in range(12)]
-    assert "w-0, w-1, w-2, w-3, w-4 and 7 more has an" in proxies.describe_stale(names)
+    assert "w-0, w-1, w-2, w-3, w-4 and 7 more has an" in stale_proxies.describe_stale(names)

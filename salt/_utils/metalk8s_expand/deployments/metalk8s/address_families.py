@@ -10,18 +10,18 @@ from metalk8s_expand.platform.parsing.addresses import is_ipv6
 from metalk8s_expand.platform.salt.saltenv import format_saltenv
 
 
-def ensure_families_supported(uses_metalk8s: Callable[[str], bool], declared: Settings) -> None:
+def ensure_families_supported(is_metalk8s: Callable[[str], bool], declared: Settings) -> None:
     """Raise SettingsError if MetalK8s would have to deploy an IPv6 address or network.
 
     MetalK8s's grains list only IPv4 addresses, its Service addresses come from an IPv4 network, and
     it builds etcd and API server URLs without brackets.
 
-    ``uses_metalk8s`` tells whether a version is deployed by MetalK8s's own states. It is called
+    ``is_metalk8s`` tells whether a version is deployed by MetalK8s's own states. It is called
     only if the nodes or networks in ``declared`` use IPv6.
     """
     problems = [
-        *_find_ipv6_addresses(uses_metalk8s, declared),
-        *_find_ipv6_networks(uses_metalk8s, declared),
+        *_find_ipv6_addresses(is_metalk8s, declared),
+        *_find_ipv6_networks(is_metalk8s, declared),
     ]
     if problems:
         raise SettingsError(
@@ -33,10 +33,10 @@ def ensure_families_supported(uses_metalk8s: Callable[[str], bool], declared: Se
 
 
 def _find_ipv6_addresses(
-    uses_metalk8s: Callable[[str], bool], declared: Settings
+    is_metalk8s: Callable[[str], bool], declared: Settings
 ) -> Iterator[InvalidField]:
     for node in declared.nodes.values():
-        if is_ipv6(node.address) and uses_metalk8s(node.version):
+        if is_ipv6(node.address) and is_metalk8s(node.version):
             yield InvalidField(
                 f"{PILLAR}:nodes:{node.name}:address",
                 node.address,
@@ -46,14 +46,14 @@ def _find_ipv6_addresses(
 
 
 def _find_ipv6_networks(
-    uses_metalk8s: Callable[[str], bool], declared: Settings
+    is_metalk8s: Callable[[str], bool], declared: Settings
 ) -> Iterator[InvalidField]:
     networks = {"pod_cidr": declared.pod_cidr, "service_cidr": declared.service_cidr}
     for key, network in networks.items():
         if not network or not is_ipv6(network):
             continue
         versions = sorted({node.version for node in declared.nodes.values()})
-        saltenvs = [format_saltenv(version) for version in versions if uses_metalk8s(version)]
+        saltenvs = [format_saltenv(version) for version in versions if is_metalk8s(version)]
         if saltenvs:
             yield InvalidField(
                 f"{PILLAR}:networks:{key}",

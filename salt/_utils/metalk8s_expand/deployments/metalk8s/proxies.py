@@ -1,12 +1,11 @@
 """Inspect and restart MetalK8s's API proxies.
 
-Every node reaches the Kubernetes API through a local proxy, which has a fixed list of API servers.
-MetalK8s writes that list only when it deploys the node. Nodes that were deployed before the second
-API server would therefore lose API access when the first one fails. This module compares the lists
-with the existing API servers, and applies MetalK8s's Salt state for the proxy where they differ.
+MetalK8s lists the API servers only when it deploys a node. Nodes that were deployed before the
+second API server would therefore lose API access when the first one fails. This module compares the
+lists with the existing API servers, and applies MetalK8s's state for the proxy where they differ.
 
 That state restarts the proxy, which cuts the node off from the API for a moment.
-``runs.proxy_update`` decides which proxies to restart, and when to stop.
+``proxy_restart`` decides which proxies to restart, and when to stop.
 """
 
 from __future__ import annotations
@@ -18,20 +17,21 @@ from dataclasses import dataclass, field
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.nodes import health, roles, termination
 from metalk8s_expand.cluster.nodes.manifest import (
-    IN_PROGRESS_ANNOTATION,
     STALE_PROXY_LABEL,
     VERSION_LABEL,
 )
 from metalk8s_expand.cluster.nodes.node_addresses import get_internal_ip
-from metalk8s_expand.deployments.standalone import proxies
+from metalk8s_expand.deployments import detection
+from metalk8s_expand.deployments.metalk8s import releases
+from metalk8s_expand.deployments.stale_proxies import RESPONSE_TIMEOUT_S
 from metalk8s_expand.platform.clock import Clock, Wait, wait_until
-from metalk8s_expand.platform.hints import format_command
+from metalk8s_expand.platform.hints import Command, Hint, build_command
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.metadata import get_annotations, get_labels, get_name
 from metalk8s_expand.platform.kubernetes.readiness import API_PORT, find_api_problems
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.parsing.addresses import join_host_port
-from metalk8s_expand.platform.problems import label_with_node
+from metalk8s_expand.platform.problems import Problem, label_with_node
 from metalk8s_expand.platform.salt import saltenv
 from metalk8s_expand.platform.salt.minions import BATCH_SIZE, Minions
 
@@ -94,15 +94,16 @@ class Proxies:
         marked = self.marked if self.is_salt_down else self.marked & self.servers_by_node.keys()
         return sorted({*self.outdated, *marked, *self.broken}, key=self._rank)
 
-    def find_redundancy_problems(self, names: Collection[str]) -> list[str]:
+    def find_redundancy_problems(self, names: Collection[str]) -> list[Problem]:
         """Report each of these nodes that depends on one API server although more are ready."""
-        problems: list[str] = []
+        problems = []
         for name in sorted(self.servers_by_node.keys() & set(names)):
             usable = self.servers_by_node[name] & self.ready_servers
             if len(usable) < min(2, len(self.ready_servers)):
-                message = (
+                message = Hint(
                     f"its API proxy lists {len(usable)} of {len(self.ready_servers)} API servers,"
-                    f" which is a single point of failure; update it: {format_command('expand')}"
+                    f" which is a single point of failure; update it: ",
+                    build_command("expand"),
                 )
                 problems.append(label_with_node("api-proxy-not-redundant", name, message))
         return problems
@@ -151,7 +152,7 @@ def _list_metalk8s_nodes(cluster: ClusterContext) -> dict[str, NodeObject]:
     nodes = {}
     for env in cluster.files.saltenvs():
         version = env.removeprefix(saltenv.PREFIX)
-        if cluster.uses_metalk8s(version):
+        if detection.is_metalk8s(cluster, version):
             for node_obj in cluster.kube.nodes(f"{VERSION_LABEL}={version}"):
                 nodes[get_name(node_obj)] = node_obj
     return nodes
@@ -177,7 +178,7 @@ def _list_ready_api_servers(
         name: node_obj
         for name, node_obj in nodes.items()
         if name not in failed
-        and IN_PROGRESS_ANNOTATION not in get_annotations(node_obj)
+        and releases.IN_PROGRESS_ANNOTATION not in get_annotations(node_obj)
         and get_internal_ip(node_obj) in ready_addresses
     }
     servers, _ = _list_api_servers(usable)
@@ -190,7 +191,7 @@ def read_servers(client: Minions, names: Sequence[str]) -> dict[str, frozenset[s
     for start in range(0, len(names), BATCH_SIZE):
         batch = names[start : start + BATCH_SIZE]
         arguments = [CONFIG_PATH, f":{API_PORT}"]
-        returns = client.run_job(batch, READ_FUNCTION, arguments, proxies.RESPONSE_TIMEOUT_S)
+        returns = client.run_job(batch, READ_FUNCTION, arguments, RESPONSE_TIMEOUT_S)
         for name, grep_output in returns.items():
             servers_by_node[name] = frozenset(_SERVER_PATTERN.findall(str(grep_output)))
     return servers_by_node
@@ -216,7 +217,8 @@ def restart(cluster: ClusterContext, node_obj: NodeObject, clock: Clock) -> obje
     reaches the API through that proxy, and the API does not return.
     """
     name = get_name(node_obj)
-    arguments = [saltenv.METALK8S_PROXY, {"__kwarg__": True, "saltenv": _get_saltenv(node_obj)}]
+    sls = _resolve_sls(cluster, node_obj)
+    arguments = [sls, {"__kwarg__": True, "saltenv": _get_saltenv(node_obj)}]
     # A busy minion can miss Salt's query for the running job, although the state goes on.
     returns = cluster.minions().run_job(
         [name], "state.sls", arguments, RESTART_TIMEOUT_S, waits_if_silent=True
@@ -228,7 +230,7 @@ def restart(cluster: ClusterContext, node_obj: NodeObject, clock: Clock) -> obje
             RESTART_TIMEOUT_S,
             node=name,
             code="api-proxy-not-ready",
-            hint=advise_on_repair(node_obj),
+            hint=build_repair_hint(cluster, node_obj),
         )
         wait_until(wait, lambda: find_api_problems(cluster.kube), clock)
     if was_rejected(job_return) and not is_restarting(node_obj):
@@ -241,11 +243,12 @@ def was_rejected(job_return: object) -> bool:
     return job_return is not None and not isinstance(job_return, Mapping)
 
 
-def advise_on_repair(node_obj: NodeObject) -> str:
+def build_repair_hint(cluster: ClusterContext, node_obj: NodeObject) -> Hint:
     """Return the hint for a node that the restart of its proxy has cut off."""
-    return (
-        f"fix the cause, and apply the proxy's state again: salt {get_name(node_obj)} state.sls"
-        f" {saltenv.METALK8S_PROXY} saltenv={_get_saltenv(node_obj)}"
+    sls = _resolve_sls(cluster, node_obj)
+    return Hint(
+        "fix the cause, and apply the proxy's state again: ",
+        Command(f"salt {get_name(node_obj)} state.sls {sls} saltenv={_get_saltenv(node_obj)}"),
     )
 
 
@@ -272,6 +275,10 @@ def unmark_restarting(kube: Kube, name: str) -> None:
 
 def _annotate(kube: Kube, name: str, value: str | None) -> None:
     kube.merge_patch_node(name, {"metadata": {"annotations": {RESTART_ANNOTATION: value}}})
+
+
+def _resolve_sls(cluster: ClusterContext, node_obj: NodeObject) -> str:
+    return releases.API_PROXY.resolve(cluster.files.has_sls, get_labels(node_obj)[VERSION_LABEL])
 
 
 def _get_saltenv(node_obj: NodeObject) -> str:

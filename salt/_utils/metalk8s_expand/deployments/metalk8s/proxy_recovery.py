@@ -15,11 +15,11 @@ from metalk8s_expand.cluster.nodes import health
 from metalk8s_expand.cluster.nodes.heartbeats import HeartbeatWatch, watch_kubelet
 from metalk8s_expand.platform.clock import Clock, Wait, wait_until
 from metalk8s_expand.platform.console.names import format_first_names
-from metalk8s_expand.platform.errors import DeadlineError
-from metalk8s_expand.platform.hints import format_command
+from metalk8s_expand.platform.errors import DeadlineError, InvalidField
+from metalk8s_expand.platform.hints import Hint, build_command, join_hints
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE
-from metalk8s_expand.platform.problems import label_with_node
+from metalk8s_expand.platform.problems import Problem, label_with_node, to_problem
 
 # How long a Pod's status can be outdated once the proxy is back. A leader may still give up 2 s
 # later, and the kubelet retries a failed status update every 10 s.
@@ -34,7 +34,7 @@ def wait_for_nodes(
     ignored_pods: Mapping[str, Collection[str]],
     clock: Clock,
     report_wait: Callable[[str], None],
-) -> dict[str, str]:
+) -> dict[str, Problem]:
     """Wait until these nodes' kubelets have reconnected and their essential Pods are Ready.
 
     ``ignored_pods`` maps each node to the Pods that were not Ready before its restart. Call this
@@ -44,16 +44,16 @@ def wait_for_nodes(
     kubelets = {name: watch_kubelet(kube, name) for name in names}
     clock.sleep(STATUS_DELAY_S)
     # The last known problems of each node that has not recovered. None until it has been checked.
-    pending: dict[str, list[str] | None] = dict.fromkeys(names)
+    pending: dict[str, list[Problem] | None] = dict.fromkeys(names)
 
-    def check_pending() -> list[str]:
+    def check_pending() -> list[Problem]:
         for name in list(pending):
             pending[name] = _find_problems(kube, name, kubelets[name], ignored_pods[name])
             if not pending[name]:
                 del pending[name]
         if pending:
             report_wait(f"waiting for {format_first_names(list(pending))} to recover")
-        return [f"{name} has not recovered" for name in pending]
+        return [to_problem(f"{name} has not recovered") for name in pending]
 
     wait = Wait("the nodes to recover", READY_TIMEOUT_S, POLL_INTERVAL_S)
     try:
@@ -68,7 +68,7 @@ def wait_for_nodes(
 
 def _find_problems(
     kube: Kube, name: str, kubelet: HeartbeatWatch, ignored_pods: Collection[str]
-) -> list[str]:
+) -> list[Problem]:
     node_obj = kube.node(name)
     if node_obj is None:
         return []
@@ -79,13 +79,15 @@ def _find_problems(
     # The kubelet deletes the proxy's mirror Pod before it creates the new one.
     proxy_pod = f"apiserver-proxy-{name}"
     if kube.pod(SYSTEM_NAMESPACE, proxy_pod) is None:
-        problems.append(f"Pod {SYSTEM_NAMESPACE}/{proxy_pod} does not exist")
+        problems.append(to_problem(f"Pod {SYSTEM_NAMESPACE}/{proxy_pod} does not exist"))
     return problems
 
 
-def _describe(name: str, problems: Sequence[object]) -> str:
-    message = (
-        "its recovery from the restart of its API proxy was not confirmed in time:"
-        f" {'; '.join(map(str, problems))}; check it again: {format_command('health')}"
+def _describe(name: str, problems: Sequence[Problem | InvalidField]) -> Problem:
+    message = Hint(
+        "its recovery from the restart of its API proxy was not confirmed in time: ",
+        join_hints([each if isinstance(each, Problem) else str(each) for each in problems]),
+        "; check it again: ",
+        build_command("health"),
     )
     return label_with_node("proxy-restart-unrecovered", name, message)

@@ -1,14 +1,57 @@
-"""The MetalK8s releases that this extension was checked against.
+"""The MetalK8s releases, and the names that can differ between them.
 
-This only informs the operator. The adjustments follow from the rendered states of a saltenv, so
-they also apply to a release that is not listed here.
+If a release renames a state or a condition, add the new name in front of the old one. The name is
+selected by what a saltenv or a Node has, never by version, so unlisted releases work too.
 """
 
 from __future__ import annotations
 
 import re
 
-# The newest known patch release of each series.
+from metalk8s_expand.platform.salt.saltenv import SlsLookup, format_saltenv
+
+
+class Sls:
+    """One of MetalK8s's SLS, under all the names that it has had, the newest first."""
+
+    def __init__(self, *names: str) -> None:
+        self.names = names
+
+    def resolve(self, has_sls: SlsLookup, version: str) -> str:
+        """Return its name in this version, or its oldest name if that version lacks it."""
+        *newer, oldest = self.names
+        return next((name for name in newer if has_sls(name, format_saltenv(version))), oldest)
+
+    def exists(self, has_sls: SlsLookup, version: str) -> bool:
+        return has_sls(self.resolve(has_sls, version), format_saltenv(version))
+
+
+API_PROXY = Sls("metalk8s.kubernetes.apiserver-proxy")
+# MetalK8s runs this automatically for certificates that are about to expire.
+RENEWAL = Sls("metalk8s.orchestrate.certs.renew")
+# MetalK8s runs this daily. It only creates Jobs that copy the backups to the masters.
+BACKUP_REPLICATION = Sls("metalk8s.orchestrate.backup.replication")
+# These update Kubernetes objects that list nodes. Older releases lack the second.
+CONTROL_PLANE_INGRESS = Sls("metalk8s.addons.nginx-ingress-control-plane.deployed")
+NETWORK_PEERS = Sls("metalk8s.addons.node-problem-detector.deployed.wp-monitor")
+# These restart the API servers, so they are only suggested.
+CHANGE_INGRESS_ADDRESS = Sls("metalk8s.orchestrate.update-control-plane-ingress-ip")
+API_SERVERS = Sls("metalk8s.orchestrate.apiserver")
+
+# node-problem-detector's condition for a broken Pod network. It was renamed in 133.0.15.
+NETWORK_CONDITIONS = ("PodNetworkUnavailable", "WorkloadPlaneNetworkUnavailable")
+# These detectors take their peers from the Salt mine, which has a node long before its Pod network
+# runs.
+CONDITIONS_COUNTING_UNFINISHED = ("WorkloadPlaneNetworkUnavailable",)
+NETWORK_TAINT = "node.scality.com/workload-plane-unreachable"
+NETWORK_MONITOR = "node-problem-detector in metalk8s-monitoring"
+
+# Newer releases annotate a Node with the version being deployed, and the last one fully deployed.
+IN_PROGRESS_ANNOTATION = "metalk8s.scality.com/version-in-progress"
+APPLIED_VERSION_ANNOTATION = "metalk8s.scality.com/version-applied"
+UPGRADE_SCRIPT = "/srv/scality/metalk8s-{version}/upgrade.sh"
+
+# The newest patch release of each series that was checked. This only informs the operator.
 KNOWN_RELEASES = {
     "128.0": 3,
     "129.0": 2,

@@ -1,22 +1,13 @@
-"""Update the nodes' API proxies in a standalone cluster, and track those that are stale.
+"""Reload the standalone API proxies.
 
-A standalone cluster is one that this project's Salt states deploy, without MetalK8s. Every node
-reaches the Kubernetes API through a local proxy, which is stale if its list of API servers is
-outdated.
-
-An update takes one Salt job per version even if minions are down. A stale proxy
-still works: it uses the API servers that it knows, and skips any that were removed. A Node that
-could not be updated gets a label, so that the next command finds it with one request.
-
-MetalK8s's proxies need a restart instead. See ``metalk8s_proxies``.
+An update takes one Salt job per version even if minions are down. A stale proxy still works: it
+uses the API servers that it knows, and skips any that were removed.
 """
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Container, Iterable, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -24,13 +15,16 @@ from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.nodes import health, termination
 from metalk8s_expand.cluster.nodes.manifest import STALE_PROXY_LABEL, VERSION_LABEL
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
-from metalk8s_expand.platform.console.names import format_first_names
-from metalk8s_expand.platform.kubernetes.api import MAX_CONNECTIONS
-from metalk8s_expand.platform.kubernetes.client import Kube
+from metalk8s_expand.deployments import detection
+from metalk8s_expand.deployments.stale_proxies import (
+    RESPONSE_TIMEOUT_S,
+    has_succeeded,
+    mark_stale,
+    unmark_stale,
+)
 from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_name
 from metalk8s_expand.platform.kubernetes.readiness import API_PORT
 from metalk8s_expand.platform.kubernetes.types import NodeObject
-from metalk8s_expand.platform.parsing import scalars
 from metalk8s_expand.platform.parsing.addresses import join_host_port
 from metalk8s_expand.platform.salt import minions, saltenv
 
@@ -38,8 +32,6 @@ log = logging.getLogger(__name__)
 
 # The execution function that returns the API servers of a minion's proxy, by node name.
 LIST_SERVERS_FUNCTION = "metalk8s_expand_host.apiserver_proxy"
-# The proxy state takes a few seconds. This timeout limits the wait for minions that hang.
-RESPONSE_TIMEOUT_S = 30.0
 
 
 @dataclass(frozen=True)
@@ -104,15 +96,11 @@ def update(
 def select_standalone_nodes(
     cluster: ClusterContext, nodes: Iterable[NodeObject]
 ) -> list[NodeObject]:
-    """Return the Nodes whose API proxy is deployed by this project's states, not by MetalK8s's.
-
-    The API proxy is the local load balancer through which a node reaches the API servers. The
-    Node's version label determines the saltenv, and thereby whose Salt states deploy it.
-    """
+    """Return the Nodes whose version label does not select a MetalK8s saltenv."""
     return [
         node_obj
         for node_obj in nodes
-        if not cluster.uses_metalk8s(get_labels(node_obj).get(VERSION_LABEL, ""))
+        if not detection.is_metalk8s(cluster, get_labels(node_obj).get(VERSION_LABEL, ""))
     ]
 
 
@@ -146,32 +134,6 @@ def add_api_server_to_proxies(cluster: ClusterContext, new_node: NodeSpec) -> Pr
     return update(cluster, list(to_update.values()), unresponsive)
 
 
-def mark_stale(kube: Kube, names: Iterable[str]) -> None:
-    """Label these Nodes as having an outdated API proxy, so that a later command updates it.
-
-    Nodes that do not exist are ignored.
-    """
-    _set_stale_label(kube, names, "true")
-
-
-def unmark_stale(kube: Kube, names: Iterable[str]) -> None:
-    """Remove the label that marks a Node's API proxy as outdated. Missing Nodes are ignored."""
-    _set_stale_label(kube, names, None)
-
-
-def _set_stale_label(kube: Kube, names: Iterable[str], value: str | None) -> None:
-    patch = {"metadata": {"labels": {STALE_PROXY_LABEL: value}}}
-
-    def patch_node(name: str) -> None:
-        # The names may come from a job return, so skip any that is not a valid Node name.
-        with suppress(scalars.InvalidValueError):
-            kube.merge_patch_node(scalars.node_name(name), patch)
-
-    with ThreadPoolExecutor(MAX_CONNECTIONS) as pool:
-        # Consume the results, so that errors are raised.
-        list(pool.map(patch_node, names))
-
-
 def list_marked(cluster: ClusterContext) -> list[NodeObject]:
     """Return the standalone Nodes that have the stale label and are not terminating."""
     marked = select_standalone_nodes(cluster, cluster.kube.nodes(STALE_PROXY_LABEL))
@@ -197,21 +159,3 @@ def find_proxies_listing(cluster: ClusterContext, server: str) -> list[str]:
         for name, servers in returns.items()
         if isinstance(servers, Mapping) and server in servers
     ]
-
-
-def describe_stale(names: Sequence[str]) -> str:
-    """Return a message that says that these nodes' proxies have an outdated list of API servers."""
-    return (
-        f"the API proxy on {format_first_names(names)} has an outdated list of API servers, and"
-        " uses those that it can reach; the next expand updates it if the node is Ready and its"
-        " minion responds"
-    )
-
-
-def has_succeeded(job_return: object) -> bool:
-    """Return whether a minion's job return is a state run in which every state succeeded."""
-    if not isinstance(job_return, Mapping) or not job_return:
-        return False
-    return all(
-        isinstance(state, Mapping) and state.get("result") is True for state in job_return.values()
-    )

@@ -1,0 +1,52 @@
+"""What the rest of the library can ask of a deployment."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from metalk8s_expand.cluster.config.settings import Settings
+from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.deployments.host_profile import HostProfile, HostRequirements
+from metalk8s_expand.runs.operation import Operation
+
+# Returns the master's pillar. Compiling it is slow, so it is deferred and the caller caches it.
+PillarReader = Callable[[], Mapping[str, Any]]
+
+
+class Deployment(ABC):
+    """The data and operations of one deployment. It has no state of its own.
+
+    A method without a version applies to all nodes of this deployment, and ignores the others.
+    """
+
+    host_profile: HostProfile
+
+    @abstractmethod
+    def ensure_supported(self, cluster: ClusterContext, settings: Settings) -> None:
+        """Raise SettingsError if the declaration asks for something that it cannot deploy."""
+
+    @abstractmethod
+    def read_host_requirements(
+        self, cluster: ClusterContext, version: str, read_pillar: PillarReader
+    ) -> HostRequirements:
+        """Return what this version adds to ``host_profile``. May raise UnreachableError."""
+
+    @abstractmethod
+    def monitors_pod_network(self, cluster: ClusterContext, version: str) -> bool:
+        """Return whether Nodes of this version should report on their Pod network."""
+
+    @abstractmethod
+    def select_test_image(
+        self, cluster: ClusterContext, version: str, node: str, read_pillar: PillarReader
+    ) -> str:
+        """Return an image with a shell and ``wget`` that the node can run without the internet."""
+
+    @abstractmethod
+    def find_pending_proxies(self, cluster: ClusterContext) -> list[str]:
+        """Return the nodes whose API proxy needs an update now."""
+
+    @abstractmethod
+    def update_proxies(self, operation: Operation, planned: set[str], required: set[str]) -> None:
+        """Update the ``planned`` nodes' proxies, and pass the outcome to ``record_update``."""

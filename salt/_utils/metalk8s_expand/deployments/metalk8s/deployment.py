@@ -1,0 +1,73 @@
+"""The deployment by MetalK8s's own states."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from metalk8s_expand.cluster.config.settings import Settings
+from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.deployments import detection
+from metalk8s_expand.deployments.host_profile import HostRequirements
+from metalk8s_expand.deployments.interface import Deployment, PillarReader
+from metalk8s_expand.deployments.metalk8s import proxies, proxy_restart, releases
+from metalk8s_expand.deployments.metalk8s.address_families import ensure_families_supported
+from metalk8s_expand.deployments.metalk8s.host_profile import (
+    DEFAULTS_FILE,
+    PROFILE,
+    parse_host_requirements,
+)
+from metalk8s_expand.platform.parsing.nested import get_nested_string
+from metalk8s_expand.platform.salt.saltenv import format_saltenv
+from metalk8s_expand.runs.operation import Operation
+
+PROXY_POD_PATH = "/api/v1/namespaces/kube-system/pods/apiserver-proxy-{node}"
+# MetalK8s configures containerd to pull images with this prefix from the bootstrap node.
+REGISTRY = "metalk8s-registry-from-config.invalid"
+
+
+class MetalK8s(Deployment):
+    """Every supported release of MetalK8s. Their differences are in ``releases``."""
+
+    host_profile = PROFILE
+
+    def ensure_supported(self, cluster: ClusterContext, settings: Settings) -> None:
+        ensure_families_supported(partial(detection.is_metalk8s, cluster), settings)
+
+    def read_host_requirements(
+        self, cluster: ClusterContext, version: str, read_pillar: PillarReader
+    ) -> HostRequirements:
+        defaults = cluster.files.read_yaml(DEFAULTS_FILE, format_saltenv(version))
+        if defaults is None:
+            return HostRequirements()
+        return parse_host_requirements(defaults, read_pillar())
+
+    def monitors_pod_network(self, cluster: ClusterContext, version: str) -> bool:
+        return releases.NETWORK_PEERS.exists(cluster.files.has_sls, version)
+
+    def select_test_image(
+        self, cluster: ClusterContext, version: str, node: str, read_pillar: PillarReader
+    ) -> str:
+        return _read_proxy_image(cluster, node) or _format_utils_image(cluster, version)
+
+    def find_pending_proxies(self, cluster: ClusterContext) -> list[str]:
+        return proxies.inspect(cluster).pending
+
+    def update_proxies(self, operation: Operation, planned: set[str], required: set[str]) -> None:
+        proxy_restart.update_planned(operation, planned, required)
+
+
+def _read_proxy_image(cluster: ClusterContext, node: str) -> str | None:
+    """Return the Alpine build of nginx that is already on the node, whichever its registry."""
+    pod = cluster.kube.get(PROXY_POD_PATH.format(node=node)) or {}
+    for container in (pod.get("spec") or {}).get("containers") or ():
+        if container.get("name") == "nginx":
+            return get_nested_string(container, "image")
+    return None
+
+
+def _format_utils_image(cluster: ClusterContext, version: str) -> str:
+    """Return the metalk8s-utils image. It is large, but its name follows from the version."""
+    saltenv = format_saltenv(version)
+    defaults = cluster.files.read_yaml(DEFAULTS_FILE, saltenv)
+    registry = get_nested_string(defaults, "repo", "registry_endpoint") or REGISTRY
+    return f"{registry}/{saltenv}/metalk8s-utils:{version}"

@@ -1,0 +1,149 @@
+"""Decide which of MetalK8s's API proxies to restart, and when to stop."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from functools import partial
+
+from metalk8s_expand.cluster import verification
+from metalk8s_expand.cluster.nodes import health
+from metalk8s_expand.deployments import stale_proxies
+from metalk8s_expand.deployments.metalk8s import proxies as metalk8s_proxies
+from metalk8s_expand.deployments.metalk8s import proxy_recovery
+from metalk8s_expand.deployments.metalk8s.proxies import Proxies
+from metalk8s_expand.platform.console.names import format_first_names
+from metalk8s_expand.platform.hints import Command, Hint
+from metalk8s_expand.platform.kubernetes.conflicts import TimeLimit, retry_on_conflict
+from metalk8s_expand.platform.problems import Problem, label_with_node
+from metalk8s_expand.runs.operation import Operation
+from metalk8s_expand.runs.output.wait_notice import WaitNotice
+
+# The time that one run may spend on restarts. Each takes about 20 s, so this covers about forty
+# nodes regardless of the cluster's size.
+RESTART_BUDGET_S = 900.0
+# Stop restarting proxies after this many failures. Their cause could cut every node off the API.
+MAX_FAILURES = 2
+# A node that is cut off stays Ready for up to a minute, which is fewer restarts than this.
+WATCHED_RESTARTS = 5
+# A slow kubelet may replace the bootstrap node's proxy only after the state has returned.
+API_TIMEOUT_S = 45.0
+
+
+def update_planned(operation: Operation, planned: set[str], required: set[str]) -> None:
+    """Restart those of the planned proxies that need it, and record the outcome."""
+    cluster = operation.run.cluster
+    proxies = metalk8s_proxies.inspect(cluster, operation.errors)
+    planned = planned.intersection(proxies.nodes)
+    pending = [name for name in proxies.pending if name in planned]
+    unread = planned.difference(proxies.servers_by_node, pending)
+    if not proxies.outdated and not proxies.is_salt_down:
+        # The API servers have not changed, so there is no reason to doubt the other proxies.
+        unread &= proxies.marked | required
+    stale = unread.union(pending)
+    # Label them first, because a restart may cut this process off from the API.
+    stale_proxies.mark_stale(cluster.kube, stale - proxies.marked)
+
+    restarts = _Restarts(operation, proxies)
+    for name in proxies.broken if pending else ():
+        hint = metalk8s_proxies.build_repair_hint(cluster, proxies.nodes[name])
+        message = Hint(
+            "it is not Ready since the restart of its API proxy, so no other proxy is restarted; ",
+            hint,
+            "; if the node is down for another reason, run this on the bootstrap node, then"
+            " the same command again: ",
+            Command(f"kubectl annotate node {name} {metalk8s_proxies.RESTART_ANNOTATION}-"),
+        )
+        operation.problems.append(label_with_node("proxy-restart-unrecovered", name, message))
+    if not proxies.broken:
+        with operation.require("the restart of the API proxies"):
+            restarts.restart([name for name in pending if name in proxies.servers_by_node])
+            restarts.verify()
+    excused = set() if proxies.is_salt_down else unread - required
+    stale.difference_update(restarts.updated)
+    stale_proxies.record_update(operation, restarts.updated, stale, excused, restarts.returns)
+
+
+class _Restarts:
+    """Restarts MetalK8s's proxies one at a time, and keeps the results if that is interrupted."""
+
+    def __init__(self, operation: Operation, proxies: Proxies) -> None:
+        self._operation = operation
+        self._run = operation.run
+        self._proxies = proxies
+        # For each restarted node, the Pods that were not Ready before.
+        self._restarted: dict[str, Collection[str]] = {}
+        self.returns: dict[str, object] = {}
+        self.updated: list[str] = []
+
+    def restart(self, names: Sequence[str]) -> None:
+        """Restart these proxies until the time is up, too many fail, or a node goes down."""
+        run = self._run
+        deadline = run.clock.monotonic() + RESTART_BUDGET_S
+        failures = 0
+        for name in names:
+            node_obj = self._proxies.nodes[name]
+            if failures and metalk8s_proxies.is_bootstrap(node_obj):
+                continue
+            if failures == MAX_FAILURES or run.clock.monotonic() >= deadline:
+                return
+            unready = retry_on_conflict(
+                partial(self._prepare, name), TimeLimit(API_TIMEOUT_S, run.clock)
+            )
+            if unready is None:
+                return
+            run.progress("", "proxies", f"restarting the API proxy of {name}")
+            self.returns[name] = metalk8s_proxies.restart(run.cluster, node_obj, run.clock)
+            if metalk8s_proxies.was_rejected(self.returns[name]):
+                continue
+            self._restarted[name] = unready
+            if not stale_proxies.has_succeeded(self.returns[name]):
+                failures += 1
+
+    def verify(self) -> None:
+        """Wait for the restarted nodes. Those that recover with the right servers are updated."""
+        if not self._restarted:
+            return
+        run = self._run
+        kube = run.cluster.kube
+        names = format_first_names(list(self._restarted))
+        run.progress("", "proxies", f"waiting for the system Pods on {names} to be Ready")
+        notice = WaitNotice(run.progress, run.clock, "", "proxies")
+        unrecovered = proxy_recovery.wait_for_nodes(
+            kube, self._restarted, run.stoppable_clock, notice.update
+        )
+        self._operation.problems += unrecovered.values()
+        recovered = [name for name in self._restarted if name not in unrecovered]
+        servers_by_node = metalk8s_proxies.read_servers(run.cluster.minions(), recovered)
+        still_outdated = []
+        for name in recovered:
+            if not stale_proxies.has_succeeded(self.returns[name]):
+                continue
+            metalk8s_proxies.unmark_restarting(kube, name)
+            if self._proxies.is_current(servers_by_node.get(name, frozenset())):
+                self.updated.append(name)
+            elif servers_by_node.get(name):
+                still_outdated.append(name)
+        if still_outdated:
+            message = Hint(
+                f"MetalK8s wrote the wrong API servers to the API proxy on"
+                f" {format_first_names(still_outdated)}; it reads their addresses from the Salt"
+                " mine, which is probably outdated; refresh it first: ",
+                Command("salt '*' mine.update"),
+            )
+            self._operation.problems.append(Problem("api-proxies-outdated", message))
+        stale_proxies.unmark_stale(kube, self.updated)
+
+    def _prepare(self, name: str) -> Collection[str] | None:
+        """Annotate a Node and return its unready Pods. Return None if a restarted node is down."""
+        kube = self._run.cluster.kube
+        recent = map(kube.node, list(self._restarted)[-WATCHED_RESTARTS:])
+        if any(health.find_ready_problems(node_obj) for node_obj in recent if node_obj):
+            return None
+        self._run.ensure_can_continue(f"restarting the API proxy of {name}")
+        node_obj = self._proxies.nodes[name]
+        if metalk8s_proxies.is_restarting(node_obj):
+            # An earlier restart may be the reason why any other Pod is not Ready.
+            return metalk8s_proxies.get_unready_before_restart(node_obj)
+        unready = verification.find_unready_essential_pods(kube, node_obj)
+        metalk8s_proxies.mark_restarting(kube, name, unready)
+        return unready

@@ -1,0 +1,59 @@
+"""The deployment by this project's states."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from metalk8s_expand.cluster.config.settings import Settings
+from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.deployments import detection
+from metalk8s_expand.deployments.host_profile import HostRequirements
+from metalk8s_expand.deployments.interface import Deployment, PillarReader
+from metalk8s_expand.deployments.stale_proxies import record_update
+from metalk8s_expand.deployments.standalone import proxies
+from metalk8s_expand.deployments.standalone.host_profile import PROFILE
+from metalk8s_expand.deployments.standalone.roles import ensure_roles_supported
+from metalk8s_expand.platform.kubernetes.metadata import get_name
+from metalk8s_expand.platform.parsing.nested import get_nested_string
+from metalk8s_expand.runs.operation import Operation
+
+# Every node imports this image, unless the master's pillar names another.
+BUSYBOX = "docker.io/library/busybox:1.37"
+
+
+class Standalone(Deployment):
+    """The states that this project ships. They are the same for every version."""
+
+    host_profile = PROFILE
+
+    def ensure_supported(self, cluster: ClusterContext, settings: Settings) -> None:
+        ensure_roles_supported(partial(detection.is_standalone, cluster), settings)
+
+    def read_host_requirements(
+        self, cluster: ClusterContext, version: str, read_pillar: PillarReader
+    ) -> HostRequirements:
+        return HostRequirements()
+
+    def monitors_pod_network(self, cluster: ClusterContext, version: str) -> bool:
+        return False
+
+    def select_test_image(
+        self, cluster: ClusterContext, version: str, node: str, read_pillar: PillarReader
+    ) -> str:
+        image = get_nested_string(read_pillar(), "metalk8s", "cluster", "images", "busybox")
+        return image or BUSYBOX
+
+    def find_pending_proxies(self, cluster: ClusterContext) -> list[str]:
+        return proxies.select_reachable(cluster, proxies.list_marked(cluster))
+
+    def update_proxies(self, operation: Operation, planned: set[str], required: set[str]) -> None:
+        cluster = operation.run.cluster
+        nodes = [obj for obj in proxies.list_marked(cluster) if get_name(obj) in planned]
+        if not nodes:
+            return
+        operation.run.progress("", "proxies", "updating the API proxies")
+        names = {get_name(node_obj) for node_obj in nodes}
+        down = names.difference(proxies.select_reachable(cluster, nodes))
+        result = proxies.update(cluster, nodes, down)
+        returns = {name: value for name, value in result.job_returns.items() if name not in down}
+        record_update(operation, result.updated, set(result.stale), down - required, returns)
