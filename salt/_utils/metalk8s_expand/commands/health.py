@@ -1,8 +1,4 @@
-"""Implement ``health``: check the cluster and report all of its problems at once.
-
-A node is "declared" if the ``metalk8s_expand`` pillar lists it, "registered" if it has a Node
-object, and "deployed" once its kubelet has reported its status.
-"""
+"""Implement ``health``: check the cluster and report all of its problems at once."""
 
 from __future__ import annotations
 
@@ -51,7 +47,12 @@ from metalk8s_expand.operations.status.schema import HealthData
 from metalk8s_expand.platform.console.names import MAX_FIRST_NAMES, format_first_names
 from metalk8s_expand.platform.documentation import locate_document
 from metalk8s_expand.platform.errors import DeployError
-from metalk8s_expand.platform.hints import format_command
+from metalk8s_expand.platform.hints import (
+    Hint,
+    Text,
+    build_command,
+    join_hints,
+)
 from metalk8s_expand.platform.kubernetes.metadata import get_name
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import (
@@ -59,6 +60,7 @@ from metalk8s_expand.platform.problems import (
     describe_node,
     serialize_details,
     serialize_texts,
+    to_problem,
 )
 from metalk8s_expand.platform.salt import cache, minions, saltenv
 from metalk8s_expand.platform.salt.master import get_master_node
@@ -118,19 +120,19 @@ def health(
     ready_names = [name for name in deployed_names if not find_ready_problems(observed[name])]
     problems += heartbeats.wait(ready_names, ctx.clock).values()
     if probe:
-        problems += _run_smoke_test(ctx, settings, ready_names)
+        problems += _run_pod_test(ctx, settings, ready_names)
 
     warnings = expiry.find_warnings(certificates, settings.certificates, renewal)
+    untested = [] if probe else [to_problem(nodes_health.UNTESTED_NOTE)]
+    untested += _describe_unchecked_nodes(settings, observed, names)
     data: HealthData = {
         "healthy": not problems,
         "nodes": len(settings.nodes),
         "checked": len(selected),
         "warnings": serialize_texts(warnings),
         "warning_details": serialize_details(warnings),
-        "untested": [
-            *([] if probe else [nodes_health.UNTESTED_NOTE]),
-            *_describe_unchecked_nodes(settings, observed, names),
-        ],
+        "untested": serialize_texts(untested),
+        "untested_details": serialize_details(untested),
         "overview": overview.as_dict(proxies.outdated),
         "certificates": summarize_expiry(certificates, saltenvs),
         "history": list_recent_runs(cache.index_reports(ctx.opts), MAX_HISTORY_ENTRIES),
@@ -153,7 +155,7 @@ def health(
     return ctx.render(render_health, data)
 
 
-def _run_smoke_test(ctx: CommandContext, settings: Settings, names: Sequence[str]) -> list[str]:
+def _run_pod_test(ctx: CommandContext, settings: Settings, names: Sequence[str]) -> list[Problem]:
     """Return a problem for each node that does not pass, starting with those that are at fault."""
     images = SmokeTestImages(ctx.cluster, settings)
     test = SmokeTest(ctx.cluster.kube, images.select, ctx.clock, deletes_leftovers=False)
@@ -164,7 +166,7 @@ def _run_smoke_test(ctx: CommandContext, settings: Settings, names: Sequence[str
 
 def _find_terminating_nodes(
     settings: Settings, observed: Mapping[str, NodeObject], names: Sequence[str] | None
-) -> list[str]:
+) -> list[Problem]:
     """Return a problem for each terminating Node among ``names``, or among all Nodes if None."""
     candidates = list(observed) if names is None else names
     return [
@@ -179,7 +181,7 @@ def _read_unfinished_deployments(
     selected: Sequence[NodeSpec],
     deployed_names: Collection[str],
     observed: Mapping[str, NodeObject],
-) -> Mapping[str, str]:
+) -> Mapping[str, Text]:
     """Return the selected nodes whose last deployment did not finish, each with an explanation.
 
     Only nodes in ``deployed_names``, whose kubelet has reported its status, are considered.
@@ -195,26 +197,26 @@ def _check_declared_nodes(
     nodes: Sequence[NodeSpec],
     observed: Mapping[str, NodeObject],
     members: Sequence[Member] | None,
-    unfinished: Mapping[str, str],
-) -> list[str]:
+    unfinished: Mapping[str, Text],
+) -> list[Problem]:
     """Check that each node exists, is healthy and matches the pillar, and return the problems.
 
     ``unfinished`` maps the names of nodes with an unfinished deployment to the reason.
     """
-    problems: list[str] = []
+    problems: list[Problem] = []
     for node in nodes:
         node_obj = observed.get(node.name)
         if node_obj is None:
-            message = "is declared and not registered"
-            problems.append(describe_node("node-not-registered", node.name, message))
+            predicate = "is declared and not registered"
+            problems.append(describe_node("node-not-registered", node.name, predicate))
             continue
         if termination.is_terminating(node_obj):
-            # It has already been reported, and no other advice applies to it.
+            # It has already been reported, and no other hint applies to it.
             continue
         problems += verification.find_node_problems(access, node, members, node_obj)
         if node.name in unfinished:
             # A cordon is not worth reporting here: finishing the deployment removes it.
-            message = f"{unfinished[node.name]}; finish it: {node.command()}"
+            message = Hint(unfinished[node.name], "; finish it: ", node.command())
             prefix = f"Node {node.name}: "
             problems.append(Problem("deployment-unfinished", message, node.name, prefix))
         else:
@@ -227,12 +229,10 @@ def _check_deployed_nodes(
     settings: Settings,
     names: Sequence[str],
     observed: Mapping[str, NodeObject],
-) -> list[str]:
+) -> list[Problem]:
     """Return the problems with the kubelets and the essential Pods of the named nodes.
 
-    Those Pods are the API proxy, which forwards a node's requests to the API servers, and the
-    network Pods, such as Calico's. For nodes that the pillar does not list, also check that they
-    are Ready.
+    Those are the API proxy and the network Pods. Undeclared nodes must also be Ready.
     """
     without_subnet = pod_subnets.find_missing_subnets(observed[name] for name in names)
     problems = without_subnet if without_subnet and pod_subnets.are_used(access.kube) else []
@@ -245,13 +245,13 @@ def _check_deployed_nodes(
     return problems
 
 
-def _check_other_api_servers(overview: Overview, already_checked: Collection[str]) -> list[str]:
+def _check_other_api_servers(overview: Overview, already_checked: Collection[str]) -> list[Problem]:
     """Return a problem for each API server that is missing from the ``kubernetes`` Service.
 
     The nodes in ``already_checked`` are skipped.
     """
     if isinstance(overview.endpoints, Unknown):
-        return [f"the state of the API servers is unknown: {overview.endpoints.cause}"]
+        return [to_problem(f"the state of the API servers is unknown: {overview.endpoints.cause}")]
     other_nodes = [
         node_obj
         for node_obj in overview.nodes
@@ -262,15 +262,20 @@ def _check_other_api_servers(overview: Overview, already_checked: Collection[str
     ]
     missing = summarize_api_servers(other_nodes, overview.endpoints)["missing"]
     return [
-        f"the API server of {name} is not an endpoint of the kubernetes Service; see its log:"
-        f" {format_command('logs', name)}"
+        to_problem(
+            Hint(
+                f"the API server of {name} is not an endpoint of the kubernetes Service; see"
+                " its log: ",
+                build_command("logs", name),
+            )
+        )
         for name in missing
     ]
 
 
 def _describe_unchecked_nodes(
     settings: Settings, observed: Mapping[str, NodeObject], names: Sequence[str] | None
-) -> list[str]:
+) -> list[Problem]:
     """Return a message that names the nodes that were not checked, or no message if all were."""
     if names is not None:
         label = "the nodes that were not selected"
@@ -284,7 +289,7 @@ def _describe_unchecked_nodes(
         ]
     if not unchecked:
         return []
-    return [f"{label}: {format_first_names(unchecked)}"]
+    return [to_problem(f"{label}: {format_first_names(unchecked)}")]
 
 
 def _read_renewal_method(ctx: CommandContext) -> expiry.Renewal:
@@ -307,22 +312,22 @@ def _build_hint(
     certificates: CertificatesByNode,
     unregistered: Sequence[str],
     problem_count: int,
-) -> str:
-    """Return the advice that ``health`` prints below its list of problems.
+) -> Text:
+    """Return the hint that ``health`` prints below its list of problems.
 
     It includes commands for the ``unregistered`` nodes, which have no Node object, and for minions
     that did not respond when ``certificates`` were read.
     """
-    hints = []
+    hints: list[Text] = []
     # An unregistered node causes no other problem.
     if problem_count - len(unregistered) > 1:
         hints.append("start with the first problem, which often causes the others")
     if len(unregistered) > MAX_FIRST_NAMES:
-        hints.append(f"add all unregistered nodes: {format_command('expand')}")
+        hints.append(Hint("add all unregistered nodes: ", build_command("expand")))
     elif unregistered:
         subject = "node" if len(unregistered) == 1 else "nodes"
-        command = format_command("expand", ",".join(unregistered))
-        hints.append(f"add the unregistered {subject}: {command}")
+        command = build_command("expand", ",".join(unregistered))
+        hints.append(Hint(f"add the unregistered {subject}: ", command))
     unreachable = [name for name, result in certificates.items() if result in UNREACHABLE_REASONS]
     hints += cluster_checks.format_minion_hints(settings.nodes, unreachable)
-    return "; ".join(hints) or "fix these problems, then run the same command again"
+    return join_hints(hints) or "fix these problems, then run the same command again"

@@ -20,7 +20,13 @@ from metalk8s_expand.platform.errors import (
     SettingsError,
     UnreachableError,
 )
+from metalk8s_expand.platform.hints import (
+    Hint,
+)
 from metalk8s_expand.platform.parsing.suggestions import suggest
+from metalk8s_expand.platform.problems import (
+    to_problem,
+)
 from metalk8s_expand.platform.remote import read_logs
 from metalk8s_expand.platform.salt import orchestration_result
 from metalk8s_expand.platform.salt.minions import Minions
@@ -110,7 +116,10 @@ def fetch_node_logs(
             "cannot read its logs over Salt or SSH",
             code="logs-unavailable",
             node=node,
-            problems=[f"Salt: {salt_failure}", f"SSH: {error.summary}"],
+            problems=[
+                to_problem(f"Salt: {salt_failure}"),
+                to_problem(Hint("SSH: ", error.summary)),
+            ],
             hint=error.hint or build_ssh_hint(node),
             log=error.log,
             cause=error.cause,

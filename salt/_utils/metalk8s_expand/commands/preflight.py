@@ -30,8 +30,15 @@ from metalk8s_expand.operations.preflight.render import (
 )
 from metalk8s_expand.operations.preflight.results import CheckSshData, HostKeysData, ScannedHostData
 from metalk8s_expand.platform.errors import ExpandError, UnreachableError
-from metalk8s_expand.platform.hints import format_command
-from metalk8s_expand.platform.problems import serialize_details, serialize_texts
+from metalk8s_expand.platform.hints import (
+    Hint,
+    build_command,
+)
+from metalk8s_expand.platform.problems import (
+    serialize_details,
+    serialize_texts,
+    to_problem,
+)
 from metalk8s_expand.platform.sanitize import sanitize
 from metalk8s_expand.platform.ssh import key_scan
 from metalk8s_expand.platform.ssh.process import run_on_all
@@ -163,13 +170,15 @@ def _build_scan_error(target: Target, scan: key_scan.Scan) -> UnreachableError:
     failure = scan.failure
     if failure and failure.message:
         message += f": {failure.message}"
-    diagnose = f"find the cause on the master: {format_command('check_ssh', target.name)}"
+    diagnose = Hint("find the cause on the master: ", build_command("check_ssh", target.name))
     return UnreachableError(
         message,
         code="host-key-scan-failed",
         cause=failure.cause if failure else None,
         node=target.name,
-        problems=[sanitize(line) for line in scan.output.splitlines()[-MAX_OUTPUT_LINES:]],
+        problems=[
+            to_problem(sanitize(line)) for line in scan.output.splitlines()[-MAX_OUTPUT_LINES:]
+        ],
         hint=failure.format_hint(target) if failure else diagnose,
     )
 

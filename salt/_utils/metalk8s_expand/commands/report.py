@@ -1,7 +1,4 @@
-"""Implement ``report``, and list past runs for ``status`` and ``health``.
-
-A run is one execution of a command that adds or removes nodes.
-"""
+"""Implement ``report``, and list past runs for ``status`` and ``health``."""
 
 from __future__ import annotations
 
@@ -15,7 +12,14 @@ from metalk8s_expand.commands import arguments
 from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.platform.enums import StrEnum
 from metalk8s_expand.platform.errors import ExpandError, SettingsError
+from metalk8s_expand.platform.hints import (
+    Hint,
+    build_command,
+)
 from metalk8s_expand.platform.parsing import scalars
+from metalk8s_expand.platform.problems import (
+    to_problem,
+)
 from metalk8s_expand.platform.salt import cache
 from metalk8s_expand.runs.reports.history import HistoryEntry, summarize_run
 from metalk8s_expand.runs.reports.render import render_report
@@ -24,7 +28,7 @@ from metalk8s_expand.runs.reports.timeline import build_trace
 
 log = logging.getLogger(__name__)
 
-LIST_RUNS_HINT = "list the recent runs: salt-run metalk8s_expand.status"
+LIST_RUNS_HINT = Hint("list the recent runs: ", build_command("status"))
 
 
 class ReportFormat(StrEnum):
@@ -47,7 +51,9 @@ def report(
     arguments.validate_flags(content=content)
     report_format = _parse_format(format_name)
     if content and report_format is not ReportFormat.HTML:
-        raise SettingsError(INVALID_ARGUMENTS_MESSAGE, problems=["content=True needs format=html"])
+        raise SettingsError(
+            INVALID_ARGUMENTS_MESSAGE, problems=[to_problem("content=True needs format=html")]
+        )
 
     run_id, data = _read_report(ctx, run)
     if report_format is ReportFormat.HTML:
@@ -73,7 +79,7 @@ def _parse_format(value: object) -> ReportFormat:
     name = scalars.find_word(value or ReportFormat.TEXT.value, names)
     if name is None:
         problem = f"format is {value!r}: use {', '.join(names[:-1])} or {names[-1]}"
-        raise SettingsError(INVALID_ARGUMENTS_MESSAGE, problems=[problem])
+        raise SettingsError(INVALID_ARGUMENTS_MESSAGE, problems=[to_problem(problem)])
     return ReportFormat(name)
 
 
@@ -99,7 +105,7 @@ def _read_report(ctx: CommandContext, run: str | None) -> tuple[str, Result]:
         raise ExpandError(
             f"the report {path} cannot be read",
             code="report-unreadable",
-            hint=f"choose another run; {LIST_RUNS_HINT}",
+            hint=Hint("choose another run; ", LIST_RUNS_HINT),
         )
     return run_id, data
 

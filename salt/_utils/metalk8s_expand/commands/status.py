@@ -1,12 +1,4 @@
-"""Implement the commands ``status``, ``stop`` and ``trees``.
-
-A run is one execution of a command that adds or removes nodes. ``status`` reports the nodes, the
-active run, past runs, and the queue of nodes that Salt's reactor has asked to add. A node is
-"declared" if the ``metalk8s_expand`` pillar lists it, and "registered" if it has a Node object.
-
-``stop`` asks the active run to exit after its current steps. ``trees`` reports where this master
-loads the extension from.
-"""
+"""Implement the commands ``status``, ``stop`` and ``trees``."""
 
 from __future__ import annotations
 
@@ -58,7 +50,12 @@ from metalk8s_expand.platform.errors import SettingsError
 from metalk8s_expand.platform.kubernetes.kubeconfig import find_kubeconfig
 from metalk8s_expand.platform.kubernetes.metadata import get_labels
 from metalk8s_expand.platform.kubernetes.types import NodeObject
-from metalk8s_expand.platform.problems import serialize_details, serialize_texts
+from metalk8s_expand.platform.problems import (
+    Problem,
+    serialize_details,
+    serialize_texts,
+    to_problem,
+)
 from metalk8s_expand.platform.salt import cache
 from metalk8s_expand.platform.salt.pillar.compilation import PILLAR_KEY, read_master_pillar
 from metalk8s_expand.runs.journal.reader import (
@@ -106,8 +103,7 @@ def status(ctx: CommandContext, follow: bool = False, with_certificates: bool = 
             ctx.cluster.access(), leases, list(observed.values()), ctx.clock.now()
         )
         report_paths = cache.index_reports(ctx.opts)
-        # Add the problems with the queue of nodes that the reactor has asked to add.
-        configuration["problems"] += find_queue_problems(ctx.opts, kube, ctx.clock.now())
+        _add_problems(configuration, find_queue_problems(ctx.opts, kube, ctx.clock.now()))
         current_run = describe_current_run(kube, leases, ctx.clock.now())
         certificates = {}
         outdated_proxies: set[str] = set()
@@ -115,7 +111,7 @@ def status(ctx: CommandContext, follow: bool = False, with_certificates: bool = 
         if with_certificates:
             proxies, proxy_problems = read_proxies(ctx.cluster)
             outdated_proxies = proxies.outdated
-            configuration["problems"] += proxy_problems
+            _add_problems(configuration, proxy_problems)
             saltenvs = get_saltenvs(observed)
             by_node = read_certificates(ctx, list_deployed_nodes(observed), saltenvs)
             certificates = summarize_expiry(by_node, saltenvs)
@@ -162,18 +158,24 @@ def _read_configuration(
         cluster_values = cluster_values.with_value(VERSION, version)
 
     problems = list(cluster_values.problems)
-    problems += map(str, find_contradictions(declared, cluster_values))
+    problems += [field.as_problem for field in find_contradictions(declared, cluster_values)]
     problems += unverified_hosts.find_warnings(ctx.opts, declared, declared.nodes.values())
     vulnerability = supported.describe_vulnerability()
     if vulnerability:
-        problems.append(vulnerability)
+        problems.append(to_problem(vulnerability))
 
     configuration: ConfigurationData = {
         "kubeconfig": find_kubeconfig(ctx.opts).as_dict(),
         "cluster": list_declared_values(declared).with_fallback(cluster_values).as_dict(),
-        "problems": problems,
+        "problems": serialize_texts(problems),
+        "problem_details": serialize_details(problems),
     }
     return fill_defaults(declared, cluster_values), configuration, error
+
+
+def _add_problems(configuration: ConfigurationData, problems: Sequence[Problem]) -> None:
+    configuration["problems"] += serialize_texts(problems)
+    configuration["problem_details"] += serialize_details(problems)
 
 
 def _describe_declared_nodes(
@@ -226,7 +228,7 @@ def _describe_undeclared_node(node_obj: NodeObject) -> NodeStatusData:
 
 
 def _describe_registered_node(
-    node_obj: NodeObject, node_roles: Sequence[str], problems: list[str], is_declared: bool
+    node_obj: NodeObject, node_roles: Sequence[str], problems: list[Problem], is_declared: bool
 ) -> NodeStatusData:
     """Return the status of an existing Node: its state (such as "ready"), roles and problems.
 
@@ -246,7 +248,7 @@ def _describe_registered_node(
 
 
 def _build_node_status(
-    state: NodeState, node_roles: Sequence[str], problems: Sequence[str] = ()
+    state: NodeState, node_roles: Sequence[str], problems: Sequence[Problem] = ()
 ) -> NodeStatusData:
     return {
         "state": state.value,
@@ -286,8 +288,7 @@ def trees(ctx: CommandContext) -> Result:
     packaged = library / "srv" / "salt"
     # The SLS files that can be served next to those of MetalK8s, because they override none.
     packaged_beside = library / "srv" / "beside"
-    # The pillar guard's SLS files keep a mistake in the node list from breaking the master's
-    # pillar. They may be missing, because Salt's sync copies only the library's Python files.
+    # Its SLS files may be missing, because Salt's sync copies only the library's Python files.
     pillar_guard = library / "pillar_guard"
     roots_by_saltenv = {}
     for saltenv, roots in (ctx.opts.get("file_roots") or {}).items():

@@ -3,9 +3,6 @@
 These checks run before those of the hosts. Unlike the health check after nodes have been added,
 they tolerate an etcd member that is down if the quorum rules in ``etcd/quorum.py`` allow it,
 because this run may be the one that repairs that member.
-
-A "run" is one execution of a command that adds or removes nodes. A "blocker" is a message that says
-why a particular node cannot be deployed.
 """
 
 from __future__ import annotations
@@ -14,7 +11,6 @@ import logging
 from collections.abc import Collection, Sequence
 
 from metalk8s_expand.cluster import verification
-from metalk8s_expand.cluster.access import list_members
 from metalk8s_expand.cluster.config.check_names import CheckName
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
@@ -28,10 +24,19 @@ from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.metalk8s import running_operations
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.errors import ConflictError, ExpandError, QuorumError
-from metalk8s_expand.platform.hints import format_command
+from metalk8s_expand.platform.hints import (
+    Hint,
+    Text,
+    build_command,
+    join_hints,
+)
 from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_name
 from metalk8s_expand.platform.kubernetes.readiness import find_api_problems
 from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.problems import (
+    Problem,
+    to_problem,
+)
 from metalk8s_expand.platform.salt.file_server import FileServer
 from metalk8s_expand.platform.salt.saltenv import ORCHESTRATION, format_saltenv
 from metalk8s_expand.runs.journal import record as journal_record
@@ -55,7 +60,7 @@ def check_cluster(
     most serious one determines its class. Raises UnreachableError if the API server does not
     respond at all.
 
-    A caller that will change the cluster must hold the cluster-wide lock. Another run that is
+    A caller that will change the cluster must hold the lock. Another run that is
     merely waiting for that lock is not reported, but its node deployments are if they are still
     running. ``ignored_jobs`` are the IDs of Salt jobs to disregard, because the caller will not
     touch their nodes.
@@ -92,14 +97,14 @@ def check_cluster(
 
 def find_health_problems(
     cluster: ClusterContext, settings: Settings, nodes: Sequence[NodeSpec]
-) -> list[str]:
+) -> list[Problem]:
     """Return a message for each API server or etcd problem that prevents adding these nodes."""
-    access = cluster.access()
-    problems = find_api_problems(access.kube)
-    if access.etcd is None:
-        return [*problems, "no Node has the etcd role"]
+    etcd = cluster.connect_etcd()
+    problems = find_api_problems(cluster.kube)
+    if etcd is None:
+        return [*problems, to_problem("no Node has the etcd role")]
     try:
-        members = _exclude_pending_members(cluster, access.etcd.members(), settings, nodes)
+        members = _exclude_pending_members(cluster, etcd.members(), settings, nodes)
     except ExpandError as error:
         return [*problems, error.as_problem]
     etcd_nodes = cluster.kube.nodes(roles.format_label_key(roles.ETCD))
@@ -124,7 +129,7 @@ def find_health_problems(
 
 def find_version_blockers(
     cluster: ClusterContext, settings: Settings, nodes: Sequence[NodeSpec]
-) -> dict[str, str]:
+) -> dict[str, Problem]:
     """Return a message for each node whose version in the pillar is not the cluster's, by name.
 
     Nodes for which the ``version`` preflight check is skipped are not compared. The result is empty
@@ -139,7 +144,7 @@ def find_version_blockers(
             node.name
         ):
             continue
-        blockers[node.name] = (
+        blockers[node.name] = to_problem(
             f"{node.name} is declared with the version {node.version}, but the cluster's version is"
             f" {version}: correct the version in the pillar, or finish the upgrade of the cluster"
             " first"
@@ -155,8 +160,8 @@ def select_control_plane(cluster: ClusterContext) -> list[NodeObject]:
     ]
 
 
-def find_version_problems(cluster: ClusterContext, nodes: Sequence[NodeSpec]) -> list[str]:
-    """Return one message if the control-plane Nodes have different MetalK8s versions, else none.
+def find_version_problems(cluster: ClusterContext, nodes: Sequence[NodeSpec]) -> list[Problem]:
+    """Return one message if the control-plane Nodes have different versions, else none.
 
     That indicates an unfinished upgrade. A Node that is among ``nodes`` (those being added) and is
     not deployed yet is ignored, because this run corrects its version label.
@@ -175,27 +180,29 @@ def find_version_problems(cluster: ClusterContext, nodes: Sequence[NodeSpec]) ->
     others = [f"{name}: {actual}" for name, actual in version_by_node.items() if actual != expected]
     if not others:
         return []
-    return [
+    message = Hint(
         f"the control plane has several versions, {expected} and {', '.join(others)}; to resume an"
-        f" upgrade, run on the bootstrap node: {versions.format_upgrade_command(expected)}"
-    ]
+        " upgrade, run on the bootstrap node: ",
+        versions.format_upgrade_command(expected),
+    )
+    return [to_problem(message)]
 
 
-def _build_health_hint(cluster: ClusterContext, settings: Settings) -> str:
-    """Return advice for an unhealthy control plane, with steps for etcd members that are down."""
-    members = list_members(cluster.access()) or []
+def _build_health_hint(cluster: ClusterContext, settings: Settings) -> Hint:
+    """Return hints for an unhealthy control plane, with steps for etcd members that are down."""
+    members = cluster.list_members() or []
     etcd_nodes = cluster.kube.nodes(roles.format_label_key(roles.ETCD))
     addresses = collect_node_addresses(settings.nodes, etcd_nodes)
-    hints = ["solve these problems first"]
+    hints: list[Text] = ["solve these problems first"]
     for name in addresses:
         member = find_by_node(members, name, addresses)
         if member is None or member.healthy is True:
             continue
-        hint = f"check that etcd runs on {name} and that the master can reach its port 2379"
+        hint = Hint(f"check that etcd runs on {name} and that the master can reach its port 2379")
         if name in settings.nodes and not quorum.find_remove_problems(members, member.id):
-            hint += f", or replace its member: {settings.nodes[name].replace_commands()}"
+            hint = Hint(hint, ", or replace its member: ", settings.nodes[name].replace_commands())
         hints.append(hint)
-    return "; ".join(hints)
+    return join_hints(hints)
 
 
 def _exclude_pending_members(
@@ -206,7 +213,7 @@ def _exclude_pending_members(
 ) -> list[Member]:
     """Return ``members`` without the etcd members whose addition was left unfinished.
 
-    Those are learners left by an interrupted ``expand`` command, and members of ``nodes`` that were
+    Those are learners left by an interrupted run, and members of ``nodes`` that were
     added but have never started. The current command will finish adding them or remove them, so
     they must not make etcd count as unhealthy.
     """
@@ -216,7 +223,7 @@ def _exclude_pending_members(
         # Also consult that run's journal: the pillar may have changed since then, or may never have
         # contained the node.
         managed_urls.update(_read_recorded_learners(cluster))
-    # MetalK8s adds members as voters right away. If such a member has never started, this run
+    # A deployment may add a member as a voter. If such a member has never started, this run
     # completes the deployment of its node.
     selected_urls = {etcd_members.format_peer_url(node.address) for node in nodes if node.is_etcd}
     remaining = []
@@ -229,36 +236,30 @@ def _exclude_pending_members(
 
 
 def _read_recorded_learners(cluster: ClusterContext) -> Collection[str]:
-    """Return the peer URLs of the etcd learners that earlier ``expand`` commands have added.
-
-    They are read from the journal, the ConfigMap in which such a command records its progress.
-    """
+    """Return the peer URLs of the etcd learners that earlier runs recorded in the journal."""
     config_map = cluster.kube.config_map(journal_record.NAMESPACE, journal_record.NAME)
     record = journal_record.parse_config_map(config_map)
     return record.learners.values() if record else ()
 
 
-def format_minion_hints(declared: Collection[str], unresponsive: Sequence[str]) -> list[str]:
-    """Return advice on how to reconnect the Salt minions named in ``unresponsive``.
-
-    For those in ``declared``, the names of the nodes in the pillar, the advice is to run
-    ``expand``. For the rest, it is to start salt-minion.
+def format_minion_hints(declared: Collection[str], unresponsive: Sequence[str]) -> list[Text]:
+    """Return hints on how to reconnect the Salt minions named in ``unresponsive``.
 
     Only the minion that signs the cluster's certificates is essential for a deployment. Any other
-    unresponsive minion just slows the deployment down, because MetalK8s waits for it.
+    unresponsive minion just slows the deployment down, because it may wait for it.
     """
     declared_names = [name for name in unresponsive if name in declared][:MAX_MINIONS_PER_HINT]
     other_names = [name for name in unresponsive if name not in declared][:MAX_MINIONS_PER_HINT]
-    hints = []
+    hints: list[Text] = []
     if declared_names:
-        command = format_command("expand", ",".join(declared_names))
-        hints.append(f"reconnect the nodes in the pillar, on the master: {command}")
+        command = build_command("expand", ",".join(declared_names))
+        hints.append(Hint("reconnect the nodes in the pillar, on the master: ", command))
     if other_names:
         hints.append(f"start salt-minion on the hosts of {', '.join(other_names)}")
     return hints
 
 
-def find_saltenv_blockers(files: FileServer, nodes: Sequence[NodeSpec]) -> dict[str, str]:
+def find_saltenv_blockers(files: FileServer, nodes: Sequence[NodeSpec]) -> dict[str, Problem]:
     """Return a message for each node whose saltenv is missing or incomplete, by node name.
 
     A node is deployed by an orchestration SLS in the saltenv ``metalk8s-VERSION``. Without this
@@ -282,5 +283,5 @@ def find_saltenv_blockers(files: FileServer, nodes: Sequence[NodeSpec]) -> dict[
             f"the saltenv {saltenv}, needed to deploy {format_first_names(names)}, {problem}:"
             f" correct the version in the pillar, or serve its tree under file_roots; {options}"
         )
-        blockers.update(dict.fromkeys(names, message))
+        blockers.update(dict.fromkeys(names, to_problem(message)))
     return blockers

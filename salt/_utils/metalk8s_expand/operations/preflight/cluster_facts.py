@@ -36,9 +36,7 @@ from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_name
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.parsing.addresses import canonicalize
 from metalk8s_expand.platform.salt.fingerprint import compute_fingerprint
-from metalk8s_expand.platform.salt.keys import Keys
 from metalk8s_expand.platform.salt.master import read_master_key
-from metalk8s_expand.platform.salt.minions import Minions
 from metalk8s_expand.platform.salt.pillar.compilation import read_master_pillar
 from metalk8s_expand.platform.salt.saltenv import format_saltenv
 from metalk8s_expand.platform.salt_calls.master import get_python_version
@@ -69,9 +67,9 @@ def collect_cluster_facts(
         config = config.with_value(cluster_values.VERSION, version)
     master_key = read_master_key(cluster.opts)
     names = list(settings.nodes if names is None else names)
-    minion_keys = Keys(cluster.opts).public_keys(names)
+    minion_keys = cluster.keys().public_keys(names)
     profiles, unreadable_versions = _read_profiles(cluster, settings, names)
-    # The host of a terminating Node may already be wiped, so new hosts need not reach it.
+    # The host of a terminating Node may already be reset, so new hosts need not reach it.
     active_nodes = [node for node in nodes if not termination.is_terminating(node)]
     kubelet_options = cluster_pillar.get("kubelet") or {}
     facts = ClusterFacts(
@@ -176,7 +174,7 @@ def _describe_nodes(
     """
     macs = {}
     workload_addresses = {}
-    for name, grains in Minions(cluster.opts).grains(map(get_name, nodes)):
+    for name, grains in cluster.minions().grains(map(get_name, nodes)):
         interfaces = grains.get("hwaddr_interfaces")
         if isinstance(interfaces, Mapping):
             macs[name] = tuple(str(mac).lower() for mac in interfaces.values())

@@ -29,7 +29,14 @@ from metalk8s_expand.operations.preflight.checks.machine_index import build_inde
 from metalk8s_expand.operations.preflight.checks.registry import Check
 from metalk8s_expand.platform.console.names import format_names
 from metalk8s_expand.platform.errors import ErrorData, ExpandError, PreflightError, UnreachableError
-from metalk8s_expand.platform.problems import Problem
+from metalk8s_expand.platform.hints import (
+    Hint,
+    Text,
+    serialize_commands,
+)
+from metalk8s_expand.platform.problems import (
+    Problem,
+)
 from metalk8s_expand.platform.sanitize import sanitize
 
 # All checks by name, in the order in which they run.
@@ -56,6 +63,8 @@ class FindingData(TypedDict):
     found: str
     wanted: str
     remedy: str
+    # The commands in ``remedy``. Reports of earlier releases do not have this key.
+    commands: list[str]
     severity: str
 
 
@@ -84,15 +93,16 @@ class Finding:
     # The required state.
     wanted: str
     # How to fix the host.
-    remedy: str
+    hint: Text
     severity: Severity = Severity.ERROR
     # Identifies the cause for programs. Defaults to the name of the check.
     code: str = ""
 
     def __post_init__(self) -> None:
         # These strings quote facts from the host, which are untrusted.
-        for key in ("found", "wanted", "remedy"):
+        for key in ("found", "wanted"):
             object.__setattr__(self, key, sanitize(getattr(self, key)))
+        object.__setattr__(self, "hint", Hint(self.hint).transform(sanitize))
         object.__setattr__(self, "code", self.code or self.check)
 
     @classmethod
@@ -102,7 +112,7 @@ class Finding:
             check=check,
             found=failure.found,
             wanted=failure.wanted,
-            remedy=failure.remedy,
+            hint=failure.hint,
             severity=failure.severity,
             code=failure.code or check,
         )
@@ -113,7 +123,7 @@ class Finding:
     @property
     def as_problem(self) -> Problem:
         """The failed check as a one-line message, for use in a list of errors or warnings."""
-        message = f"{self.check}: found {self.found}, wanted {self.wanted}; {self.remedy}"
+        message = Hint(f"{self.check}: found {self.found}, wanted {self.wanted}; ", self.hint)
         return Problem(self.code, message, self.node, f"node {self.node}: ")
 
     def as_dict(self) -> FindingData:
@@ -123,7 +133,8 @@ class Finding:
             "code": self.code,
             "found": self.found,
             "wanted": self.wanted,
-            "remedy": self.remedy,
+            "remedy": str(self.hint),
+            "commands": serialize_commands(self.hint),
             "severity": self.severity.value,
         }
 
@@ -173,9 +184,9 @@ def _run_check(host: CheckContext, name: str, check: Check) -> CheckFailure | No
     try:
         return check(host)
     except UnknownFactError as error:
-        remedy = error.remedy or f"check it by hand, or add {name} to preflight:skip in the pillar"
+        hint = error.hint or f"check it by hand, or add {name} to preflight:skip in the pillar"
         return CheckFailure(
-            error.message, "a known value", remedy, Severity.UNKNOWN, error.explained_by
+            error.message, "a known value", hint, Severity.UNKNOWN, error.explained_by
         )
     except Exception as error:
         return CheckFailure(
@@ -211,7 +222,7 @@ def find_terminating(nodes: Iterable[NodeSpec], cluster: ClusterFacts) -> dict[s
                 CheckName.STALE_NODE.value,
                 found=existing.status.termination.problem,
                 wanted="a Node that is not being deleted",
-                remedy=f"{existing.status.termination.advice}; then run {node.command()}",
+                hint=Hint(existing.status.termination.hint, "; then run ", node.command()),
                 code="stale-node-terminating",
             )
     return findings

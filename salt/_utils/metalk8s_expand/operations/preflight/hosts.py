@@ -1,7 +1,6 @@
 """Collect facts from the new hosts over SSH and run the preflight checks on them.
 
-The facts are gathered by the script ``remote/host_facts.py``, which is sent to each host and run
-there.
+The facts are gathered by the facts script, ``platform/remote/host_facts.py``.
 """
 
 from __future__ import annotations
@@ -49,7 +48,7 @@ ProgressCallback = Callable[[str, str, str], None]
 
 @dataclass(frozen=True)
 class _FactsResponse:
-    """The facts that ``remote/host_facts.py`` gathered on one host, and when they arrived."""
+    """The facts that the facts script gathered on one host, and when they arrived."""
 
     facts: HostFacts
     # The master's clock when the facts arrived.
@@ -80,7 +79,7 @@ def run_host_preflight(
     nodes = [node for node in nodes if node.name not in terminating]
     targets = roster.build_ssh_targets(nodes, roster.build_settings(cluster.opts, settings))
     sources = _read_source_overrides(cluster)
-    minions = Minions(cluster.opts)
+    minions = cluster.minions()
     result = gather_facts_and_check_hosts(
         nodes, settings, cluster_facts, targets, clock, minions, sources
     )
@@ -130,7 +129,7 @@ def gather_facts_and_check_hosts(
 ) -> PreflightResult:
     """Gather the facts of every host, with one SSH call per host, and run the preflight checks.
 
-    While the fact-gathering script runs, the existing etcd nodes test their connections to the new
+    While the facts script runs, the existing etcd nodes test their connections to the new
     ones. That test is a Salt job started through ``minions``, and is skipped if ``minions`` is
     None. ``sources`` is for test labs: it overrides, by node name, what the script reads on a host.
     """
@@ -207,7 +206,7 @@ def _exclude_new_nodes(cluster_facts: ClusterFacts, nodes: Sequence[NodeSpec]) -
     """Return a copy of ``cluster_facts`` without ``nodes`` as API servers or etcd members.
 
     New hosts are tested for connections to those servers. ``nodes`` are still being added: an
-    interrupted ``expand`` command may have created their Node objects, but they do not serve
+    interrupted run may have created their Node objects, but they do not serve
     clients yet.
     """
     names = {node.name for node in nodes}
@@ -224,7 +223,7 @@ def _exclude_new_nodes(cluster_facts: ClusterFacts, nodes: Sequence[NodeSpec]) -
 
 
 def _read_source_overrides(cluster: ClusterContext) -> Mapping[str, HostReadOverrides]:
-    """Return overrides for what the fact-gathering script reads on each host, by node name.
+    """Return overrides for what the facts script reads on each host, by node name.
 
     They come from the master option ``metalk8s_expand:probe_sources``, which is meant for test
     labs.
@@ -233,7 +232,7 @@ def _read_source_overrides(cluster: ClusterContext) -> Mapping[str, HostReadOver
 
 
 def _gather_facts(target: Target, request: FactsRequest, settings: Settings) -> HostFacts:
-    """Run the fact-gathering script on a host over SSH, and return the facts that it prints.
+    """Run the facts script on a host over SSH, and return the facts that it prints.
 
     Raises UnreachableError if stdout has no valid facts, or if it has other text as well, such as a
     banner from the login shell.
@@ -251,7 +250,7 @@ def _gather_facts(target: Target, request: FactsRequest, settings: Settings) -> 
 def _diagnose_script_failure(
     target: Target, result: ScriptResult, timeout: float
 ) -> UnreachableError:
-    """Find out why the fact-gathering script printed no facts on a host, and return the error.
+    """Find out why the facts script printed no facts on a host, and return the error.
 
     The diagnosis needs a second SSH call, which is why it is only made after a failure.
     """

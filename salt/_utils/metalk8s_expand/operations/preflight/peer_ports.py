@@ -1,8 +1,8 @@
 """Test whether the existing etcd members can reach the ports of new members.
 
-etcd does not run on the new hosts yet, so the fact-gathering script (``remote/host_facts.py``)
-briefly listens on the etcd ports there. Meanwhile, a Salt job makes the minions of the existing
-members connect. If a minion does not respond, the result for that member is unknown.
+etcd does not run on the new hosts yet, so the facts script briefly listens on the etcd ports there.
+Meanwhile, a Salt job makes the minions of the existing members connect. If a minion does not
+respond, the result for that member is unknown.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""Format the results of ``preflight``, ``check_ssh`` and ``host_keys`` for the terminal.
-
-A ``Block`` is one section of terminal output: an optional title, followed by a table or a list. A
-"finding" is a preflight check that did not pass on a host.
-"""
+"""Format the results of ``preflight``, ``check_ssh`` and ``host_keys`` for the terminal."""
 
 from __future__ import annotations
 
@@ -29,7 +25,17 @@ from metalk8s_expand.platform.console.text import (
     render_text,
 )
 from metalk8s_expand.platform.errors import ErrorData
-from metalk8s_expand.platform.problems import label_with_node
+from metalk8s_expand.platform.hints import (
+    Hint,
+    join_hints,
+    load_hint,
+)
+from metalk8s_expand.platform.problems import (
+    Problem,
+    label_with_node,
+    load_problems,
+    to_problem,
+)
 
 MAX_NODES_PER_LINE = 5
 STYLE_BY_SEVERITY: Mapping[str, Style] = {Severity.ERROR: "bad", Severity.WARNING: "warn"}
@@ -49,7 +55,7 @@ def render_preflight(data: PreflightData) -> list[Block]:
     entries += _render_findings(findings, Severity.WARNING)
     if entries:
         blocks.append(Block(entries=tuple(entries), noun="findings"))
-    unknown = tuple((build_paragraph(f"- {line}"),) for line in format_unknown_checks(findings))
+    unknown = tuple((build_paragraph("- ", line),) for line in format_unknown_checks(findings))
     if unknown:
         heading = build_paragraph(Segment("Could not be checked:", "title"))
         blocks.append(Block(heading, entries=unknown, noun="checks"))
@@ -82,7 +88,7 @@ def _render_summary(data: PreflightData) -> Block:
     return build_text_block(*segments)
 
 
-def format_unknown_checks(findings: Iterable[FindingData]) -> list[str]:
+def format_unknown_checks(findings: Iterable[FindingData]) -> list[Problem]:
     """Return one line per check with an unknown result, naming its nodes and the first reason."""
     findings_by_check: dict[str, list[FindingData]] = {}
     for finding in findings:
@@ -96,11 +102,15 @@ def format_unknown_checks(findings: Iterable[FindingData]) -> list[str]:
             names += ", …"
         location = f"{len(nodes)} nodes ({names})" if len(nodes) > 1 else f"node {names}"
         first = group[0]
-        reason = "; ".join(filter(None, (first["found"], first["remedy"])))
+        reason = join_hints([first["found"], _load_hint(first)])
         if any(finding["found"] != first["found"] for finding in group):
-            reason = f"on {nodes[0]}, {reason}"
-        lines.append(f"{check} is unknown on {location}: {reason}")
+            reason = Hint(f"on {nodes[0]}, ", reason)
+        lines.append(to_problem(Hint(f"{check} is unknown on {location}: ", reason)))
     return lines
+
+
+def _load_hint(finding: FindingData) -> Hint:
+    return load_hint(finding["remedy"], finding.get("commands"))
 
 
 def render_unreachable(errors: Mapping[str, ErrorData]) -> list[Block]:
@@ -144,7 +154,7 @@ def _render_findings(findings: Iterable[FindingData], severity: Severity) -> lis
             Segment(f"{label} {first['check']}", "title"),
             f": {', '.join(details)}",
         )
-        hint = build_paragraph(Segment("do next:", "title"), f" {first['remedy']}", indent=2)
+        hint = build_paragraph(Segment("do next:", "title"), " ", _load_hint(first), indent=2)
         entries.append((headline, hint) if first["remedy"] else (headline,))
     return entries
 
@@ -169,13 +179,13 @@ def render_ssh(data: CheckSshData) -> list[Block]:
         if host.get("note")
     ]
     blocks += render_warnings(notes, Segment("Note: ", "title"), reached)
-    return [*blocks, *render_warnings(data["warnings"])]
+    return [*blocks, *render_warnings(load_problems(data["warnings"], data["warning_details"]))]
 
 
 def render_host_keys(data: HostKeysData) -> str:
     """Render the result of ``host_keys``, including YAML that can be pasted into the pillar."""
     pillar_lines: list[str] = []
-    notes: list[str] = []
+    notes: list[Problem] = []
     for name, host in data["hosts"].items():
         if host["declared"] == "same":
             notes.append(label_with_node("host-key-matches", name, "presents its declared key"))
@@ -193,7 +203,7 @@ def render_host_keys(data: HostKeysData) -> str:
         sections.append(NOT_VERIFIED)
         sections.append("\n".join(["metalk8s_expand:", "  nodes:", *pillar_lines]))
     if notes:
-        sections.append("\n".join(group_messages(notes, data["hosts"])))
+        sections.append(join_hints(group_messages(notes, data["hosts"]), "\n").text)
     if data["unreachable"]:
         sections.append(render_text(render_unreachable(data["unreachable"])))
     return "\n\n".join(sections)

@@ -9,6 +9,10 @@ from dataclasses import dataclass, replace
 
 from metalk8s_expand.operations.preflight.results import ReachableHostData
 from metalk8s_expand.platform.errors import ExpandError
+from metalk8s_expand.platform.hints import (
+    Command,
+    Hint,
+)
 from metalk8s_expand.platform.ssh import command, known_messages, process, thin
 from metalk8s_expand.platform.ssh.command import CommandResult
 from metalk8s_expand.platform.ssh.diagnosis import build_error
@@ -202,7 +206,10 @@ def _find_python_failure(target: Target, output: _ScriptOutput) -> SSHFailure | 
             "no-python",
             f"{output.interpreter} does not run, it exited with {output.python_exit_code}: "
             f"{output.stderr[:300]}",
-            "repair or reinstall Python on the host; test it there: {interpreter} --version",
+            Hint(
+                "repair or reinstall Python on the host; test it there: ",
+                Command("{interpreter} --version"),
+            ),
             {"interpreter": output.interpreter},
         )
     if not target.pre_flight and (problem := _describe_outdated_python(output)):

@@ -1,7 +1,4 @@
-"""Summarize the state of the cluster: Nodes, etcd, API servers, DNS and the lock.
-
-The lock is the Lease that a command holds while it adds or removes nodes.
-"""
+"""Summarize the state of the cluster: Nodes, etcd, API servers, DNS and the lock."""
 
 from __future__ import annotations
 
@@ -25,6 +22,10 @@ from metalk8s_expand.operations.status.schema import (
 )
 from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_name
 from metalk8s_expand.platform.kubernetes.types import NodeObject, PodObject
+from metalk8s_expand.platform.problems import (
+    serialize_details,
+    serialize_texts,
+)
 from metalk8s_expand.platform.sanitize import sanitize_json
 from metalk8s_expand.runs.locking.rules import Lease
 from metalk8s_expand.runs.reports.cluster_state import describe_member
@@ -135,12 +136,14 @@ def summarize_etcd(members: Sequence[Member] | Unknown) -> EtcdSummary:
             "db_size": None,
             "alarms": [],
             "problems": [],
+            "problem_details": [],
             "unknown": members.cause,
         }
     tolerance = quorum.compute_tolerance(members)
     leader = next((member.name for member in members if member.is_leader), None)
     db_sizes = [member.db_size for member in members if member.db_size is not None]
     alarms = {alarm.kind for member in members for alarm in member.alarms}
+    problems = quorum.find_health_problems(members)
     return {
         "members": [describe_member(member) for member in members],
         "voters": tolerance["voters"],
@@ -150,7 +153,8 @@ def summarize_etcd(members: Sequence[Member] | Unknown) -> EtcdSummary:
         "leader": leader,
         "db_size": max(db_sizes, default=None),
         "alarms": sorted(alarms),
-        "problems": quorum.find_health_problems(members),
+        "problems": serialize_texts(problems),
+        "problem_details": serialize_details(problems),
         "unknown": None,
     }
 
@@ -200,7 +204,7 @@ def _is_serving(pod: PodObject) -> bool:
 
 
 def summarize_lock(lease: Lease | Unknown | None, is_holder_alive: bool) -> LockSummary:
-    """Report whether a command that adds or removes nodes holds the lock's Lease, and which one."""
+    """Report whether a run holds the lock, and which one."""
     if isinstance(lease, Unknown):
         return _summarize_lock_without_holder(held=None, unknown=lease.cause)
     if lease is None or not lease.holder:

@@ -1,7 +1,5 @@
 """Read the state of etcd, the API servers, CoreDNS and the lock for ``status`` and ``health``.
 
-The lock is the Lease that a command holds while it adds or removes nodes.
-
 The requests are concurrent, and none is made per node, so a large cluster needs no more of them
 than a small one. A part that cannot be read is reported as unknown, with the cause, instead of
 failing the command.
@@ -25,6 +23,10 @@ from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.lease import LeaseClient
 from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE
 from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.problems import (
+    Problem,
+    to_problem,
+)
 from metalk8s_expand.runs.locking import rules
 from metalk8s_expand.runs.locking.holder import is_alive
 
@@ -58,11 +60,13 @@ def read_overview(
     )
 
 
-def read_proxies(cluster: ClusterContext) -> tuple[metalk8s_proxies.Proxies, list[str]]:
+def read_proxies(cluster: ClusterContext) -> tuple[metalk8s_proxies.Proxies, list[Problem]]:
     """Return the state of MetalK8s's API proxies, and a problem if it cannot be read."""
     proxies = _try_read("the API proxies", lambda: metalk8s_proxies.inspect(cluster))
     if isinstance(proxies, Unknown):
-        return metalk8s_proxies.Proxies(), [f"cannot read the API proxies: {proxies.cause}"]
+        return metalk8s_proxies.Proxies(), [
+            to_problem(f"cannot read the API proxies: {proxies.cause}")
+        ]
     return proxies, []
 
 

@@ -1,7 +1,4 @@
-"""Render the results of ``status``, ``health`` and ``logs`` for a terminal.
-
-A run is one execution of a command that adds or removes nodes.
-"""
+"""Render the results of ``status``, ``health`` and ``logs`` for a terminal."""
 
 from __future__ import annotations
 
@@ -48,7 +45,11 @@ from metalk8s_expand.platform.console.text import (
     build_paragraph,
     build_text_block,
 )
-from metalk8s_expand.platform.problems import MessageList, label_with_node, load_problems
+from metalk8s_expand.platform.problems import (
+    MessageList,
+    label_with_node,
+    load_problems,
+)
 from metalk8s_expand.runs.reports.cluster_state import format_tolerance
 from metalk8s_expand.runs.reports.history import render_history
 
@@ -89,7 +90,8 @@ def render_status(data: StatusData, current_run: MessageList | None) -> list[Blo
     blocks.append(render_overview(data["overview"]))
     blocks.append(_render_nodes(data))
 
-    problems = list(data["overview"]["etcd"]["problems"])
+    etcd = data["overview"]["etcd"]
+    problems = load_problems(etcd["problems"], etcd["problem_details"])
     for node in (*data["nodes"].values(), *data["undeclared"].values()):
         problems += load_problems(node["problems"], node["problem_details"])
     if problems:
@@ -105,8 +107,10 @@ def render_status(data: StatusData, current_run: MessageList | None) -> list[Blo
     blocks.append(render_history(data["history"]))
     if data["saltenvs"]:
         blocks.append(_render_saltenvs(data["saltenvs"]))
-    blocks.append(_render_configuration(data["configuration"]))
-    return blocks + render_warnings(data["configuration"]["problems"])
+    configuration = data["configuration"]
+    blocks.append(_render_configuration(configuration))
+    warnings = load_problems(configuration["problems"], configuration["problem_details"])
+    return blocks + render_warnings(warnings)
 
 
 def render_health(data: HealthData) -> list[Block]:
@@ -115,11 +119,12 @@ def render_health(data: HealthData) -> list[Block]:
     if data["certificates"]:
         blocks.append(_render_certificates(data["certificates"]))
     blocks.append(render_history(data["history"]))
-    blocks += render_warnings(data["warnings"])
+    blocks += render_warnings(load_problems(data["warnings"], data["warning_details"]))
     if "error" in data:
         return blocks + render_error(data["error"])
 
-    blocks += render_warnings(data["untested"], Segment("Not tested: ", "warn"))
+    untested = load_problems(data["untested"], data["untested_details"])
+    blocks += render_warnings(untested, Segment("Not tested: ", "warn"))
     scope = format_count(data["nodes"], "declared node")
     if data["checked"] < data["nodes"]:
         scope = f"checked {data['checked']} of {scope}"

@@ -1,8 +1,4 @@
-"""The JSON form of the results of ``status`` and ``health``. The keys are a public interface.
-
-A run is one execution of a command that adds or removes nodes. A node is "declared" if the
-``metalk8s_expand`` pillar lists it.
-"""
+"""The JSON form of the results of ``status`` and ``health``. The keys are a public interface."""
 
 from __future__ import annotations
 
@@ -115,6 +111,7 @@ class EtcdSummary(Section):
     alarms: list[str]
     # Messages about alarms, learners and unhealthy members.
     problems: list[str]
+    problem_details: list[ProblemData]
 
 
 class ApiServersSummary(Section):
@@ -140,10 +137,7 @@ class DnsSummary(Section):
 
 
 class LockSummary(Section):
-    """Who holds the lock, the Lease that lets only one command at a time add or remove nodes.
-
-    The holder's details are None if the lock is free.
-    """
+    """Who holds the lock. The holder's details are None if it is free."""
 
     held: bool | None
     # The run ID.
@@ -167,7 +161,6 @@ class OverviewData(TypedDict):
     api_servers: ApiServersSummary
     dns: DnsSummary
     # The names of the Nodes whose API proxy is out of date: it does not list every API server.
-    # This proxy runs on each node, and forwards the node's requests to the API servers.
     proxies_behind: list[str]
     lock: LockSummary
 
@@ -220,7 +213,7 @@ class StatusData(FailureFields):
 class KubeconfigSummary(TypedDict):
     """The path and context of the kubeconfig in use, and the setting that selected it.
 
-    The type is defined here, rather than imported from ``clients.kubernetes.kubeconfig``, because
+    The type is defined here, rather than imported from ``platform.kubernetes.kubeconfig``, because
     this module must not import modules that do I/O.
     """
 
@@ -236,6 +229,7 @@ class ConfigurationData(TypedDict):
     kubeconfig: KubeconfigSummary
     cluster: dict[str, SourcedValueData]
     problems: list[str]
+    problem_details: list[ProblemData]
 
 
 class HealthData(FailureFields):
@@ -250,6 +244,7 @@ class HealthData(FailureFields):
     warning_details: list[ProblemData]
     # What the checks did not cover.
     untested: list[str]
+    untested_details: list[ProblemData]
     overview: OverviewData
     # By node name.
     certificates: dict[str, ExpirySummary]

@@ -7,12 +7,10 @@ Its only argument is a JSON request (see ``DEFAULT_REQUEST``) with one of three 
 
 * ``look`` inspects the host and changes nothing.
 * ``withdraw`` stops the API server.
-* ``retire`` resets the host: it stops the cluster's services and wipes (deletes) their files. A
+* ``retire`` resets the host: it stops the cluster's services and deletes their files. A
   second call changes nothing.
 
-A "run" is one execution of a command on the Salt master that adds or removes nodes.
-
-The script only wipes the paths in ``PATHS``. It never follows a symbolic link, and never enters
+The script only deletes the paths in ``PATHS``. It never follows a symbolic link, and never enters
 another mount. It empties directories that a package owns, but keeps them: the packages stay
 installed, so the next deployment would not create them again.
 """
@@ -41,8 +39,8 @@ import time
 MARK = "metalk8s-expand-retire:"
 
 CA_KEY = "/etc/kubernetes/pki/ca.key"
-# Holds the epoch of the newest run that has changed this host; see ``advance_epoch``. The wipe
-# keeps this file, because a wiped host must also reject jobs from an older run.
+# Holds the epoch of the newest run that has changed this host; see ``advance_epoch``. The reset
+# keeps this file, because a reset host must also reject jobs from an older run.
 EPOCH_FILE = "/etc/metalk8s/expand-epoch"
 # Serializes the calls that change this host.
 LOCK_FILE = "/run/metalk8s-expand-retire.lock"
@@ -78,7 +76,7 @@ IMAGE_CACHE_UNITS = (
     "containerd-image-preload.service",
 )
 # A host that is not a node may have these paths too, such as a backup from which a bootstrap node
-# is to be restored. They do not prove that the host was a node, and are only wiped on a host whose
+# is to be restored. They do not prove that the host was a node, and are only deleted on hosts whose
 # kubelet or minion is configured with the node's name.
 AMBIGUOUS_PATHS = (
     BACKUPS,
@@ -93,7 +91,7 @@ AMBIGUOUS_PATHS = (
 # Files that the role states of this project or of MetalK8s, or the programs they run, create on a
 # host. Programs, packages, archives and logs stay, since they hold no cluster data. Volumes stay:
 # nothing below /var/lib/metalk8s/storage is listed. Files that identify the node go last, so that
-# the next call recognizes and continues an interrupted wipe. "*" stands for the rest of a name.
+# the next call recognizes and continues an interrupted reset. "*" stands for the rest of a name.
 PATHS = (
     *AMBIGUOUS_PATHS,
     "/etc/kubernetes",
@@ -143,7 +141,7 @@ PATHS = (
     "/etc/salt/minion",
 )
 # These show which node this is, and of which cluster. They are kept if another path could not be
-# wiped, so that the next run can still identify the host.
+# deleted, so that the next run can still identify the host.
 IDENTITY_FILES = (MINION_ID, MINION_KEYS, METALK8S_MINION_CONFIG, KUBELET_UNIT, MINION_CONFIG)
 # The packages that MetalK8s installs, and whose versions it locks.
 PACKAGES = (
@@ -164,7 +162,7 @@ VERSION_LOCK_FILES = ("/etc/dnf/plugins/versionlock.list", "/etc/yum/pluginconf.
 VERSION_LOCK_PATTERN = re.compile(
     r"^(?:\d+:)?({})-(?:\d+:)?\d[^-\s]*-[^-\s]+\s*$".format("|".join(map(re.escape, PACKAGES)))
 )
-# The wipe removes these directories, unless something else is in them.
+# The reset removes these directories, unless something else is in them.
 SHARED_DIRECTORIES = ("/var/lib/cni/networks", "/var/lib/cni/results", "/var/lib/cni")
 # These may be on disks of their own. If they are empty, they do not show that the host was a node.
 DATA_DIRECTORIES = ("/var/lib/etcd", "/var/lib/kubelet", "/var/lib/containerd")
@@ -231,7 +229,7 @@ DEFAULT_REQUEST = {
     "mode": "look",
     # The name of the node that the master expects on this host.
     "node": "",
-    # The fencing token of the run's lock: a number that grows with each run that takes the lock.
+    # The fencing token of the run's lock.
     "epoch": None,
     # The public key of the Salt master that sends the request.
     "master_key": "",
@@ -297,7 +295,7 @@ class Host:
         return [self.strip_root(path) for path in sorted(glob.glob(self.add_root(pattern)))]
 
     def is_owned_by_package(self, path: str) -> bool:
-        """Return whether an installed RPM or Debian package owns a path that is to be wiped.
+        """Return whether an installed RPM or Debian package owns a path that is to be deleted.
 
         Only paths at or below those in ``PATHS`` are known. Symlinks in the parent directories of
         ``path`` must already be resolved, as ``resolve_parent`` does.
@@ -432,7 +430,7 @@ def inspect_host(host):
 
 
 def find_salt_ssh_directories(host):
-    """Return the directories of salt-ssh that a reset wipes.
+    """Return the directories of salt-ssh that a reset deletes.
 
     A host without a node name may not be ours, so those of other users and masters stay there.
     """
@@ -497,7 +495,7 @@ def find_cluster_paths(host):
 
 
 def expand_paths(host, include_ambiguous: bool):
-    """Return the paths to wipe: ``PATHS``, with each glob pattern replaced by its matches.
+    """Return the paths to delete: ``PATHS``, with each glob pattern replaced by its matches.
 
     ``include_ambiguous`` includes the paths that a host may have without ever having been a node.
     """
@@ -519,7 +517,7 @@ def resolve_parent(host, path):
 
 
 def read_package_paths(host: Host):
-    """Return the paths that an RPM or Debian package owns, among those to be wiped (``PATHS``)."""
+    """Return the paths that an RPM or Debian package owns, among ``PATHS``."""
     code, output = host.run("rpm", "--query", "--all", "--list")
     owned = output.splitlines()
     if code == EXIT_NOT_FOUND:
@@ -534,9 +532,9 @@ def read_package_paths(host: Host):
 
 
 def has_content(host, path, mounts):
-    """Return whether wiping a path would delete anything at or below it.
+    """Return whether a reset of a path would delete anything at or below it.
 
-    Mounts do not count, nor do the empty directories that a wipe may keep: mount points,
+    Mounts do not count, nor do the empty directories that a reset may keep: mount points,
     ``DATA_DIRECTORIES`` and those of packages. A newly created file system counts as empty.
     """
     if os.path.islink(path) or not os.path.isdir(path):
@@ -555,7 +553,7 @@ def has_content(host, path, mounts):
 def is_data_link(host, path):
     """Return whether a data directory, such as /var/lib/etcd, is a symlink.
 
-    An operator creates such a link to keep the data on a separate disk, so a wipe leaves it alone.
+    An operator creates such a link to keep the data on a separate disk, so a reset leaves it alone.
     """
     full_path = host.add_root(path)
     is_data = path.startswith(("/var/lib/", "/var/cache/"))
@@ -563,7 +561,7 @@ def is_data_link(host, path):
 
 
 def describe_link_target(host, path, mounts):
-    """Return a list with a message if a path is a symlink to data, which a wipe keeps."""
+    """Return a list with a message if a path is a symlink to data, which a reset keeps."""
     if not os.path.islink(host.add_root(path)):
         return []
     target = os.path.realpath(host.add_root(path))
@@ -577,7 +575,7 @@ def describe_link_target(host, path, mounts):
 
 
 def predict_kept_data(host):
-    """Describe the link targets and the mounts that a wipe would leave in place."""
+    """Describe the link targets and the mounts that a reset would leave in place."""
     mounts = read_mount_points(host)
     pod_parents = resolve_pod_mount_parents(host)
     other_mounts = sorted(point for point in mounts if not point.startswith(pod_parents))
@@ -828,7 +826,7 @@ def list_running_containers(host):
     return {row[0] for row in rows if len(row) > 2 and row[2] in ("RUNNING", "PAUSED", "PAUSING")}
 
 
-# Resetting the host: stopping the cluster's services and wiping their files
+# Resetting the host: stopping the cluster's services and deleting their files
 
 
 def reset(host):
@@ -837,7 +835,7 @@ def reset(host):
     The order ensures that nothing still running can restart what was already stopped. The outcome
     is recorded in ``host.changes``, ``host.left`` and ``host.failed``.
     """
-    # Read these first, because they come from files that the wipe removes.
+    # Read these first, because they come from files that the reset removes.
     networks = read_pod_networks(host)
     uses_calico = host.exists(CALICO_CONFIG)
     is_node = bool(read_node_names(host))
@@ -855,7 +853,7 @@ def reset(host):
         host.left.append(f"{BACKUPS}, because this host has no node name; backups hold the CA keys")
 
     for path in find_salt_ssh_directories(host):
-        wipe(host, path)
+        delete_path(host, path)
     if not is_node and not has_cluster_parts(host):
         # Any Pods and firewall rules on this host belong to something else.
         return
@@ -870,7 +868,7 @@ def reset(host):
 
     remove_version_locks(host)
     remove_grains(host)
-    wipe_cluster_files(host, include_ambiguous=is_node)
+    delete_cluster_files(host, include_ambiguous=is_node)
     report_remaining_packages(host)
 
 
@@ -1336,7 +1334,7 @@ def replace_lines(host, path, lines):
     return True
 
 
-def wipe_cluster_files(host, include_ambiguous: bool):
+def delete_cluster_files(host, include_ambiguous: bool):
     """Delete the cluster's files (``PATHS``), and reload systemd if they include unit files.
 
     ``include_ambiguous`` includes the paths that a host may have without ever having been a node.
@@ -1347,7 +1345,7 @@ def wipe_cluster_files(host, include_ambiguous: bool):
     for path in paths:
         if host.failed and is_needed_for_retry(host, path):
             continue
-        wipe(host, path)
+        delete_path(host, path)
     for path in SHARED_DIRECTORIES:
         with contextlib.suppress(OSError):
             os.rmdir(host.add_root(path))
@@ -1368,7 +1366,7 @@ def is_needed_for_retry(host, path):
     return is_data_link(host, path)
 
 
-def wipe(host, path):
+def delete_path(host, path):
     """Remove a path and everything below it, without entering mounts below it.
 
     If the path is a mount point or a package's directory, it is emptied but kept.
@@ -1478,7 +1476,7 @@ ACTIONS = {"withdraw": stop_api_server, "retire": reset}
 
 
 def handle_request(host):
-    """Inspect the host, stop its API server or wipe it, as ``host.request["mode"]`` selects.
+    """Inspect the host, stop its API server or reset it, as ``host.request["mode"]`` selects.
 
     Return the response for the Salt master; ``removal/host_reset.py`` documents its format. The
     modes that change the host take a file lock, so that only one of them runs at a time.

@@ -7,6 +7,12 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from metalk8s_expand.platform.errors import UnreachableError
+from metalk8s_expand.platform.hints import (
+    Hint,
+)
+from metalk8s_expand.platform.problems import (
+    to_problem,
+)
 from metalk8s_expand.platform.sanitize import sanitize
 from metalk8s_expand.platform.ssh import host_keys, known_messages
 from metalk8s_expand.platform.ssh.failures import CAUSES_IN_SSHD_LOG, SSHD_LOG, SSHFailure
@@ -65,7 +71,7 @@ def build_error(
         hint=failure.format_hint(target),
         log=SSHD_LOG if failure.cause in CAUSES_IN_SSHD_LOG else None,
         problems=[
-            f"{other.cause}: {other.message}; {other.format_hint(target)}"
+            to_problem(Hint(f"{other.cause}: {other.message}; ", other.format_hint(target)))
             for other in other_failures
         ],
     )

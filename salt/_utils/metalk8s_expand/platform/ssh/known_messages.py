@@ -9,6 +9,11 @@ from __future__ import annotations
 import re
 from dataclasses import replace
 
+from metalk8s_expand.platform.hints import (
+    Command,
+    Hint,
+    Text,
+)
 from metalk8s_expand.platform.ssh.failures import AUTHORIZE_KEY, SSHFailure
 
 KEY_REFUSED = "key-refused-or-user-unknown"
@@ -26,9 +31,11 @@ _OTHER_USER = re.compile(r'Please login as the user "([\w.-]{1,32})"')
 # What sshd sends instead of its banner when it drops a connection.
 _THROTTLED = (b"Exceeded MaxStartups", b"Not allowed at this time")
 
-ROOT_KEY_HINT = (
-    f"{AUTHORIZE_KEY}; if the key is already there, check on the host that root may log in:"
-    " sshd -T | grep permitrootlogin; if not, set ssh:user to another account and ssh:sudo to true"
+ROOT_KEY_HINT = Hint(
+    AUTHORIZE_KEY,
+    "; if the key is already there, check on the host that root may log in: ",
+    Command("sshd -T | grep permitrootlogin"),
+    "; if not, set ssh:user to another account and ssh:sudo to true",
 )
 _THROTTLED_HINT = (
     "run the same command again; if it fails again, look in sshd's log for MaxStartups or"
@@ -38,9 +45,9 @@ _JUMP_HOST_BUSY_HINT = (
     "lower metalk8s_expand:ssh_parallel in the pillar to less than the jump host's MaxStartups"
     " (10 by default), or raise that limit in its /etc/ssh/sshd_config"
 )
-_TEST_JUMP_HOST = "test it on the master: {login_command} true"
+_TEST_JUMP_HOST = Hint("test it on the master: ", Command("{login_command} true"))
 # The messages of the ssh process that connects to a jump host, and the hint for each.
-_JUMP_HOST_HINTS = (
+_JUMP_HOST_HINTS: tuple[tuple[str, Text], ...] = (
     (
         r"open failed: administratively prohibited",
         "the jump host does not forward the connection; allow it with AllowTcpForwarding and"
@@ -48,9 +55,11 @@ _JUMP_HOST_HINTS = (
     ),
     (
         r"open failed: connect failed: Connection refused",
-        "the jump host works, but the host refuses the connection; if sshd does not use port"
-        " {port}, correct ssh:port in the pillar; otherwise start it on the host:"
-        " systemctl enable --now sshd",
+        Hint(
+            "the jump host works, but the host refuses the connection; if sshd does not use port"
+            " {port}, correct ssh:port in the pillar; otherwise start it on the host: ",
+            Command("systemctl enable --now sshd"),
+        ),
     ),
     (
         r"open failed: connect failed",
@@ -64,13 +73,19 @@ _JUMP_HOST_HINTS = (
     ),
     (
         r"Permission denied \(",
-        "the jump host rejects the login; set User and IdentityFile for it in the master's ssh"
-        f" configuration, because ssh:user and ssh:key_path do not apply to it; {_TEST_JUMP_HOST}",
+        Hint(
+            "the jump host rejects the login; set User and IdentityFile for it in the master's ssh"
+            " configuration, because ssh:user and ssh:key_path do not apply to it; ",
+            _TEST_JUMP_HOST,
+        ),
     ),
     (
         r"ssh: (Could not resolve hostname|connect to host)",
-        "the jump host cannot be reached; check that it is up, and its HostName and Port in the"
-        f" master's ssh configuration; {_TEST_JUMP_HOST}",
+        Hint(
+            "the jump host cannot be reached; check that it is up, and its HostName and Port in"
+            " the master's ssh configuration; ",
+            _TEST_JUMP_HOST,
+        ),
     ),
     # The ssh process for the host itself calls its peer UNKNOWN.
     (r"Connection (closed|reset) by (?!UNKNOWN)\S+ port", _JUMP_HOST_BUSY_HINT),
@@ -88,17 +103,19 @@ def recognize_login_failure(output: str, user: str) -> SSHFailure | None:
     if _ACCOUNT_EXPIRED.search(output):
         # PAM reports an account that is inactive because of an old password in the same words.
         command = "chage --expiredate -1 --inactive -1 {user}"  # codespell:ignore chage
-        hint = f"as root on the host, reactivate it: {command}"
+        hint = Hint("as root on the host, reactivate it: ", Command(command))
         return SSHFailure(KEY_REFUSED, f"the account {user} has expired", hint)
     match = _PERMISSION_DENIED.search(output)
     if match and "publickey" not in match[1].split(","):
         return SSHFailure(
             KEY_REFUSED,
             f"sshd does not let {user} log in with a key alone",
-            "if the host's security policy permits it, exempt this account by adding the lines"
-            ' "Match User {user}", "PubkeyAuthentication yes" and "AuthenticationMethods publickey"'
-            " to the end of its /etc/ssh/sshd_config; then apply them on the host:"
-            " systemctl reload sshd",
+            Hint(
+                "if the host's security policy permits it, exempt this account by adding the lines"
+                ' "Match User {user}", "PubkeyAuthentication yes" and "AuthenticationMethods'
+                ' publickey" to the end of its /etc/ssh/sshd_config; then apply them on the host: ',
+                Command("systemctl reload sshd"),
+            ),
         )
     return None
 
@@ -111,18 +128,20 @@ def is_key_rejected(output: str) -> bool:
 def explain_missing_command(message: str, output: str) -> SSHFailure:
     """Return the failure for a login that ran no command, with a hint that fits its ``output``."""
     if _PASSWORD_EXPIRED.search(output):
-        hint = (
-            "the password of {user} has expired; set a new one as root on the host: passwd {user}"
+        hint = Hint(
+            "the password of {user} has expired; set a new one as root on the host: ",
+            Command("passwd {user}"),
         )
         return SSHFailure(NO_COMMAND, message, hint)
     if _NOLOGIN_SHELL in output:
-        hint = (
-            "set ssh:user to an account with a login shell, or give {user} one as root on the host:"
-            " usermod --shell /bin/bash {user}"
+        hint = Hint(
+            "set ssh:user to an account with a login shell, or give {user} one as root on the"
+            " host: ",
+            Command("usermod --shell /bin/bash {user}"),
         )
         return SSHFailure(NO_COMMAND, message, hint)
     if match := _OTHER_USER.search(output):
-        hint = "in the pillar, set ssh:user to {other_user} and ssh:sudo to true"
+        hint = Hint("in the pillar, set ssh:user to {other_user} and ssh:sudo to true")
         return SSHFailure(NO_COMMAND, message, hint, {"other_user": match[1]})
     return SSHFailure(NO_COMMAND, message)
 

@@ -53,7 +53,7 @@ def test_disabled_forwarding_is_found_and_the_remedy_works(
 ) -> None:
     [finding] = check(tmp_path, files, host)
     assert (finding.code, finding.severity) == ("sysctls-overridden", E)
-    follow(finding.remedy, tmp_path)
+    follow(finding.hint.text, tmp_path)
     assert check(tmp_path, {}, host) == []
 
 

@@ -23,6 +23,10 @@ from metalk8s_expand.operations.preflight.checks.context import (
     require_fact,
 )
 from metalk8s_expand.operations.preflight.checks.registry import check
+from metalk8s_expand.platform.hints import (
+    Command,
+    Hint,
+)
 from metalk8s_expand.platform.parsing.addresses import format_url, join_host_port
 
 ETCD_PORTS = (CLIENT_PORT, PEER_PORT)
@@ -57,7 +61,7 @@ def check_api(host: CheckContext) -> CheckFailure | None:
         "allow TCP 6443 from this host to the API servers",
         Severity.ERROR if len(failures) == endpoint_count else Severity.WARNING,
     )
-    return _adapt_remedy(host, CheckName.API, failure)
+    return _adapt_hint(host, CheckName.API, failure)
 
 
 @check(CheckName.ARTIFACTS)
@@ -70,9 +74,9 @@ def check_artifacts(host: CheckContext) -> CheckFailure | None:
     if not failures:
         return None
     endpoint = host.cluster.select_endpoints(CheckName.ARTIFACTS)[0]
-    remedy = f"allow TCP {endpoint.port} from this host to {endpoint.host}"
-    failure = CheckFailure("; ".join(failures), "a connection", remedy)
-    return _adapt_remedy(host, CheckName.ARTIFACTS, failure)
+    hint = f"allow TCP {endpoint.port} from this host to {endpoint.host}"
+    failure = CheckFailure("; ".join(failures), "a connection", hint)
+    return _adapt_hint(host, CheckName.ARTIFACTS, failure)
 
 
 @check(CheckName.SALT_MASTER)
@@ -81,23 +85,25 @@ def check_salt_master(host: CheckContext) -> CheckFailure | None:
     failures, _ = _list_failed_connections(host, CheckName.SALT_MASTER)
     if not failures:
         return None
-    remedy = "allow TCP 4505 and 4506 from this host to the Salt master"
-    failure = CheckFailure("; ".join(failures), "connections", remedy)
-    return _adapt_remedy(host, CheckName.SALT_MASTER, failure)
+    hint = "allow TCP 4505 and 4506 from this host to the Salt master"
+    failure = CheckFailure("; ".join(failures), "connections", hint)
+    return _adapt_hint(host, CheckName.SALT_MASTER, failure)
 
 
-def _adapt_remedy(host: CheckContext, check_name: CheckName, failure: CheckFailure) -> CheckFailure:
-    """Replace the failure's advice to open a firewall if the errors point to another cause."""
+def _adapt_hint(host: CheckContext, check_name: CheckName, failure: CheckFailure) -> CheckFailure:
+    """Replace the failure's hint to open a firewall if the errors point to another cause."""
     connections = host.facts.get("connections") or {}
     for endpoint in host.cluster.select_endpoints(check_name):
         host_port = join_host_port(endpoint.host, endpoint.port)
         error = connections.get(host_port)
         if error == NO_ROUTE:
-            remedy = f"add a route to {endpoint.host} to the host's network configuration"
-            return replace(failure, remedy=remedy)
+            hint = Hint(f"add a route to {endpoint.host} to the host's network configuration")
+            return replace(failure, hint=hint)
         if error == REFUSED:
-            remedy = f"check that the server at {host_port} is running; if it is, {failure.remedy}"
-            return replace(failure, remedy=remedy)
+            hint = Hint(
+                f"check that the server at {host_port} is running; if it is, ", failure.hint
+            )
+            return replace(failure, hint=hint)
     return failure
 
 
@@ -134,12 +140,12 @@ def _list_failed_connections(host: CheckContext, check_name: CheckName) -> tuple
         url = format_url("telnet", unreported[0].host, unreported[0].port)
         raise UnknownFactError(
             f"could not determine whether the host reaches {names}",
-            f"run on the host: curl --verbose --max-time 5 {shlex.quote(url)}",
+            Hint("run on the host: ", Command(f"curl --verbose --max-time 5 {shlex.quote(url)}")),
         )
     if unresolved and not failures:
         raise UnknownFactError(
             f"{unresolved[0]} does not resolve, so the connection was not tested",
-            f"run on the host: getent hosts {unresolved[0]}",
+            Hint("run on the host: ", Command(f"getent hosts {unresolved[0]}")),
             (CheckName.DNS,),
         )
     return failures, len(endpoints)
@@ -168,8 +174,8 @@ def check_etcd_peers(host: CheckContext) -> CheckFailure | None:
     failures = _list_failed_attempts(attempts, "check that no firewall blocks these connections")
     if not failures:
         return None
-    remedy = f"allow TCP {' and '.join(map(str, ports))} from this host to the etcd members"
-    return CheckFailure("; ".join(failures), "connections", remedy)
+    hint = f"allow TCP {' and '.join(map(str, ports))} from this host to the etcd members"
+    return CheckFailure("; ".join(failures), "connections", hint)
 
 
 @check(CheckName.ETCD_INBOUND)
@@ -199,8 +205,8 @@ def check_etcd_inbound(host: CheckContext) -> CheckFailure | None:
     attempts.extend(_list_attempts_from_new_nodes(host, open_ports))
     failures = _list_failed_attempts(attempts, "check that no firewall blocks these connections")
     if failures:
-        remedy = "allow TCP 2379 and 2380 from the etcd members to this host"
-        return CheckFailure("; ".join(failures), "connections", remedy)
+        hint = "allow TCP 2379 and 2380 from the etcd members to this host"
+        return CheckFailure("; ".join(failures), "connections", hint)
     if errors:
         details = ", ".join(f"{port}: {error}" for port, error in errors.items())
         causes = tuple(

@@ -22,6 +22,9 @@ from metalk8s_expand.deployments.host_profile import HostProfile
 from metalk8s_expand.deployments.known_profiles import DEFAULT_PROFILE
 from metalk8s_expand.operations.preflight.checks.facts import HostFacts, InterfaceFacts
 from metalk8s_expand.platform.enums import StrEnum
+from metalk8s_expand.platform.hints import (
+    Text,
+)
 from metalk8s_expand.platform.salt.fingerprint import compute_fingerprint
 
 T = TypeVar("T")
@@ -96,7 +99,7 @@ class CheckFailure:
     # The required state.
     wanted: str
     # How to fix the host.
-    remedy: str
+    hint: Text
     severity: Severity = Severity.ERROR
     # Other checks that may report the root cause. If one of them does, this failure is left out of
     # the results. If they all pass or are skipped, this failure is reported.
@@ -115,11 +118,11 @@ class UnknownFactError(Exception):
     """
 
     def __init__(
-        self, message: str, remedy: str | None = None, explained_by: tuple[CheckName, ...] = ()
+        self, message: str, hint: Text | None = None, explained_by: tuple[CheckName, ...] = ()
     ) -> None:
         super().__init__(message)
         self.message = message
-        self.remedy = remedy
+        self.hint = hint
         self.explained_by = explained_by
 
 
@@ -294,7 +297,7 @@ class CheckContext:
 
     @property
     def is_already_deployed(self) -> bool:
-        """Whether an earlier ``expand`` command has fully or partly deployed this node here.
+        """Whether an earlier run has fully or partly deployed this node here.
 
         This is assumed if the ID of the host's minion is the node's name, unless the minion is
         known to trust a different Salt master. The checks then do not mistake the files, packages

@@ -1,7 +1,7 @@
 """Detect whether a supposedly new host already runs an existing Node, or replaces a dead one.
 
 This is done before the preflight checks, which assume a new host. On a host that is part of the
-cluster, their advice would be destructive: delete the machine ID, disable the kubelet, remove the
+cluster, their hints would be destructive: delete the machine ID, disable the kubelet, remove the
 kubelet's files.
 """
 

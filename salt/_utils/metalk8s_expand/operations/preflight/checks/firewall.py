@@ -30,6 +30,10 @@ from metalk8s_expand.operations.preflight.checks.packet_filter.rules import (
     trace,
 )
 from metalk8s_expand.operations.preflight.checks.registry import check
+from metalk8s_expand.platform.hints import (
+    Command,
+    Hint,
+)
 
 KUBELET_PORT = 10250
 API_PORT = 6443
@@ -76,15 +80,21 @@ def check_firewall(host: CheckContext) -> CheckFailure | None:
         return CheckFailure(
             "; ".join(obstacle.description for obstacle in dropped),
             "accepted",
-            "accept this traffic before any rule drops it, also in the rules that the host loads at"
-            f" boot; to list the rules, run as root on the host: {command}",
+            Hint(
+                "accept this traffic before any rule drops it, also in the rules that the host"
+                " loads at boot; to list the rules, run as root on the host: ",
+                Command(command),
+            ),
             explained_by=explained_by,
         )
     if possibly_dropped:
         raise UnknownFactError(
             "; ".join(obstacle.description for obstacle in possibly_dropped),
-            "make sure that the rules accept this traffic; to list them, run as root on the host:"
-            f" {possibly_dropped[0].list_command}",
+            Hint(
+                "make sure that the rules accept this traffic; to list them, run as root on the"
+                " host: ",
+                Command(possibly_dropped[0].list_command),
+            ),
             explained_by,
         )
     if unreadable:

@@ -14,6 +14,10 @@ from metalk8s_expand.operations.preflight.checks.context import (
     require_fact,
 )
 from metalk8s_expand.operations.preflight.checks.registry import check
+from metalk8s_expand.platform.hints import (
+    Command,
+    Hint,
+)
 from metalk8s_expand.platform.parsing.addresses import parse_address
 
 
@@ -36,14 +40,17 @@ def check_hostname(host: CheckContext) -> CheckFailure | None:
         return CheckFailure(
             f"{hostname}, which is another node",
             host.name,
-            "correct the node's address or ssh:host in the pillar; if this is the right host and"
-            f" it is a clone, run as root on it: hostnamectl set-hostname {host.name}",
+            Hint(
+                "correct the node's address or ssh:host in the pillar; if this is the right host"
+                " and it is a clone, run as root on it: ",
+                Command(f"hostnamectl set-hostname {host.name}"),
+            ),
             code="hostname-duplicate",
         )
     return CheckFailure(
         hostname,
         host.name,
-        f"run as root on the host: hostnamectl set-hostname {host.name}",
+        Hint("run as root on the host: ", Command(f"hostnamectl set-hostname {host.name}")),
         Severity.WARNING,
         code="hostname-mismatch",
     )
@@ -54,19 +61,23 @@ def check_machine_id(host: CheckContext) -> CheckFailure | None:
     """Check that no other host or Node has the same machine ID."""
     machine_id = str(require_fact(host.facts.get("machine_id"), "machine_id"))
     # systemd-machine-id-setup would restore the same ID, from D-Bus's copy or from the VM's UUID.
-    remedy = (
-        "run as root on the host: rm -f /var/lib/dbus/machine-id"
-        " && tr -d - < /proc/sys/kernel/random/uuid > /etc/machine-id; then reboot it"
+    hint = Hint(
+        "run as root on the host: ",
+        Command(
+            "rm -f /var/lib/dbus/machine-id && tr -d - < /proc/sys/kernel/random/uuid >"
+            " /etc/machine-id"
+        ),
+        "; then reboot it",
     )
     if not machine_id:
-        return CheckFailure("none", "a unique one", remedy, code="machine-id-missing")
+        return CheckFailure("none", "a unique one", hint, code="machine-id-missing")
     duplicates = host.find_duplicates(IdentifierKind.MACHINE_ID, [machine_id])
     if not duplicates:
         return None
     return CheckFailure(
         f"{machine_id}, also on {', '.join(duplicates)}",
         "a unique one",
-        remedy,
+        hint,
         code="machine-id-duplicate",
     )
 

@@ -16,7 +16,11 @@ from metalk8s_expand.operations.preflight.checks.context import (
     require_fact,
 )
 from metalk8s_expand.operations.preflight.checks.registry import check
-from metalk8s_expand.platform.hints import format_command
+from metalk8s_expand.platform.hints import (
+    Command,
+    Hint,
+    build_command,
+)
 from metalk8s_expand.platform.salt import saltenv
 from metalk8s_expand.platform.salt.fingerprint import compute_fingerprint
 
@@ -75,7 +79,7 @@ def check_leftovers(host: CheckContext) -> CheckFailure | None:
         return CheckFailure(
             f"the interfaces {', '.join(interfaces)} of another Pod network",
             "none",
-            f"run as root on the host: {delete_commands}",
+            Hint("run as root on the host: ", Command(delete_commands)),
             code="leftovers-interfaces",
         )
     # The OS ships Podman's CNI configuration, which is harmless: it sorts after the cluster's.
@@ -89,17 +93,19 @@ def check_leftovers(host: CheckContext) -> CheckFailure | None:
     key_owner = f" (of the minion {host.facts.get('minion_id') or 'without an ID'})"
     descriptions = [path + key_owner if path == MINION_KEY else path for path in paths]
     command = _format_move_command(paths)
-    remedy = (
+    hint = Hint(
         "if the host no longer belongs to any cluster or Salt master, reinstall it, or run as root"
-        f" on it: {command}"
+        " on it: ",
+        Command(command),
     )
     if POD_DIRECTORIES in paths:
         # Moving a directory to another file system would empty the volumes mounted below it.
-        remedy = (
+        hint = Hint(
             "if the host no longer belongs to any cluster, reinstall it; or disable its kubelet,"
-            f" reboot it to unmount all volumes, and only then run as root on it: {command}"
+            " reboot it to unmount all volumes, and only then run as root on it: ",
+            Command(command),
         )
-    return CheckFailure(", ".join(descriptions), "none", remedy, code="leftovers-files")
+    return CheckFailure(", ".join(descriptions), "none", hint, code="leftovers-files")
 
 
 def _format_move_command(paths: Sequence[str]) -> str:
@@ -134,14 +140,20 @@ def check_minion_options(host: CheckContext) -> CheckFailure | None:
         return CheckFailure(
             "; ".join(descriptions),
             "a minion that the deployment configures",
-            "remove these lines on the host; if the files contain nothing else that you need, run"
-            f" as root there: rm {files}",
+            Hint(
+                "remove these lines on the host; if the files contain nothing else that you need,"
+                " run as root there: ",
+                Command(f"rm {files}"),
+            ),
         )
     for path, option, value in options:
         if option == "master_finger" and value and not host.cluster.master_key:
             raise UnknownFactError(
                 f"{path} sets master_finger, and the fingerprint of this master is unknown",
-                "compare it with master.pub, on the Salt master: salt-key --finger-all",
+                Hint(
+                    "compare it with master.pub, on the Salt master: ",
+                    Command("salt-key --finger-all"),
+                ),
             )
     return None
 
@@ -191,22 +203,24 @@ def check_stale_node(host: CheckContext) -> CheckFailure | None:
     if key_conflict := _find_key_conflict(host):
         conflicts.append(key_conflict)
     if conflicts:
-        command = format_command("remove_node", host.name, force=True)
-        remedy = (
+        hint = Hint(
             "if that node is still in use, correct this node's name or address; if its host is"
-            f" permanently gone: {command}"
+            " permanently gone: ",
+            build_command("remove_node", host.name, force=True),
         )
         return CheckFailure(
             "; ".join(conflicts),
             "a new name, or the name of this host",
-            remedy,
+            hint,
             code="stale-node-name-taken",
         )
     if node.deployed and not (node.machine_id and require_fact(machine_id, "machine_id")):
         raise UnknownFactError(
             "the existing Node of this name has no machine ID in its status",
-            "make sure that it is this host, on the bootstrap node:"
-            f" kubectl get node {host.name} --output wide",
+            Hint(
+                "make sure that it is this host, on the bootstrap node: ",
+                Command(f"kubectl get node {host.name} --output wide"),
+            ),
         )
     return None
 
@@ -237,7 +251,10 @@ def check_version(host: CheckContext) -> CheckFailure | None:
     if not cluster_version:
         raise UnknownFactError(
             "the cluster's version is unknown",
-            f"look it up on the bootstrap node: kubectl get nodes --label-columns {VERSION_LABEL}",
+            Hint(
+                "look it up on the bootstrap node: ",
+                Command(f"kubectl get nodes --label-columns {VERSION_LABEL}"),
+            ),
         )
     if host.node.version != cluster_version:
         return CheckFailure(
@@ -249,6 +266,9 @@ def check_version(host: CheckContext) -> CheckFailure | None:
         name = saltenv.format_saltenv(cluster_version)
         raise UnknownFactError(
             f"the host requirements in the saltenv {name} cannot be read, so they were not checked",
-            f"check that the Salt master serves it: salt-run fileserver.file_list saltenv={name}",
+            Hint(
+                "check that the Salt master serves it: ",
+                Command(f"salt-run fileserver.file_list saltenv={name}"),
+            ),
         )
     return None

@@ -18,6 +18,10 @@ from metalk8s_expand.operations.preflight.checks.context import (
     require_fact,
 )
 from metalk8s_expand.operations.preflight.checks.registry import check
+from metalk8s_expand.platform.hints import (
+    Command,
+    Hint,
+)
 
 # The IPv4 and ICMP headers, which ping's size argument excludes.
 PING_HEADER_BYTES = 28
@@ -121,7 +125,7 @@ def _require_link_property(
     if value is None:
         raise UnknownFactError(
             f"could not determine the state of {name}",
-            f"run on the host: ip link show {shlex.quote(name)}",
+            Hint("run on the host: ", Command(f"ip link show {shlex.quote(name)}")),
         )
     return int(value)
 
@@ -136,19 +140,22 @@ def _check_link_state(
     for name in _find_interfaces(host, address):
         label = f"{name} ({address}, {plane})"
         if not _require_link_property(host, name, "up"):
-            remedy = (
+            hint = Hint(
                 "enable it at boot in the host's network configuration, and run as root on the"
-                f" host: ip link set {shlex.quote(name)} up"
+                " host: ",
+                Command(f"ip link set {shlex.quote(name)} up"),
             )
             yield CheckFailure(
-                f"{label} is down", "an interface that is up", remedy, severity, code="links-down"
+                f"{label} is down", "an interface that is up", hint, severity, code="links-down"
             )
         elif not _require_link_property(host, name, "carrier"):
             yield CheckFailure(
                 f"{label} has no carrier",
                 "a connected interface",
-                "connect its cable or virtual network; to check, run on the host:"
-                f" ip link show {shlex.quote(name)}",
+                Hint(
+                    "connect its cable or virtual network; to check, run on the host: ",
+                    Command(f"ip link show {shlex.quote(name)}"),
+                ),
                 severity,
                 code="links-no-carrier",
             )
@@ -176,8 +183,11 @@ def _check_mtu(host: CheckContext, address: str, severity: Severity) -> Iterator
         yield CheckFailure(
             f"{name} ({address}, workload plane) has the MTU {actual}",
             f"at least {required}{source}",
-            "if the network carries such packets, set this MTU in the host's network configuration,"
-            f" and run as root on the host: ip link set {shlex.quote(name)} mtu {required}",
+            Hint(
+                "if the network carries such packets, set this MTU in the host's network"
+                " configuration, and run as root on the host: ",
+                Command(f"ip link set {shlex.quote(name)} mtu {required}"),
+            ),
             Severity.WARNING if may_work else severity,
             code="links-mtu-too-small",
         )
@@ -211,15 +221,18 @@ def _check_workload_pings(host: CheckContext) -> CheckFailure | None:
         return CheckFailure(
             "; ".join(problems.values()),
             "a workload plane that carries the packets of Pods",
-            "check the VLAN, the routes and the MTU of the switches; to test, run on the"
-            f" host: {ping}",
+            Hint(
+                "check the VLAN, the routes and the MTU of the switches; to test, run on the"
+                " host: ",
+                Command(ping),
+            ),
             Severity.ERROR if len(problems) == len(paths) else Severity.WARNING,
             code="links-packet-loss",
         )
     if len(untested) == len(paths):
         raise UnknownFactError(
             f"no response to ping from {', '.join(untested)} in the workload plane",
-            f"run on the host: {ping}",
+            Hint("run on the host: ", Command(ping)),
             (CheckName.PRIVILEGE,),
         )
     return None

@@ -17,6 +17,10 @@ from metalk8s_expand.operations.preflight.checks.context import (
 )
 from metalk8s_expand.operations.preflight.checks.facts import PathFacts
 from metalk8s_expand.operations.preflight.checks.registry import check
+from metalk8s_expand.platform.hints import (
+    Command,
+    Hint,
+)
 from metalk8s_expand.platform.parsing.addresses import find_family_problem, parse_address
 
 # Pod networks and container runtimes create such interfaces, with addresses in their networks.
@@ -176,16 +180,17 @@ def check_route(host: CheckContext) -> CheckFailure | None:
     error: str = require_fact(host.facts.get("route"), "route")
     if not error:
         return None
-    remedy = "add a default route to the host's network configuration"
+    hint = Hint("add a default route to the host's network configuration")
     for name, interface in (host.facts.get("interfaces") or {}).items():
         if host.node.address in interface["addresses"]:
             command = shlex.join(["ip", "route", "add", cidr, "dev", name])
-            remedy += (
-                "; without a gateway, add this route to it instead, and run as root on the host:"
-                f" {command}"
+            hint = Hint(
+                hint,
+                "; without a gateway, add this route to it instead, and run as root on the host: ",
+                Command(command),
             )
             break
-    return CheckFailure(f"none to {cidr}: {error}", "a route, for example a default route", remedy)
+    return CheckFailure(f"none to {cidr}: {error}", "a route, for example a default route", hint)
 
 
 @check(CheckName.SUBNET)
@@ -237,7 +242,10 @@ def check_mtu(host: CheckContext) -> CheckFailure | None:
     if untested:
         raise UnknownFactError(
             f"no response to ping from {', '.join(untested)}, so large packets were not tested",
-            f"allow ICMP echo, or test the path on the host: tracepath -n {untested[0]}",
+            Hint(
+                "allow ICMP echo, or test the path on the host: ",
+                Command(f"tracepath -n {untested[0]}"),
+            ),
             (CheckName.PRIVILEGE, CheckName.API),
         )
     return None
@@ -248,14 +256,16 @@ def _require_all_paths(paths: Mapping[str, PathFacts | None]) -> None:
     if not paths:
         raise UnknownFactError(
             "no API server address is known",
-            "check that the control-plane Nodes have one, on the bootstrap node:"
-            " kubectl get nodes --output wide",
+            Hint(
+                "check that the control-plane Nodes have one, on the bootstrap node: ",
+                Command("kubectl get nodes --output wide"),
+            ),
         )
     missing = [address for address, path in paths.items() if not path]
     if missing:
         raise UnknownFactError(
             f"could not determine the host's route to {', '.join(missing)}",
-            f"run on the host: ip route get {missing[0]}",
+            Hint("run on the host: ", Command(f"ip route get {missing[0]}")),
             (CheckName.API,),
         )
 
@@ -277,14 +287,14 @@ def check_dns(host: CheckContext) -> CheckFailure | None:
     unresponsive = [server for server, responds in servers.items() if not responds]
     all_failed = bool(servers) and len(unresponsive) == len(servers)
     # NetworkManager and systemd-resolved overwrite changes to /etc/resolv.conf.
-    remedy = (
+    hint = (
         "allow UDP 53 from the host to its name servers, or replace them in its network"
         " configuration, from which /etc/resolv.conf is usually generated"
     )
     if unresolved:
         found = "; ".join(unresolved)
         if all_failed:
-            return CheckFailure(found, "names resolve", remedy, code="dns-unresolved")
+            return CheckFailure(found, "names resolve", hint, code="dns-unresolved")
         return CheckFailure(
             found,
             "names resolve",
@@ -297,7 +307,7 @@ def check_dns(host: CheckContext) -> CheckFailure | None:
         return CheckFailure(
             f"no answer from {', '.join(unresponsive)}",
             "a response" if all_failed else "a response from every name server",
-            remedy,
+            hint,
             Severity.WARNING,
             code="dns-server-unreachable",
         )

@@ -14,6 +14,10 @@ from metalk8s_expand.operations.preflight.checks.context import (
 )
 from metalk8s_expand.operations.preflight.checks.facts import RepositoryStatus
 from metalk8s_expand.operations.preflight.checks.registry import check
+from metalk8s_expand.platform.hints import (
+    Command,
+    Hint,
+)
 
 MAX_LISTED_REPOSITORIES = 5
 
@@ -53,8 +57,11 @@ def check_repositories(host: CheckContext) -> CheckFailure | None:
     if missing:
         raise UnknownFactError(
             f"no enabled repository is recognizable as {' or '.join(missing)}",
-            "enable what is missing, unless a mirror has it under another name; to list the"
-            " repositories, run on the host: dnf repolist --all",
+            Hint(
+                "enable what is missing, unless a mirror has it under another name; to list the"
+                " repositories, run on the host: ",
+                Command("dnf repolist --all"),
+            ),
         )
     return None
 
@@ -63,21 +70,24 @@ def _report_none_enabled(host: CheckContext, wanted: str, is_fatal: bool) -> Che
     release = host.facts.get("system")
     severity = Severity.ERROR if is_fatal else Severity.WARNING
     if release and release.get("id") == "rhel":
-        remedy = (
-            "add a mirror in /etc/yum.repos.d, or run as root on the host:"
-            " subscription-manager register && dnf makecache"
+        hint = Hint(
+            "add a mirror in /etc/yum.repos.d, or run as root on the host: ",
+            Command("subscription-manager register && dnf makecache"),
         )
         return CheckFailure(
             "no OS repository is enabled",
             wanted,
-            remedy,
+            hint,
             severity,
             code="repositories-none-enabled",
         )
     return CheckFailure(
         "no OS repository is enabled",
         wanted,
-        "enable them in /etc/yum.repos.d; to test them, run as root on the host: dnf makecache",
+        Hint(
+            "enable them in /etc/yum.repos.d; to test them, run as root on the host: ",
+            Command("dnf makecache"),
+        ),
         severity,
         code="repositories-none-enabled",
     )
@@ -91,18 +101,22 @@ def _report_failed(
         problems.append(f"and {len(failed) - MAX_LISTED_REPOSITORIES} more")
     severity = Severity.ERROR if is_fatal else Severity.WARNING
     if host.cluster.has_proxy:
-        remedy = (
+        hint = Hint(
             "check proxy in /etc/dnf/dnf.conf, since dnf does not use the proxies of"
-            " bootstrap.yaml; to test it, run as root on the host: dnf makecache"
+            " bootstrap.yaml; to test it, run as root on the host: ",
+            Command("dnf makecache"),
         )
         return CheckFailure(
-            "; ".join(problems), wanted, remedy, severity, code="repositories-unavailable"
+            "; ".join(problems), wanted, hint, severity, code="repositories-unavailable"
         )
     return CheckFailure(
         "; ".join(problems),
         wanted,
-        "correct their URLs in /etc/yum.repos.d or the network path to them, or set enabled=0 for"
-        " those that are not needed; to test them, run as root on the host: dnf makecache",
+        Hint(
+            "correct their URLs in /etc/yum.repos.d or the network path to them, or set enabled=0"
+            " for those that are not needed; to test them, run as root on the host: ",
+            Command("dnf makecache"),
+        ),
         severity,
         code="repositories-unavailable",
     )

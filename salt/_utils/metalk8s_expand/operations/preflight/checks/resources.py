@@ -18,6 +18,10 @@ from metalk8s_expand.operations.preflight.checks.context import (
 )
 from metalk8s_expand.operations.preflight.checks.facts import DirectoryFacts
 from metalk8s_expand.operations.preflight.checks.registry import check
+from metalk8s_expand.platform.hints import (
+    Command,
+    Hint,
+)
 
 CONTAINERD = "/var/lib/containerd"
 KUBELET = "/var/lib/kubelet"
@@ -81,7 +85,7 @@ def check_disk(host: CheckContext) -> CheckFailure | None:
     shortages = []
     requirements = []
     unmeasured = []
-    remedies = []
+    hints = []
     severity = Severity.WARNING
     for mount, paths in paths_by_mount.items():
         required = _compute_required_space(host, paths)
@@ -89,7 +93,7 @@ def check_disk(host: CheckContext) -> CheckFailure | None:
         if shortage:
             shortages.append(shortage)
             requirements.append(f"{required.megabytes} MB and {required.inodes} inodes at {mount}")
-            remedies.append(_format_shortage_hint(directories[paths[0]], paths, required))
+            hints.append(_format_shortage_hint(directories[paths[0]], paths, required))
             # If an earlier deployment has installed the software, that may be what used up the
             # space, so a shortage outside the data directories is only a warning.
             if any(path in DATA_DIRECTORIES for path in paths) or not host.is_already_deployed:
@@ -97,14 +101,14 @@ def check_disk(host: CheckContext) -> CheckFailure | None:
         elif any(directories[path].get("free_mb") is None for path in paths):
             unmeasured.append(mount)
     if shortages:
-        free_space_or_inodes = "; ".join(remedies)
-        remedy = f"on the host, {free_space_or_inodes}"
-        return CheckFailure("; ".join(shortages), "; ".join(requirements), remedy, severity)
+        free_space_or_inodes = "; ".join(hints)
+        hint = f"on the host, {free_space_or_inodes}"
+        return CheckFailure("; ".join(shortages), "; ".join(requirements), hint, severity)
     _require_directories(host)
     if unmeasured:
         raise UnknownFactError(
             f"the free space at {', '.join(unmeasured)} was not measured",
-            f"run on the host: df -h {shlex.join(unmeasured)}",
+            Hint("run on the host: ", Command(f"df -h {shlex.join(unmeasured)}")),
             (CheckName.FILESYSTEM,),
         )
     return None
@@ -132,14 +136,14 @@ def _format_shortage_hint(
     mount = directory["mount"]
     free_mb = directory.get("free_mb")
     if free_mb is not None and free_mb < required.megabytes:
-        advice = f"free {required.megabytes - free_mb} MB in {mount} or enlarge it"
+        hint = f"free {required.megabytes - free_mb} MB in {mount} or enlarge it"
         threshold = "disk_mb"
     else:
-        advice = f"delete files in {mount} to free inodes, or enlarge it"
+        hint = f"delete files in {mount} to free inodes, or enlarge it"
         threshold = "disk_inodes"
     if any(path in DATA_DIRECTORIES for path in paths):
-        advice += f" (the limit is preflight:thresholds:{threshold})"
-    return advice
+        hint += f" (the limit is preflight:thresholds:{threshold})"
+    return hint
 
 
 def _compute_required_space(host: CheckContext, paths: Sequence[str]) -> DiskUsage:
@@ -172,8 +176,11 @@ def check_filesystem(host: CheckContext) -> CheckFailure | None:
         return CheckFailure(
             f"read-only: {', '.join(dict.fromkeys(read_only))}",
             "writable",
-            "if the host's kernel log shows disk errors, repair the file system; otherwise remove"
-            f" the option ro from /etc/fstab and run as root on the host: {remount}",
+            Hint(
+                "if the host's kernel log shows disk errors, repair the file system; otherwise"
+                " remove the option ro from /etc/fstab and run as root on the host: ",
+                Command(remount),
+            ),
             code="filesystem-read-only",
         )
     _require_directories(host)
@@ -252,7 +259,7 @@ def _require_directories(host: CheckContext) -> None:
     if unknown:
         raise UnknownFactError(
             f"could not determine the file system of {', '.join(unknown)}",
-            "check the types and the free space on the host: df -hT",
+            Hint("check the types and the free space on the host: ", Command("df -hT")),
         )
 
 
@@ -266,7 +273,7 @@ def _check_xfs_ftype(directory: DirectoryFacts) -> CheckFailure | None:
         mount = directory["mount"]
         raise UnknownFactError(
             f"could not determine the ftype of the XFS at {mount}",
-            f"check that it is 1, on the host: xfs_info {shlex.quote(mount)}",
+            Hint("check that it is 1, on the host: ", Command(f"xfs_info {shlex.quote(mount)}")),
         )
     if directory["ftype"]:
         return None

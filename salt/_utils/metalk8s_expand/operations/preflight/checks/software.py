@@ -25,6 +25,10 @@ from metalk8s_expand.operations.preflight.checks.context import (
     require_fact,
 )
 from metalk8s_expand.operations.preflight.checks.registry import check
+from metalk8s_expand.platform.hints import (
+    Command,
+    Hint,
+)
 
 # Every node runs the API proxy, even if the saltenv lists its port only for masters.
 API_PROXY_PORT = 7443
@@ -111,8 +115,11 @@ def check_ports(host: CheckContext) -> CheckFailure | None:
     return CheckFailure(
         f"in use: {', '.join(dict.fromkeys(in_use))}",
         "free",
-        "stop and disable the service that listens there; to find it, run as root on the host:"
-        f" ss -ltnp '{port_filter}'",
+        Hint(
+            "stop and disable the service that listens there; to find it, run as root on the"
+            " host: ",
+            Command(f"ss -ltnp '{port_filter}'"),
+        ),
     )
 
 
@@ -150,7 +157,7 @@ def _find_missing_directories(host: CheckContext) -> CheckFailure | None:
     return CheckFailure(
         f"the kubelet package is installed, but {', '.join(missing)} is missing",
         "the directories of the package, because the deployment does not create them",
-        f"run as root on the host: mkdir -p -Z {shlex.join(missing)}",
+        Hint("run as root on the host: ", Command(f"mkdir -p -Z {shlex.join(missing)}")),
         code="packages-missing-directory",
     )
 
@@ -164,12 +171,10 @@ def _find_conflicting_packages(host: CheckContext) -> CheckFailure | None:
     version_dependent = [name for name in installed if rejected_versions.get(name)]
     conflicting = [name for name in installed if name not in version_dependent]
     if conflicting:
-        remedy = "uninstall them from the host"
+        hint = Hint("uninstall them from the host")
         if command := _format_uninstall_command(host, conflicting):
-            remedy = f"if nothing on the host needs them, run as root there: {command}"
-        return CheckFailure(
-            ", ".join(conflicting), "none of them", remedy, code="packages-conflict"
-        )
+            hint = Hint("if nothing on the host needs them, run as root there: ", Command(command))
+        return CheckFailure(", ".join(conflicting), "none of them", hint, code="packages-conflict")
     if not version_dependent:
         return None
     names = " ".join(version_dependent)
@@ -179,7 +184,10 @@ def _find_conflicting_packages(host: CheckContext) -> CheckFailure | None:
     return CheckFailure(
         "; ".join(f"{name} is installed" for name in version_dependent),
         "; ".join(allowed_versions),
-        f"uninstall it if it has such a version; to find out, run on the host: rpm --query {names}",
+        Hint(
+            "uninstall it if it has such a version; to find out, run on the host: ",
+            Command(f"rpm --query {names}"),
+        ),
         Severity.WARNING,
         code="packages-possible-conflict",
     )
@@ -220,7 +228,7 @@ def check_services(host: CheckContext) -> CheckFailure | None:
     return CheckFailure(
         ", ".join(descriptions),
         "neither running nor enabled",
-        f"run as root on the host: systemctl disable --now {shlex.join(names)}",
+        Hint("run as root on the host: ", Command(f"systemctl disable --now {shlex.join(names)}")),
         Severity.ERROR if is_fatal else Severity.WARNING,
     )
 
@@ -250,19 +258,19 @@ def check_selinux(host: CheckContext) -> CheckFailure | None:
     selinux = require_fact(host.facts.get("selinux"), "selinux")
     if host.profile.has_selinux_policy:
         return None
-    remedy = (
-        "run as root on the host: setenforce 0"
-        " && sed -i 's/^ *SELINUX=.*/SELINUX=permissive/' /etc/selinux/config; also remove any"
-        " enforcing=1 from the kernel command line; if you have"
-        " installed a policy for Kubernetes, add selinux to preflight:skip instead"
+    hint = Hint(
+        "run as root on the host: ",
+        Command("setenforce 0 && sed -i 's/^ *SELINUX=.*/SELINUX=permissive/' /etc/selinux/config"),
+        "; also remove any enforcing=1 from the kernel command line; if you have installed a"
+        " policy for Kubernetes, add selinux to preflight:skip instead",
     )
     if selinux["mode"] == "enforcing":
-        return CheckFailure("enforcing", "permissive or disabled", remedy, code="selinux-enforcing")
+        return CheckFailure("enforcing", "permissive or disabled", hint, code="selinux-enforcing")
     if selinux["mode"] == "permissive" and selinux["configured"] == "enforcing":
         return CheckFailure(
             "permissive until the next boot",
             "permissive or disabled permanently",
-            remedy,
+            hint,
             Severity.WARNING,
             code="selinux-enforcing-at-boot",
         )

@@ -24,6 +24,10 @@ from metalk8s_expand.operations.preflight.checks.context import (
 )
 from metalk8s_expand.operations.preflight.checks.facts import SysctlFileFacts
 from metalk8s_expand.operations.preflight.checks.registry import check
+from metalk8s_expand.platform.hints import (
+    Command,
+    Hint,
+)
 
 # These apply only if the saltenv lists no sysctls.
 DEFAULT_SYSCTLS: Mapping[str, str] = {
@@ -81,8 +85,11 @@ def check_sysctls(host: CheckContext) -> CheckFailure | None:
         return CheckFailure(
             "; ".join([*lines, *rejected, *too_low]),
             ", ".join(f"{key} = {value}" for key, value in deployed.items()),
-            "to disable the lines that override the deployment's values, run as root on the host:"
-            f" {command}",
+            Hint(
+                "to disable the lines that override the deployment's values, run as root on the"
+                " host: ",
+                Command(command),
+            ),
             code="sysctls-overridden",
         )
     if rejected:
@@ -97,14 +104,16 @@ def check_sysctls(host: CheckContext) -> CheckFailure | None:
         return CheckFailure(
             "; ".join(too_low),
             ", ".join(f"{key} >= {minimum}" for key, minimum in minimums.items()),
-            f"run as root on the host: sysctl --write {settings} >> {LIMITS_FILE}",
+            Hint(
+                "run as root on the host: ", Command(f"sysctl --write {settings} >> {LIMITS_FILE}")
+            ),
             Severity.WARNING,
             code="sysctls-too-low",
         )
     if unknown:
         raise UnknownFactError(
             f"could not read {', '.join(unknown)}",
-            f"run on the host: sysctl {' '.join(unknown)}",
+            Hint("run on the host: ", Command(f"sysctl {' '.join(unknown)}")),
         )
     return None
 

@@ -15,6 +15,10 @@ from metalk8s_expand.operations.preflight.checks.context import (
     require_fact,
 )
 from metalk8s_expand.operations.preflight.checks.registry import check
+from metalk8s_expand.platform.hints import (
+    Command,
+    Hint,
+)
 
 # Maps Kubernetes architecture names to the kernel's names.
 KERNEL_ARCHITECTURES = {"amd64": "x86_64", "arm64": "aarch64"}
@@ -63,8 +67,10 @@ def check_architecture(host: CheckContext) -> CheckFailure | None:
     if not expected and actual in KERNEL_ARCHITECTURES.values():
         raise UnknownFactError(
             f"the host is {actual}, and the architecture of the artifacts is unknown",
-            "compare it with the nodes, on the bootstrap node:"
-            " kubectl get nodes --label-columns kubernetes.io/arch",
+            Hint(
+                "compare it with the nodes, on the bootstrap node: ",
+                Command("kubectl get nodes --label-columns kubernetes.io/arch"),
+            ),
         )
     wanted = expected or " or ".join(KERNEL_ARCHITECTURES.values())
     return CheckFailure(actual, wanted, f"use a machine with the architecture {wanted}")
@@ -81,16 +87,18 @@ def check_python(host: CheckContext) -> CheckFailure | None:
     wanted = ".".join(map(str, minimum)) + " or newer"
     script = host.cluster.pre_flight
     if script:
-        remedy = f"no action is needed, because the master's {script} installs one"
-        return CheckFailure(actual, wanted, remedy, Severity.WARNING)
+        hint = f"no action is needed, because the master's {script} installs one"
+        return CheckFailure(actual, wanted, hint, Severity.WARNING)
     release = host.facts.get("system")
     if release and release["id"] in RHEL_FAMILY and release["version"].partition(".")[0] == "8":
         # The package python3 of RHEL 8 is 3.6, and keeps the name until the alternative is set.
         return CheckFailure(
             actual,
             wanted,
-            "on RHEL 8, run as root on the host: dnf install python39"
-            " && alternatives --set python3 /usr/bin/python3.9",
+            Hint(
+                "on RHEL 8, run as root on the host: ",
+                Command("dnf install python39 && alternatives --set python3 /usr/bin/python3.9"),
+            ),
         )
     return CheckFailure(actual, wanted, f"make python3 on the host run Python {wanted}")
 
@@ -134,8 +142,12 @@ def check_clock(host: CheckContext) -> CheckFailure | None:
         return CheckFailure(
             found,
             wanted,
-            "most new hosts agree with each other, so check the bootstrap node's clock first;"
-            " run there: timedatectl; then give all machines the same time servers",
+            Hint(
+                "most new hosts agree with each other, so check the bootstrap node's clock first;"
+                " run there: ",
+                Command("timedatectl"),
+                "; then give all machines the same time servers",
+            ),
         )
     if host.distribution in RHEL_FAMILY:
         # chronyd steps the clock only after a start. Later it slews it, which can take hours.
@@ -145,8 +157,12 @@ def check_clock(host: CheckContext) -> CheckFailure | None:
     return CheckFailure(
         found,
         wanted,
-        "give the host the same time servers as the bootstrap node, then run as root on the host:"
-        f" {command}; if the bootstrap node's clock is the wrong one, correct that instead",
+        Hint(
+            "give the host the same time servers as the bootstrap node, then run as root on the"
+            " host: ",
+            Command(command),
+            "; if the bootstrap node's clock is the wrong one, correct that instead",
+        ),
     )
 
 
@@ -165,7 +181,7 @@ def check_swap(host: CheckContext) -> CheckFailure | None:
         return CheckFailure(
             f"turned on at each boot by {', '.join(units)}",
             "off",
-            f"run as root on the host: {command}",
+            Hint("run as root on the host: ", Command(command)),
             Severity.ERROR if has_swap and not host.profile.disables_swap else Severity.WARNING,
             code="swap-on" if has_swap else "swap-at-boot",
         )
@@ -181,9 +197,9 @@ def check_swap(host: CheckContext) -> CheckFailure | None:
         # Swap that is not in /etc/fstab comes from a systemd unit, such as that of zram.
         is_in_fstab = host.facts.get("swap_at_boot") is not False
         disable_at_boot = DISABLE_FSTAB_SWAP if is_in_fstab else "systemctl mask swap.target"
-        remedy = f"run as root on the host: swapoff --all && {disable_at_boot}"
+        hint = Hint("run as root on the host: ", Command(f"swapoff --all && {disable_at_boot}"))
         severity = Severity.WARNING if host.cluster.accepts_swap else Severity.ERROR
-        return CheckFailure("on", "off", remedy, severity, code="swap-on")
+        return CheckFailure("on", "off", hint, severity, code="swap-on")
     if host.profile.disables_swap or host.cluster.accepts_swap:
         return None
     has_swap_at_boot: bool = require_fact(host.facts.get("swap_at_boot"), "swap_at_boot")
@@ -193,7 +209,7 @@ def check_swap(host: CheckContext) -> CheckFailure | None:
     return CheckFailure(
         "on after the next boot",
         "off",
-        f"run as root on the host: {DISABLE_FSTAB_SWAP}",
+        Hint("run as root on the host: ", Command(DISABLE_FSTAB_SWAP)),
         Severity.WARNING,
         code="swap-at-boot",
     )
@@ -243,7 +259,10 @@ def check_kernel_modules(host: CheckContext) -> CheckFailure | None:
         raise UnknownFactError(
             f"the host has no list of kernel modules, so the state of {', '.join(unknown)} is"
             " unknown",
-            f"run as root on the host: modprobe --all --dry-run {' '.join(unknown)}",
+            Hint(
+                "run as root on the host: ",
+                Command(f"modprobe --all --dry-run {' '.join(unknown)}"),
+            ),
         )
     return None
 

@@ -66,10 +66,10 @@ def test_fault_is_found_by_its_own_check_only(
     assert finding.code == check or finding.code.startswith(f"{check}-")
     assert expected_text in finding.found
     assert finding.wanted
-    assert finding.remedy
+    assert finding.hint.text
     assert (
         str(finding)
-        == f"node {NAME}: {check}: found {finding.found}, wanted {finding.wanted}; {finding.remedy}"
+        == f"node {NAME}: {check}: found {finding.found}, wanted {finding.wanted}; {finding.hint.text}"
     )
 
 
@@ -219,7 +219,7 @@ def test_missing_fact_is_unknown(check: str, fact: str) -> None:
     subject = checks_context.FACT_DESCRIPTIONS.get(fact, fact)
     assert finding.found == f"could not determine the host's {subject}"
     assert "_" not in subject
-    assert f"add {check} to preflight:skip" in finding.remedy
+    assert f"add {check} to preflight:skip" in finding.hint.text
 
 
 UNKNOWN: list[tuple[list[str], CheckContext]] = [
@@ -478,14 +478,14 @@ def test_exception_in_check_does_not_stop_other_checks() -> None:
     ]
     assert faults[1].code == "swap-internal-error"
     assert "KeyError('oops')" in faults[1].found
-    assert "add swap to preflight:skip" in faults[1].remedy
+    assert "add swap to preflight:skip" in faults[1].hint.text
 
 
 @pytest.mark.parametrize("nonsense", ["a text", 5, [1], {"x": {}}, {}])
 @pytest.mark.parametrize("fact", sorted(hosts.FACTS))
 def test_malformed_fact_raises_no_exception(fact: str, nonsense: Any) -> None:
     """The checks return findings or none, but raise no exception."""
-    assert all(finding.remedy for finding in run_checks(host({fact: nonsense})))
+    assert all(finding.hint.text for finding in run_checks(host({fact: nonsense})))
 
 
 def test_host_without_facts_has_only_unknown_findings() -> None:

@@ -116,7 +116,7 @@ def test_firewall_service_is_reported_once_unless_its_check_is_skipped() -> None
 )
 def test_remedy_lists_the_rules_of_the_right_backend(name: str, command: str) -> None:
     [finding] = hosts.run_checks(host({"filters": FILTERS[name]}))
-    assert finding.remedy.endswith(command)
+    assert finding.hint.text.endswith(command)
 
 
 KEYS = st.sampled_from(

@@ -25,7 +25,7 @@ RHEL_8 = {"system": {"id": "rhel", "version": "8.10"}}
 
 def find_remedy(*hosts: CheckContext) -> str:
     [finding] = [finding for finding in run_checks(*hosts) if finding.node == NAME]
-    return finding.remedy
+    return finding.hint.text
 
 
 def follow(remedy: str, root: Path) -> None:
