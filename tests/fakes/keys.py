@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from metalk8s_expand.cluster.hosts.minion_key import ACCEPTED, PENDING
@@ -21,6 +22,9 @@ class FakeKeys:
 
     def public_key(self, minion: str) -> tuple[str, str] | None:
         return self.known.get(minion) if self.clock.monotonic() >= self.arrives_at else None
+
+    def public_keys(self, minions: Iterable[str]) -> dict[str, str]:
+        return {name: key[1] for name in minions if (key := self.public_key(name))}
 
     def accept(self, minion: str) -> bool:
         directory, key = self.known[minion]

@@ -38,6 +38,9 @@ class FakeMinions:
     def accepted(self, names: Iterable[str] | None = None) -> set[str]:
         return set(self.others if names is None else names) - self.without_key
 
+    def grains(self, names: Iterable[str]) -> list[tuple[str, dict[str, Any]]]:
+        return []
+
     def run_job(
         self,
         minions: Iterable[str],

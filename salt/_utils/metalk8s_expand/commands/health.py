@@ -7,11 +7,11 @@ from collections.abc import Collection, Mapping, Sequence
 from itertools import chain
 
 from metalk8s_expand.cluster import pod_subnets, verification
-from metalk8s_expand.cluster.access import ClusterAccess
 from metalk8s_expand.cluster.certificates import expiry
 from metalk8s_expand.cluster.certificates.collection import summarize_expiry
 from metalk8s_expand.cluster.certificates.expiry import CertificatesByNode
 from metalk8s_expand.cluster.config.settings import Settings
+from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd.members import Member
 from metalk8s_expand.cluster.nodes import health as nodes_health
 from metalk8s_expand.cluster.nodes import termination
@@ -31,17 +31,18 @@ from metalk8s_expand.operations.expansion.planning.node_diagnosis import (
     find_unfinished_deployments,
     read_unfinished_deployments,
 )
-from metalk8s_expand.operations.pod_test.image import SmokeTestImages
-from metalk8s_expand.operations.pod_test.runner import SmokeTest, is_node_at_fault
+from metalk8s_expand.operations.pod_test.image import PodTestImages
+from metalk8s_expand.operations.pod_test.runner import PodTest, is_node_at_fault
 from metalk8s_expand.operations.preflight import cluster_checks
-from metalk8s_expand.operations.status.inspection import (
+from metalk8s_expand.operations.status.overview import Overview, Unknown, summarize_api_servers
+from metalk8s_expand.operations.status.reader import (
     get_saltenvs,
     list_deployed_nodes,
     read_certificates,
     read_nodes,
+    read_overview,
+    read_proxies,
 )
-from metalk8s_expand.operations.status.overview import Overview, Unknown, summarize_api_servers
-from metalk8s_expand.operations.status.overview_reader import read_overview, read_proxies
 from metalk8s_expand.operations.status.render import render_health
 from metalk8s_expand.operations.status.schema import HealthData
 from metalk8s_expand.platform.console.names import MAX_FIRST_NAMES, format_first_names
@@ -86,31 +87,31 @@ def health(
         lambda: ExpandRequest.parse(nodes, profiles), lambda: validate_flags(probe=probe)
     )
     settings, names = request.resolve(ctx.settings())
-    access = ctx.cluster.access()
-    heartbeats = watch_heartbeats(access.kube)
-    observed = read_nodes(ctx)
-    overview = read_overview(access, ctx.cluster.leases(), list(observed.values()), ctx.clock.now())
+    cluster = ctx.cluster
+    heartbeats = watch_heartbeats(cluster.kube)
+    observed = read_nodes(ctx.cluster)
+    overview = read_overview(cluster, list(observed.values()), ctx.clock.now())
     selected = settings.select_nodes(names)
     selected_names = {node.name for node in selected}
     deployed_names = list_deployed_nodes(observed, names)
     log.debug("Checking %d declared and %d deployed nodes", len(selected), len(deployed_names))
 
-    problems = verification.find_cluster_problems(access, overview.members)
+    problems = verification.find_cluster_problems(cluster, overview.members)
     problems += _find_terminating_nodes(settings, observed, names)
-    problems += verification.find_addon_problems(access, observed.values())
+    problems += verification.find_addon_problems(cluster, observed.values())
     # Check the Pods of other nodes too: the bootstrap node is not declared, but its controllers
     # serve all nodes.
-    restarting_pods = verification.find_unready_control_plane_pods(access.kube, selected_names)
+    restarting_pods = verification.find_unready_control_plane_pods(cluster.kube, selected_names)
     problems += chain.from_iterable(restarting_pods.values())
     unfinished = _read_unfinished_deployments(ctx, selected, deployed_names, observed)
-    problems += _check_declared_nodes(access, selected, observed, overview.members, unfinished)
-    problems += _check_deployed_nodes(access, settings, deployed_names, observed)
+    problems += _check_declared_nodes(cluster, selected, observed, overview.members, unfinished)
+    problems += _check_deployed_nodes(cluster, settings, deployed_names, observed)
     problems += _check_other_api_servers(overview, selected_names)
     proxies, proxy_problems = read_proxies(ctx.cluster)
     problems += proxy_problems + proxies.find_redundancy_problems(deployed_names)
 
     saltenvs = get_saltenvs(observed)
-    certificates = read_certificates(ctx, deployed_names, saltenvs)
+    certificates = read_certificates(ctx.opts, ctx.minions, deployed_names, saltenvs, ctx.clock)
     renewal = _read_renewal_method(ctx)
     problems += expiry.find_problems(certificates, settings.certificates, renewal)
     problems += expiry.find_missing_certificates(certificates, saltenvs)
@@ -157,8 +158,8 @@ def health(
 
 def _run_pod_test(ctx: CommandContext, settings: Settings, names: Sequence[str]) -> list[Problem]:
     """Return a problem for each node that does not pass, starting with those that are at fault."""
-    images = SmokeTestImages(ctx.cluster, settings)
-    test = SmokeTest(ctx.cluster.kube, images.select, ctx.clock, deletes_leftovers=False)
+    images = PodTestImages(ctx.cluster, settings)
+    test = PodTest(ctx.cluster.kube, images.select, ctx.clock, deletes_leftovers=False)
     errors = [error for error in test.test_nodes(names, ctx.clock).values() if error]
     errors.sort(key=is_node_at_fault, reverse=True)
     return [error.as_problem for error in errors]
@@ -193,7 +194,7 @@ def _read_unfinished_deployments(
 
 
 def _check_declared_nodes(
-    access: ClusterAccess,
+    cluster: ClusterContext,
     nodes: Sequence[NodeSpec],
     observed: Mapping[str, NodeObject],
     members: Sequence[Member] | None,
@@ -213,7 +214,7 @@ def _check_declared_nodes(
         if termination.is_terminating(node_obj):
             # It has already been reported, and no other hint applies to it.
             continue
-        problems += verification.find_node_problems(access, node, members, node_obj)
+        problems += verification.find_node_problems(cluster, node, members, node_obj)
         if node.name in unfinished:
             # A cordon is not worth reporting here: finishing the deployment removes it.
             message = Hint(unfinished[node.name], "; finish it: ", node.command())
@@ -225,7 +226,7 @@ def _check_declared_nodes(
 
 
 def _check_deployed_nodes(
-    access: ClusterAccess,
+    cluster: ClusterContext,
     settings: Settings,
     names: Sequence[str],
     observed: Mapping[str, NodeObject],
@@ -235,8 +236,8 @@ def _check_deployed_nodes(
     Those are the API proxy and the network Pods. Undeclared nodes must also be Ready.
     """
     without_subnet = pod_subnets.find_missing_subnets(observed[name] for name in names)
-    problems = without_subnet if without_subnet and pod_subnets.are_used(access.kube) else []
-    problems += verification.find_node_daemon_problems(access, names)
+    problems = without_subnet if without_subnet and pod_subnets.are_used(cluster.kube) else []
+    problems += verification.find_node_daemon_problems(cluster, names)
     kubelet_problems = verification.find_kubelet_problems(observed[name] for name in names)
     problems += chain.from_iterable(kubelet_problems.values())
     for name in names:

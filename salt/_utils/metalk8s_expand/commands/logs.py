@@ -64,10 +64,11 @@ def logs(ctx: CommandContext, node: object, lines: object) -> Result:
 
 
 def _ensure_node_exists(ctx: CommandContext, settings: Settings, name: str) -> None:
+    minions = ctx.minions
     # The Kubernetes API is queried last, because it may be down.
-    if name in settings.nodes or ctx.minions.accepted([name]) or ctx.cluster.kube.node(name):
+    if name in settings.nodes or minions.accepted([name]) or ctx.cluster.kube.node(name):
         return
-    hint = suggest(name, [*settings.nodes, *sorted(ctx.minions.accepted())])
+    hint = suggest(name, [*settings.nodes, *sorted(minions.accepted())])
     problem = InvalidField("node", name, "is not a declared node, a Node or a minion", hint)
     raise SettingsError(INVALID_ARGUMENTS_MESSAGE, problems=[problem])
 

@@ -28,17 +28,18 @@ from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.commands import arguments
 from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.commands.report import list_recent_runs
+from metalk8s_expand.deployments.metalk8s.saltenvs import SaltenvInspector
 from metalk8s_expand.operations.queue.diagnosis import find_queue_problems
 from metalk8s_expand.operations.queue.store import list_requests
-from metalk8s_expand.operations.status.inspection import (
+from metalk8s_expand.operations.status.reader import (
     get_saltenvs,
     list_deployed_nodes,
     read_certificates,
     read_nodes,
+    read_overview,
+    read_proxies,
 )
-from metalk8s_expand.operations.status.overview_reader import read_overview, read_proxies
 from metalk8s_expand.operations.status.render import render_status
-from metalk8s_expand.operations.status.saltenvs import SaltenvInspector
 from metalk8s_expand.operations.status.schema import (
     ConfigurationData,
     DeclaredNodeStatusData,
@@ -47,6 +48,7 @@ from metalk8s_expand.operations.status.schema import (
     StatusData,
 )
 from metalk8s_expand.platform.errors import SettingsError
+from metalk8s_expand.platform.hints import Hint
 from metalk8s_expand.platform.kubernetes.kubeconfig import find_kubeconfig
 from metalk8s_expand.platform.kubernetes.metadata import get_labels
 from metalk8s_expand.platform.kubernetes.types import NodeObject
@@ -97,11 +99,9 @@ def status(ctx: CommandContext, follow: bool = False, with_certificates: bool = 
             ctx.progress.close()
 
     settings, configuration, declaration_error = _read_configuration(ctx)
-    with closing(SaltenvInspector(ctx, settings)) as inspector:
-        observed = read_nodes(ctx)
-        overview = read_overview(
-            ctx.cluster.access(), leases, list(observed.values()), ctx.clock.now()
-        )
+    with closing(SaltenvInspector(ctx.cluster, settings, ctx.clock)) as inspector:
+        observed = read_nodes(ctx.cluster)
+        overview = read_overview(ctx.cluster, list(observed.values()), ctx.clock.now())
         report_paths = cache.index_reports(ctx.opts)
         _add_problems(configuration, find_queue_problems(ctx.opts, kube, ctx.clock.now()))
         current_run = describe_current_run(kube, leases, ctx.clock.now())
@@ -113,7 +113,9 @@ def status(ctx: CommandContext, follow: bool = False, with_certificates: bool = 
             outdated_proxies = proxies.outdated
             _add_problems(configuration, proxy_problems)
             saltenvs = get_saltenvs(observed)
-            by_node = read_certificates(ctx, list_deployed_nodes(observed), saltenvs)
+            by_node = read_certificates(
+                ctx.opts, ctx.minions, list_deployed_nodes(observed), saltenvs, ctx.clock
+            )
             certificates = summarize_expiry(by_node, saltenvs)
         inspected_saltenvs = inspector.collect()
 
@@ -158,7 +160,7 @@ def _read_configuration(
         cluster_values = cluster_values.with_value(VERSION, version)
 
     problems = list(cluster_values.problems)
-    problems += [field.as_problem for field in find_contradictions(declared, cluster_values)]
+    problems += [to_problem(Hint(field)) for field in find_contradictions(declared, cluster_values)]
     problems += unverified_hosts.find_warnings(ctx.opts, declared, declared.nodes.values())
     vulnerability = supported.describe_vulnerability()
     if vulnerability:

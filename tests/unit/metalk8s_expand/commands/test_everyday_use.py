@@ -373,7 +373,6 @@ def preflight(make: Make, place: Path, changes: dict[str, Any]) -> dict[str, Any
 
     with (
         mock.patch.object(preflight_hosts, "run_script", answer),
-        mock.patch.object(preflight_hosts, "Minions"),
         mock.patch.object(
             preflight_hosts, "collect_cluster_facts", return_value=ClusterFacts(version="2.0")
         ),

@@ -16,7 +16,7 @@ from typing import Literal, TypedDict
 
 from metalk8s_expand.cluster.config.check_names import CheckName
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
-from metalk8s_expand.operations.preflight.checks import existing_nodes, registry
+from metalk8s_expand.operations.preflight.checks import machines, registry
 from metalk8s_expand.operations.preflight.checks.context import (
     CheckContext,
     CheckFailure,
@@ -25,7 +25,6 @@ from metalk8s_expand.operations.preflight.checks.context import (
     UnknownFactError,
 )
 from metalk8s_expand.operations.preflight.checks.facts import HostFacts
-from metalk8s_expand.operations.preflight.checks.machine_index import build_index
 from metalk8s_expand.operations.preflight.checks.registry import Check
 from metalk8s_expand.platform.console.names import format_names
 from metalk8s_expand.platform.errors import ErrorData, ExpandError, PreflightError, UnreachableError
@@ -149,7 +148,7 @@ def run_checks(
     its root cause. ``get_skipped_checks`` takes a node's name and returns the names of the checks
     to skip.
     """
-    index = build_index(hosts)
+    index = machines.build_index(hosts)
     findings = []
     for host in hosts:
         findings += _check_host(
@@ -165,9 +164,9 @@ def _check_host(host: CheckContext, skipped: Collection[str]) -> list[Finding]:
     """
     # Malformed facts are reported by the checks that read them.
     with suppress(AttributeError, TypeError):
-        if renamed := existing_nodes.check_renamed(host):
+        if renamed := machines.check_renamed(host):
             return [Finding.from_failure(host.name, CheckName.STALE_NODE.value, renamed)]
-        host = dataclasses.replace(host, replaced_node=existing_nodes.find_replaced_node(host))
+        host = dataclasses.replace(host, replaced_node=machines.find_replaced_node(host))
     failures = {}
     for name, check in CHECKS.items():
         if name not in skipped and (failure := _run_check(host, name, check)):
@@ -222,7 +221,7 @@ def find_terminating(nodes: Iterable[NodeSpec], cluster: ClusterFacts) -> dict[s
                 CheckName.STALE_NODE.value,
                 found=existing.status.termination.problem,
                 wanted="a Node that is not being deleted",
-                hint=Hint(existing.status.termination.hint, "; then run ", node.command()),
+                hint=Hint(existing.status.termination.advice, "; then run ", node.command()),
                 code="stale-node-terminating",
             )
     return findings

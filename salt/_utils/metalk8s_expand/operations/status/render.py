@@ -8,11 +8,10 @@ from typing import NamedTuple, TypeVar
 
 from metalk8s_expand.cluster.certificates.expiry import ExpirySummary
 from metalk8s_expand.cluster.etcd.snapshots import snapshot_policy
+from metalk8s_expand.deployments.saltenv_status import Adjustment, AdjustmentState, SaltenvData
 from metalk8s_expand.operations.queue.rules import format_requests
 from metalk8s_expand.operations.status.node_logs import LogPart, LogsData, Transport
 from metalk8s_expand.operations.status.schema import (
-    Adjustment,
-    AdjustmentState,
     ApiServersSummary,
     ConfigurationData,
     DnsSummary,
@@ -23,7 +22,6 @@ from metalk8s_expand.operations.status.schema import (
     NodeState,
     NodeStatusData,
     OverviewData,
-    SaltenvData,
     Section,
     StatusData,
 )
@@ -45,6 +43,7 @@ from metalk8s_expand.platform.console.text import (
     build_paragraph,
     build_text_block,
 )
+from metalk8s_expand.platform.hints import load_hint
 from metalk8s_expand.platform.problems import (
     MessageList,
     label_with_node,
@@ -254,7 +253,9 @@ def _render_certificates(summaries: Mapping[str, ExpirySummary]) -> Block:
         rows.append((name, summary["first"], summary["not_after"], str(days_left)))
 
     failures = [
-        label_with_node("certificates-unknown", name, summary["unknown"])
+        label_with_node(
+            "certificates-unknown", name, load_hint(summary["unknown"], summary.get("commands"))
+        )
         for name, summary in summaries.items()
         if "unknown" in summary
     ]

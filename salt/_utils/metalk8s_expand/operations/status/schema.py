@@ -7,6 +7,7 @@ from typing import TypedDict
 from metalk8s_expand.cluster.certificates.expiry import ExpirySummary
 from metalk8s_expand.cluster.config.cluster_values import SourcedValueData
 from metalk8s_expand.cluster.nodes import termination
+from metalk8s_expand.deployments.saltenv_status import SaltenvData
 from metalk8s_expand.operations.queue.rules import RequestData
 from metalk8s_expand.platform.enums import StrEnum
 from metalk8s_expand.platform.errors import ErrorData
@@ -30,41 +31,6 @@ class NodeState(StrEnum):
     READY = "ready"
     # The Node object is being deleted.
     TERMINATING = termination.STATE
-
-
-class Adjustment(StrEnum):
-    """A change that makes MetalK8s's deployment of a node less disruptive."""
-
-    # The controller managers are not killed.
-    CONTROLLER_MANAGER = "controller_manager"
-    # CoreDNS restarts once per run, instead of once per infra node.
-    COREDNS = "coredns"
-    # A new etcd member joins as a learner.
-    ETCD_LEARNER = "etcd_learner"
-
-
-class AdjustmentState(StrEnum):
-    """Whether ``expand`` would make an adjustment in a saltenv."""
-
-    APPLIES = "applies"
-    # The deployment does not cause this disruption.
-    NOT_NEEDED = "not needed"
-    # The deployment may cause this disruption, and it is not avoided.
-    UNAVAILABLE = "unavailable"
-    # A fault or a timeout prevented the inspection.
-    UNKNOWN = "unknown"
-
-
-class SaltenvData(TypedDict):
-    """The MetalK8s release in a saltenv, and the adjustments to its deployment."""
-
-    version: str
-    # Whether this extension was checked against that release.
-    known: bool
-    # A value of ``AdjustmentState`` for each value of ``Adjustment``.
-    adjustments: dict[str, str]
-    # Why adjustments are unavailable or unknown, or None if none is.
-    reason: str | None
 
 
 class NodeCount(TypedDict):

@@ -11,9 +11,10 @@ import mock
 import psutil
 import pytest
 
+from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.deployments.metalk8s import saltenvs
 from metalk8s_expand.deployments.metalk8s.adjustments import coredns
 from metalk8s_expand.deployments.metalk8s.adjustments.inspection import Inspection
-from metalk8s_expand.operations.status import saltenvs
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.kubernetes.api import FORBIDDEN
 from tests.fakes.metalk8s_cluster import VERSION, MetalK8sCluster
@@ -32,6 +33,7 @@ def metalk8s(tmp_path, patches):
     """Return a cluster with no declared node."""
     patches.enter_context(mock.patch.object(saltenvs, "TIMEOUT_S", GENEROUS_S))
     cluster = MetalK8sCluster(tmp_path, patches)
+    patches.enter_context(mock.patch.object(ClusterContext, "from_opts", lambda _: cluster.context))
     (tmp_path / "pillar/top.sls").write_text("base: {'*': [cluster, declared]}")
     (tmp_path / "pillar/declared.sls").write_text("metalk8s_expand: {}")
     return cluster

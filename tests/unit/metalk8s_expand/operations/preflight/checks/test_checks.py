@@ -526,14 +526,16 @@ def test_finding_as_dict_has_all_fields() -> None:
     [finding] = run_checks(host({"uid": 5}))
     assert finding.as_dict() == {
         "node": NAME, "check": "privilege", "code": "privilege", "found": "uid 5", "wanted": "uid 0",
-        "remedy": "set ssh:sudo to true, or ssh:user to root", "severity": "error",
+        "remedy": "set ssh:sudo to true, or ssh:user to root", "commands": [], "severity": "error",
     }  # fmt: skip
 
 
 def test_finding_as_dict_has_plain_strings() -> None:
     """Salt's YAML outputter cannot represent enum members."""
     [finding] = run_checks(host({"swap_at_boot": True}))
-    assert {type(value) for value in finding.as_dict().values()} == {str}
+    data = finding.as_dict()
+    [command] = data.pop("commands")
+    assert {type(value) for value in (command, *data.values())} == {str}
 
 
 @pytest.mark.parametrize(

@@ -43,6 +43,13 @@ def write(root: Path, name: str, text: str) -> Path:
     return path
 
 
+def test_findings_list_their_commands() -> None:
+    findings = [finding for *_, faulty in FAULTS for finding in run_checks(faulty)]
+    with_command = [finding.as_dict() for finding in findings if ": " in str(finding.hint)]
+    assert len(with_command) > 20
+    assert [data["code"] for data in with_command if not data["commands"]] == []
+
+
 def test_every_command_is_valid_shell_and_says_where_to_run_it() -> None:
     remedies = {find_remedy(faulty) for *_, faulty in FAULTS}
     with_command = [remedy for remedy in remedies if ": " in remedy and "salt-run" not in remedy]

@@ -1,32 +1,40 @@
-"""Read the state of etcd, the API servers, CoreDNS and the lock for ``status`` and ``health``.
+"""Read the state of the cluster for ``status`` and ``health``.
 
-The requests are concurrent, and none is made per node, so a large cluster needs no more of them
-than a small one. A part that cannot be read is reported as unknown, with the cause, instead of
-failing the command.
+No request is made per node, so a large cluster needs no more of them than a small one. A part of
+the overview that cannot be read is reported as unknown instead of failing the command.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import TypeVar, cast
+from typing import Any, TypeVar, cast
 
-from metalk8s_expand.cluster.access import ClusterAccess
+from metalk8s_expand.cluster.certificates.collection import collect_certificates
+from metalk8s_expand.cluster.certificates.expiry import CertificatesByNode, SaltenvsByNode
+from metalk8s_expand.cluster.certificates.inspection import inspect_master_certificate
 from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.cluster.etcd.client import Etcd
 from metalk8s_expand.cluster.etcd.members import Member
+from metalk8s_expand.cluster.nodes.health import is_deployed
+from metalk8s_expand.cluster.nodes.manifest import VERSION_LABEL
+from metalk8s_expand.cluster.nodes.termination import is_terminating
 from metalk8s_expand.cluster.verification import COREDNS
 from metalk8s_expand.deployments.metalk8s import proxies as metalk8s_proxies
 from metalk8s_expand.operations.status.overview import DeploymentObject, Dns, Overview, Unknown
+from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import ExpandError, UnreachableError
 from metalk8s_expand.platform.kubernetes.client import Kube
-from metalk8s_expand.platform.kubernetes.lease import LeaseClient
-from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE
+from metalk8s_expand.platform.kubernetes.kubeconfig import find_kubeconfig
+from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE, get_labels
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import (
     Problem,
     to_problem,
 )
+from metalk8s_expand.platform.salt.minions import Minions
+from metalk8s_expand.platform.salt.saltenv import format_saltenv
 from metalk8s_expand.runs.locking import rules
 from metalk8s_expand.runs.locking.holder import is_alive
 
@@ -35,17 +43,17 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 
-def read_overview(
-    access: ClusterAccess, leases: LeaseClient, nodes: Sequence[NodeObject], now: float
-) -> Overview:
+def read_overview(cluster: ClusterContext, nodes: Sequence[NodeObject], now: float) -> Overview:
     """Read the state of etcd, the API servers, CoreDNS and the lock's Lease, concurrently.
 
     The result also includes the given Nodes. A part that cannot be read becomes an ``Unknown``.
     ``now`` is in seconds since the epoch.
     """
-    kube = access.kube
+    kube = cluster.kube
+    leases = cluster.leases()
+    etcd_client = cluster.connect_etcd()
     with ThreadPoolExecutor(max_workers=4) as pool:
-        etcd = pool.submit(_try_read, "etcd", lambda: _read_members(access))
+        etcd = pool.submit(_try_read, "etcd", lambda: _read_members(etcd_client))
         endpoints = pool.submit(_try_read, "the API endpoints", kube.kubernetes_endpoints)
         dns = pool.submit(_try_read, "CoreDNS", lambda: _read_dns(kube))
         lock = pool.submit(_try_read, "the lock", lambda: rules.parse_lease(leases.get()))
@@ -78,10 +86,10 @@ def _try_read(subject: str, read: Callable[[], T]) -> T | Unknown:
         return Unknown(error.message)
 
 
-def _read_members(access: ClusterAccess) -> list[Member]:
-    if access.etcd is None:
+def _read_members(etcd: Etcd | None) -> list[Member]:
+    if etcd is None:
         raise UnreachableError("no Node with the etcd role has an address")
-    return access.etcd.members()
+    return etcd.members()
 
 
 def _read_dns(kube: Kube) -> Dns:
@@ -96,3 +104,48 @@ def _read_dns(kube: Kube) -> Dns:
         raise UnreachableError(f"the selector of the Deployment {COREDNS} has no matchLabels")
     label_selector = ",".join(f"{key}={value}" for key, value in labels.items())
     return Dns(deployment, kube.pods(SYSTEM_NAMESPACE, {"labelSelector": label_selector}))
+
+
+def read_nodes(cluster: ClusterContext) -> dict[str, NodeObject]:
+    """Return all Node objects by name."""
+    return {node_obj["metadata"]["name"]: node_obj for node_obj in cluster.kube.nodes()}
+
+
+def list_deployed_nodes(
+    observed: Mapping[str, NodeObject], names: Sequence[str] | None = None
+) -> list[str]:
+    """Return the names of the Nodes whose kubelet has ever reported, except those being deleted.
+
+    It does not matter whether the pillar declares them. If ``names`` is given, only those Nodes are
+    considered.
+    """
+    selected = set(observed if names is None else names)
+    return [
+        name
+        for name, node_obj in observed.items()
+        if name in selected and is_deployed(node_obj) and not is_terminating(node_obj)
+    ]
+
+
+def get_saltenvs(observed: Mapping[str, NodeObject]) -> SaltenvsByNode:
+    """Return the saltenv of each Node that has a version label."""
+    saltenvs = {}
+    for name, node_obj in observed.items():
+        if version := get_labels(node_obj).get(VERSION_LABEL):
+            saltenvs[name] = format_saltenv(version)
+    return saltenvs
+
+
+def read_certificates(
+    opts: Mapping[str, Any],
+    minions: Minions,
+    names: Sequence[str],
+    saltenvs: SaltenvsByNode,
+    clock: Clock,
+) -> CertificatesByNode:
+    """Read the certificates of the named nodes, and the Salt master's API client certificate."""
+    kubeconfig = find_kubeconfig(opts)
+    return {
+        **collect_certificates(minions, names, saltenvs),
+        **inspect_master_certificate(kubeconfig.path, kubeconfig.context, clock),
+    }

@@ -10,17 +10,18 @@ import logging
 from functools import partial
 
 from metalk8s_expand.cluster.config.settings import Settings
+from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
-from metalk8s_expand.commands.context import CommandContext
 from metalk8s_expand.deployments.metalk8s.adjustments.inspection import (
     SAMPLE_NAME,
     Inspection,
     inspect_deployment,
 )
 from metalk8s_expand.deployments.metalk8s.releases import is_known_release
-from metalk8s_expand.operations.status.schema import Adjustment, AdjustmentState, SaltenvData
+from metalk8s_expand.deployments.saltenv_status import Adjustment, AdjustmentState, SaltenvData
 from metalk8s_expand.platform.child_process import ChildCall
+from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import ExpandError, UnreachableError
 from metalk8s_expand.platform.salt import saltenv
 from metalk8s_expand.platform.sanitize import sanitize
@@ -37,12 +38,12 @@ SAMPLE_ADDRESS = "192.0.2.1"
 class SaltenvInspector:
     """Inspects all MetalK8s saltenvs in the background. The caller must ``close`` it."""
 
-    def __init__(self, ctx: CommandContext, settings: Settings) -> None:
-        self._clock = ctx.clock
-        self._deadline = ctx.clock.monotonic() + TIMEOUT_S
+    def __init__(self, cluster: ClusterContext, settings: Settings, clock: Clock) -> None:
+        self._clock = clock
+        self._deadline = clock.monotonic() + TIMEOUT_S
         self._children = {
-            version: ChildCall(partial(_inspect, ctx, settings, version), calls_salt=True)
-            for version in _list_versions(ctx)
+            version: ChildCall(partial(_inspect, cluster, settings, version), calls_salt=True)
+            for version in _list_versions(cluster)
         }
 
     def collect(self) -> dict[str, SaltenvData]:
@@ -66,21 +67,21 @@ class SaltenvInspector:
             return Inspection(reason=error.message, has_failed=True)
 
 
-def _list_versions(ctx: CommandContext) -> list[str]:
+def _list_versions(cluster: ClusterContext) -> list[str]:
     """Return the version of each saltenv that has MetalK8s's own deployment."""
     try:
-        names = [name for name in ctx.cluster.files.saltenvs() if name.startswith(saltenv.PREFIX)]
+        names = [name for name in cluster.files.saltenvs() if name.startswith(saltenv.PREFIX)]
         versions = [name.removeprefix(saltenv.PREFIX) for name in names]
-        return [version for version in versions if ctx.cluster.uses_metalk8s(version)]
+        return [version for version in versions if cluster.uses_metalk8s(version)]
     except UnreachableError as error:
         log.warning("cannot list the saltenvs: %s", error.message)
         return []
 
 
-def _inspect(ctx: CommandContext, settings: Settings, version: str) -> Inspection:
+def _inspect(cluster: ClusterContext, settings: Settings, version: str) -> Inspection:
     sample = NodeSpec(SAMPLE_NAME, version, SAMPLE_ROLES, taints=(), address=SAMPLE_ADDRESS)
-    # The parent process is still using the connections of ``ctx.cluster``.
-    return inspect_deployment(ctx.connect(ctx.opts), settings, sample)
+    # The parent process is still using the connections of ``cluster``.
+    return inspect_deployment(ClusterContext.from_opts(cluster.opts), settings, sample)
 
 
 def _describe(version: str, inspection: Inspection) -> SaltenvData:
