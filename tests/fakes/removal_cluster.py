@@ -15,7 +15,6 @@ import mock
 import salt.utils.args
 
 from metalk8s_expand.cluster import context, etcd_snapshot
-from metalk8s_expand.cluster.access import ClusterAccess
 from metalk8s_expand.cluster.config import settings
 from metalk8s_expand.cluster.nodes import manifest, roles, ssh_annotations
 from metalk8s_expand.commands import remove_node as removal_commands
@@ -24,7 +23,7 @@ from metalk8s_expand.operations.removal import host_reset
 from metalk8s_expand.operations.removal.planning import discovery
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.problems import to_problem
-from metalk8s_expand.platform.salt import minions, running_jobs, saltenv
+from metalk8s_expand.platform.salt import running_jobs, saltenv
 from metalk8s_expand.runs.locking.rules import STOP_ANNOTATION
 from metalk8s_expand.runs.output.progress import Progress
 from tests.fakes.cluster import FakeCluster
@@ -274,10 +273,8 @@ class RemovalCluster:
         replacements = (
             (CommandContext, "settings", lambda ctx: self._settings()),
             (host_reset, "run_script", self._run_script),
-            (context, "build_access", self._connect),
-            (discovery, "find_api_server_problems", self._probe_api_server),
-            (FakeCluster, "access", context.ClusterContext.access),
-            (minions, "Minions", lambda opts: self.minions),
+            (discovery, "find_api_server_problems", self._check_api_server),
+            (FakeCluster, "connect_etcd", self._connect_etcd),
             (context, "FileServer", lambda opts: self),
             (etcd_snapshot, "take_etcd_snapshot", self._take_snapshot),
             (running_jobs, "list_runners", lambda opts: list(self.orchestrations)),
@@ -299,19 +296,21 @@ class RemovalCluster:
         response = host.respond(json.loads(argument))
         return build_script_result(target.name, script, response)
 
-    def _probe_api_server(self, address, authority):
+    def _check_api_server(self, address, authority):
         host = self.hosts.get(address)
         return [] if host and host.facts["api_server"] else [to_problem("connection refused")]
 
-    def _connect(self, kube, nodes):
+    def _connect_etcd(self, nodes=None):
         etcd_role = roles.format_label_key(roles.ETCD)
+        if nodes is None:
+            nodes = self.kube.nodes(etcd_role)
         names = [
             node["metadata"]["name"] for node in nodes if etcd_role in node["metadata"]["labels"]
         ]
         if not names:
-            return ClusterAccess(kube, None)
+            return None
         stale = [etcd for name, etcd in self.stale_etcd.items() if name in names]
-        return ClusterAccess(kube, stale[0] if stale else self.etcd)
+        return stale[0] if stale else self.etcd
 
     def _take_snapshot(self, *arguments):
         self.snapshots.append((len(self.etcd.listed), self.host("cp-1").facts["api_server"]))

@@ -26,7 +26,7 @@ from metalk8s_expand.deployments.metalk8s.registry import list_archives
 from metalk8s_expand.deployments.metalk8s.volumes import list_storage_volumes
 from metalk8s_expand.deployments.standalone import orchestration_data
 from metalk8s_expand.operations.pod_test import pods
-from metalk8s_expand.operations.pod_test.runner import SmokeTest
+from metalk8s_expand.operations.pod_test.runner import PodTest
 from metalk8s_expand.operations.preflight import cluster_checks, cluster_facts
 from metalk8s_expand.operations.queue.store import change_requests
 from metalk8s_expand.operations.registration import node_registration, ownership_record
@@ -189,8 +189,8 @@ def events(
     hold(master)
     ask_for_nodes(master)
     clock = FakeClock()
-    smoke_test = SmokeTest(kube, lambda node: "busybox", clock, deletes_leftovers=True)
-    [error] = smoke_test.test_nodes(["plan-w"], clock).values()
+    pod_test = PodTest(kube, lambda node: "busybox", clock, deletes_leftovers=True)
+    [error] = pod_test.test_nodes(["plan-w"], clock).values()
     assert "no kubelet reports" in str(error)
     assert pods.PodPair(kube, "plan-w", "boot", 0.0).read_start_failure() is None
     assert admin.pods(PROBE) == []
@@ -226,11 +226,10 @@ def look(master: Master) -> None:
     nodes = list(declared.nodes.values())
     assert cluster_checks.check_cluster(cluster, declared, nodes) is not None, "no etcd answers"
     cluster_facts.collect_cluster_facts(cluster, declared)
-    access = cluster.access()
     for node in nodes:
         with contextlib.suppress(DeployError):
-            verification.wait_until_healthy(access, node, 0, Clock())
-    assert verification.find_addon_problems(access)
+            verification.wait_until_healthy(cluster, node, 0, Clock())
+    assert verification.find_addon_problems(cluster)
     for node_list in references.NODE_LISTS:
         assert node_list.find_stale_entries(cluster.kube, declared) == []
     master.commands.status()

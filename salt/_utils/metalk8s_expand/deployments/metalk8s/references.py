@@ -20,7 +20,9 @@ from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.nodes import health, roles
 from metalk8s_expand.cluster.nodes.manifest import VERSION_LABEL
 from metalk8s_expand.cluster.nodes.node_addresses import collect_node_addresses
+from metalk8s_expand.deployments import detection
 from metalk8s_expand.deployments.departure import DepartingNode
+from metalk8s_expand.deployments.metalk8s import releases
 from metalk8s_expand.platform.clock import (
     Pending,
     Wait,
@@ -68,7 +70,7 @@ class NodeList:
     # Names the object in notes for the operator.
     description: str
     # The SLS that rewrites the object from the existing Nodes.
-    sls: str
+    sls: releases.Sls
     # Returns the entries that belong to no existing Node.
     find_stale_entries: Callable[[Kube, Settings], list[str]]
 
@@ -115,14 +117,14 @@ NODE_LISTS = (
         "update-ingress",
         roles.MASTER,
         "the control-plane ingress Service",
-        saltenv.CONTROL_PLANE_INGRESS,
+        releases.CONTROL_PLANE_INGRESS,
         find_stale_ingress_addresses,
     ),
     NodeList(
         "update-problem-detector",
         None,
         f"the ConfigMap {PEERS_NAMESPACE}/{PEERS_CONFIG_MAP}",
-        saltenv.PROBLEM_DETECTOR_NODE_LIST_SLS,
+        releases.NETWORK_PEERS,
         find_stale_problem_detector_nodes,
     ),
 )
@@ -133,7 +135,9 @@ def find_ingress_address_warnings(cluster: ClusterContext, node: DepartingNode) 
     name = node.name
     try:
         version = _find_metalk8s_version(cluster)
-        if version is None or not _has_sls(cluster, saltenv.CONTROL_PLANE_INGRESS, version):
+        if version is None or not releases.CONTROL_PLANE_INGRESS.exists(
+            cluster.files.has_sls, version
+        ):
             return []
         external_ips = _read_ingress_addresses(cluster.kube)
     except ExpandError as error:
@@ -145,7 +149,7 @@ def find_ingress_address_warnings(cluster: ClusterContext, node: DepartingNode) 
         " the MetalK8s UI, Grafana and OIDC logins do not work without this node. To move it,"
         " follow 'Changing the Control Plane Ingress IP' in the MetalK8s documentation: change"
         " spec.controlPlane.ingress of the ClusterConfig main, and then run: ",
-        _build_command(saltenv.CHANGE_INGRESS_ADDRESS, version),
+        _build_command(cluster, releases.CHANGE_INGRESS_ADDRESS, version),
     )
     return [to_problem(hint)]
 
@@ -157,7 +161,7 @@ def plan_list_updates(
     version = _find_metalk8s_version(cluster)
     updates = {}
     for node_list in NODE_LISTS:
-        if version is None or not _has_sls(cluster, node_list.sls, version):
+        if version is None or not node_list.sls.exists(cluster.files.has_sls, version):
             continue
         entries = [name for name in leaving if node_list.role in (None, *leaving[name])]
         # A list that cannot be read must not prevent the removal of a node.
@@ -184,7 +188,7 @@ def update_node_lists(removal: Operation, node: DepartingNode, kinds: Collection
             if failure:
                 removal.problems.append(Problem("node-list-outdated", failure))
     addresses = node.released_addresses
-    removal.notes += _describe_stale_etcd_endpoints(cluster.kube, node.name, addresses, version)
+    removal.notes += _describe_stale_etcd_endpoints(cluster, node.name, addresses, version)
 
 
 def _update_list(removal: Operation, node_list: NodeList, version: str) -> Hint | None:
@@ -195,7 +199,8 @@ def _update_list(removal: Operation, node_list: NodeList, version: str) -> Hint 
     run = removal.run
     settings = removal.settings
     kube = run.cluster.kube
-    command = _build_command(node_list.sls, version)
+    sls = node_list.sls.resolve(run.cluster.files.has_sls, version)
+    command = _build_command(run.cluster, node_list.sls, version)
     try:
         stale = node_list.find_stale_entries(kube, settings)
         if not stale:
@@ -204,7 +209,7 @@ def _update_list(removal: Operation, node_list: NodeList, version: str) -> Hint 
         problems = _find_upgrade_problems(kube, version)
         if not problems:
             run.progress("", "references", f"updating {node_list.description}")
-            problems = _orchestrate(run, node_list.sls, version)
+            problems = _orchestrate(run, sls, version)
         remaining = node_list.find_stale_entries(kube, settings)
     except (StoppedError, LockedError):
         raise
@@ -216,7 +221,7 @@ def _update_list(removal: Operation, node_list: NodeList, version: str) -> Hint 
             command,
         )
     if remaining:
-        reason = join_hints(problems) or f"{node_list.sls} succeeded but did not change that"
+        reason = join_hints(problems) or f"{sls} succeeded but did not change that"
         return Hint(
             f"{node_list.description} still lists {format_first_names(remaining)}: ",
             reason,
@@ -226,9 +231,7 @@ def _update_list(removal: Operation, node_list: NodeList, version: str) -> Hint 
     note = f"{node_list.description} no longer lists {format_first_names(stale)}"
     removal.notes.append(to_problem(note))
     if problems:
-        return Hint(
-            f"{node_list.sls} failed: ", join_hints(problems), ". To repeat it, run: ", command
-        )
+        return Hint(f"{sls} failed: ", join_hints(problems), ". To repeat it, run: ", command)
     return None
 
 
@@ -273,7 +276,7 @@ def _orchestrate(run: RunContext, sls: str, version: str) -> list[Problem]:
 
 
 def _describe_stale_etcd_endpoints(
-    kube: Kube, name: str, addresses: Collection[str], version: str
+    cluster: ClusterContext, name: str, addresses: Collection[str], version: str
 ) -> list[Problem]:
     """Return a note if API servers still have the removed node in their ``--etcd-servers`` flag.
 
@@ -281,7 +284,7 @@ def _describe_stale_etcd_endpoints(
     time.
     """
     try:
-        pods = kube.list_all(SYSTEM_PODS, {"labelSelector": "component=kube-apiserver"})
+        pods = cluster.kube.list_all(SYSTEM_PODS, {"labelSelector": "component=kube-apiserver"})
     except ExpandError as error:
         return [
             error.as_problem.prepend(f"the API servers may still list {name} as an etcd endpoint: ")
@@ -299,7 +302,7 @@ def _describe_stale_etcd_endpoints(
         f"the API servers of {format_first_names(nodes)} still list {name} in --etcd-servers."
         " They use the other members, and updating the flag restarts them one after another."
         f" To update it, run: ",
-        _build_command(saltenv.API_SERVERS, version),
+        _build_command(cluster, releases.API_SERVERS, version),
     )
     return [to_problem(hint)]
 
@@ -335,12 +338,9 @@ def _find_metalk8s_version(cluster: ClusterContext) -> str | None:
     if cluster_version is None:
         return None
     version = cluster_version.items[0]
-    return version if cluster.uses_metalk8s(version) else None
+    return version if detection.is_metalk8s(cluster, version) else None
 
 
-def _has_sls(cluster: ClusterContext, sls: str, version: str) -> bool:
-    return cluster.files.has_sls(sls, saltenv.format_saltenv(version))
-
-
-def _build_command(sls: str, version: str) -> Command:
-    return Command(f"salt-run state.orchestrate {sls} saltenv={saltenv.format_saltenv(version)}")
+def _build_command(cluster: ClusterContext, sls: releases.Sls, version: str) -> Command:
+    name = sls.resolve(cluster.files.has_sls, version)
+    return Command(f"salt-run state.orchestrate {name} saltenv={saltenv.format_saltenv(version)}")

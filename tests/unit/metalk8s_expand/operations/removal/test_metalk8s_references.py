@@ -13,7 +13,9 @@ import pytest
 
 from metalk8s_expand.cluster.nodes.manifest import VERSION_LABEL
 from metalk8s_expand.deployments import proxy_update
-from metalk8s_expand.deployments.metalk8s import references
+from metalk8s_expand.deployments.metalk8s import references, releases
+from metalk8s_expand.operations.removal import cleanup
+from metalk8s_expand.platform.child_process import ensure_can_fork
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.salt import orchestrations, saltenv
 from tests.fakes.clock import FakeClock
@@ -22,8 +24,8 @@ from tests.fakes.orchestrations import FAILURE, SUCCESS
 from tests.fakes.removal_cluster import ADDRESSES, RemovalCluster, ready_node
 
 SALTENV = "metalk8s-2.0"
-INGRESS = saltenv.CONTROL_PLANE_INGRESS
-PEERS = saltenv.PROBLEM_DETECTOR_NODE_LIST_SLS
+INGRESS = releases.CONTROL_PLANE_INGRESS.names[0]
+PEERS = releases.NETWORK_PEERS.names[0]
 SERVICES, _, SERVICE = references.INGRESS_SERVICE.rpartition("/")
 MONITORING = CONFIG_MAPS.format(references.PEERS_NAMESPACE)
 BOOT, CP_1, CP_2 = (ADDRESSES[name] for name in ("boot", "cp-1", "cp-2"))
@@ -63,6 +65,7 @@ class Metalk8s(RemovalCluster):
         self.kube.put(MONITORING, {"metadata": {"name": "npd-wp-peers"}, "data": data})
 
     def _start(self, job: str, sls: str, env: str, pillar: Any) -> None:
+        ensure_can_fork()
         self.started.append((sls, env))
         self.threads_at_start.append(threading.active_count())
         if self.job_has_effect and sls == INGRESS:
@@ -100,7 +103,7 @@ def test_report_has_the_time_of_the_updates(cluster: Metalk8s) -> None:
         return []
 
     with (
-        mock.patch.object(references, "update_node_lists", update_slowly),
+        mock.patch.object(cleanup, "update_node_lists", update_slowly),
         mock.patch.object(proxy_update, "update_proxies", update_slowly),
     ):
         report = cluster.remove("cp-1")
@@ -225,7 +228,7 @@ def test_unreadable_service_prevents_neither_removal_nor_other_update(cluster: M
 
 @pytest.mark.parametrize(
     ("listed", "expected"),
-    [((CP_1, BOOT, CP_2), [saltenv.CHANGE_INGRESS_ADDRESS]), ((BOOT, CP_1, CP_2), [])],
+    [((CP_1, BOOT, CP_2), [releases.CHANGE_INGRESS_ADDRESS.names[0]]), ((BOOT, CP_1, CP_2), [])],
 )
 def test_ingress_address_is_a_warning_of_dry_run_and_removal(
     cluster: Metalk8s, listed: tuple[str, ...], expected: list[str]
@@ -245,7 +248,7 @@ def test_no_warning_if_another_node_has_taken_over_the_address(cluster: Metalk8s
 @pytest.mark.parametrize(
     ("pod_node", "endpoint", "expected"),
     [
-        ("boot", CP_1, [saltenv.API_SERVERS]),
+        ("boot", CP_1, [releases.API_SERVERS.names[0]]),
         ("boot", CP_1 + "0", []),
         pytest.param("cp-1", CP_1, [], id="mirror Pod of the removed node"),
     ],
@@ -264,4 +267,4 @@ def test_api_server_with_the_removed_etcd_endpoint_is_reported(
     cluster.kube.put_pod(pod, pod_node)
 
     assert suggested(cluster.remove("cp-1")["notes"]) == expected
-    assert saltenv.API_SERVERS not in dict(cluster.started)
+    assert releases.API_SERVERS.names[0] not in dict(cluster.started)

@@ -538,3 +538,20 @@ class TestApiProxies:
 def test_wrong_arguments_are_rejected(cluster, arguments):
     assert cluster.remove("w-1", **arguments)["retcode"] == 2
     assert cluster.changes == []
+
+
+@pytest.mark.parametrize("step", ["guard", "drain", "leadership", "api_server", "member"])
+def test_waiting_step_yields_instead_of_sleeping(cluster, step):
+    pauses = []
+
+    def run_during_etcd_outage(run_step, removal):
+        started = cluster.clock.time
+        cluster.etcd.down_until = started + 3
+        for pause in run_step(removal):
+            pauses.append(pause)
+            yield pause
+        assert cluster.clock.time - started == pytest.approx(sum(pauses), abs=0.01)
+
+    with wrap_step(step, run_during_etcd_outage):
+        assert cluster.remove("cp-1")["retcode"] == 0
+    assert pauses
