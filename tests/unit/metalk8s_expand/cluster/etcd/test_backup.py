@@ -39,9 +39,9 @@ class StubCluster:
     def __init__(self, etcd: object | None) -> None:
         self.etcd, self.access_count = etcd, 0
 
-    def access(self) -> Any:
+    def connect_etcd(self) -> Any:
         self.access_count += 1
-        return self
+        return self.etcd
 
 
 @pytest.fixture
