@@ -33,7 +33,7 @@ FILES = {
     "pillar/metalk8s_expand.sls": "metalk8s_expand: {}\n",
     "salt/_runners/metalk8s_expand.py": "runner = 1\n",
     "salt/_utils/metalk8s_expand/__init__.py": "library = 1\n",
-    "salt/_utils/metalk8s_expand/platform/errors.py": "",
+    "salt/_utils/metalk8s_expand/errors.py": "",
     "salt/metalk8s_expand/expand.sls": "{}\n",
 }
 
@@ -103,7 +103,7 @@ def newer(tmp_path: Path) -> Path:
     files = {
         **FILES,
         "VERSION": "0.2.0\n",
-        "salt/_utils/metalk8s_expand/platform/errors.py": "newer = 1\n",
+        "salt/_utils/metalk8s_expand/errors.py": "newer = 1\n",
     }
     return write_archive(tmp_path / "newer", files)
 

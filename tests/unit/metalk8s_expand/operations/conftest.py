@@ -1,4 +1,4 @@
-"""Fixtures for the tests of expansions."""
+"""Fixtures for the tests of operations."""
 
 from __future__ import annotations
 
