@@ -28,7 +28,7 @@ from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.commands import arguments
 from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.commands.report import list_recent_runs
-from metalk8s_expand.deployments.metalk8s.saltenvs import SaltenvInspector
+from metalk8s_expand.deployments.saltenv_inspector import SaltenvInspector
 from metalk8s_expand.operations.queue.diagnosis import find_queue_problems
 from metalk8s_expand.operations.queue.store import list_requests
 from metalk8s_expand.operations.status.reader import (
@@ -60,6 +60,7 @@ from metalk8s_expand.platform.problems import (
 )
 from metalk8s_expand.platform.salt import cache
 from metalk8s_expand.platform.salt.pillar.compilation import PILLAR_KEY, read_master_pillar
+from metalk8s_expand.platform.salt.saltenv import ORCHESTRATION
 from metalk8s_expand.runs.journal.reader import (
     CurrentRunData,
     describe_current_run,
@@ -72,7 +73,7 @@ from metalk8s_expand.runs.locking.stop import render_stop, request_stop
 MAX_HISTORY_ENTRIES = 10
 MAX_RUN_IDS = 20
 # The orchestration that deploys a node, relative to a Salt file root.
-DEPLOY_NODE_SLS_PATH = "metalk8s/orchestrate/deploy_node.sls"
+DEPLOY_NODE_SLS_PATH = ORCHESTRATION.replace(".", "/") + ".sls"
 
 
 class StatusResult(StatusData):

@@ -11,6 +11,7 @@ import logging
 import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
+from functools import cache
 from typing import Any
 
 from metalk8s_expand.cluster.config import cluster_values
@@ -24,11 +25,7 @@ from metalk8s_expand.cluster.nodes.address_conflicts import ConflictingNode
 from metalk8s_expand.cluster.nodes.manifest import VERSION_LABEL
 from metalk8s_expand.deployments.host_profile import HostProfile
 from metalk8s_expand.deployments.known_profiles import ALL_PROFILES
-from metalk8s_expand.deployments.metalk8s.host_profile import (
-    DEFAULTS_FILE,
-    PROFILE,
-    parse_host_requirements,
-)
+from metalk8s_expand.deployments.resolver import resolve_deployment
 from metalk8s_expand.operations.preflight.checks.context import ClusterFacts, ExistingNode
 from metalk8s_expand.operations.preflight.endpoints import collect_role_addresses, list_endpoints
 from metalk8s_expand.platform.errors import SettingsError, UnreachableError
@@ -38,7 +35,6 @@ from metalk8s_expand.platform.parsing.addresses import canonicalize
 from metalk8s_expand.platform.salt.fingerprint import compute_fingerprint
 from metalk8s_expand.platform.salt.master import read_master_key
 from metalk8s_expand.platform.salt.pillar.compilation import read_master_pillar
-from metalk8s_expand.platform.salt.saltenv import format_saltenv
 from metalk8s_expand.platform.salt_calls.master import get_python_version
 
 log = logging.getLogger(__name__)
@@ -129,30 +125,26 @@ def _refuses_cgroup_v1(kubelet_options: Mapping[str, Any], bootstrap: NodeObject
 def _read_profiles(
     cluster: ClusterContext, settings: Settings, names: Sequence[str]
 ) -> tuple[dict[str, HostProfile], frozenset[str]]:
-    """Read what MetalK8s requires of a host, for each MetalK8s version that the named nodes use.
+    """Return the host profile of each version that the named nodes use.
 
-    The requirements come from a file in the version's saltenv, with the overrides of the master's
-    pillar. Returns them by version, and the set of versions whose saltenv could not be
-    read. A version whose saltenv lacks that file is in neither result.
+    The second result has the versions whose saltenv could not be read completely.
     """
-    documents = {}
+    read_pillar = cache(lambda: _read_pillar(cluster))
+    profiles = {}
     unreadable = set()
     versions = {settings.nodes[name].version for name in names if name in settings.nodes}
     for version in sorted(versions):
         try:
-            document = cluster.files.read_yaml(DEFAULTS_FILE, format_saltenv(version))
+            deployment = resolve_deployment(cluster, version)
+            # The rest of the profile applies even if the requirements cannot be read.
+            profiles[version] = deployment.host_profile
+            requirements = deployment.read_host_requirements(cluster, version, read_pillar)
         except UnreachableError as error:
-            log.warning("the lists of MetalK8s %s are unknown: %s", version, error.message)
+            log.warning("the host requirements of %s are unknown: %s", version, error.message)
             unreadable.add(version)
-            continue
-        if document is not None:
-            documents[version] = document
-    pillar = _read_pillar(cluster) if documents else {}
-    requirements = {
-        version: replace(PROFILE, requirements=parse_host_requirements(document, pillar))
-        for version, document in documents.items()
-    }
-    return requirements, frozenset(unreadable)
+        else:
+            profiles[version] = replace(deployment.host_profile, requirements=requirements)
+    return profiles, frozenset(unreadable)
 
 
 def _read_pillar(cluster: ClusterContext, minion_id: str | None = None) -> Mapping[str, Any]:

@@ -21,7 +21,7 @@ from metalk8s_expand.cluster.nodes.health import is_deployed
 from metalk8s_expand.cluster.nodes.manifest import VERSION_LABEL
 from metalk8s_expand.cluster.nodes.termination import is_terminating
 from metalk8s_expand.cluster.verification import COREDNS
-from metalk8s_expand.deployments.metalk8s import proxies as metalk8s_proxies
+from metalk8s_expand.deployments.proxy_update import Proxies, inspect_proxies
 from metalk8s_expand.operations.status.overview import DeploymentObject, Dns, Overview, Unknown
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import ExpandError, UnreachableError
@@ -68,13 +68,11 @@ def read_overview(cluster: ClusterContext, nodes: Sequence[NodeObject], now: flo
     )
 
 
-def read_proxies(cluster: ClusterContext) -> tuple[metalk8s_proxies.Proxies, list[Problem]]:
-    """Return the state of MetalK8s's API proxies, and a problem if it cannot be read."""
-    proxies = _try_read("the API proxies", lambda: metalk8s_proxies.inspect(cluster))
+def read_proxies(cluster: ClusterContext) -> tuple[Proxies, list[Problem]]:
+    """Return the state of the API proxies, and a problem if it cannot be read."""
+    proxies = _try_read("the API proxies", lambda: inspect_proxies(cluster))
     if isinstance(proxies, Unknown):
-        return metalk8s_proxies.Proxies(), [
-            to_problem(f"cannot read the API proxies: {proxies.cause}")
-        ]
+        return Proxies(), [to_problem(f"cannot read the API proxies: {proxies.cause}")]
     return proxies, []
 
 

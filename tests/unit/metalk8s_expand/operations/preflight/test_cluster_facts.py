@@ -15,6 +15,8 @@ from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.nodes.address_conflicts import ConflictingNode
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.deployments.metalk8s import host_profile as metalk8s
+from metalk8s_expand.deployments.standalone import host_profile as standalone
 from metalk8s_expand.operations.preflight import cluster_facts
 from metalk8s_expand.operations.preflight.checks.context import Endpoint, ExistingNode
 from metalk8s_expand.platform.salt.fingerprint import compute_fingerprint
@@ -340,7 +342,8 @@ def write_saltenvs(tmp_path: Path, **trees: str) -> dict[str, Any]:
     roots = {}
     for version, text in trees.items():
         root = tmp_path / "trees" / version
-        (root / "metalk8s").mkdir(parents=True)
+        (root / "metalk8s/orchestrate").mkdir(parents=True)
+        (root / "metalk8s/orchestrate/deploy_node.sls").touch()
         if text:
             (root / "metalk8s" / "defaults.yaml").write_text(text)
         roots[f"metalk8s-{version}"] = [str(root)]
@@ -356,7 +359,10 @@ def test_lists_come_from_the_saltenvs_of_the_nodes(
     roots = write_saltenvs(tmp_path, a=LISTS, b="", c="{", e=LISTS)
     context = make_context(FakeKube(BOOT), **roots)
     facts = cluster_facts.collect_cluster_facts(context, declared, ["a", "b", "c", "d"])
-    assert set(facts.profiles) == {"a"}
+    assert set(facts.profiles) == {"a", "b", "c", "d"}
+    # Missing or unreadable lists do not change which deployment a saltenv has.
+    assert facts.profiles["b"] == facts.profiles["c"] == metalk8s.PROFILE
+    assert facts.profiles["d"] == standalone.PROFILE
     assert facts.unreadable_versions == {"c"}
     assert facts.profiles["a"].requirements.packages == {"docker": ()}
 

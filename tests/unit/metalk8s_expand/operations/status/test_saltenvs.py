@@ -12,6 +12,7 @@ import psutil
 import pytest
 
 from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.deployments import saltenv_inspector
 from metalk8s_expand.deployments.metalk8s import saltenvs
 from metalk8s_expand.deployments.metalk8s.adjustments import coredns
 from metalk8s_expand.deployments.metalk8s.adjustments.inspection import Inspection
@@ -31,7 +32,7 @@ def all_are(state):
 @pytest.fixture
 def metalk8s(tmp_path, patches):
     """Return a cluster with no declared node."""
-    patches.enter_context(mock.patch.object(saltenvs, "TIMEOUT_S", GENEROUS_S))
+    patches.enter_context(mock.patch.object(saltenv_inspector, "TIMEOUT_S", GENEROUS_S))
     cluster = MetalK8sCluster(tmp_path, patches)
     patches.enter_context(mock.patch.object(ClusterContext, "from_opts", lambda _: cluster.context))
     (tmp_path / "pillar/top.sls").write_text("base: {'*': [cluster, declared]}")
@@ -130,7 +131,7 @@ def test_only_metalk8s_saltenvs_are_listed_and_newer_releases_are_unknown(metalk
 def test_rendering_that_hangs_is_abandoned(metalk8s):
     children = set(psutil.Process().children())
 
-    with mock.patch.object(saltenvs, "TIMEOUT_S", 0.1):
+    with mock.patch.object(saltenv_inspector, "TIMEOUT_S", 0.1):
         assert read_saltenvs(metalk8s)[SALTENV]["adjustments"] == all_are("unknown")
 
     assert set(psutil.Process().children()) <= children
