@@ -219,7 +219,7 @@ def find_terminating(nodes: Iterable[NodeSpec], cluster: ClusterFacts) -> dict[s
             findings[node.name] = Finding(
                 node.name,
                 CheckName.STALE_NODE.value,
-                found=existing.status.termination.problem,
+                found=existing.status.termination.problem.text,
                 wanted="a Node that is not being deleted",
                 hint=Hint(existing.status.termination.advice, "; then run ", node.command()),
                 code="stale-node-terminating",
