@@ -1,7 +1,4 @@
-"""Convert the result of an expansion to the return value of a Salt state.
-
-An expansion, or run, is one execution of the ``expand`` command, which adds nodes to the cluster.
-"""
+"""Convert the result of an expansion to the return value of a Salt state."""
 
 from __future__ import annotations
 

@@ -13,8 +13,10 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Protocol
 
 from metalk8s_expand.platform.errors import ConflictError, ExpandError
+from metalk8s_expand.platform.hints import Hint, Text, build_command
+from metalk8s_expand.platform.problems import Problem, to_problem
 
-EXPANSION_PLAN_COMMAND = "salt-run metalk8s_expand.plan, with the same nodes"
+EXPANSION_PLAN_COMMAND = Hint(build_command("plan"), ", with the same nodes")
 # How many characters of a digest the terminal shows.
 SHORT_DIGEST_LENGTH = 12
 # A kind of work in the ``pending_work`` of both plans.
@@ -22,14 +24,14 @@ UPDATE_PROXIES = "update-api-proxy"
 
 
 class AnyPlan(Protocol):
-    """The interface of a plan: the steps that a command would perform to add or remove nodes."""
+    """What the plans of an expansion and of a removal have in common."""
 
     @property
     def digest(self) -> str:
         """A hash of the plan's content, with which an operator can approve exactly this plan."""
 
     @property
-    def preview_command(self) -> str:
+    def preview_command(self) -> Text:
         """The command that prints the plan."""
 
     def differences(self, before: Mapping[str, Any], /) -> list[str]:
@@ -43,7 +45,7 @@ def compute_digest(content: Mapping[str, Any]) -> str:
 
 
 def build_rejection(
-    plan_command: str, error_class: type[ExpandError], node: str, problems: Sequence[str]
+    plan_command: Text, error_class: type[ExpandError], node: str, problems: Sequence[Problem]
 ) -> ExpandError:
     """Build the error for a command that cannot add or remove any node because of ``problems``.
 
@@ -54,7 +56,9 @@ def build_rejection(
         code="plan-rejected",
         node=node,
         problems=problems,
-        hint=f"fix these problems and run the same command again; see the plan: {plan_command}",
+        hint=Hint(
+            "fix these problems and run the same command again; see the plan: ", plan_command
+        ),
     )
 
 
@@ -84,6 +88,6 @@ def find_plan_change(
         f" current digest is {plan.digest}",
         code="plan-changed",
         node=node,
-        problems=changes,
-        hint=f"read the new plan: {plan.preview_command}",
+        problems=[to_problem(change) for change in changes],
+        hint=Hint("read the new plan: ", plan.preview_command),
     )

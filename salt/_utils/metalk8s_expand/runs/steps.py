@@ -6,11 +6,10 @@ that remove one.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from metalk8s_expand.platform.clock import Task
 from metalk8s_expand.platform.enums import StrEnum
 from metalk8s_expand.platform.hints import Text
 
@@ -46,8 +45,9 @@ class StepName(StrEnum):
 # One SSH call performs both ``check_ssh`` and ``preflight``, so reports list them as one step.
 HOST_CHECKS = f"{StepName.CHECK_SSH}, {StepName.PREFLIGHT}"
 
-# A step returns a detail for the report, or None. A step that waits is a task.
-StepOutcome = Task[Text | None] | Text | None
+# A step returns a detail for the report, or None. A step that waits is a ``clock.Task``, which
+# is spelled out here because pure rules import this module.
+StepOutcome = Generator[float, None, Text | None] | Text | None
 
 
 @dataclass(frozen=True)
@@ -66,7 +66,7 @@ class Step:
     # For a step that is not in the plan: returns whether it has become necessary since planning.
     # It takes the same arguments as ``run``, and is called when the step's turn comes. Only
     # removals use it.
-    is_needed_now: Callable[..., Task[bool] | bool] | None = None
+    is_needed_now: Callable[..., Generator[float, None, bool] | bool] | None = None
     # Whether the step changes the node or its host.
     changes: bool = True
     # Whether the node needs a new deployment to work again once this step has started. If so, the

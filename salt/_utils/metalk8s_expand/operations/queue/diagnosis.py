@@ -1,7 +1,4 @@
-"""Detect a Salt master configuration that loses requests to add nodes, or never processes them.
-
-A reactor SLS stores each request in a queue, and a scheduled ``metalk8s_expand.work`` processes it.
-"""
+"""Detect a Salt master configuration that loses requests, or never processes them."""
 
 from __future__ import annotations
 
@@ -13,8 +10,9 @@ from metalk8s_expand.operations.queue.store import read_requests
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.documentation import locate_document
 from metalk8s_expand.platform.errors import UnreachableError
-from metalk8s_expand.platform.hints import format_command
+from metalk8s_expand.platform.hints import Hint, Text, build_command
 from metalk8s_expand.platform.kubernetes.client import Kube
+from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.salt.file_server import FileServer
 
 REACTOR_FILE_SUFFIX = "/metalk8s_expand_add.sls"
@@ -23,13 +21,13 @@ REACTOR_FILE_SUFFIX = "/metalk8s_expand_add.sls"
 MAX_PICKUP_DELAY_S = 600.0
 
 
-def find_queue_problems(opts: Mapping[str, Any], kube: Kube, now: float) -> list[str]:
+def find_queue_problems(opts: Mapping[str, Any], kube: Kube, now: float) -> list[Problem]:
     """Return a message for each sign that the master does not handle events that request a node.
 
     Either the reactor SLS file that the master is configured with is missing, or a queued request
     has waited ten minutes without any attempt.
     """
-    problems = []
+    problems: list[Text] = []
     for path, saltenv in sorted(_find_reactor_files(opts)):
         try:
             exists = FileServer(opts).has_file(path, saltenv)
@@ -47,12 +45,15 @@ def find_queue_problems(opts: Mapping[str, Any], kube: Kube, now: float) -> list
         if not request.attempts and now - request.since > MAX_PICKUP_DELAY_S
     ]
     if overdue:
-        problems.append(
+        message = Hint(
             f"nothing processes the queued requests for {format_first_names(overdue)}; process them"
-            f" now: {format_command('work')}; then add that function to the master's schedule, as"
-            f" {locate_document('docs/automate.md')} shows"
+            " now: ",
+            build_command("work"),
+            "; then add that function to the master's schedule, as"
+            f" {locate_document('docs/automate.md')} shows",
         )
-    return problems
+        problems.append(message)
+    return [to_problem(problem) for problem in problems]
 
 
 def _find_reactor_files(opts: Mapping[str, Any]) -> set[tuple[str, str]]:

@@ -1,10 +1,4 @@
-"""Render the result of ``metalk8s_expand.work``, which adds the queued nodes to the cluster.
-
-A request asks for one node to be added to the cluster. A Salt reactor stores it in the queue (a
-ConfigMap) when an event names the node, and the runner function ``work`` later adds the queued
-nodes. The renderers return ``Block`` objects: sections of terminal output, such as a table or a
-titled list.
-"""
+"""Render the result of ``metalk8s_expand.work``, which adds the queued nodes to the cluster."""
 
 from __future__ import annotations
 

@@ -15,7 +15,7 @@ from dataclasses import asdict, dataclass, replace
 from typing import TypedDict
 
 from metalk8s_expand.platform.errors import SettingsError
-from metalk8s_expand.platform.hints import format_command
+from metalk8s_expand.platform.hints import Hint, Text, build_command
 from metalk8s_expand.platform.parsing import scalars
 from metalk8s_expand.platform.parsing.scalars import InvalidValueError
 from metalk8s_expand.platform.problems import MessageList, label_with_node
@@ -173,7 +173,7 @@ def serialize_requests(requests: Mapping[str, Request]) -> dict[str, str]:
         raise SettingsError(
             f"ConfigMap {NAMESPACE}/{CONFIG_MAP_NAME} is full: {len(entries)} requests",
             code="queue-full",
-            hint=f"fix the failed requests; to see their errors: {format_command('status')}",
+            hint=Hint("fix the failed requests; to see their errors: ", build_command("status")),
         )
     return entries
 
@@ -187,12 +187,12 @@ def format_requests(requests: Iterable[RequestData]) -> MessageList:
     return MessageList("Queued requests:", messages)
 
 
-def _describe_status(request: RequestData) -> str:
+def _describe_status(request: RequestData) -> Text:
     if not request["attempts"]:
         return f"waiting: {request['error']}" if request["error"] else "waiting"
     status = f"attempt {request['attempts']} of {MAX_ATTEMPTS}: {request['error']}"
     if request["parked"]:
-        return f"{status}; to retry: {format_command('request', request['node'], retry=True)}"
+        return Hint(f"{status}; to retry: ", build_command("request", request["node"], retry=True))
     return f"{status}; the worker will retry it"
 
 

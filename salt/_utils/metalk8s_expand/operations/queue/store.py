@@ -1,8 +1,4 @@
-"""Store requests to add nodes in a ConfigMap.
-
-A Salt reactor stores a request when an event names a node, and the runner function ``work`` later
-adds the nodes in this queue to the cluster.
-"""
+"""Store requests to add nodes in a ConfigMap."""
 
 from __future__ import annotations
 
@@ -21,8 +17,9 @@ from metalk8s_expand.operations.queue.rules import (
     parse_request,
     serialize_requests,
 )
-from metalk8s_expand.platform.clock import Clock, retry_on_conflict
+from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.kubernetes.client import Kube, store_config_map
+from metalk8s_expand.platform.kubernetes.conflicts import TimeLimit, retry_on_conflict
 from metalk8s_expand.runs.queue_location import CONFIG_MAP_NAME, NAMESPACE
 
 log = logging.getLogger(__name__)
@@ -45,13 +42,13 @@ class SubmissionData(TypedDict):
 
 
 def read_requests(kube: Kube) -> dict[str, Request]:
-    """Return all queued requests to add a node, by node name and oldest first."""
+    """Return all queued requests, by node name and oldest first."""
     config_map = kube.config_map(NAMESPACE, CONFIG_MAP_NAME) or {}
     return _parse_entries(config_map.get("data"))
 
 
 def list_requests(kube: Kube) -> list[RequestData]:
-    """Return all queued requests to add a node in their JSON form, oldest first."""
+    """Return all queued requests in their JSON form, oldest first."""
     return [request.as_dict() for request in read_requests(kube).values()]
 
 
@@ -75,7 +72,7 @@ def change_requests(
             )
         return after
 
-    return retry_on_conflict(attempt, WRITE_TIMEOUT_S, _choose_retry_delay, clock)
+    return retry_on_conflict(attempt, TimeLimit(WRITE_TIMEOUT_S, clock, _choose_retry_delay))
 
 
 def store_request(kube: Kube, node: str, retry: bool = False, *, clock: Clock) -> bool:
