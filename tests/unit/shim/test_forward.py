@@ -4,6 +4,7 @@ from pathlib import Path
 from typing import Any
 
 from metalk8s_expand.platform.errors import ExpandError
+from metalk8s_expand.platform.hints import load_hint
 from metalk8s_expand_shim.forward import call_plugin
 
 
@@ -14,5 +15,6 @@ def test_runner_without_interpreter_fails_like_the_library(tmp_path: Path) -> No
 
     message, hint = result["error"]["message"], result["error"]["hint"]
     assert "cannot be started" in message
+    hint = load_hint(hint, [f"{tmp_path}/install"])
     assert result["error"] == ExpandError(message, code="interpreter-died", hint=hint).as_dict()
     assert result["retcode"] == dunders["__context__"]["retcode"] == ExpandError.retcode
