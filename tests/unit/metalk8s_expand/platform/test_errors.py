@@ -11,6 +11,7 @@ import pytest
 
 from metalk8s_expand.platform import documentation, errors
 from metalk8s_expand.platform.documentation import locate_document
+from metalk8s_expand.platform.problems import to_problem
 
 
 @pytest.mark.parametrize(
@@ -67,8 +68,10 @@ def test_dict_with_odd_values_is_json() -> None:
 
 
 def test_errors_can_be_pickled() -> None:
-    error = pickle.loads(pickle.dumps(errors.QuorumError("m", node="n", problems=["p"])))
-    assert (error.message, error.node, error.problems) == ("m", "n", ("p",))
+    error = pickle.loads(
+        pickle.dumps(errors.QuorumError("m", node="n", problems=[to_problem("p")]))
+    )
+    assert (error.message, error.node, error.problems) == ("m", "n", (to_problem("p"),))
 
 
 def test_error_is_one_line_as_a_problem_of_another() -> None:
@@ -76,9 +79,11 @@ def test_error_is_one_line_as_a_problem_of_another() -> None:
     inner = errors.UnreachableError(
         "no route", node="w-1", hint="check the address", log="sshd's log"
     )
-    assert inner.as_problem == "node w-1: no route; check the address; log: sshd's log"
+    assert str(inner.as_problem) == "node w-1: no route; check the address; log: sshd's log"
     assert "\\n" not in str(errors.UnreachableError("not every host", problems=[inner.as_problem]))
-    assert errors.UnreachableError("no route", problems=["a", "b"]).as_problem == "no route: a; b"
+    assert (
+        str(errors.UnreachableError("no route", problems=["a", "b"]).as_problem) == "no route: a; b"
+    )
 
 
 def test_hint_points_to_the_documentation_of_the_newest_archive(tmp_path: Path) -> None:

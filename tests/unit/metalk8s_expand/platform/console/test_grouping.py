@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection, Iterable
+
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -12,7 +14,17 @@ from metalk8s_expand.platform.console.grouping import (
     group_messages,
     group_rows,
 )
-from metalk8s_expand.platform.problems import MessageList, Problem, describe_node, label_with_node
+from metalk8s_expand.platform.problems import (
+    MessageList,
+    Problem,
+    describe_node,
+    label_with_node,
+    to_problem,
+)
+
+
+def group_texts(messages: Iterable[Problem | str], known: Collection[str] = ()) -> list[str]:
+    return [line.text for line in group_messages(map(to_problem, messages), known)]
 
 
 def about(name: str, message: str) -> Problem:
@@ -32,7 +44,7 @@ def test_equal_rows_are_merged_only_for_many_nodes() -> None:
 
 
 def test_messages_that_differ_in_numbers_and_names_show_an_example() -> None:
-    found = group_messages(
+    found = group_texts(
         [about(f"w-{n}", f"no answer of 192.0.2.{n}, see w-{n}") for n in range(1, 8)]
     )
     assert found == ["w-[1-7] (7 nodes), such as w-1: no answer of 192.0.2.1, see w-1"]
@@ -41,12 +53,12 @@ def test_messages_that_differ_in_numbers_and_names_show_an_example() -> None:
 def test_messages_about_something_else_are_unchanged() -> None:
     not_ready = describe_node("node-not-ready", "w-2", "is not Ready")
     texts = [about("w-1", "no answer"), not_ready, "etcd: no quorum", "etcd has alarms"]
-    assert group_messages(texts) == texts
+    assert group_texts(texts) == list(map(str, texts))
 
 
 def test_wording_alone_does_not_make_a_message_about_a_node() -> None:
     texts = ["node east: no answer", "node west: no answer"]
-    assert group_messages(texts, {"east", "west"}) == texts
+    assert group_texts(texts, {"east", "west"}) == texts
 
 
 def test_known_names_are_recognized_without_the_word_node() -> None:
@@ -54,22 +66,22 @@ def test_known_names_are_recognized_without_the_word_node() -> None:
         label_with_node("node-unchanged", name, "nothing to change")
         for name in ("w-1", "w-2", "swap")
     ]
-    assert group_messages(texts, {"w-1", "w-2"}) == [
+    assert group_texts(texts, {"w-1", "w-2"}) == [
         "w-1, w-2 (2 nodes): nothing to change",
         "swap: nothing to change",
     ]
     gone = [describe_node("node-gone", name, "is gone") for name in ("w-1", "w-2")]
-    assert group_messages(gone) == ["w-1, w-2 (2 nodes): is gone"]
+    assert group_texts(gone) == ["w-1, w-2 (2 nodes): is gone"]
 
 
 def test_messages_without_name_are_counted() -> None:
-    assert group_messages(["try 1 failed", "try 2 failed"]) == ["try 1 failed (and 1 more like it)"]
+    assert group_texts(["try 1 failed", "try 2 failed"]) == ["try 1 failed (and 1 more like it)"]
 
 
 def test_second_message_of_one_node_is_counted() -> None:
     texts = [about("w-1", "disk 1 is full"), about("w-1", "disk 2 is full")]
-    assert group_messages(texts) == ["node w-1: disk 1 is full (and 1 more like it)"]
-    assert group_messages([texts[0], texts[0]]) == texts[:1]
+    assert group_texts(texts) == ["node w-1: disk 1 is full (and 1 more like it)"]
+    assert group_texts([texts[0], texts[0]]) == [texts[0].text]
 
 
 def test_block_has_title_and_entries() -> None:

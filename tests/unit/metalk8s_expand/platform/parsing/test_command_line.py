@@ -14,7 +14,7 @@ import salt.utils.args
 from hypothesis import given
 from hypothesis import strategies as st
 
-from metalk8s_expand.platform.hints import format_command
+from metalk8s_expand.platform.hints import build_command
 from tests import extension
 
 RUNNER = extension.load("runners", "metalk8s_expand")
@@ -40,21 +40,21 @@ def read(command: str) -> tuple[list[Any], dict[str, Any]]:
 
 @given(NAMES)
 def test_name_survives_the_shell_and_salt(name: str) -> None:
-    assert read(format_command("expand", name, nodes=name)) == ([name], {"nodes": name})
+    assert read(build_command("expand", name, nodes=name).text) == ([name], {"nodes": name})
 
 
 @given(TEXTS)
 def test_text_survives_the_shell_and_salt(text: str) -> None:
-    assert read(format_command("expand", label=text))[1] == {"label": text}
+    assert read(build_command("expand", label=text).text)[1] == {"label": text}
 
 
 @pytest.mark.parametrize("value", [True, False, 3, 0.5, ["a", "0012"], {"port": 22, "user": "on"}])
 def test_value_of_other_type_survives_the_shell_and_salt(value: Any) -> None:
-    assert read(format_command("expand", ssh=value, absent=None)) == ([], {"ssh": value})
+    assert read(build_command("expand", ssh=value, absent=None).text) == ([], {"ssh": value})
 
 
 def test_plain_words_have_no_quotes() -> None:
-    line = format_command("add_node", "worker-9", address="192.0.2.9", redeploy=True)
+    line = build_command("add_node", "worker-9", address="192.0.2.9", redeploy=True).text
     assert line == "salt-run metalk8s_expand.add_node worker-9 address=192.0.2.9 redeploy=True"
 
 
@@ -78,7 +78,7 @@ def test_suggested_commands_exist_with_their_arguments() -> None:
         for call in ast.walk(ast.parse(source)):
             if (
                 not isinstance(call, ast.Call)
-                or getattr(call.func, "id", "") != format_command.__name__
+                or getattr(call.func, "id", "") != build_command.__name__
             ):
                 continue
             function = getattr(call.args[0], "value", "")

@@ -132,7 +132,7 @@ def test_dual_stack_is_rejected_with_its_reason(parse: Callable[[object], Any]) 
     for value in (["192.0.2.0", "fd00::"], "10.0.0.0/8,fd00::/64"):
         with pytest.raises(scalars.InvalidValueError) as caught:
             parse(value)
-        assert "dual stack is not supported" in caught.value.hint
+        assert "dual stack is not supported" in str(caught.value.hint)
 
 
 @pytest.mark.parametrize("plain", ["010", "22:22", "1.10", "1_0", "0x10", "1.0e+3"])
@@ -145,7 +145,7 @@ def test_plain_text_that_yaml_reads_as_number_is_named(parse: Any, plain: str) -
     with pytest.raises(scalars.InvalidValueError) as caught:
         parse(value)
     assert caught.value.message.startswith("is a number to YAML, not ")
-    assert caught.value.hint.startswith("write it in quotes: YAML reads 010 as 8")
+    assert str(caught.value.hint).startswith("write it in quotes: YAML reads 010 as 8")
 
 
 @pytest.mark.parametrize(
@@ -155,7 +155,7 @@ def test_plain_text_that_yaml_reads_as_other_type_is_named(plain: str, kind: str
     with pytest.raises(scalars.InvalidValueError, match="to YAML, not a node name") as caught:
         scalars.node_name(yaml.safe_load(plain))
     assert kind in caught.value.message
-    assert caught.value.hint.startswith("write it in quotes")
+    assert str(caught.value.hint).startswith("write it in quotes")
 
 
 @pytest.mark.parametrize("quoted", ["010", "1.10", "1e3"])
