@@ -120,7 +120,7 @@ def test_denied_key_stays_denied(host: Sshd, clock: FakeClock, directory: str) -
     keys = key_of(clock, directory=directory)
     with pytest.raises(DeadlineError, match=directory) as error:
         accept(keys, minions_of(keys), host)
-    assert "salt-key --print w-1" in error.value.summary
+    assert "salt-key --print w-1" in str(error.value.summary)
     assert keys.accepted == []
 
 

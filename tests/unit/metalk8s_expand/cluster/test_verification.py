@@ -16,6 +16,7 @@ from metalk8s_expand.cluster.etcd.members import Alarm, Member
 from metalk8s_expand.cluster.nodes import manifest, roles
 from metalk8s_expand.cluster.nodes.spec import NodeSpec, SshSpec
 from metalk8s_expand.platform.errors import DeployError, QuorumError
+from metalk8s_expand.platform.problems import serialize_texts
 from tests.fakes.clock import FakeClock
 from tests.fakes.etcd_members import FakeEtcd, dead_etcd, voter
 from tests.fakes.kube import FakeKube
@@ -61,7 +62,7 @@ class TestAgents:
         kube = FakeKube(stored(WORKER))
         for on in ("w-1", "w-2"):
             kube.put_pod(agent(name, on, "False"), on)
-        assert verification.find_node_problems(alone(kube), WORKER) == [
+        assert serialize_texts(verification.find_node_problems(alone(kube), WORKER)) == [
             f"Pod {name}-w-1 on w-1 is not Ready: False, why"
         ]
 
@@ -79,7 +80,7 @@ class TestAgents:
         requests: list[str] = []
         kube.fail = requests.append
         problems = verification.find_node_daemon_problems(alone(kube), ["w-1", "w-2"])
-        assert [problem.split()[1] for problem in problems] == [
+        assert [str(problem).split()[1] for problem in problems] == [
             "calico-node-w-1",
             "calico-node-w-2",
         ]
@@ -91,9 +92,8 @@ class TestNode:
         assert verification.find_node_problems(alone(FakeKube(stored(WORKER))), WORKER) == []
 
     def test_missing_node_is_a_problem(self) -> None:
-        assert verification.find_node_problems(alone(FakeKube()), WORKER) == [
-            "Node w-1 is not registered"
-        ]
+        [problem] = verification.find_node_problems(alone(FakeKube()), WORKER)
+        assert problem.code == "node-not-registered"
 
     def test_given_observation_avoids_request(self) -> None:
         assert (
@@ -137,7 +137,7 @@ class TestNode:
         kube = FakeKube(stored(ETCD))
         kube.put_static_pods("e-1", "etcd")
         [problem] = verification.find_node_problems(make(kube), ETCD)
-        assert words in problem
+        assert words in str(problem)
 
     def test_given_members_are_not_requested_again(self) -> None:
         kube = FakeKube(stored(ETCD))
@@ -154,14 +154,14 @@ class TestNode:
         kube.put_static_pods("e-1", "etcd")
         members = [voter(2, name="e-1", alarms=(NOSPACE,))]
         [problem] = verification.find_node_problems(access(kube, *members), ETCD)
-        assert "alarm NOSPACE of member e-1 (2)" in problem
+        assert "alarm NOSPACE of member e-1 (2)" in str(problem)
         assert verification.find_node_problems(access(kube, *members), ETCD, members) == []
 
     def test_missing_static_pod_is_a_problem(self) -> None:
         problems = verification.find_node_problems(
             access(FakeKube(stored(ETCD)), voter(2, name="e-1")), ETCD
         )
-        assert problems == ["Pod kube-system/etcd-e-1 does not exist"]
+        assert serialize_texts(problems) == ["Pod kube-system/etcd-e-1 does not exist"]
 
     def test_api_server_of_master_is_queried(self, tmp_path: Any) -> None:
         kube = FakeKube(stored(MASTER))
@@ -169,7 +169,7 @@ class TestNode:
         kube.put_slice("default", "kubernetes", {"endpoints": [{"addresses": ["127.0.0.1"]}]})
         clients = ClusterAccess(kube, None, str(tmp_path / "missing"))
         [problem] = verification.find_node_problems(clients, MASTER)
-        assert problem.startswith("the API server at 127.0.0.1:6443 does not respond")
+        assert str(problem).startswith("the API server at 127.0.0.1:6443 does not respond")
 
     def test_master_must_be_an_endpoint(self, tmp_path: Any) -> None:
         kube = FakeKube(stored(MASTER))
@@ -177,7 +177,7 @@ class TestNode:
         kube.put_slice("default", "kubernetes", {"endpoints": None})
         clients = ClusterAccess(kube, None, str(tmp_path / "missing"))
         assert any(
-            "lack 127.0.0.1" in problem
+            "lack 127.0.0.1" in str(problem)
             for problem in verification.find_node_problems(clients, MASTER)
         )
 
@@ -197,9 +197,8 @@ class TestRunning:
             )
             == []
         )
-        assert (
-            "etcd has no member at https://192.0.2.2:2380"
-            in verification.find_running_problems(access(kube, voter(1, name="boot")), "e-1")[0]
+        assert "etcd has no member at https://192.0.2.2:2380" in str(
+            verification.find_running_problems(access(kube, voter(1, name="boot")), "e-1")[0]
         )
 
     def test_missing_static_pod_is_a_problem(self, clock: FakeClock) -> None:
@@ -210,15 +209,14 @@ class TestRunning:
             verification.wait_until_running(clients, "e-1", 5, clock)
 
     def test_missing_node_is_a_problem(self) -> None:
-        assert verification.find_running_problems(alone(FakeKube()), "w-1") == [
-            "Node w-1 is not registered"
-        ]
+        [problem] = verification.find_running_problems(alone(FakeKube()), "w-1")
+        assert problem.code == "node-not-registered"
 
     def test_node_that_is_not_ready_is_a_problem(self) -> None:
         node_obj = stored(WORKER)
         node_obj["status"] = {"conditions": []}
-        assert (
-            "not Ready" in verification.find_running_problems(alone(FakeKube(node_obj)), "w-1")[0]
+        assert "not Ready" in str(
+            verification.find_running_problems(alone(FakeKube(node_obj)), "w-1")[0]
         )
 
 
@@ -234,9 +232,9 @@ class TestCluster:
     def test_unhealthy_api_is_a_problem(self) -> None:
         kube = FakeKube()
         kube.readyz = (500, "[-]etcd failed")
-        assert verification.find_cluster_problems(access(kube, voter(1, name="a"))) == [
-            "the API is not ready, /readyz returned 500: [-]etcd failed"
-        ]
+        assert serialize_texts(
+            verification.find_cluster_problems(access(kube, voter(1, name="a")))
+        ) == ["the API is not ready, /readyz returned 500: [-]etcd failed"]
 
     def test_alarm_prevents_every_run(self) -> None:
         verification.ensure_no_alarm(access(FakeKube(), voter(1, name="a")))
@@ -253,7 +251,7 @@ class TestCluster:
         self, make: Callable[[FakeKube], ClusterAccess], words: str
     ) -> None:
         [problem] = verification.find_cluster_problems(make(FakeKube()))
-        assert words in problem
+        assert words in str(problem)
 
     @pytest.mark.parametrize(
         ("unhealthy", "words"),
@@ -274,7 +272,7 @@ class TestCluster:
             access(FakeKube(), voter(1, name="a"), unhealthy)
         )
         assert len(problems) == len(words)
-        assert all(word in problem for word, problem in zip(words, problems, strict=True))
+        assert all(word in str(problem) for word, problem in zip(words, problems, strict=True))
 
 
 @pytest.mark.parametrize(
@@ -335,7 +333,7 @@ def test_hint_after_the_wait_is_for_the_remaining_problem(clock: FakeClock) -> N
         pytest.raises(DeployError) as error,
     ):
         verification.wait_until_healthy(alone(kube), WORKER, 30, clock)
-    assert error.value.hint == "allow TCP 10250 from the control-plane nodes to w-1"
+    assert str(error.value.hint) == "allow TCP 10250 from the control-plane nodes to w-1"
 
     kube.put_lease("w-1", "2026-01-01T00:00:00.000000Z")
     kube.dead_kubelets.add("w-1")
@@ -362,10 +360,7 @@ def test_wait_needs_a_renewal_of_the_lease(clock: FakeClock) -> None:
     ):
         with pytest.raises(DeployError) as error:
             wait()
-        assert error.value.problems == (
-            "Node w-1 is not Ready: its kubelet does not renew its Lease in kube-node-lease, last at"
-            " 2026-01-01T00:00:00.000000Z",
-        )
+        assert [problem.code for problem in error.value.problems] == ["kubelet-lease-stale"]
 
 
 class TestAccess:
@@ -423,16 +418,16 @@ class TestBrokenMember:
         problems = self.find_broken(unhealthy, restartCount=3, state=state, lastState=last)
         assert bool(problems) is broken
         command = "remove_node e-1 && salt-run metalk8s_expand.expand e-1"
-        assert not broken or command in problems["e-1"]
+        assert not broken or command in str(problems["e-1"])
         healthy = self.find_broken(voter(2), restartCount=3, state=state, lastState=last)
         assert healthy == {}
 
     def test_member_with_an_old_disk_is_replaced_by_command(self) -> None:
         problems = self.find_broken(voter(2, healthy=False, responder_id=9))
-        assert "has the data of another etcd member (9)" in problems["e-1"]
-        assert "remove_node e-1 && salt-run metalk8s_expand.expand e-1" in problems["e-1"]
+        assert "has the data of another etcd member (9)" in str(problems["e-1"])
+        assert "remove_node e-1 && salt-run metalk8s_expand.expand e-1" in str(problems["e-1"])
 
     def test_member_at_former_address_is_replaced_by_command(self) -> None:
         problems = self.find_broken(voter(2, healthy=None, name="e-1"), "192.0.2.99")
-        assert "is not at 192.0.2.99, the declared address" in problems["e-1"]
+        assert "is not at 192.0.2.99, the declared address" in str(problems["e-1"])
         assert self.find_broken(voter(2, name="e-1"), "192.0.2.99") == {}

@@ -86,8 +86,9 @@ def resolve_entries(
     if option := find_option_that_skips_host_keys(opts):
         log.warning(
             "%s is set for the master, so salt-ssh verifies no host key; expand verifies them"
-            " first, and so does: salt-run metalk8s_expand.check_ssh",
+            " first, and so does: %s",
             option,
+            build_command("check_ssh"),
         )
     declared, problems = settings.parse_valid_nodes(read_declared_pillar(opts))
     for problem in problems:

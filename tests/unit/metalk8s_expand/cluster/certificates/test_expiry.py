@@ -9,6 +9,7 @@ import pytest
 
 from metalk8s_expand.cluster.certificates import expiry
 from metalk8s_expand.cluster.certificates.expiry import DAY_S, ExpiryThresholds
+from metalk8s_expand.platform.problems import serialize_texts
 
 LIMITS = ExpiryThresholds(error=7, warning=30)
 ROOT = Path(__file__).resolve().parents[5]
@@ -52,10 +53,10 @@ def test_valid_certificates_have_no_problems() -> None:
 )
 def test_expired_or_nearly_expired_certificate_is_a_problem(days: float, expected: str) -> None:
     [problem] = problems({"apiserver": entry(days)})
-    assert problem.startswith("certificate apiserver of cp-1 ")
-    assert expected in problem
+    assert str(problem).startswith("certificate apiserver of cp-1 ")
+    assert expected in str(problem)
     # Without the cluster's version, no command is known to be right.
-    assert "salt-run" not in problem
+    assert "salt-run" not in str(problem)
     assert warnings({"apiserver": entry(days)}) == []
 
 
@@ -68,13 +69,13 @@ def test_certificate_that_expires_soon_is_a_warning(days: float) -> None:
 
 def test_hint_for_ca_is_documentation() -> None:
     [problem] = problems({"ca": entry(1)})
-    assert problem.endswith("see docs/standalone.md")
+    assert str(problem).endswith("see docs/standalone.md")
     assert (ROOT / "docs" / "standalone.md").is_file()
 
 
 @pytest.mark.parametrize("key", ["is missing", "is another's", "cannot be read"])
 def test_mismatched_key_is_a_problem(key: str) -> None:
-    assert problems({"apiserver": entry(key=key)}) == [
+    assert serialize_texts(problems({"apiserver": entry(key=key)})) == [
         f"certificate apiserver of cp-1: /etc/kubernetes/pki/apiserver.crt: its key {key}"
     ]
     assert len(problems({"ca": entry(key=key)})) == (0 if key == "is missing" else 1)
@@ -82,17 +83,19 @@ def test_mismatched_key_is_a_problem(key: str) -> None:
 
 def test_unreadable_file_is_a_problem() -> None:
     certificates = {"apiserver": {"path": "/x.crt", "error": "it is missing"}}
-    assert problems(certificates) == ["certificate apiserver of cp-1: /x.crt: it is missing"]
+    assert serialize_texts(problems(certificates)) == [
+        "certificate apiserver of cp-1: /x.crt: it is missing"
+    ]
     assert expiry.find_first_to_expire(certificates) is None
 
 
 def test_served_certificate_that_differs_is_a_problem() -> None:
     other = entry(served={"port": 6443, "serial": "a0", "not_after": "2026-01-01T00:00:00Z"})
     [problem] = problems({"apiserver": other})
-    assert "port 6443 serves a different certificate" in problem
-    assert "expires on 2026-01-01T00:00:00Z" in problem
-    assert expiry.find_stale_ports({"apiserver": other}) == [
-        problem.removeprefix("certificate apiserver of cp-1: ")
+    assert "port 6443 serves a different certificate" in str(problem)
+    assert "expires on 2026-01-01T00:00:00Z" in str(problem)
+    assert serialize_texts(expiry.find_stale_ports({"apiserver": other})) == [
+        str(problem).removeprefix("certificate apiserver of cp-1: ")
     ]
     [silent] = problems({"apiserver": entry(served={"port": 6443, "error": "timed out"})})
     assert "does not respond: timed out" in silent
@@ -124,7 +127,7 @@ def test_first_returns_certificate_that_expires_first() -> None:
 
 
 def test_unknown_certificates_are_a_problem() -> None:
-    assert problems("its minion does not respond") == [
+    assert serialize_texts(problems("its minion does not respond")) == [
         "the certificates of cp-1 are unknown: its minion does not respond"
     ]
     assert warnings("its minion does not respond") == []

@@ -105,7 +105,7 @@ def test_certificate_of_salt_api_is_reported(host: Host) -> None:
         entry = host.inspect()["salt-api"]
         assert entry["path"] == f"{path}.crt"
         [problem] = find_problems({"boot": {"salt-api": entry}}, ExpiryThresholds(400, 400))
-        assert "certificate salt-api of boot" in problem
+        assert "certificate salt-api of boot" in str(problem)
 
 
 @pytest.mark.parametrize("address", ["127.0.0.2", "0.0.0.0"])
@@ -214,7 +214,7 @@ class TestMaster:
                 == "CN=system:node:w-1,O=system:nodes"
             )
             assert find_problems(found, ExpiryThresholds(0, 0)) == []
-            assert "see docs/security.md" in find_problems(found, ExpiryThresholds(7, 30))[0]
+            assert "see docs/security.md" in str(find_problems(found, ExpiryThresholds(7, 30))[0])
 
     def test_certificate_reported_by_node_or_missing_is_skipped(self, host: Host) -> None:
         assert (
@@ -245,7 +245,6 @@ class TestMaster:
         entries = certificates_inspection.inspect_master_certificate(
             str(tmp_path / "salt.conf"), None, Clock()
         )
-        assert (
-            "it cannot be read: it is not a kubeconfig"
-            in find_problems(entries, ExpiryThresholds())[0]
+        assert "it cannot be read: it is not a kubeconfig" in str(
+            find_problems(entries, ExpiryThresholds())[0]
         )

@@ -25,6 +25,7 @@ from metalk8s_expand.cluster.certificates.x509 import (
 )
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.platform.errors import DeployError, UnreachableError
+from metalk8s_expand.platform.problems import serialize_texts
 from tests.fakes.certificate_authority import CertificateAuthority
 
 NODE = signing_policies.Subject("w-1", "192.0.2.3", (roles.NODE,))
@@ -243,7 +244,7 @@ class TestInvalidResponses:
             return signing.extract_signed_certificates("boot", {"boot": answer})
 
         error = self.refused(host, sign)
-        assert list(error.problems) == ["kubelet-server: not permitted"]
+        assert serialize_texts(list(error.problems)) == ["kubelet-server: not permitted"]
         assert "the CA minion boot rejected the request for certificates" in error.message
         assert "declaration" in str(error.hint)
 
@@ -284,7 +285,9 @@ class TestInvalidResponses:
             signing.extract_signed_certificates("boot", {"boot": answer}, "metalk8s-2.0")
         assert str(answer)[:20] in error.value.message
         if isinstance(answer, str):
-            assert error.value.hint.endswith(": salt boot saltutil.sync_all saltenv=metalk8s-2.0")
+            assert str(error.value.hint).endswith(
+                ": salt boot saltutil.sync_all saltenv=metalk8s-2.0"
+            )
         else:
             assert error.value.hint is None
 

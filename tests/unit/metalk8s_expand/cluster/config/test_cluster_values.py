@@ -9,6 +9,7 @@ import pytest
 
 from metalk8s_expand.cluster.config import cluster_values
 from metalk8s_expand.cluster.config.cluster_values import ClusterConfiguration, SourcedValue
+from metalk8s_expand.platform.problems import serialize_texts
 
 PATH = "/etc/metalk8s/bootstrap.yaml"
 PLANES: dict[str, Any] = {
@@ -95,7 +96,7 @@ def test_password_of_proxy_is_neither_kept_nor_shown() -> None:
     assert configuration.items("proxies.http") == ("http://***@proxy:3128",)
     assert configuration.items("proxies.no_proxy") == ("10.0.0.0/8", ".example.com")
     assert "s3cret" not in repr(configuration)
-    assert configuration.problems[0].startswith("proxies:https in")
+    assert str(configuration.problems[0]).startswith("proxies:https in")
 
 
 @pytest.mark.parametrize(
@@ -111,7 +112,9 @@ def test_password_of_proxy_is_neither_kept_nor_shown() -> None:
 def test_file_of_unknown_kind_is_ignored_with_reason(document: Any, word: str) -> None:
     configuration = cluster_values.parse_bootstrap_file(document, PATH)
     assert configuration.values == {}
-    assert [problem.startswith(f"{PATH} {word}") for problem in configuration.problems] == [True]
+    assert [str(problem).startswith(f"{PATH} {word}") for problem in configuration.problems] == [
+        True
+    ]
 
 
 @pytest.mark.parametrize(
@@ -126,7 +129,7 @@ def test_file_of_unknown_kind_is_ignored_with_reason(document: Any, word: str) -
 )
 def test_value_of_wrong_form_is_problem_and_unknown(changes: dict[str, Any], path: str) -> None:
     [problem] = cluster_values.parse_bootstrap_file(bootstrap(**changes), PATH).problems
-    assert problem.startswith(f"{path} in {PATH} is ")
+    assert str(problem).startswith(f"{path} in {PATH} is ")
 
 
 def test_pillar_of_metalk8s_is_read_in_its_form() -> None:
@@ -177,5 +180,5 @@ def test_first_source_precedes_the_next_for_each_key() -> None:
         "ca.minion": {"value": ["boot"], "source": "b"},
     }
     assert list(configuration.values) == ["networks.control_plane", "networks.pod", "ca.minion"]
-    assert configuration.problems == ("one", "two")
+    assert tuple(serialize_texts(configuration.problems)) == ("one", "two")
     json.dumps(configuration.as_dict())

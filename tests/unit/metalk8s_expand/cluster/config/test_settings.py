@@ -44,7 +44,7 @@ def pillar(node: Any = None, **top: Any) -> dict[str, Any]:
 def problems(value: object) -> list[str]:
     with pytest.raises(SettingsError) as caught:
         settings.parse(value)
-    assert all(problem.message and problem.remedy for problem in caught.value.problems)  # type: ignore[union-attr]
+    assert all(problem.message and problem.hint for problem in caught.value.problems)  # type: ignore[union-attr]
     json.dumps(caught.value.as_dict())
     return [problem.path for problem in caught.value.problems]  # type: ignore[union-attr]
 

@@ -100,14 +100,14 @@ def test_standalone_master_has_its_description_only(world: Make) -> None:
 )
 def test_broken_file_is_problem_without_its_lines(world: Make, text: str, reason: str) -> None:
     configuration = read_cluster_configuration(world(text).opts)
-    assert [reason in problem for problem in configuration.problems] == [True]
-    assert "hunter2" not in configuration.problems[0]
+    assert [reason in str(problem) for problem in configuration.problems] == [True]
+    assert "hunter2" not in str(configuration.problems[0])
 
 
 def test_unreadable_file_is_problem(world: Make, tmp_path: Path) -> None:
     (tmp_path / "bootstrap.yaml").mkdir()
     [problem] = read_cluster_configuration(world(None).opts).problems
-    assert problem.endswith("bootstrap.yaml cannot be read: Is a directory")
+    assert str(problem).endswith("bootstrap.yaml cannot be read: Is a directory")
 
 
 def test_version_is_the_annotation_of_metalk8s(world: Make) -> None:

@@ -83,7 +83,7 @@ BAD: list[tuple[Any, list[str]]] = [
 def test_schema_rejects_what_parser_rejects(value: Any, paths: list[str]) -> None:
     _, problems = read(value)
     assert [problem.path for problem in problems] == paths
-    assert all(problem.message and problem.remedy for problem in problems)
+    assert all(problem.message and problem.hint for problem in problems)
     assert not is_valid(value)
 
 
@@ -101,7 +101,7 @@ def test_contradicting_thresholds_are_rejected(value: Any, key: str) -> None:
     """The schema cannot express these rules, so the parser checks them."""
     _, [problem] = read(value)
     assert problem.path == f"{PATH}:{key}"
-    assert re.search(r"write (at least|less than) \d+", problem.remedy)
+    assert re.search(r"write (at least|less than) \d+", str(problem.hint))
 
 
 def test_example_shows_defaults() -> None:

@@ -150,7 +150,7 @@ def test_every_failed_voter_is_named_with_a_hint(tmp_path: Any) -> None:
                     FakeClock(),
                 )
             assert [str(item).split(" ")[0] for item in caught.value.problems] == ["cp-1", "cp-2"]
-            assert "metalk8s_expand:etcd_snapshot:enabled" in (caught.value.hint or "")
+            assert "metalk8s_expand:etcd_snapshot:enabled" in str(caught.value.hint)
 
 
 def test_slow_download_reports_its_progress(tmp_path: Any, capsys: Any) -> None:

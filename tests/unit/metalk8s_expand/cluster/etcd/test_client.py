@@ -393,7 +393,7 @@ def test_alarm_points_to_the_installed_guide(member: Any, client: Any, tmp_path:
         members = client(server.url).members()
 
     [problem] = quorum.find_alarm_problems(members)
-    assert problem.endswith(f"the commands are in {guide}")
+    assert str(problem).endswith(f"the commands are in {guide}")
 
 
 def test_membership_change_is_logged_without_the_response_body(

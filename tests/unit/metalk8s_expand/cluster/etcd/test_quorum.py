@@ -101,7 +101,7 @@ def test_learner_of_interrupted_run_is_no_obstacle(name: str) -> None:
 def test_unready_learner_is_not_promoted(changes: dict[str, object], word: str) -> None:
     learner = member(9, **{"name": "new", "learner": True, **changes})  # type: ignore[arg-type]
     [problem] = quorum.find_promote_problems([*voters(3), learner], 9)
-    assert word in problem
+    assert word in str(problem)
 
 
 def test_promoting_a_voter_passes_and_a_missing_member_is_rejected() -> None:
@@ -147,7 +147,7 @@ def test_learner_may_be_removed_while_quorum_exists() -> None:
 def test_removal_during_unfinished_addition_is_rejected(other: Member) -> None:
     members = [*voters(4), other]
     [problem] = quorum.find_remove_problems(members, 1)
-    assert "from another run" in problem
+    assert "from another run" in str(problem)
     assert quorum.find_remove_problems(members, other.id) == []
 
 
@@ -163,15 +163,17 @@ def test_messages_name_unhealthy_members() -> None:
     [problem] = quorum.find_add_problems(
         [member(1), member(2, False, error="connection refused")], *NEW
     )
-    assert "m2: connection refused" in problem
+    assert "m2: connection refused" in str(problem)
 
 
 def test_alarm_blocks_every_change_and_is_reported_once() -> None:
     members = [member(number, alarms=(Alarm(2, "NOSPACE"),)) for number in (1, 2, 3)]
     learner = member(9, name="new", learner=True)
     [problem] = quorum.find_alarm_problems(members)
-    assert problem.startswith("etcd has the alarm NOSPACE of member m2 (2): ")
-    assert problem.endswith("then disarm the alarm; the commands are in docs/troubleshooting.md")
+    assert str(problem).startswith("etcd has the alarm NOSPACE of member m2 (2): ")
+    assert str(problem).endswith(
+        "then disarm the alarm; the commands are in docs/troubleshooting.md"
+    )
     for refused in (
         quorum.find_add_problems(members, *NEW),
         quorum.find_promote_problems([*members, learner], 9),
@@ -191,7 +193,7 @@ def test_alarm_blocks_every_change_and_is_reported_once() -> None:
 )
 def test_alarm_is_named_with_its_member(alarm: Alarm, words: str) -> None:
     [problem] = quorum.find_alarm_problems([member(1), member(2, alarms=(alarm,))])
-    assert words in problem
+    assert words in str(problem)
 
 
 OLD, OTHER = "https://192.0.2.2:2380", "https://192.0.2.3:2380"
@@ -256,7 +258,7 @@ def test_members_of_large_cluster_are_matched_in_linear_time() -> None:
 def test_member_of_another_cluster_may_go_and_no_other() -> None:
     members = [member(1), member(2), member(3, healthy=False, cluster_id=8)]
     assert quorum.find_remove_problems(members, 3) == []
-    assert "different clusters" in quorum.find_remove_problems(members, 1)[0]
+    assert "different clusters" in str(quorum.find_remove_problems(members, 1)[0])
 
 
 MEMBERS = st.lists(

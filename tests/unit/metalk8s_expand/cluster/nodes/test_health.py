@@ -59,7 +59,7 @@ def test_unready_node_is_reported_with_reason(status: str | None, words: str) ->
     [problem] = health.find_node_problems(
         node(), with_ready(manifest.build_manifest(node()), status)
     )
-    assert words in problem
+    assert words in str(problem)
 
 
 def test_missing_labels_and_taints_are_problems_annotations_are_not() -> None:
@@ -72,7 +72,9 @@ def test_missing_labels_and_taints_are_problems_annotations_are_not() -> None:
 
 
 def test_absent_node_is_a_problem() -> None:
-    assert health.find_node_problems(node(), None) == ["Node n-1 is not registered"]
+    assert [problem.code for problem in health.find_node_problems(node(), None)] == [
+        "node-not-registered"
+    ]
     assert health.find_ready_problems({"status": None, "metadata": None})
 
 

@@ -31,7 +31,7 @@ def test_watch_reports_kubelets_without_a_renewal(clock: FakeClock) -> None:
     kube = cluster("b")
     watch = watch_heartbeats(kube)
     assert watch.find_problems("a") == []
-    assert "last at " + OLD in watch.find_problems("b")[0]
+    assert "last at " + OLD in str(watch.find_problems("b")[0])
     started = clock.now()
     assert list(watch.wait(["a", "b"], clock)) == ["b"]
     assert clock.now() == started + RENEWAL_TIMEOUT_S
@@ -43,7 +43,7 @@ def test_lease_that_appears_is_a_renewal() -> None:
     kube = cluster()
     kube.dead_kubelets.add("b")
     watch = watch_heartbeats(kube)
-    assert "no Lease" in watch.find_problems("b")[0]
+    assert "no Lease" in str(watch.find_problems("b")[0])
     kube.put_lease("b", NEW)
     assert watch.find_problems("b") == []
 

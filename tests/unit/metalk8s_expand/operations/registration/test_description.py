@@ -227,7 +227,7 @@ def test_version_of_cluster_is_not_stated() -> None:
 
 def test_key_directory_of_pillar_is_stated() -> None:
     node_obj = node(**{"key-path": "/srv/keys/salt-bootstrap"})
-    assert "outside the key directory" in reason(node_obj)
+    assert "outside the key directory" in str(reason(node_obj))
     description = describe_nodes({"w-1": node_obj}, {}, NodeDefaults(key_directory="/srv/keys"))
     assert description.pillar["key_directory"] == "/srv/keys"
     assert description.undescribed == {}
@@ -302,14 +302,14 @@ def test_node_that_cannot_be_described_is_named_with_reason(
     unfit: dict[str, Any], words: str
 ) -> None:
     description = described(unfit, node("w-9", number=9))
-    assert words in description.undescribed[unfit["metadata"]["name"]]
+    assert words in str(description.undescribed[unfit["metadata"]["name"]])
     assert list(description.pillar["nodes"]) == ["w-9"]
 
 
 def test_second_node_with_same_address_is_not_described() -> None:
     description = described(node(), node("w-2"))
     assert list(description.pillar["nodes"]) == ["w-1"]
-    assert "w-1 already uses it" in description.undescribed["w-2"]
+    assert "w-1 already uses it" in str(description.undescribed["w-2"])
 
 
 def test_cluster_without_nodes_has_empty_declaration() -> None:

@@ -43,12 +43,12 @@ def test_scarcest_resource_limits_deployments(
     ):
         limit = capacity.find_deployment_limit({"worker_threads": threads}, desired)
 
-    assert (limit.maximum if limit else None, limit.hint if limit else "") == (maximum, hint)
+    assert (limit.maximum if limit else None, str(limit.hint) if limit else "") == (maximum, hint)
 
 
 def test_large_cluster_exceeds_open_file_limit(proc: str) -> None:
     opts = {"pidfile": f"{proc}/pid"}
     assert capacity.find_open_file_problems(opts, 1_500, proc) == []
     [problem] = capacity.find_open_file_problems(opts, 5_000, proc)
-    assert "needs 11000 open files for 5000 minions, but its limit is 4096" in problem
+    assert "needs 11000 open files for 5000 minions, but its limit is 4096" in str(problem)
     assert capacity.find_open_file_problems({"pidfile": "/absent"}, 5_000, proc) == []

@@ -11,6 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from metalk8s_expand.platform.problems import serialize_texts
 from metalk8s_expand.platform.salt import orchestration_result
 
 
@@ -85,10 +86,10 @@ def test_failed_inner_state_is_named_without_its_dependents(
 ) -> None:
     answer = returned(orchestrated(INSTALL, INNER_FAILURE, NOT_RUN, retcode=1))
     [problem] = orchestration_result.find_problems(answer)
-    assert "'Run kubelet'" in problem
-    assert "on w-1, state 'Run b': Service b is dead" in problem
-    assert "20250101000000000001" in problem
-    assert "Run c" not in problem
+    assert "'Run kubelet'" in str(problem)
+    assert "on w-1, state 'Run b': Service b is dead" in str(problem)
+    assert "20250101000000000001" in str(problem)
+    assert "Run c" not in str(problem)
     assert [(item.name, item.ok, item.ran) for item in orchestration_result.parse_states(answer)] == [
         ("Install", True, True), ("Run kubelet", False, True), ("Verify", False, False),
     ]  # fmt: skip
@@ -109,9 +110,9 @@ def test_failed_inner_state_is_named_without_its_dependents(
 )  # fmt: skip
 def test_failed_state_is_named_with_reason(failed: dict[str, Any], words: str) -> None:
     [problem] = orchestration_result.find_problems(orchestrated(failed, retcode=1))
-    assert problem.startswith("state 'x': ")
-    assert words in problem
-    assert "\n" not in problem
+    assert str(problem).startswith("state 'x': ")
+    assert words in str(problem)
+    assert "\n" not in str(problem)
 
 
 @pytest.mark.parametrize(
@@ -132,15 +133,15 @@ def test_failed_state_is_named_with_reason(failed: dict[str, Any], words: str) -
 def test_return_without_states_is_a_problem(answer: object, words: str) -> None:
     assert orchestration_result.parse_states(answer) == ()
     [problem] = orchestration_result.find_problems(answer)
-    assert words in problem
-    assert "Traceback" not in problem
-    assert "utcnow" not in problem
+    assert words in str(problem)
+    assert "Traceback" not in str(problem)
+    assert "utcnow" not in str(problem)
 
 
 def test_return_code_without_failed_state_is_a_problem() -> None:
-    assert orchestration_result.find_problems(orchestrated(INSTALL, retcode=2)) == [
-        "the orchestration ended with the return code 2"
-    ]
+    assert serialize_texts(
+        orchestration_result.find_problems(orchestrated(INSTALL, retcode=2))
+    ) == ["the orchestration ended with the return code 2"]
 
 
 @pytest.mark.parametrize(
@@ -175,15 +176,15 @@ def test_lines_of_unrendered_file_are_not_shown() -> None:
         {"data": {"m": said}, "retcode": 1},
     ):
         [problem] = orchestration_result.find_problems(answer)
-        assert "hunter2" not in problem
-        assert "'y' is undefined; line 3" in problem
+        assert "hunter2" not in str(problem)
+        assert "'y' is undefined; line 3" in str(problem)
 
 
 def test_long_comments_are_truncated() -> None:
     [problem] = orchestration_result.find_problems(
         orchestrated(state(0, "x", False, comment="y" * 5000))
     )
-    assert len(problem) < 2100
+    assert len(str(problem)) < 2100
 
 
 def nested(
@@ -215,11 +216,11 @@ INVALID = "\nPassed invalid arguments: wait() got an unexpected keyword argument
 def test_runner_that_failed_is_a_problem(returned: Any, result: bool, words: str) -> None:
     answer = orchestrated(nested(returned, result))
     [problem] = orchestration_result.find_problems(answer)
-    assert problem.startswith("state 'Register etcd': ")
-    assert words in problem
-    assert "(job 42)" in problem
-    assert "Usage" not in problem
-    assert "Traceback" not in problem
+    assert str(problem).startswith("state 'Register etcd': ")
+    assert words in str(problem)
+    assert "(job 42)" in str(problem)
+    assert "Usage" not in str(problem)
+    assert "Traceback" not in str(problem)
     assert [item.ok for item in orchestration_result.parse_states(answer)] == [False]
 
 
@@ -253,7 +254,7 @@ def test_function_that_failed_is_a_problem(returned: Any, words: str) -> None:
         comment="Running function x failed on minions: w-1",
     )
     [problem] = orchestration_result.find_problems(orchestrated(failed, retcode=1))
-    assert words in problem
+    assert words in str(problem)
 
 
 def test_tolerated_failure_of_minion_is_no_problem() -> None:
@@ -269,7 +270,7 @@ def test_tolerated_failure_of_minion_is_no_problem() -> None:
 
 def test_state_without_target_minions_is_a_problem() -> None:
     failed = state(0, "Check", False, comment="No minions responded")
-    assert orchestration_result.find_problems(orchestrated(failed)) == [
+    assert serialize_texts(orchestration_result.find_problems(orchestrated(failed))) == [
         "state 'Check': No minions responded"
     ]
 
@@ -305,9 +306,9 @@ def test_function_over_ssh_fails_with_whole_reason(payload: Any, below: bool) ->
         comment="Running function metalk8s_checks.node failed on minions: w-1",
     )  # fmt: skip
     [problem] = orchestration_result.find_problems(orchestrated(failed, retcode=1))
-    assert "docker-1.13 conflicts" in problem
-    assert "Service firewalld conflicts" in problem
-    assert "Traceback" not in problem
+    assert "docker-1.13 conflicts" in str(problem)
+    assert "Service firewalld conflicts" in str(problem)
+    assert "Traceback" not in str(problem)
 
 
 @pytest.mark.parametrize(
@@ -329,9 +330,9 @@ def test_failures_of_many_minions_are_counted() -> None:
     returned = {f"w-{number}": False for number in range(1000)}
     failed = state(0, "Update", False, changes={"ret": returned}, comment="failed on minions: w-0")
     [problem] = orchestration_result.find_problems(orchestrated(failed, retcode=1))
-    assert "on w-4: it did not return" in problem
-    assert "and 995 more" in problem
-    assert "w-5:" not in problem
+    assert "on w-4: it did not return" in str(problem)
+    assert "and 995 more" in str(problem)
+    assert "w-5:" not in str(problem)
 
 
 def test_replaced_etcd_member_is_reported() -> None:
@@ -339,8 +340,8 @@ def test_replaced_etcd_member_is_reported() -> None:
     made = {"removed": "member 32, whose data directory is empty", "added": "cp-1 as a learner"}
     inner = {"__id__": "Add", "result": True, "comment": "Changed.", "changes": made}
     changes = {"ret": {"cp-1": {"metalk8s_expand_etcd_|-Add_|-cp-1_|-member_added": inner}}}
-    assert orchestration_result.find_replaced_members(
-        orchestrated(state(0, "Join", changes=changes))
+    assert serialize_texts(
+        orchestration_result.find_replaced_members(orchestrated(state(0, "Join", changes=changes)))
     ) == [
         "cp-1: the deployment removed the etcd member 32, whose data directory is empty, and added a"
         " new one"
