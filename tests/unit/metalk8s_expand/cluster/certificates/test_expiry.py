@@ -98,7 +98,7 @@ def test_served_certificate_that_differs_is_a_problem() -> None:
         str(problem).removeprefix("certificate apiserver of cp-1: ")
     ]
     [silent] = problems({"apiserver": entry(served={"port": 6443, "error": "timed out"})})
-    assert "does not respond: timed out" in silent
+    assert "does not respond: timed out" in silent.text
 
 
 def test_files_of_unknown_purpose_are_ignored() -> None:
