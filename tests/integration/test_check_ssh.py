@@ -40,7 +40,7 @@ def refused(target: Target, timeout: float = TIMEOUT) -> UnreachableError:
     assert error.node == target.name
     assert error.cause in HINTS
     assert error.hint
-    assert "{" not in error.hint
+    assert "{" not in str(error.hint)
     assert f"SSH to {target.description}" in error.message
     assert error.as_dict()["cause"] == error.cause
     return error

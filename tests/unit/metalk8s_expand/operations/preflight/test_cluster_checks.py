@@ -78,7 +78,9 @@ class TestHealth:
     def test_api_that_is_not_ready_is_rejected(self) -> None:
         error = check_cluster(make_cluster(readyz=(500, "etcd failed")), WORKER)
         assert isinstance(error, QuorumError)
-        assert error.problems == ("the API is not ready, /readyz returned 500: etcd failed",)
+        assert tuple(map(str, error.problems)) == (
+            "the API is not ready, /readyz returned 500: etcd failed",
+        )
         assert error.code == "cluster-unhealthy"
         assert error.hint
         assert error.log
@@ -90,7 +92,7 @@ class TestHealth:
     def test_unresponsive_etcd_is_rejected(self) -> None:
         error = check_cluster(replace(make_cluster(), etcd=dead_etcd()), WORKER)
         assert isinstance(error, QuorumError)
-        assert error.problems == ("no etcd member answers",)
+        assert tuple(map(str, error.problems)) == ("no etcd member answers",)
 
     @pytest.mark.parametrize(
         ("voters", "healthy", "allowed"),
@@ -162,10 +164,8 @@ class TestHealth:
         members = [voter(1, name="boot"), voter(2, name="x"), voter(6, name="renamed", **UNHEALTHY)]
         error = check_cluster(make_cluster(*members), FIFTH)
         assert error
-        assert error.hint == (
-            "solve these problems first; check that etcd runs on e-6 and that the master can reach"
-            " its port 2379, or replace its member:"
-            " salt-run metalk8s_expand.remove_node e-6 && salt-run metalk8s_expand.expand e-6"
+        assert error.as_dict()["commands"][0] == (
+            "salt-run metalk8s_expand.remove_node e-6 && salt-run metalk8s_expand.expand e-6"
         )
 
     def test_unresponsive_api_is_an_error(self) -> None:
@@ -192,7 +192,7 @@ class TestOperations:
         running.append(RunnerProcess(arguments, 77, "20260101"))
         error = check_cluster(make_cluster(), WORKER)
         assert isinstance(error, LockedError)
-        assert error.problems == (
+        assert tuple(map(str, error.problems)) == (
             "metalk8s.orchestrate.upgrade runs on this master, process 77, job 20260101",
         )
         assert "kill that process ID where salt-master runs" in str(error.hint)
@@ -214,7 +214,7 @@ class TestOperations:
         ):
             error = check_cluster(make_cluster(nodes=nodes), WORKER)
             assert isinstance(error, LockedError)
-            assert error.problems == (expected,)
+            assert tuple(map(str, error.problems)) == (expected,)
 
     def test_orchestration_left_by_dead_run_is_rejected(self, running: list[RunnerProcess]) -> None:
         running.append(
@@ -251,7 +251,7 @@ class TestVersions:
             make_cluster(), SETTINGS, nodes
         ).items()
         assert name == "e-5"
-        assert reason.startswith(
+        assert reason.text.startswith(
             "e-5 is declared with the version 2.1, but the cluster's version is 2.0, from label"
             " metalk8s.scality.com/version of Node boot: correct"
         )
@@ -272,7 +272,7 @@ class TestVersions:
         assert isinstance(error, ConflictError)
         assert error.code == "upgrade-incomplete"
         [problem] = error.problems
-        assert "m-1: 1.9" in problem
+        assert "m-1: 1.9" in problem.text
 
     def test_label_that_this_run_corrects_is_accepted(self) -> None:
         nodes = [control_plane("boot", "2.0", "bootstrap"), control_plane("m-1", "1.9")]

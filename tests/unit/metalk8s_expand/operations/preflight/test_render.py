@@ -77,7 +77,7 @@ def test_unknown_check_with_several_reasons_is_one_line_with_example() -> None:
     result = [
         finding(name, "dns", "unknown", found=f"why {name}", remedy="look") for name in "abcdefg"
     ]
-    assert format_unknown_checks(result) == [
+    assert [note.text for note in format_unknown_checks(result)] == [
         "dns is unknown on 7 nodes (a, b, c, d, e, …): on a, why a; look"
     ]
 
