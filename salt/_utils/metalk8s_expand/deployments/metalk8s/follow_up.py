@@ -10,6 +10,12 @@ from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.operations.expansion.operation import Expansion
 from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan
 from metalk8s_expand.platform.errors import UnreachableError
+from metalk8s_expand.platform.hints import (
+    Command,
+    Hint,
+    Text,
+    serialize_commands,
+)
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.runs.reports.schema import FollowUpData
 from metalk8s_expand.runs.steps import StepName
@@ -74,12 +80,12 @@ def _find_nodes_with_volumes(kube: Kube) -> set[str]:
 
 
 def _build_backup_task(cluster: ClusterContext, masters: list[NodeSpec]) -> FollowUpData:
-    message = (
+    message = Hint(
         "a new master has no backup to restore the bootstrap node from until the next daily one;"
-        " to create one and copy it to all masters, run on the bootstrap node:"
-        f" {_locate_iso(cluster, masters[0])}/backup.sh"
+        " to create one and copy it to all masters, run on the bootstrap node: ",
+        Command(f"{_locate_iso(cluster, masters[0])}/backup.sh"),
     )
-    return {"code": BACKUP_CODE, "nodes": [node.name for node in masters], "message": message}
+    return _build_task(BACKUP_CODE, masters, message)
 
 
 def _build_volumes_task(cluster: ClusterContext, nodes: list[NodeSpec]) -> FollowUpData:
@@ -90,7 +96,16 @@ def _build_volumes_task(cluster: ClusterContext, nodes: list[NodeSpec]) -> Follo
         f" the bootstrap node has the examples {examples}/prometheus-sparse.yaml and"
         f" {examples}/loki-sparse.yaml"
     )
-    return {"code": VOLUMES_CODE, "nodes": [node.name for node in nodes], "message": message}
+    return _build_task(VOLUMES_CODE, nodes, message)
+
+
+def _build_task(code: str, nodes: list[NodeSpec], message: Text) -> FollowUpData:
+    return {
+        "code": code,
+        "nodes": [node.name for node in nodes],
+        "message": str(message),
+        "commands": serialize_commands(message),
+    }
 
 
 def _locate_iso(cluster: ClusterContext, node: NodeSpec) -> str:

@@ -19,6 +19,7 @@ from metalk8s_expand.operations.expansion.scheduler import ControlPlaneProgress,
 from metalk8s_expand.platform.clock import Pending, Wait, retry_until
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.errors import DeadlineError, DeployError, ExpandError, StoppedError
+from metalk8s_expand.platform.problems import to_problem
 from metalk8s_expand.platform.salt.orchestration_result import truncate_failures
 from metalk8s_expand.runs.operation import build_node_error
 from metalk8s_expand.runs.reports.phases import PhaseName
@@ -82,7 +83,7 @@ def _confirm_pod_network(expansion: Expansion) -> ExpandError | None:
         nonlocal has_announced_wait
         network = health.observe_pod_network(run.cluster.kube.nodes())
         if network is None:
-            return Pending(["no Ready node reports on the Pod network any longer"])
+            return Pending([to_problem("no Ready node reports on the Pod network any longer")])
         if not network.problems:
             return None
         problems = truncate_failures(list(network.problems.values()))

@@ -19,7 +19,7 @@ from metalk8s_expand.operations.expansion.planning.plan import Plan
 from metalk8s_expand.operations.expansion.recovery import wait_for_recovery
 from metalk8s_expand.operations.expansion.scheduler import run_task, skip_if_stopped
 from metalk8s_expand.platform.errors import DeployError
-from metalk8s_expand.platform.problems import label_with_node
+from metalk8s_expand.platform.problems import Problem, label_with_node
 from metalk8s_expand.runs.operation import build_node_error
 from metalk8s_expand.runs.plans import UPDATE_PROXIES
 from metalk8s_expand.runs.reports.phases import PhaseName
@@ -31,7 +31,7 @@ def finish_run(
     expansion: Expansion,
     plan: Plan,
     already_unready: Collection[str],
-    check_cluster: Callable[[], list[str]],
+    check_cluster: Callable[[], list[Problem]],
 ) -> None:
     """Clean up and check the cluster after all nodes' steps.
 

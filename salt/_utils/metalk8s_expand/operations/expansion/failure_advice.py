@@ -12,6 +12,7 @@ import shlex
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from metalk8s_expand.platform.problems import Problem
 from metalk8s_expand.platform.salt import orchestration_result
 from metalk8s_expand.platform.salt.orchestration_result import Failure
 
@@ -91,7 +92,7 @@ _SERVICE_HINT = "to see why it fails, run as root on {host}: journalctl --unit {
 class Explanation(NamedTuple):
     """The problems and the hint for the error of a failed orchestration."""
 
-    problems: list[str]
+    problems: list[Problem]
     hint: str
 
 

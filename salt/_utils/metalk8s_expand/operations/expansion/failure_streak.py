@@ -78,7 +78,7 @@ def _normalize_cause(node: NodeSpec, error: ExpandError) -> str:
 
     An error code would be too coarse, because every failed Salt state has the same one.
     """
-    first_problem = error.problems[0] if error.problems else ""
+    first_problem = str(error.problems[0]) if error.problems else ""
     cause = f"{type(error).__name__} {error.message} {first_problem}"
     without_name = re.sub(rf"(?<!\w){re.escape(node.name)}(?!\w)", "", cause)
     return _WORD_WITH_DIGIT.sub("", without_name)

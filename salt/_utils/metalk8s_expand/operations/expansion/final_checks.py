@@ -13,6 +13,7 @@ from metalk8s_expand.operations.expansion.operation import Expansion
 from metalk8s_expand.operations.expansion.planning.plan import Plan
 from metalk8s_expand.platform.clock import Wait, wait_until
 from metalk8s_expand.platform.errors import DeadlineError
+from metalk8s_expand.platform.problems import Problem
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.output.wait_notice import WaitNotice
 from metalk8s_expand.runs.steps import StepName
@@ -22,7 +23,9 @@ FINAL_CHECKS_TIMEOUT_S = 900.0
 ROLLOUT_TIMEOUT_S = 120.0
 
 
-def run_final_checks(expansion: Expansion, plan: Plan, names: Sequence[str] | None) -> list[str]:
+def run_final_checks(
+    expansion: Expansion, plan: Plan, names: Sequence[str] | None
+) -> list[Problem]:
     """Wait for CoreDNS at the end of a run, and return cluster-wide problems.
 
     The nodes that still need the Pod test are tested next, and failures are recorded
@@ -54,18 +57,20 @@ def _wait_for_dns_rollout(run: RunContext) -> None:
         _wait_with_notice(run, wait, lambda: coredns.find_rollout_problems(kube))
 
 
-def wait_for_addons(run: RunContext) -> list[str]:
+def wait_for_addons(run: RunContext) -> list[Problem]:
     """Wait for CoreDNS to have its replicas. Return the problems that remain after the timeout."""
     access = run.cluster.access()
     wait = Wait("CoreDNS to be available", VERIFY_TIMEOUT_S)
     try:
         _wait_with_notice(run, wait, lambda: verification.find_addon_problems(access))
     except DeadlineError as error:
-        return [problem if isinstance(problem, str) else str(problem) for problem in error.problems]
+        return list(error.problems)
     run.journal.update_checks(passed=[verification.COREDNS])
     return []
 
 
-def _wait_with_notice(run: RunContext, wait: Wait, find_problems: Callable[[], list[str]]) -> None:
+def _wait_with_notice(
+    run: RunContext, wait: Wait, find_problems: Callable[[], list[Problem]]
+) -> None:
     notice = WaitNotice(run.progress, run.clock, "", StepName.VERIFY)
     wait_until(wait, notice.watch(find_problems), run.stoppable_clock)

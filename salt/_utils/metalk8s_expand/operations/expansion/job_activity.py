@@ -9,6 +9,10 @@ from metalk8s_expand.cluster import verification
 from metalk8s_expand.cluster.nodes import health
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.platform.errors import ExpandError
+from metalk8s_expand.platform.hints import (
+    Text,
+)
+from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.salt.minions import MAX_PING_ATTEMPTS, PING
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.output.wait_notice import WaitNotice, describe_problems
@@ -56,7 +60,7 @@ class JobActivity:
         self._node = node
         self._notice = WaitNotice(run.progress, run.clock, node.name, step, FIRST_LINE_S)
         self._state = ""
-        self._activity = "starting the orchestration"
+        self._activity: Text = "starting the orchestration"
         self._checked_at = run.clock.monotonic()
         self._step = step
         self._pinged_at = self._checked_at
@@ -112,18 +116,18 @@ class JobActivity:
         if self._missed_pings == MAX_PING_ATTEMPTS:
             run.progress(name, self._step, UNRESPONSIVE_MINION)
 
-    def _find_join_problems(self) -> list[str]:
+    def _find_join_problems(self) -> list[Problem]:
         """Return what the node still lacks, using only requests about this one node."""
         cluster = self._run.cluster
         try:
             node_obj = cluster.kube.node(self._node.name)
             if node_obj is None or not health.is_deployed(node_obj):
-                return ["the kubelet has not registered with the API server yet"]
+                return [to_problem("the kubelet has not registered with the API server yet")]
             problems = health.find_ready_problems(node_obj)
             return problems or verification.find_node_problems(cluster.access(), self._node)
         except ExpandError as error:
             # Only the job decides whether the step fails.
-            return [error.summary]
+            return [to_problem(error.summary)]
 
 
 def _describe_state(name: str, node: str) -> str:

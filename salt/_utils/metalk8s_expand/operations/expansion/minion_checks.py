@@ -14,8 +14,15 @@ from metalk8s_expand.operations.preflight.cluster_checks import (
 )
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.errors import ExpandError, UnreachableError
+from metalk8s_expand.platform.hints import (
+    Command,
+    Hint,
+    Text,
+    join_hints,
+)
 from metalk8s_expand.platform.kubernetes.metadata import get_name
 from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.salt.minions import (
     find_unreachable_minions,
     find_unresponsive_minions,
@@ -37,14 +44,14 @@ def check_ca_minion(
         "cannot reach the CA minion, which signs the certificates of new nodes, so nothing was"
         " started",
         code="ca-minion-unreachable",
-        problems=[f"minion {ca_minion}: {reason}" for reason in reasons.values()],
-        hint="; ".join(format_minion_hints(settings.nodes, [ca_minion])),
+        problems=[to_problem(Hint(f"minion {ca_minion}: ", reason)) for reason in reasons.values()],
+        hint=join_hints(format_minion_hints(settings.nodes, [ca_minion])),
     )
 
 
 def describe_unresponsive_minions(
     cluster: ClusterContext, settings: Settings, plan: Plan
-) -> list[str]:
+) -> list[Problem]:
     """Return a warning if minions outside the plan do not respond, which slows deployments down."""
     if not plan.deploying:
         return []
@@ -57,15 +64,16 @@ def describe_unresponsive_minions(
             return []
         node_objects = cluster.kube.nodes()
     except ExpandError as error:
-        return [f"cannot check whether all minions respond: {error.message}"]
+        return [to_problem(f"cannot check whether all minions respond: {error.message}")]
 
     impact = "which does not stop the run"
     if list_metalk8s_deployments(cluster, plan):
         # Salt first waits for a response, and then for a sign that the job is still running.
         delay_s = sum(int(cluster.opts.get(key) or 0) for key in ("timeout", "gather_job_timeout"))
         impact += f", but MetalK8s waits {delay_s} s or more for them on each node that it deploys"
-    hints = "; ".join(_list_hints(settings, unresponsive, node_objects))
-    return [f"these minions do not respond, {impact}: {format_first_names(unresponsive)}; {hints}"]
+    hints = join_hints(_list_hints(settings, unresponsive, node_objects))
+    names = format_first_names(unresponsive)
+    return [to_problem(Hint(f"these minions do not respond, {impact}: {names}; ", hints))]
 
 
 def list_metalk8s_deployments(cluster: ClusterContext, plan: Plan) -> list[NodePlan]:
@@ -79,13 +87,13 @@ def list_metalk8s_deployments(cluster: ClusterContext, plan: Plan) -> list[NodeP
 
 def _list_hints(
     settings: Settings, unresponsive: Sequence[str], node_objects: Iterable[NodeObject]
-) -> list[str]:
+) -> list[Text | Problem]:
     """Return hints for the operator on how to reconnect or remove each unresponsive minion."""
     terminating = {get_name(obj): obj for obj in node_objects if termination.is_terminating(obj)}
     active = [name for name in unresponsive if name not in terminating]
-    hints = list(format_minion_hints(settings.nodes, active))
+    hints: list[Text | Problem] = list(format_minion_hints(settings.nodes, active))
     for name in unresponsive[:MAX_MINIONS_PER_HINT]:
         if name in terminating:
             hints.append(termination.explain(terminating[name], settings.nodes.get(name)))
-    hints.append("delete the key of a host that is gone: salt-key --delete NAME")
+    hints.append(Hint("delete the key of a host that is gone: ", Command("salt-key --delete NAME")))
     return hints

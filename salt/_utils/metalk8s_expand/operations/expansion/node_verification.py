@@ -10,7 +10,10 @@ from metalk8s_expand.operations.expansion import pod_verification
 from metalk8s_expand.operations.expansion.operation import RETRY_HINT, Expansion
 from metalk8s_expand.platform.clock import Wait, poll_problems
 from metalk8s_expand.platform.errors import DeployError
-from metalk8s_expand.platform.problems import label_with_node
+from metalk8s_expand.platform.hints import (
+    Hint,
+)
+from metalk8s_expand.platform.problems import Problem, label_with_node
 from metalk8s_expand.runs.operation import Task
 from metalk8s_expand.runs.output.wait_notice import WaitNotice
 from metalk8s_expand.runs.steps import StepName
@@ -46,7 +49,7 @@ def verify_node(expansion: Expansion, node: NodeSpec) -> Task:
     if checks_pod_network:
         yield from _wait_for_pod_network(expansion, node, notice)
 
-    def find_problems() -> list[str]:
+    def find_problems() -> list[Problem]:
         access = expansion.run.cluster.access()
         problems = verification.find_node_problems(
             access, node, restarting_components=KILLED_COMPONENTS
@@ -63,8 +66,8 @@ def verify_node(expansion: Expansion, node: NodeSpec) -> Task:
     try:
         yield from poll_problems(wait, notice.watch(find_problems), run.clock)
     except DeployError as error:
-        advice = verification.advise_on_problems(node.name, error.problems)
-        error.hint = error.hint or node_plan.hint or advice or RETRY_HINT
+        hint = verification.advise_on_problems(node.name, error.problems)
+        error.hint = error.hint or Hint(node_plan.hint or hint or RETRY_HINT)
         raise
     if checks_pod_network and not _has_pod_network_report(expansion, node):
         message = (
@@ -79,7 +82,7 @@ def verify_node(expansion: Expansion, node: NodeSpec) -> Task:
 def _wait_for_pod_network(expansion: Expansion, node: NodeSpec, notice: WaitNotice) -> Task:
     """Wait until the node reports a working Pod network. Raise DeployError if it stays broken."""
 
-    def find_problems() -> list[str]:
+    def find_problems() -> list[Problem]:
         node_obj = expansion.run.cluster.kube.node(node.name)
         termination.ensure_not_terminating(node_obj, "verify", node)
         if node_obj is None or not pod_network.has_network_condition(node_obj):

@@ -19,6 +19,9 @@ from metalk8s_expand.operations.pod_test.runner import SmokeTest
 from metalk8s_expand.operations.preflight.checks.facts import HostFacts
 from metalk8s_expand.operations.preflight.findings import PreflightResult
 from metalk8s_expand.platform.errors import ConflictError, DeployError, ExpandError, PreflightError
+from metalk8s_expand.platform.hints import (
+    Hint,
+)
 from metalk8s_expand.platform.kubernetes.metadata import get_name
 from metalk8s_expand.platform.salt.orchestrations import Orchestrations
 from metalk8s_expand.runs.context import RunContext
@@ -124,7 +127,7 @@ class Expansion(Operation):
                 error = ConflictError(
                     "cannot add the node: its Node was deleted during the run",
                     code="node-deleted",
-                    hint=f"to add it again: {node.command()}",
+                    hint=Hint("to add it again: ", node.command()),
                 )
             elif termination.is_terminating(node_obj):
                 error = termination.build_error(node_obj, "add", node)

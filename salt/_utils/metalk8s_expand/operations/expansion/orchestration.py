@@ -25,7 +25,12 @@ from metalk8s_expand.platform.errors import (
     LockedError,
     UnreachableError,
 )
-from metalk8s_expand.platform.problems import label_with_node
+from metalk8s_expand.platform.hints import (
+    Command,
+    Hint,
+    join_hints,
+)
+from metalk8s_expand.platform.problems import Problem, label_with_node, to_problem
 from metalk8s_expand.platform.salt import orchestration_result
 from metalk8s_expand.platform.salt.saltenv import format_saltenv
 from metalk8s_expand.platform.sanitize import sanitize
@@ -102,7 +107,7 @@ def run_orchestration(
         explanation = explain_failure(result, node.name, job)
         hint = explanation.hint
         if not has_retried_for_learner and _find_failed_registration(expansion, node, result):
-            hint = f"{SLOW_LEARNER_HINT}; otherwise, {hint}"
+            hint = Hint(SLOW_LEARNER_HINT, "; otherwise, ", hint)
         raise DeployError(
             f"{sls} failed",
             code="orchestration-failed",
@@ -161,9 +166,14 @@ def _ensure_job_is_running(
             code="orchestration-timeout",
             node=node.name,
             hint=(
-                "check whether it is still running: salt-run jobs.active; if not, read its result:"
-                f" salt-run jobs.lookup_jid {job}; if the host or its network is just slow, raise"
-                " metalk8s_expand:deploy_timeout in the pillar"
+                Hint(
+                    "check whether it is still running: ",
+                    Command("salt-run jobs.active"),
+                    "; if not, read its result: ",
+                    Command(f"salt-run jobs.lookup_jid {job}"),
+                    "; if the host or its network is just slow, raise"
+                    " metalk8s_expand:deploy_timeout in the pillar",
+                )
             ),
             job=job,
         )
@@ -217,8 +227,8 @@ def _find_failed_registration(
     return failed_states[0] if all(state.name in registration for state in failed_states) else None
 
 
-def _find_conflicting_job(problems: Sequence[str]) -> ConflictingJob | None:
-    match = CONFLICTING_JOB_PATTERN.search("\n".join(problems))
+def _find_conflicting_job(problems: Sequence[Problem]) -> ConflictingJob | None:
+    match = CONFLICTING_JOB_PATTERN.search("\n".join(map(str, problems)))
     if match is None:
         return None
     return ConflictingJob(match["minion"], match["job"], match["function"])
@@ -256,11 +266,13 @@ def _wait_for_conflicting_job(
                 " changed there, and nothing is broken",
                 code="minion-busy",
                 node=node.name,
-                problems=[description],
+                problems=[to_problem(description)],
                 hint=(
-                    "wait for the job to finish, or kill it:"
-                    f" salt {minion} saltutil.kill_job {conflict.job}; then run the same command"
-                    " again"
+                    Hint(
+                        "wait for the job to finish, or kill it: ",
+                        Command(f"salt {minion} saltutil.kill_job {conflict.job}"),
+                        "; then run the same command again",
+                    )
                 ),
                 log=MINION_LOG,
             )
@@ -290,8 +302,8 @@ def _record_tolerated_failures(
     If that state updates the API proxies, the nodes on which it failed are also marked as outdated,
     so that their proxies are updated at the end of the run.
     """
-    failures = "; ".join(orchestration_result.truncate_failures(state.failures))
-    note = f"{state.name!r} failed on other nodes: {failures}"
+    failures = join_hints(orchestration_result.truncate_failures(state.failures))
+    note = Hint(f"{state.name!r} failed on other nodes: ", failures)
     if state.name == PROXY_STATE_ID.format(node=node.name):
         try:
             proxies.mark_stale(expansion.run.cluster.kube, state.failed_minions)
@@ -299,12 +311,14 @@ def _record_tolerated_failures(
             message = f"cannot label the Nodes whose API proxy is outdated: {error.message}"
             expansion.problems.append(label_with_node("api-proxies-outdated", node.name, message))
         else:
-            note += "; their API proxies use the other API servers until an expand updates them"
+            note = Hint(
+                note, "; their API proxies use the other API servers until an expand updates them"
+            )
     expansion.notes.append(label_with_node("state-failed-on-other-nodes", node.name, note))
 
 
 def _raise_if_terminating(
-    expansion: Expansion, node: NodeSpec, step: str, problems: Sequence[str], job: str
+    expansion: Expansion, node: NodeSpec, step: str, problems: Sequence[Problem], job: str
 ) -> None:
     """Raise ConflictError if the Node of a failed job is terminating, since no retry can work."""
     try:
@@ -314,6 +328,6 @@ def _raise_if_terminating(
         return
     if node_obj is not None and termination.is_terminating(node_obj):
         error = termination.build_error(node_obj, step, node)
-        error.problems = tuple(sanitize(problem) for problem in problems)
+        error.problems = tuple(problem.transform(sanitize) for problem in problems)
         error.job = job
         raise error

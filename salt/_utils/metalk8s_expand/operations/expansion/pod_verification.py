@@ -28,8 +28,13 @@ from metalk8s_expand.operations.registration import node_registration
 from metalk8s_expand.platform.clock import Wait, poll_problems, run_polling
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.errors import DeployError
+from metalk8s_expand.platform.hints import (
+    Hint,
+    Text,
+    join_hints,
+)
 from metalk8s_expand.platform.kubernetes.metadata import get_name
-from metalk8s_expand.platform.problems import Problem
+from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.runs.operation import Task
 from metalk8s_expand.runs.output.wait_notice import WaitNotice
 
@@ -49,7 +54,7 @@ def wait_for_subnet(expansion: Expansion, name: str) -> Task:
     """Wait for the podCIDR, if one is needed. On timeout, cordon the Node and raise DeployError."""
     kube = expansion.run.cluster.kube
 
-    def find_problems() -> list[str]:
+    def find_problems() -> list[Problem]:
         node_obj = kube.node(name) if expansion.uses_pod_subnets else None
         return pod_subnets.find_missing_subnets([node_obj] if node_obj else [])
 
@@ -63,7 +68,7 @@ def wait_for_subnet(expansion: Expansion, name: str) -> Task:
     try:
         yield from poll_problems(wait, find_problems, expansion.run.clock)
     except DeployError as error:
-        if not any(getattr(problem, "code", None) == error.code for problem in error.problems):
+        if not any(problem.code == error.code for problem in error.problems):
             # The API is down, which says nothing about the subnet. The next check waits for it.
             return
         yield from _cordon(expansion, name)
@@ -108,10 +113,10 @@ def _explain_hold(error: DeployError) -> DeployError:
     message = error.message
     if not is_node_at_fault(error):
         message = f"the node failed an earlier test, and {message}"
-    return _build_failure(error, message, f"{RELEASE_HINT}; {error.hint}")
+    return _build_failure(error, message, join_hints([RELEASE_HINT, error.hint]))
 
 
-def _build_failure(error: DeployError, message: str, hint: str | None) -> DeployError:
+def _build_failure(error: DeployError, message: str, hint: Text | None) -> DeployError:
     return DeployError(
         message,
         code="probe-failed",
@@ -181,16 +186,16 @@ def _select_other_nodes(expansion: Expansion, plan: Plan, names: Sequence[str] |
     return [node.name for node in expansion.settings.select_nodes(names) if node.name in candidates]
 
 
-def list_untested(expansion: Expansion, plan: Plan) -> list[str]:
+def list_untested(expansion: Expansion, plan: Plan) -> list[Problem]:
     """Return the report's entries for the tests that did not run or were inconclusive."""
     if not expansion.pod_test_results:
-        return [] if expansion.probe or plan.is_empty else [UNTESTED_NOTE]
-    names_by_reason: dict[str, list[str]] = {}
+        return [] if expansion.probe or plan.is_empty else [to_problem(UNTESTED_NOTE)]
+    names_by_reason: dict[Hint, list[str]] = {}
     for name, error in expansion.pod_test_results.items():
         if error and not is_node_at_fault(error):
             names_by_reason.setdefault(error.summary, []).append(name)
     return [
-        f"whether Pods work on {format_first_names(names)}: {reason}"
+        to_problem(Hint(f"whether Pods work on {format_first_names(names)}: ", reason))
         for reason, names in names_by_reason.items()
     ]
 
@@ -203,7 +208,7 @@ def mark_pending(expansion: Expansion, name: str) -> Task:
 
 
 def _read_earlier_failure(expansion: Expansion, name: str) -> Task:
-    def read() -> list[str]:
+    def read() -> list[Problem]:
         if has_failed_smoke_test(expansion.run.cluster.kube.node(name) or {}):
             expansion.earlier_pod_test_failures.add(name)
         return []
@@ -230,7 +235,7 @@ def _cordon(expansion: Expansion, name: str) -> Polling:
 
 
 def _update_node(expansion: Expansion, write: Callable[[], object]) -> Polling:
-    def attempt() -> list[str]:
+    def attempt() -> list[Problem]:
         write()
         return []
 

@@ -20,8 +20,13 @@ from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan
 from metalk8s_expand.operations.expansion.scheduler import skip_if_stopped
 from metalk8s_expand.platform.clock import Wait, wait_until
 from metalk8s_expand.platform.errors import DeadlineError, DeployError
+from metalk8s_expand.platform.hints import (
+    Hint,
+    Text,
+    join_hints,
+)
 from metalk8s_expand.platform.kubernetes.metadata import get_name
-from metalk8s_expand.platform.problems import describe_node
+from metalk8s_expand.platform.problems import Problem, describe_node, to_problem
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.operation import build_node_error
 from metalk8s_expand.runs.output.wait_notice import WaitNotice
@@ -45,7 +50,7 @@ def _list_pending_pods(run: RunContext) -> set[str]:
 
 def wait_for_recovery(
     expansion: Expansion, plan: Plan, already_unready: Collection[str]
-) -> list[str]:
+) -> list[Problem]:
     """Wait for the plan's unhealthy nodes, and for the Pods that its deployments have restarted.
 
     MetalK8s's deployment kills the controller manager on every master, unless the run skips that
@@ -102,15 +107,18 @@ class _RecoveryMonitor:
             expansion.heartbeats.baseline, names, VERIFY_TIMEOUT_S, expansion.run.clock.now()
         )
         # Why waiting cannot help, by node name.
-        self._unrecoverable: dict[str, str] = {}
+        self._unrecoverable: dict[str, Text | Problem] = {}
         self.node_problems = {
-            name: ["its state is unknown: the API requests did not all succeed"] for name in names
+            name: [to_problem("its state is unknown: the API requests did not all succeed")]
+            for name in names
         }
-        self.pod_problems: list[str] = []
+        self.pod_problems: list[Problem] = []
         if checks_pods:
-            self.pod_problems.append("cannot check the control-plane Pods: the API requests failed")
+            self.pod_problems.append(
+                to_problem("cannot check the control-plane Pods: the API requests failed")
+            )
 
-    def poll(self) -> list[str]:
+    def poll(self) -> list[Problem]:
         """Check the nodes and Pods once, and return the problems that may still go away.
 
         Nodes that have been offline for long or cannot recover by themselves are left out. The list
@@ -131,7 +139,7 @@ class _RecoveryMonitor:
         remaining += self.pod_problems
         if remaining and not self._has_announced_wait:
             self._has_announced_wait = True
-            message = f"waiting until this recovers: {'; '.join(remaining)}"
+            message = Hint("waiting until this recovers: ", join_hints(remaining))
             run.progress("", StepName.VERIFY, message)
         return [] if run.stop_requested() else remaining
 
@@ -141,7 +149,7 @@ class _RecoveryMonitor:
         hint = node_plan.hint
         if node_plan.name in self._unrecoverable:
             # This explanation already includes the commands to run.
-            problems = [self._unrecoverable[node_plan.name]]
+            problems = [to_problem(self._unrecoverable[node_plan.name])]
             hint = None
         return DeployError(
             f"the node is deployed, but still not healthy after {elapsed:.0f} s",
@@ -157,7 +165,7 @@ class _RecoveryMonitor:
         node_objects = {get_name(node_obj): node_obj for node_obj in access.kube.nodes()}
         registered = [node for node in self._nodes if node.name in node_objects]
         members = list_etcd_members(access, registered)
-        problems: dict[str, list[str]] = {
+        problems: dict[str, list[Problem]] = {
             node.name: [describe_node("node-not-registered", node.name, "is not registered")]
             for node in self._nodes
         }

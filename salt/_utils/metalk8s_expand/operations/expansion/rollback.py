@@ -37,6 +37,12 @@ from metalk8s_expand.platform.errors import (
     StoppedError,
     UnreachableError,
 )
+from metalk8s_expand.platform.hints import (
+    Command,
+    Hint,
+    Text,
+    join_hints,
+)
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.locking.rules import LockLostError
@@ -147,7 +153,7 @@ def roll_back(expansion: Expansion, node: NodeSpec, keeps_node: bool = False) ->
         run.journal.forget_created_node(node.name)
 
 
-def remove_unstarted_member(run: RunContext, node: NodeSpec) -> Generator[None, None, str | None]:
+def remove_unstarted_member(run: RunContext, node: NodeSpec) -> Generator[None, None, Text | None]:
     """Remove the node's etcd member if it is an unresponsive learner or a voter that never started.
 
     This handles members that the deployment's own states have added, and never promotes one. A
@@ -177,7 +183,7 @@ def remove_unstarted_member(run: RunContext, node: NodeSpec) -> Generator[None, 
     kind = "learner" if member.learner else "member"
     label = f"its etcd {kind} {member.display_name}"
     if problems := quorum.find_remove_problems(members, member.id):
-        return f"{label} is kept: {'; '.join(problems)}"
+        return Hint(f"{label} is kept: ", join_hints(problems))
     run.lock.check()
     etcd.remove(member.id)
     return f"{label} was removed: {member.error or 'it did not respond'}"
@@ -208,7 +214,7 @@ def delete_node_without_kubelet(run: RunContext, node: NodeSpec) -> str | None:
     return "its Node was deleted: no kubelet has ever reported on it"
 
 
-def describe_final_state(run: RunContext, node: NodeSpec) -> str:
+def describe_final_state(run: RunContext, node: NodeSpec) -> Text:
     """Describe the state in which a failed node was left, in one line."""
     try:
         node_obj = run.cluster.kube.node(node.name)
@@ -217,15 +223,15 @@ def describe_final_state(run: RunContext, node: NodeSpec) -> str:
     if node_obj is None:
         return "there is no Node of this name"
     if termination.is_terminating(node_obj):
-        return str(termination.describe(node_obj))
+        return Hint(termination.describe(node_obj))
     cordon = _describe_cordon(node, node_obj)
     if not health.is_deployed(node_obj):
-        return f"registered, {cordon}; no kubelet has reported"
-    readiness = "; ".join(health.find_ready_problems(node_obj)) or "Ready"
-    return f"{readiness}; {cordon}"
+        return Hint("registered, ", cordon, "; no kubelet has reported")
+    readiness = join_hints(health.find_ready_problems(node_obj)) or "Ready"
+    return Hint(readiness, "; ", cordon)
 
 
-def _describe_cordon(node: NodeSpec, node_obj: NodeObject) -> str:
+def _describe_cordon(node: NodeSpec, node_obj: NodeObject) -> Text:
     """Describe who cordoned the Node.
 
     The next run removes the cordon of a failed deployment, but never that of an operator.
@@ -236,8 +242,9 @@ def _describe_cordon(node: NodeSpec, node_obj: NodeObject) -> str:
     if is_cordoned_by_deployment(node_obj):
         return f"cordoned by {owner}, so it takes no Pods; the next expand deploys it again"
     if owner:
-        return (
+        return Hint(
             f"cordoned by {owner}, so it takes no Pods; once it is healthy, run on the bootstrap"
-            f" node: kubectl uncordon {node.name}"
+            f" node: ",
+            Command(f"kubectl uncordon {node.name}"),
         )
     return "not cordoned"

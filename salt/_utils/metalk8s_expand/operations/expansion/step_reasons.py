@@ -11,7 +11,11 @@ from dataclasses import dataclass
 
 from metalk8s_expand.cluster.nodes import health
 from metalk8s_expand.cluster.nodes.cordon import awaits_smoke_test, is_cordoned_by_us
+from metalk8s_expand.platform.hints import (
+    Text,
+)
 from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.problems import Problem
 
 # ``planning/render.py`` recognizes a new node by these two reasons.
 NO_NODE = "no Node of this name exists"
@@ -24,17 +28,17 @@ class NodeDiagnosis:
     """What is wrong with a node, and what would repair it. The defaults describe a healthy node."""
 
     # The node's current health problems.
-    problems: tuple[str, ...] = ()
+    problems: tuple[Problem, ...] = ()
     # Why the master cannot reach the minion, although the host is up.
-    reconnect_reason: str | None = None
+    reconnect_reason: Text | None = None
     # Whether the operator passed ``redeploy=True``.
     redeploy: bool = False
     # Why only a new deployment can repair the node.
-    deploy_reason: str | None = None
+    deploy_reason: Text | None = None
     # What the operator should do if the problems persist.
-    hint: str | None = None
+    hint: Text | None = None
     # Why the run must reject the node, with the commands that can fix it instead.
-    blocker: str | None = None
+    blocker: Problem | None = None
 
 
 @dataclass(frozen=True)
@@ -62,13 +66,13 @@ def reason_to_register(node: DeclaredNode) -> str | None:
     return f"the Node differs from the declaration in {node.change_count} {noun}"
 
 
-def reason_to_reconnect(node: DeclaredNode) -> str | None:
+def reason_to_reconnect(node: DeclaredNode) -> Text | None:
     if node.condition is None:
         return None
     return node.condition.reconnect_reason
 
 
-def reason_to_deploy(node: DeclaredNode) -> str | None:
+def reason_to_deploy(node: DeclaredNode) -> Text | None:
     """Return why the node has to be deployed, for the first time or again, or None."""
     if node.node_obj is None or not health.is_deployed(node.node_obj):
         return NEVER_DEPLOYED
@@ -83,7 +87,7 @@ def reason_to_check_host(node: DeclaredNode) -> str | None:
     return "the expansion will change the host" if reason_to_deploy(node) else None
 
 
-def reason_to_prepare(node: DeclaredNode) -> str | None:
+def reason_to_prepare(node: DeclaredNode) -> Text | None:
     reason = reason_to_deploy(node)
     return reason if reason and node.can_prepare() else None
 

@@ -25,6 +25,10 @@ from metalk8s_expand.operations.preflight import cluster_checks
 from metalk8s_expand.operations.registration import node_registration
 from metalk8s_expand.platform.clock import Wait, poll_problems
 from metalk8s_expand.platform.errors import QuorumError
+from metalk8s_expand.platform.hints import (
+    Hint,
+)
+from metalk8s_expand.platform.problems import Problem
 from metalk8s_expand.platform.salt.saltenv import ORCHESTRATION, PREPARATION
 from metalk8s_expand.runs.operation import Task
 from metalk8s_expand.runs.output.wait_notice import WaitNotice
@@ -51,7 +55,7 @@ def wait_for_control_plane(expansion: Expansion, node: NodeSpec) -> Task:
         run.progress.set_detail(node.name, StepName.HEALTH, "waiting for the etcd snapshot")
         expansion.snapshot = yield from expansion.background_snapshot.wait()
 
-    def find_problems() -> list[str]:
+    def find_problems() -> list[Problem]:
         problems = cluster_checks.find_health_problems(cluster, expansion.settings, [node])
         return problems or voter_restarts.find_problems(cluster, [node_plan])
 
@@ -141,7 +145,7 @@ def _prepare_etcd_member(expansion: Expansion, node: NodeSpec, etcd_join: EtcdJo
     other_addresses = set(facts.get("addresses") or ()) - {node.address}
     learner = Learner(run, node.name, etcd_members.format_peer_url(node.address), other_addresses)
     if outcome := (yield from learner.promote_or_remove()):
-        run.progress(node.name, StepName.DEPLOY, f"{outcome}; an earlier run had added it")
+        run.progress(node.name, StepName.DEPLOY, Hint(outcome, "; an earlier run had added it"))
     if learner.find_member() is not None:
         return
     yield from learner.wait_until_safe_to_add()

@@ -9,9 +9,14 @@ from metalk8s_expand.cluster.nodes import health, roles
 from metalk8s_expand.deployments.metalk8s.adjustments.rules import CONTROLLER_MANAGER
 from metalk8s_expand.platform.clock import Clock, Wait, poll_problems
 from metalk8s_expand.platform.errors import DeployError
+from metalk8s_expand.platform.hints import (
+    Command,
+    Hint,
+)
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE, get_name
 from metalk8s_expand.platform.kubernetes.types import PodObject
+from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.runs.operation import Task
 
 # The kubelet waits up to five minutes before it restarts a crash-looping container.
@@ -41,7 +46,7 @@ def restart_all(
             raise DeployError(
                 f"cannot restart {CONTROLLER_MANAGER} on {master}: its minion did not stop it",
                 code="controller-manager-restart-failed",
-                hint=f"on {master}, run: pkill --full {CONTROLLER_MANAGER}",
+                hint=Hint(f"on {master}, run: ", Command(f"pkill --full {CONTROLLER_MANAGER}")),
             )
         yield from _wait_for_restart(cluster.kube, master, restart_count, clock)
 
@@ -49,13 +54,13 @@ def restart_all(
 def _wait_for_restart(kube: Kube, master: str, restart_count: int, clock: Clock) -> Task:
     pod = f"{CONTROLLER_MANAGER}-{master}"
 
-    def find_problems() -> list[str]:
+    def find_problems() -> list[Problem]:
         has_restarted = _count_restarts_if_ready(kube, master) not in (None, restart_count)
-        return [] if has_restarted else [f"Pod {pod} is not Ready after its restart"]
+        return [] if has_restarted else [to_problem(f"Pod {pod} is not Ready after its restart")]
 
-    hint = (
-        "find the cause on the bootstrap node:"
-        f" kubectl --namespace {SYSTEM_NAMESPACE} describe pod {pod}"
+    hint = Hint(
+        "find the cause on the bootstrap node: ",
+        Command(f"kubectl --namespace {SYSTEM_NAMESPACE} describe pod {pod}"),
     )
     wait = Wait(
         f"{pod} to restart",

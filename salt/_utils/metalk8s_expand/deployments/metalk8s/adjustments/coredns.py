@@ -6,6 +6,7 @@ from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.kubernetes.api import FORBIDDEN, MERGE_PATCH
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.timestamps import format_micro_time
+from metalk8s_expand.platform.problems import Problem, to_problem
 
 DEPLOYMENT = "/apis/apps/v1/namespaces/kube-system/deployments/coredns"
 RESTARTED_AT = "kubectl.kubernetes.io/restartedAt"
@@ -27,15 +28,15 @@ def may_restart(kube: Kube) -> bool:
     return True
 
 
-def find_rollout_problems(kube: Kube) -> list[str]:
+def find_rollout_problems(kube: Kube) -> list[Problem]:
     """Return why the rolling restart is not complete, or nothing once all old Pods are gone."""
     deployment = kube.get(DEPLOYMENT) or {}
     metadata = deployment.get("metadata") or {}
     status = deployment.get("status") or {}
     if status.get("observedGeneration", 0) < metadata.get("generation", 0):
-        return ["the restart of CoreDNS has not started yet"]
+        return [to_problem("the restart of CoreDNS has not started yet")]
     if status.get("updatedReplicas", 0) < status.get("replicas", 0):
-        return ["CoreDNS still has Pods from before its restart"]
+        return [to_problem("CoreDNS still has Pods from before its restart")]
     return []
 
 

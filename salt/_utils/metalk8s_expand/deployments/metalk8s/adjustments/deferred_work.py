@@ -31,10 +31,16 @@ from metalk8s_expand.platform.errors import (
     ExpandError,
     UnreachableError,
 )
+from metalk8s_expand.platform.hints import (
+    Command,
+    Hint,
+    Text,
+)
 from metalk8s_expand.platform.kubernetes.api import FORBIDDEN
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE
 from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.journal.record import JournalRecord
 from metalk8s_expand.runs.operation import Task
@@ -85,7 +91,7 @@ class DeferredWorkRunner:
 
     run: RunContext
     # The notes of the run's report, which this class appends to.
-    notes: list[str]
+    notes: list[Problem]
     phases: PhaseLog
     has_restarted_dns: bool = False
     # The controller managers are restarted at most once per run, for all nodes together.
@@ -148,9 +154,9 @@ class DeferredWorkRunner:
                     journal.clear_deferred_work(kind, [name])
 
     def _wait_for_pods(self, name: str, error: type[ExpandError]) -> Task:
-        hint = (
-            "see why the Pods are not created:"
-            f" kubectl --namespace {SYSTEM_NAMESPACE} describe daemonsets"
+        hint = Hint(
+            "see why the Pods are not created: ",
+            Command(f"kubectl --namespace {SYSTEM_NAMESPACE} describe daemonsets"),
         )
         wait = Wait(
             "the Pods of the DaemonSets",
@@ -164,7 +170,7 @@ class DeferredWorkRunner:
         notice = WaitNotice(run.progress, run.clock, name, StepName.VERIFY)
         yield from poll_problems(wait, notice.watch(lambda: self._find_problems(name)), run.clock)
 
-    def _find_problems(self, name: str) -> list[str]:
+    def _find_problems(self, name: str) -> list[Problem]:
         """Return a message for each kube-system DaemonSet whose Pod is missing on this node.
 
         If RBAC forbids listing DaemonSets, this adds a note to the report and returns no problems.
@@ -176,9 +182,11 @@ class DeferredWorkRunner:
             if error.cause != FORBIDDEN:
                 raise
             self._note_once(
-                "cannot verify that the new nodes have their DaemonSet Pods, because the master"
-                " is not allowed to list DaemonSets; to allow it:"
-                f" kubectl apply -f {locate_document('expand-rbac.yaml.j2')}"
+                Hint(
+                    "cannot verify that the new nodes have their DaemonSet Pods, because the master"
+                    " is not allowed to list DaemonSets; to allow it: ",
+                    Command(f"kubectl apply -f {locate_document('expand-rbac.yaml.j2')}"),
+                )
             )
             return []
         node_obj = kube.node(name)
@@ -186,7 +194,7 @@ class DeferredWorkRunner:
             return []
         missing = daemon_sets.find_missing(node_obj, all_daemon_sets, kube.list_system_pods(name))
         return [
-            f"DaemonSet {SYSTEM_NAMESPACE}/{daemon_set} has no Pod on {name}"
+            to_problem(f"DaemonSet {SYSTEM_NAMESPACE}/{daemon_set} has no Pod on {name}")
             for daemon_set in missing
         ]
 
@@ -215,6 +223,7 @@ class DeferredWorkRunner:
         if masters:
             self._note_once(f"restarted the controller managers: {name} had no DaemonSet Pods")
 
-    def _note_once(self, note: str) -> None:
+    def _note_once(self, text: Text) -> None:
+        note = to_problem(text)
         if note not in self.notes:
             self.notes.append(note)

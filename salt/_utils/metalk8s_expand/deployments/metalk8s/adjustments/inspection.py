@@ -24,6 +24,7 @@ from metalk8s_expand.operations.expansion.minion_checks import list_metalk8s_dep
 from metalk8s_expand.operations.expansion.planning.plan import Plan
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.errors import DeployError, UnreachableError
+from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.salt import saltenv, state_calls
 from metalk8s_expand.platform.salt.file_server import FileServer
 from metalk8s_expand.platform.salt.sls_renderer import SlsRenderer, open_renderer
@@ -271,7 +272,7 @@ class _Inspector:
 
 def _build_warnings(
     inspections: Mapping[str, Inspection], adjustments: Mapping[str, Adjustments], voter_count: int
-) -> list[str]:
+) -> list[Problem]:
     """Return a warning for each disruption by MetalK8s's deployment that cannot be avoided.
 
     The possible disruptions are adding an etcd voter before it runs, killing the controller
@@ -288,10 +289,11 @@ def _build_warnings(
 
     def warn(names: list[str], disruption: str) -> None:
         if names:
-            warnings.append(
+            message = (
                 f"MetalK8s's deployment of {format_first_names(names)} {disruption}. This is not"
                 f" avoided because {inspections[names[0]].reason}"
             )
+            warnings.append(to_problem(message))
 
     warn(
         [name for name in adjustments if adjustments[name].etcd_join == EtcdJoin.VOTER],

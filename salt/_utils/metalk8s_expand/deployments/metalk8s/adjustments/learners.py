@@ -28,6 +28,12 @@ from metalk8s_expand.platform.errors import (
     QuorumError,
     UnreachableError,
 )
+from metalk8s_expand.platform.hints import (
+    Hint,
+    Text,
+    join_hints,
+)
+from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.operation import Task
 from metalk8s_expand.runs.output.wait_notice import WaitNotice
@@ -71,7 +77,7 @@ class Learner:
         self._is_removed = False
         self.is_voter = False
         # Why the last attempt did not promote it.
-        self._reasons: Sequence[str] = ()
+        self._reasons: Sequence[Problem] = ()
 
     def find_member(self) -> Member | None:
         """Return the etcd member at this node's peer URL, or None. Its health is not queried."""
@@ -80,7 +86,7 @@ class Learner:
     def wait_until_safe_to_add(self) -> Task:
         """Wait until etcd can add this member without risk to its quorum, or raise QuorumError."""
 
-        def find_problems() -> list[str]:
+        def find_problems() -> list[Problem]:
             return quorum.find_add_problems(self._etcd.members(), self._name, self._peer_url)
 
         run = self._run
@@ -118,7 +124,7 @@ class Learner:
         try:
             result = self._try_to_promote()
         except ExpandError as error:
-            result = Pending((error.summary,))
+            result = Pending((to_problem(error.summary),))
         if isinstance(result, Pending):
             if result.reasons != self._reasons:
                 log.debug("learner %s is not promoted yet: %r", self._name, result.reasons)
@@ -147,17 +153,18 @@ class Learner:
         except DeadlineError:
             return False
 
-    def promote_or_remove(self, is_wanted: bool = True) -> Generator[object, None, str | None]:
+    def promote_or_remove(self, is_wanted: bool = True) -> Generator[object, None, Text | None]:
         """Promote the learner if it is wanted and catches up, and remove it otherwise.
 
         No deployment of the node may be running. Return a description of what was done, or None if
         there is no learner. Raises QuorumError if the removal would be unsafe for etcd's quorum.
         """
         member = self.find_member()
+        outcome: Text | None
         if member is None or not member.learner:
             outcome = None
         elif not is_wanted:
-            self._reasons = ("it is no longer declared",)
+            self._reasons = (to_problem("it is no longer declared"),)
             outcome = self._remove()
         elif member.name and (yield from self.wait_for_promotion()):
             outcome = f"its etcd learner {member.display_name} was promoted"
@@ -166,7 +173,7 @@ class Learner:
         self._run.journal.forget_learner(self._name)
         return outcome
 
-    def _remove(self) -> str | None:
+    def _remove(self) -> Text | None:
         members = self._etcd.members()
         member = find_by_peer_url(members, self._peer_url)
         # A promotion whose response was lost may have succeeded.
@@ -183,14 +190,14 @@ class Learner:
         self._run.lock.check()
         self._etcd.remove(member.id)
         self._is_removed = True
-        cause = "; ".join(self._reasons) or "it has not started"
-        return f"its etcd learner {member.display_name} was removed: {cause}"
+        cause = join_hints(self._reasons) or "it has not started"
+        return Hint(f"its etcd learner {member.display_name} was removed: ", cause)
 
     def _try_to_add(self) -> bool | Pending:
         try:
             return try_add(self._etcd, self._name, self._peer_url, self._run.lock.check)
         except UnreachableError as error:
-            return Pending((error.summary,))
+            return Pending((to_problem(error.summary),))
 
     def _try_to_promote(self) -> bool | Pending:
         # First check with a single request whether the learner has started, because the safety
@@ -200,9 +207,9 @@ class Learner:
             return try_promote(self._etcd, self._peer_url, self._run.lock.check)
         if address := self._find_other_address_in_use():
             # MetalK8s is about to add a voter at that address, which this learner would block.
-            self._reasons = (f"MetalK8s deploys the node at {address}",)
+            self._reasons = (to_problem(f"MetalK8s deploys the node at {address}"),)
             self._run.progress(self._name, PROGRESS_LABEL, self._remove() or "")
-        return Pending((f"etcd member {member.display_name} has not started",))
+        return Pending((to_problem(f"etcd member {member.display_name} has not started"),))
 
     def _find_other_address_in_use(self) -> str | None:
         """Return the control-plane IP that MetalK8s has chosen, if it differs from the peer URL's.

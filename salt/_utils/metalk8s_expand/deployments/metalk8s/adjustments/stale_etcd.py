@@ -19,7 +19,9 @@ from metalk8s_expand.cluster.hosts import roster
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.operations.preflight.checks.facts import HostFacts
 from metalk8s_expand.platform.errors import DeployError, QuorumError
-from metalk8s_expand.platform.hints import format_command
+from metalk8s_expand.platform.hints import (
+    build_command,
+)
 from metalk8s_expand.platform.parsing.schema import Schema
 from metalk8s_expand.platform.remote import clear_etcd
 from metalk8s_expand.platform.sanitize import sanitize
@@ -85,5 +87,5 @@ def _choose_hint(node: NodeSpec, is_other_member: bool) -> str:
         )
     return (
         "fix that and run the same command again, or reset the host first:"
-        f" {format_command('remove_node', node.name)}"
+        f" {build_command('remove_node', node.name)}"
     )

@@ -14,7 +14,12 @@ from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan
 from metalk8s_expand.operations.expansion.step_reasons import DeclaredNode, NodeDiagnosis
 from metalk8s_expand.operations.expansion.step_table import EXPANSION_STEPS
 from metalk8s_expand.operations.registration.blockers import find_blocker
+from metalk8s_expand.platform.hints import (
+    Hint,
+    Text,
+)
 from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.runs.steps import select_steps
 
 
@@ -77,11 +82,11 @@ def build_node_plan(
     """
     changes = manifest.find_drift(node, node_obj or {}, owned)
     diagnosis = condition or NodeDiagnosis()
-    blocker = diagnosis.blocker
+    blocker: Text | Problem | None = diagnosis.blocker
     if node_obj is not None:
-        blocker = find_blocker(node, node_obj, blocker or "") or blocker
+        blocker = find_blocker(node, node_obj, Hint(blocker or "")) or blocker
     if blocker:
-        return NodePlan(node, changes=changes, blocker=blocker)
+        return NodePlan(node, changes=changes, blocker=to_problem(blocker))
 
     declared_node = DeclaredNode(node_obj, len(changes), condition, lambda: can_prepare(node))
     return NodePlan(

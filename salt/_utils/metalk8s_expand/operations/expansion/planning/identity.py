@@ -24,11 +24,11 @@ from metalk8s_expand.operations.expansion.planning.schema import (
     WaveData,
 )
 from metalk8s_expand.platform.console.names import format_first_names
-from metalk8s_expand.platform.problems import Problem
+from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.runs.steps import StepName
 
 # The keys of ``NodePlanData`` that hold messages.
-MESSAGE_KEYS = ("problems", "remedy", "refused")
+MESSAGE_KEYS = ("problems", "remedy", "refused", "commands")
 SSH_ANNOTATION_PATH_PREFIX = "metadata.annotations[metalk8s.scality.com/ssh-"
 
 # A ``NodePlanData`` without messages. Its keys depend on the release that saved the plan.
@@ -73,7 +73,7 @@ def compute_identity(plan: PlanContent) -> PlanIdentity:
     return identity
 
 
-def describe_differences(old_plan: PlanContent, new_plan: PlanContent) -> list[str]:
+def describe_differences(old_plan: PlanContent, new_plan: PlanContent) -> list[Problem]:
     """Return one message for each difference between two plans.
 
     The plans may come from different releases, so a key that only one of them has is ignored.
@@ -83,13 +83,13 @@ def describe_differences(old_plan: PlanContent, new_plan: PlanContent) -> list[s
     if node_differences := _describe_node_differences(old, new):
         return node_differences
     if old["nodes"] != new["nodes"]:
-        return ["other nodes are selected or declared"]
+        return [to_problem("other nodes are selected or declared")]
     if old["waves"] != new["waves"]:
-        return ["the waves changed"]
+        return [to_problem("the waves changed")]
     # Work that is no longer needed does not invalidate the operator's approval.
     approved = old.get("pending_work", {})
     return [
-        f"{kind} is now needed for {format_first_names(added)}"
+        to_problem(f"{kind} is now needed for {format_first_names(added)}")
         for kind, names in new.get("pending_work", {}).items()
         if (added := sorted(set(names).difference(approved.get(kind, ()))))
     ]
@@ -129,11 +129,11 @@ def _compute_node_identity(node_plan: NodePlanData) -> NodeIdentity:
     return identity
 
 
-def _describe_node_differences(old: PlanIdentity, new: PlanIdentity) -> list[str]:
+def _describe_node_differences(old: PlanIdentity, new: PlanIdentity) -> list[Problem]:
     old_nodes = {str(node["node"]): node for node in old["changed"]}
     new_nodes = {str(node["node"]): node for node in new["changed"]}
 
-    def describe(name: str, message: str) -> str:
+    def describe(name: str, message: str) -> Problem:
         return Problem("node-plan-changed", message, name, f"node {name}: ")
 
     removed = [

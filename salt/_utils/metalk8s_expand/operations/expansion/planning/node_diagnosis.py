@@ -29,7 +29,11 @@ from metalk8s_expand.operations.preflight.cluster_checks import select_control_p
 from metalk8s_expand.operations.preflight.hosts import find_missing_files
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import UnreachableError
+from metalk8s_expand.platform.hints import (
+    Text,
+)
 from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.salt import orchestration_result
 from metalk8s_expand.platform.salt.minions import find_unreachable_minions
 from metalk8s_expand.platform.salt.orchestrations import Orchestrations
@@ -69,7 +73,7 @@ def find_unfinished_deployments(
     nodes: Sequence[NodeSpec],
     node_objects: Mapping[str, NodeObject],
     last_deployments: Mapping[str, LastDeployment],
-) -> dict[str, str]:
+) -> dict[str, Text]:
     """Return the nodes whose last deployment did not finish, each with an explanation."""
     reasons = {}
     for node in nodes:
@@ -177,7 +181,7 @@ def _add_host_diagnosis(
         return condition
     problems = condition.problems
     if host.connection_error:
-        problems += (f"its host is unreachable over SSH: {host.connection_error}",)
+        problems += (to_problem(f"its host is unreachable over SSH: {host.connection_error}"),)
     return replace(condition, problems=problems, hint=format_repair_hint(node, host, members))
 
 
@@ -193,7 +197,7 @@ def find_component_problems(
     nodes: Sequence[NodeSpec],
     node_objects: Mapping[str, NodeObject],
     members: Sequence[Member] | None,
-) -> dict[str, list[str]]:
+) -> dict[str, list[Problem]]:
     """Return the problems of the components that run on each node, by node name.
 
     Labels and taints that differ from the pillar are left out, because the ``register`` step
@@ -215,12 +219,12 @@ def find_interrupted_upgrades(
     nodes: Sequence[NodeSpec],
     node_objects: Mapping[str, NodeObject],
     conditions: Mapping[str, NodeDiagnosis],
-) -> dict[str, str]:
+) -> dict[str, Text]:
     """Return an error message, by node name, for each node whose MetalK8s upgrade was interrupted.
 
     Only nodes that the run would deploy, or that MetalK8s has left cordoned, are examined.
     """
-    blockers = {}
+    blockers: dict[str, Text] = {}
     for node in nodes:
         node_obj = node_objects[node.name]
         condition = conditions[node.name]

@@ -12,6 +12,9 @@ from metalk8s_expand.deployments.metalk8s.adjustments import learners
 from metalk8s_expand.deployments.metalk8s.adjustments.deferred_work import find_deferred_work
 from metalk8s_expand.operations.expansion.planning.plan import Plan
 from metalk8s_expand.platform.errors import UnreachableError
+from metalk8s_expand.platform.hints import (
+    Hint,
+)
 from metalk8s_expand.platform.kubernetes.metadata import get_name
 from metalk8s_expand.platform.problems import Problem, label_with_node
 from metalk8s_expand.runs.journal.reader import read_journal
@@ -50,8 +53,10 @@ def _add_outdated_proxies(cluster: ClusterContext, plan: Plan) -> Plan:
     try:
         pending = proxy_update.find_pending(cluster)
     except UnreachableError as error:
-        warning = Problem("api-proxies-unknown", f"cannot read the API proxies: {error.as_problem}")
-        return replace(plan, warnings=(*plan.warnings, warning))
+        warning = Problem(
+            "api-proxies-unknown", Hint("cannot read the API proxies: ", error.as_problem)
+        )
+        return plan.add_warnings(warning)
     if not pending:
         return plan
     work = {**plan.deferred_work, UPDATE_PROXIES: pending}
@@ -75,5 +80,5 @@ def _add_affected_proxies(cluster: ClusterContext, plan: Plan) -> Plan:
     is_repair = bool(masters) and all(master.is_deployed for master in masters)
     if is_repair and cluster.uses_metalk8s(masters[0].node.version):
         message = "each API proxy that does not list all API servers restarts at the end"
-        plan = replace(plan, warnings=(*plan.warnings, Problem(PROXY_RESTART_CODE, message)))
+        plan = plan.add_warnings(Problem(PROXY_RESTART_CODE, message))
     return replace(plan, api_proxies=tuple(sorted(affected.union(plan.api_proxies))))

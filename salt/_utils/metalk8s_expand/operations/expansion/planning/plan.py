@@ -36,7 +36,11 @@ from metalk8s_expand.operations.expansion.planning.schema import (
     WaveData,
 )
 from metalk8s_expand.platform.errors import ConflictError, ExpandError, SettingsError
-from metalk8s_expand.platform.problems import serialize_texts
+from metalk8s_expand.platform.hints import (
+    Text,
+    serialize_commands,
+)
+from metalk8s_expand.platform.problems import Problem, serialize_texts, to_problem
 from metalk8s_expand.runs.plans import EXPANSION_PLAN_COMMAND, build_rejection, compute_digest
 from metalk8s_expand.runs.steps import PlannedStep, Step, StepName
 
@@ -51,15 +55,15 @@ class NodePlan:
     # The fields in which the Node differs from its declaration.
     changes: tuple[Change, ...] = ()
     # Why the run cannot add or repair the node, if that is the case. The node is then rejected.
-    blocker: str | None = None
+    blocker: Problem | None = None
     # The preflight checks to skip on this node.
     skipped_checks: tuple[str, ...] = ()
     # The health problems of a deployed node. Their wording may vary between two plans.
-    problems: tuple[str, ...] = ()
+    problems: tuple[Problem, ...] = ()
     # Whether a kubelet has ever reported the Node's status.
     is_deployed: bool = False
     # What the operator should do if the problems persist.
-    hint: str | None = None
+    hint: Text | None = None
     # Whether the blocker is a mistake in the declaration, as opposed to the state of the cluster.
     is_misdeclared: bool = False
     # Whether the node is deployed only because the operator passed ``redeploy=True``.
@@ -108,6 +112,7 @@ class NodePlan:
         return self.has_step(StepName.DEPLOY) and not self.has_step(StepName.PREPARE)
 
     def as_dict(self) -> NodePlanData:
+        reasons = [step.reason for step in self.steps]
         return {
             "node": self.node.name,
             "address": self.node.address,
@@ -116,11 +121,12 @@ class NodePlan:
             "version": self.node.version,
             "ssh": cast(SshData, asdict(self.node.ssh)),
             "skip": list(self.skipped_checks),
-            "steps": [{"name": step.name, "reason": step.reason} for step in self.steps],
+            "steps": [{"name": step.name, "reason": str(step.reason)} for step in self.steps],
             "problems": serialize_texts(self.problems),
-            "remedy": self.hint or "",
+            "remedy": str(self.hint or ""),
             "changes": [_serialize_change(change) for change in self.changes],
             "refused": None if self.blocker is None else str(self.blocker),
+            "commands": serialize_commands(*reasons, *self.problems, self.hint, self.blocker),
             "adjustments": self.adjustments.as_dict(),
         }
 
@@ -143,7 +149,7 @@ class Plan:
     # that many deployments at once, so that the value above was lowered.
     requested_parallel: int | None = None
     # Explains why ``max_parallel`` was lowered, and how to avoid that.
-    capacity_warning: str | None = None
+    capacity_warning: Problem | None = None
     # Unchanged nodes whose last deployment failed after the node was already working: job IDs by
     # node name.
     late_failures: Mapping[str, str] = field(default_factory=dict)
@@ -161,7 +167,7 @@ class Plan:
     # The final checks that earlier runs have not passed. They change nothing.
     pending_checks: tuple[str, ...] = ()
     # Risks that the run cannot avoid. They are also printed when it starts.
-    warnings: tuple[str, ...] = ()
+    warnings: tuple[Problem, ...] = ()
     # The command that prints this plan.
     preview_command = EXPANSION_PLAN_COMMAND
 
@@ -307,7 +313,7 @@ class Plan:
             self.preview_command,
             SettingsError if is_only_misdeclared else ConflictError,
             ", ".join(plan.name for plan in rejected),
-            [plan.blocker or "" for plan in rejected],
+            [plan.blocker for plan in rejected if plan.blocker],
         )
 
     @property
@@ -318,7 +324,7 @@ class Plan:
         """
         return compute_digest(compute_identity(self._serialize_content()))
 
-    def differences(self, before: Mapping[str, object]) -> list[str]:
+    def differences(self, before: Mapping[str, object]) -> list[Problem]:
         """Describe how this plan differs from a saved one, which ``as_dict`` returned earlier."""
         return describe_differences(cast(PlanContent, before), self._serialize_content())
 
@@ -343,7 +349,9 @@ class Plan:
             ],
         }
 
-    def reject_nodes(self, blockers: Mapping[str, str], is_misdeclared: bool = False) -> Plan:
+    def reject_nodes(
+        self, blockers: Mapping[str, Text | Problem], is_misdeclared: bool = False
+    ) -> Plan:
         """Return a copy in which the nodes in ``blockers`` are rejected, and so have no steps.
 
         ``blockers`` maps node names to the reason. A node that is already rejected keeps its first
@@ -354,9 +362,15 @@ class Plan:
             blocker = blockers.get(plan.name)
             if blocker is None or plan.blocker is not None:
                 return plan
-            return replace(plan, steps=(), blocker=blocker, is_misdeclared=is_misdeclared)
+            return replace(
+                plan, steps=(), blocker=to_problem(blocker), is_misdeclared=is_misdeclared
+            )
 
         return replace(self, nodes=tuple(reject(plan) for plan in self.nodes))
+
+    def add_warnings(self, *warnings: Problem) -> Plan:
+        """Return a copy that also has these warnings."""
+        return replace(self, warnings=(*self.warnings, *warnings))
 
     def limit_concurrency(self, limit: int) -> Plan:
         """Return the plan with ``max_parallel`` lowered until at most ``limit`` nodes run at once.

@@ -33,8 +33,13 @@ from metalk8s_expand.operations.preflight.hosts import find_missing_files
 from metalk8s_expand.operations.registration import node_registration
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.console.names import format_first_names
+from metalk8s_expand.platform.hints import (
+    Hint,
+    Text,
+)
 from metalk8s_expand.platform.kubernetes.metadata import get_name
 from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.salt import capacity, saltenv
 from metalk8s_expand.runs.steps import StepName
 
@@ -86,7 +91,8 @@ def compute_plan(
         for name, condition in conditions.items():
             conditions[name] = replace(condition, redeploy=True)
 
-    blockers = verification.find_broken_members(access, active, settings.nodes, members)
+    blockers: dict[str, Text | Problem] = {}
+    blockers |= verification.find_broken_members(access, active, settings.nodes, members)
     blockers |= find_interrupted_upgrades(cluster, deployed, observed.nodes, conditions)
     if new:
         # If a single node was named, only its own Node has been read so far.
@@ -95,7 +101,9 @@ def compute_plan(
         blockers |= _find_address_conflicts(cluster, settings, new, all_nodes)
     blockers |= {name: observed.describe_record_error(name) for name in observed.record_errors}
     for name, blocker in blockers.items():
-        conditions[name] = replace(conditions.get(name, NodeDiagnosis()), blocker=blocker)
+        conditions[name] = replace(
+            conditions.get(name, NodeDiagnosis()), blocker=to_problem(blocker)
+        )
 
     def can_prepare(node: NodeSpec) -> bool:
         return cluster.files.has_sls(saltenv.PREPARATION, saltenv.format_saltenv(node.version))
@@ -116,7 +124,7 @@ def _find_address_conflicts(
     settings: Settings,
     new_nodes: Sequence[NodeSpec],
     existing_nodes: Iterable[NodeObject],
-) -> dict[str, str]:
+) -> dict[str, Text | Problem]:
     """Return an error message, by node name, for each new node whose IP another Node already has.
 
     This may connect to the host over SSH, to tell whether it has been reinstalled.
@@ -139,7 +147,7 @@ def _find_address_conflicts(
     # A reinstalled host and a stopped kubelet look the same in the API, so check the host.
     files = {name: [KUBELET_KUBECONFIG] for name, owner in owners.items() if owner.may_be_replaced}
     responses = find_missing_files(cluster, settings, files) if files else {}
-    blockers = {}
+    blockers: dict[str, Text | Problem] = {}
     for name, owner in owners.items():
         missing_files = responses.get(name)
         is_blank = bool(missing_files) if isinstance(missing_files, list) else None
@@ -160,7 +168,7 @@ def _reject_unsupported_nodes(cluster: ClusterContext, settings: Settings, plan:
 def _add_subnet_warning(cluster: ClusterContext, plan: Plan) -> Plan:
     names = [node_plan.name for node_plan in plan.nodes if node_plan.has_step(StepName.UNCORDON)]
     shortage = pod_subnets.predict_shortage(cluster.kube, names)
-    return replace(plan, warnings=(*plan.warnings, *shortage))
+    return plan.add_warnings(*shortage)
 
 
 def _add_pod_network(cluster: ClusterContext, settings: Settings, plan: Plan) -> Plan:
@@ -187,13 +195,13 @@ def _add_pod_network(cluster: ClusterContext, settings: Settings, plan: Plan) ->
             "fewer nodes are deployed at once until the cluster has grown, because this release of"
             " MetalK8s counts unfinished nodes as unreachable"
         )
-        return replace(plan, warnings=(*plan.warnings, warning))
+        return plan.add_warnings(to_problem(warning))
     if network is None and has_monitor:
         warning = (
             "cannot verify that the new nodes reach the existing Pods: no Node reports"
             f" {ANY_CONDITION}; check node-problem-detector in metalk8s-monitoring"
         )
-        return replace(plan, warnings=(*plan.warnings, warning))
+        return plan.add_warnings(to_problem(warning))
     return plan
 
 
@@ -205,12 +213,13 @@ def _limit_to_master_capacity(cluster: ClusterContext, plan: Plan) -> Plan:
         return plan
     plan = plan.limit_concurrency(limit.maximum)
     actual = plan.only(plan.deploying).concurrency
-    warning = (
+    warning = Hint(
         f"the master deploys {actual} of these nodes at a time, not {desired}: {limit.reason};"
-        f" for {desired}, {limit.hint}"
+        f" for {desired}, ",
+        limit.hint,
     )
     log.debug("%s", warning)
-    return replace(plan, capacity_warning=warning)
+    return replace(plan, capacity_warning=to_problem(warning))
 
 
 def _add_late_results(last_deployments: Mapping[str, LastDeployment], plan: Plan) -> Plan:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import NamedTuple
 
 from metalk8s_expand.cluster.nodes.spec import SshSpec
@@ -51,6 +52,9 @@ from metalk8s_expand.platform.console.text import (
     build_paragraph,
     build_text_block,
     strip_styles,
+)
+from metalk8s_expand.platform.hints import (
+    load_hint,
 )
 from metalk8s_expand.platform.problems import load_problems
 from metalk8s_expand.runs.steps import StepName
@@ -285,18 +289,19 @@ def _render_causes(node: NodePlanData) -> list[Paragraph]:
 
 def _render_steps(node: NodePlanData) -> list[Paragraph]:
     """Render a node's steps, grouped by reason, followed by its health problems."""
+    load = partial(load_hint, commands=node.get("commands"))
     lines = []
     if node["refused"]:
-        lines.append(build_paragraph(Segment("REFUSED: ", "bad"), node["refused"], indent=4))
+        lines.append(build_paragraph(Segment("REFUSED: ", "bad"), load(node["refused"]), indent=4))
     steps_by_reason: dict[str, list[str]] = {}
     for step in node["steps"]:
         steps_by_reason.setdefault(step["reason"], []).append(step["name"])
     for reason, step_names in steps_by_reason.items():
-        lines.append(build_paragraph(f"{', '.join(step_names)}: {reason}", indent=4))
+        lines.append(build_paragraph(f"{', '.join(step_names)}: ", load(reason), indent=4))
     for problem in node["problems"]:
-        lines.append(build_paragraph(Segment("problem: ", "warn"), problem, indent=4))
+        lines.append(build_paragraph(Segment("problem: ", "warn"), load(problem), indent=4))
     if node.get("remedy"):
-        lines.append(build_paragraph("if this persists: ", node["remedy"], indent=4))
+        lines.append(build_paragraph("if this persists: ", load(node["remedy"]), indent=4))
     return lines
 
 

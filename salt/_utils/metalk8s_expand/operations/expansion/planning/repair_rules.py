@@ -11,7 +11,12 @@ from metalk8s_expand.cluster.etcd.members import Member, find_by_peer_url
 from metalk8s_expand.cluster.nodes import health, manifest
 from metalk8s_expand.cluster.nodes.cordon import is_cordoned_by_deployment, is_cordoned_by_us
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
-from metalk8s_expand.platform.hints import format_command
+from metalk8s_expand.platform.hints import (
+    Command,
+    Hint,
+    Text,
+    build_command,
+)
 from metalk8s_expand.platform.kubernetes.metadata import get_annotations
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.sanitize import sanitize
@@ -43,7 +48,7 @@ class HostState:
     # Why the host could not be checked, if it is unreachable.
     connection_error: str | None = None
     # How to fix that connection error.
-    hint: str | None = None
+    hint: Text | None = None
 
 
 def list_deployed_files(node: NodeSpec) -> list[str]:
@@ -58,7 +63,7 @@ def list_deployed_files(node: NodeSpec) -> list[str]:
 
 def explain_unfinished_deployment(
     node_obj: NodeObject, last: LastDeployment | None, uses_metalk8s: bool
-) -> str | None:
+) -> Text | None:
     """Return why the node's last deployment counts as unfinished, or None if it finished.
 
     MetalK8s's states cordon the node first and uncordon it near the end, so their cordon shows that
@@ -77,7 +82,7 @@ def explain_unfinished_deployment(
 
 def _explain_journal_entry(
     node_obj: NodeObject, last: LastDeployment, uses_metalk8s: bool
-) -> str | None:
+) -> Text | None:
     """Return why a deployment that is not known to have succeeded must be repeated, or None.
 
     It must be repeated if a removal of the node has started, if it has a Salt job and does not use
@@ -87,7 +92,10 @@ def _explain_journal_entry(
     if last.job == REMOVAL_STARTED:
         return "its removal has begun and not ended"
     if last.job and not uses_metalk8s:
-        return f"its last deployment has not succeeded: salt-run jobs.lookup_jid {last.job}"
+        return Hint(
+            "its last deployment has not succeeded: ",
+            Command(f"salt-run jobs.lookup_jid {last.job}"),
+        )
     if not is_cordoned_by_deployment(node_obj):
         return None
     if not last.job and is_cordoned_by_us(node_obj):
@@ -131,24 +139,27 @@ def _explain_lost_member(member: Member | None, host: HostState, uses_metalk8s: 
     return None
 
 
-def format_repair_hint(node: NodeSpec, host: HostState, members: Sequence[Member] | None) -> str:
+def format_repair_hint(node: NodeSpec, host: HostState, members: Sequence[Member] | None) -> Hint:
     """Return what the operator should do if the node does not recover by itself."""
     if host.connection_error:
         # Only the SSH client's hint knows whether the host is off or rejects the login.
         reconnect = host.hint or "make its host reachable over SSH"
-        remove = format_command("remove_node", node.name, force=True)
-        return f"{reconnect}; if the host is permanently off, remove the node: {remove}"
-    find_cause = f"find the cause: {format_command('logs', node.name)}"
+        remove = build_command("remove_node", node.name, force=True)
+        return Hint(reconnect, "; if the host is permanently off, remove the node: ", remove)
+    find_cause = Hint("find the cause: ", build_command("logs", node.name))
     if node.is_etcd and members:
         member = find_by_peer_url(members, etcd_members.format_peer_url(node.address))
         if member is None:
-            return f"replace its etcd member: {node.replace_commands()}"
+            return Hint("replace its etcd member: ", node.replace_commands())
         if not member.healthy:
             if quorum.find_remove_problems(members, member.id):
                 # remove_node would be rejected, so the member has to be repaired in place.
                 return find_cause
-            return (
-                f"{find_cause}; if its data is lost or damaged, replace its etcd member:"
-                f" {node.replace_commands()}"
+            return Hint(
+                find_cause,
+                "; if its data is lost or damaged, replace its etcd member: ",
+                node.replace_commands(),
             )
-    return f"{find_cause}; to deploy it again, which may drain it: {node.command(redeploy=True)}"
+    return Hint(
+        find_cause, "; to deploy it again, which may drain it: ", node.command(redeploy=True)
+    )

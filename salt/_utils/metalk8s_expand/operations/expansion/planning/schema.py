@@ -79,6 +79,8 @@ class NodePlanData(TypedDict):
     changes: list[ChangeData]
     # Why the node is rejected, if it is.
     refused: str | None
+    # The commands in the messages above. Plans of earlier releases do not have this key.
+    commands: list[str]
     adjustments: AdjustmentsData
 
 

@@ -16,8 +16,11 @@ from metalk8s_expand.cluster.etcd import quorum
 from metalk8s_expand.cluster.etcd.members import Member, find_by_peer_url
 from metalk8s_expand.operations.expansion.planning.plan import NodePlan
 from metalk8s_expand.platform.errors import QuorumError
+from metalk8s_expand.platform.hints import (
+    Hint,
+)
 from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE
-from metalk8s_expand.platform.problems import label_with_node
+from metalk8s_expand.platform.problems import Problem, label_with_node
 
 INITIAL_CLUSTER_FLAG = "--initial-cluster="
 MIN_VOTERS_FOR_RESTART = 3
@@ -50,7 +53,7 @@ def _choose_hint(members: Sequence[Member]) -> str | None:
     return None
 
 
-def find_problems(cluster: ClusterContext, node_plans: Iterable[NodePlan]) -> list[str]:
+def find_problems(cluster: ClusterContext, node_plans: Iterable[NodePlan]) -> list[Problem]:
     """Return a message for each way in which deploying these nodes could cost etcd its quorum.
 
     Deploying an etcd node again may restart its member. Each node is considered separately, because
@@ -61,7 +64,7 @@ def find_problems(cluster: ClusterContext, node_plans: Iterable[NodePlan]) -> li
         return []
     # If etcd does not respond, the cluster checks report that.
     members = list_members(cluster.access()) or []
-    problems: list[str] = []
+    problems: list[Problem] = []
     for node_plan in etcd_plans:
         member = find_by_peer_url(members, etcd_members.format_peer_url(node_plan.node.address))
         if member is None:
@@ -69,7 +72,7 @@ def find_problems(cluster: ClusterContext, node_plans: Iterable[NodePlan]) -> li
         restart_problems = quorum.find_restart_problems(members, member)
         if restart_problems and _may_restart_member(cluster, node_plan, members):
             problems += [
-                label_with_node("voter-restart-unsafe", node_plan.name, problem)
+                label_with_node("voter-restart-unsafe", node_plan.name, Hint(problem))
                 for problem in restart_problems
             ]
     return problems

@@ -12,13 +12,17 @@ from metalk8s_expand.cluster.nodes.cordon import describe_external_cordon
 from metalk8s_expand.operations.expansion.minion_checks import list_metalk8s_deployments
 from metalk8s_expand.operations.expansion.planning.plan import Plan, adds_etcd_member
 from metalk8s_expand.platform.console.names import format_names
+from metalk8s_expand.platform.hints import (
+    Command,
+    Hint,
+)
 from metalk8s_expand.platform.kubernetes.metadata import get_name
 from metalk8s_expand.platform.problems import Problem, label_with_node, to_problem
 from metalk8s_expand.platform.salt import capacity
 from metalk8s_expand.runs.reports import current_notes
 
 
-def find_warnings(cluster: ClusterContext, settings: Settings, plan: Plan) -> list[str]:
+def find_warnings(cluster: ClusterContext, settings: Settings, plan: Plan) -> list[Problem]:
     """Return all warnings about the plan and the cluster, in the order in which they are shown."""
     warnings = _describe_even_member_count(cluster, settings, plan)
     warnings += _describe_external_cordons(cluster, settings, plan)
@@ -35,7 +39,7 @@ def find_warnings(cluster: ClusterContext, settings: Settings, plan: Plan) -> li
 
 def _describe_even_member_count(
     cluster: ClusterContext, settings: Settings, plan: Plan
-) -> list[str]:
+) -> list[Problem]:
     """Warn if the members that this plan adds to etcd make their number even."""
     members = list_members(cluster.access()) if adds_etcd_member(plan) else None
     # If etcd is unavailable, the check of the cluster's health reports that.
@@ -62,7 +66,7 @@ def _describe_even_member_count(
 
 def _describe_external_cordons(
     cluster: ClusterContext, settings: Settings, plan: Plan
-) -> list[str]:
+) -> list[Problem]:
     """Warn about declared nodes that were cordoned outside this tool and will stay cordoned.
 
     Either an operator cordoned them on purpose, or a deployment that was started by other means
@@ -70,7 +74,7 @@ def _describe_external_cordons(
     """
     rejected_names = {node_plan.name for node_plan in plan.rejected}
     candidates = settings.nodes.keys() - plan.deploying - rejected_names
-    warnings: list[str] = []
+    warnings: list[Problem] = []
     for node_obj in cluster.kube.cordoned_nodes():
         if termination.is_terminating(node_obj):
             continue
@@ -80,24 +84,25 @@ def _describe_external_cordons(
     return warnings
 
 
-def _describe_late_failures(settings: Settings, plan: Plan) -> list[str]:
+def _describe_late_failures(settings: Settings, plan: Plan) -> list[Problem]:
     """Return a warning for each working node whose last deployment failed just before its end.
 
     MetalK8s uncordons the node before it runs its last Salt states. If one of those fails, the node
     is already working, so it is not drained and deployed again unless the operator requests that.
     """
-    warnings: list[str] = []
+    warnings: list[Problem] = []
     for name, job in plan.late_failures.items():
-        message = (
-            "its last deployment failed after uncordoning it; to see what is missing:"
-            f" salt-run jobs.lookup_jid {job}; to repeat the deployment, which drains the node:"
-            f" {settings.nodes[name].command(redeploy=True)}"
+        message = Hint(
+            "its last deployment failed after uncordoning it; to see what is missing: ",
+            Command(f"salt-run jobs.lookup_jid {job}"),
+            "; to repeat the deployment, which drains the node: ",
+            settings.nodes[name].command(redeploy=True),
         )
         warnings.append(label_with_node("deployment-failed-late", name, message))
     return warnings
 
 
-def _describe_disruptions(cluster: ClusterContext, plan: Plan) -> list[str]:
+def _describe_disruptions(cluster: ClusterContext, plan: Plan) -> list[Problem]:
     """Warn about the ways in which MetalK8s's deployment disrupts running workloads."""
     drained = []
     new_masters = []
@@ -107,7 +112,7 @@ def _describe_disruptions(cluster: ClusterContext, plan: Plan) -> list[str]:
         elif roles.MASTER in node_plan.node.roles:
             new_masters.append(node_plan.name)
 
-    warnings: list[str] = []
+    warnings: list[Problem] = []
     if drained:
         message = (
             f"MetalK8s's deployment drains these nodes, which run Pods now: {format_names(drained)}"
