@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Mapping, Sequence
 
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
-from metalk8s_expand.operations.expansion.operation import Expansion
-from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.hints import (
     Command,
@@ -18,7 +17,6 @@ from metalk8s_expand.platform.hints import (
 )
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.runs.reports.schema import FollowUpData
-from metalk8s_expand.runs.steps import StepName
 
 log = logging.getLogger(__name__)
 
@@ -31,41 +29,18 @@ ISO_MOUNT_POINT = "/srv/scality/metalk8s-{version}"
 STORAGE_VOLUMES = "/apis/storage.metalk8s.scality.com/v1alpha1/volumes"
 
 
-def find_follow_up(expansion: Expansion, plan: Plan) -> list[FollowUpData]:
+def find_follow_up(
+    cluster: ClusterContext, nodes_by_role: Mapping[str, Sequence[NodeSpec]]
+) -> list[FollowUpData]:
     """Return what the operator should do for the masters and infra nodes that MetalK8s added."""
-    cluster = expansion.run.cluster
     tasks = []
-    if masters := _list_new_nodes(expansion, plan, roles.MASTER):
+    if masters := nodes_by_role.get(roles.MASTER):
         tasks.append(_build_backup_task(cluster, masters))
-    if infra_nodes := _list_new_nodes(expansion, plan, roles.INFRA):
+    if infra_nodes := nodes_by_role.get(roles.INFRA):
         equipped = _find_nodes_with_volumes(cluster.kube)
         if without_volumes := [node for node in infra_nodes if node.name not in equipped]:
             tasks.append(_build_volumes_task(cluster, without_volumes))
     return tasks
-
-
-def _list_new_nodes(expansion: Expansion, plan: Plan, role: str) -> list[NodeSpec]:
-    """Return the MetalK8s nodes that have successfully taken on a role."""
-    names = [node_plan.name for node_plan in plan.nodes if _takes_on_role(node_plan, role)]
-    # The run that deployed these nodes was interrupted, so it could not report their follow-up.
-    names += plan.unrecorded_successes
-    unsuccessful = expansion.errors.keys() | expansion.skipped.keys()
-    nodes = [expansion.settings.nodes[name] for name in dict.fromkeys(names)]
-    return [
-        node
-        for node in nodes
-        if role in node.roles
-        and node.name not in unsuccessful
-        and expansion.run.cluster.uses_metalk8s(node.version)
-    ]
-
-
-def _takes_on_role(node_plan: NodePlan, role: str) -> bool:
-    label_path = f"metadata.labels[{roles.format_label_key(role)}]"
-    if any(change.path == label_path for change in node_plan.changes):
-        return True
-    # The Node already has the label if its first deployment failed.
-    return node_plan.has_step(StepName.DEPLOY) and not node_plan.is_requested_redeploy
 
 
 def _find_nodes_with_volumes(kube: Kube) -> set[str]:
@@ -79,7 +54,7 @@ def _find_nodes_with_volumes(kube: Kube) -> set[str]:
     return {str((volume.get("spec") or {}).get("nodeName")) for volume in volumes}
 
 
-def _build_backup_task(cluster: ClusterContext, masters: list[NodeSpec]) -> FollowUpData:
+def _build_backup_task(cluster: ClusterContext, masters: Sequence[NodeSpec]) -> FollowUpData:
     message = Hint(
         "a new master has no backup to restore the bootstrap node from until the next daily one;"
         " to create one and copy it to all masters, run on the bootstrap node: ",
@@ -88,7 +63,7 @@ def _build_backup_task(cluster: ClusterContext, masters: list[NodeSpec]) -> Foll
     return _build_task(BACKUP_CODE, masters, message)
 
 
-def _build_volumes_task(cluster: ClusterContext, nodes: list[NodeSpec]) -> FollowUpData:
+def _build_volumes_task(cluster: ClusterContext, nodes: Sequence[NodeSpec]) -> FollowUpData:
     examples = f"{_locate_iso(cluster, nodes[0])}/examples"
     message = (
         "Prometheus, Alertmanager and Loki can only run on an infra node that has Volumes for them;"
@@ -99,7 +74,7 @@ def _build_volumes_task(cluster: ClusterContext, nodes: list[NodeSpec]) -> Follo
     return _build_task(VOLUMES_CODE, nodes, message)
 
 
-def _build_task(code: str, nodes: list[NodeSpec], message: Text) -> FollowUpData:
+def _build_task(code: str, nodes: Sequence[NodeSpec], message: Text) -> FollowUpData:
     return {
         "code": code,
         "nodes": [node.name for node in nodes],

@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from functools import partial
 
 from metalk8s_expand.cluster import verification
+from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments import proxy_update
 from metalk8s_expand.deployments.metalk8s.adjustments.deferred_work import find_deferred_work
 from metalk8s_expand.deployments.metalk8s.adjustments.learners import Learner, is_declared
-from metalk8s_expand.deployments.metalk8s.adjustments.rules import (
+from metalk8s_expand.deployments.traits import (
     RECHECK_DAEMON_SETS,
     RESTART_COREDNS,
     VERIFY_DAEMON_SETS,
 )
+from metalk8s_expand.operations.expansion.installers import group_by_installer
 from metalk8s_expand.operations.expansion.operation import Expansion
 from metalk8s_expand.operations.expansion.planning.plan import Plan
 from metalk8s_expand.operations.expansion.recovery import wait_for_recovery
@@ -23,7 +25,7 @@ from metalk8s_expand.platform.problems import Problem, label_with_node
 from metalk8s_expand.runs.operation import build_node_error
 from metalk8s_expand.runs.plans import UPDATE_PROXIES
 from metalk8s_expand.runs.reports.phases import PhaseName
-from metalk8s_expand.runs.reports.schema import ClusterStateData
+from metalk8s_expand.runs.reports.schema import ClusterStateData, FollowUpData
 from metalk8s_expand.runs.reports.storage import read_cluster_state
 
 
@@ -123,7 +125,7 @@ def _is_deploying(expansion: Expansion, name: str) -> bool:
 
 
 def do_deferred_work(expansion: Expansion, plan: Plan) -> None:
-    """Do the work that replaces the states skipped in MetalK8s's deployment.
+    """Do the work that replaces the states skipped in the deployments.
 
     This verifies that new nodes have their DaemonSet Pods, and restarts CoreDNS once for all new
     infra nodes. It includes the work that earlier runs left unfinished.
@@ -162,3 +164,28 @@ def read_final_state(expansion: Expansion) -> ClusterStateData | None:
         default=None,
         notes=expansion.notes,
     )
+
+
+def find_follow_up(expansion: Expansion, plan: Plan) -> list[FollowUpData]:
+    """Return what the deployments leave to the operator for the nodes that have new roles."""
+    cluster = expansion.run.cluster
+    new_roles = _find_new_roles(expansion, plan)
+    changed = [expansion.settings.nodes[name] for name in new_roles]
+    tasks = []
+    for installer, nodes in group_by_installer(cluster, changed).items():
+        nodes_by_role: dict[str, list[NodeSpec]] = {}
+        for node in nodes:
+            for role in new_roles[node.name]:
+                nodes_by_role.setdefault(role, []).append(node)
+        tasks += installer.find_follow_up(cluster, nodes_by_role)
+    return tasks
+
+
+def _find_new_roles(expansion: Expansion, plan: Plan) -> dict[str, Sequence[str]]:
+    """Return the roles that nodes have successfully taken on, by node name."""
+    new_roles = {node_plan.name: node_plan.new_roles for node_plan in plan.nodes}
+    # The run that deployed these nodes was interrupted, so it could not report their follow-up.
+    for name in plan.unrecorded_successes:
+        new_roles[name] = expansion.settings.nodes[name].roles
+    unsuccessful = expansion.errors.keys() | expansion.skipped.keys()
+    return {name: roles for name, roles in new_roles.items() if roles and name not in unsuccessful}

@@ -59,10 +59,10 @@ def _wait_for_dns_rollout(run: RunContext) -> None:
 
 def wait_for_addons(run: RunContext) -> list[Problem]:
     """Wait for CoreDNS to have its replicas. Return the problems that remain after the timeout."""
-    access = run.cluster.access()
+    cluster = run.cluster
     wait = Wait("CoreDNS to be available", VERIFY_TIMEOUT_S)
     try:
-        _wait_with_notice(run, wait, lambda: verification.find_addon_problems(access))
+        _wait_with_notice(run, wait, lambda: verification.find_addon_problems(cluster))
     except DeadlineError as error:
         return list(error.problems)
     run.journal.update_checks(passed=[verification.COREDNS])

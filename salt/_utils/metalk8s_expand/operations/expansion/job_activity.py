@@ -1,6 +1,10 @@
 """Describe what a node's orchestration is doing, for the progress output."""
 
 from __future__ import annotations
+from metalk8s_expand.platform.hints import Command,Hint,Text,build_command,join_hints,load_hint,serialize_commands
+from metalk8s_expand.platform.problems import Problem,to_problem
+from metalk8s_expand.operations.expansion.installers import get_installer,group_by_installer
+from metalk8s_expand.deployments.traits import Traits,FailureRule,Adjustments,AdjustmentsData
 
 import logging
 from collections.abc import Mapping, Sequence
@@ -21,10 +25,7 @@ log = logging.getLogger(__name__)
 
 # An orchestration normally takes a while, so its first progress line comes later than usual.
 FIRST_LINE_S = 60.0
-# The ID of the state in ``orchestrate/deploy_node.sls`` that starts the kubelet. The states after
-# it send no events, so it seems to be running for as long as they wait for the node.
-JOIN_STATE_ID = "Join {node} to the cluster"
-# How often a node that is slow to join is checked for the reason.
+How often a node that is slow to join is checked for the reason.
 CHECK_INTERVAL_S = 30.0
 # How often the minion is pinged while one state keeps running, if only one node is being deployed.
 PING_INTERVAL_S = 20.0
@@ -36,26 +37,19 @@ UNRESPONSIVE_MINION = (
 )
 # For a state that calls a function or a runner, Salt's event has that name instead of the state ID.
 FUNCTION_ACTIVITIES: Mapping[str, str] = {
-    "metalk8s.check_pillar_keys": "waiting for the minion to respond with its pillar",
-    "metalk8s_saltutil.accept_minion": "accepting the minion's key",
-    "metalk8s_saltutil.wait_minions": "waiting for the minion to respond",
     "mine.update": "updating the Salt mine",
-    "ps.pkill": "restarting the controller managers",
     "saltutil.refresh_pillar": "refreshing pillar data",
     "saltutil.sync_all": "syncing Salt modules to the node",
     "state.orchestrate": "running a nested orchestration",
 }
-# What the states of the standalone deployment do, by state ID.
-STATE_ACTIVITIES: Mapping[str, str] = {
-    "Prepare {node}": "installing the container runtime, images and certificates",
-    JOIN_STATE_ID: "starting the kubelet and waiting for the node to join",
-}
+
 
 
 class JobActivity:
     """Reports the running state of one orchestration job, or why its node has not joined yet."""
 
-    def __init__(self, run: RunContext, node: NodeSpec, step: str) -> None:
+    def __init__(self, run: RunContext, node: NodeSpec, step: str, traits: Traits) -> None:
+        self._traits = traits
         self._run = run
         self._node = node
         self._notice = WaitNotice(run.progress, run.clock, node.name, step, FIRST_LINE_S)
@@ -72,16 +66,17 @@ class JobActivity:
         for state in started_states:
             log.debug("node %s: state started: %s", self._node.name, state)
             self._state = state
-            self._activity = _describe_state(state, self._node.name)
+            self._activity = _describe_state(state, self._node.name, self._traits)
             self._checked_at = self._pinged_at = now
             self._missed_pings = 0
-        is_joining = self._state == JOIN_STATE_ID.format(node=self._node.name)
+        join_state = self._traits.join_state.format(node=self._node.name)
+        is_joining = bool(join_state) and self._state == join_state
         if is_joining and now - self._checked_at >= CHECK_INTERVAL_S:
             problems = self._find_join_problems()
             if problems:
                 self._activity = describe_problems(problems)
             else:
-                self._activity = _describe_state(self._state, self._node.name)
+                self._activity = _describe_state(self._state, self._node.name, self._traits)
             self._checked_at = self._run.clock.monotonic()
         if self._state:
             self._ping_if_due()
@@ -124,14 +119,14 @@ class JobActivity:
             if node_obj is None or not health.is_deployed(node_obj):
                 return [to_problem("the kubelet has not registered with the API server yet")]
             problems = health.find_ready_problems(node_obj)
-            return problems or verification.find_node_problems(cluster.access(), self._node)
+            return problems or verification.find_node_problems(cluster, self._node)
         except ExpandError as error:
             # Only the job decides whether the step fails.
             return [to_problem(error.summary)]
 
 
-def _describe_state(name: str, node: str) -> str:
-    for state_id, activity in STATE_ACTIVITIES.items():
+def _describe_state(name: str, node: str, traits: Traits) -> str:
+    for state_id, activity in traits.activities.items():
         if name == state_id.format(node=node):
             return activity
     return FUNCTION_ACTIVITIES.get(name) or f'running "{name}"'

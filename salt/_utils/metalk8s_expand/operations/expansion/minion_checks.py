@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.nodes import termination
-from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan
+from metalk8s_expand.operations.expansion.planning.plan import Plan
 from metalk8s_expand.operations.preflight.cluster_checks import (
     MAX_MINIONS_PER_HINT,
     format_minion_hints,
@@ -27,7 +27,6 @@ from metalk8s_expand.platform.salt.minions import (
     find_unreachable_minions,
     find_unresponsive_minions,
 )
-from metalk8s_expand.runs.steps import StepName
 
 
 def check_ca_minion(
@@ -67,22 +66,13 @@ def describe_unresponsive_minions(
         return [to_problem(f"cannot check whether all minions respond: {error.message}")]
 
     impact = "which does not stop the run"
-    if list_metalk8s_deployments(cluster, plan):
+    if any(node_plan.traits.waits_for_all_minions for node_plan in plan.nodes):
         # Salt first waits for a response, and then for a sign that the job is still running.
         delay_s = sum(int(cluster.opts.get(key) or 0) for key in ("timeout", "gather_job_timeout"))
-        impact += f", but MetalK8s waits {delay_s} s or more for them on each node that it deploys"
+        impact += f", but the deployment of each node waits {delay_s} s or more for them"
     hints = join_hints(_list_hints(settings, unresponsive, node_objects))
     names = format_first_names(unresponsive)
     return [to_problem(Hint(f"these minions do not respond, {impact}: {names}; ", hints))]
-
-
-def list_metalk8s_deployments(cluster: ClusterContext, plan: Plan) -> list[NodePlan]:
-    """Return the plans of the nodes that the run deploys with MetalK8s's own Salt states."""
-    return [
-        node_plan
-        for node_plan in plan.nodes
-        if node_plan.has_step(StepName.DEPLOY) and cluster.uses_metalk8s(node_plan.node.version)
-    ]
 
 
 def _list_hints(

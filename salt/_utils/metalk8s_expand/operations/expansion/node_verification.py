@@ -5,7 +5,9 @@ from __future__ import annotations
 from metalk8s_expand.cluster import verification
 from metalk8s_expand.cluster.nodes import pod_network, termination
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
-from metalk8s_expand.deployments.metalk8s.adjustments.rules import VERIFY_DAEMON_SETS
+from metalk8s_expand.deployments.traits import (
+    VERIFY_DAEMON_SETS,
+)
 from metalk8s_expand.operations.expansion import pod_verification
 from metalk8s_expand.operations.expansion.operation import RETRY_HINT, Expansion
 from metalk8s_expand.platform.clock import Wait, poll_problems
@@ -22,7 +24,7 @@ from metalk8s_expand.runs.steps import StepName
 VERIFY_TIMEOUT_S = 420.0
 # node-problem-detector checks the Pod network every 30 seconds.
 POD_NETWORK_TIMEOUT_S = 120.0
-# MetalK8s's deployment kills these components on all masters, unless that state is skipped.
+# A deployment may kill these components on all masters, unless that state is skipped.
 KILLED_COMPONENTS = ("kube-controller-manager",)
 
 
@@ -32,8 +34,8 @@ def verify_node(expansion: Expansion, node: NodeSpec) -> Task:
     Where applicable, this first waits for the node's DaemonSet Pods and its Pod network. A node
     that is about to enter service must then pass the Pod test. Raises DeployError on failure.
 
-    The controller manager is not checked, because MetalK8s's deployment may just have killed it.
-    The run waits for it once, at the end, so that it does not hold up the next node.
+    The controller manager is not checked, because the deployment may just have killed it. The run
+    waits for it once, at the end, so that it does not hold up the next node.
     """
     run = expansion.run
     node_plan = expansion.plans[node.name]
@@ -50,9 +52,9 @@ def verify_node(expansion: Expansion, node: NodeSpec) -> Task:
         yield from _wait_for_pod_network(expansion, node, notice)
 
     def find_problems() -> list[Problem]:
-        access = expansion.run.cluster.access()
+        cluster = expansion.run.cluster
         problems = verification.find_node_problems(
-            access, node, restarting_components=KILLED_COMPONENTS
+            cluster, node, restarting_components=KILLED_COMPONENTS
         )
         return [*problems, *expansion.heartbeats.find_problems(node.name)]
 

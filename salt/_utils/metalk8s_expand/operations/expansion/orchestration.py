@@ -1,6 +1,10 @@
 """Run a Salt orchestration for one node, and record its states as step results."""
 
 from __future__ import annotations
+from metalk8s_expand.platform.hints import Command,Hint,Text,build_command,join_hints,load_hint,serialize_commands
+from metalk8s_expand.platform.problems import Problem,to_problem
+from metalk8s_expand.operations.expansion.installers import get_installer,group_by_installer
+from metalk8s_expand.deployments.traits import Traits,FailureRule,Adjustments,AdjustmentsData
 
 import logging
 import re
@@ -42,19 +46,14 @@ from metalk8s_expand.runs.reports.report import StepResult
 
 log = logging.getLogger(__name__)
 
-# The ID of the state in ``orchestrate/deploy_node.sls`` that updates the API proxies of the other
-# nodes. The ID is an interface between that file and this module: change both or neither.
-PROXY_STATE_ID = "Let every API proxy know {node}"
-# Salt's error for a minion that is already applying states for another job.
+Salt's error for a minion that is already applying states for another job.
 CONFLICTING_JOB_PATTERN = re.compile(
     r'on (?P<minion>\S+): The function "(?P<function>state\.\w+)" is running as PID \d+ and was'
     r" started at .*? with jid (?P<job>\d+)"
 )
 SLOW_LEARNER_HINT = (
     "if etcd's log on the node shows that it was still receiving the database, raise"
-    " metalk8s_expand:learner_timeout in the pillar, and keep deploy_timeout above it; a copy that"
-    " takes over four minutes needs a faster link or a smaller database, because MetalK8s's startup"
-    " probe restarts it"
+    " metalk8s_expand:learner_timeout in the pillar, and keep deploy_timeout above it"
 )
 
 
@@ -104,10 +103,11 @@ def run_orchestration(
     _record_states(expansion, node, step, result, started_at)
     if problems:
         _raise_if_terminating(expansion, node, step, problems, job)
-        explanation = explain_failure(result, node.name, job)
+        traits = expansion.plans[node.name].traits
+        explanation = explain_failure(result, node.name, job, traits.failure_rules)
         hint = explanation.hint
         if not has_retried_for_learner and _find_failed_registration(expansion, node, result):
-            hint = Hint(SLOW_LEARNER_HINT, "; otherwise, ", hint)
+            hint = join_hints([SLOW_LEARNER_HINT, traits.slow_learner_hint, Hint("otherwise, ", hint)])
         raise DeployError(
             f"{sls} failed",
             code="orchestration-failed",
@@ -145,7 +145,7 @@ def _wait_for_result(
 ) -> Generator[object, None, object]:
     """Wait for the step's job to return, and report what it is doing meanwhile."""
     job = expansion.jobs[node.name, step]
-    activity = JobActivity(expansion.run, node, step)
+    activity = JobActivity(expansion.run, node, step, expansion.plans[node.name].traits)
     try:
         while (result := expansion.orchestrations.result(job)) is None:
             _ensure_job_is_running(expansion, node, sls, job, deadline)
@@ -196,9 +196,9 @@ def _recover_from_learner_race(
 ) -> Generator[object, None, bool]:
     """If the job failed only because of the node's etcd learner, wait for its promotion.
 
-    Return whether the job should be retried. MetalK8s requests the member list from the first etcd
-    node that responds, and does not retry. If that is the new node, the request fails between the
-    learner's start and its promotion.
+    Return whether the job should be retried. The states may request the member list from the first
+    etcd node that responds, without retrying. If that is the new node, the request fails between
+    the learner's start and its promotion.
     """
     registration = _find_failed_registration(expansion, node, result)
     if registration is None:
@@ -304,7 +304,7 @@ def _record_tolerated_failures(
     """
     failures = join_hints(orchestration_result.truncate_failures(state.failures))
     note = Hint(f"{state.name!r} failed on other nodes: ", failures)
-    if state.name == PROXY_STATE_ID.format(node=node.name):
+    if state.name == expansion.plans[node.name].traits.proxy_state.format(node=node.name):
         try:
             proxies.mark_stale(expansion.run.cluster.kube, state.failed_minions)
         except ExpandError as error:

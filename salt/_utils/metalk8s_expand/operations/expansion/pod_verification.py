@@ -4,8 +4,9 @@ A node is tested before it is uncordoned. If that is inconclusive, for example b
 waiting for this very node, it is tested again at the end of the run.
 
 An annotation marks the Node from its deployment until the test is over, so that the next run tests
-it after a failure or a kill. The cordon cannot serve as that mark, because MetalK8s removes it.
-The annotation also records a failure, which only a passed test or ``probe=False`` clears.
+it after a failure or a kill. The cordon cannot serve as that mark, because the deployment may
+remove it. The annotation also records a failure, which only a passed test or ``probe=False``
+clears.
 """
 
 from __future__ import annotations

@@ -53,8 +53,8 @@ def wait_for_recovery(
 ) -> list[Problem]:
     """Wait for the plan's unhealthy nodes, and for the Pods that its deployments have restarted.
 
-    MetalK8s's deployment kills the controller manager on every master, unless the run skips that
-    state. The Pods in ``already_unready`` were down before the run, and are not waited for.
+    A deployment may kill the controller manager on every master, unless the run skips that state.
+    The Pods in ``already_unready`` were down before the run, and are not waited for.
 
     Nodes that do not recover are recorded as failed. The Pods' remaining problems are returned.
     """
@@ -161,15 +161,15 @@ class _RecoveryMonitor:
 
     def _check_nodes(self) -> None:
         expansion = self._expansion
-        access = expansion.run.cluster.access()
-        node_objects = {get_name(node_obj): node_obj for node_obj in access.kube.nodes()}
+        cluster = expansion.run.cluster
+        node_objects = {get_name(node_obj): node_obj for node_obj in cluster.kube.nodes()}
         registered = [node for node in self._nodes if node.name in node_objects]
-        members = list_etcd_members(access, registered)
+        members = list_etcd_members(cluster, registered)
         problems: dict[str, list[Problem]] = {
             node.name: [describe_node("node-not-registered", node.name, "is not registered")]
             for node in self._nodes
         }
-        problems.update(find_component_problems(access, registered, node_objects, members))
+        problems.update(find_component_problems(cluster, registered, node_objects, members))
         unresponsive_kubelets = expansion.heartbeats.find_unrenewed_leases(
             [node.name for node in registered]
         )
@@ -178,7 +178,7 @@ class _RecoveryMonitor:
 
         unhealthy = [node for node in self._nodes if problems[node.name]]
         self._unrecoverable.update(
-            verification.find_broken_members(access, unhealthy, expansion.settings.nodes, members)
+            verification.find_broken_members(cluster, unhealthy, expansion.settings.nodes, members)
         )
         for node in registered:
             node_obj = node_objects[node.name]

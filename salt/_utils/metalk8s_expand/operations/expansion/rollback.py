@@ -5,9 +5,8 @@ blocks the controllers. It also removes an unresponsive etcd learner, which woul
 member from joining, and a voter that never started, which counts toward the quorum.
 
 Everything else stays for the next run to resume: installed software, an accepted minion key, and
-the cordon that this tool has set. In the standalone deployment, a learner that is replicating stays
-too. On MetalK8s such a learner is promoted, because MetalK8s's own etcd requests can fail while it
-exists.
+the cordon that this tool has set. A replicating learner stays too if the deployment added it. One
+that the run added is promoted, because the deployment's etcd requests can fail while it exists.
 """
 
 from __future__ import annotations
@@ -162,7 +161,7 @@ def remove_unstarted_member(run: RunContext, node: NodeSpec) -> Generator[None, 
     Return a note for the report that says whether the member was removed or kept. Return None if
     the node has no member, or has a voter that has started.
     """
-    etcd = run.cluster.access().etcd
+    etcd = run.cluster.connect_etcd()
     if etcd is None:
         return None
     deadline = run.clock.monotonic() + GRACE_PERIOD_S

@@ -10,10 +10,12 @@ from metalk8s_expand.cluster import verification
 from metalk8s_expand.cluster.etcd import members as etcd_members
 from metalk8s_expand.cluster.hosts import minion_key, roster
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
-from metalk8s_expand.deployments.metalk8s.adjustments import stale_etcd
 from metalk8s_expand.deployments.metalk8s.adjustments.learners import Learner
-from metalk8s_expand.deployments.metalk8s.adjustments.rules import EtcdJoin
+from metalk8s_expand.deployments.traits import (
+    EtcdJoin,
+)
 from metalk8s_expand.operations.expansion import pod_verification
+from metalk8s_expand.operations.expansion.installers import get_installer
 from metalk8s_expand.operations.expansion.operation import (
     RETRY_HINT,
     Expansion,
@@ -134,7 +136,7 @@ def deploy_node(expansion: Expansion, node: NodeSpec) -> Task:
 
 
 def _prepare_etcd_member(expansion: Expansion, node: NodeSpec, etcd_join: EtcdJoin) -> Task:
-    """Get etcd and the host ready for the member that MetalK8s's deployment is about to start.
+    """Get etcd and the host ready for the member that the deployment is about to start.
 
     A learner left by an earlier run is promoted or removed first. If the node then has no member,
     this waits until etcd can safely add one, clears any old etcd Pod and data from the host, and
@@ -143,14 +145,23 @@ def _prepare_etcd_member(expansion: Expansion, node: NodeSpec, etcd_join: EtcdJo
     run = expansion.run
     facts = expansion.etcd_host_facts[node.name]
     other_addresses = set(facts.get("addresses") or ()) - {node.address}
-    learner = Learner(run, node.name, etcd_members.format_peer_url(node.address), other_addresses)
+    installer = get_installer(run.cluster, node)
+
+    def find_other_address() -> str | None:
+        if not other_addresses:
+            return None
+        address = installer.read_chosen_address(run.cluster, node.name)
+        return address if address in other_addresses else None
+
+    learner = Learner(
+        run, node.name, etcd_members.format_peer_url(node.address), find_other_address
+    )
     if outcome := (yield from learner.promote_or_remove()):
         run.progress(node.name, StepName.DEPLOY, Hint(outcome, "; an earlier run had added it"))
     if learner.find_member() is not None:
         return
     yield from learner.wait_until_safe_to_add()
-    if stale_etcd.may_have_leftovers(facts):
-        stale_etcd.clear(run, expansion.settings, node)
+    installer.clear_stale_etcd(run, expansion.settings, node, facts.get("leftovers"))
     if etcd_join == EtcdJoin.LEARNER:
         yield from learner.add()
         expansion.learners[node.name] = learner

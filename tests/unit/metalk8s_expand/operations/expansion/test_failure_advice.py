@@ -6,8 +6,11 @@ from typing import Any
 
 import pytest
 
+from metalk8s_expand.deployments.metalk8s.installer import TRAITS
 from metalk8s_expand.operations.expansion.failure_advice import explain_failure
 from metalk8s_expand.platform.errors import DeployError
+from metalk8s_expand.platform.hints import Hint
+from metalk8s_expand.platform.problems import to_problem
 from metalk8s_expand.platform.salt import orchestration_result
 
 
@@ -38,7 +41,7 @@ def fail_on(minion: str, states: dict[str, Any]) -> dict[str, Any]:
 )  # fmt: skip
 def test_message_of_a_state_on_the_node(comment: str, advice: str) -> None:
     result = fail_on("w-1", {"pkg_|-a_|-a_|-installed": failed(comment)})
-    assert explain_failure(result, "w-1", "7").hint.endswith(advice)
+    assert explain_failure(result, "w-1", "7", TRAITS.failure_rules).hint.text.endswith(advice)
 
 
 @pytest.mark.parametrize(
@@ -53,7 +56,7 @@ def test_message_of_a_state_on_the_node(comment: str, advice: str) -> None:
 def test_failed_check_of_metalk8s(stderr: str, advice: str) -> None:
     changes = {"w-1": {"retcode": 1, "stderr": stderr}}
     result = orchestrate(failed("Running function failed on minions: w-1", changes=changes))
-    assert explain_failure(result, "w-1", "7").hint.endswith(advice)
+    assert explain_failure(result, "w-1", "7", TRAITS.failure_rules).hint.text.endswith(advice)
 
 
 @pytest.mark.parametrize(
@@ -61,14 +64,18 @@ def test_failed_check_of_metalk8s(stderr: str, advice: str) -> None:
 )
 def test_minion_that_does_not_reach_the_master(text: str) -> None:
     result = orchestrate(failed("Runner function failed.", changes={"return": text}))
-    assert "TCP 4505 and 4506" in explain_failure(result, "w-1", "7").hint
+    assert (
+        "TCP 4505 and 4506" in explain_failure(result, "w-1", "7", TRAITS.failure_rules).hint.text
+    )
 
 
 @pytest.mark.parametrize(
     "result", [fail_on("w-1", False), orchestrate(failed("No minions responded"))]
 )
 def test_host_that_lost_power(result: object) -> None:
-    assert explain_failure(result, "w-1", "7").hint.startswith("check that w-1 is powered on")
+    assert explain_failure(result, "w-1", "7", TRAITS.failure_rules).hint.text.startswith(
+        "check that w-1 is powered on"
+    )
 
 
 def test_advice_is_for_the_first_failure_and_for_its_minion() -> None:
@@ -76,29 +83,38 @@ def test_advice_is_for_the_first_failure_and_for_its_minion() -> None:
         "pkg_|-a_|-a_|-installed": failed("No space left on device", 2),
         "service_|-Run it_|-kubelet_|-running": failed("Service is dead", 1),
     }
-    problems, hint = explain_failure(fail_on("bootstrap", states), "w-1", "7")
-    assert problems[0].index("is dead") < problems[0].index("No space")
-    assert hint.endswith("on bootstrap: journalctl --unit kubelet --lines 30")
+    problems, hint = explain_failure(fail_on("bootstrap", states), "w-1", "7", TRAITS.failure_rules)
+    assert problems[0].text.index("is dead") < problems[0].text.index("No space")
+    assert hint.text.endswith("on bootstrap: journalctl --unit kubelet --lines 30")
 
 
 def test_failure_in_a_nested_orchestration() -> None:
     inner = fail_on("w-1", {"service_|-a_|-containerd_|-running": failed("is dead")})
     result = orchestrate(failed("Runner failed", changes={"return": inner}))
-    assert "--unit containerd" in explain_failure(result, "w-1", "7").hint
+    assert (
+        "--unit containerd" in explain_failure(result, "w-1", "7", TRAITS.failure_rules).hint.text
+    )
 
 
 @pytest.mark.parametrize("result", [orchestrate(failed("KeyError: 'x'")), ["Rendering failed"]])
 def test_unknown_cause_gets_no_specific_advice(result: object) -> None:
-    assert explain_failure(result, "w-1", "7").hint.endswith("salt-run jobs.lookup_jid 7")
+    assert explain_failure(result, "w-1", "7", TRAITS.failure_rules).hint.text.endswith(
+        "salt-run jobs.lookup_jid 7"
+    )
 
 
 def test_hint_of_our_own_state_is_printed_once() -> None:
-    error = DeployError("cannot import", problems=["/var is full"], hint="free space: df")
+    error = DeployError(
+        "cannot import", problems=[to_problem("/var is full")], hint="free space: df"
+    )
     result = orchestrate(failed(str(error), error=error.as_dict()))
     problem = "state 'Deploy': cannot import: /var is full"
-    assert explain_failure(result, "w-1", "7") == ([problem], "free space: df")
+    assert explain_failure(result, "w-1", "7", TRAITS.failure_rules) == (
+        [to_problem(problem)],
+        Hint("free space: df"),
+    )
     # Other callers have no place for a hint but the message.
-    assert orchestration_result.find_problems(result) == [f"{problem}; free space: df"]
+    assert orchestration_result.find_problems(result) == [to_problem(f"{problem}; free space: df")]
 
 
 @pytest.mark.parametrize(
@@ -106,4 +122,7 @@ def test_hint_of_our_own_state_is_printed_once() -> None:
 )
 def test_file_system_error_of_a_runner_is_not_blamed_on_the_node(error: str) -> None:
     result = orchestrate(failed("Runner function failed.", changes={"return": f"OSError: {error}"}))
-    assert " on the Salt master; " in explain_failure(result, "w-1", "7").hint
+    assert (
+        " on the Salt master; "
+        in explain_failure(result, "w-1", "7", TRAITS.failure_rules).hint.text
+    )

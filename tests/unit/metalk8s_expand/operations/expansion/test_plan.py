@@ -15,6 +15,8 @@ from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.nodes import manifest
 from metalk8s_expand.cluster.nodes.roles import PROFILES
 from metalk8s_expand.cluster.nodes.spec import NodeSpec, SshSpec
+from metalk8s_expand.deployments.metalk8s.installer import TRAITS as METALK8S
+from metalk8s_expand.deployments.standalone.installer import TRAITS as STANDALONE
 from metalk8s_expand.operations.expansion.planning.builder import build_node_plan, build_plan
 from metalk8s_expand.operations.expansion.planning.plan import Plan
 from metalk8s_expand.operations.expansion.planning.render import render_plan
@@ -86,7 +88,7 @@ def test_waves_keep_the_declared_order() -> None:
         {"title": "then workers", "at_once": 10, "nodes": ["w-2", "w-1"]},
     ]
     # A deployment with a preparation adds learners, which cost no quorum.
-    prepared = build_plan(declared(), {}, can_prepare=lambda node: True)
+    prepared = build_plan(declared(), {}, get_traits=lambda node: STANDALONE)
     assert [wave["title"] for wave in prepared.waves] == ["control plane", "workers"]
 
 
@@ -365,7 +367,11 @@ class TestPreparation:
     """The step that prepares the host, where the tree of the node's version has it."""
 
     def build(self, prepared: Any = (), **more: Any) -> Plan:
-        return build_plan(declared(**more), {}, can_prepare=lambda node: node.name in prepared)
+        return build_plan(
+            declared(**more),
+            {},
+            get_traits=lambda node: STANDALONE if node.name in prepared else METALK8S,
+        )
 
     def test_prepare_precedes_deploy_with_the_same_reason(self) -> None:
         found = {item.node.name: item for item in self.build({"cp-1", "w-1"}).nodes}
@@ -379,7 +385,7 @@ class TestPreparation:
     def test_node_without_deployment_is_not_prepared(self) -> None:
         conditions = {"w-1": NodeDiagnosis(reconnect_reason="no key")}
         plan = build_plan(
-            declared(), {"w-1": ready(W)}, ["w-1"], conditions, can_prepare=lambda node: True
+            declared(), {"w-1": ready(W)}, ["w-1"], conditions, get_traits=lambda node: STANDALONE
         )
         assert [step.name for step in plan.nodes[0].steps] == ["reconnect", "verify"]
 

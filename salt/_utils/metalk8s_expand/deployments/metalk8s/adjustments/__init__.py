@@ -1,5 +1,4 @@
 """Adjustments: changes to how MetalK8s's ``deploy_node`` runs, which protect the running cluster.
 
-A run skips or postpones the disruptive states of that orchestration, and adds etcd members as
-learners first.
+This package decides which states a run skips or postpones, and whether it adds a learner first.
 """

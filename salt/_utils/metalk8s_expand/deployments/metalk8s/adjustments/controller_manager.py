@@ -6,7 +6,6 @@ from collections.abc import Callable, Mapping
 
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.nodes import health, roles
-from metalk8s_expand.deployments.metalk8s.adjustments.rules import CONTROLLER_MANAGER
 from metalk8s_expand.platform.clock import Clock, Wait, poll_problems
 from metalk8s_expand.platform.errors import DeployError
 from metalk8s_expand.platform.hints import (
@@ -19,6 +18,7 @@ from metalk8s_expand.platform.kubernetes.types import PodObject
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.runs.operation import Task
 
+CONTROLLER_MANAGER = "kube-controller-manager"
 # The kubelet waits up to five minutes before it restarts a crash-looping container.
 RESTART_TIMEOUT_S = 360.0
 POLL_INTERVAL_S = 2.0

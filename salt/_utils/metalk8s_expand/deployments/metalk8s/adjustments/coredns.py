@@ -1,4 +1,4 @@
-"""Restart CoreDNS, as MetalK8s does so that its Pods spread to a new infra node."""
+"""Restart CoreDNS, so that its Pods spread to a new infra node."""
 
 from __future__ import annotations
 

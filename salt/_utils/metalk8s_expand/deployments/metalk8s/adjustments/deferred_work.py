@@ -1,6 +1,6 @@
-"""Check DaemonSet Pods and restart CoreDNS after MetalK8s has deployed nodes.
+"""Check DaemonSet Pods and restart CoreDNS after nodes have been deployed.
 
-A run skips the disruptive states of MetalK8s's ``deploy_node``, and this module does their work
+A run skips the disruptive states that ``Adjustments`` names, and this module does their work
 afterwards, as "deferred work". The journal lists that work before the deployment starts, so that a
 later run can finish it if this one is interrupted.
 """
@@ -17,13 +17,13 @@ from metalk8s_expand.deployments.metalk8s.adjustments import (
     coredns,
     daemon_sets,
 )
-from metalk8s_expand.deployments.metalk8s.adjustments.rules import (
+from metalk8s_expand.deployments.traits import (
     CLEAN_UP_LEARNER,
     RECHECK_DAEMON_SETS,
     RESTART_COREDNS,
     VERIFY_DAEMON_SETS,
 )
-from metalk8s_expand.platform.clock import Wait, poll_problems, retry_on_conflict
+from metalk8s_expand.platform.clock import Wait, poll_problems
 from metalk8s_expand.platform.documentation import locate_document
 from metalk8s_expand.platform.errors import (
     DeadlineError,
@@ -38,6 +38,7 @@ from metalk8s_expand.platform.hints import (
 )
 from metalk8s_expand.platform.kubernetes.api import FORBIDDEN
 from metalk8s_expand.platform.kubernetes.client import Kube
+from metalk8s_expand.platform.kubernetes.conflicts import TimeLimit, retry_on_conflict
 from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import Problem, to_problem
@@ -59,9 +60,9 @@ def find_deferred_work(
 ) -> dict[str, list[str]]:
     """Return the postponed work that can be done now, such as ``{"restart-coredns": ["node-1"]}``.
 
-    As in MetalK8s's own states, a node's work is due only once the node is deployed and uncordoned.
-    The cleanup of an etcd learner that a run has left behind is always due. ``finishing`` names
-    nodes that a plan is about to put in service.
+    As in the states that it replaces, a node's work is due only once the node is deployed and
+    uncordoned. The cleanup of an etcd learner that a run has left behind is always due.
+    ``finishing`` names nodes that a plan is about to put in service.
     """
     if record is None:
         return {}
@@ -83,7 +84,7 @@ def _is_in_service(node_obj: NodeObject | None) -> bool:
 
 @dataclass
 class DeferredWorkRunner:
-    """Does the work that replaces the disruptive states skipped in MetalK8s's deployment.
+    """Does the work that replaces the disruptive states skipped in a deployment.
 
     It checks that new nodes have their DaemonSet Pods, instead of killing the controller managers,
     and restarts CoreDNS once instead of once per node. Finished work is removed from the journal.
@@ -101,9 +102,8 @@ class DeferredWorkRunner:
     def verify_daemon_sets(self, name: str) -> Task:
         """Wait until the node has the Pods of the DaemonSets in kube-system.
 
-        MetalK8s's deployment has a state that kills the controller managers, because Kubernetes
-        1.11 did not create these Pods otherwise. This extension skips that state, and checks for
-        the Pods here instead. If they are missing, the controller managers are restarted as a
+        This replaces a state that kills the controller managers, because Kubernetes 1.11 did not
+        create these Pods otherwise. If they are missing, the controller managers are restarted as a
         fallback, once per run. Raises DeployError if that does not help.
         """
         try:
@@ -138,9 +138,7 @@ class DeferredWorkRunner:
         with self.phases.measure(PhaseName.COREDNS):
             retry_on_conflict(
                 lambda: coredns.restart(run.cluster.kube, now),
-                API_TIMEOUT_S,
-                lambda: POLL_INTERVAL_S,
-                run.clock,
+                TimeLimit(API_TIMEOUT_S, run.clock, POLL_INTERVAL_S),
             )
         self.has_restarted_dns = True
         run.journal.clear_deferred_work(RESTART_COREDNS, names)

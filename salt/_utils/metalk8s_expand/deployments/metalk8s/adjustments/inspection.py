@@ -10,7 +10,6 @@ import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from metalk8s_expand.cluster.access import list_members
 from metalk8s_expand.cluster.config.settings import PILLAR, Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd import members as etcd_members
@@ -18,10 +17,12 @@ from metalk8s_expand.cluster.etcd import quorum
 from metalk8s_expand.cluster.etcd.members import Member, find_by_peer_url
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.deployments.installer import AdjustmentPlan
 from metalk8s_expand.deployments.metalk8s.adjustments import coredns, rules
-from metalk8s_expand.deployments.metalk8s.adjustments.rules import Adjustments, EtcdJoin
-from metalk8s_expand.operations.expansion.minion_checks import list_metalk8s_deployments
-from metalk8s_expand.operations.expansion.planning.plan import Plan
+from metalk8s_expand.deployments.traits import (
+    Adjustments,
+    EtcdJoin,
+)
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.errors import DeployError, UnreachableError
 from metalk8s_expand.platform.problems import Problem, to_problem
@@ -71,18 +72,16 @@ class Inspection:
     has_failed: bool = False
 
 
-def add_adjustments(cluster: ClusterContext, settings: Settings, plan: Plan) -> Plan:
-    """Return the plan, with how to make MetalK8s's deployment of each node less disruptive.
+def plan_adjustments(
+    cluster: ClusterContext, settings: Settings, nodes: Sequence[NodeSpec]
+) -> AdjustmentPlan:
+    """Decide which states to skip or postpone for each node, and how it joins etcd.
 
-    Each node's plan gets the states to skip or postpone, and how the node joins etcd. Disruptions
-    that cannot be avoided become warnings. A node that needs a new etcd member is rejected if a
-    fault on the master prevents rendering its SLS.
+    A node that needs a new etcd member gets a blocker if a fault on the master prevents rendering
+    its SLS.
     """
-    nodes = [node_plan.node for node_plan in list_metalk8s_deployments(cluster, plan)]
-    if not nodes:
-        return plan
     inspections = _inspect_nodes(cluster, settings, nodes)
-    members = list_members(cluster.access()) if any(node.is_etcd for node in nodes) else None
+    members = cluster.list_members() if any(node.is_etcd for node in nodes) else None
     voters = quorum.list_voters(members or ())
 
     adjustments = {}
@@ -106,13 +105,8 @@ def add_adjustments(cluster: ClusterContext, settings: Settings, plan: Plan) -> 
                 registration=_insert_name(inspection.registration, node),
             )
 
-    node_plans = tuple(
-        replace(node_plan, adjustments=adjustments.get(node_plan.name, Adjustments()))
-        for node_plan in plan.nodes
-    )
     warnings = _build_warnings(inspections, adjustments, len(voters))
-    plan = replace(plan, nodes=node_plans, warnings=(*plan.warnings, *warnings))
-    return plan.reject_nodes(blockers)
+    return AdjustmentPlan(adjustments, blockers, warnings)
 
 
 def _insert_name(state_ids: Sequence[str], node: NodeSpec) -> tuple[str, ...]:
@@ -188,6 +182,8 @@ class _Inspector:
         self._renderer = renderer
         self._node = node
         self._render_errors: list[str] = []
+        # Both variants of the deployment start the same nested orchestrations.
+        self._rendered: dict[tuple[str, bool], States] = {}
 
     def inspect(self) -> Inspection:
         # The SLS renders differently if the minion is already up, for example after an interrupted
@@ -226,7 +222,10 @@ class _Inspector:
             "manage.up": [SAMPLE_NAME] if is_minion_up else [],
             "mine.get": {SAMPLE_NAME: self._node.address},
         }
-        return self._renderer.render(sls, runner_results)
+        key = (sls, is_minion_up)
+        if key not in self._rendered:
+            self._rendered[key] = self._renderer.render(sls, runner_results)
+        return self._rendered[key]
 
     def _list_calls(self, state_id: str, state: object, depth: int = 0) -> list[Call]:
         """Return a state's calls, with each relevant orchestration replaced by its own calls."""

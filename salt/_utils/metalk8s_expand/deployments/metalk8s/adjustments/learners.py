@@ -1,19 +1,19 @@
-"""Let a node that MetalK8s deploys join etcd as a learner.
+"""Let a node join etcd as a learner, although its deployment can only add a voter.
 
-MetalK8s adds a new member as a voter before that member is running, so a single-member cluster
-loses its quorum. It adds nothing if the peer URL is already a member, and then waits five minutes
-for that member to become healthy. So the run adds a learner first, and promotes it while the
-deployment runs.
+Such a deployment adds a new member as a voter before that member is running, so a single-member
+cluster loses its quorum. It adds nothing if the peer URL is already a member, and then waits for
+that member to become healthy. So the run adds a learner first, and promotes it while the deployment
+runs.
 
-Two things must not happen. A learner must not be removed while its deployment runs, because
-MetalK8s would then add the voter. And MetalK8s must not add a voter while another learner has not
+Two things must not happen. A learner must not be removed while its deployment runs, because that
+would then add the voter. And a deployment must not add a voter while another learner has not
 started: it leaves that learner out of the voter's configuration, which etcd then rejects.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Generator, Mapping, Sequence
+from collections.abc import Callable, Generator, Sequence
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.etcd import learner as etcd_learner
@@ -42,7 +42,8 @@ log = logging.getLogger(__name__)
 
 
 PROGRESS_LABEL = "etcd"
-# Poll often, because MetalK8s's own requests can fail between a learner's start and its promotion.
+# Poll often, because the deployment's requests can fail between a learner's start and its
+# promotion.
 POLL_INTERVAL_S = 0.3
 # etcd rejects a new member for five seconds after the previous one has connected.
 ADD_TIMEOUT_S = 60.0
@@ -60,10 +61,14 @@ class Learner:
     """Manages one node's etcd learner: adds it, and then promotes it to a voter or removes it."""
 
     def __init__(
-        self, run: RunContext, name: str, peer_url: str, other_addresses: Collection[str] = ()
+        self,
+        run: RunContext,
+        name: str,
+        peer_url: str,
+        find_other_address: Callable[[], str | None] = lambda: None,
     ) -> None:
-        """``other_addresses`` are the host's IP addresses other than the one in the peer URL."""
-        etcd = run.cluster.access().etcd
+        """``find_other_address`` returns the deployment's address if it is not the peer URL's."""
+        etcd = run.cluster.connect_etcd()
         if etcd is None:
             raise UnreachableError(
                 "no Node with the etcd role has an address", code="etcd-no-endpoints", node=name
@@ -73,7 +78,7 @@ class Learner:
         self._peer_url = peer_url
         self._etcd = etcd.without(peer_url)
         self._next_attempt = 0.0
-        self._other_addresses = other_addresses
+        self._find_other_address = find_other_address
         self._is_removed = False
         self.is_voter = False
         # Why the last attempt did not promote it.
@@ -97,13 +102,13 @@ class Learner:
         """Add the node to etcd as a learner, and retry while that is unsafe or etcd rejects it.
 
         The learner is first recorded in the journal, so that a later run can clean it up. Raises
-        QuorumError on timeout, and PreflightError if MetalK8s has chosen another of the host's
-        addresses than the one in the peer URL.
+        QuorumError on timeout, and PreflightError if the deployment has chosen another of the
+        host's addresses than the one in the peer URL.
         """
         run = self._run
-        if address := self._find_other_address_in_use():
+        if address := self._find_other_address():
             raise PreflightError(
-                f"MetalK8s uses the host's address {address}, so no member was added",
+                f"the deployment uses the host's address {address}, so no member was added",
                 code="address-mismatch",
                 hint=f"declare the node with the address {address}",
             )
@@ -114,8 +119,8 @@ class Learner:
     def promote_if_ready(self) -> None:
         """Promote the learner if it has caught up. This is rate-limited and never raises.
 
-        A learner that has not started is removed instead if MetalK8s turns out to deploy the node
-        at another address.
+        A learner that has not started is removed instead if the deployment turns out to use another
+        address.
         """
         now = self._run.clock.monotonic()
         if self.is_voter or self._is_removed or now < self._next_attempt:
@@ -205,28 +210,12 @@ class Learner:
         member = self.find_member()
         if member is None or member.name:
             return try_promote(self._etcd, self._peer_url, self._run.lock.check)
-        if address := self._find_other_address_in_use():
-            # MetalK8s is about to add a voter at that address, which this learner would block.
-            self._reasons = (to_problem(f"MetalK8s deploys the node at {address}"),)
+        if address := self._find_other_address():
+            # The deployment is about to add a voter at that address, which this learner would
+            # block.
+            self._reasons = (to_problem(f"the node is deployed at {address}"),)
             self._run.progress(self._name, PROGRESS_LABEL, self._remove() or "")
         return Pending((to_problem(f"etcd member {member.display_name} has not started"),))
-
-    def _find_other_address_in_use(self) -> str | None:
-        """Return the control-plane IP that MetalK8s has chosen, if it differs from the peer URL's.
-
-        Return None unless the ``control_plane_ip`` grain is one of the host's other addresses. The
-        deployment sets that grain well before it installs etcd.
-        """
-        if not self._other_addresses:
-            return None
-        for _, grains in self._run.cluster.minions().grains([self._name]):
-            metalk8s_grains = grains.get("metalk8s")
-            if not isinstance(metalk8s_grains, Mapping):
-                continue
-            address = metalk8s_grains.get("control_plane_ip")
-            if isinstance(address, str) and address in self._other_addresses:
-                return address
-        return None
 
     def _build_add_wait(self) -> Wait:
         return Wait(

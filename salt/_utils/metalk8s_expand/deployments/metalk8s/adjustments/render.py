@@ -1,23 +1,19 @@
-"""Render how a plan modifies MetalK8s's deployment, and what earlier runs have left to do.
-
-It skips or postpones the disruptive states of MetalK8s's ``deploy_node`` orchestration, so an
-interrupted run can leave work such as a restart of CoreDNS undone. The renderers return ``Block``
-objects: sections of terminal output, such as a table or a titled list.
-"""
+"""Render how a plan adjusts the deployment, and what earlier runs have left to do."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
-from metalk8s_expand.deployments.metalk8s.adjustments.rules import (
+from metalk8s_expand.deployments.traits import (
     CLEAN_UP_LEARNER,
     RECHECK_DAEMON_SETS,
     RESTART_COREDNS,
     VERIFY_DAEMON_SETS,
+    AdjustmentsData,
     EtcdJoin,
 )
-from metalk8s_expand.operations.expansion.planning.schema import AdjustmentsData, NodePlanData
+from metalk8s_expand.operations.expansion.planning.schema import NodePlanData
 from metalk8s_expand.platform.console.names import format_names
 from metalk8s_expand.platform.console.text import MAX_CELL_LENGTH, Block, Segment, build_paragraph
 from metalk8s_expand.runs.plans import UPDATE_PROXIES

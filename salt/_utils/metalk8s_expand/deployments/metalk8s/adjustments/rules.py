@@ -12,16 +12,13 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass
 from itertools import chain
 from signal import SIGKILL, SIGTERM
 
-from metalk8s_expand.operations.expansion.planning.schema import AdjustmentsData
-from metalk8s_expand.platform.enums import StrEnum
 from metalk8s_expand.platform.salt.state_calls import Call
 
 # What each state of ``deploy_node`` calls, by state ID.
-Deployment = Mapping[str, Sequence[Call]]
+StateCalls = Mapping[str, Sequence[Call]]
 
 CONTROLLER_MANAGER = "kube-controller-manager"
 
@@ -56,58 +53,6 @@ CONTROLLER_MANAGER_PATTERN = re.compile(r"controller.?manager|kube-controller\b"
 DNS_PATTERN = re.compile(r"coredns|kube-dns", re.IGNORECASE)
 ETCD_CLIENT_PATTERN = re.compile(r"metalk8s_etcd\.|etcdctl")
 
-# The kinds of deferred work: what a run does later instead of the kill state and the CoreDNS
-# restart state. These values are stored in the journal.
-VERIFY_DAEMON_SETS = "verify-daemon-sets"
-# The same check, once a restart of the controller managers has not helped.
-RECHECK_DAEMON_SETS = "recheck-daemon-sets"
-RESTART_COREDNS = "restart-coredns"
-# A plan also lists this as deferred work if an earlier run has left a learner behind.
-CLEAN_UP_LEARNER = "promote-or-remove-learner"
-
-
-class EtcdJoin(StrEnum):
-    """How a new member joins the etcd cluster."""
-
-    LEARNER = "learner"
-    VOTER = "voter"
-
-
-@dataclass(frozen=True)
-class Adjustments:
-    """How a run modifies MetalK8s's ``deploy_node`` orchestration for one node.
-
-    To protect the running cluster, it may disable disruptive states and add the etcd member as a
-    learner first.
-    """
-
-    # IDs of the states that kill the controller managers.
-    skipped: tuple[str, ...] = ()
-    # IDs of the states that restart CoreDNS, which the run does once, at its end.
-    deferred: tuple[str, ...] = ()
-    # How the node joins etcd, or None if the deployment adds no member.
-    etcd_join: EtcdJoin | None = None
-    # IDs of the states that can fail while the node's etcd member is still a learner.
-    registration: tuple[str, ...] = ()
-
-    @property
-    def no_ops(self) -> tuple[str, ...]:
-        """The IDs of all states that succeed without doing anything."""
-        return (*self.skipped, *self.deferred)
-
-    @property
-    def deferred_work(self) -> tuple[str, ...]:
-        """The follow-up work that replaces those states, such as ``"restart-coredns"``."""
-        replaced_states = {VERIFY_DAEMON_SETS: self.skipped, RESTART_COREDNS: self.deferred}
-        return tuple(work for work, states in replaced_states.items() if states)
-
-    def as_dict(self) -> AdjustmentsData:
-        return {
-            "skipped": list(self.skipped),
-            "deferred": list(self.deferred),
-            "etcd_join": self.etcd_join.value if self.etcd_join else None,
-        }
-
 
 def mentions_subject(text: str) -> bool:
     """Return whether the text mentions the controller manager, CoreDNS or etcd."""
@@ -134,7 +79,7 @@ def is_dns_restart(call: Call) -> bool:
     )
 
 
-def find_states(deployment: Deployment, is_match: Callable[[Call], bool]) -> tuple[str, ...]:
+def find_states(deployment: StateCalls, is_match: Callable[[Call], bool]) -> tuple[str, ...]:
     """Return the IDs of the states that make matching calls and no others."""
     return tuple(
         state_id for state_id, calls in deployment.items() if calls and all(map(is_match, calls))
@@ -142,7 +87,7 @@ def find_states(deployment: Deployment, is_match: Callable[[Call], bool]) -> tup
 
 
 def find_unknown_states(
-    deployment: Deployment, subject: re.Pattern[str], known: Collection[str]
+    deployment: StateCalls, subject: re.Pattern[str], known: Collection[str]
 ) -> tuple[str, ...]:
     """Return the IDs of the states that may disrupt the subject, apart from the ``known`` ones."""
     unknown = []
@@ -153,14 +98,14 @@ def find_unknown_states(
     return tuple(unknown)
 
 
-def find_registration(deployment: Deployment) -> tuple[str, ...]:
+def find_registration(deployment: StateCalls) -> tuple[str, ...]:
     """Return the IDs of the states that talk to etcd."""
     return tuple(
         state_id for state_id, calls in deployment.items() if ETCD_CLIENT_PATTERN.search(str(calls))
     )
 
 
-def accepts_learner(deployment: Deployment, peer_url: str) -> bool:
+def accepts_learner(deployment: StateCalls, peer_url: str) -> bool:
     """Return whether the deployment works if etcd already has a learner at this peer URL.
 
     It does if the registration's only change is to ensure that this URL is in the member list.
@@ -172,7 +117,7 @@ def accepts_learner(deployment: Deployment, peer_url: str) -> bool:
     return bool(changes) and all(_ensures_member(call, peer_url) for call in changes)
 
 
-def _checks_health_before_installing(deployment: Deployment) -> bool:
+def _checks_health_before_installing(deployment: StateCalls) -> bool:
     """Return whether a health check would fail on a learner that cannot have started yet."""
     has_checked = False
     for call in chain.from_iterable(deployment.values()):

@@ -8,6 +8,7 @@ from starting at all.
 from __future__ import annotations
 
 import logging
+from collections.abc import Sequence
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.etcd import learner as etcd_learner
@@ -17,12 +18,14 @@ from metalk8s_expand.cluster.etcd.learner import GUARD_HINT
 from metalk8s_expand.cluster.etcd.members import find_by_peer_url
 from metalk8s_expand.cluster.hosts import roster
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
-from metalk8s_expand.operations.preflight.checks.facts import HostFacts
 from metalk8s_expand.platform.errors import DeployError, QuorumError
 from metalk8s_expand.platform.hints import (
+    Command,
+    Hint,
     build_command,
 )
 from metalk8s_expand.platform.parsing.schema import Schema
+from metalk8s_expand.platform.problems import to_problem
 from metalk8s_expand.platform.remote import clear_etcd
 from metalk8s_expand.platform.sanitize import sanitize
 from metalk8s_expand.platform.ssh.scripts import run_script
@@ -35,13 +38,11 @@ RESPONSE_SCHEMA: Schema = {"changes": [str], "error": str, "is_other_member?": b
 ETCD_PATHS = ("/etc/kubernetes/manifests", clear_etcd.DATA_DIRECTORY)
 
 
-def may_have_leftovers(facts: HostFacts) -> bool:
+def may_have_leftovers(leftovers: Sequence[str] | None) -> bool:
     """Return whether an earlier deployment may have left an etcd manifest or data on the host.
 
-    ``facts`` is what the preflight checks collected from the host. If the files could not be
-    checked, the result is True.
+    ``leftovers`` is None if the preflight could not check the files.
     """
-    leftovers = facts.get("leftovers")
     return leftovers is None or any(path.startswith(ETCD_PATHS) for path in leftovers)
 
 
@@ -51,7 +52,7 @@ def clear(run: RunContext, settings: Settings, node: NodeSpec) -> None:
     Raises QuorumError if a new member could not safely be added afterwards, DeployError if the host
     cannot be cleared, and UnreachableError if it cannot be reached.
     """
-    etcd = run.cluster.access().etcd
+    etcd = run.cluster.connect_etcd()
     peer_url = etcd_members.format_peer_url(node.address)
     members = etcd.members() if etcd else []
     if find_by_peer_url(members, peer_url) is not None:
@@ -70,7 +71,7 @@ def clear(run: RunContext, settings: Settings, node: NodeSpec) -> None:
         raise DeployError(
             f"cannot clear the etcd Pod of an earlier deployment, so no member was added: {error}",
             code="stale-etcd-not-cleared",
-            problems=[f"already done on the host: {changes}"] if changes else (),
+            problems=[to_problem(f"already done on the host: {changes}")] if changes else (),
             hint=_choose_hint(node, bool(response.get("is_other_member"))),
             log=etcd_learner.LOG_LOCATION,
         )
@@ -78,14 +79,15 @@ def clear(run: RunContext, settings: Settings, node: NodeSpec) -> None:
         run.progress(node.name, "etcd", f"cleared the stale Pod: {sanitize(changes)}")
 
 
-def _choose_hint(node: NodeSpec, is_other_member: bool) -> str:
+def _choose_hint(node: NodeSpec, is_other_member: bool) -> Hint:
     if is_other_member:
         # Do not suggest a reset: that etcd may be a voter that some cluster needs.
-        return (
+        return Hint(
             f"check that {node.address} is the control-plane address of the right host; to see"
-            f" which member runs there, run on the host: grep initial- {clear_etcd.MANIFEST}"
+            f" which member runs there, run on the host: ",
+            Command(f"grep initial- {clear_etcd.MANIFEST}"),
         )
-    return (
-        "fix that and run the same command again, or reset the host first:"
-        f" {build_command('remove_node', node.name)}"
+    return Hint(
+        "fix that and run the same command again, or reset the host first: ",
+        build_command("remove_node", node.name),
     )

@@ -10,8 +10,13 @@ from metalk8s_expand.cluster.nodes import manifest
 from metalk8s_expand.cluster.nodes.health import is_deployed
 from metalk8s_expand.cluster.nodes.manifest import OwnedFields
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.deployments.traits import Traits
 from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan
-from metalk8s_expand.operations.expansion.step_reasons import DeclaredNode, NodeDiagnosis
+from metalk8s_expand.operations.expansion.step_reasons import (
+    DeclaredNode,
+    NodeDiagnosis,
+    reason_to_deploy,
+)
 from metalk8s_expand.operations.expansion.step_table import EXPANSION_STEPS
 from metalk8s_expand.operations.registration.blockers import find_blocker
 from metalk8s_expand.platform.hints import (
@@ -29,15 +34,14 @@ def build_plan(
     names: Iterable[str] | None = None,
     conditions: Mapping[str, NodeDiagnosis] | None = None,
     owned: Mapping[str, OwnedFields] | None = None,
-    can_prepare: Callable[[NodeSpec], bool] = lambda node: False,
+    get_traits: Callable[[NodeSpec], Traits] = lambda node: Traits(),
 ) -> Plan:
     """Return the plan for the named nodes, or for all declared nodes if ``names`` is None.
 
     All mappings are keyed by node name. ``conditions`` has the health diagnosis of each deployed
     node; one that is missing counts as unhealthy. ``owned`` has the fields, such as labels and
-    taints, that this tool set on each Node earlier and may therefore remove. ``can_prepare``
-    returns whether the deployment of a node has a separate ``prepare`` step, which installs
-    software before the node joins.
+    taints, that this tool set on each Node earlier and may therefore remove. ``get_traits`` queries
+    the file server, so it is only called for the nodes to deploy.
 
     Raises SettingsError if a name is not declared in the pillar.
     """
@@ -50,7 +54,7 @@ def build_plan(
             node_objects.get(node.name),
             conditions.get(node.name),
             owned.get(node.name, manifest.NOTHING_OWNED),
-            can_prepare,
+            get_traits,
         )
         skipped_checks = tuple(sorted(settings.get_skipped_checks(node.name)))
         node_plans.append(replace(node_plan, skipped_checks=skipped_checks))
@@ -73,7 +77,7 @@ def build_node_plan(
     node_obj: NodeObject | None,
     condition: NodeDiagnosis | None = None,
     owned: OwnedFields = manifest.NOTHING_OWNED,
-    can_prepare: Callable[[NodeSpec], bool] = lambda node: False,
+    get_traits: Callable[[NodeSpec], Traits] = lambda node: Traits(),
 ) -> NodePlan:
     """Return the steps that one node needs, or the reason why the run must reject it.
 
@@ -88,7 +92,9 @@ def build_node_plan(
     if blocker:
         return NodePlan(node, changes=changes, blocker=to_problem(blocker))
 
-    declared_node = DeclaredNode(node_obj, len(changes), condition, lambda: can_prepare(node))
+    declared_node = DeclaredNode(
+        node_obj, len(changes), condition, lambda: get_traits(node).can_prepare
+    )
     return NodePlan(
         node,
         steps=select_steps(EXPANSION_STEPS, declared_node),
@@ -96,5 +102,6 @@ def build_node_plan(
         problems=diagnosis.problems,
         is_deployed=node_obj is not None and is_deployed(node_obj),
         hint=diagnosis.hint,
+        traits=get_traits(node) if reason_to_deploy(declared_node) else Traits(),
         is_requested_redeploy=diagnosis.redeploy and not diagnosis.deploy_reason,
     )

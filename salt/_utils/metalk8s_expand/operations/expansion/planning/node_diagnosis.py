@@ -8,7 +8,6 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
 from metalk8s_expand.cluster import verification
-from metalk8s_expand.cluster.access import ClusterAccess
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd.members import Member
@@ -16,6 +15,7 @@ from metalk8s_expand.cluster.nodes import health, termination, versions
 from metalk8s_expand.cluster.nodes.cordon import is_cordoned_by_deployment
 from metalk8s_expand.cluster.nodes.heartbeats import find_unresponsive_kubelets
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.operations.expansion.installers import get_installer
 from metalk8s_expand.operations.expansion.planning.repair_rules import (
     HostState,
     LastDeployment,
@@ -77,10 +77,13 @@ def find_unfinished_deployments(
     """Return the nodes whose last deployment did not finish, each with an explanation."""
     reasons = {}
     for node in nodes:
+        installer = get_installer(cluster, node)
+        node_obj = node_objects[node.name]
         reason = explain_unfinished_deployment(
-            node_objects[node.name],
+            node_obj,
             last_deployments.get(node.name),
-            cluster.uses_metalk8s(node.version),
+            installer.traits,
+            installer.explain_unfinished(node_obj),
         )
         if reason:
             reasons[node.name] = reason
@@ -112,9 +115,7 @@ def diagnose_nodes(
     running = [name for name in ready if name not in unresponsive_kubelets]
     # Pinging the minions is the slowest part, so the other checks run concurrently.
     with ThreadPoolExecutor(1) as executor:
-        future = executor.submit(
-            find_component_problems, cluster.access(), nodes, node_objects, members
-        )
+        future = executor.submit(find_component_problems, cluster, nodes, node_objects, members)
         unreachable_minions = find_unreachable_minions(cluster.minions(), running)
         problems = future.result()
     for name, problem in unresponsive_kubelets.items():
@@ -174,8 +175,8 @@ def _add_host_diagnosis(
     If a new deployment would restore what the node has lost, ``deploy_reason`` is set. Otherwise, a
     node that has problems gets a hint that tells the operator how to repair it.
     """
-    uses_metalk8s = cluster.uses_metalk8s(node.version)
-    if deploy_reason := find_redeploy_reason(node, host, members, uses_metalk8s):
+    traits = get_installer(cluster, node).traits
+    if deploy_reason := find_redeploy_reason(node, host, members, traits):
         return replace(condition, deploy_reason=deploy_reason)
     if not condition.problems:
         return condition
@@ -185,15 +186,16 @@ def _add_host_diagnosis(
     return replace(condition, problems=problems, hint=format_repair_hint(node, host, members))
 
 
-def list_etcd_members(access: ClusterAccess, nodes: Iterable[NodeSpec]) -> list[Member] | None:
+def list_etcd_members(cluster: ClusterContext, nodes: Iterable[NodeSpec]) -> list[Member] | None:
     """Return all etcd members. Return None, without querying, if none of these nodes runs etcd."""
-    if access.etcd and any(node.is_etcd for node in nodes):
-        return access.etcd.members()
-    return None
+    if not any(node.is_etcd for node in nodes):
+        return None
+    etcd = cluster.connect_etcd()
+    return etcd.members() if etcd else None
 
 
 def find_component_problems(
-    access: ClusterAccess,
+    cluster: ClusterContext,
     nodes: Sequence[NodeSpec],
     node_objects: Mapping[str, NodeObject],
     members: Sequence[Member] | None,
@@ -209,7 +211,7 @@ def find_component_problems(
         if termination.is_terminating(node_obj):
             problems[node.name] = [termination.explain(node_obj, node)]
             continue
-        problems[node.name] = verification.find_local_problems(access, node, node_obj, members)
+        problems[node.name] = verification.find_local_problems(cluster, node, node_obj, members)
     otherwise_healthy = [node_objects[node.name] for node in nodes if not problems[node.name]]
     return problems | verification.find_kubelet_problems(otherwise_healthy)
 

@@ -10,6 +10,7 @@ from metalk8s_expand.cluster.nodes.manifest import STALE_PROXY_LABEL
 from metalk8s_expand.deployments import proxy_update
 from metalk8s_expand.deployments.metalk8s.adjustments import learners
 from metalk8s_expand.deployments.metalk8s.adjustments.deferred_work import find_deferred_work
+from metalk8s_expand.operations.expansion.installers import get_installer
 from metalk8s_expand.operations.expansion.planning.plan import Plan
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.hints import (
@@ -78,7 +79,7 @@ def _add_affected_proxies(cluster: ClusterContext, plan: Plan) -> Plan:
         affected = changing.intersection(map(get_name, cluster.kube.nodes(STALE_PROXY_LABEL)))
     # A new master has a warning of its own.
     is_repair = bool(masters) and all(master.is_deployed for master in masters)
-    if is_repair and cluster.uses_metalk8s(masters[0].node.version):
+    if is_repair and get_installer(cluster, masters[0].node).traits.restarts_proxies:
         message = "each API proxy that does not list all API servers restarts at the end"
         plan = plan.add_warnings(Problem(PROXY_RESTART_CODE, message))
     return replace(plan, api_proxies=tuple(sorted(affected.union(plan.api_proxies))))

@@ -17,8 +17,13 @@ from typing import cast
 
 from metalk8s_expand.cluster.nodes.manifest import Change
 from metalk8s_expand.cluster.nodes.pod_network import PodNetworkStatus
+from metalk8s_expand.cluster.nodes.roles import format_label_key
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
-from metalk8s_expand.deployments.metalk8s.adjustments.rules import Adjustments, EtcdJoin
+from metalk8s_expand.deployments.traits import (
+    Adjustments,
+    EtcdJoin,
+    Traits,
+)
 from metalk8s_expand.operations.expansion.planning.identity import (
     compute_identity,
     describe_differences,
@@ -68,7 +73,9 @@ class NodePlan:
     is_misdeclared: bool = False
     # Whether the node is deployed only because the operator passed ``redeploy=True``.
     is_requested_redeploy: bool = False
-    # Which states of MetalK8s's deployment are skipped or postponed, and how the node joins etcd.
+    # How the node's deployment behaves. It has the defaults if the run does not deploy the node.
+    traits: Traits = field(default_factory=Traits)
+    # Which states of the deployment are skipped or postponed, and how the node joins etcd.
     adjustments: Adjustments = field(default_factory=Adjustments)
 
     @property
@@ -103,13 +110,17 @@ class NodePlan:
         return self.node.is_etcd and self.has_step(StepName.DEPLOY)
 
     @property
-    def is_deployed_by_metalk8s(self) -> bool:
-        """Whether the run deploys this node with MetalK8s's own Salt states.
-
-        The alternative is the standalone deployment, which this extension ships for Salt masters
-        without MetalK8s. Only that one has a ``prepare`` step, which is how the two are told apart.
-        """
-        return self.has_step(StepName.DEPLOY) and not self.has_step(StepName.PREPARE)
+    def new_roles(self) -> Sequence[str]:
+        """The roles that the node takes on in this run."""
+        # The Node already has the labels if its first deployment failed.
+        if self.has_step(StepName.DEPLOY) and not self.is_requested_redeploy:
+            return self.node.roles
+        changed_paths = {change.path for change in self.changes}
+        return [
+            role
+            for role in self.node.roles
+            if f"metadata.labels[{format_label_key(role)}]" in changed_paths
+        ]
 
     def as_dict(self) -> NodePlanData:
         reasons = [step.reason for step in self.steps]
@@ -155,7 +166,7 @@ class Plan:
     late_failures: Mapping[str, str] = field(default_factory=dict)
     # The nodes whose last deployment succeeded after its run had exited.
     unrecorded_successes: tuple[str, ...] = ()
-    # The state of the Pod network, if MetalK8s monitors it and the plan deploys nodes.
+    # The state of the Pod network, if it is monitored and the plan deploys nodes.
     pod_network: PodNetworkStatus | None = None
     # The ``canary`` setting: whether one node may be deployed first to test the Pod network.
     allows_canary: bool = True
@@ -227,23 +238,25 @@ class Plan:
 
     @property
     def workers_wait(self) -> bool:
-        """Whether no worker may start until MetalK8s has deployed the first control-plane node.
+        """Whether no worker may start until the first control-plane node is deployed.
 
-        Unless the node's etcd member is first added as a learner, MetalK8s adds it as a voter
+        Unless the node's etcd member is first added as a learner, the deployment adds it as a voter
         before it is running. If that is the second voter, etcd has no quorum until it starts, so
         the API servers fail, and so would any concurrent deployment. Adding a third voter does not
         endanger the quorum. Workers also wait if ``max_parallel`` is 1.
         """
         for plan in self.control_plane:
+            if not plan.has_step(StepName.DEPLOY) or plan.traits.manages_etcd_member:
+                continue
             joins_as_learner = plan.adjustments.etcd_join == EtcdJoin.LEARNER
             allows_workers = joins_as_learner and self.waves_may_overlap
-            if plan.is_deployed_by_metalk8s and not allows_workers:
+            if not allows_workers:
                 return True
         return False
 
     @property
     def waves_may_overlap(self) -> bool:
-        """Whether workers may be deployed while MetalK8s deploys a control-plane node.
+        """Whether workers may be deployed together with a control-plane node.
 
         With ``max_parallel=1`` they may not, because the operator expects one node at a time.
         """
@@ -273,8 +286,7 @@ class Plan:
         """The names of the nodes to deploy that are not Ready yet, control-plane nodes first.
 
         These nodes are about to join the Pod network. They include nodes whose earlier deployment
-        failed before they became Ready. The list is empty if node-problem-detector does not monitor
-        the Pod network.
+        failed before they became Ready. The list is empty if nothing monitors the Pod network.
         """
         if self.pod_network is None:
             return []
@@ -289,8 +301,8 @@ class Plan:
         """The new node to deploy first and alone to test the Pod network, or None.
 
         One is needed if the new nodes could outnumber the nodes whose Pod network works. If the new
-        nodes then could not reach the existing Pods, MetalK8s would treat the existing nodes as the
-        isolated ones, and evict their workloads.
+        nodes then could not reach the existing Pods, the monitor would treat the existing nodes as
+        the isolated ones, and evict their workloads.
         """
         new_nodes = self.new_nodes
         if self.pod_network is None or not self.allows_canary or not new_nodes:
@@ -363,7 +375,11 @@ class Plan:
             if blocker is None or plan.blocker is not None:
                 return plan
             return replace(
-                plan, steps=(), blocker=to_problem(blocker), is_misdeclared=is_misdeclared
+                plan,
+                steps=(),
+                traits=Traits(),
+                blocker=to_problem(blocker),
+                is_misdeclared=is_misdeclared,
             )
 
         return replace(self, nodes=tuple(reject(plan) for plan in self.nodes))

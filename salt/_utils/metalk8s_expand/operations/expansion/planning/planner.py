@@ -13,8 +13,9 @@ from metalk8s_expand.cluster.nodes import address_conflicts, health, termination
 from metalk8s_expand.cluster.nodes.node_addresses import list_internal_ips
 from metalk8s_expand.cluster.nodes.pod_network import ANY_CONDITION
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
-from metalk8s_expand.deployments.metalk8s.adjustments.inspection import add_adjustments
 from metalk8s_expand.deployments.metalk8s.optional_roles import find_role_blockers
+from metalk8s_expand.deployments.traits import Adjustments, Traits
+from metalk8s_expand.operations.expansion.installers import get_installer, group_by_installer
 from metalk8s_expand.operations.expansion.planning.builder import build_plan
 from metalk8s_expand.operations.expansion.planning.node_diagnosis import (
     diagnose_nodes,
@@ -82,8 +83,7 @@ def compute_plan(
     )
 
     last_deployments = read_unfinished_deployments(cluster, [node.name for node in deployed])
-    access = cluster.access()
-    members = list_etcd_members(access, deployed)
+    members = list_etcd_members(cluster, deployed)
     conditions = diagnose_nodes(
         cluster, settings, deployed, observed.nodes, members, last_deployments, clock
     )
@@ -92,7 +92,7 @@ def compute_plan(
             conditions[name] = replace(condition, redeploy=True)
 
     blockers: dict[str, Text | Problem] = {}
-    blockers |= verification.find_broken_members(access, active, settings.nodes, members)
+    blockers |= verification.find_broken_members(cluster, active, settings.nodes, members)
     blockers |= find_interrupted_upgrades(cluster, deployed, observed.nodes, conditions)
     if new:
         # If a single node was named, only its own Node has been read so far.
@@ -105,12 +105,12 @@ def compute_plan(
             conditions.get(name, NodeDiagnosis()), blocker=to_problem(blocker)
         )
 
-    def can_prepare(node: NodeSpec) -> bool:
-        return cluster.files.has_sls(saltenv.PREPARATION, saltenv.format_saltenv(node.version))
+    def get_traits(node: NodeSpec) -> Traits:
+        return get_installer(cluster, node).traits
 
-    plan = build_plan(settings, observed.nodes, names, conditions, observed.owned, can_prepare)
+    plan = build_plan(settings, observed.nodes, names, conditions, observed.owned, get_traits)
     plan = _reject_unsupported_nodes(cluster, settings, plan)
-    plan = add_adjustments(cluster, settings, plan)
+    plan = _add_adjustments(cluster, settings, plan)
     plan = _add_pod_network(cluster, settings, plan)
     plan = _add_subnet_warning(cluster, plan)
     plan = _limit_to_master_capacity(cluster, plan)
@@ -163,6 +163,21 @@ def _reject_unsupported_nodes(cluster: ClusterContext, settings: Settings, plan:
     saltenv_blockers = cluster_checks.find_saltenv_blockers(cluster.files, deploying)
     plan = plan.reject_nodes(saltenv_blockers, is_misdeclared=True)
     return plan.reject_nodes(find_role_blockers(cluster.files, changing), is_misdeclared=True)
+
+
+def _add_adjustments(cluster: ClusterContext, settings: Settings, plan: Plan) -> Plan:
+    """Return the plan with how to make the deployment of each node less disruptive."""
+    deploying = [node_plan.node for node_plan in plan.only(plan.deploying).nodes]
+    adjustments: dict[str, Adjustments] = {}
+    for installer, nodes in group_by_installer(cluster, deploying).items():
+        planned = installer.plan_adjustments(cluster, settings, nodes)
+        adjustments.update(planned.adjustments)
+        plan = plan.add_warnings(*planned.warnings).reject_nodes(planned.blockers)
+    node_plans = tuple(
+        replace(node_plan, adjustments=adjustments.get(node_plan.name, Adjustments()))
+        for node_plan in plan.nodes
+    )
+    return replace(plan, nodes=node_plans)
 
 
 def _add_subnet_warning(cluster: ClusterContext, plan: Plan) -> Plan:

@@ -11,18 +11,17 @@ from metalk8s_expand.cluster.etcd.members import Member, find_by_peer_url
 from metalk8s_expand.cluster.nodes import health, manifest
 from metalk8s_expand.cluster.nodes.cordon import is_cordoned_by_deployment, is_cordoned_by_us
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.deployments.traits import Traits
 from metalk8s_expand.platform.hints import (
     Command,
     Hint,
     Text,
     build_command,
 )
-from metalk8s_expand.platform.kubernetes.metadata import get_annotations
 from metalk8s_expand.platform.kubernetes.types import NodeObject
-from metalk8s_expand.platform.sanitize import sanitize
 from metalk8s_expand.runs.journal.record import REMOVAL_STARTED
 
-# Both MetalK8s and the standalone deployment write these files.
+# Every deployment writes these files.
 KUBELET_KUBECONFIG = "/etc/kubernetes/kubelet.conf"
 STATIC_POD_MANIFEST = "/etc/kubernetes/manifests/{component}.yaml"
 # The parent directory proves nothing: etcd creates it even if it has no data to start from.
@@ -62,36 +61,34 @@ def list_deployed_files(node: NodeSpec) -> list[str]:
 
 
 def explain_unfinished_deployment(
-    node_obj: NodeObject, last: LastDeployment | None, uses_metalk8s: bool
+    node_obj: NodeObject, last: LastDeployment | None, traits: Traits, marked_reason: str | None
 ) -> Text | None:
     """Return why the node's last deployment counts as unfinished, or None if it finished.
 
-    MetalK8s's states cordon the node first and uncordon it near the end, so their cordon shows that
-    they did not get that far. A cordon set by an operator does not count.
+    ``marked_reason`` is the result of ``Installer.explain_unfinished``.
     """
     if manifest.is_self_registered(node_obj):
         return "its kubelet has registered it by itself, without a finished deployment"
-    annotations = get_annotations(node_obj)
-    if uses_metalk8s and annotations.get(manifest.IN_PROGRESS_ANNOTATION):
-        version = sanitize(annotations[manifest.IN_PROGRESS_ANNOTATION])
-        return f"MetalK8s's deployment of version {version} has begun and not ended"
+    if marked_reason:
+        return marked_reason
     if last is None or last.succeeded:
         return None
-    return _explain_journal_entry(node_obj, last, uses_metalk8s)
+    return _explain_journal_entry(node_obj, last, traits)
 
 
 def _explain_journal_entry(
-    node_obj: NodeObject, last: LastDeployment, uses_metalk8s: bool
+    node_obj: NodeObject, last: LastDeployment, traits: Traits
 ) -> Text | None:
     """Return why a deployment that is not known to have succeeded must be repeated, or None.
 
-    It must be repeated if a removal of the node has started, if it has a Salt job and does not use
-    MetalK8s's states, or if it has left the Node cordoned. MetalK8s's states uncordon the Node near
-    their end, so an uncordoned node got far enough to work.
+    It must be repeated if a removal of the node has started, if it has a Salt job and its states do
+    not drain the node, or if it has left the Node cordoned. States that drain a node uncordon it
+    near their end, so an uncordoned node got far enough to work. A cordon set by an operator does
+    not count.
     """
     if last.job == REMOVAL_STARTED:
         return "its removal has begun and not ended"
-    if last.job and not uses_metalk8s:
+    if last.job and not traits.drains_node:
         return Hint(
             "its last deployment has not succeeded: ",
             Command(f"salt-run jobs.lookup_jid {last.job}"),
@@ -106,7 +103,7 @@ def _explain_journal_entry(
 
 
 def find_redeploy_reason(
-    node: NodeSpec, host: HostState, members: Sequence[Member] | None, uses_metalk8s: bool
+    node: NodeSpec, host: HostState, members: Sequence[Member] | None, traits: Traits
 ) -> str | None:
     """Return what the node has lost that a new deployment would restore, or None.
 
@@ -122,15 +119,15 @@ def find_redeploy_reason(
     if not node.is_etcd or not members:
         return None
     member = find_by_peer_url(members, etcd_members.format_peer_url(node.address))
-    return _explain_lost_member(member, host, uses_metalk8s)
+    return _explain_lost_member(member, host, traits)
 
 
-def _explain_lost_member(member: Member | None, host: HostState, uses_metalk8s: bool) -> str | None:
+def _explain_lost_member(member: Member | None, host: HostState, traits: Traits) -> str | None:
     """Return what is wrong with a node's etcd member if a new deployment can fix it, or None."""
     if member is not None and (member.learner or not member.name):
         return "the addition of its etcd member is unfinished"
-    if uses_metalk8s:
-        # MetalK8s's states cannot replace a member: they never remove one, nor its old data.
+    if not traits.manages_etcd_member:
+        # These states cannot replace a member: they never remove one, nor its old data.
         return None
     if member is None:
         return "etcd has no member at its address"

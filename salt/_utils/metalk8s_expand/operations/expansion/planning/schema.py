@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TypedDict
 
+from metalk8s_expand.deployments.traits import AdjustmentsData
 from metalk8s_expand.operations.preflight.findings import PreflightData
 from metalk8s_expand.platform.errors import ErrorData
 from metalk8s_expand.platform.problems import ProblemData
@@ -48,17 +49,6 @@ class ChangeData(TypedDict):
     found: str | None
     # The declared value, or None if the field will be removed.
     wanted: str | None
-
-
-class AdjustmentsData(TypedDict):
-    """The states of MetalK8s's deployment that are skipped or postponed, and how etcd is joined.
-
-    This is the JSON form of ``Adjustments``, and describes one node.
-    """
-
-    skipped: list[str]
-    deferred: list[str]
-    etcd_join: str | None
 
 
 class NodePlanData(TypedDict):

@@ -1,6 +1,6 @@
 """Reject a deployment that may restart an etcd voter which the quorum needs.
 
-MetalK8s lists the current members in the flags of each etcd Pod. Deploying a node again therefore
+A deployment may list the current members in the flags of each etcd Pod. Deploying a node again then
 restarts its member if the membership has changed since the last deployment.
 """
 
@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from metalk8s_expand.cluster import verification
-from metalk8s_expand.cluster.access import list_members
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd import members as etcd_members
 from metalk8s_expand.cluster.etcd import quorum
@@ -35,7 +34,7 @@ def find_error(cluster: ClusterContext, node_plans: Iterable[NodePlan]) -> Quoru
         "a deployment may restart an etcd voter that the quorum needs, so nothing was started",
         code="voter-restart-unsafe",
         problems=problems,
-        hint=_choose_hint(list_members(cluster.access()) or []),
+        hint=_choose_hint(cluster.list_members() or []),
         log=verification.LOG_LOCATION,
     )
 
@@ -63,7 +62,7 @@ def find_problems(cluster: ClusterContext, node_plans: Iterable[NodePlan]) -> li
     if not etcd_plans:
         return []
     # If etcd does not respond, the cluster checks report that.
-    members = list_members(cluster.access()) or []
+    members = cluster.list_members() or []
     problems: list[Problem] = []
     for node_plan in etcd_plans:
         member = find_by_peer_url(members, etcd_members.format_peer_url(node_plan.node.address))
@@ -88,7 +87,7 @@ def _may_restart_member(
     """
     if node_plan.is_requested_redeploy:
         return True
-    if not cluster.uses_metalk8s(node_plan.node.version):
+    if not node_plan.traits.rewrites_etcd_peers:
         return False
     initial_cluster = _read_initial_cluster(cluster, node_plan.name)
     if initial_cluster is None:

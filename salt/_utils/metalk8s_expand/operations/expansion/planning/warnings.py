@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from metalk8s_expand.cluster.access import list_members
 from metalk8s_expand.cluster.config.settings import PILLAR, Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd.members import find_by_peer_url, format_peer_url
 from metalk8s_expand.cluster.hosts import unverified_hosts
-from metalk8s_expand.cluster.nodes import health, roles, termination
+from metalk8s_expand.cluster.nodes import health, termination
 from metalk8s_expand.cluster.nodes.cordon import describe_external_cordon
-from metalk8s_expand.operations.expansion.minion_checks import list_metalk8s_deployments
 from metalk8s_expand.operations.expansion.planning.plan import Plan, adds_etcd_member
 from metalk8s_expand.platform.console.names import format_names
 from metalk8s_expand.platform.hints import (
@@ -27,7 +25,7 @@ def find_warnings(cluster: ClusterContext, settings: Settings, plan: Plan) -> li
     warnings = _describe_even_member_count(cluster, settings, plan)
     warnings += _describe_external_cordons(cluster, settings, plan)
     warnings += _describe_late_failures(settings, plan)
-    warnings += _describe_disruptions(cluster, plan)
+    warnings += _describe_disruptions(plan)
     warnings += unverified_hosts.find_warnings(cluster.opts, settings, plan.hosts_to_check)
     warnings += plan.warnings
     if plan.capacity_warning:
@@ -41,7 +39,7 @@ def _describe_even_member_count(
     cluster: ClusterContext, settings: Settings, plan: Plan
 ) -> list[Problem]:
     """Warn if the members that this plan adds to etcd make their number even."""
-    members = list_members(cluster.access()) if adds_etcd_member(plan) else None
+    members = cluster.list_members() if adds_etcd_member(plan) else None
     # If etcd is unavailable, the check of the cluster's health reports that.
     if members is None:
         return []
@@ -87,8 +85,9 @@ def _describe_external_cordons(
 def _describe_late_failures(settings: Settings, plan: Plan) -> list[Problem]:
     """Return a warning for each working node whose last deployment failed just before its end.
 
-    MetalK8s uncordons the node before it runs its last Salt states. If one of those fails, the node
-    is already working, so it is not drained and deployed again unless the operator requests that.
+    A deployment may uncordon the node before it runs its last Salt states. If one of those fails,
+    the node is already working, so it is not drained and deployed again unless the operator
+    requests that.
     """
     warnings: list[Problem] = []
     for name, job in plan.late_failures.items():
@@ -102,21 +101,20 @@ def _describe_late_failures(settings: Settings, plan: Plan) -> list[Problem]:
     return warnings
 
 
-def _describe_disruptions(cluster: ClusterContext, plan: Plan) -> list[Problem]:
-    """Warn about the ways in which MetalK8s's deployment disrupts running workloads."""
+def _describe_disruptions(plan: Plan) -> list[Problem]:
+    """Warn about the ways in which the deployment disrupts running workloads."""
     drained = []
     new_masters = []
-    for node_plan in list_metalk8s_deployments(cluster, plan):
-        if node_plan.is_deployed:
+    for node_plan in plan.nodes:
+        traits = node_plan.traits
+        if traits.drains_node and node_plan.is_deployed:
             drained.append(node_plan.name)
-        elif roles.MASTER in node_plan.node.roles:
+        if traits.restarts_proxies and node_plan.node.is_master and not node_plan.is_deployed:
             new_masters.append(node_plan.name)
 
     warnings: list[Problem] = []
     if drained:
-        message = (
-            f"MetalK8s's deployment drains these nodes, which run Pods now: {format_names(drained)}"
-        )
+        message = f"the deployment drains these nodes, which run Pods now: {format_names(drained)}"
         warnings.append(Problem(current_notes.DRAIN_CODE, message))
     if new_masters:
         message = (

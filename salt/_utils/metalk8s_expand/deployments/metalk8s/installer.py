@@ -1,0 +1,115 @@
+"""How MetalK8s's ``deploy_node`` adds a node."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from metalk8s_expand.cluster.config.settings import Settings
+from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.cluster.nodes.manifest import IN_PROGRESS_ANNOTATION
+from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.deployments.installer import AdjustmentPlan, Installer
+from metalk8s_expand.deployments.metalk8s import follow_up
+from metalk8s_expand.deployments.metalk8s.adjustments import inspection, stale_etcd
+from metalk8s_expand.deployments.traits import FailureRule, Traits
+from metalk8s_expand.platform.kubernetes.metadata import get_annotations
+from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.sanitize import sanitize
+from metalk8s_expand.runs.context import RunContext
+from metalk8s_expand.runs.reports.schema import FollowUpData
+
+_REPOSITORY_HINT = (
+    "check that {host} reaches TCP 8080 on the bootstrap node, and that the repositories Pod is"
+    " running; on the bootstrap node"
+)
+_REPOSITORY_COMMAND = "kubectl get pods --namespace=kube-system --selector=app=repositories"
+_FAILURE_RULES = (
+    FailureRule(
+        r"metadata for repo(?:sitory)? ['\"]metalk8s-", _REPOSITORY_HINT, _REPOSITORY_COMMAND
+    ),
+    FailureRule(
+        r"Package (?P<subject>\w[\w.+:~-]*) conflicts with MetalK8s",
+        "if nothing on {host} needs this package, run as root there",
+        "dnf remove {subject}",
+    ),
+    FailureRule(
+        r"Service (?P<subject>\w[\w.@-]*) conflicts with MetalK8s",
+        "run as root on {host}",
+        "systemctl disable --now {subject}",
+    ),
+    FailureRule(
+        r"should be listening on .{1,200}? \(PID: (?P<subject>\d+)\)",
+        "stop and disable the service that uses this port; to find it, run on {host}",
+        "systemctl status {subject}",
+    ),
+    FailureRule(
+        r"has ftype=0",
+        "mount a new XFS or ext4 file system at /var/lib/containerd on {host}, and add it to"
+        " /etc/fstab",
+    ),
+    FailureRule(
+        r"Invalid networks:service CIDR",
+        "add a default route to the network configuration of {host}",
+    ),
+    FailureRule(
+        r"Failed to pull image|ErrImagePull|ImagePullBackOff", _REPOSITORY_HINT, _REPOSITORY_COMMAND
+    ),
+)
+TRAITS = Traits(
+    drains_node=True,
+    rewrites_etcd_peers=True,
+    restarts_proxies=True,
+    uses_salt_ssh=True,
+    waits_for_all_minions=True,
+    activities={
+        "metalk8s.check_pillar_keys": "waiting for the minion to respond with its pillar",
+        "metalk8s_saltutil.accept_minion": "accepting the minion's key",
+        "metalk8s_saltutil.wait_minions": "waiting for the minion to respond",
+        "ps.pkill": "restarting the controller managers",
+    },
+    failure_rules=_FAILURE_RULES,
+    slow_learner_hint=(
+        "a copy that takes over four minutes needs a faster link or a smaller database, because"
+        " MetalK8s's startup probe restarts it"
+    ),
+)
+
+
+class MetalK8sInstaller(Installer):
+    """Protects the running cluster from the disruptive states of MetalK8s's deployment."""
+
+    def plan_adjustments(
+        self, cluster: ClusterContext, settings: Settings, nodes: Sequence[NodeSpec]
+    ) -> AdjustmentPlan:
+        return inspection.plan_adjustments(cluster, settings, nodes)
+
+    def explain_unfinished(self, node_obj: NodeObject) -> str | None:
+        version = get_annotations(node_obj).get(IN_PROGRESS_ANNOTATION)
+        if not version:
+            return None
+        return f"MetalK8s's deployment of version {sanitize(version)} has begun and not ended"
+
+    def clear_stale_etcd(
+        self, run: RunContext, settings: Settings, node: NodeSpec, leftovers: Sequence[str] | None
+    ) -> None:
+        if stale_etcd.may_have_leftovers(leftovers):
+            stale_etcd.clear(run, settings, node)
+
+    def read_chosen_address(self, cluster: ClusterContext, name: str) -> str | None:
+        # The deployment sets this grain well before it installs etcd.
+        for _, grains in cluster.minions().grains([name]):
+            metalk8s_grains = grains.get("metalk8s")
+            if not isinstance(metalk8s_grains, Mapping):
+                continue
+            address = metalk8s_grains.get("control_plane_ip")
+            if isinstance(address, str):
+                return address
+        return None
+
+    def find_follow_up(
+        self, cluster: ClusterContext, nodes_by_role: Mapping[str, Sequence[NodeSpec]]
+    ) -> list[FollowUpData]:
+        return follow_up.find_follow_up(cluster, nodes_by_role)
+
+
+INSTALLER = MetalK8sInstaller(TRAITS)

@@ -1,0 +1,116 @@
+"""What a deployment's states do to a node and to the cluster, and how a run adjusts them.
+
+A deployment describes itself with this data. The expansion plans and acts on it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import TypedDict
+
+from metalk8s_expand.platform.enums import StrEnum
+
+# The kinds of deferred work: what a run does later instead of the kill state and the CoreDNS
+# restart state. These values are stored in the journal.
+VERIFY_DAEMON_SETS = "verify-daemon-sets"
+# The same check, once a restart of the controller managers has not helped.
+RECHECK_DAEMON_SETS = "recheck-daemon-sets"
+RESTART_COREDNS = "restart-coredns"
+# A plan also lists this as deferred work if an earlier run has left a learner behind.
+CLEAN_UP_LEARNER = "promote-or-remove-learner"
+
+
+class EtcdJoin(StrEnum):
+    """How a new member joins the etcd cluster."""
+
+    LEARNER = "learner"
+    VOTER = "voter"
+
+
+class AdjustmentsData(TypedDict):
+    """The JSON form of ``Adjustments``."""
+
+    skipped: list[str]
+    deferred: list[str]
+    etcd_join: str | None
+
+
+@dataclass(frozen=True)
+class Adjustments:
+    """How a run modifies the deployment of one node.
+
+    To protect the running cluster, it may disable disruptive states and add the etcd member as a
+    learner first.
+    """
+
+    # IDs of the states that kill the controller managers.
+    skipped: tuple[str, ...] = ()
+    # IDs of the states that restart CoreDNS, which the run does once, at its end.
+    deferred: tuple[str, ...] = ()
+    # How the node joins etcd, or None if the deployment adds no member.
+    etcd_join: EtcdJoin | None = None
+    # IDs of the states that can fail while the node's etcd member is still a learner.
+    registration: tuple[str, ...] = ()
+
+    @property
+    def no_ops(self) -> tuple[str, ...]:
+        """The IDs of all states that succeed without doing anything."""
+        return (*self.skipped, *self.deferred)
+
+    @property
+    def deferred_work(self) -> tuple[str, ...]:
+        """The follow-up work that replaces those states, such as ``"restart-coredns"``."""
+        replaced_states = {VERIFY_DAEMON_SETS: self.skipped, RESTART_COREDNS: self.deferred}
+        return tuple(work for work, states in replaced_states.items() if states)
+
+    def as_dict(self) -> AdjustmentsData:
+        return {
+            "skipped": list(self.skipped),
+            "deferred": list(self.deferred),
+            "etcd_join": self.etcd_join.value if self.etcd_join else None,
+        }
+
+
+@dataclass(frozen=True)
+class FailureRule:
+    """The hint for a failed state whose output matches a regular expression.
+
+    ``hint`` and ``command`` may refer to ``{host}``, ``{state_host}`` and the pattern's groups. A
+    group must not match characters that a shell would interpret.
+    """
+
+    pattern: str
+    hint: str
+    # The command that follows the hint, if any.
+    command: str = ""
+
+
+@dataclass(frozen=True)
+class Traits:
+    """How the orchestrations that add a node behave. In a state ID, ``{node}`` is its name."""
+
+    # Whether a host can be prepared before its turn to join.
+    can_prepare: bool = False
+    # Whether they cordon and drain the node first, and uncordon it near their end.
+    drains_node: bool = False
+    # Whether they add an etcd member as a learner, and replace a lost one. Otherwise they can only
+    # add a voter.
+    manages_etcd_member: bool = False
+    # Whether they rewrite an existing etcd Pod with the current members, which restarts it.
+    rewrites_etcd_peers: bool = False
+    # Whether an API proxy has to restart in order to use a new master.
+    restarts_proxies: bool = False
+    uses_salt_ssh: bool = False
+    # Whether each minion that is down delays them.
+    waits_for_all_minions: bool = False
+    # The state that starts the kubelet. The states after it send no events, so it seems to be
+    # running for as long as they wait for the node.
+    join_state: str = ""
+    # The state that updates the API proxies of the other nodes, and tolerates their failures.
+    proxy_state: str = ""
+    # What to show while a state runs, by its ID or the function that it calls.
+    activities: Mapping[str, str] = field(default_factory=dict)
+    failure_rules: tuple[FailureRule, ...] = ()
+    # What else limits the time in which a learner has to copy the database.
+    slow_learner_hint: str = ""
