@@ -11,9 +11,10 @@ import logging
 
 from metalk8s_expand.operations.expansion.operation import Expansion
 from metalk8s_expand.operations.expansion.planning.plan import Plan
+from metalk8s_expand.platform.clock import NEXT_TURN, Task
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.errors import DeployError, ExpandError
-from metalk8s_expand.runs.operation import Task, build_node_error
+from metalk8s_expand.runs.operation import build_node_error
 
 log = logging.getLogger(__name__)
 
@@ -44,14 +45,14 @@ class PeerLimit:
         self._working |= recovered
         self._broken -= recovered
 
-    def run(self, name: str, task: Task) -> Task:
+    def run(self, name: str, task: Task) -> Task[None]:
         """Run a node's task once that is safe, or record an error if waiting cannot make it so."""
         if name not in self._limited:
             yield from task
             return
         # A node that is deployed alone is finished by the time that it enters the list.
         while self._running and self._count_unreachable_with(name) >= len(self._working):
-            yield None
+            yield NEXT_TURN
         is_outnumbered = len(self._broken) > len(self._working)
         if is_outnumbered and self._may_reject and name not in self._broken:
             self._expansion.errors[name] = build_node_error(name, self._build_error())

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
-from functools import partial
 
 from metalk8s_expand.cluster import verification
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
@@ -19,7 +18,8 @@ from metalk8s_expand.operations.expansion.installers import group_by_installer
 from metalk8s_expand.operations.expansion.operation import Expansion
 from metalk8s_expand.operations.expansion.planning.plan import Plan
 from metalk8s_expand.operations.expansion.recovery import wait_for_recovery
-from metalk8s_expand.operations.expansion.scheduler import run_task, skip_if_stopped
+from metalk8s_expand.operations.expansion.scheduler import skip_if_stopped
+from metalk8s_expand.platform.clock import run_task
 from metalk8s_expand.platform.errors import DeployError
 from metalk8s_expand.platform.problems import Problem, label_with_node
 from metalk8s_expand.runs.operation import build_node_error
@@ -108,14 +108,12 @@ def clean_up_learners(expansion: Expansion) -> None:
             return
         learner = Learner(run, name, peer_url)
         is_wanted = is_declared(expansion.settings, name, peer_url)
-        if outcome := run_task(run, learner.promote_or_remove(is_wanted)):
+        if outcome := run_task(learner.promote_or_remove(is_wanted), run.clock):
             expansion.notes.append(label_with_node("learner-cleaned-up", name, outcome))
 
     for name, peer_url in run.journal.record.learners.items():
-        description = f"the cleanup of the etcd learner of {name}"
-        run.call_or_note_failure(
-            description, partial(clean_up, name, peer_url), default=None, notes=expansion.notes
-        )
+        with expansion.attempt(f"the cleanup of the etcd learner of {name}"):
+            clean_up(name, peer_url)
 
 
 def _is_deploying(expansion: Expansion, name: str) -> bool:
@@ -149,7 +147,7 @@ def do_deferred_work(expansion: Expansion, plan: Plan) -> None:
         for name in list_nodes(kind):
             run.ensure_can_continue(f"verifying {name}")
             with expansion.require(f"the verification of {name}"):
-                run_task(run, check(name))
+                run_task(check(name), run.clock)
     with expansion.require("the restart of CoreDNS"):
         work.restart_dns(list_nodes(RESTART_COREDNS))
     work.forget_deleted_nodes()
@@ -157,13 +155,9 @@ def do_deferred_work(expansion: Expansion, plan: Plan) -> None:
 
 def read_final_state(expansion: Expansion) -> ClusterStateData | None:
     """Return the state of the cluster after the changes, or None if it cannot be read."""
-    run = expansion.run
-    return run.call_or_note_failure(
-        "the collection of the cluster's final state",
-        partial(read_cluster_state, run.cluster),
-        default=None,
-        notes=expansion.notes,
-    )
+    with expansion.attempt("the collection of the cluster's final state"):
+        return read_cluster_state(expansion.run.cluster)
+    return None
 
 
 def find_follow_up(expansion: Expansion, plan: Plan) -> list[FollowUpData]:

@@ -7,9 +7,9 @@ half installed.
 from __future__ import annotations
 
 import re
-from collections.abc import Generator
 
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.platform.clock import NEXT_TURN, Task
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.errors import ExpandError, StoppedError
 from metalk8s_expand.runs.locking.rules import LockLostError
@@ -38,7 +38,7 @@ class FailureStreak:
         """Whether the remaining workers must be skipped after too many identical failures."""
         return len(self._failed) >= MAX_FAILURES and not self._running and not self._is_disabled
 
-    def wait_for_turn(self, name: str) -> Generator[None, None, str | None]:
+    def wait_for_turn(self, name: str) -> Task[str | None]:
         """Yield until the node's deployment may start, then mark it as running and return None.
 
         If too many deployments have failed identically, return the reason for skipping the node
@@ -49,7 +49,7 @@ class FailureStreak:
         succeed and show that the fault is not a general one.
         """
         while self._failed and self._running and not self._is_disabled:
-            yield None
+            yield NEXT_TURN
         if self.should_skip_remaining:
             return (
                 f"the first {len(self._failed)} deployments ({format_first_names(self._failed)})"

@@ -18,8 +18,6 @@ from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.output.wait_notice import WaitNotice
 from metalk8s_expand.runs.steps import StepName
 
-# How long a background thread keeps renewing the lock during these checks.
-FINAL_CHECKS_TIMEOUT_S = 900.0
 ROLLOUT_TIMEOUT_S = 120.0
 
 
@@ -35,7 +33,7 @@ def run_final_checks(
     run = expansion.run
     if run.stop_requested():
         return []
-    with run.interruptible(FINAL_CHECKS_TIMEOUT_S):
+    with run.keep_alive(interruptible=True):
         if expansion.deferred_work.has_restarted_dns:
             _wait_for_dns_rollout(run)
         is_due = verification.COREDNS in run.journal.record.pending_checks

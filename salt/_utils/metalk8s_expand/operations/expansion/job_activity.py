@@ -1,10 +1,6 @@
 """Describe what a node's orchestration is doing, for the progress output."""
 
 from __future__ import annotations
-from metalk8s_expand.platform.hints import Command,Hint,Text,build_command,join_hints,load_hint,serialize_commands
-from metalk8s_expand.platform.problems import Problem,to_problem
-from metalk8s_expand.operations.expansion.installers import get_installer,group_by_installer
-from metalk8s_expand.deployments.traits import Traits,FailureRule,Adjustments,AdjustmentsData
 
 import logging
 from collections.abc import Mapping, Sequence
@@ -12,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from metalk8s_expand.cluster import verification
 from metalk8s_expand.cluster.nodes import health
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.deployments.traits import Traits
 from metalk8s_expand.platform.errors import ExpandError
 from metalk8s_expand.platform.hints import (
     Text,
@@ -25,12 +22,11 @@ log = logging.getLogger(__name__)
 
 # An orchestration normally takes a while, so its first progress line comes later than usual.
 FIRST_LINE_S = 60.0
-How often a node that is slow to join is checked for the reason.
+# How often a node that is slow to join is checked for the reason.
 CHECK_INTERVAL_S = 30.0
 # How often the minion is pinged while one state keeps running, if only one node is being deployed.
 PING_INTERVAL_S = 20.0
 PING_TIMEOUT_S = 3.0
-PUBLISH_TIMEOUT_S = 300.0
 UNRESPONSIVE_MINION = (
     "its minion does not respond: the host may be down, restarting or overloaded; waiting for"
     " Salt's result"
@@ -42,7 +38,6 @@ FUNCTION_ACTIVITIES: Mapping[str, str] = {
     "saltutil.sync_all": "syncing Salt modules to the node",
     "state.orchestrate": "running a nested orchestration",
 }
-
 
 
 class JobActivity:
@@ -98,7 +93,7 @@ class JobActivity:
             if not minions.accepted([name]):
                 return
             # An overloaded master can take much longer to publish the job.
-            with run.lock.renewing(PUBLISH_TIMEOUT_S):
+            with run.keep_alive():
                 is_missed = not minions.run_job([name], PING, [], limit_s=PING_TIMEOUT_S)
         except ExpandError as error:
             log.debug("node %s: cannot ping its minion: %s", name, error.message)

@@ -10,13 +10,12 @@ from metalk8s_expand.deployments.traits import (
 )
 from metalk8s_expand.operations.expansion import pod_verification
 from metalk8s_expand.operations.expansion.operation import RETRY_HINT, Expansion
-from metalk8s_expand.platform.clock import Wait, poll_problems
+from metalk8s_expand.platform.clock import Task, Wait, poll_problems
 from metalk8s_expand.platform.errors import DeployError
 from metalk8s_expand.platform.hints import (
     Hint,
 )
 from metalk8s_expand.platform.problems import Problem, label_with_node
-from metalk8s_expand.runs.operation import Task
 from metalk8s_expand.runs.output.wait_notice import WaitNotice
 from metalk8s_expand.runs.steps import StepName
 
@@ -28,7 +27,7 @@ POD_NETWORK_TIMEOUT_S = 120.0
 KILLED_COMPONENTS = ("kube-controller-manager",)
 
 
-def verify_node(expansion: Expansion, node: NodeSpec) -> Task:
+def verify_node(expansion: Expansion, node: NodeSpec) -> Task[None]:
     """Wait until the node is healthy and its kubelet has renewed its Lease during this run.
 
     Where applicable, this first waits for the node's DaemonSet Pods and its Pod network. A node
@@ -81,7 +80,7 @@ def verify_node(expansion: Expansion, node: NodeSpec) -> Task:
         yield from pod_verification.verify_pods(expansion, node.name, notice)
 
 
-def _wait_for_pod_network(expansion: Expansion, node: NodeSpec, notice: WaitNotice) -> Task:
+def _wait_for_pod_network(expansion: Expansion, node: NodeSpec, notice: WaitNotice) -> Task[None]:
     """Wait until the node reports a working Pod network. Raise DeployError if it stays broken."""
 
     def find_problems() -> list[Problem]:

@@ -14,8 +14,8 @@ from metalk8s_expand.deployments.metalk8s.adjustments.deferred_work import Defer
 from metalk8s_expand.deployments.metalk8s.adjustments.learners import Learner
 from metalk8s_expand.operations.expansion.background_snapshot import BackgroundSnapshot
 from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan
-from metalk8s_expand.operations.pod_test.image import SmokeTestImages
-from metalk8s_expand.operations.pod_test.runner import SmokeTest
+from metalk8s_expand.operations.pod_test.image import PodTestImages
+from metalk8s_expand.operations.pod_test.runner import PodTest
 from metalk8s_expand.operations.preflight.checks.facts import HostFacts
 from metalk8s_expand.operations.preflight.findings import PreflightResult
 from metalk8s_expand.platform.errors import ConflictError, DeployError, ExpandError, PreflightError
@@ -92,10 +92,10 @@ class Expansion(Operation):
         return DeferredWorkRunner(self.run, self.notes, self.phases)
 
     @cached_property
-    def pod_test(self) -> SmokeTest:
+    def pod_test(self) -> PodTest:
         cluster = self.run.cluster
-        images = SmokeTestImages(cluster, self.settings)
-        return SmokeTest(cluster.kube, images.select, self.run.clock, deletes_leftovers=True)
+        images = PodTestImages(cluster, self.settings)
+        return PodTest(cluster.kube, images.select, self.run.clock, deletes_leftovers=True)
 
     @cached_property
     def uses_pod_subnets(self) -> bool:

@@ -1,14 +1,10 @@
 """Run a Salt orchestration for one node, and record its states as step results."""
 
 from __future__ import annotations
-from metalk8s_expand.platform.hints import Command,Hint,Text,build_command,join_hints,load_hint,serialize_commands
-from metalk8s_expand.platform.problems import Problem,to_problem
-from metalk8s_expand.operations.expansion.installers import get_installer,group_by_installer
-from metalk8s_expand.deployments.traits import Traits,FailureRule,Adjustments,AdjustmentsData
 
 import logging
 import re
-from collections.abc import Generator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from metalk8s_expand.cluster.nodes import termination
@@ -22,6 +18,7 @@ from metalk8s_expand.operations.expansion.operation import (
     Expansion,
     ensure_not_terminating,
 )
+from metalk8s_expand.platform.clock import Task
 from metalk8s_expand.platform.errors import (
     DeadlineError,
     DeployError,
@@ -38,7 +35,6 @@ from metalk8s_expand.platform.problems import Problem, label_with_node, to_probl
 from metalk8s_expand.platform.salt import orchestration_result
 from metalk8s_expand.platform.salt.saltenv import format_saltenv
 from metalk8s_expand.platform.sanitize import sanitize
-from metalk8s_expand.runs.operation import Task
 from metalk8s_expand.runs.orphaned_jobs import JobWatch
 from metalk8s_expand.runs.output.events import StepState
 from metalk8s_expand.runs.output.wait_notice import WaitNotice
@@ -46,7 +42,8 @@ from metalk8s_expand.runs.reports.report import StepResult
 
 log = logging.getLogger(__name__)
 
-Salt's error for a minion that is already applying states for another job.
+JOB_POLL_INTERVAL_S = 0.2
+# Salt's error for a minion that is already applying states for another job.
 CONFLICTING_JOB_PATTERN = re.compile(
     r'on (?P<minion>\S+): The function "(?P<function>state\.\w+)" is running as PID \d+ and was'
     r" started at .*? with jid (?P<job>\d+)"
@@ -68,7 +65,7 @@ class ConflictingJob:
 
 def run_orchestration(
     expansion: Expansion, node: NodeSpec, step: str, sls: str, options: Mapping[str, object]
-) -> Task:
+) -> Task[None]:
     """Run an orchestration as one of a node's steps. Raise DeployError if a state fails.
 
     ``options`` are passed to the SLS in the ``orchestrate`` pillar.
@@ -107,7 +104,9 @@ def run_orchestration(
         explanation = explain_failure(result, node.name, job, traits.failure_rules)
         hint = explanation.hint
         if not has_retried_for_learner and _find_failed_registration(expansion, node, result):
-            hint = join_hints([SLOW_LEARNER_HINT, traits.slow_learner_hint, Hint("otherwise, ", hint)])
+            hint = join_hints(
+                [SLOW_LEARNER_HINT, traits.slow_learner_hint, Hint("otherwise, ", hint)]
+            )
         raise DeployError(
             f"{sls} failed",
             code="orchestration-failed",
@@ -142,7 +141,7 @@ def _start_job(
 
 def _wait_for_result(
     expansion: Expansion, node: NodeSpec, step: str, sls: str, deadline: float
-) -> Generator[object, None, object]:
+) -> Task[object]:
     """Wait for the step's job to return, and report what it is doing meanwhile."""
     job = expansion.jobs[node.name, step]
     activity = JobActivity(expansion.run, node, step, expansion.plans[node.name].traits)
@@ -150,7 +149,7 @@ def _wait_for_result(
         while (result := expansion.orchestrations.result(job)) is None:
             _ensure_job_is_running(expansion, node, sls, job, deadline)
             activity.update(expansion.orchestrations.pop_started_states(job))
-            yield None
+            yield JOB_POLL_INTERVAL_S
     finally:
         expansion.orchestrations.forget_states(job)
     return result
@@ -193,7 +192,7 @@ def _ensure_job_is_running(
 
 def _recover_from_learner_race(
     expansion: Expansion, node: NodeSpec, result: object, deadline: float
-) -> Generator[object, None, bool]:
+) -> Task[bool]:
     """If the job failed only because of the node's etcd learner, wait for its promotion.
 
     Return whether the job should be retried. The states may request the member list from the first
@@ -236,7 +235,7 @@ def _find_conflicting_job(problems: Sequence[Problem]) -> ConflictingJob | None:
 
 def _wait_for_conflicting_job(
     expansion: Expansion, node: NodeSpec, step: str, conflict: ConflictingJob, deadline: float
-) -> Task:
+) -> Task[None]:
     """Wait for the unrelated state job that keeps a minion busy, and print which job it is.
 
     Raises LockedError if it is still running at ``deadline``.

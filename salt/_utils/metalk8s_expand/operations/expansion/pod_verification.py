@@ -11,7 +11,7 @@ clears.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Sequence
 
 from metalk8s_expand.cluster import pod_subnets
 from metalk8s_expand.cluster.nodes import roles
@@ -26,7 +26,7 @@ from metalk8s_expand.operations.expansion.planning.plan import Plan
 from metalk8s_expand.operations.expansion.rollback import describe_final_state
 from metalk8s_expand.operations.pod_test.runner import is_node_at_fault
 from metalk8s_expand.operations.registration import node_registration
-from metalk8s_expand.platform.clock import Wait, poll_problems, run_polling
+from metalk8s_expand.platform.clock import Task, Wait, poll_problems, run_task
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.errors import DeployError
 from metalk8s_expand.platform.hints import (
@@ -36,7 +36,6 @@ from metalk8s_expand.platform.hints import (
 )
 from metalk8s_expand.platform.kubernetes.metadata import get_name
 from metalk8s_expand.platform.problems import Problem, to_problem
-from metalk8s_expand.runs.operation import Task
 from metalk8s_expand.runs.output.wait_notice import WaitNotice
 
 # The API may be unavailable for a while, because a control-plane node joins at the same time.
@@ -48,10 +47,8 @@ RELEASE_HINT = (
     "the node stays cordoned until it passes the test, or you run expand with probe=False"
 )
 
-Polling = Generator[float, None, object]
 
-
-def wait_for_subnet(expansion: Expansion, name: str) -> Task:
+def wait_for_subnet(expansion: Expansion, name: str) -> Task[None]:
     """Wait for the podCIDR, if one is needed. On timeout, cordon the Node and raise DeployError."""
     kube = expansion.run.cluster.kube
 
@@ -76,7 +73,7 @@ def wait_for_subnet(expansion: Expansion, name: str) -> Task:
         raise
 
 
-def verify_pods(expansion: Expansion, name: str, notice: WaitNotice) -> Task:
+def verify_pods(expansion: Expansion, name: str, notice: WaitNotice) -> Task[None]:
     """Test a deployed node. If it is at fault, cordon it and raise DeployError."""
     if expansion.probe is not False:
         for pause in _test_node(expansion, name):
@@ -90,7 +87,7 @@ def verify_pods(expansion: Expansion, name: str, notice: WaitNotice) -> Task:
         yield from _annotate(expansion, name, None)
 
 
-def _test_node(expansion: Expansion, name: str) -> Task:
+def _test_node(expansion: Expansion, name: str) -> Task[None]:
     yield from _read_earlier_failure(expansion, name)
     test = expansion.pod_test.test_node(name, _is_optional(expansion, name))
     expansion.pod_test_results[name] = yield from test
@@ -169,10 +166,10 @@ def verify_remaining_nodes(expansion: Expansion, plan: Plan, names: Sequence[str
     for name in sorted(repeated):
         error = results[name]
         if error and _must_hold(expansion, name, error):
-            run_polling(_hold(expansion, name), run.clock)
+            run_task(_hold(expansion, name), run.clock)
             expansion.states[name] = describe_final_state(run, expansion.plans[name].node)
         else:
-            run_polling(_annotate(expansion, name, None), run.clock)
+            run_task(_annotate(expansion, name, None), run.clock)
 
 
 def _select_other_nodes(expansion: Expansion, plan: Plan, names: Sequence[str] | None) -> list[str]:
@@ -201,14 +198,14 @@ def list_untested(expansion: Expansion, plan: Plan) -> list[Problem]:
     ]
 
 
-def mark_pending(expansion: Expansion, name: str) -> Task:
+def mark_pending(expansion: Expansion, name: str) -> Task[None]:
     """Record on the Node that it has to be tested, without overwriting a failure."""
     yield from _read_earlier_failure(expansion, name)
     if name not in expansion.earlier_pod_test_failures:
         yield from _annotate(expansion, name, "true")
 
 
-def _read_earlier_failure(expansion: Expansion, name: str) -> Task:
+def _read_earlier_failure(expansion: Expansion, name: str) -> Task[None]:
     def read() -> list[Problem]:
         if has_failed_smoke_test(expansion.run.cluster.kube.node(name) or {}):
             expansion.earlier_pod_test_failures.add(name)
@@ -219,23 +216,23 @@ def _read_earlier_failure(expansion: Expansion, name: str) -> Task:
         yield from poll_problems(wait, read, expansion.run.clock)
 
 
-def _hold(expansion: Expansion, name: str) -> Generator[float, None, None]:
+def _hold(expansion: Expansion, name: str) -> Task[None]:
     """Keep a node that has failed the test out of service."""
     yield from _annotate(expansion, name, SMOKE_TEST_FAILED)
     yield from _cordon(expansion, name)
 
 
-def _annotate(expansion: Expansion, name: str, value: str | None) -> Polling:
+def _annotate(expansion: Expansion, name: str, value: str | None) -> Task[None]:
     patch = {"metadata": {"annotations": {SMOKE_TEST_ANNOTATION: value}}}
     return _update_node(expansion, lambda: expansion.run.cluster.kube.merge_patch_node(name, patch))
 
 
-def _cordon(expansion: Expansion, name: str) -> Polling:
+def _cordon(expansion: Expansion, name: str) -> Task[None]:
     kube = expansion.run.cluster.kube
     return _update_node(expansion, lambda: node_registration.cordon(kube, name))
 
 
-def _update_node(expansion: Expansion, write: Callable[[], object]) -> Polling:
+def _update_node(expansion: Expansion, write: Callable[[], object]) -> Task[None]:
     def attempt() -> list[Problem]:
         write()
         return []

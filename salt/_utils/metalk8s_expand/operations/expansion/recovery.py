@@ -9,7 +9,6 @@ from metalk8s_expand.cluster import verification
 from metalk8s_expand.cluster.nodes import termination
 from metalk8s_expand.cluster.nodes.heartbeat_rules import find_stale
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
-from metalk8s_expand.operations.expansion.final_checks import FINAL_CHECKS_TIMEOUT_S
 from metalk8s_expand.operations.expansion.node_verification import VERIFY_TIMEOUT_S
 from metalk8s_expand.operations.expansion.operation import Expansion
 from metalk8s_expand.operations.expansion.planning.node_diagnosis import (
@@ -71,7 +70,7 @@ def wait_for_recovery(
     nodes = [node_plan.node for node_plan in waiting]
     monitor = _RecoveryMonitor(expansion, nodes, checks_pods, already_unready)
     wait = Wait("the cluster to recover", VERIFY_TIMEOUT_S, POLL_INTERVAL_S)
-    with run.lock.renewing(VERIFY_TIMEOUT_S + FINAL_CHECKS_TIMEOUT_S), suppress(DeadlineError):
+    with run.keep_alive(), suppress(DeadlineError):
         notice = WaitNotice(run.progress, run.clock, "", StepName.VERIFY)
         wait_until(wait, notice.watch(monitor.poll), run.clock)
     elapsed = run.clock.monotonic() - start_time
@@ -125,8 +124,6 @@ class _RecoveryMonitor:
         is empty once a stop has been requested, which ends the wait.
         """
         run = self._expansion.run
-        # Renewing the lock also picks up a stop request.
-        run.lock.tick()
         if self._nodes:
             self._check_nodes()
         if self._checks_pods:

@@ -12,7 +12,6 @@ that the run added is promoted, because the deployment's etcd requests can fail 
 from __future__ import annotations
 
 import logging
-from collections.abc import Generator
 from dataclasses import dataclass
 
 from metalk8s_expand.cluster.etcd import members as etcd_members
@@ -29,6 +28,7 @@ from metalk8s_expand.cluster.nodes.cordon import (
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.operations.expansion.operation import Expansion
 from metalk8s_expand.operations.registration.ownership_store import delete_record
+from metalk8s_expand.platform.clock import Task
 from metalk8s_expand.platform.errors import (
     ConflictError,
     DeadlineError,
@@ -45,7 +45,6 @@ from metalk8s_expand.platform.hints import (
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.locking.rules import LockLostError
-from metalk8s_expand.runs.operation import Task
 from metalk8s_expand.runs.orphaned_jobs import JobWatch
 
 log = logging.getLogger(__name__)
@@ -53,6 +52,7 @@ log = logging.getLogger(__name__)
 # How long a member may be unresponsive before it is removed. This is enough for a member that is
 # starting, or for a brief network outage.
 GRACE_PERIOD_S = 15.0
+POLL_INTERVAL_S = 0.5
 # After these errors, another run or job may be working on the node, or may resume it later.
 ERRORS_WITHOUT_ROLLBACK = (LockLostError, StoppedError, DeadlineError)
 
@@ -67,7 +67,7 @@ class ActiveJob:
     is_confirmed: bool
 
 
-def clean_up_failed(expansion: Expansion, node: NodeSpec) -> Task:
+def clean_up_failed(expansion: Expansion, node: NodeSpec) -> Task[None]:
     """Roll back a failed node if that is safe, and record its final state for the report.
 
     A step can fail while its Salt job keeps running. If that may be the case, the Node is kept, and
@@ -99,9 +99,7 @@ def clean_up_failed(expansion: Expansion, node: NodeSpec) -> Task:
     expansion.states[node.name] = describe_final_state(run, node)
 
 
-def _find_active_job(
-    expansion: Expansion, node: NodeSpec
-) -> Generator[None, None, ActiveJob | None]:
+def _find_active_job(expansion: Expansion, node: NodeSpec) -> Task[ActiveJob | None]:
     """Return the job that may still be running on a failed node, or None if there is none.
 
     An unresponsive minion gets a grace period, because it has to reconnect after a master restart.
@@ -128,7 +126,7 @@ def _find_active_job(
         yield from watch.pause()
 
 
-def roll_back(expansion: Expansion, node: NodeSpec, keeps_node: bool = False) -> Task:
+def roll_back(expansion: Expansion, node: NodeSpec, keeps_node: bool = False) -> Task[None]:
     """Clean up after a node that failed, and record the outcome in ``expansion.rolled_back``.
 
     The node's etcd learner is promoted or removed, and a member that never started is removed.
@@ -152,7 +150,7 @@ def roll_back(expansion: Expansion, node: NodeSpec, keeps_node: bool = False) ->
         run.journal.forget_created_node(node.name)
 
 
-def remove_unstarted_member(run: RunContext, node: NodeSpec) -> Generator[None, None, Text | None]:
+def remove_unstarted_member(run: RunContext, node: NodeSpec) -> Task[Text | None]:
     """Remove the node's etcd member if it is an unresponsive learner or a voter that never started.
 
     This handles members that the deployment's own states have added, and never promotes one. A
@@ -177,7 +175,7 @@ def remove_unstarted_member(run: RunContext, node: NodeSpec) -> Generator[None, 
             return "its etcd learner is kept: it has started, the next run promotes it"
         if run.clock.monotonic() >= deadline:
             break
-        yield None
+        yield POLL_INTERVAL_S
 
     kind = "learner" if member.learner else "member"
     label = f"its etcd {kind} {member.display_name}"

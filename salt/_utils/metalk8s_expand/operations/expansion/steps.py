@@ -25,24 +25,21 @@ from metalk8s_expand.operations.expansion.orchestration import run_orchestration
 from metalk8s_expand.operations.expansion.planning import voter_restarts
 from metalk8s_expand.operations.preflight import cluster_checks
 from metalk8s_expand.operations.registration import node_registration
-from metalk8s_expand.platform.clock import Wait, poll_problems
+from metalk8s_expand.platform.clock import Task, Wait, poll_problems
 from metalk8s_expand.platform.errors import QuorumError
 from metalk8s_expand.platform.hints import (
     Hint,
 )
 from metalk8s_expand.platform.problems import Problem
 from metalk8s_expand.platform.salt.saltenv import ORCHESTRATION, PREPARATION
-from metalk8s_expand.runs.operation import Task
 from metalk8s_expand.runs.output.wait_notice import WaitNotice
 from metalk8s_expand.runs.steps import StepName
 
 # How long to wait for the control plane to become healthy.
 HEALTH_TIMEOUT_S = 120.0
-# How long a background thread keeps renewing the lock during one SSH call.
-SSH_CALL_TIMEOUT_S = 300.0
 
 
-def wait_for_control_plane(expansion: Expansion, node: NodeSpec) -> Task:
+def wait_for_control_plane(expansion: Expansion, node: NodeSpec) -> Task[None]:
     """Wait until it is safe for this control-plane node to join. Raises QuorumError on timeout.
 
     Any etcd snapshot that is being taken in the background must be saved, the control plane must be
@@ -85,7 +82,7 @@ def register_node(expansion: Expansion, node: NodeSpec) -> None:
     node_registration.register(kube, node)
 
 
-def reconnect_minion(expansion: Expansion, node: NodeSpec) -> Task:
+def reconnect_minion(expansion: Expansion, node: NodeSpec) -> Task[None]:
     """Restart the minion over SSH, and accept its key if it matches the one on the host."""
     ensure_not_terminating(expansion, node, "reconnect")
     run = expansion.run
@@ -96,14 +93,15 @@ def reconnect_minion(expansion: Expansion, node: NodeSpec) -> Task:
     notice = WaitNotice(run.progress, run.clock, node.name, StepName.RECONNECT)
     while True:
         # An attempt blocks for half a minute if the host accepts the connection but then hangs.
-        with run.lock.renewing(SSH_CALL_TIMEOUT_S):
-            if next(attempts, None) is None:
-                return
+        with run.keep_alive():
+            pause = next(attempts, None)
+        if pause is None:
+            return
         notice.update("waiting for the minion to respond")
-        yield None
+        yield pause
 
 
-def prepare_host(expansion: Expansion, node: NodeSpec) -> Task:
+def prepare_host(expansion: Expansion, node: NodeSpec) -> Task[None]:
     """Run the orchestration that installs software on the host without joining it to the cluster.
 
     This does not affect the cluster, so it can run while other nodes are joining.
@@ -112,7 +110,7 @@ def prepare_host(expansion: Expansion, node: NodeSpec) -> Task:
     expansion.prepared.add(node.name)
 
 
-def deploy_node(expansion: Expansion, node: NodeSpec) -> Task:
+def deploy_node(expansion: Expansion, node: NodeSpec) -> Task[None]:
     """Run the deployment orchestration, which joins the node to the cluster.
 
     If the plan says so, the node is first added to etcd as a learner. Follow-up work for the Salt
@@ -135,7 +133,7 @@ def deploy_node(expansion: Expansion, node: NodeSpec) -> Task:
     journal.clear_unfinished(node.name)
 
 
-def _prepare_etcd_member(expansion: Expansion, node: NodeSpec, etcd_join: EtcdJoin) -> Task:
+def _prepare_etcd_member(expansion: Expansion, node: NodeSpec, etcd_join: EtcdJoin) -> Task[None]:
     """Get etcd and the host ready for the member that the deployment is about to start.
 
     A learner left by an earlier run is promoted or removed first. If the node then has no member,

@@ -449,6 +449,7 @@ def test_plan_prepares_hosts_if_the_tree_has_the_orchestration(
     sls = tmp_path / "tree" / "metalk8s" / "orchestrate" / "prepare_node.sls"
     sls.parent.mkdir(parents=True, exist_ok=True)
     sls.touch()
+    sls.with_name("renew_certificates.sls").touch()
     assert "prepare" in steps()
     runner = make_runner()
     for item in (*runner.plan()["control_plane"], *runner.plan()["workers"]):

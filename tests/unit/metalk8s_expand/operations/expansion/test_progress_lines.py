@@ -41,6 +41,7 @@ def standalone(make_runner, jobs_of, tmp_path, patches):
     def make():
         runner = make_runner(pillar=FOUR_NODES, **SALT_RUN)
         (tmp_path / "tree/metalk8s/orchestrate/prepare_node.sls").touch()
+        (tmp_path / "tree/metalk8s/orchestrate/renew_certificates.sls").touch()
         snapshot = {"path": "/snapshot.db", "bytes": 1000}
         patches.enter_context(
             mock.patch.object(etcd_snapshot, "take_etcd_snapshot", return_value=snapshot)

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.nodes import health, roles
-from metalk8s_expand.platform.clock import Clock, Wait, poll_problems
+from metalk8s_expand.platform.clock import Clock, Task, Wait, poll_problems
 from metalk8s_expand.platform.errors import DeployError
 from metalk8s_expand.platform.hints import (
     Command,
@@ -16,7 +16,6 @@ from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE, get_name
 from metalk8s_expand.platform.kubernetes.types import PodObject
 from metalk8s_expand.platform.problems import Problem, to_problem
-from metalk8s_expand.runs.operation import Task
 
 CONTROLLER_MANAGER = "kube-controller-manager"
 # The kubelet waits up to five minutes before it restarts a crash-looping container.
@@ -27,7 +26,7 @@ KILL_TIMEOUT_S = 15.0
 
 def restart_all(
     cluster: ClusterContext, clock: Clock, before_restart: Callable[[str], None]
-) -> Task:
+) -> Task[None]:
     """Restart the running controller managers one at a time; yield while waiting for one.
 
     ``before_restart`` is called with the name of each master, and may raise to abort. If a
@@ -51,7 +50,7 @@ def restart_all(
         yield from _wait_for_restart(cluster.kube, master, restart_count, clock)
 
 
-def _wait_for_restart(kube: Kube, master: str, restart_count: int, clock: Clock) -> Task:
+def _wait_for_restart(kube: Kube, master: str, restart_count: int, clock: Clock) -> Task[None]:
     pod = f"{CONTROLLER_MANAGER}-{master}"
 
     def find_problems() -> list[Problem]:

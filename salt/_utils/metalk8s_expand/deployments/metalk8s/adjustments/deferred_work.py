@@ -23,7 +23,7 @@ from metalk8s_expand.deployments.traits import (
     RESTART_COREDNS,
     VERIFY_DAEMON_SETS,
 )
-from metalk8s_expand.platform.clock import Wait, poll_problems
+from metalk8s_expand.platform.clock import NEXT_TURN, Task, Wait, poll_problems
 from metalk8s_expand.platform.documentation import locate_document
 from metalk8s_expand.platform.errors import (
     DeadlineError,
@@ -44,7 +44,6 @@ from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.journal.record import JournalRecord
-from metalk8s_expand.runs.operation import Task
 from metalk8s_expand.runs.output.wait_notice import WaitNotice
 from metalk8s_expand.runs.reports.phases import PhaseLog, PhaseName
 from metalk8s_expand.runs.steps import StepName
@@ -99,7 +98,7 @@ class DeferredWorkRunner:
     _has_started_restart: bool = False
     _is_restarting: bool = False
 
-    def verify_daemon_sets(self, name: str) -> Task:
+    def verify_daemon_sets(self, name: str) -> Task[None]:
         """Wait until the node has the Pods of the DaemonSets in kube-system.
 
         This replaces a state that kills the controller managers, because Kubernetes 1.11 did not
@@ -121,7 +120,7 @@ class DeferredWorkRunner:
                 raise
         self.run.journal.clear_deferred_work(VERIFY_DAEMON_SETS, [name])
 
-    def recheck_daemon_sets(self, name: str) -> Task:
+    def recheck_daemon_sets(self, name: str) -> Task[None]:
         """Wait for DaemonSet Pods that an earlier run found missing, or raise DeployError."""
         yield from self._wait_for_pods(name, DeployError)
         self.run.journal.clear_deferred_work(RECHECK_DAEMON_SETS, [name])
@@ -151,7 +150,7 @@ class DeferredWorkRunner:
                 for kind in kinds:
                     journal.clear_deferred_work(kind, [name])
 
-    def _wait_for_pods(self, name: str, error: type[ExpandError]) -> Task:
+    def _wait_for_pods(self, name: str, error: type[ExpandError]) -> Task[None]:
         hint = Hint(
             "see why the Pods are not created: ",
             Command(f"kubectl --namespace {SYSTEM_NAMESPACE} describe daemonsets"),
@@ -196,11 +195,11 @@ class DeferredWorkRunner:
             for daemon_set in missing
         ]
 
-    def _restart_controller_managers(self, name: str) -> Task:
+    def _restart_controller_managers(self, name: str) -> Task[None]:
         """Restart the controller managers, or wait for a restart that is already under way."""
         run = self.run
         while self._is_restarting:
-            yield None
+            yield NEXT_TURN
         # Check again: the wait may only have timed out because the API was down.
         if self._has_started_restart or not self._find_problems(name):
             return

@@ -13,14 +13,20 @@ started: it leaves that learner out of the voter's configuration, which etcd the
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Sequence
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.etcd import learner as etcd_learner
 from metalk8s_expand.cluster.etcd import quorum
 from metalk8s_expand.cluster.etcd.learner import GUARD_HINT, try_add, try_promote
 from metalk8s_expand.cluster.etcd.members import Member, find_by_peer_url, format_peer_url
-from metalk8s_expand.platform.clock import Pending, Wait, poll, poll_problems
+from metalk8s_expand.platform.clock import (
+    Pending,
+    Task,
+    Wait,
+    poll,
+    poll_problems,
+)
 from metalk8s_expand.platform.errors import (
     DeadlineError,
     ExpandError,
@@ -35,7 +41,6 @@ from metalk8s_expand.platform.hints import (
 )
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.runs.context import RunContext
-from metalk8s_expand.runs.operation import Task
 from metalk8s_expand.runs.output.wait_notice import WaitNotice
 
 log = logging.getLogger(__name__)
@@ -88,7 +93,7 @@ class Learner:
         """Return the etcd member at this node's peer URL, or None. Its health is not queried."""
         return find_by_peer_url(self._etcd.list_members(), self._peer_url)
 
-    def wait_until_safe_to_add(self) -> Task:
+    def wait_until_safe_to_add(self) -> Task[None]:
         """Wait until etcd can add this member without risk to its quorum, or raise QuorumError."""
 
         def find_problems() -> list[Problem]:
@@ -98,7 +103,7 @@ class Learner:
         notice = WaitNotice(run.progress, run.clock, self._name, PROGRESS_LABEL)
         yield from poll_problems(self._build_add_wait(), notice.watch(find_problems), run.clock)
 
-    def add(self) -> Task:
+    def add(self) -> Task[None]:
         """Add the node to etcd as a learner, and retry while that is unsafe or etcd rejects it.
 
         The learner is first recorded in the journal, so that a later run can clean it up. Raises
@@ -140,7 +145,7 @@ class Learner:
         self._run.journal.forget_learner(self._name)
         self._run.progress(self._name, PROGRESS_LABEL, "promoted to a voter")
 
-    def wait_for_promotion(self, timeout_s: float = 0.0) -> Generator[object, None, bool]:
+    def wait_for_promotion(self, timeout_s: float = 0.0) -> Task[bool]:
         """Keep trying to promote the learner, and return whether it has become a voter.
 
         The wait lasts ``timeout_s``, but at least ``PROMOTION_TIMEOUT_S``.
@@ -158,7 +163,7 @@ class Learner:
         except DeadlineError:
             return False
 
-    def promote_or_remove(self, is_wanted: bool = True) -> Generator[object, None, Text | None]:
+    def promote_or_remove(self, is_wanted: bool = True) -> Task[Text | None]:
         """Promote the learner if it is wanted and catches up, and remove it otherwise.
 
         No deployment of the node may be running. Return a description of what was done, or None if
@@ -221,6 +226,7 @@ class Learner:
         return Wait(
             f"the etcd cluster to accept {self._name}",
             ADD_TIMEOUT_S,
+            POLL_INTERVAL_S,
             hint=GUARD_HINT,
             log=etcd_learner.LOG_LOCATION,
             error=QuorumError,

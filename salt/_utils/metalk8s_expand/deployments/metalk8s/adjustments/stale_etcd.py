@@ -62,7 +62,7 @@ def clear(run: RunContext, settings: Settings, node: NodeSpec) -> None:
     [target] = roster.build_ssh_targets([node], roster.build_settings(run.cluster.opts, settings))
     run.lock.check()
     log.debug("node %s: clearing the etcd Pod and data of an earlier deployment", node.name)
-    with run.lock.renewing(2 * SCRIPT_TIMEOUT_S):
+    with run.keep_alive():
         result = run_script(target, clear_etcd, peer_url, SCRIPT_TIMEOUT_S)
     response = result.require(RESPONSE_SCHEMA, invalid_code="script-failed")
     error = response["error"]
