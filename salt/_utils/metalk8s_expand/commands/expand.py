@@ -17,10 +17,10 @@ from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.commands.exclusive_run import exclusive_run
 from metalk8s_expand.commands.request import ExpandRequest
 from metalk8s_expand.deployments.metalk8s.adjustments.learners import InheritedLearners
-from metalk8s_expand.deployments.metalk8s.follow_up import find_follow_up
 from metalk8s_expand.operations.expansion import canary, workflow
 from metalk8s_expand.operations.expansion.completion import (
     clean_up_learners,
+    find_follow_up,
     finish_run,
     read_final_state,
 )
@@ -39,6 +39,7 @@ from metalk8s_expand.operations.expansion.pod_verification import list_untested
 from metalk8s_expand.operations.expansion.recovery import find_unready_pods
 from metalk8s_expand.operations.expansion.scheduler import schedule
 from metalk8s_expand.platform.errors import raise_if_error
+from metalk8s_expand.platform.problems import serialize_texts
 from metalk8s_expand.runs.reports.phases import PhaseName
 from metalk8s_expand.runs.reports.render import render_report
 from metalk8s_expand.runs.reports.schema import FollowUpData
@@ -177,7 +178,7 @@ def expand(
                 "cluster": {"before": state_before, "after": state_after},
                 "phases": expansion.phases.as_list(),
                 "follow_up": follow_up,
-                "untested": [*expansion.untested, *list_untested(expansion, plan)],
+                "untested": serialize_texts([*expansion.untested, *list_untested(expansion, plan)]),
                 **plan.summarize(),
             },
         )

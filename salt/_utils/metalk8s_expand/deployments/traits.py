@@ -102,6 +102,10 @@ class Traits:
     # Whether an API proxy has to restart in order to use a new master.
     restarts_proxies: bool = False
     uses_salt_ssh: bool = False
+    # Whether an upgrade runs them too, so that an interrupted one resembles a failed deployment.
+    runs_in_upgrades: bool = False
+    # The component that may report on each node's Pod network, if there is one.
+    network_monitor: str = ""
     # Whether each minion that is down delays them.
     waits_for_all_minions: bool = False
     # The state that starts the kubelet. The states after it send no events, so it seems to be

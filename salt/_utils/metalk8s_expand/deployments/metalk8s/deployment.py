@@ -16,6 +16,7 @@ from metalk8s_expand.deployments.metalk8s.host_profile import (
     PROFILE,
     parse_host_requirements,
 )
+from metalk8s_expand.deployments.metalk8s.installer import INSTALLER
 from metalk8s_expand.platform.parsing.nested import get_nested_string
 from metalk8s_expand.platform.salt.saltenv import format_saltenv
 from metalk8s_expand.runs.operation import Operation
@@ -29,6 +30,7 @@ class MetalK8s(Deployment):
     """Every supported release of MetalK8s. Their differences are in ``releases``."""
 
     host_profile = PROFILE
+    installer = INSTALLER
 
     def ensure_supported(self, cluster: ClusterContext, settings: Settings) -> None:
         ensure_families_supported(partial(detection.is_metalk8s, cluster), settings)

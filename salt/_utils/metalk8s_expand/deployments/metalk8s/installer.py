@@ -6,11 +6,11 @@ from collections.abc import Mapping, Sequence
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.cluster.nodes.manifest import IN_PROGRESS_ANNOTATION
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.installer import AdjustmentPlan, Installer
 from metalk8s_expand.deployments.metalk8s import follow_up
 from metalk8s_expand.deployments.metalk8s.adjustments import inspection, stale_etcd
+from metalk8s_expand.deployments.metalk8s.releases import IN_PROGRESS_ANNOTATION, NETWORK_MONITOR
 from metalk8s_expand.deployments.traits import FailureRule, Traits
 from metalk8s_expand.platform.kubernetes.metadata import get_annotations
 from metalk8s_expand.platform.kubernetes.types import NodeObject
@@ -60,6 +60,8 @@ TRAITS = Traits(
     rewrites_etcd_peers=True,
     restarts_proxies=True,
     uses_salt_ssh=True,
+    runs_in_upgrades=True,
+    network_monitor=NETWORK_MONITOR,
     waits_for_all_minions=True,
     activities={
         "metalk8s.check_pillar_keys": "waiting for the minion to respond with its pillar",

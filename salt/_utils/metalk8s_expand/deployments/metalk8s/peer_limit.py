@@ -1,8 +1,8 @@
-"""Keep the unfinished nodes fewer than the working ones, on releases that count them as peers.
+"""Keep the unfinished nodes fewer than the working ones, if the monitor counts them as peers.
 
-Before MetalK8s 133.0.15, each deployment ends by giving node-problem-detector a list of all Nodes
-in the Salt mine. It includes the nodes that are still being deployed, which nobody can reach yet.
-If they are as many as the working nodes, the working nodes are tainted and their Pods are evicted.
+Such a monitor of the Pod network also probes the nodes that are still being deployed, which nobody
+can reach yet. If they are as many as the working nodes, the working nodes are tainted and their
+Pods are evicted.
 """
 
 from __future__ import annotations

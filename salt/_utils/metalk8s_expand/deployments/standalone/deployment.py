@@ -12,6 +12,7 @@ from metalk8s_expand.deployments.interface import Deployment, PillarReader
 from metalk8s_expand.deployments.stale_proxies import record_update
 from metalk8s_expand.deployments.standalone import proxies
 from metalk8s_expand.deployments.standalone.host_profile import PROFILE
+from metalk8s_expand.deployments.standalone.installer import INSTALLER
 from metalk8s_expand.deployments.standalone.roles import ensure_roles_supported
 from metalk8s_expand.platform.kubernetes.metadata import get_name
 from metalk8s_expand.platform.parsing.nested import get_nested_string
@@ -25,6 +26,7 @@ class Standalone(Deployment):
     """The states that this project ships. They are the same for every version."""
 
     host_profile = PROFILE
+    installer = INSTALLER
 
     def ensure_supported(self, cluster: ClusterContext, settings: Settings) -> None:
         ensure_roles_supported(partial(detection.is_standalone, cluster), settings)

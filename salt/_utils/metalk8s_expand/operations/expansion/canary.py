@@ -1,8 +1,8 @@
 """Deploy one node (the canary) first, to test the Pod network before many more nodes join.
 
-MetalK8s evicts the workloads of any node that can reach Pods on fewer than half of the other nodes.
-If many new nodes joined with a broken network, the existing nodes would be that minority.
-``nodes/pod_network.py`` has the details.
+The Pod network's monitor evicts the workloads of any node that can reach Pods on fewer than half of
+the other nodes. If many new nodes joined with a broken network, the existing nodes would be that
+minority. ``pod_network.py`` has the details.
 """
 
 from __future__ import annotations

@@ -7,12 +7,11 @@ from collections.abc import Iterable
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.installer import Installer
-from metalk8s_expand.deployments.metalk8s import installer as metalk8s
-from metalk8s_expand.deployments.standalone import installer as standalone
+from metalk8s_expand.deployments.resolver import resolve_deployment
 
 
 def get_installer(cluster: ClusterContext, node: NodeSpec) -> Installer:
-    return metalk8s.INSTALLER if cluster.uses_metalk8s(node.version) else standalone.INSTALLER
+    return resolve_deployment(cluster, node.version).installer
 
 
 def group_by_installer(

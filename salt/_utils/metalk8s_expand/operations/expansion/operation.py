@@ -58,7 +58,7 @@ class Expansion(Operation):
     # The facts that the preflight checks collected from etcd hosts.
     etcd_host_facts: dict[str, HostFacts] = field(default_factory=dict)
     background_snapshot: BackgroundSnapshot | None = None
-    # Whether node-problem-detector reports on the Pod network, so that it can be verified.
+    # Whether a monitor reports on the Pod network, so that it can be verified.
     monitors_pod_network: bool = False
     # See ``ExpandOptions.probe``.
     probe: bool | None = None

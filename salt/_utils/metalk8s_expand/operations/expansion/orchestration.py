@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from metalk8s_expand.cluster.nodes import termination
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.metalk8s.adjustments.learners import PROGRESS_LABEL
-from metalk8s_expand.deployments.standalone import proxies
+from metalk8s_expand.deployments.stale_proxies import mark_stale
 from metalk8s_expand.operations.expansion.failure_advice import explain_failure
 from metalk8s_expand.operations.expansion.job_activity import JobActivity
 from metalk8s_expand.operations.expansion.operation import (
@@ -305,7 +305,7 @@ def _record_tolerated_failures(
     note = Hint(f"{state.name!r} failed on other nodes: ", failures)
     if state.name == expansion.plans[node.name].traits.proxy_state.format(node=node.name):
         try:
-            proxies.mark_stale(expansion.run.cluster.kube, state.failed_minions)
+            mark_stale(expansion.run.cluster.kube, state.failed_minions)
         except ExpandError as error:
             message = f"cannot label the Nodes whose API proxy is outdated: {error.message}"
             expansion.problems.append(label_with_node("api-proxies-outdated", node.name, message))

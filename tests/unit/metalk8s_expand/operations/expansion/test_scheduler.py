@@ -19,6 +19,8 @@ from metalk8s_expand.cluster.nodes import manifest, roles
 from metalk8s_expand.cluster.nodes.cordon import is_cordoned_by_us
 from metalk8s_expand.cluster.nodes.heartbeats import watch_heartbeats
 from metalk8s_expand.cluster.nodes.spec import NodeSpec, SshSpec
+from metalk8s_expand.deployments.metalk8s.installer import TRAITS as METALK8S
+from metalk8s_expand.deployments.standalone.installer import TRAITS as STANDALONE
 from metalk8s_expand.operations.expansion import scheduler
 from metalk8s_expand.operations.expansion.node_verification import VERIFY_TIMEOUT_S
 from metalk8s_expand.operations.expansion.operation import Expansion
@@ -121,7 +123,7 @@ class Setting:
             self.settings,
             self.kube.nodes_by_name,
             conditions=conditions,
-            can_prepare=lambda node: node.name in prepared,
+            get_traits=lambda node: STANDALONE if node.name in prepared else METALK8S,
         )
         scheduler.schedule(self.expansion, plan)
 
@@ -209,7 +211,7 @@ def test_dead_minion_is_noted_and_stops_no_deployment(setting: Any) -> None:
     scenario.jobs.returns = {"cp-1": {"data": {"m": {"salt_|-Let_|-b_|-state": state}}}}
     scenario.jobs.also_deployed = {"cp-1"}
     scenario.kube.put(NODES_PATH, {"metadata": {"name": "w-9", "labels": {}}, "status": READY})
-    scenario.execute()
+    scenario.prepare_all()
     assert scenario.expansion.build_node_report("cp-1").ok
     [note] = scenario.expansion.notes
     assert "cp-1: 'Let every API proxy know cp-1' failed on other nodes: on w-9" in note

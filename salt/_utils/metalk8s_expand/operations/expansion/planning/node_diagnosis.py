@@ -222,9 +222,9 @@ def find_interrupted_upgrades(
     node_objects: Mapping[str, NodeObject],
     conditions: Mapping[str, NodeDiagnosis],
 ) -> dict[str, Text]:
-    """Return an error message, by node name, for each node whose MetalK8s upgrade was interrupted.
+    """Return an error message, by node name, for each node whose upgrade was interrupted.
 
-    Only nodes that the run would deploy, or that MetalK8s has left cordoned, are examined.
+    Only nodes that the run would deploy, or that a deployment has left cordoned, are examined.
     """
     blockers: dict[str, Text] = {}
     for node in nodes:
@@ -232,7 +232,7 @@ def find_interrupted_upgrades(
         condition = conditions[node.name]
         would_deploy = condition.deploy_reason or condition.redeploy
         is_candidate = would_deploy or is_cordoned_by_deployment(node_obj)
-        if not is_candidate or not cluster.uses_metalk8s(node.version):
+        if not is_candidate or not get_installer(cluster, node).traits.runs_in_upgrades:
             continue
         control_plane = select_control_plane(cluster)
         if blocker := versions.explain_interrupted_upgrade(node, node_obj, control_plane):

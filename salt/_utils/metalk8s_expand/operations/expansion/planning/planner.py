@@ -14,6 +14,7 @@ from metalk8s_expand.cluster.nodes.node_addresses import list_internal_ips
 from metalk8s_expand.cluster.nodes.pod_network import ANY_CONDITION
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.metalk8s.optional_roles import find_role_blockers
+from metalk8s_expand.deployments.resolver import resolve_deployment
 from metalk8s_expand.deployments.traits import Adjustments, Traits
 from metalk8s_expand.operations.expansion.installers import get_installer, group_by_installer
 from metalk8s_expand.operations.expansion.planning.builder import build_plan
@@ -41,7 +42,7 @@ from metalk8s_expand.platform.hints import (
 from metalk8s_expand.platform.kubernetes.metadata import get_name
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import Problem, to_problem
-from metalk8s_expand.platform.salt import capacity, saltenv
+from metalk8s_expand.platform.salt import capacity
 from metalk8s_expand.runs.steps import StepName
 
 log = logging.getLogger(__name__)
@@ -187,21 +188,19 @@ def _add_subnet_warning(cluster: ClusterContext, plan: Plan) -> Plan:
 
 
 def _add_pod_network(cluster: ClusterContext, settings: Settings, plan: Plan) -> Plan:
-    """Return the plan with the Pod network's health, as node-problem-detector reports it.
+    """Return the plan with the Pod network's health, if the deployment has a monitor for it.
 
     That determines whether one new node has to test the network before the others are deployed. A
-    warning is added if node-problem-detector should be reporting, but is not. The plan is returned
-    unchanged unless MetalK8s's own Salt states deploy one of its nodes.
+    warning is added if the monitor should be reporting, but is not.
     """
-    versions = {settings.nodes[name].version for name in plan.deploying}
-    if not any(cluster.uses_metalk8s(version) for version in versions):
+    monitored = [node_plan for node_plan in plan.nodes if node_plan.traits.network_monitor]
+    if not monitored:
         return plan
+    versions = {node_plan.node.version for node_plan in monitored}
     network = health.observe_pod_network(cluster.kube.nodes())
     plan = replace(plan, pod_network=network, allows_canary=settings.canary)
     has_monitor = any(
-        cluster.files.has_sls(
-            saltenv.PROBLEM_DETECTOR_NODE_LIST_SLS, saltenv.format_saltenv(version)
-        )
+        resolve_deployment(cluster, version).monitors_pod_network(cluster, version)
         for version in versions
     )
     starting = plan.only(plan.new_nodes).concurrency
@@ -214,7 +213,7 @@ def _add_pod_network(cluster: ClusterContext, settings: Settings, plan: Plan) ->
     if network is None and has_monitor:
         warning = (
             "cannot verify that the new nodes reach the existing Pods: no Node reports"
-            f" {ANY_CONDITION}; check node-problem-detector in metalk8s-monitoring"
+            f" {ANY_CONDITION}; check {monitored[0].traits.network_monitor}"
         )
         return plan.add_warnings(to_problem(warning))
     return plan
