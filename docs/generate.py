@@ -317,7 +317,8 @@ def _failures(
             for item in ast.walk(function)
             if isinstance(item, ast.Assign)
             for target in item.targets
-            if isinstance(target, ast.Name)
+            # A hint that extends itself does so only in special cases.
+            if isinstance(target, ast.Name) and f"Hint({target.id}," not in ast.unparse(item.value)
         }
         commands = {
             name: text
