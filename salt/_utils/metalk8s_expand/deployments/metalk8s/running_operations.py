@@ -7,18 +7,18 @@ import re
 from collections.abc import Collection, Sequence
 
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.cluster.nodes import manifest
+from metalk8s_expand.deployments.metalk8s import releases
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.errors import LockedError, raise_if_error
+from metalk8s_expand.platform.hints import Command, Hint
 from metalk8s_expand.platform.kubernetes.metadata import get_annotations, get_name
+from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.salt import running_jobs
 from metalk8s_expand.platform.salt.running_jobs import RunnerProcess
 
 log = logging.getLogger(__name__)
 
-METALK8S_SLS_PREFIX = "metalk8s.orchestrate."
-# MetalK8s runs this daily. It only creates Jobs that copy the backups to the masters.
-BACKUP_REPLICATION_SLS = "metalk8s.orchestrate.backup.replication"
+ORCHESTRATION_PREFIX = "metalk8s.orchestrate."
 # One command may apply several SLS, as a comma-separated string or a YAML list.
 SLS_SEPARATORS = re.compile(r"""[,\[\]'"\s]+""")
 # The names of the runner function that starts an orchestration.
@@ -37,10 +37,14 @@ DEFAULT_CONSEQUENCE = "nothing was started"
 # On the host of a container, the same process ID belongs to an unrelated process.
 KILL_ADVICE = "kill that process ID where salt-master runs (inside its container, on MetalK8s)"
 # Before Salt 3008, no runner lists orchestrations. jobs.active shows their jobs on the minions.
-HINT = f"wait until it finishes; to follow it: salt-run jobs.active; if it is stuck, {KILL_ADVICE}"
+HINT = Hint(
+    "wait until it finishes; to follow it: ",
+    Command("salt-run jobs.active"),
+    f"; if it is stuck, {KILL_ADVICE}",
+)
 
 
-def list_operations(cluster: ClusterContext, ignored_jobs: Collection[str] = ()) -> list[str]:
+def list_operations(cluster: ClusterContext, ignored_jobs: Collection[str] = ()) -> list[Problem]:
     """Describe the MetalK8s orchestrations that are running on this master, one message for each.
 
     This includes orchestrations left by earlier commands of this extension, and those whose SLS
@@ -58,7 +62,7 @@ def list_operations(cluster: ClusterContext, ignored_jobs: Collection[str] = ())
             deploying = _list_deploying_nodes(cluster)
             if deploying:
                 description += f"; MetalK8s deploys {format_first_names(deploying)}"
-        descriptions.append(description)
+        descriptions.append(to_problem(description))
     log.debug("%s other orchestrations are running on this master", len(descriptions))
     return descriptions
 
@@ -77,7 +81,7 @@ def ensure_none_running(
 
 
 def build_error(
-    running: Sequence[str], consequence: str = DEFAULT_CONSEQUENCE
+    running: Sequence[Problem], consequence: str = DEFAULT_CONSEQUENCE
 ) -> LockedError | None:
     """Build the error that reports other running orchestrations, or return None if there are none.
 
@@ -104,7 +108,7 @@ def _list_deploying_nodes(cluster: ClusterContext) -> list[str]:
     return [
         get_name(node_obj)
         for node_obj in cluster.kube.nodes()
-        if manifest.IN_PROGRESS_ANNOTATION in get_annotations(node_obj)
+        if releases.IN_PROGRESS_ANNOTATION in get_annotations(node_obj)
     ]
 
 
@@ -118,7 +122,10 @@ def _identify_operation(runner: RunnerProcess) -> str | None:
     words = [word.removeprefix("mods=") for word in runner.command]
     if any(word in ORCHESTRATE_FUNCTIONS for word in words):
         for sls in SLS_SEPARATORS.split(" ".join(words)):
-            if sls.startswith(METALK8S_SLS_PREFIX) and sls != BACKUP_REPLICATION_SLS:
+            if (
+                sls.startswith(ORCHESTRATION_PREFIX)
+                and sls not in releases.BACKUP_REPLICATION.names
+            ):
                 return sls
     if not any(word in PROCESS_TITLES for word in words):
         return None

@@ -1,7 +1,7 @@
 """Types and accessors for the cluster description, ``metalk8s:cluster`` in the master's pillar.
 
 On a Salt master without MetalK8s, the operator uses this key to describe the bootstrap node, the
-networks and the download server. The types list only the keys that the library reads. The SLS files
+networks and the artifact store. The types list only the keys that the library reads. The SLS files
 in ``salt/roles`` use more.
 """
 
@@ -55,7 +55,7 @@ def get_master_address(cluster: ClusterDescription) -> str:
 
 
 def list_no_proxy_hosts(cluster: ClusterDescription) -> list[str]:
-    """Return the hosts to reach without an HTTP proxy: the Salt master and the download server.
+    """Return the hosts to reach without an HTTP proxy: the Salt master and the artifact store.
 
     IPv6 addresses have no brackets, because Salt compares them with the host name of a parsed URL.
     """

@@ -16,15 +16,14 @@ import tarfile
 from collections.abc import Mapping
 from typing import Any, TypedDict
 
+from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.hosts import minion_key
 from metalk8s_expand.deployments.standalone import install_hints, minion_script
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import DeployError
 from metalk8s_expand.platform.parsing.schema import Schema
 from metalk8s_expand.platform.salt.file_server import FileServer
-from metalk8s_expand.platform.salt.keys import Keys
 from metalk8s_expand.platform.salt.master import read_master_key
-from metalk8s_expand.platform.salt.minions import Minions
 from metalk8s_expand.platform.sanitize import sanitize, sanitize_json
 from metalk8s_expand.platform.ssh.scripts import run_script
 from metalk8s_expand.platform.ssh.target import Target
@@ -159,8 +158,9 @@ def ensure_minion_running(
     over SSH, ConflictError if the master has a different key for this minion ID, and DeployError
     for any other failure.
     """
-    keys = Keys(opts)
-    minions = Minions(opts)
+    cluster = ClusterContext.from_opts(opts)
+    keys = cluster.keys()
+    minions = cluster.minions()
     response = _run_minion_script(target, "install", request, INSTALL_TIMEOUT_S)
     changes = dict.fromkeys(response["changed"], "written")
     public_key = str(response["public_key"])

@@ -53,7 +53,7 @@ MAX_OUTPUT_LENGTH = 500
 # A file system with less free space than this counts as full after a program has failed on it.
 MIN_FREE_BYTES = 1 << 20
 
-# The causes of an InstallError, from which the master chooses its advice. The subject of these is
+# The causes of an InstallError, from which the master chooses its hint. The subject of these is
 # the mount point.
 DISK_FULL = "disk-full"
 NO_INODES = "no-inodes"

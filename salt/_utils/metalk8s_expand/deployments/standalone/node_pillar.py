@@ -1,7 +1,6 @@
 """Build the external pillar of a minion: its roles, its secrets and the control plane's addresses.
 
-This is used on a Salt master without MetalK8s. The pillar of the CA minion, which signs the
-cluster's certificates, also contains the signing policies for all nodes.
+The pillar of the CA minion also contains the signing policies for all nodes.
 """
 
 from __future__ import annotations
@@ -26,6 +25,7 @@ from metalk8s_expand.deployments.standalone.host import secret_files
 from metalk8s_expand.deployments.standalone.pillar_hosts import HostData, PillarHost
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import SettingsError, UnreachableError
+from metalk8s_expand.platform.hints import Hint, build_command
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.metadata import get_name
 from metalk8s_expand.platform.kubernetes.types import NodeObject
@@ -59,7 +59,7 @@ class NodeAddressData(TypedDict):
 class ApiServerData(NodeAddressData):
     """The node name and address of one API server, as listed in a minion's pillar."""
 
-    # ``host:port``, for the configuration of each node's local proxy to the API servers.
+    # ``host:port``, for the configuration of each node's API proxy.
     endpoint: str
 
 
@@ -67,8 +67,7 @@ class NodeData(TypedDict, total=False):
     """The ``metalk8s`` key of a minion's pillar: its node, certificates and the control plane."""
 
     node: HostData
-    # The path of each certificate without the file extension, by purpose (the certificate's name,
-    # such as ``kubelet-client``).
+    # The path of each certificate without the file extension, by purpose.
     certificates: dict[str, str]
     certificate_contents: dict[str, CertificateContents]
     # The minion that signs certificates.
@@ -131,7 +130,7 @@ def compile_pillar(
                 f"its roles are unknown: {api_error}, and the declaration has errors",
                 code="node-roles-unknown",
                 node=minion,
-                hint="to list the errors: salt-run metalk8s_expand.status",
+                hint=Hint("to list the errors: ", build_command("status")),
             )
 
     pillar = build_node_pillar(minion, cluster, hosts, map(get_name, registered))

@@ -1,7 +1,4 @@
-"""Collect the cluster data that the SLS files in ``salt/orchestrate`` need in their Jinja.
-
-Those orchestrations deploy nodes and renew certificates on a Salt master without MetalK8s.
-"""
+"""Collect the cluster data that the SLS files in ``salt/orchestrate`` need in their Jinja."""
 
 from __future__ import annotations
 
@@ -19,10 +16,10 @@ from metalk8s_expand.deployments.standalone.cluster_description import (
 )
 from metalk8s_expand.deployments.standalone.minion_install import Archive
 from metalk8s_expand.platform.errors import SettingsError
+from metalk8s_expand.platform.hints import Command, Hint
 from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_name
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.parsing.addresses import is_ipv6
-from metalk8s_expand.platform.salt.minions import Minions
 
 log = logging.getLogger(__name__)
 
@@ -33,10 +30,7 @@ _CONTROL_PLANE_LABELS = frozenset(
 
 
 class MinionData(TypedDict, total=False):
-    """How to install a node's Salt minion.
-
-    Empty if the cluster has no artifact store, the HTTP server from which nodes download Salt.
-    """
+    """How to install a node's Salt minion. Empty if the cluster has no artifact store."""
 
     # The archive that contains Salt.
     archive: Archive
@@ -54,7 +48,7 @@ class DeploymentData(TypedDict):
     minion: MinionData
     # When the kubelet last renewed its Lease. Empty if it has none.
     heartbeat: str
-    # The Ready nodes, whose local proxy for the API servers must be told about this node. Empty
+    # The Ready nodes, whose API proxy must be told about this node. Empty
     # unless this node runs an API server. Only the SLS files of earlier versions use this.
     proxies: list[str]
 
@@ -116,11 +110,11 @@ def build_renewal_data(cluster: ClusterContext, name: str | None = None) -> Rene
                 "there is no deployed Node of this name",
                 code="node-not-deployed",
                 node=name,
-                hint="look up the name on the bootstrap node: kubectl get nodes",
+                hint=Hint("look up the name on the bootstrap node: ", Command("kubectl get nodes")),
             )
         deployed = {name: deployed[name]}
 
-    responses = Minions(cluster.opts).run_job(list(deployed), "test.ping", [])
+    responses = cluster.minions().run_job(list(deployed), "test.ping", [])
     data: RenewalData = {"ca_server": ca_server, "control_plane": [], "others": [], "absent": []}
     for node_name in sorted(deployed):
         if responses.get(node_name) is not True:
@@ -138,7 +132,7 @@ def build_renewal_data(cluster: ClusterContext, name: str | None = None) -> Rene
 def _build_minion_data(name: str, description: ClusterDescription) -> MinionData:
     """Return the download URL and checksum of Salt, and the options for a node's minion.
 
-    Return {} if ``description``, the pillar key ``metalk8s:cluster``, names no download server.
+    Return {} if ``description`` names no artifact store.
     """
     artifacts = description.get("artifacts")
     if not artifacts:

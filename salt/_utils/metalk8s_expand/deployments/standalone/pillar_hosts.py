@@ -1,8 +1,8 @@
 """Determine the roles and the address of every host, for use in pillars and certificates.
 
-Roles come from the declaration (the node list in the master's pillar). For a node that is not
-listed there, they come from the role labels of its Node object, which the NodeRestriction admission
-plugin protects. They never come from grains or annotations, which a host can write itself.
+Roles come from the declaration. For an undeclared node, they come from the role labels of its Node,
+which the NodeRestriction admission plugin protects. They never come from grains or annotations,
+which a host can write itself.
 """
 
 from __future__ import annotations

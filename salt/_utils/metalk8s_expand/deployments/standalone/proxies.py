@@ -58,7 +58,7 @@ def update(
     Raises UnreachableError if the Salt master or the API is unavailable.
     """
     nodes = [node_obj for node_obj in nodes if not termination.is_terminating(node_obj)]
-    client = minions.Minions(cluster.opts)
+    client = cluster.minions()
     names_by_saltenv: dict[str, list[str]] = {}
     stale: list[str] = []
     for node_obj in nodes:
@@ -124,7 +124,7 @@ def add_api_server_to_proxies(cluster: ClusterContext, new_node: NodeSpec) -> Pr
         if STALE_PROXY_LABEL not in get_labels(node_obj)
         and not health.find_ready_problems(node_obj)
     ]
-    client = minions.Minions(cluster.opts)
+    client = cluster.minions()
     servers_by_node = client.run_job(queried, LIST_SERVERS_FUNCTION, [], RESPONSE_TIMEOUT_S)
     endpoint = join_host_port(new_node.address, API_PORT)
     for name, servers in servers_by_node.items():

@@ -14,6 +14,7 @@ import mock
 import pytest
 import salt.config
 
+from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.deployments.standalone import minion_install, minion_script
 from metalk8s_expand.platform.errors import ConflictError, DeployError, UnreachableError
 from metalk8s_expand.platform.salt.file_server import FileServer
@@ -64,8 +65,8 @@ class Host:
 def host(sshd: Sshd, clock: FakeClock) -> Iterator[Host]:
     fake_host = Host(sshd, clock)
     with (
-        mock.patch.object(minion_install, "Keys", lambda opts: fake_host.keys),
-        mock.patch.object(minion_install, "Minions", lambda opts: fake_host.minions),
+        mock.patch.object(ClusterContext, "keys", return_value=fake_host.keys),
+        mock.patch.object(ClusterContext, "minions", return_value=fake_host.minions),
     ):
         yield fake_host
 

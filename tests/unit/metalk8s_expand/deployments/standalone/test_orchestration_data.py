@@ -44,7 +44,7 @@ def build_context(*nodes: dict[str, Any]) -> ClusterContext:
 def minions() -> Iterator[FakeMinions]:
     """The minions of the master, which respond unless a test changes that."""
     fake_minions = FakeMinions(every=lambda name: True)
-    with mock.patch.object(orchestration_data, "Minions", return_value=fake_minions):
+    with mock.patch.object(ClusterContext, "minions", return_value=fake_minions):
         yield fake_minions
 
 

@@ -1,7 +1,4 @@
-"""Read the backends of the proxy through which this host reaches the Kubernetes API servers.
-
-Every node runs such a proxy: a local load balancer whose backends are the API servers.
-"""
+"""Read the backends of this host's API proxy."""
 
 from __future__ import annotations
 

@@ -1,8 +1,4 @@
-"""Install archives and container images from the cluster's artifact store on this host.
-
-The artifact store is the HTTP server from which nodes download these files. The pillar has its URL
-and the checksum of each file.
-"""
+"""Install archives and container images from the cluster's artifact store on this host."""
 
 from __future__ import annotations
 
@@ -17,6 +13,8 @@ from typing import IO, TypedDict
 
 from metalk8s_expand.deployments.standalone import install_hints, minion_script
 from metalk8s_expand.platform.errors import DeployError, UnreachableError
+from metalk8s_expand.platform.hints import Command, Hint
+from metalk8s_expand.platform.problems import to_problem
 
 log = logging.getLogger(__name__)
 
@@ -26,7 +24,7 @@ LIST_TIMEOUT_S = 60
 # Error messages include at most this many characters from the end of ctr's output.
 MAX_STDERR_LENGTH = 300
 _CTR_IMAGES = ("ctr", "--namespace", "k8s.io", "images")
-_LOG_LOCATION = "journalctl --unit containerd on the node"
+_LOG_LOCATION = Hint(Command("journalctl --unit containerd"), " on the node")
 _CONTAINERD_ROOT = "/var/lib/containerd"
 _DOWNLOAD_CAUSES = (minion_script.STORE_UNREACHABLE, minion_script.FILE_NOT_SERVED)
 # containerd deletes a partial import, so only its message shows that the disk was full.
@@ -93,7 +91,10 @@ def find_missing_images(images: Sequence[Image]) -> list[Image]:
         raise DeployError(
             f"the container runtime cannot list its images: {stderr}",
             code="container-runtime-unavailable",
-            hint="to see why containerd fails, run on the node: systemctl status containerd",
+            hint=Hint(
+                "to see why containerd fails, run on the node: ",
+                Command("systemctl status containerd"),
+            ),
             log=_LOG_LOCATION,
         )
     references = set(process.stdout.split())
@@ -112,7 +113,10 @@ def import_images(images: Sequence[Image]) -> list[str]:
     for image, error in zip(images, errors, strict=True):
         if error:
             references_by_error.setdefault(str(error), []).append(image["reference"])
-    problems = [f"{', '.join(names)}: {message}" for message, names in references_by_error.items()]
+    problems = [
+        to_problem(f"{', '.join(names)}: {message}")
+        for message, names in references_by_error.items()
+    ]
     if problems:
         first = next(error for error in errors if error)
         raise DeployError(

@@ -1,13 +1,11 @@
 """Make this host a voting etcd member: add it as a learner, then promote it.
 
-The checks in ``etcd/quorum.py``, which make sure that etcd keeps its quorum, must allow both
-changes. A run is one invocation of a command such as ``expand``, which holds a cluster-wide lock
-and starts this code as a Salt job. Two further rules apply before every change:
+``cluster.etcd.quorum`` must allow both changes. Two further rules apply before every change:
 
 * Query the member list again. A previous run may have been killed at any point, and the response
   to an add or promote request may have been lost although etcd carried it out.
 * Check that no newer run has worked on this host (see ``fence.py``). This run may have been
-  suspended at any point, and a newer run may hold the cluster-wide lock by now.
+  suspended at any point, and a newer run may hold the lock by now.
 """
 
 from __future__ import annotations
@@ -41,7 +39,9 @@ from metalk8s_expand.platform.errors import (
     QuorumError,
     UnreachableError,
 )
+from metalk8s_expand.platform.hints import Hint
 from metalk8s_expand.platform.parsing import addresses
+from metalk8s_expand.platform.problems import to_problem
 
 log = logging.getLogger(__name__)
 
@@ -74,8 +74,7 @@ class DesiredMember:
     start_timeout: float = 120.0
     # How many Raft entries the learner may lag behind the leader when it is promoted.
     max_lag: int = 1000
-    # Called right before every change. Raises if a newer run has worked on this host, which means
-    # that this job's run has lost the lock. This protection is called fencing; see ``fence.py``.
+    # Called right before every change. Raises if a newer run has worked on this host.
     ensure_not_superseded: Callable[[], object] = lambda: None
 
 
@@ -186,8 +185,8 @@ def promote_learner(
     restarted once.
 
     Raise QuorumError on timeout. A learner that never started is then removed again, because it
-    would block every later addition. It is kept if a later ``expand`` or similar command has taken
-    over this host, since that command may be about to start it.
+    would block every later addition. It is kept if a newer run has taken over this host, since that
+    run may be about to start it.
     """
     previous_config = files.read_config()
     started_at = clock.monotonic()
@@ -197,7 +196,7 @@ def promote_learner(
     def try_promote_once() -> bool | Pending:
         nonlocal was_voter
         if monitor and monitor.poll():
-            return Pending(("it is starting",))
+            return Pending((to_problem("it is starting"),))
         result = _try_promote(etcd, files, desired)
         if isinstance(result, Pending):
             was_voter = False
@@ -275,9 +274,10 @@ def _validate_data(
             problem,
             code="etcd-data-mismatch",
             node=desired.name,
-            hint=(
+            hint=Hint(
                 "mount the disk with the data of this member, and run the same command again; if"
-                f" that data is lost: {quorum.format_replace_commands(desired.name)}"
+                " that data is lost: ",
+                quorum.format_replace_commands(desired.name),
             ),
             log=LOG_LOCATION,
         )
@@ -329,7 +329,8 @@ def _remove_member_without_data(
     problems = quorum.find_remove_problems(etcd.members(), member.id)
     if problems:
         raise QuorumError(
-            f"member {desired.name} has lost its data and cannot be removed: {'; '.join(problems)}",
+            f"member {desired.name} has lost its data and cannot be removed:"
+            f" {'; '.join(map(str, problems))}",
             node=desired.name,
             hint="repair the other members first",
             problems=problems,
@@ -354,7 +355,8 @@ def _stop_local_etcd(files: MemberFiles, desired: DesiredMember, clock: Clock) -
         log=LOG_LOCATION,
         code="etcd-stop-timeout",
     )
-    wait_until(wait, lambda: ["its peer port is still open"] if files.is_listening() else [], clock)
+    still_open = to_problem("its peer port is still open")
+    wait_until(wait, lambda: [still_open] if files.is_listening() else [], clock)
 
 
 def _set_data_aside(files: MemberFiles, desired: DesiredMember) -> str | None:

@@ -92,9 +92,7 @@ class StartupMonitor:
 
     server: LocalServer
     clock: Clock
-    # Called before a restart. Raises if the command that started this Salt job (``expand``, for
-    # example) has lost the cluster-wide lock to a later one that has worked on this host. The job
-    # must then stop changing the host. This protection is called fencing; see ``fence.py``.
+    # Called before a restart. Raises if a newer run has worked on this host.
     ensure_not_superseded: Callable[[], object]
     # Whether this monitor has restarted the learner.
     restarted: bool = False

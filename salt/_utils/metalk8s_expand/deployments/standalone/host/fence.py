@@ -1,10 +1,9 @@
-"""Fencing: prevent a run that has lost the cluster-wide lock from changing a host.
+"""Fencing: prevent a run that has lost the lock from changing a host.
 
-A run is one invocation of a command such as ``expand``. Its lock is a Kubernetes Lease, which alone
-cannot guarantee this: a suspended run resumes where it stopped, and the Salt jobs that it started
-continue without it. Each job therefore carries the epoch of its run, a fencing token that is higher
-for each new holder of the lock. A host stores the highest epoch that it has seen, and rejects jobs
-with a lower one.
+The lock alone cannot guarantee this: a suspended run resumes where it stopped, and the Salt jobs
+that it started continue without it. Each job therefore carries the epoch of its run, a fencing
+token that is higher for each new holder of the lock. A host stores the highest epoch that it has
+seen, and rejects jobs with a lower one.
 
 A job without an epoch was started manually. That is the operator's decision, so it is allowed.
 """
@@ -22,7 +21,9 @@ from typing import TypedDict
 from metalk8s_expand.platform.clock import Clock, Pending, Wait, poll_until
 from metalk8s_expand.platform.errors import ConflictError, DeployError, SettingsError
 from metalk8s_expand.platform.files import replace_file
+from metalk8s_expand.platform.hints import Command, Hint, build_command
 from metalk8s_expand.platform.kubernetes.metadata import LEASE_NAME, LEASE_NAMESPACE
+from metalk8s_expand.platform.problems import to_problem
 from metalk8s_expand.runs.locking.rules import LockLostError
 
 log = logging.getLogger(__name__)
@@ -41,19 +42,16 @@ class EpochChange(TypedDict):
 class FenceChanges(TypedDict, total=False):
     """A Salt state's ``changes`` after ``check_fencing_epoch``.
 
-    Holds the old and the new epoch (fencing token) stored on the host. Empty if it stays the same.
+    Holds the old and the new epoch stored on the host. Empty if it stays the same.
     """
 
     epoch: EpochChange
 
 
 def check_fencing_epoch(path: str, epoch: object, test: bool = False) -> FenceChanges:
-    """Reject a Salt job whose sender has lost the cluster-wide lock, or else store its epoch.
+    """Reject a Salt job whose sender has lost the lock, or else store its epoch.
 
-    The epoch is a fencing token: a number that grows with each new holder of the cluster-wide lock.
-    The file ``path`` stores the highest one that this host has seen. Raise LockLostError if that is
-    higher than ``epoch``, which means that a later holder of the lock has worked on this host. A
-    job whose ``epoch`` is None was started manually and is always allowed.
+    Raise LockLostError if the file ``path`` has a higher epoch. An ``epoch`` of None always passes.
 
     Return the old and the new epoch, or {} if nothing changes. With ``test``, nothing is stored.
     """
@@ -88,7 +86,7 @@ def _is_decimal(text: str) -> bool:
 
 
 def _compare_epoch(path: Path, job_epoch: int) -> FenceChanges:
-    """Compare a job's epoch (fencing token) with the one stored in ``path``, without writing.
+    """Compare a job's epoch with the one stored in ``path``, without writing.
 
     Return the old and the new value if the job's is higher or none is stored, and {} if they are
     equal. Raise LockLostError if the job's is lower.
@@ -99,11 +97,13 @@ def _compare_epoch(path: Path, job_epoch: int) -> FenceChanges:
             f"this job has the epoch {job_epoch}, but a job with the epoch {stored_epoch} has"
             " already run on this host: the run of this job has lost the lock to a newer run,"
             " so nothing was changed",
-            hint=(
-                "show the newer run: salt-run metalk8s_expand.status. If the host comes from"
-                " another cluster, or etcd was restored from an older snapshot: kubectl -n"
-                f" {LEASE_NAMESPACE} delete lease {LEASE_NAME}, remove {path} on this host,"
-                " run the same command again"
+            hint=Hint(
+                "show the newer run: ",
+                build_command("status"),
+                ". If the host comes from another cluster, or etcd was restored from an older"
+                " snapshot: ",
+                Command(f"kubectl -n {LEASE_NAMESPACE} delete lease {LEASE_NAME}"),
+                f", remove {path} on this host, run the same command again",
             ),
             log="/var/log/salt/minion",
         )
@@ -125,14 +125,17 @@ def lock_parent_directory(path: Path) -> Iterator[None]:
         try:
             fcntl.flock(directory_fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError as error:
-            return Pending((str(error),))
+            return Pending((to_problem(str(error)),))
         return True
 
     wait = Wait(
         "another process to unlock the epoch of this host",
         LOCK_TIMEOUT_S,
         interval=LOCK_INTERVAL_S,
-        hint="to find the process that holds it, run as root on the node: fuser -v /etc/metalk8s",
+        hint=Hint(
+            "to find the process that holds it, run as root on the node: ",
+            Command("fuser -v /etc/metalk8s"),
+        ),
         error=DeployError,
         code="epoch-file-locked",
     )
@@ -154,7 +157,7 @@ def lock_parent_directory(path: Path) -> Iterator[None]:
 
 
 def read_epoch(path: Path) -> int | None:
-    """Return the highest epoch (fencing token) that this host has seen, as stored in ``path``.
+    """Return the highest epoch that this host has seen, as stored in ``path``.
 
     Return None if the file does not exist. Raise ConflictError if it does not contain a number.
     """
@@ -166,9 +169,10 @@ def read_epoch(path: Path) -> int | None:
         raise ConflictError(
             f"{path} holds {text[:40]!r}, which is not an epoch",
             code="epoch-file-corrupt",
-            hint=(
-                "make sure that no run is working on this host (salt-run jobs.active), then remove"
-                f" {path}"
+            hint=Hint(
+                "make sure that no run is working on this host (",
+                Command("salt-run jobs.active"),
+                f"), then remove {path}",
             ),
         )
     return int(text)

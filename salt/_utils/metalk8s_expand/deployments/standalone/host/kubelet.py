@@ -16,15 +16,17 @@ from urllib.parse import quote
 from metalk8s_expand.cluster.nodes import health
 from metalk8s_expand.platform.clock import Clock, Wait, wait_until
 from metalk8s_expand.platform.errors import DeadlineError, DeployError, UnreachableError
+from metalk8s_expand.platform.hints import Command, Hint
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.parsing.addresses import join_host_port
+from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.remote import reset_host
 from metalk8s_expand.platform.sanitize import sanitize
 
 log = logging.getLogger(__name__)
 
 PKI = "/etc/kubernetes/pki"
-# The load balancer on this host that forwards requests to the API servers.
+# This host's API proxy.
 PROXY_HOST = "127.0.0.1"
 PROXY_PORT = 7443
 REQUEST_TIMEOUT_S = 10
@@ -82,14 +84,14 @@ def wait_until_ready(
     """
     is_api_reachable = False
 
-    def find_problems() -> list[str]:
+    def find_problems() -> list[Problem]:
         nonlocal is_api_reachable
         # If the request raises an error, the wait continues with this value.
         is_api_reachable = False
         node_obj = read(name)
         is_api_reachable = True
         if node_obj is None:
-            return [f"Node {name} is not registered"]
+            return [to_problem(f"Node {name} is not registered")]
         return health.find_ready_problems(node_obj)
 
     wait = Wait(
@@ -97,8 +99,10 @@ def wait_until_ready(
         timeout_s,
         interval=0.2,
         node=name,
-        hint=f"to see why, run as root on {name}: journalctl --unit kubelet --lines 30",
-        log="journalctl --unit kubelet on the node",
+        hint=Hint(
+            f"to see why, run as root on {name}: ", Command("journalctl --unit kubelet --lines 30")
+        ),
+        log=Hint(Command("journalctl --unit kubelet"), " on the node"),
         code="node-not-ready",
     )
     log.debug("Waiting up to %s s for Node %r to be Ready", timeout_s, name)
@@ -106,10 +110,10 @@ def wait_until_ready(
         wait_until(wait, find_problems, clock)
     except DeadlineError as error:
         if not is_api_reachable:
-            error.hint = (
+            error.hint = Hint(
                 f"allow TCP 6443 from {name} to the API servers; if nothing blocks it, read the log"
-                f" of the local API proxy, as root on {name}:"
-                " journalctl --unit apiserver-proxy --lines 30"
+                f" of the local API proxy, as root on {name}: ",
+                Command("journalctl --unit apiserver-proxy --lines 30"),
             )
             error.log = None
         raise
@@ -145,7 +149,7 @@ def remove_stale_pod_network(
             "the Pod network of an earlier cluster could not be removed from the host",
             code="stale-pod-network",
             node=name,
-            problems=host.failed,
+            problems=[to_problem(failure) for failure in host.failed],
             hint=f"reboot {name}, which removes the old interfaces, routes and rules",
         )
     return {"removed": host.changes} if host.changes else {}
@@ -155,12 +159,12 @@ def _wait_for_pod_cidr(name: str, clock: Clock, read: ReadNode) -> str:
     """Return the Node's podCIDR, once the controller manager has assigned it."""
     pod_cidr = ""
 
-    def find_problems() -> list[str]:
+    def find_problems() -> list[Problem]:
         nonlocal pod_cidr
         node_obj = read(name) or {}
         spec = node_obj.get("spec") or {}
         pod_cidr = spec.get("podCIDR") or ""
-        return [] if pod_cidr else [f"Node {name} has no podCIDR"]
+        return [] if pod_cidr else [to_problem(f"Node {name} has no podCIDR")]
 
     wait = Wait(
         "the Node to be assigned a Pod network",
@@ -170,7 +174,9 @@ def _wait_for_pod_cidr(name: str, clock: Clock, read: ReadNode) -> str:
             "check in the controller manager's log that it is running and that the Pod network has"
             " a free subnet"
         ),
-        log="kubectl logs --namespace=kube-system --selector=component=kube-controller-manager",
+        log=Command(
+            "kubectl logs --namespace=kube-system --selector=component=kube-controller-manager"
+        ),
         code="pod-cidr-missing",
     )
     wait_until(wait, find_problems, clock)

@@ -6,6 +6,7 @@ import shlex
 import subprocess
 
 from metalk8s_expand.platform.errors import DeployError
+from metalk8s_expand.platform.hints import Command, Hint
 from metalk8s_expand.platform.sanitize import sanitize
 
 # Error messages include at most this many characters from the end of a command's output.
@@ -28,7 +29,10 @@ def run(command: str, timeout_s: float) -> None:
         raise DeployError(
             f"{command!r} timed out after {timeout_s:.0f} s",
             code="command-timeout",
-            hint=f"to see where it hangs, run as root on the node: sh -xc {shlex.quote(command)}",
+            hint=Hint(
+                "to see where it hangs, run as root on the node: ",
+                Command(f"sh -xc {shlex.quote(command)}"),
+            ),
         ) from error
     if process.returncode:
         output = (process.stdout + process.stderr).decode(errors="replace").strip()

@@ -48,7 +48,7 @@ def minions() -> Iterator[FakeMinions]:
     files = mock.Mock(**{"has_sls.side_effect": lambda sls, env: (env, sls) in trees})
     files.saltenvs.return_value = [THEIRS, OURS]
     with (
-        mock.patch.object(proxies.minions, "Minions", return_value=fake),
+        mock.patch.object(ClusterContext, "minions", return_value=fake),
         mock.patch.object(context, "FileServer", return_value=files),
     ):
         yield fake
