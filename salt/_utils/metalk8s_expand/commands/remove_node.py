@@ -25,7 +25,7 @@ from metalk8s_expand.commands import arguments
 from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.commands.exclusive_run import exclusive_run
 from metalk8s_expand.commands.request import parse_node_name
-from metalk8s_expand.deployments.metalk8s import running_operations
+from metalk8s_expand.deployments import running_operations
 from metalk8s_expand.operations.removal import cleanup
 from metalk8s_expand.operations.removal.drain.rules import AllowedLosses
 from metalk8s_expand.operations.removal.final_notes import build_notes

@@ -14,7 +14,6 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
 from metalk8s_expand.cluster.nodes import roles
-from metalk8s_expand.deployments.metalk8s import running_operations
 from metalk8s_expand.platform.clock import (
     Pending,
     Task,
@@ -251,9 +250,9 @@ def _list_orchestrations(
     """
     jobs: dict[str, list[str]] = {}
     for runner in running_jobs.list_runners(run.cluster.opts):
-        if not running_operations.is_ours(runner, set(nodes_by_job)):
-            continue
         matching_nodes = [node for job_id, node in nodes_by_job.items() if runner.runs_job(job_id)]
+        if not matching_nodes and not runner.is_ours:
+            continue
         node = matching_nodes[0] if matching_nodes else UNKNOWN_NODE
         if node == UNKNOWN_NODE or node in nodes:
             description = f"an orchestration, process {runner.pid} on this master"
@@ -318,7 +317,7 @@ def _wait_until_idle(
 
 
 def _build_orchestration_hint() -> Hint:
-    return Hint(f"{_WAIT_HINT}; if an orchestration is stuck, ", running_operations.KILL_ADVICE)
+    return Hint(f"{_WAIT_HINT}; if an orchestration is stuck, ", running_jobs.KILL_HINT)
 
 
 def _build_state_job_hint(watch: JobWatch) -> Hint:

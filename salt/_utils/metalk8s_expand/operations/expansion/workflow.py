@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
-from metalk8s_expand.deployments.metalk8s import running_operations
+from metalk8s_expand.deployments import running_operations
 from metalk8s_expand.operations.expansion import background_snapshot
 from metalk8s_expand.operations.expansion.operation import MINION_LOG, Expansion
 from metalk8s_expand.operations.expansion.planning.plan import Plan, adds_etcd_member

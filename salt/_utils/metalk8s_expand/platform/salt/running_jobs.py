@@ -26,6 +26,10 @@ RUNNER_PROGRAM = "salt-run"
 RUNNER_FUNCTION_PREFIX = "runner."
 # The function and job ID in the title of a process that Salt has forked for a job.
 FORKED_JOB_TITLE = re.compile(r"\bfun=([^\s,()]+),? jid=(\d+)\)")
+# Salt puts one of these in the process title of an orchestration that another process started.
+PROCESS_TITLES = ("fun=state.orchestrate", "fun=state.orch")
+# On the host of a container, the same process ID belongs to an unrelated process.
+KILL_HINT = "kill that process ID where salt-master runs (inside its container, on MetalK8s)"
 
 
 @dataclass(frozen=True)
@@ -37,6 +41,16 @@ class RunnerProcess:
     pid: int
     # The job ID, or empty if it is unknown.
     job: str = ""
+
+    @property
+    def is_forked_orchestration(self) -> bool:
+        return any(word in PROCESS_TITLES for word in self.command)
+
+    @property
+    def is_ours(self) -> bool:
+        """Whether this is an orchestration that a command of this extension has forked."""
+        names_us = any(word.startswith("metalk8s_expand.") for word in self.command)
+        return names_us and self.is_forked_orchestration
 
     def runs_job(self, job: str) -> bool:
         """Return whether this process runs the Salt job with this ID.

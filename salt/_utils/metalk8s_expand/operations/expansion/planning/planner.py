@@ -13,7 +13,7 @@ from metalk8s_expand.cluster.nodes import address_conflicts, health, termination
 from metalk8s_expand.cluster.nodes.node_addresses import list_internal_ips
 from metalk8s_expand.cluster.nodes.pod_network import ANY_CONDITION
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
-from metalk8s_expand.deployments.metalk8s.optional_roles import find_role_blockers
+from metalk8s_expand.deployments.optional_roles import find_role_blockers
 from metalk8s_expand.deployments.resolver import resolve_deployment
 from metalk8s_expand.deployments.traits import Adjustments, Traits
 from metalk8s_expand.operations.expansion.installers import get_installer, group_by_installer

@@ -23,8 +23,6 @@ ORCHESTRATION_PREFIX = "metalk8s.orchestrate."
 SLS_SEPARATORS = re.compile(r"""[,\[\]'"\s]+""")
 # The names of the runner function that starts an orchestration.
 ORCHESTRATE_FUNCTIONS = ("state.orchestrate", "state.orch", "state.sls")
-# Salt puts one of these in the process title of an orchestration that another process started.
-PROCESS_TITLES = ("fun=state.orchestrate", "fun=state.orch")
 
 EARLIER_RUN_DESCRIPTION = "an orchestration of an earlier metalk8s_expand run"
 # Before Salt 3008, nothing on the master reveals the SLS of such an orchestration. MetalK8s's UI
@@ -34,13 +32,11 @@ UNKNOWN_SLS_DESCRIPTION = (
 )
 
 DEFAULT_CONSEQUENCE = "nothing was started"
-# On the host of a container, the same process ID belongs to an unrelated process.
-KILL_ADVICE = "kill that process ID where salt-master runs (inside its container, on MetalK8s)"
 # Before Salt 3008, no runner lists orchestrations. jobs.active shows their jobs on the minions.
 HINT = Hint(
     "wait until it finishes; to follow it: ",
     Command("salt-run jobs.active"),
-    f"; if it is stuck, {KILL_ADVICE}",
+    f"; if it is stuck, {running_jobs.KILL_HINT}",
 )
 
 
@@ -93,17 +89,6 @@ def build_error(
     return LockedError(message, code="orchestration-running", problems=running, hint=HINT)
 
 
-def is_ours(runner: RunnerProcess, journal_jobs: Collection[str]) -> bool:
-    """Return whether this extension started the orchestration that this runner process executes.
-
-    ``journal_jobs`` are the IDs of the Salt jobs that the extension has recorded as started in its
-    journal (the ConfigMap that tracks the progress of a command).
-    """
-    if _identify_operation(runner) == EARLIER_RUN_DESCRIPTION:
-        return True
-    return any(runner.runs_job(job) for job in journal_jobs)
-
-
 def _list_deploying_nodes(cluster: ClusterContext) -> list[str]:
     return [
         get_name(node_obj)
@@ -127,9 +112,9 @@ def _identify_operation(runner: RunnerProcess) -> str | None:
                 and sls not in releases.BACKUP_REPLICATION.names
             ):
                 return sls
-    if not any(word in PROCESS_TITLES for word in words):
+    if not runner.is_forked_orchestration:
         return None
-    if any(word.startswith("metalk8s_expand.") for word in words):
+    if runner.is_ours:
         return EARLIER_RUN_DESCRIPTION
     # Any further arguments name an SLS that does not conflict with a run.
     return UNKNOWN_SLS_DESCRIPTION if len(words) == 1 else None
