@@ -15,6 +15,7 @@ from metalk8s_expand.platform.errors import (
     SettingsError,
     UnreachableError,
 )
+from metalk8s_expand.platform.problems import to_problem
 from tests.fakes.clock import FakeClock
 
 
@@ -45,9 +46,13 @@ def test_timeout_reports_last_reason(clock: FakeClock) -> None:
     with pytest.raises(
         DeadlineError, match="waited 5 s for the thing\n  - last\n  - and least"
     ) as error:
-        wait_until(Wait("the thing", 5, node="n", hint="h", log="l"), lambda: next(reasons), clock)
-    assert (error.value.node, error.value.hint, error.value.log) == ("n", "h", "l")
-    assert error.value.problems == ("last", "and least")
+        wait_until(
+            Wait("the thing", 5, node="n", hint="h", log="l"),
+            lambda: list(map(to_problem, next(reasons))),
+            clock,
+        )
+    assert (error.value.node, str(error.value.hint), str(error.value.log)) == ("n", "h", "l")
+    assert tuple(map(str, error.value.problems)) == ("last", "and least")
     assert clock.time == 1005
 
 

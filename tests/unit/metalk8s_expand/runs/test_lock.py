@@ -48,7 +48,7 @@ def test_second_candidate_is_rejected_with_holder(leases: FakeLeases, clock: Fak
         "another run holds the lock: expand (run run-of-a of root on host-of-a, a), since "
     )
     assert "wait_s" in str(error.value.hint)
-    assert error.value.log == "/var/log/salt/master on host-of-a"
+    assert str(error.value.log) == "/var/log/salt/master on host-of-a"
     held.check()
     assert clock.time == 1000.0, "nobody waited"
 

@@ -66,7 +66,6 @@ NETWORK_HINT = (
     " drops Pod traffic, and that kube-proxy and the network Pod are running, then run the same"
     " command again; to list these Pods, run on the bootstrap node: "
 )
-LIST_PODS_COMMAND = "kubectl get pods --namespace=kube-system --field-selector=spec.nodeName={node}"
 
 # Returns None if the node has passed.
 NodeTest = Task[DeployError | None]
@@ -288,7 +287,10 @@ def _judge(pair: PodPair, control: PodPair, fails_external_check: bool) -> Deplo
 
     control_nodes = " and ".join(dict.fromkeys([control.node, control.peer]))
     problems = [f"{_describe(pair)}, although that works on {control_nodes}"]
-    hint = Hint(NETWORK_HINT, Command(LIST_PODS_COMMAND.format(node=name)))
+    list_pods = Command(
+        f"kubectl get pods --namespace=kube-system --field-selector=spec.nodeName={name}"
+    )
+    hint = Hint(NETWORK_HINT, list_pods)
     if pair.stage == Stage.START:
         failure = pair.read_start_failure()
         if failure is None:

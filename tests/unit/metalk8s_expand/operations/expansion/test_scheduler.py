@@ -213,7 +213,7 @@ def test_dead_minion_is_noted_and_stops_no_deployment(setting: Any) -> None:
     scenario.kube.put(NODES_PATH, {"metadata": {"name": "w-9", "labels": {}}, "status": READY})
     scenario.prepare_all()
     assert scenario.expansion.build_node_report("cp-1").ok
-    [note] = scenario.expansion.notes
+    [note] = map(str, scenario.expansion.notes)
     assert "cp-1: 'Let every API proxy know cp-1' failed on other nodes: on w-9" in note
     assert "until an expand updates them" in note
     assert scenario.kube.nodes_by_name["w-9"]["metadata"]["labels"] == {
@@ -411,7 +411,7 @@ def test_node_that_is_not_ready_after_deployment_fails(setting: Any) -> None:
     scenario.execute()
     error = scenario.expansion.errors["w-1"]
     assert isinstance(error, DeployError)
-    assert "Node w-1 is not Ready: it has never reported its status" in error.problems
+    assert "Node w-1 is not Ready: it has never reported its status" in map(str, error.problems)
     assert scenario.steps("w-1")[-1] == ("verify", False)
     assert scenario.clock.time - 1000 < VERIFY_TIMEOUT_S + 30, "both are waited for at once"
 
