@@ -15,10 +15,8 @@ from dataclasses import dataclass
 from typing import TypeVar
 
 from metalk8s_expand.platform.errors import (
-    ConflictError,
     DeadlineError,
     ExpandError,
-    UnreachableError,
 )
 from metalk8s_expand.platform.hints import Text
 from metalk8s_expand.platform.problems import Problem, to_problem
@@ -185,28 +183,6 @@ def retry(wait: Wait, attempt: Callable[[], Result | Pending], clock: Clock) -> 
     return (yield from poll(wait, attempt_once, clock))
 
 
-def retry_on_conflict(
-    attempt: Callable[[], Result], timeout: float, pause: Callable[[], float], clock: Clock
-) -> Result:
-    """Retry ``attempt`` after conflicts and connection errors, for up to ``timeout`` seconds.
-
-    ``pause`` returns the seconds to sleep between attempts. The attempt must read the current state
-    first: if a response was lost, the change may already have been applied. A permanent error is
-    raised immediately, and the last retryable one on timeout.
-    """
-
-    def attempt_once() -> Result | Pending:
-        try:
-            return attempt()
-        except (ConflictError, UnreachableError) as error:
-            if not error.retry:
-                raise
-            return Pending((), error)
-
-    wait = Wait("the API to accept a change", timeout, interval=pause)
-    return run_polling(poll(wait, attempt_once, clock), clock)
-
-
 def collect_problems(problems: Callable[[], Sequence[Problem]]) -> tuple[Problem, ...]:
     """Call ``problems`` once, and return its messages about why a condition is not met yet.
 
@@ -262,6 +238,3 @@ def wait_until(wait: Wait, problems: Callable[[], Sequence[Problem]], clock: Clo
 def retry_until(wait: Wait, attempt: Callable[[], Result | Pending], clock: Clock) -> Result:
     """Block until ``retry`` has finished."""
     return run_task(retry(wait, attempt, clock), clock)
-
-
-run_polling = run_task

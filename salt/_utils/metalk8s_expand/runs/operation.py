@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any
 
 from metalk8s_expand.cluster.config.settings import Settings
+from metalk8s_expand.platform.clock import Task
 from metalk8s_expand.platform.errors import (
     INTERNAL_HINT,
     DeployError,
@@ -29,9 +30,6 @@ log = logging.getLogger(__name__)
 
 MASTER_LOG = "/var/log/salt/master on the master"
 STOPPED_NOTE = "the run was stopped, so its final checks were skipped"
-
-# The work on one node. It yields whenever it waits, so that other nodes can make progress.
-Task = Generator[float, None, None]
 
 
 def build_node_error(node: str, error: Exception) -> ExpandError:
@@ -113,7 +111,7 @@ class Operation:
         steps: Iterable[Step],
         *args: object,
         is_planned: Callable[[StepName], bool] = lambda name: True,
-    ) -> Task:
+    ) -> Task[None]:
         """Run a node's steps in order. If one fails, record the error and skip the rest.
 
         ``args`` are passed to each step's functions. A step that is not planned runs only if it
@@ -129,7 +127,7 @@ class Operation:
         except Exception as error:
             self.errors[node] = build_node_error(node, error)
 
-    def _run_step(self, node: str, definition: Step, work: Callable[[], StepOutcome]) -> Task:
+    def _run_step(self, node: str, definition: Step, work: Callable[[], StepOutcome]) -> Task[None]:
         """Run one step of a node by calling ``work``, and add its result to ``self.steps``.
 
         Its start is recorded in the journal. Its start and end are sent on Salt's event bus, and
@@ -219,7 +217,7 @@ class Operation:
         )
 
 
-def _is_needed_now(step: Step, args: Sequence[object]) -> Generator[float, None, bool]:
+def _is_needed_now(step: Step, args: Sequence[object]) -> Task[bool]:
     if step.is_needed_now is None:
         return False
     outcome = step.is_needed_now(*args)

@@ -6,7 +6,6 @@ import logging
 from collections.abc import Iterable
 from contextlib import closing
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 from metalk8s_expand.cluster.nodes import termination
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
@@ -16,18 +15,14 @@ from metalk8s_expand.operations.expansion.operation import Expansion
 from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan
 from metalk8s_expand.operations.expansion.rollback import clean_up_failed, roll_back
 from metalk8s_expand.operations.expansion.step_table import HEALTH_STEP
-from metalk8s_expand.platform import clock
 from metalk8s_expand.platform.clock import NEXT_TURN, Task
 from metalk8s_expand.platform.errors import INTERNAL_HINT, ExpandError, StoppedError
 from metalk8s_expand.platform.sanitize import escape_control_chars
-from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.operation import build_node_error
 from metalk8s_expand.runs.scheduler import Scheduler
 from metalk8s_expand.runs.steps import Step, StepName
 
 log = logging.getLogger(__name__)
-
-T = TypeVar("T")
 
 
 @dataclass
@@ -122,10 +117,6 @@ def _promote_learners(expansion: Expansion) -> Task[None]:
             learner.promote_if_ready()
         # Each learner limits the rate of its own requests.
         yield NEXT_TURN
-
-
-def run_task(run: RunContext, task: Task[T]) -> T:
-    return clock.run_task(task, run.clock)
 
 
 def run_control_plane(

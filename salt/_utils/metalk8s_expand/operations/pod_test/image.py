@@ -35,6 +35,3 @@ class PodTestImages:
         if declared := self._settings.nodes.get(node):
             return declared.version
         return get_labels(self._cluster.kube.node(node) or {}).get(VERSION_LABEL, "")
-
-
-SmokeTestImages = PodTestImages

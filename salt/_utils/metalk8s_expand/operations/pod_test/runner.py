@@ -324,6 +324,3 @@ def _build_inconclusive(
         hint=hint or "fix these problems, then run the same command again",
         retry=retry,
     )
-
-
-SmokeTest = PodTest
