@@ -26,7 +26,10 @@ from metalk8s_expand.platform.errors import (
     UnreachableError,
 )
 from metalk8s_expand.platform.hints import (
+    Hint,
+    build_command,
     join_hints,
+    load_hint,
 )
 from metalk8s_expand.platform.parsing.schema import Schema
 from metalk8s_expand.platform.problems import to_problem
@@ -84,12 +87,14 @@ class InspectionResponse(TypedDict, total=False):
     kept: list[str]
 
 
-class ChangeResponse(TypedDict):
+class ChangeResponse(TypedDict, total=False):
     """The JSON that ``remote/reset_host.py`` prints after a request to change a host."""
 
     changes: list[str]
     # What the script deliberately left in place.
     left: list[str]
+    # The commands that ``left`` suggests.
+    commands: list[str]
     # What the script tried to do but could not.
     failed: list[str]
     # Why the script rejected the request; empty if it accepted it.
@@ -110,7 +115,13 @@ _INSPECTION_SCHEMA: Schema = {
     "salt_ssh?": [str],
     "kept?": [str],
 }
-_CHANGE_SCHEMA: Schema = {"changes": [str], "left": [str], "failed": [str], "refused": str}
+_CHANGE_SCHEMA: Schema = {
+    "changes": [str],
+    "left": [str],
+    "commands?": [str],
+    "failed": [str],
+    "refused": str,
+}
 # Completes the sentence "the host could not ...".
 _ACTIONS = {STOP_API_SERVER: "stop its API server", RESET: "complete the reset"}
 
@@ -169,7 +180,7 @@ def apply_action(
     mode: str,
     epoch: int | None,
     identity: str = "",
-) -> tuple[list[str], list[str]]:
+) -> tuple[list[str], list[Hint]]:
     """Stop the API server on a node's host, or reset the host, depending on ``mode``.
 
     ``mode`` is ``STOP_API_SERVER`` or ``RESET``. ``epoch`` is the fencing token of this run's lock,
@@ -206,7 +217,8 @@ def apply_action(
                 " the host is beyond repair, switch it off and use force=True"
             ),
         )
-    return list(response["changes"]), list(response["left"])
+    leftovers = [load_hint(text, response.get("commands")) for text in response["left"]]
+    return list(response["changes"]), leftovers
 
 
 def run_action(
@@ -243,8 +255,8 @@ def run_action(
         ssh_result = check_ssh([target], settings.ssh_timeout)[target.name]
         if isinstance(ssh_result, ExpandError):
             raise ssh_result
-        hint = (
-            "find out why with: salt-run metalk8s_expand.check_ssh; then run the same command again"
+        hint = Hint(
+            "find out why with: ", build_command("check_ssh"), "; then run the same command again"
         )
         raise result.build_error(hint)
 

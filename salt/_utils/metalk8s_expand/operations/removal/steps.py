@@ -185,5 +185,5 @@ def _change_host(removal: Removal, mode: str) -> str:
             run.cluster, removal.settings, contact, mode, run.lock.epoch, report.identity
         )
     for leftover in leftovers:
-        removal.notes.append(to_problem(f"left on the host of {removal.name}: {leftover}"))
+        removal.notes.append(to_problem(Hint(f"left on the host of {removal.name}: ", leftover)))
     return "; ".join(changes) or NOTHING_TO_DO

@@ -555,3 +555,14 @@ def test_waiting_step_yields_instead_of_sleeping(cluster, step):
     with wrap_step(step, run_during_etcd_outage):
         assert cluster.remove("cp-1")["retcode"] == 0
     assert pauses
+
+
+def test_command_that_the_host_suggests_is_in_the_report(cluster):
+    host = cluster.host("w-1")
+    respond = host.respond
+    leftovers = {"left": ["to remove it: dnf remove kubelet"], "commands": ["dnf remove kubelet"]}
+    host.respond = lambda request: {**respond(request), **leftovers}
+
+    notes = cluster.remove("w-1")["note_details"]
+
+    assert leftovers["commands"] in [note["commands"] for note in notes]

@@ -65,7 +65,8 @@ DETACH_TIMEOUT_S = 90.0
 RETRY_HINT = "resolve what blocks the Pods and run the same command again; the node stays cordoned"
 
 
-class EvictionNotAllowedError(ConflictError):
+# The name is public: it is the value of ``error.type`` in JSON output.
+class PodsRefusedError(ConflictError):
     """Evicting a Pod would lose data. Retrying does not help: the operator must accept the loss."""
 
     retry = False
@@ -90,7 +91,7 @@ def drain_node(removal: Removal) -> Task[str]:
 
     Return a summary for the report. Raises DeadlineError on a timeout, with the remaining Pods and
     what blocks them. Raises DeployError if overlapping disruption budgets make all remaining
-    evictions impossible, and EvictionNotAllowedError if a Pod has appeared whose loss the
+    evictions impossible, and PodsRefusedError if a Pod has appeared whose loss the
     operator has not accepted.
     """
     drain = _Drain(removal)
@@ -257,7 +258,7 @@ class _Drain:
     def _select_new_pods(self) -> None:
         """Add new Pods to those to evict, except replacements that tolerate the cordon.
 
-        Raises EvictionNotAllowedError if the operator has not accepted the loss of one of them.
+        Raises PodsRefusedError if the operator has not accepted the loss of one of them.
         """
         evicted_owners = {describe_owner(pod) for pod in self.selected.values()}
 
@@ -347,13 +348,13 @@ class _Drain:
 
 
 def _ensure_evictable(removal: Removal, pods: Sequence[PodObject]) -> None:
-    """Raise EvictionNotAllowedError for Pods whose loss the operator has not accepted."""
+    """Raise PodsRefusedError for Pods whose loss the operator has not accepted."""
     allowed = removal.options.allowed
     local_claims = discovery.find_local_claims(removal.run.cluster.kube, removal.name, pods)
     obstacles = find_obstacles(pods, allowed, local_claims)
     if obstacles:
         options = dict.fromkeys((obstacle.option for obstacle in obstacles), True)
-        raise EvictionNotAllowedError(
+        raise PodsRefusedError(
             "there are Pods that may not be evicted",
             code="eviction-not-allowed",
             node=removal.name,
