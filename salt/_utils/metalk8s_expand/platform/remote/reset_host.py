@@ -267,6 +267,8 @@ class Host:
         self.changes = []
         # What was deliberately left in place.
         self.left = []
+        # The commands that those messages suggest.
+        self.suggested_commands = []
         # What should have been changed but could not.
         self.failed = []
         self._package_paths = None
@@ -1302,7 +1304,9 @@ def report_remaining_packages(host):
     installed = {line for line in output.splitlines() if line in PACKAGES}
     if installed:
         names = " ".join(sorted(installed))
-        host.left.append(f"the packages {names}; to remove them: dnf remove {names}")
+        command = f"dnf remove {names}"
+        host.left.append(f"the packages {names}; to remove them: {command}")
+        host.suggested_commands.append(command)
 
 
 def read_lines(host, path):
@@ -1495,7 +1499,13 @@ def handle_request(host):
         rejection = str(error)
     finally:
         os.close(lock_fd)
-    return {"changes": host.changes, "left": host.left, "failed": host.failed, "refused": rejection}
+    return {
+        "changes": host.changes,
+        "left": host.left,
+        "commands": host.suggested_commands,
+        "failed": host.failed,
+        "refused": rejection,
+    }
 
 
 def main(arguments):

@@ -128,7 +128,13 @@ def test_reset_wipes_only_listed_paths(node: HostFiles) -> None:
 
 def test_a_second_run_changes_nothing(node: HostFiles) -> None:
     node.run_script()
-    assert node.run_script() == {"changes": [], "left": [], "failed": [], "refused": ""}
+    assert node.run_script() == {
+        "changes": [],
+        "left": [],
+        "commands": [],
+        "failed": [],
+        "refused": "",
+    }
 
 
 def test_identity_files_are_wiped_last() -> None:
@@ -341,7 +347,13 @@ def test_new_file_system_counts_as_empty(blank: HostFiles) -> None:
     blank.at("/var/lib/etcd/lost+found").mkdir(parents=True)
     blank.mount("/var/lib/etcd")
     assert blank.run_script(mode="look")["traces"] == []
-    assert blank.run_script() == {"changes": [], "left": [], "failed": [], "refused": ""}
+    assert blank.run_script() == {
+        "changes": [],
+        "left": [],
+        "commands": [],
+        "failed": [],
+        "refused": "",
+    }
     blank.write({"/var/lib/etcd/lost+found/#12": "data"})
     assert blank.run_script(mode="look")["traces"] == ["/var/lib/etcd"]
 
@@ -366,7 +378,13 @@ def test_blank_host_keeps_its_new_disk(blank: HostFiles, disk: str) -> None:
         blank.at("/var/lib/etcd").symlink_to(blank.at(disk))
     blank.write({"/etc/fstab": "/dev/vdb /var/lib/etcd ext4\n"})
     blank.mount(disk)
-    assert by_command_line(blank) == {"changes": [], "left": [], "failed": [], "refused": ""}
+    assert by_command_line(blank) == {
+        "changes": [],
+        "left": [],
+        "commands": [],
+        "failed": [],
+        "refused": "",
+    }
     blank.write({f"{disk}/member": "data"})
     response = by_command_line(blank)
     assert (response["changes"], bool(response["refused"])) == ([], disk == "/var/lib/etcd")
