@@ -332,8 +332,8 @@ class TestImages:
         image = {**host.image("pause", body), "sha256": "0" * 64}
         with pytest.raises(DeployError, match="images cannot be imported") as error:
             artifacts.import_images([image])
-        assert "has the SHA-256" in error.value.problems[0]
-        assert "but the pillar says" in error.value.problems[0]
+        assert "has the SHA-256" in error.value.problems[0].text
+        assert "but the pillar says" in error.value.problems[0].text
         assert (host.images, list(host.base.glob("input.*"))) == ([], [])
 
     def test_interrupted_transfer_imports_nothing(self, host: Host) -> None:
@@ -350,7 +350,7 @@ class TestImages:
         good = [host.image(name) for name in ("pause", "etcd", "proxy")]
         with pytest.raises(DeployError) as error:
             artifacts.import_images([good[0], broken, good[1], absent, good[2]])
-        first, second = error.value.problems
+        first, second = map(str, error.value.problems)
         assert first == "registry/broken:1: unrecognized image format"
         assert second.startswith("registry/absent:1: ")
         assert "404" in second
@@ -362,7 +362,9 @@ class TestImages:
         images = [host.image(name, tar_of({"index.json": "BROKEN"})) for name in "ab"]
         with pytest.raises(DeployError) as error:
             artifacts.import_images(images)
-        assert error.value.problems == ("registry/a:1, registry/b:1: unrecognized image format",)
+        assert tuple(map(str, error.value.problems)) == (
+            "registry/a:1, registry/b:1: unrecognized image format",
+        )
 
     def test_hint_names_the_image_that_failed(self, host: Host) -> None:
         absent = {**host.image("absent"), "url": f"{host.store.url}/nowhere.tar"}
@@ -373,7 +375,7 @@ class TestImages:
     def test_killed_import_is_an_error(self, host: Host) -> None:
         with pytest.raises(DeployError) as error:
             artifacts.import_images([host.image("x", tar_of({"index.json": "STOPPED"}))])
-        assert "ctr exited with code -9" in error.value.problems[0]
+        assert "ctr exited with code -9" in error.value.problems[0].text
 
     def test_missing_runtime_is_an_error(self, host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
         (host.bin / "ctr").unlink()
