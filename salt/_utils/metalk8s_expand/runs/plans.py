@@ -34,7 +34,7 @@ class AnyPlan(Protocol):
     def preview_command(self) -> Text:
         """The command that prints the plan."""
 
-    def differences(self, before: Mapping[str, Any], /) -> list[str]:
+    def differences(self, before: Mapping[str, Any], /) -> list[Problem]:
         """Describe how this plan differs from an earlier one, given in its JSON form."""
 
 
@@ -77,7 +77,7 @@ def find_plan_change(
     if digest is None or plan.digest.startswith(digest):
         return None
     if approved_plan is None:
-        changes = ["no plan with that digest is stored, so the differences are unknown"]
+        changes = [to_problem("no plan with that digest is stored, so the differences are unknown")]
     else:
         changes = plan.differences(approved_plan)
     if not changes:
@@ -88,6 +88,6 @@ def find_plan_change(
         f" current digest is {plan.digest}",
         code="plan-changed",
         node=node,
-        problems=[to_problem(change) for change in changes],
+        problems=changes,
         hint=Hint("read the new plan: ", plan.preview_command),
     )

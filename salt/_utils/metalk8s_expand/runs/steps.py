@@ -37,7 +37,6 @@ class StepName(StrEnum):
     API_SERVER = "api_server"
     MEMBER = "member"
     RESET = "retire"
-    RETIRE = "retire"
     KEY = "key"
     NODE = "node"
 
@@ -60,7 +59,7 @@ class Step:
     # Does the work. It is None for the checks that run on all hosts at once, before any change.
     run: Callable[..., StepOutcome] | None
     # Given a node's current state, returns why the node needs the step, or None if it does not.
-    reason: Callable[[Any], str | None] | None = None
+    reason: Callable[[Any], Text | None] | None = None
     # If set, the step is also needed, for this reason, whenever another step changes the node.
     reason_if_changed: str | None = None
     # For a step that is not in the plan: returns whether it has become necessary since planning.
@@ -83,14 +82,14 @@ class PlannedStep:
     """A step that a node needs, and why."""
 
     step: Step
-    reason: str
+    reason: Text
 
     @property
     def name(self) -> str:
         return self.step.name.value
 
     def as_dict(self) -> dict[str, str]:
-        return {"name": self.name, "reason": self.reason}
+        return {"name": self.name, "reason": str(self.reason)}
 
 
 def select_steps(steps: Sequence[Step], node: object) -> tuple[PlannedStep, ...]:
