@@ -64,7 +64,7 @@ def manifest(node, **kwargs):
     _ensure_on_master("manifest")
     from metalk8s_expand.commands import register as commands
     from metalk8s_expand.commands.boundary import drop_salt_kwargs, module_boundary
-    from metalk8s_expand.commands.request import parse_node_name
+    from metalk8s_expand.operations.expansion.request import parse_node_name
 
     with module_boundary():
         name = parse_node_name(node)
@@ -97,7 +97,7 @@ def register(node, dry_run=False, **kwargs):
     from metalk8s_expand.commands import register as commands
     from metalk8s_expand.commands.boundary import drop_salt_kwargs, module_boundary
     from metalk8s_expand.commands.call_arguments import parse_call
-    from metalk8s_expand.commands.request import parse_node_name
+    from metalk8s_expand.operations.expansion.request import parse_node_name
 
     with module_boundary():
         named = {**drop_salt_kwargs(kwargs), "dry_run": dry_run}

@@ -50,7 +50,7 @@ from metalk8s_expand import supported  # noqa: E402
 _UNSUPPORTED_REASON = supported.describe_unsupported(salt.version.__saltstack_version__.major)
 if _UNSUPPORTED_REASON:
 
-    def runner_boundary(get_context, get_opts):
+    def runner_boundary(get_context, get_opts, read_only=False):
         """Stand in for the library's decorator of this name if the library cannot be imported.
 
         The decorated function is left unchanged. It is never called, because ``__virtual__`` then
@@ -59,26 +59,21 @@ if _UNSUPPORTED_REASON:
         return lambda function: function
 
 else:
-    from metalk8s_expand.commands import arguments
     from metalk8s_expand.commands import expand as expansion_commands
     from metalk8s_expand.commands import health as health_command
     from metalk8s_expand.commands import logs as logs_command
     from metalk8s_expand.commands import preflight as preflight_commands
     from metalk8s_expand.commands import queue as queue_commands
     from metalk8s_expand.commands import register as registration_commands
+    from metalk8s_expand.commands import remove_node as removal_command
     from metalk8s_expand.commands import report as report_command
     from metalk8s_expand.commands import status as status_command
     from metalk8s_expand.commands.boundary import runner_boundary
     from metalk8s_expand.commands.context import CommandContext
-    from metalk8s_expand.commands.expand import expand_or_preview
-    from metalk8s_expand.commands.remove_node import remove_or_preview
-    from metalk8s_expand.commands.request import (
-        ExpandRequest,
-        build_single_node_request,
+    from metalk8s_expand.loader import detect_mixed_installation
+    from metalk8s_expand.operations.expansion.request import (
         parse_node_name,
     )
-    from metalk8s_expand.loader import detect_mixed_installation
-    from metalk8s_expand.operations.expansion.options import ExpandOptions
 
 __virtualname__ = "metalk8s_expand"
 
@@ -94,7 +89,7 @@ def _context():
     return CommandContext.from_opts(__opts__)
 
 
-@runner_boundary(lambda: __context__, lambda: __opts__)
+@runner_boundary(lambda: __context__, lambda: __opts__, read_only=True)
 def plan(
     nodes=None,
     preflight=False,
@@ -142,11 +137,10 @@ def plan(
         salt-run metalk8s_expand.plan profiles=worker
         salt-run metalk8s_expand.plan worker-9 profile=worker address=10.200.0.19
     """
-    request = ExpandRequest.parse(nodes, profiles, kwargs, max_parallel)
-    return expansion_commands.plan(_context(), request.with_redeploy(redeploy), preflight, verbose)
+    return expansion_commands.plan(_context(), locals())
 
 
-@runner_boundary(lambda: __context__, lambda: __opts__)
+@runner_boundary(lambda: __context__, lambda: __opts__, read_only=True)
 def manifest(node, **kwargs):
     """
     Return a node's Node manifest as YAML, ready for ``kubectl apply --filename``.
@@ -188,7 +182,7 @@ def register(node, dry_run=False, **kwargs):
     return registration_commands.register(_context(), parse_node_name(node), kwargs, dry_run)
 
 
-@runner_boundary(lambda: __context__, lambda: __opts__)
+@runner_boundary(lambda: __context__, lambda: __opts__, read_only=True)
 def declare(nodes=None):
     """
     Generate a pillar declaration from the cluster's existing Nodes, without changing anything.
@@ -215,7 +209,7 @@ def declare(nodes=None):
     return registration_commands.declare(_context(), nodes)
 
 
-@runner_boundary(lambda: __context__, lambda: __opts__)
+@runner_boundary(lambda: __context__, lambda: __opts__, read_only=True)
 def check_ssh(nodes=None, profiles=None):
     """
     Check, in parallel, that salt-ssh can use the hosts of declared nodes. Exits with 4 if any host
@@ -239,7 +233,7 @@ def check_ssh(nodes=None, profiles=None):
     return preflight_commands.check_ssh(_context(), nodes, profiles)
 
 
-@runner_boundary(lambda: __context__, lambda: __opts__)
+@runner_boundary(lambda: __context__, lambda: __opts__, read_only=True)
 def host_keys(nodes=None, profiles=None):
     """
     Show the hosts' SSH host keys as lines to paste into the pillar, without changing anything.
@@ -268,7 +262,7 @@ def host_keys(nodes=None, profiles=None):
     return preflight_commands.host_keys(_context(), nodes, profiles)
 
 
-@runner_boundary(lambda: __context__, lambda: __opts__)
+@runner_boundary(lambda: __context__, lambda: __opts__, read_only=True)
 def preflight(nodes=None, profiles=None):
     """
     Check that the hosts of declared nodes meet the requirements, and report all problems at once.
@@ -334,15 +328,7 @@ def add_node(
         salt-run metalk8s_expand.add_node worker-1
         salt-run metalk8s_expand.add_node worker-9 profile=worker address=10.200.0.19
     """
-    expand_request, options = arguments.parse_all(
-        lambda: build_single_node_request(node, kwargs).with_redeploy(redeploy),
-        lambda: (
-            ExpandOptions.parse(False, probe, plan, wait_s, dry_run)
-            .with_confirm(confirm)
-            .with_verbose(verbose)
-        ),
-    )
-    return expand_or_preview(_context(), expand_request, options)
+    return expansion_commands.expand(_context(), locals())
 
 
 @runner_boundary(lambda: __context__, lambda: __opts__)
@@ -408,15 +394,7 @@ def expand(
         salt-run metalk8s_expand.expand plan=2c26b46b68ff
         salt-run metalk8s_expand.expand worker-1 redeploy=True
     """
-    expand_request, options = arguments.parse_all(
-        lambda: ExpandRequest.parse(nodes, profiles, None, max_parallel).with_redeploy(redeploy),
-        lambda: (
-            ExpandOptions.parse(skip_failed, probe, plan, wait_s, dry_run)
-            .with_confirm(confirm)
-            .with_verbose(verbose)
-        ),
-    )
-    return expand_or_preview(_context(), expand_request, options)
+    return expansion_commands.expand(_context(), locals())
 
 
 @runner_boundary(lambda: __context__, lambda: __opts__)
@@ -475,19 +453,7 @@ def remove_node(
         salt-run metalk8s_expand.remove_node worker-1 delete_emptydir_data=True
         salt-run metalk8s_expand.remove_node cp-1 force=True
     """
-    return remove_or_preview(
-        _context(),
-        node,
-        wait_s,
-        dry_run,
-        confirm,
-        force=force,
-        delete_emptydir_data=delete_emptydir_data,
-        delete_bare_pods=delete_bare_pods,
-        delete_local_volumes=delete_local_volumes,
-        volumes=volumes,
-        drain_timeout_s=drain_timeout_s,
-    )
+    return removal_command.remove_node(_context(), locals())
 
 
 @runner_boundary(lambda: __context__, lambda: __opts__)
@@ -535,7 +501,7 @@ def work():
     return queue_commands.work(_context())
 
 
-@runner_boundary(lambda: __context__, lambda: __opts__)
+@runner_boundary(lambda: __context__, lambda: __opts__, read_only=True)
 def status(follow=False, certificates=True):
     """
     Show the state of the cluster, its nodes and recent runs.
@@ -596,7 +562,7 @@ def stop(wait_s=0):
     return status_command.stop(_context(), wait_s)
 
 
-@runner_boundary(lambda: __context__, lambda: __opts__)
+@runner_boundary(lambda: __context__, lambda: __opts__, read_only=True)
 def health(nodes=None, profiles=None, probe=False):
     """
     Check the cluster and its declared nodes: API, etcd, Nodes, static Pods, CoreDNS, certificates.
@@ -624,7 +590,7 @@ def health(nodes=None, profiles=None, probe=False):
     return health_command.health(_context(), nodes, profiles, probe)
 
 
-@runner_boundary(lambda: __context__, lambda: __opts__)
+@runner_boundary(lambda: __context__, lambda: __opts__, read_only=True)
 def report(run=None, format="text", content=False):
     """
     Show the report of a past run as text, as an HTML page or as a trace.
@@ -650,7 +616,7 @@ def report(run=None, format="text", content=False):
     return report_command.report(_context(), run, format, content)
 
 
-@runner_boundary(lambda: __context__, lambda: __opts__)
+@runner_boundary(lambda: __context__, lambda: __opts__, read_only=True)
 def logs(node, lines=50):
     """
     Show the latest log lines of a node's minion, kubelet, containerd and static Pods, without
@@ -688,7 +654,7 @@ def logs(node, lines=50):
     return logs_command.logs(_context(), node, lines)
 
 
-@runner_boundary(lambda: __context__, lambda: __opts__)
+@runner_boundary(lambda: __context__, lambda: __opts__, read_only=True)
 def trees():
     """
     Show where this extension is installed, to help you configure or check the master.

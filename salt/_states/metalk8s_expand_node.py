@@ -53,9 +53,7 @@ def verified(name, timeout=300, heartbeat=None):
     if __opts__["test"]:
         return {}
     cluster = context.ClusterContext.from_opts(__opts__)
-    verification.wait_until_healthy(
-        cluster.access(), cluster.node(name), timeout, Clock(), heartbeat
-    )
+    verification.wait_until_healthy(cluster, cluster.node(name), timeout, Clock(), heartbeat)
     return {}
 
 
@@ -73,7 +71,7 @@ def well(name, timeout=180):
     if __opts__["test"]:
         return {}
     cluster = context.ClusterContext.from_opts(__opts__)
-    verification.wait_until_running(cluster.access(), name, timeout, Clock())
+    verification.wait_until_running(cluster, name, timeout, Clock())
     return {}
 
 

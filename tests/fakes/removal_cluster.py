@@ -17,9 +17,8 @@ import salt.utils.args
 from metalk8s_expand.cluster import context, etcd_snapshot
 from metalk8s_expand.cluster.config import settings
 from metalk8s_expand.cluster.nodes import manifest, roles, ssh_annotations
-from metalk8s_expand.commands import remove_node as removal_commands
 from metalk8s_expand.commands.context import CommandContext
-from metalk8s_expand.operations.removal import host_reset
+from metalk8s_expand.operations.removal import host_reset, workflow
 from metalk8s_expand.operations.removal.planning import discovery
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.problems import to_problem
@@ -321,6 +320,6 @@ def wrap_step(name, wrapper):
     """Return a patch that replaces a removal step with ``wrapper(run_step, removal)``."""
     steps = [
         replace(step, run=partial(wrapper, step.run)) if step.name == name else step
-        for step in removal_commands.REMOVAL_STEPS
+        for step in workflow.REMOVAL_STEPS
     ]
-    return mock.patch.object(removal_commands, "REMOVAL_STEPS", steps)
+    return mock.patch.object(workflow, "REMOVAL_STEPS", steps)

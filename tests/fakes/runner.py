@@ -49,7 +49,9 @@ class RunnerCalls:
 
     def __init__(self, ctx: CommandContext) -> None:
         self.ctx = ctx
-        with mock.patch.object(boundary, "runner_boundary", lambda *_: lambda function: function):
+        with mock.patch.object(
+            boundary, "runner_boundary", lambda *_, **__: lambda function: function
+        ):
             self._plugin = load_runner(ctx.opts, lambda: self.ctx)
 
     @classmethod

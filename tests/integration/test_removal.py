@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -16,14 +15,14 @@ from metalk8s_expand.cluster.etcd import quorum
 from metalk8s_expand.cluster.etcd.snapshots.snapshot_policy import SnapshotSettings
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
-from metalk8s_expand.commands import remove_node as removal_commands
+from metalk8s_expand.commands import lifecycle
 from metalk8s_expand.commands.context import CommandContext
-from metalk8s_expand.commands.remove_node import remove_node
+from metalk8s_expand.commands.remove_node import RemoveNode
 from metalk8s_expand.operations.registration import node_registration, ownership_record
 from metalk8s_expand.operations.registration.ownership_store import has_record
 from metalk8s_expand.operations.removal import etcd_steps, host_reset
+from metalk8s_expand.operations.removal.options import RemovalOptions
 from metalk8s_expand.operations.removal.planning import discovery
-from metalk8s_expand.operations.removal.planning.plan import RemovalOptions
 from metalk8s_expand.platform.clock import Clock, Wait, wait_until
 from metalk8s_expand.platform.errors import ConflictError, QuorumError
 from metalk8s_expand.platform.kubernetes.client import Kube
@@ -191,14 +190,13 @@ def test_removal_executes_all_steps_and_second_removal_is_empty(
                 {"id": "lab_master", "cachedir": str(tmp_path), "pki_dir": str(tmp_path)}, cluster
             )
 
-            @contextlib.contextmanager
-            def exclusive_run(ctx: CommandContext, *_: Any, **more: Any) -> Iterator[RunContext]:
+            def run_exclusively(ctx, command, wait_s, scope, work):
                 lock: Any = FakeLock(ctx.clock)
                 journal: Any = FakeJournal()
-                yield RunContext(world, ctx.clock, ctx.progress, lock, journal, lambda: "")
+                return work(RunContext(world, ctx.clock, ctx.progress, lock, journal, lambda: ""))
 
             with (
-                mock.patch.object(removal_commands, "exclusive_run", exclusive_run),
+                mock.patch.object(lifecycle, "run_exclusively", run_exclusively),
                 mock.patch.object(CommandContext, "settings", return_value=declared),
                 mock.patch.object(context.etcd_snapshot, "take_etcd_snapshot", return_value=None),
             ):
@@ -209,7 +207,7 @@ def test_removal_executes_all_steps_and_second_removal_is_empty(
                     ctx = CommandContext(
                         world.opts, clock, progress, None, None, lambda opts: world
                     )  # type: ignore[arg-type]
-                    return remove_node(ctx, leaving.name, options)
+                    return lifecycle.run_action(ctx, RemoveNode(leaving.name, options))
 
                 with pytest.raises(ConflictError, match="refused"):
                     remove(RemovalOptions(force=True))

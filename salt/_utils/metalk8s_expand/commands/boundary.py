@@ -63,7 +63,7 @@ class FailedStateResult(StateResult):
 
 
 def runner_boundary(
-    get_context: ContextGetter, get_opts: OptsGetter = dict
+    get_context: ContextGetter, get_opts: OptsGetter = dict, read_only: bool = False
 ) -> Callable[[Callable[P, R]], Callable[P, R | dict[str, Any]]]:
     """Return a decorator that gives a runner function uniform error handling and exit codes.
 
@@ -72,7 +72,8 @@ def runner_boundary(
 
     The decorated function returns its usual result, or ``{"retcode": n, "error": {...}}`` if it
     raises. In both cases, the exit code is also stored in ``__context__["retcode"]``. When an
-    operator calls it with ``salt-run``, the error is rendered as text.
+    operator calls it with ``salt-run``, the error is rendered as text. For ``read_only``, see
+    ``parse_call``.
     """
 
     def decorate(function: Callable[P, R]) -> Callable[P, R | dict[str, Any]]:
@@ -85,7 +86,7 @@ def runner_boundary(
                 hide_resource_warnings()
                 discard_unread_output()
             caller_kwargs = drop_salt_kwargs(kwargs)
-            result = _call_runner_function(opts, function, *args, **caller_kwargs)
+            result = _call_runner_function(opts, function, read_only, *args, **caller_kwargs)
             retcode = result.get("retcode") if isinstance(result, Mapping) else None
             get_context()["retcode"] = retcode if isinstance(retcode, int) else 0
             if (
@@ -235,7 +236,12 @@ def _reject_null_arguments(
 
 
 def _call_runner_function(
-    opts: Mapping[str, Any], function: Callable[..., R], /, *args: object, **kwargs: object
+    opts: Mapping[str, Any],
+    function: Callable[..., R],
+    read_only: bool,
+    /,
+    *args: object,
+    **kwargs: object,
 ) -> R | dict[str, Any]:
     """Validate the arguments and call the function. Turn any exception into a failure result."""
     # Imported here because minions load this module too, and do not parse declarations.
@@ -245,7 +251,7 @@ def _call_runner_function(
     signature = inspect.signature(function)
     try:
         _reject_null_arguments(opts, name, signature)
-        arguments = parse_call(name, signature, args, kwargs)
+        arguments = parse_call(name, signature, args, kwargs, read_only)
         log.debug("Calling runner function %s", name)
         return function(**arguments)
     except ExpandError as error:

@@ -2,45 +2,38 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from inspect import Signature
 from typing import Any
 
+from metalk8s_expand.cluster.config.arguments import find_unknown_arguments
 from metalk8s_expand.cluster.config.node_entry import NODE_KEYS
 from metalk8s_expand.cluster.config.settings import INVALID_ARGUMENTS_MESSAGE
+from metalk8s_expand.operations.expansion.options import ExpandOptions
 from metalk8s_expand.platform.errors import InvalidField, SettingsError
-from metalk8s_expand.platform.hints import format_command
+from metalk8s_expand.platform.hints import Command, Hint, build_command
 from metalk8s_expand.platform.parsing import addresses, scalars
-from metalk8s_expand.platform.parsing.suggestions import suggest
+from metalk8s_expand.runs.options import list_optional_flags
 
-# These change neither the cluster nor a host, so they ignore ``test=True``.
-READ_ONLY_FUNCTIONS = (
-    "check_ssh",
-    "declare",
-    "health",
-    "host_keys",
-    "logs",
-    "manifest",
-    "plan",
-    "preflight",
-    "report",
-    "status",
-    "trees",
-)
 # The parameter through which a function accepts the declaration of one node.
 _DECLARATION = "kwargs"
 # Flags whose default may be None, which does not show that they are booleans.
-_OPTIONAL_FLAGS = ("probe",)
+_OPTIONAL_FLAGS = list_optional_flags(ExpandOptions)
 
 
 def parse_call(
-    name: str, signature: Signature, args: Sequence[object], kwargs: Mapping[str, Any]
+    name: str,
+    signature: Signature,
+    args: Sequence[object],
+    kwargs: Mapping[str, Any],
+    read_only: bool = False,
 ) -> dict[str, Any]:
     """Return a call's arguments by name, with ``test`` translated into ``dry_run``.
 
     Named booleans and numbers are unquoted. The function itself validates their values. Raises
-    SettingsError if the arguments do not match the signature.
+    SettingsError if the arguments do not match the signature. A ``read_only`` function changes
+    neither the cluster nor a host, so it ignores ``test=True``.
     """
     defaults = {
         key: False if key in _OPTIONAL_FLAGS else parameter.default
@@ -51,10 +44,10 @@ def parse_call(
     problems = [
         *_find_misplaced_arguments(name, defaults, args),
         *_find_unknown_keywords(defaults, named),
-        *_find_test_problems(name, defaults, test),
+        *_find_test_problems(name, test, is_supported=read_only or "dry_run" in defaults),
     ]
     message = f"{name}: {INVALID_ARGUMENTS_MESSAGE}"
-    hint = f"show its arguments: salt-run -d metalk8s_expand.{name}"
+    hint = Hint("show its arguments: ", Command(f"salt-run -d metalk8s_expand.{name}"))
     try:
         arguments = dict(signature.bind(*args, **named).arguments)
     except TypeError as error:
@@ -68,14 +61,6 @@ def parse_call(
     if test and "dry_run" in defaults:
         arguments["dry_run"] = arguments.get("dry_run") or True
     return arguments
-
-
-def find_unknown_arguments(given: Iterable[str], known: Collection[str]) -> list[InvalidField]:
-    return [
-        InvalidField(key, key, "is an unknown argument", suggest(key, known))
-        for key in given
-        if key not in known
-    ]
 
 
 def _unquote(value: object, default: object) -> object:
@@ -100,11 +85,11 @@ def _find_unknown_keywords(
     return find_unknown_arguments(given, dict.fromkeys([*options, *NODE_KEYS]))
 
 
-def _find_test_problems(name: str, parameters: Collection[str], test: object) -> list[InvalidField]:
+def _find_test_problems(name: str, test: object, is_supported: bool) -> list[InvalidField]:
     if not isinstance(test, bool):
         return [InvalidField("test", test, "is not a boolean", "write True or False")]
-    if test and "dry_run" not in parameters and name not in READ_ONLY_FUNCTIONS:
-        hint = f"to see the active run and the queue instead: {format_command('status')}"
+    if test and not is_supported:
+        hint = Hint("to see the active run and the queue instead: ", build_command("status"))
         return [InvalidField("test", test, f"is not supported: {name} has no dry run", hint)]
     return []
 
@@ -118,12 +103,12 @@ def _find_misplaced_arguments(
     for index, value in enumerate(args[1:], 1):
         is_surplus = index >= len(positional_defaults)
         if isinstance(value, str) and (is_surplus or isinstance(positional_defaults[index], int)):
-            hint = _advise_on_word(name, defaults, value)
+            hint = _build_word_hint(name, defaults, value)
             problems.append(InvalidField(f"argument {index + 1}", value, "has no name", hint))
     return problems
 
 
-def _advise_on_word(name: str, parameters: Collection[str], word: str) -> str:
+def _build_word_hint(name: str, parameters: Collection[str], word: str) -> str:
     if addresses.parse_address(word) and _DECLARATION in parameters:
         return f"write address={word}, and select the node's roles with profile=PROFILE"
     if addresses.parse_address(word):

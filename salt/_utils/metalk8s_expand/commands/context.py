@@ -18,9 +18,9 @@ from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.config.sources import read_complete_declaration, read_raw_declaration
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.commands.boundary import is_called_by_operator, prints_for_terminal
-from metalk8s_expand.commands.request import ExpandRequest
 from metalk8s_expand.deployments.metalk8s.address_families import ensure_families_supported
 from metalk8s_expand.deployments.standalone.roles import ensure_roles_supported
+from metalk8s_expand.operations.expansion.request import ExpandRequest
 from metalk8s_expand.platform.clock import Clock, TickingClock
 from metalk8s_expand.platform.console import terminal
 from metalk8s_expand.platform.console.salt_output import build_printable_result, render_with_colors

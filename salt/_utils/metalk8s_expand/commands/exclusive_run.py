@@ -1,24 +1,18 @@
-"""Set up and tear down a run: one execution of a command that changes the cluster.
-
-A run holds the lock, a Kubernetes Lease that keeps other runs out. It records its progress in the
-journal, a ConfigMap from which the next run learns which Salt jobs may still be running if this one
-is killed.
-"""
+"""Open and close a run for ``lifecycle``: the lock, the journal, signals and events."""
 
 from __future__ import annotations
 
 import logging
 import platform
 import sys
-from collections.abc import Callable, Collection, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, field, replace
 
 from metalk8s_expand.cluster import verification
-from metalk8s_expand.commands.context import CommandContext
+from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.platform import signals
-from metalk8s_expand.platform.clock import TickingClock
-from metalk8s_expand.platform.errors import StoppedError
+from metalk8s_expand.platform.errors import ExpandError, StoppedError
+from metalk8s_expand.platform.hints import Hint
 from metalk8s_expand.platform.signals import SignalFlag
 from metalk8s_expand.runs import orphaned_jobs
 from metalk8s_expand.runs.context import RunContext
@@ -41,35 +35,35 @@ BUSY_NODE_TIMEOUT_S = 600.0
 LOCK_REMINDER_S = 60.0
 
 
-@contextmanager
-def exclusive_run(
+@dataclass(frozen=True)
+class RunScope:
+    """The nodes that a run will change, and how it waits for the jobs of earlier runs on them."""
+
+    nodes: Collection[str]
+    jobs_timeout_s: float
+    # Whether the run starts even if all its nodes are still busy after that time.
+    skip_busy_nodes: bool = False
+    # A run that changes etcd's members also waits for the jobs on other etcd nodes.
+    changes_members: bool = False
+    # Called twice a second during the wait.
+    while_waiting: Callable[[RunContext], None] = lambda run: None
+
+
+def run_exclusively(
     ctx: CommandContext,
     command: str,
     wait_s: float,
-    nodes: Collection[str],
-    jobs_timeout_s: float,
-    skip_busy_nodes: bool = False,
-    changes_members: bool = False,
-    while_waiting: Callable[[RunContext], None] = lambda run: None,
-) -> Iterator[RunContext]:
-    """Hold the cluster-wide lock for one command, so that no other changes the cluster meanwhile.
-
-    Yields the context of this run (one execution of ``command``). Also handles stop signals, opens
-    and closes the journal (the ConfigMap that records the run's progress), and sends start and end
-    events on Salt's event bus.
-
-    Waits up to ``wait_s`` for the lock. Then waits up to ``jobs_timeout_s`` for Salt jobs that
-    earlier runs left on ``nodes``, calling ``while_waiting`` twice a second. With
-    ``skip_busy_nodes``, the run starts without the nodes that are still busy after that. Set
-    ``changes_members`` if the run changes etcd membership: it then also waits for jobs on other
-    etcd nodes.
+    scope: RunScope,
+    work: Callable[[RunContext], Result],
+) -> Result:
+    """Wait up to ``wait_s`` for the lock, call ``work`` with the open run, and return its report.
 
     Raises LockedError if a wait times out, StoppedError if a signal interrupts it, and QuorumError
     if etcd has an active alarm, in which case not even the lock's Lease could be written.
     """
-    verification.ensure_no_alarm(ctx.cluster.access())
+    verification.ensure_no_alarm(ctx.cluster)
     progress = ctx.progress
-    progress.align_names(nodes)
+    progress.align_names(scope.nodes)
     started_at = ctx.clock.monotonic()
     stop_notice = _StopNotice(progress)
     with (
@@ -86,14 +80,9 @@ def exclusive_run(
             f"{step.step} of {name}" for name, step in journal.record.current_steps.items()
         ]
 
-        def tick() -> None:
-            # Any wait may outlast the Lease, and other processes should see what it is waiting for.
-            lock.tick()
-            journal.flush_if_due()
-
         run = RunContext(
             ctx.cluster,
-            TickingClock(ctx.clock, tick),
+            ctx.clock,
             progress,
             lock,
             journal,
@@ -101,21 +90,21 @@ def exclusive_run(
             signal=signal,
         )
         outcome = "failed"
+        retcode = ExpandError.retcode
         progress.start_display(lambda: journal.record)
         progress.event(events.build_start_event(progress.run, command, journal.record.host))
         try:
             journal.save()
-            if changes_members:
-                unfinished = orphaned_jobs.select_etcd_nodes(ctx.cluster.kube, journal.record.nodes)
-                nodes = {*nodes, *unfinished}
-            waiting_clock = TickingClock(run.clock, lambda: while_waiting(run))
-            waiting_run = replace(run, base_clock=waiting_clock)
-            busy = _wait_for_earlier_jobs(waiting_run, nodes, jobs_timeout_s, skip_busy_nodes)
+            busy = _wait_for_earlier_jobs(run, scope)
             lock.check()
             waited = ctx.clock.monotonic() - started_at > MAX_DECLARATION_AGE_S
             jobs = frozenset(journal.record.jobs)
-            yield replace(run, busy=busy, earlier_jobs=jobs, waited=waited)
+            report = work(replace(run, busy=busy, earlier_jobs=jobs, waited=waited))
             outcome = "ended"
+            retcode = report["retcode"]
+        except ExpandError as error:
+            retcode = error.retcode
+            raise
         except KeyboardInterrupt:
             outcome = "been interrupted"
             raise
@@ -123,7 +112,8 @@ def exclusive_run(
             log.debug("Run %s has %s", lock.run, outcome)
             progress.close()
             journal.close(outcome)
-            _send_end_event(run, command, outcome, sys.exc_info()[1])
+            _send_end_event(progress, command, outcome, retcode, sys.exc_info()[1])
+    return report
 
 
 @dataclass
@@ -149,30 +139,33 @@ class _StopNotice:
         """Print who requested the stop, and which steps will finish before the run ends."""
         self.is_announced = True
         active_steps = ", ".join(self.list_active_steps())
-        message = f"{requester}: the run ends now"
+        message = Hint(f"{requester}: the run ends now")
         if active_steps:
-            message = (
+            message = Hint(
                 f"{requester}: no further step starts, and the run ends after {active_steps};"
-                f" follow it: {FOLLOW_HINT}; a second signal exits this command, but its jobs"
-                " continue"
+                " follow it: ",
+                FOLLOW_HINT,
+                "; a second signal exits this command, but its jobs continue",
             )
         self.progress("", "stop", message)
 
 
-def _wait_for_earlier_jobs(
-    run: RunContext, nodes: Collection[str], timeout_s: float, skip_busy_nodes: bool
-) -> dict[str, str]:
-    """Wait for Salt jobs that interrupted earlier commands left running on these nodes.
+def _wait_for_earlier_jobs(run: RunContext, scope: RunScope) -> dict[str, str]:
+    """Wait for Salt jobs that interrupted earlier commands left running on the run's nodes.
 
     Return a description of each job that is still running, by node name. If only some of the nodes
     have such a job, they must not hold up the rest for long: the wait is shortened, and the run
     then continues without them. Otherwise a timeout raises LockedError, unless ``skip_busy_nodes``
     is set.
 
-    Afterward, the unfinished steps of the nodes that are now idle are deleted from the journal (the
-    ConfigMap that records progress).
+    Afterward, the unfinished steps of the nodes that are now idle are deleted from the journal.
     """
     unfinished_steps = run.journal.record.nodes
+    nodes = scope.nodes
+    if scope.changes_members:
+        nodes = {*nodes, *orphaned_jobs.select_etcd_nodes(run.cluster.kube, unfinished_steps)}
+    timeout_s = scope.jobs_timeout_s
+    skip_busy_nodes = scope.skip_busy_nodes
     start_times = [step.since for name, step in unfinished_steps.items() if name in nodes]
     has_idle_nodes = any(name not in unfinished_steps for name in nodes)
     if start_times and has_idle_nodes and not skip_busy_nodes:
@@ -187,29 +180,21 @@ def _wait_for_earlier_jobs(
         len(start_times),
         timeout_s,
     )
-    busy = orphaned_jobs.wait_for_jobs(run, timeout_s, nodes, skip_busy_nodes)
+    busy = orphaned_jobs.wait_for_jobs(run, timeout_s, nodes, skip_busy_nodes, scope.while_waiting)
     unselected_nodes = unfinished_steps.keys() - set(nodes)
     run.journal.reset({*busy, *unselected_nodes})
     return busy
 
 
 def _send_end_event(
-    run: RunContext, command: str, outcome: str, error: BaseException | None
+    progress: Progress, command: str, outcome: str, retcode: int, error: BaseException | None
 ) -> None:
-    """Send an event on Salt's event bus that says that the run has ended, with its exit code.
-
-    The code is that of the command's result if there is one, and otherwise that of ``error``.
-    """
-    progress = run.progress
-    retcode = run.exit_code.get("retcode")
-    if retcode is None:
-        retcode = getattr(error, "retcode", 1) if error else 0
     elapsed = progress.elapsed()
     progress.event(events.build_end_event(progress.run, command, outcome, elapsed, retcode, error))
 
 
 def _acquire_lock(ctx: CommandContext, command: str, wait_s: float, signal: SignalFlag) -> Lock:
-    """Acquire the cluster-wide lock, a Kubernetes Lease, waiting up to ``wait_s`` seconds for it.
+    """Acquire the lock, waiting up to ``wait_s`` seconds for it.
 
     Raises StoppedError if a signal arrives during the wait.
     """
@@ -236,6 +221,7 @@ def _acquire_lock(ctx: CommandContext, command: str, wait_s: float, signal: Sign
         ctx.cluster.leases(),
         describe_this_process("", command),
         wait_s,
-        clock=TickingClock(ctx.clock, tick),
+        clock=ctx.clock,
+        on_poll=tick,
         waiting=announce_holder,
     )

@@ -10,6 +10,7 @@ from metalk8s_expand.cluster import pod_subnets, verification
 from metalk8s_expand.cluster.certificates import expiry
 from metalk8s_expand.cluster.certificates.collection import summarize_expiry
 from metalk8s_expand.cluster.certificates.expiry import CertificatesByNode
+from metalk8s_expand.cluster.config.arguments import Names, parse_all, validate_flags
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd.members import Member
@@ -23,14 +24,13 @@ from metalk8s_expand.cluster.nodes.health import (
 from metalk8s_expand.cluster.nodes.heartbeats import watch_heartbeats
 from metalk8s_expand.cluster.nodes.node_addresses import get_internal_ip
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
-from metalk8s_expand.commands.arguments import Names, parse_all, validate_flags
 from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.commands.report import list_recent_runs
-from metalk8s_expand.commands.request import ExpandRequest
 from metalk8s_expand.operations.expansion.planning.node_diagnosis import (
     find_unfinished_deployments,
     read_unfinished_deployments,
 )
+from metalk8s_expand.operations.expansion.request import ExpandRequest
 from metalk8s_expand.operations.pod_test.image import PodTestImages
 from metalk8s_expand.operations.pod_test.runner import PodTest, is_node_at_fault
 from metalk8s_expand.operations.preflight import cluster_checks

@@ -13,14 +13,14 @@ from collections.abc import Mapping
 from dataclasses import asdict, replace
 from typing import Any, Literal
 
+from metalk8s_expand.cluster.config.arguments import Names
 from metalk8s_expand.cluster.config.selection import is_glob
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.hosts import roster, undeclared_nodes, unverified_hosts
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
-from metalk8s_expand.commands.arguments import Names
 from metalk8s_expand.commands.context import CommandContext, Result
-from metalk8s_expand.commands.request import ExpandRequest
+from metalk8s_expand.operations.expansion.request import ExpandRequest
 from metalk8s_expand.operations.preflight import ssh
 from metalk8s_expand.operations.preflight.hosts import run_host_preflight
 from metalk8s_expand.operations.preflight.render import (

@@ -1,20 +1,16 @@
-"""Implement the runner functions ``request`` (queue a node) and ``work`` (add the queued nodes).
-
-A request asks for one node to be added to the cluster. A Salt reactor stores it in the queue (a
-ConfigMap) when an event names the node, and the runner function ``work`` later adds the queued
-nodes.
-"""
+"""Implement the runner functions ``request`` and ``work``."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
-from metalk8s_expand.commands import expand as expansion_commands
 from metalk8s_expand.commands.context import CommandContext, Result
-from metalk8s_expand.commands.request import ExpandRequest
+from metalk8s_expand.commands.expand import Expand
+from metalk8s_expand.commands.lifecycle import run_action
 from metalk8s_expand.operations.expansion.options import ExpandOptions
 from metalk8s_expand.operations.expansion.planning import planner
 from metalk8s_expand.operations.expansion.planning.plan import SelectPlan
+from metalk8s_expand.operations.expansion.request import ExpandRequest
 from metalk8s_expand.operations.queue.render import render_requests
 from metalk8s_expand.operations.queue.store import submit_request
 from metalk8s_expand.operations.queue.worker import QueueWorker
@@ -37,7 +33,7 @@ def work(ctx: CommandContext) -> Result:
 
     def expand_nodes(names: Sequence[str], wait_s: float, select_plan: SelectPlan) -> Result:
         options = ExpandOptions(skip_failed=True, wait_s=wait_s)
-        return expansion_commands.expand(ctx, ExpandRequest.parse(names), options, select_plan)
+        return run_action(ctx, Expand(ExpandRequest.parse(names), options, select_plan))
 
     worker = QueueWorker(
         ctx.cluster.kube,

@@ -10,14 +10,13 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
-from metalk8s_expand.cluster.config import selection
+from metalk8s_expand.cluster.config import arguments, selection
 from metalk8s_expand.cluster.config import settings as config_settings
+from metalk8s_expand.cluster.config.arguments import Names
 from metalk8s_expand.cluster.nodes import termination
 from metalk8s_expand.cluster.nodes.manifest import build_manifest
-from metalk8s_expand.commands import arguments
-from metalk8s_expand.commands.arguments import Names
 from metalk8s_expand.commands.context import CommandContext, Result
-from metalk8s_expand.commands.request import build_single_node_request
+from metalk8s_expand.operations.expansion.request import build_single_node_request
 from metalk8s_expand.operations.registration import node_registration
 from metalk8s_expand.operations.registration.blockers import find_blocker
 from metalk8s_expand.operations.registration.description import (

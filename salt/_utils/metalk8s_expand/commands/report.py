@@ -7,8 +7,8 @@ import logging
 from collections.abc import Mapping
 from pathlib import Path
 
+from metalk8s_expand.cluster.config import arguments
 from metalk8s_expand.cluster.config.settings import INVALID_ARGUMENTS_MESSAGE
-from metalk8s_expand.commands import arguments
 from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.platform.enums import StrEnum
 from metalk8s_expand.platform.errors import ExpandError, SettingsError

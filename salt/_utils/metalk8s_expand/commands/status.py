@@ -10,6 +10,7 @@ from pathlib import Path
 from metalk8s_expand import supported
 from metalk8s_expand.cluster.certificates.collection import summarize_expiry
 from metalk8s_expand.cluster.certificates.expiry import ExpirySummary
+from metalk8s_expand.cluster.config import arguments
 from metalk8s_expand.cluster.config.cluster_defaults import (
     fill_defaults,
     find_contradictions,
@@ -25,7 +26,6 @@ from metalk8s_expand.cluster.config.sources import (
 from metalk8s_expand.cluster.hosts import unverified_hosts
 from metalk8s_expand.cluster.nodes import health, roles, termination
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
-from metalk8s_expand.commands import arguments
 from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.commands.report import list_recent_runs
 from metalk8s_expand.deployments.saltenv_inspector import SaltenvInspector

@@ -40,9 +40,6 @@ class RunContext:
     journal: JournalWriter
     # Returns the signal or user that requested a stop, or an empty string if there is no request.
     stop_requested: Callable[[], str]
-    # Saving the report stores the run's exit code here, under the key "retcode". The Salt event
-    # that announces the end of the run includes that code.
-    exit_code: dict[str, int] = field(default_factory=dict)
     signal: SignalFlag = field(default_factory=SignalFlag)
     # The nodes on which a job of an earlier run is still running, with a description of that job.
     busy: Mapping[str, str] = field(default_factory=dict)

@@ -6,15 +6,14 @@ from typing import Any
 
 import pytest
 
-from metalk8s_expand.cluster.config import settings
-from metalk8s_expand.commands import arguments
-from metalk8s_expand.commands.request import ExpandRequest, build_single_node_request
+from metalk8s_expand.cluster.config import arguments, settings
 from metalk8s_expand.operations.expansion.options import (
     ExpandOptions,
-    format_resume_command,
-    parse_digest,
+    build_resume_command,
 )
+from metalk8s_expand.operations.expansion.request import ExpandRequest, build_single_node_request
 from metalk8s_expand.platform.errors import SettingsError
+from metalk8s_expand.runs.options import parse_options
 
 DECLARED = settings.parse(
     {
@@ -69,7 +68,7 @@ W_9 = {"profile": "worker", "address": "192.0.2.9"}
 def test_command_resumes_the_request_with_its_options(
     asked: ExpandRequest, options: dict[str, Any], words: str
 ) -> None:
-    assert format_resume_command(asked, ExpandOptions.parse(**options)) == words
+    assert build_resume_command(asked, parse_options(ExpandOptions, options)).text == words
 
 
 def test_request_is_applied_to_the_declaration() -> None:
@@ -195,14 +194,14 @@ def test_seconds(wrong: Any) -> None:
     [(None, None), ("0123abcd", "0123abcd"), (12345678, "12345678"), ("a" * 64, "a" * 64)],
 )
 def test_digest(given: Any, wanted: str | None) -> None:
-    assert parse_digest(given) == wanted
+    assert parse_options(ExpandOptions, {"plan": given}).plan == wanted
 
 
 def test_all_wrong_arguments_are_named_at_once() -> None:
     with pytest.raises(SettingsError) as error:
         arguments.parse_all(
             lambda: ExpandRequest.parse(12, ["a", 3.5], max_parallel=0),
-            lambda: ExpandOptions.parse(plan="x", wait_s="soon", probe="no"),
+            lambda: parse_options(ExpandOptions, {"plan": "x", "wait_s": "soon", "probe": "no"}),
         )
     text = str(error.value)
     for wrong in ("nodes: ", "profiles: ", "max_parallel: ", "plan: ", "wait_s is ", "probe is "):

@@ -1,1 +1,1 @@
-"""Add nodes to the cluster. Start with ``commands.expand``, which shows the phases in order."""
+"""Add nodes to the cluster. Start with ``workflow``, which shows the phases in order."""

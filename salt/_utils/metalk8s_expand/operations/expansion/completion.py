@@ -25,8 +25,7 @@ from metalk8s_expand.platform.problems import Problem, label_with_node
 from metalk8s_expand.runs.operation import build_node_error
 from metalk8s_expand.runs.plans import UPDATE_PROXIES
 from metalk8s_expand.runs.reports.phases import PhaseName
-from metalk8s_expand.runs.reports.schema import ClusterStateData, FollowUpData
-from metalk8s_expand.runs.reports.storage import read_cluster_state
+from metalk8s_expand.runs.reports.schema import FollowUpData
 
 
 def finish_run(
@@ -151,13 +150,6 @@ def do_deferred_work(expansion: Expansion, plan: Plan) -> None:
     with expansion.require("the restart of CoreDNS"):
         work.restart_dns(list_nodes(RESTART_COREDNS))
     work.forget_deleted_nodes()
-
-
-def read_final_state(expansion: Expansion) -> ClusterStateData | None:
-    """Return the state of the cluster after the changes, or None if it cannot be read."""
-    with expansion.attempt("the collection of the cluster's final state"):
-        return read_cluster_state(expansion.run.cluster)
-    return None
 
 
 def find_follow_up(expansion: Expansion, plan: Plan) -> list[FollowUpData]:

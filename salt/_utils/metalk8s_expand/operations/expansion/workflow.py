@@ -1,45 +1,170 @@
-"""The checks and preparations that ``expand`` runs before the steps of the individual nodes.
+"""Add nodes within an open run: ``prepare_expansion``, and then ``execute_expansion``.
 
-A run is one execution of the ``expand`` command, which adds nodes to the cluster.
+Preparing changes nothing. If another operation changes the cluster in between, prepare again.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import partial
 
+from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.cluster.verification import COREDNS
 from metalk8s_expand.deployments import running_operations
-from metalk8s_expand.operations.expansion import background_snapshot
+from metalk8s_expand.operations.expansion import canary
+from metalk8s_expand.operations.expansion.completion import (
+    clean_up_learners,
+    find_follow_up,
+    finish_run,
+)
+from metalk8s_expand.operations.expansion.final_checks import run_final_checks
 from metalk8s_expand.operations.expansion.operation import MINION_LOG, Expansion
-from metalk8s_expand.operations.expansion.planning.plan import Plan, adds_etcd_member
+from metalk8s_expand.operations.expansion.options import ExpandOptions
+from metalk8s_expand.operations.expansion.planning.plan import Plan, SelectPlan, adds_etcd_member
+from metalk8s_expand.operations.expansion.planning.preview import (
+    plan_and_check,
+)
+from metalk8s_expand.operations.expansion.pod_verification import list_untested
+from metalk8s_expand.operations.expansion.recovery import find_unready_pods
+from metalk8s_expand.operations.expansion.request import ExpandRequest
+from metalk8s_expand.operations.expansion.scheduler import schedule
 from metalk8s_expand.operations.preflight import hosts as preflight_hosts
 from metalk8s_expand.operations.preflight.checks.context import Severity
 from metalk8s_expand.operations.preflight.findings import PreflightResult
 from metalk8s_expand.operations.preflight.render import format_unknown_checks
 from metalk8s_expand.platform.console.names import format_first_names
-from metalk8s_expand.platform.errors import ConflictError, LockedError
-from metalk8s_expand.platform.hints import format_command
-from metalk8s_expand.platform.problems import label_with_node
+from metalk8s_expand.platform.errors import ConflictError, LockedError, raise_if_error
+from metalk8s_expand.platform.hints import Command, Hint, build_command
+from metalk8s_expand.platform.problems import (
+    Problem,
+    label_with_node,
+    serialize_details,
+    serialize_texts,
+    to_problem,
+)
 from metalk8s_expand.platform.salt import orchestrations, salt_ssh
 from metalk8s_expand.runs import orphaned_jobs
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.operation import build_node_error
 from metalk8s_expand.runs.output.events import StepState
 from metalk8s_expand.runs.reports.phases import PhaseName
-from metalk8s_expand.runs.reports.schema import UNCHANGED_CODE
+from metalk8s_expand.runs.reports.schema import UNCHANGED_CODE, ClusterStateData, FollowUpData
+from metalk8s_expand.runs.reports.storage import read_cluster_state
+from metalk8s_expand.runs.result import OperationResult, ReportDetails
 from metalk8s_expand.runs.steps import StepName
 
 log = logging.getLogger(__name__)
 
-# How long a background thread keeps renewing the lock while the hosts are checked.
-HOST_CHECKS_LOCK_RENEWAL_S = 1800.0
-# The same limit for the whole planning phase. It allows for clusters with thousands of nodes.
-PLANNING_TIMEOUT_S = 3600.0
+
+@dataclass(frozen=True)
+class PreparedExpansion:
+    """An expansion that has passed its checks, and has not changed anything yet."""
+
+    expansion: Expansion
+    plan: Plan
+    # The plan without the busy nodes and the hosts that failed their checks.
+    usable: Plan
+    # The selected nodes, or None for all.
+    names: tuple[str, ...] | None
+    cluster_before: ClusterStateData | None
 
 
-def record_plan_notes(expansion: Expansion, plan: Plan, warnings: Sequence[str]) -> None:
+def prepare_expansion(
+    run: RunContext,
+    settings: Settings,
+    request: ExpandRequest,
+    options: ExpandOptions,
+    select_plan: SelectPlan | None = None,
+) -> PreparedExpansion:
+    """Check the cluster, plan, and check the hosts. Raise if the expansion must not start.
+
+    ``select_plan``, if given, reduces the computed plan to the part that is to be run.
+    """
+    started = run.clock.now()
+    with run.keep_alive(interruptible=True), run.cluster.cache_reads():
+        run.progress("", "plan", "checking the cluster")
+        plan, warnings = plan_and_check(
+            run.cluster,
+            settings,
+            request,
+            options,
+            run.base_clock,
+            raise_if_error,
+            run,
+            select_plan,
+        )
+        for name in plan.unrecorded_successes:
+            # This node's deployment succeeded after the run that started it had exited. Record that
+            # now, because the master's job cache expires after a day.
+            run.journal.clear_unfinished(name)
+        cluster_before = read_cluster_state(run.cluster)
+        expansion = Expansion.create(run, settings, options.probe)
+        record_plan_notes(expansion, plan, warnings)
+        available = exclude_busy_nodes(expansion, plan)
+        expansion.phases.record(PhaseName.PLANNING, started)
+        hosts = check_hosts(expansion, available)
+        usable = exclude_or_reject_failed_hosts(available, hosts, options.skip_failed)
+        expansion.notes += list_host_warnings(hosts)
+        ensure_job_cache_has_space(run, usable)
+    names = request.selection.resolve(settings)
+    return PreparedExpansion(expansion, plan, usable, names, cluster_before)
+
+
+def execute_expansion(prepared: PreparedExpansion) -> OperationResult:
+    """Create or update the Nodes, reconnect minions, deploy, verify and uncordon.
+
+    An error before the first change is raised. Later errors are part of the result.
+    """
+    expansion = prepared.expansion
+    plan = prepared.plan
+    run = expansion.run
+    run.ensure_not_stopped()
+    changing = select_nodes_to_change(expansion, prepared.usable)
+    ensure_no_other_operation(run, changing)
+    clean_up_learners(expansion)
+    expansion.monitors_pod_network = plan.pod_network is not None
+    take_snapshot_if_needed(expansion, changing)
+    with expansion.phases.measure(PhaseName.SALT_SSH):
+        prepare_salt_ssh(run, changing)
+    run.progress.set_node_count(len(changing.nodes))
+    if not plan.is_empty:
+        run.journal.update_checks(due=[COREDNS])
+    already_unready = find_unready_pods(run, changing)
+
+    # Deploy last, after minions have been reconnected: a deployment may wait for every minion that
+    # is down.
+    schedule(expansion, changing.without(changing.deploying))
+    canary.deploy_nodes(expansion, changing.only(changing.deploying))
+
+    check_cluster = partial(run_final_checks, expansion, plan, prepared.names)
+    finish_run(expansion, prepared.usable, already_unready, check_cluster)
+    return _build_result(prepared)
+
+
+def _build_result(prepared: PreparedExpansion) -> OperationResult:
+    expansion = prepared.expansion
+    plan = prepared.plan
+    is_stopped = bool(expansion.run.stop_requested())
+    follow_up: list[FollowUpData] = []
+    with expansion.attempt("the check for follow-up work"):
+        follow_up = find_follow_up(expansion, plan)
+    report = expansion.build_report(expansion.build_node_reports(plan), is_stopped)
+    untested = [*expansion.untested, *list_untested(expansion, plan)]
+    details: ReportDetails = {
+        "follow_up": follow_up,
+        "untested": serialize_texts(untested),
+        "untested_details": serialize_details(untested),
+        **plan.summarize(),
+    }
+    return OperationResult(
+        report, plan.is_empty, expansion.phases.as_list(), details, prepared.cluster_before
+    )
+
+
+def record_plan_notes(expansion: Expansion, plan: Plan, warnings: Sequence[Problem]) -> None:
     """Add the plan's warnings and unchanged nodes to the report, and print the urgent warnings.
 
     The report gets one note for each node that needs no change, and one for each item of
@@ -70,8 +195,8 @@ def exclude_busy_nodes(expansion: Expansion, plan: Plan) -> Plan:
             "a job of an interrupted run is still running on this node, so the node was skipped",
             code="node-busy",
             node=name,
-            problems=[run.busy[name]],
-            hint=_advise_on_busy_node(node_plan.node),
+            problems=[to_problem(run.busy[name])],
+            hint=_build_busy_node_hint(node_plan.node),
             log=MINION_LOG,
         )
     for node_plan in plan.without(excluded).nodes:
@@ -85,14 +210,14 @@ def exclude_busy_nodes(expansion: Expansion, plan: Plan) -> Plan:
     return plan.without(excluded)
 
 
-def _advise_on_busy_node(node: NodeSpec) -> str:
+def _build_busy_node_hint(node: NodeSpec) -> Hint:
     wait = "wait for the job to finish and run the same command again"
-    remove = format_command("remove_node", node.name)
+    remove = build_command("remove_node", node.name)
     if node.is_etcd:
         # Killing the job could leave etcd with a voter that never starts. A removal handles that.
-        return f"{wait}; if it is stuck, remove the node: {remove}"
-    kill = f"salt {node.name} saltutil.kill_job JOB"
-    return f"{wait}; to kill the job: {kill}; to remove the node instead: {remove}"
+        return Hint(f"{wait}; if it is stuck, remove the node: ", remove)
+    kill = Command(f"salt {node.name} saltutil.kill_job JOB")
+    return Hint(f"{wait}; to kill the job: ", kill, "; to remove the node instead: ", remove)
 
 
 def check_hosts(expansion: Expansion, plan: Plan) -> PreflightResult:
@@ -105,12 +230,11 @@ def check_hosts(expansion: Expansion, plan: Plan) -> PreflightResult:
     run = expansion.run
     started = run.clock.now()
     started_monotonic = run.clock.monotonic()
-    with run.lock.renewing(HOST_CHECKS_LOCK_RENEWAL_S):
-        for node in plan.hosts_to_check:
-            run.progress.step(node.name, StepName.CHECK_SSH, StepState.STARTED)
-        hosts = preflight_hosts.run_host_preflight(
-            run.cluster, plan.hosts_to_check, expansion.settings, run.clock, run.progress
-        )
+    for node in plan.hosts_to_check:
+        run.progress.step(node.name, StepName.CHECK_SSH, StepState.STARTED)
+    hosts = preflight_hosts.run_host_preflight(
+        run.cluster, plan.hosts_to_check, expansion.settings, run.clock, run.progress
+    )
     expansion.record_host_checks(plan, hosts, started, run.clock.monotonic() - started_monotonic)
     run.ensure_not_stopped()
     run.journal.try_save()
@@ -128,9 +252,9 @@ def exclude_or_reject_failed_hosts(plan: Plan, hosts: PreflightResult, skip_fail
     return plan.without(hosts.failed)
 
 
-def format_host_warnings(hosts: PreflightResult) -> list[str]:
+def list_host_warnings(hosts: PreflightResult) -> list[Problem]:
     """Return the preflight warnings, followed by one line for each inconclusive check."""
-    warnings: list[str] = [
+    warnings: list[Problem] = [
         finding.as_problem for finding in hosts.findings if finding.severity == Severity.WARNING
     ]
     return warnings + format_unknown_checks([finding.as_dict() for finding in hosts.findings])
@@ -149,9 +273,9 @@ def select_nodes_to_change(expansion: Expansion, plan: Plan) -> Plan:
     """
     for node_plan in plan.rejected:
         error = ConflictError(
-            node_plan.blocker or "",
+            Hint(node_plan.blocker or ""),
             code="node-rejected",
-            hint=f"fix this, then check the plan: {format_command('plan', node_plan.name)}",
+            hint=Hint("fix this, then check the plan: ", build_command("plan", node_plan.name)),
         )
         expansion.errors[node_plan.name] = build_node_error(node_plan.name, error)
     return plan.only([node_plan.name for node_plan in plan.nodes if node_plan.changes_node])
@@ -167,29 +291,17 @@ def ensure_no_other_operation(run: RunContext, plan: Plan) -> None:
         running_operations.ensure_none_running(run.cluster, run.earlier_jobs)
 
 
-@contextmanager
-def take_snapshot_if_needed(expansion: Expansion, plan: Plan) -> Iterator[None]:
-    """Take an etcd snapshot if the plan adds a member.
-
-    A large snapshot is taken in the background while the ``with`` block does other work, and is
-    cancelled when the block exits.
-    """
+def take_snapshot_if_needed(expansion: Expansion, plan: Plan) -> None:
+    """Take an etcd snapshot if the plan adds a member."""
+    if not adds_etcd_member(plan):
+        return
     run = expansion.run
-    if adds_etcd_member(plan):
-        run.lock.check()
-        expansion.background_snapshot = background_snapshot.start(run, expansion.settings, plan)
-        if expansion.background_snapshot is None:
-            started = run.clock.now()
-            expansion.snapshot = run.take_etcd_snapshot(expansion.settings)
-            if expansion.snapshot is not None:
-                expansion.phases.record(PhaseName.SNAPSHOT, started)
-            run.lock.check()
-    try:
-        yield
-    finally:
-        if snapshot := expansion.background_snapshot:
-            snapshot.cancel()
-            expansion.phases.record(PhaseName.SNAPSHOT, snapshot.started, snapshot.finished)
+    run.lock.check()
+    started = run.clock.now()
+    expansion.snapshot = run.take_etcd_snapshot(expansion.settings)
+    if expansion.snapshot is not None:
+        expansion.phases.record(PhaseName.SNAPSHOT, started)
+    run.lock.check()
 
 
 def prepare_salt_ssh(run: RunContext, plan: Plan) -> None:

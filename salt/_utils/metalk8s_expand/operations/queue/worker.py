@@ -2,9 +2,6 @@
 
 "Worker" here means this queue consumer, not a Kubernetes worker node. A request is due if it is
 new, or if its retry delay has passed and it has attempts left.
-
-A request names one node to add. A Salt reactor stores it in the queue, which is a ConfigMap. An
-expansion, or run, is one execution of ``expand``, and holds a cluster-wide lock (a Lease).
 """
 
 from __future__ import annotations
@@ -179,7 +176,7 @@ class QueueWorker:
         requests of nodes that need nothing are removed.
         """
         self._remove(plan.unchanged)
-        blockers = {node_plan.name: node_plan.blocker or "" for node_plan in plan.rejected}
+        blockers = {node_plan.name: str(node_plan.blocker) for node_plan in plan.rejected}
         # A removal may have deleted a request before this run took the lock.
         withdrawn = {node_plan.name for node_plan in plan.nodes} - read_requests(self.kube).keys()
         remaining = plan.without({*blockers, *withdrawn})

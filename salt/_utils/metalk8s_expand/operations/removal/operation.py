@@ -10,9 +10,10 @@ from metalk8s_expand.cluster.etcd.client import Etcd
 from metalk8s_expand.cluster.etcd.members import Member, find_by_node
 from metalk8s_expand.deployments.departure import DepartingNode
 from metalk8s_expand.operations.removal.drain.blocked_pods import BlockedPod
+from metalk8s_expand.operations.removal.options import RemovalOptions
 from metalk8s_expand.operations.removal.planning import discovery
 from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
-from metalk8s_expand.operations.removal.planning.plan import RemovalOptions, RemovalPlan
+from metalk8s_expand.operations.removal.planning.plan import RemovalPlan
 from metalk8s_expand.platform.errors import QuorumError
 from metalk8s_expand.runs.operation import Operation
 from metalk8s_expand.runs.reports.phases import PhaseLog

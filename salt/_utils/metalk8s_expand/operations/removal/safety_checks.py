@@ -79,6 +79,6 @@ def ensure_safe_to_continue(removal: Removal) -> None:
             code="node-is-alive",
             node=removal.name,
             hint=Hint(
-                "drain the node and wipe its host: ", removal.plan.format_command(force=False)
+                "drain the node and wipe its host: ", removal.plan.build_command(force=False)
             ),
         )

@@ -59,11 +59,6 @@ class PhaseLog:
             return
         self._phases.append({"name": name.value, "started": started, "elapsed": round(elapsed, 3)})
 
-    def record_planning(self, run_started: float, planning_started: float) -> None:
-        """Record the planning that has just finished, and the wait that preceded it."""
-        self.record(PhaseName.WAITING, run_started, planning_started)
-        self.record(PhaseName.PLANNING, planning_started)
-
     @contextmanager
     def measure(self, name: PhaseName) -> Iterator[None]:
         """Record a ``with`` block as a phase, even if it fails."""

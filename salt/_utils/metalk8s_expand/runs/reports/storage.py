@@ -16,7 +16,6 @@ from metalk8s_expand.platform.errors import ExpandError
 from metalk8s_expand.platform.problems import Problem
 from metalk8s_expand.platform.salt import cache
 from metalk8s_expand.platform.sanitize import escape_control_chars
-from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.reports.cluster_state import describe_cluster
 from metalk8s_expand.runs.reports.html_report import render_html
 from metalk8s_expand.runs.reports.schema import ClusterStateData, add_note
@@ -34,16 +33,13 @@ def read_cluster_state(cluster: ClusterContext) -> ClusterStateData | None:
         return None
 
 
-def save_report(run: RunContext, report: dict[str, Any]) -> dict[str, Any]:
+def save_report(opts: Mapping[str, Any], report: dict[str, Any]) -> dict[str, Any]:
     """Save the active run's report on the master as HTML and JSON, and return the updated report.
 
     The paths of the files are added to ``report`` under the keys ``page`` (HTML) and ``log``
-    (JSON). If a file cannot be written, a note is added instead. The report's exit code is also
-    stored in ``run.exit_code``.
+    (JSON). If a file cannot be written, a note is added instead.
     """
-    opts = run.cluster.opts
     run_id = str(report["id"])
-    run.exit_code["retcode"] = report["retcode"]
     try:
         report["page"] = str(save_html_report(opts, run_id, report))
     except Exception as error:

@@ -19,7 +19,7 @@ from metalk8s_expand.cluster.etcd.client import Etcd, MemberList
 from metalk8s_expand.cluster.etcd.snapshots import backup as snapshots_backup
 from metalk8s_expand.cluster.etcd.snapshots import directory as snapshot_directory
 from metalk8s_expand.cluster.etcd.snapshots.directory import SnapshotDirectory
-from metalk8s_expand.commands import expand as expansion_commands
+from metalk8s_expand.operations.expansion import workflow
 from metalk8s_expand.platform.errors import (
     ConflictError,
     ExpandError,
@@ -235,7 +235,7 @@ class TestExpand:
         runner = make_runner()
         with (
             operation_during_the_checks(),
-            mock.patch.object(expansion_commands, "schedule", return_value=None),
+            mock.patch.object(workflow, "schedule", return_value=None),
         ):
             with pytest.raises(LockedError, match="another operation") as error:
                 runner.expand("w-1")

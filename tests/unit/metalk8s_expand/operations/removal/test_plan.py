@@ -15,6 +15,7 @@ from metalk8s_expand.deployments.metalk8s.volumes import describe_volumes
 from metalk8s_expand.deployments.removal import HOST_FILES
 from metalk8s_expand.operations.removal.drain.rules import AllowedLosses
 from metalk8s_expand.operations.removal.host_reset import parse_host_report
+from metalk8s_expand.operations.removal.options import RemovalOptions
 from metalk8s_expand.operations.removal.planning.blockers import BlockerCode
 from metalk8s_expand.operations.removal.planning.builder import build_removal_plan
 from metalk8s_expand.operations.removal.planning.credentials import (
@@ -22,7 +23,7 @@ from metalk8s_expand.operations.removal.planning.credentials import (
     list_credentials,
 )
 from metalk8s_expand.operations.removal.planning.inventory import HostInventory, NodeInventory
-from metalk8s_expand.operations.removal.planning.plan import RemovalOptions, RemovalPlan
+from metalk8s_expand.operations.removal.planning.plan import RemovalPlan
 from metalk8s_expand.operations.removal.planning.render import render_removal_plan
 from metalk8s_expand.operations.removal.step_table import REMOVAL_STEPS
 from metalk8s_expand.platform.console.text import render_text
@@ -344,7 +345,7 @@ def test_plan_shows_refusal_of_guard_with_tolerance() -> None:
 
 def test_plan_of_control_plane_node_fits_on_one_screen_and_ends_with_its_command() -> None:
     plan = build_plan(control_plane(members=FIVE_VOTERS))
-    lines = render_text(render_removal_plan(plan.as_dict(), plan.format_command())).splitlines()
+    lines = render_text(render_removal_plan(plan.as_dict(), plan.build_command())).splitlines()
     assert len(lines) <= 24
     assert "member remove its etcd member" in [" ".join(line.split()) for line in lines]
     assert lines[-1] == "To apply it: salt-run metalk8s_expand.remove_node cp-1"

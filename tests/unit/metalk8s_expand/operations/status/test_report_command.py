@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import mock
@@ -32,10 +31,7 @@ def build_context(tmp_path: Path, **opts: Any) -> CommandContext:
 
 def save(ctx: CommandContext, report: dict[str, Any]) -> dict[str, Any]:
     """Save a report as the active run does."""
-    run: Any = SimpleNamespace(cluster=SimpleNamespace(opts=ctx.opts), exit_code={})
-    saved = save_report(run, report)
-    assert run.exit_code == {"retcode": report["retcode"]}
-    return saved
+    return save_report(ctx.opts, report)
 
 
 def test_run_saves_html_next_to_its_json_report(tmp_path: Path) -> None:

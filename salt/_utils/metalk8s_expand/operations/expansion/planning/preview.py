@@ -2,22 +2,18 @@
 
 ``plan``, a dry run, the confirmation prompt and the real run all call ``plan_and_check``, so they
 cannot disagree.
-
-An expansion, or run, is one execution of the ``expand`` command, which adds nodes to the cluster.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import cast
+from typing import Any, cast
 
-from metalk8s_expand.cluster.access import list_members
 from metalk8s_expand.cluster.config.settings import Settings
+from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd.snapshots.backup import predict_failure
-from metalk8s_expand.commands.context import CommandContext
-from metalk8s_expand.commands.request import ExpandRequest
 from metalk8s_expand.operations.expansion.minion_checks import (
     check_ca_minion,
     describe_unresponsive_minions,
@@ -28,19 +24,26 @@ from metalk8s_expand.operations.expansion.planning.pending_work import add_pendi
 from metalk8s_expand.operations.expansion.planning.plan import Plan, SelectPlan, adds_etcd_member
 from metalk8s_expand.operations.expansion.planning.schema import PreviewData
 from metalk8s_expand.operations.expansion.planning.warnings import find_warnings
+from metalk8s_expand.operations.expansion.request import ExpandRequest
 from metalk8s_expand.operations.preflight import cluster_checks
 from metalk8s_expand.operations.preflight import hosts as preflight_hosts
+from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import ExpandError
-from metalk8s_expand.platform.problems import serialize_details, serialize_texts
+from metalk8s_expand.platform.problems import (
+    Problem,
+    serialize_details,
+    serialize_texts,
+)
 from metalk8s_expand.platform.salt import cache
 from metalk8s_expand.runs.context import RunContext
+from metalk8s_expand.runs.output.progress import Progress
 from metalk8s_expand.runs.plans import find_plan_change
 
 log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
-class Preview:
+class ExpansionPreview:
     """What ``expand`` would do if it were run now."""
 
     plan: Plan
@@ -51,15 +54,20 @@ class Preview:
 
 
 def preview_expansion(
-    ctx: CommandContext, request: ExpandRequest, options: ExpandOptions, preflight: bool
-) -> Preview:
+    cluster: ClusterContext,
+    settings: Settings,
+    request: ExpandRequest,
+    options: ExpandOptions,
+    clock: Clock,
+    progress: Progress,
+    preflight: bool,
+) -> ExpansionPreview:
     """Plan an expansion without taking the lock. With ``preflight``, also check its hosts.
 
-    The plan is saved in the master's cache under its digest (hash). If ``expand plan=DIGEST`` later
+    The plan is saved in the master's cache under its digest. If ``expand plan=DIGEST`` later
     computes a different plan, it uses the saved one to report what has changed.
     """
-    request = apply_saved_plan(ctx, request, options.digest)
-    settings, names = ctx.resolve(request)
+    names = request.selection.resolve(settings)
     errors: list[ExpandError] = []
 
     def collect(error: ExpandError | None) -> None:
@@ -67,18 +75,18 @@ def preview_expansion(
             log.debug("the run would be rejected: %s", error.code)
             errors.append(error)
 
-    with ctx.cluster.cache_reads():
-        plan, warnings = plan_and_check(ctx, request, options, settings, names, collect)
+    with cluster.cache_reads():
+        plan, warnings = plan_and_check(cluster, settings, request, options, clock, collect)
         data = cast(PreviewData, {**plan.as_dict(), **request.to_saved(names)})
         data["warnings"] = serialize_texts(warnings)
         data["warning_details"] = serialize_details(warnings)
-        cache.save_plan(ctx.opts, data)
+        cache.save_plan(cluster.opts, data)
         if adds_etcd_member(plan):
-            members = list_members(ctx.cluster.access())
+            members = cluster.list_members()
             collect(predict_failure(settings.etcd_snapshot, members or ()))
         if preflight:
             hosts = preflight_hosts.run_host_preflight(
-                ctx.cluster, plan.hosts_to_check, settings, ctx.clock, ctx.progress
+                cluster, plan.hosts_to_check, settings, clock, progress
             )
             data["preflight"] = hosts.as_dict()
             if not options.skip_failed:
@@ -87,19 +95,19 @@ def preview_expansion(
     first_error = errors[0] if errors else None
     data["refusal"] = first_error.as_dict() if first_error else None
     data["retcode"] = first_error.retcode if first_error else 0
-    return Preview(plan, data, first_error)
+    return ExpansionPreview(plan, data, first_error)
 
 
 def plan_and_check(
-    ctx: CommandContext,
+    cluster: ClusterContext,
+    settings: Settings,
     request: ExpandRequest,
     options: ExpandOptions,
-    settings: Settings,
-    names: tuple[str, ...] | None,
+    clock: Clock,
     handle_check: Callable[[ExpandError | None], None],
     run: RunContext | None = None,
     select_plan: SelectPlan | None = None,
-) -> tuple[Plan, list[str]]:
+) -> tuple[Plan, list[Problem]]:
     """Check the cluster, compute the plan, and return it with its warnings.
 
     ``handle_check`` receives the result of each check: an error, or None if it passed. A real run
@@ -107,15 +115,15 @@ def plan_and_check(
     busy with the jobs of an earlier run are not checked, because the run will skip them.
     ``select_plan``, if given, reduces the computed plan to the part that is to be run.
     """
-    cluster = ctx.cluster
+    names = request.selection.resolve(settings)
     earlier_jobs = run.earlier_jobs if run else ()
     handle_check(
         cluster_checks.check_cluster(cluster, settings, settings.select_nodes(names), earlier_jobs)
     )
 
-    plan = planner.compute_plan(cluster, settings, names, ctx.clock, request.redeploy)
+    plan = planner.compute_plan(cluster, settings, names, clock, request.redeploy)
     plan = add_pending_work(cluster, settings, plan)
-    handle_check(find_plan_change(plan, options.digest, request.saved))
+    handle_check(find_plan_change(plan, options.plan, request.saved))
     if select_plan is not None:
         plan = select_plan(plan)
 
@@ -130,15 +138,14 @@ def plan_and_check(
 
 
 def apply_saved_plan(
-    ctx: CommandContext, request: ExpandRequest, digest: str | None
+    opts: Mapping[str, Any], request: ExpandRequest, digest: str | None
 ) -> ExpandRequest:
     """Return the request, with omitted arguments taken from the plan that the operator reviewed.
 
-    ``digest`` is the hash, or a prefix of it, under which a preview saved that plan in the master's
-    cache. This lets ``expand plan=DIGEST`` select the same nodes without repeating the arguments.
+    This lets ``expand plan=DIGEST`` select the same nodes without repeating the arguments.
     """
     if digest is None:
         return request
-    saved_plan = cache.load_plan(ctx.opts, digest)
+    saved_plan = cache.load_plan(opts, digest)
     log.debug("plan %s is %s", digest, "not in the cache" if saved_plan is None else "cached")
     return request.with_saved_plan(saved_plan)

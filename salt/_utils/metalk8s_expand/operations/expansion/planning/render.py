@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from metalk8s_expand.cluster.nodes.spec import SshSpec
 from metalk8s_expand.deployments.metalk8s.adjustments.render import render_adjustments
-from metalk8s_expand.operations.expansion.options import ExpandOptions, format_apply_command
+from metalk8s_expand.operations.expansion.options import ExpandOptions, build_apply_command
 from metalk8s_expand.operations.expansion.planning.schema import (
     CONTROL_PLANE_WAVE,
     DELAYED_WORKER_WAVE,
@@ -113,7 +113,7 @@ def render_plan(plan: PreviewData, options: ExpandOptions | None = None) -> list
     if notes:
         blocks.append(build_text_block(" ".join(notes), joined=True))
     if (plan["waves"] or plan.get("pending_work")) and not error:
-        command = format_apply_command(plan["digest"], options)
+        command = build_apply_command(plan["digest"], options)
         blocks.append(build_text_block(Segment("To apply it: ", "title"), command, joined=True))
     return _keep_all_entries(blocks) if options.verbose else blocks
 

@@ -362,7 +362,7 @@ def _ensure_evictable(removal: Removal, pods: Sequence[PodObject]) -> None:
             hint=Hint(
                 "the node stays cordoned; move them and run the same command again, or accept"
                 " their loss: ",
-                removal.plan.format_command(**options),
+                removal.plan.build_command(**options),
             ),
         )
 

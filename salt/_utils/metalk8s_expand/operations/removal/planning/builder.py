@@ -7,6 +7,7 @@ from dataclasses import replace
 
 from metalk8s_expand.cluster.etcd import quorum
 from metalk8s_expand.operations.removal.drain.placement import CAUSES
+from metalk8s_expand.operations.removal.options import RemovalOptions
 from metalk8s_expand.operations.removal.planning.blockers import (
     find_blockers,
     find_control_plane_blockers,
@@ -15,7 +16,6 @@ from metalk8s_expand.operations.removal.planning.blockers import (
 from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
 from metalk8s_expand.operations.removal.planning.plan import (
     GuardData,
-    RemovalOptions,
     RemovalPlan,
     ToleranceChangeData,
 )

@@ -1,19 +1,19 @@
-"""The options and the plan of a node's removal, and the plan's JSON format."""
+"""The plan of a node's removal, and its JSON format."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field
 from typing import Any, TypedDict
 
 from metalk8s_expand.operations.removal.drain.blocked_pods import BlockedPod, BlockedPodData
 from metalk8s_expand.operations.removal.drain.placement import UnschedulablePod
-from metalk8s_expand.operations.removal.drain.rules import AllowedLosses
+from metalk8s_expand.operations.removal.options import RemovalOptions
 from metalk8s_expand.operations.removal.planning.blockers import Blocker, BlockerCode
 from metalk8s_expand.platform.errors import ExpandError
 from metalk8s_expand.platform.hints import (
+    Command,
     Hint,
-    format_command,
     serialize_commands,
 )
 from metalk8s_expand.platform.problems import (
@@ -80,34 +80,6 @@ class RemovalPlanData(TypedDict):
 
 
 @dataclass(frozen=True)
-class RemovalOptions:
-    """The arguments of ``remove_node`` that control how the node is removed."""
-
-    # The operator confirms that the host is permanently off, so it is neither drained nor reset.
-    force: bool = False
-    allowed: AllowedLosses = field(default_factory=AllowedLosses)
-    drain_timeout_s: float = 600.0
-    # Whether suggested commands prompt before they change anything.
-    confirm: bool = False
-
-    def format_command(self, node: str, **overrides: object) -> str:
-        """Return the ``remove_node`` command line that removes ``node`` with these options.
-
-        ``overrides`` add or replace arguments. An override of False or 0 omits the argument.
-        """
-        arguments = {**self._collect_non_default_arguments(), **overrides}
-        arguments = {name: value for name, value in arguments.items() if value}
-        return format_command("remove_node", node, **arguments)
-
-    def _collect_non_default_arguments(self) -> dict[str, object]:
-        flags = {"force": self.force, **asdict(self.allowed), "confirm": self.confirm}
-        arguments: dict[str, object] = {name: True for name, value in flags.items() if value}
-        if self.drain_timeout_s != RemovalOptions.drain_timeout_s:
-            arguments["drain_timeout_s"] = self.drain_timeout_s
-        return arguments
-
-
-@dataclass(frozen=True)
 class RemovalPlan:
     """The steps that remove a node, or the blockers of its removal."""
 
@@ -140,17 +112,17 @@ class RemovalPlan:
         """Whether the node is already gone, so that there is nothing to do or to reject."""
         return not self.steps and not self.blockers
 
-    def format_command(self, **overrides: bool) -> str:
+    def build_command(self, **overrides: bool) -> Command:
         """Return this plan's ``remove_node`` command line, with the given flags set or cleared."""
-        return self.options.format_command(self.name, **overrides)
+        return self.options.build_command(self.name, **overrides)
 
     @property
-    def preview_command(self) -> str:
+    def preview_command(self) -> Command:
         """The ``remove_node`` command line, with ``dry_run=True``, that displays this plan."""
-        return self.format_command(dry_run=True, confirm=False)
+        return self.build_command(dry_run=True, confirm=False)
 
     @property
-    def next_command(self) -> str | None:
+    def next_command(self) -> Command | None:
         """The ``remove_node`` command line with the extra arguments that this removal requires.
 
         If the removal is rejected, arguments such as ``delete_emptydir_data=True`` may override the
@@ -163,7 +135,7 @@ class RemovalPlan:
             if not blocker.overridden_by:
                 return None
             overrides.update(blocker.overridden_by)
-        return self.format_command(**overrides)
+        return self.build_command(**overrides)
 
     @property
     def rejection(self) -> ExpandError | None:

@@ -10,11 +10,12 @@ from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.deployments import running_operations
 from metalk8s_expand.operations.removal.drain.steps import predict_blocked_pods
+from metalk8s_expand.operations.removal.options import RemovalOptions
 from metalk8s_expand.operations.removal.planning import discovery
 from metalk8s_expand.operations.removal.planning.blockers import Blocker, BlockerCode
 from metalk8s_expand.operations.removal.planning.builder import build_removal_plan
 from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
-from metalk8s_expand.operations.removal.planning.plan import RemovalOptions, RemovalPlan
+from metalk8s_expand.operations.removal.planning.plan import RemovalPlan
 from metalk8s_expand.platform.clock import (
     Clock,
     Pending,

@@ -1,9 +1,6 @@
 """Parse the arguments that select the nodes for a command and override settings for one call.
 
-A request is the parsed form of these arguments. A plan lists the steps that the command would
-perform on each node. Every plan that is shown to the operator can be saved with its request, under
-its digest (an ID derived from its contents). A later command that is given the digest restores the
-arguments from the saved plan.
+A previewed plan is saved with these arguments, so that a later command only needs its digest.
 """
 
 from __future__ import annotations
@@ -13,11 +10,14 @@ from dataclasses import dataclass, field, replace
 from typing import Any, TypedDict
 
 from metalk8s_expand.cluster.config import selection, settings
+from metalk8s_expand.cluster.config.arguments import (
+    find_unknown_arguments,
+    parse_all,
+    validate_flags,
+)
 from metalk8s_expand.cluster.config.node_entry import NODE_KEYS
 from metalk8s_expand.cluster.config.selection import Selection
 from metalk8s_expand.cluster.config.settings import Settings
-from metalk8s_expand.commands.arguments import parse_all, validate_flags
-from metalk8s_expand.commands.call_arguments import find_unknown_arguments
 from metalk8s_expand.platform.errors import SettingsError
 
 
@@ -47,7 +47,7 @@ class ExpandRequest:
     max_parallel: object = None
     # Whether to deploy nodes again even if they are already up to date.
     redeploy: bool = False
-    # The previously saved plan whose digest (ID) the caller has passed, if any.
+    # The previously saved plan whose digest the caller has passed, if any.
     saved: Mapping[str, Any] | None = field(default=None, compare=False)
     # Whether the command takes exactly one node, as ``add_node`` does.
     takes_one_node: bool = False

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable
 from typing import Any
 
 from metalk8s_expand.cluster.config.settings import INVALID_ARGUMENTS_MESSAGE
 from metalk8s_expand.platform.errors import InvalidField, SettingsError
+from metalk8s_expand.platform.hints import join_hints
+from metalk8s_expand.platform.parsing.suggestions import suggest
+from metalk8s_expand.platform.problems import Problem, to_problem
 
 # Node or profile names: a comma-separated string, a list, or None for all.
 Names = str | Iterable[str] | None
@@ -35,17 +38,17 @@ def parse_all(*parsers: Callable[[], Any]) -> list[Any]:
 
 
 def _combine_errors(errors: Iterable[SettingsError]) -> SettingsError:
-    problems: list[InvalidField | str] = []
+    problems: list[InvalidField | Problem] = []
     hints = []
     for error in errors:
-        problems.extend(error.problems or [error.summary])
+        problems.extend(error.problems or [to_problem(error.summary)])
         if error.hint and error.hint not in hints:
             hints.append(error.hint)
     return SettingsError(
         INVALID_ARGUMENTS_MESSAGE,
         code="invalid-argument",
         problems=problems,
-        hint="; ".join(hints) or None,
+        hint=join_hints(hints) or None,
     )
 
 
@@ -77,15 +80,18 @@ def validate_flags(**flags: object) -> None:
 
     Otherwise a string from the command line, such as a misspelled ``False``, would count as true.
     """
-    problems = find_flag_problems(flags)
+    problems = [
+        to_problem(f"{name} is {value!r}: write True or False")
+        for name, value in flags.items()
+        if not isinstance(value, bool)
+    ]
     if problems:
         raise SettingsError(INVALID_ARGUMENTS_MESSAGE, code="invalid-argument", problems=problems)
 
 
-def find_flag_problems(flags: Mapping[str, object]) -> list[str]:
-    """Return a message for each flag that is not a boolean."""
+def find_unknown_arguments(given: Iterable[str], known: Collection[str]) -> list[InvalidField]:
     return [
-        f"{name} is {value!r}: write True or False"
-        for name, value in flags.items()
-        if not isinstance(value, bool)
+        InvalidField(key, key, "is an unknown argument", suggest(key, known))
+        for key in given
+        if key not in known
     ]

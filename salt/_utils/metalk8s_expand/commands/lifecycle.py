@@ -1,0 +1,155 @@
+"""The lifecycle of every command that changes the cluster.
+
+A command describes itself as an ``Action``. ``perform`` does the rest: the preview, confirmation,
+lock, journal, report and exit code.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any, Protocol
+
+from metalk8s_expand.cluster.config.settings import Settings
+from metalk8s_expand.commands.context import CommandContext, Result
+from metalk8s_expand.commands.exclusive_run import RunScope, run_exclusively
+from metalk8s_expand.platform.console.text import Block
+from metalk8s_expand.platform.errors import ExpandError, raise_if_error
+from metalk8s_expand.platform.hints import Command, Text
+from metalk8s_expand.runs.context import RunContext, describe_failure
+from metalk8s_expand.runs.options import RunOptions
+from metalk8s_expand.runs.reports.phases import PhaseLog, PhaseName
+from metalk8s_expand.runs.reports.render import render_report
+from metalk8s_expand.runs.reports.schema import ClusterChangeData
+from metalk8s_expand.runs.reports.storage import read_cluster_state, save_report
+from metalk8s_expand.runs.result import OperationResult
+
+
+@dataclass(frozen=True)
+class Preview:
+    """What an action would do now, for a dry run or for the confirmation prompt."""
+
+    # The plan in its JSON form.
+    data: Mapping[str, Any]
+    render: Callable[[], Sequence[Block]]
+    # The first error that would stop the run from starting.
+    error: ExpandError | None
+    has_work: bool
+    # Returns the same action, restricted to this plan.
+    approve: Callable[[], Action]
+
+
+class Action(Protocol):
+    """One call of a command that changes the cluster, with its parsed arguments."""
+
+    @property
+    def options(self) -> RunOptions: ...
+
+    @property
+    def title(self) -> str:
+        """What the lock, the journal and events call the run, such as "remove_node w-1"."""
+
+    @property
+    def resume_command(self) -> Command: ...
+
+    @property
+    def no_terminal_hint(self) -> Text:
+        """How to review the plan if the operator cannot be prompted."""
+
+    def read_settings(self, ctx: CommandContext) -> Settings:
+        """Read the declaration, and apply the arguments that override it."""
+
+    def preview(self, ctx: CommandContext, settings: Settings) -> Preview:
+        """Plan without taking the lock."""
+
+    def build_scope(self, ctx: CommandContext, settings: Settings) -> RunScope: ...
+
+    def execute(self, run: RunContext, settings: Settings) -> Iterator[OperationResult]:
+        """Run one or more operations, and yield the result of each. A failed one ends the run."""
+
+
+def perform(ctx: CommandContext, action: Action) -> Result:
+    """Preview, confirm or run an action, as its options say, and render the result."""
+    options = action.options
+    if options.dry_run:
+        preview = action.preview(ctx, action.read_settings(ctx))
+        retcode = preview.error.retcode if preview.error else 0
+        data = {**preview.data, "dry_run": True, "retcode": retcode}
+        return ctx.render(lambda _: preview.render(), data)
+    if options.confirm:
+        action = _confirm(ctx, action)
+    return ctx.render(partial(render_report, confirm=options.confirm), run_action(ctx, action))
+
+
+def run_action(ctx: CommandContext, action: Action) -> Result:
+    """Run an action under the lock, and save and return its report.
+
+    An error before the first change is raised. Later errors are listed in the report.
+    """
+    settings = action.read_settings(ctx)
+    scope = action.build_scope(ctx, settings)
+    work = partial(_execute_and_report, ctx, action, settings)
+    return run_exclusively(ctx, action.title, action.options.wait_s, scope, work)
+
+
+def _confirm(ctx: CommandContext, action: Action) -> Action:
+    """Prompt the operator, unless there is nothing to do, and return the approved action.
+
+    Raises SettingsError if there is no terminal, StoppedError if the operator declines, and any
+    error that would stop the plan from running.
+    """
+    ctx.ensure_can_prompt(action.no_terminal_hint)
+    preview = action.preview(ctx, action.read_settings(ctx))
+    raise_if_error(preview.error)
+    if preview.has_work:
+        ctx.confirm_plan(action.title, preview.render())
+    return preview.approve()
+
+
+def _execute_and_report(
+    ctx: CommandContext, action: Action, settings: Settings, run: RunContext
+) -> Result:
+    phases = PhaseLog(run.clock.now)
+    phases.record(PhaseName.WAITING, run.progress.started)
+    if run.waited:
+        # The operator may have edited the declaration while this run was waiting.
+        with run.keep_alive(interruptible=True):
+            settings = action.read_settings(ctx)
+
+    result = _collect_results(action.execute(run, settings))
+
+    cluster: ClusterChangeData = {"before": result.cluster_before, "after": None}
+    if result.is_unchanged:
+        cluster["after"] = cluster["before"]
+    else:
+        try:
+            with run.keep_alive():
+                cluster["after"] = read_cluster_state(run.cluster)
+        except Exception as error:
+            note = describe_failure("the collection of the cluster's final state", error)
+            result = result.with_note(note)
+
+    report = replace(result.report, elapsed=run.progress.elapsed())
+    data = {
+        **report.as_dict(),
+        "unchanged": result.is_unchanged,
+        "command": action.resume_command.text,
+        "cluster": cluster,
+        "phases": [*phases.as_list(), *result.phases],
+        **result.details,
+    }
+    return save_report(ctx.opts, data)
+
+
+def _collect_results(operations: Iterator[OperationResult]) -> OperationResult:
+    """Run operations until one fails, and combine their results."""
+    result = next(operations)
+    try:
+        while result.report.ok and (later := next(operations, None)):
+            result = result.combine(later)
+    except Exception as error:
+        # The report must list the changes of the earlier operations.
+        retcode = error.retcode if isinstance(error, ExpandError) else ExpandError.retcode
+        return result.with_failure(describe_failure("the rest of the run", error), retcode)
+    return result

@@ -1,0 +1,100 @@
+"""Declare a command's options once, as the fields of a dataclass.
+
+Parsing and suggested commands both follow the declaration. A field is one of these::
+
+    force: bool = False                                  # A flag.
+    wait_s: float = option(0.0, parse_seconds)           # Any other argument.
+    allowed: Losses = field(default_factory=Losses)      # A group of further options.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import MISSING, Field, dataclass, field, fields
+from functools import partial
+from typing import Any, TypeVar
+
+from metalk8s_expand.cluster.config.arguments import parse_all, parse_seconds, validate_flags
+
+T = TypeVar("T")
+# Receives an argument's name and value. Returns the parsed value, or raises SettingsError.
+Parser = Callable[[str, Any], object]
+
+
+def parse_flag(name: str, value: object) -> bool:
+    validate_flags(**{name: value})
+    return bool(value)
+
+
+@dataclass(frozen=True)
+class _Option:
+    parse: Parser = parse_flag
+    is_suggested: bool = True
+
+
+def option(default: T, parse: Parser = parse_flag, *, is_suggested: bool = True) -> T:
+    """Declare an option. Suggested commands repeat it, unless ``is_suggested`` is False."""
+    return field(default=default, metadata={_Option: _Option(parse, is_suggested)})
+
+
+@dataclass(frozen=True, kw_only=True)
+class RunOptions:
+    """The options of every command that changes the cluster."""
+
+    # How long to wait for the lock.
+    wait_s: float = option(0.0, parse_seconds)
+    # Show the plan, but change nothing.
+    dry_run: bool = option(False, is_suggested=False)
+    # Show the plan and prompt the operator before starting. An operator who asked for a prompt
+    # expects one from a suggested command, too.
+    confirm: bool = False
+
+
+def parse_options(declaration: Callable[..., T], arguments: Mapping[str, object]) -> T:
+    """Build options from those of a runner function's arguments that the dataclass declares.
+
+    Raises one SettingsError that lists all mistakes.
+    """
+    declared = _list_fields(declaration)
+    values = parse_all(*(partial(_parse_field, entry, arguments) for entry in declared))
+    return declaration(**{entry.name: value for entry, value in zip(declared, values, strict=True)})
+
+
+def collect_arguments(options: object) -> dict[str, object]:
+    """Return the arguments with which a suggested command repeats these options."""
+    arguments: dict[str, object] = {}
+    for entry in _list_fields(options):
+        value = getattr(options, entry.name)
+        if entry.default_factory is not MISSING:
+            arguments.update(collect_arguments(value))
+        elif _get_option(entry).is_suggested and value != entry.default:
+            arguments[entry.name] = value
+    return arguments
+
+
+def list_optional_flags(declaration: type[RunOptions]) -> list[str]:
+    """Return the names of the flags whose default is None."""
+    return [
+        entry.name
+        for entry in _list_fields(declaration)
+        if entry.default is None and _get_option(entry).parse is parse_flag
+    ]
+
+
+def _parse_field(entry: Field[Any], arguments: Mapping[str, object]) -> object:
+    if entry.default_factory is not MISSING:
+        return parse_options(entry.default_factory, arguments)
+    value = arguments.get(entry.name, entry.default)
+    if value is None and entry.default is None:
+        return None
+    return _get_option(entry).parse(entry.name, value)
+
+
+def _get_option(entry: Field[Any]) -> _Option:
+    declared: _Option = entry.metadata.get(_Option, _Option())
+    return declared
+
+
+def _list_fields(options: Any) -> list[Field[Any]]:
+    # A command's own options come before those of RunOptions.
+    return sorted(fields(options), key=lambda entry: entry.kw_only is True)

@@ -1,0 +1,69 @@
+"""What an expansion or a removal returns, and how several results become one report."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import TypedDict
+
+from metalk8s_expand.platform.problems import Problem, ProblemData
+from metalk8s_expand.runs.reports.report import Report
+from metalk8s_expand.runs.reports.schema import ClusterStateData, FollowUpData, PhaseData
+
+
+class ReportDetails(TypedDict, total=False):
+    """The keys of a report that only one kind of operation has. See ``LoadedReport``."""
+
+    # Those of an expansion.
+    follow_up: list[FollowUpData]
+    untested: list[str]
+    untested_details: list[ProblemData]
+    unchanged_nodes: list[str]
+    planned_work: dict[str, list[str]]
+    changes: Sequence[Mapping[str, object]]
+    # Those of a removal.
+    plan: Mapping[str, object]
+    blocked_pods: Sequence[Mapping[str, object]]
+    removed: str
+
+
+@dataclass(frozen=True)
+class OperationResult:
+    """What one or more operations of a run have done."""
+
+    report: Report
+    # Whether there was nothing to do.
+    is_unchanged: bool
+    phases: Sequence[PhaseData]
+    details: ReportDetails
+    # What planning saw. Reading it apart from planning would list all Nodes once more.
+    cluster_before: ClusterStateData | None
+
+    def combine(self, later: OperationResult) -> OperationResult:
+        """Add the result of a later operation of another kind.
+
+        A node that both worked on has two entries. The first failure sets the exit code.
+        """
+        assert not self.details.keys() & later.details.keys(), "details would be overwritten"
+        report = replace(
+            later.report,
+            nodes=self.report.nodes + later.report.nodes,
+            ok=self.report.ok and later.report.ok,
+            retcode=self.report.retcode or later.report.retcode,
+            notes=self.report.notes + later.report.notes,
+            snapshot=self.report.snapshot or later.report.snapshot,
+        )
+        return OperationResult(
+            report,
+            is_unchanged=self.is_unchanged and later.is_unchanged,
+            phases=[*self.phases, *later.phases],
+            details={**self.details, **later.details},
+            cluster_before=self.cluster_before,
+        )
+
+    def with_note(self, note: Problem) -> OperationResult:
+        return replace(self, report=replace(self.report, notes=(*self.report.notes, note)))
+
+    def with_failure(self, problem: Problem, retcode: int) -> OperationResult:
+        report = replace(self.report, ok=False, retcode=retcode)
+        return replace(self, report=report).with_note(problem)

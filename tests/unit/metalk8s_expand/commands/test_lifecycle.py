@@ -1,0 +1,127 @@
+"""Test that one run can contain a removal and an expansion."""
+
+from dataclasses import dataclass
+
+import mock
+import pytest
+
+from metalk8s_expand.commands import lifecycle
+from metalk8s_expand.commands.exclusive_run import RunScope
+from metalk8s_expand.commands.expand import Expand
+from metalk8s_expand.commands.remove_node import RemoveNode
+from metalk8s_expand.operations.expansion.options import ExpandOptions
+from metalk8s_expand.operations.expansion.request import ExpandRequest
+from metalk8s_expand.operations.removal import host_reset
+from metalk8s_expand.operations.removal.options import RemovalOptions
+from metalk8s_expand.operations.removal.planning import discovery
+from metalk8s_expand.platform.errors import ConflictError, DeployError, UnreachableError
+from metalk8s_expand.platform.hints import build_command
+from metalk8s_expand.platform.salt import cache
+from metalk8s_expand.runs.options import RunOptions
+from tests.fakes.metalk8s_cluster import MetalK8sCluster
+
+REMOVE = RemoveNode("w-1", RemovalOptions(force=True))
+
+
+@dataclass
+class Chain:
+    """An action that runs the operations of several others."""
+
+    actions: tuple
+    options = RunOptions()
+    title = "chain"
+    resume_command = build_command("expand")
+
+    def read_settings(self, ctx):
+        return ctx.settings()
+
+    def build_scope(self, ctx, settings):
+        return RunScope(list(settings.nodes), jobs_timeout_s=60)
+
+    def execute(self, run, settings):
+        for action in self.actions:
+            yield from action.execute(run, settings)
+
+
+@pytest.fixture
+def cluster(tmp_path, patches):
+    """A cluster whose worker w-1 is powered off, and in which w-2 is only declared."""
+    cluster = MetalK8sCluster(tmp_path, patches)
+    cluster.add("w-1")
+    cluster.declare("w-2")
+    cluster.set_ready("w-1", "Unknown")
+    cluster.silent_minions.add("w-1")
+    cluster.kube.put_lease("w-1", "1970-01-01T00:00:00.000000Z")
+    cluster.kube.dead_kubelets.add("w-1")
+
+    def power_on_new_host():
+        if cluster.jobs_of("w-1"):
+            cluster.silent_minions.clear()
+            cluster.kube.dead_kubelets.clear()
+
+    cluster.on_tick = power_on_new_host
+    no_route = UnreachableError("SSH failed", cause="no-route")
+    patches.enter_context(mock.patch.object(host_reset, "run_script", side_effect=no_route))
+    patches.enter_context(
+        mock.patch.object(discovery, "connect_to_remaining_members", return_value=cluster.etcd)
+    )
+    patches.enter_context(mock.patch.object(discovery, "find_api_server_problems", return_value=[]))
+    cluster.wait(600)
+    return cluster
+
+
+def add(name, **options):
+    return Expand(ExpandRequest.parse(name), ExpandOptions(**options))
+
+
+def run_chain(cluster, *actions):
+    """Return the report, after checking that there was one run with one report."""
+    ctx = cluster._create_context()
+    earlier_reports = len(cache.list_reports(ctx.opts))
+    report = lifecycle.perform(ctx, Chain(actions))
+    assert len(cache.list_reports(ctx.opts)) == earlier_reports + 1
+    assert report["page"]
+    [end] = [event for tag, event in ctx.bus.events if tag.endswith("/ended")]
+    assert end["retcode"] == report["retcode"]
+    return report
+
+
+def list_names(entries):
+    return [entry["name"] for entry in entries]
+
+
+@pytest.mark.parametrize(
+    ("actions", "order", "remaining"),
+    [
+        ((REMOVE, add("w-2")), ["w-1", "w-2"], "w-2"),
+        ((add("w-2"), REMOVE), ["w-2", "w-1"], "w-2"),
+        ((REMOVE, add("w-1")), ["w-1", "w-1"], "w-1"),
+    ],
+)
+def test_one_run_removes_and_adds(cluster, actions, order, remaining):
+    report = run_chain(cluster, *actions)
+
+    assert report["retcode"] == 0, (report["notes"], report["nodes"])
+    assert list_names(report["nodes"]) == order
+    assert report["removed"] == "w-1"
+    assert len(cluster.jobs_of(remaining)) == 1
+    assert list_names(report["cluster"]["before"]["nodes"]) == ["boot", "w-1"]
+    assert list_names(report["cluster"]["after"]["nodes"]) == ["boot", remaining]
+
+
+def test_failed_operation_ends_the_run(cluster):
+    cluster.declare("w-2", fails_early="no space left")
+
+    report = run_chain(cluster, add("w-2"), REMOVE)
+
+    assert report["retcode"] == DeployError.retcode
+    assert "removed" not in report
+    assert "w-1" in cluster.kube.nodes_by_name
+
+
+def test_rejected_operation_keeps_the_earlier_changes_in_the_report(cluster):
+    report = run_chain(cluster, REMOVE, add("w-2", plan="0123abcd"))
+
+    assert (report["ok"], report["retcode"]) == (False, ConflictError.retcode)
+    assert report["removed"] == "w-1"
+    assert report["note_details"][-1]["code"] == "plan-changed"
