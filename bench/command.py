@@ -28,9 +28,8 @@ import urllib3
 
 from bench.master import EMPTY_SLS, SALTENV
 from bench.planning import FakeMinionsContext
-from metalk8s_expand.cluster.access import ClusterAccess, build_access
-from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.cluster.etcd.client import Credentials
+from metalk8s_expand.cluster.context import ClusterContext, build_etcd_client
+from metalk8s_expand.cluster.etcd.client import Credentials, Etcd
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.operations.expansion import operation
 from metalk8s_expand.operations.expansion.planning import node_diagnosis, planner
@@ -39,7 +38,8 @@ from metalk8s_expand.operations.preflight.findings import PreflightResult
 from metalk8s_expand.platform.child_process import ensure_can_fork
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import StoppedError
-from metalk8s_expand.platform.kubernetes.lease import LeaseClient
+from metalk8s_expand.platform.kubernetes.client import LeaseClient
+from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.salt import cache, running_jobs
 from metalk8s_expand.platform.salt.minions import GATHER_JOB_TIMEOUT_S, RESPONSE_TIMEOUT_S
 from metalk8s_expand.platform.salt.pillar.compilation import read_declared_pillar
@@ -87,14 +87,14 @@ class CommandCosts(TypedDict, total=False):
 class BenchmarkContext(FakeMinionsContext):
     """A cluster context with fake minions and a real connection to the benchmark's etcd."""
 
-    def access(self) -> ClusterAccess:
-        """Return the cluster's clients. The etcd client uses the API server's certificate."""
+    def connect_etcd(self, nodes: Sequence[NodeObject] | None = None) -> Etcd | None:
+        """Return an etcd client that uses the API server's certificate."""
         pki = Path(self.opts["root_dir"]).parent / "pki"
         client = pki / "apiserver-etcd-client"
         credentials = Credentials(f"{pki}/etcd/ca.crt", f"{client}.crt", f"{client}.key")
-        return build_access(
-            self.kube, self.kube.nodes(roles.format_label_key(roles.ETCD)), credentials
-        )
+        if nodes is None:
+            nodes = self.kube.nodes(roles.format_label_key(roles.ETCD))
+        return build_etcd_client(nodes, credentials)
 
 
 class ShortSleepClock(Clock):

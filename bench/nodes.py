@@ -20,7 +20,7 @@ from metalk8s_expand.cluster.nodes.heartbeats import LEASES_PATH
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.operations.registration import ownership_record
 from metalk8s_expand.platform.kubernetes.api import MERGE_PATCH
-from metalk8s_expand.platform.kubernetes.timestamps import format_micro_time
+from metalk8s_expand.platform.kubernetes.metadata import format_micro_time
 
 NODES_PATH = "/api/v1/nodes"
 PROFILES = ("control-plane", "infra", "worker", "worker-infra")

@@ -6,7 +6,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from metalk8s_expand.cluster.access import ClusterAccess
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd import members as etcd_members
 from metalk8s_expand.cluster.nodes import roles, ssh_annotations
@@ -32,8 +31,8 @@ class FakeCluster(ClusterContext):
         default_factory=list, init=False, compare=False
     )
 
-    def access(self) -> ClusterAccess:
-        return ClusterAccess(self.kube, self.etcd)  # type: ignore[arg-type]
+    def connect_etcd(self, nodes: object = None) -> FakeEtcd | None:  # type: ignore[override]
+        return self.etcd
 
     def minions(self) -> FakeMinions:  # type: ignore[override]
         """Return the minions of the master."""

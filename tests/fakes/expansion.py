@@ -11,8 +11,8 @@ from typing import Any
 import mock
 import salt.config
 
-from metalk8s_expand.cluster import verification
 from metalk8s_expand.commands.status import DEPLOY_NODE_SLS_PATH
+from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.operations.expansion import operation
 from metalk8s_expand.operations.preflight import hosts
 from metalk8s_expand.platform.errors import UnreachableError

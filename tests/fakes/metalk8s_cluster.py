@@ -15,13 +15,15 @@ from dataclasses import dataclass, field, replace
 import mock
 import salt.config
 
-from metalk8s_expand.cluster import etcd_snapshot, verification
+from metalk8s_expand.cluster import etcd_snapshot
+from metalk8s_expand.cluster.certificates import collection
 from metalk8s_expand.cluster.config import settings
 from metalk8s_expand.cluster.etcd import members as etcd_members
 from metalk8s_expand.cluster.etcd.members import find_by_peer_url
-from metalk8s_expand.cluster.nodes import manifest, pod_network, roles
+from metalk8s_expand.cluster.nodes import manifest, roles
 from metalk8s_expand.commands.context import CommandContext
-from metalk8s_expand.deployments.metalk8s import proxies
+from metalk8s_expand.deployments.health import verification
+from metalk8s_expand.deployments.metalk8s import proxies, releases
 from metalk8s_expand.deployments.metalk8s.adjustments import inspection as adjustments_inspection
 from metalk8s_expand.deployments.metalk8s.adjustments import stale_etcd
 from metalk8s_expand.operations.expansion import operation
@@ -31,7 +33,8 @@ from metalk8s_expand.operations.preflight.findings import PreflightResult
 from metalk8s_expand.platform.child_process import ensure_can_fork
 from metalk8s_expand.platform.kubernetes.client import NODES_PATH
 from metalk8s_expand.platform.remote import clear_etcd
-from metalk8s_expand.platform.salt import capacity, minions, running_jobs, salt_ssh, sls_renderer
+from metalk8s_expand.platform.salt import capacity, minions, running_jobs, salt_ssh
+from metalk8s_expand.platform.salt.states import sls_renderer
 from metalk8s_expand.runs.journal import record
 from metalk8s_expand.runs.locking.rules import STOP_ANNOTATION
 from metalk8s_expand.runs.output.progress import Progress
@@ -40,7 +43,7 @@ from tests.fakes.clock import FakeClock
 from tests.fakes.cluster import FakeCluster
 from tests.fakes.etcd_members import FakeEtcd, voter
 from tests.fakes.kube import CONFIG_MAPS, PODS, FakeKube
-from tests.fakes.minions import FakeMinions
+from tests.fakes.minions import FakeMinions, certificate
 from tests.fakes.removal_cluster import ready_node
 from tests.fakes.runner import Heard, load_runner
 from tests.fakes.scripts import build_script_result
@@ -180,7 +183,9 @@ class MetalK8sCluster:
 
     def report_pod_network(self, name, status):
         conditions = self.node(name)["status"]["conditions"]
-        conditions[1:] = [{"type": pod_network.CONDITION, "status": status}] if status else []
+        conditions[1:] = (
+            [{"type": releases.NETWORK_CONDITIONS[0], "status": status}] if status else []
+        )
 
     def write_sls(self, name, source):
         (self.tree / "metalk8s" / "orchestrate" / f"{name}.sls").write_text(source)
@@ -304,7 +309,7 @@ class MetalK8sCluster:
         """Do what MetalK8s's states do. Return the failed state and its comment, or None."""
         name, host = job.node, self.hosts[job.node]
         annotations = self.node(name)["metadata"]["annotations"]
-        annotations[manifest.IN_PROGRESS_ANNOTATION] = VERSION
+        annotations[releases.IN_PROGRESS_ANNOTATION] = VERSION
         self.grains[name] = {"metalk8s": {"control_plane_ip": host.preferred_address}}
         yield from self._pause(2 if host.fails_early else host.install_s)
         if host.fails_early:
@@ -322,7 +327,7 @@ class MetalK8sCluster:
             self.events.append(("controller managers killed", name))
         if self._has_role(name, roles.INFRA) and RESTART_COREDNS_STATE not in job.no_ops:
             self.events.append(("dns restarted", name))
-        del self.node(name)["metadata"]["annotations"][manifest.IN_PROGRESS_ANNOTATION]
+        del self.node(name)["metadata"]["annotations"][releases.IN_PROGRESS_ANNOTATION]
         return None
 
     def _register_etcd(self, name):
@@ -415,6 +420,8 @@ class MetalK8sCluster:
             returns = {name: self._restart_proxy(name) for name in names}
             # During a restart, the minion is too busy to confirm that the job is still running.
             return returns if waits_if_silent else {}
+        if function == collection.FUNCTION:
+            return {name: certificate(300.0)(name) for name in names}
         if function == "ps.pkill":
             [name] = names
             self.events.append(("controller manager stopped", name))
@@ -485,9 +492,7 @@ class MetalK8sCluster:
 
     def _create_context(self):
         progress = Progress(self.opts, self.clock)
-        return CommandContext(
-            self.opts, self.clock, progress, Heard(), self.minions, lambda opts: self.context
-        )
+        return CommandContext(self.opts, self.clock, progress, Heard(), self.context)
 
     def _replace_outside_world(self, patches):
         replacements = (

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from metalk8s_expand.cluster.certificates import collection
 from metalk8s_expand.cluster.hosts.minion_key import ACCEPTED, PENDING
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.sanitize import sanitize_json
@@ -34,6 +35,8 @@ class FakeMinions:
     without_key: set[str] = field(default_factory=set)
     # The minions that ``accepted`` lists when it is called without names.
     others: list[str] = field(default_factory=list)
+    # Takes the place of ``every`` when the minions are asked for their certificates.
+    certificates: Callable[[str], Any] | None = None
 
     def accepted(self, names: Iterable[str] | None = None) -> set[str]:
         return set(self.others if names is None else names) - self.without_key
@@ -53,7 +56,10 @@ class FakeMinions:
         self.asked.append((names, function, list(arguments)))
         if len(self.asked) > self.limit:
             raise self.error
-        returns = {name: self.every(name) for name in names} if self.every else {}
+        every = self.every
+        if function == collection.FUNCTION and self.certificates:
+            every = self.certificates
+        returns = {name: every(name) for name in names} if every else {}
         returns |= {name: self.answers[name] for name in names if name in self.answers}
         # Like the real client, escape newlines and other control characters.
         return dict(sanitize_json(returns))
@@ -67,6 +73,15 @@ class FakeMinions:
         return directory == ACCEPTED and self.keys.clock.monotonic() >= self.pings_at
 
 
+def certificate(days: float) -> Callable[[str], dict[str, Any]]:
+    """Return a fake minion function that reports one certificate, expiring in ``days`` days."""
+    entry = {
+        "path": "/etc/kubernetes/pki/kubelet-client.crt", "serial": "1", "key": "fits",
+        "not_after": "2027-01-01T00:00:00Z", "seconds_left": int(days * 86400),
+    }  # fmt: skip
+    return lambda name: {"kubelet-client": entry}
+
+
 def live_minions() -> FakeMinions:
-    """Return minions that all respond to a ping."""
-    return FakeMinions(every=lambda name: True)
+    """Return minions that all respond to a ping, and whose certificates are far from expiry."""
+    return FakeMinions(every=lambda name: True, certificates=certificate(300.0))

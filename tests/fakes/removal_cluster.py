@@ -264,7 +264,7 @@ class RemovalCluster:
     def _create_context(self):
         progress = Progress(self.opts, self.clock)
         return CommandContext(
-            self.opts, self.clock, progress, Heard(), self.minions, lambda opts: self.context,
+            self.opts, self.clock, progress, Heard(), self.context,
             self.operator,
         )  # fmt: skip
 

@@ -10,12 +10,12 @@ from typing import Any
 import mock
 
 from metalk8s_expand.cluster.config import settings
+from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.nodes import manifest
 from metalk8s_expand.commands import boundary
-from metalk8s_expand.commands.context import CommandContext, Connect
+from metalk8s_expand.commands.context import CommandContext
 from metalk8s_expand.runs.output.progress import Progress
 from tests.extension import ROOT
-from tests.fakes.minions import FakeMinions
 from tests.fakes.nodes import READY
 from tests.fakes.operator import FakeOperator
 
@@ -55,10 +55,16 @@ class RunnerCalls:
             self._plugin = load_runner(ctx.opts, lambda: self.ctx)
 
     @classmethod
-    def on(cls, opts: Mapping[str, Any], clock: Any, connect: Connect) -> RunnerCalls:
+    def on(
+        cls, opts: Mapping[str, Any], clock: Any, connect: Callable[..., ClusterContext]
+    ) -> RunnerCalls:
         """Return a runner for the cluster that ``connect`` returns. Its events are recorded."""
         progress = Progress(opts, clock)
-        return cls(CommandContext(opts, clock, progress, Heard(), minions(), connect))  # type: ignore[arg-type]
+        return cls(CommandContext(opts, clock, progress, Heard(), connect(opts)))  # type: ignore[arg-type]
+
+    @property
+    def minions(self) -> Any:
+        return self.ctx.cluster.minions()
 
     def asking(self, operator: FakeOperator) -> RunnerCalls:
         """Return a copy that behaves as if this operator called it with ``salt-run``."""
@@ -104,20 +110,6 @@ class Heard:
     def fire(self, tag: str, payload: Mapping[str, Any]) -> bool:
         self.events.append((tag, payload))
         return True
-
-
-def certificate(days: float) -> Callable[[str], dict[str, Any]]:
-    """Return a fake minion function that reports one certificate, expiring in ``days`` days."""
-    entry = {
-        "path": "/etc/kubernetes/pki/kubelet-client.crt", "serial": "1", "key": "fits",
-        "not_after": "2027-01-01T00:00:00Z", "seconds_left": int(days * 86400),
-    }  # fmt: skip
-    return lambda name: {"kubelet-client": entry}
-
-
-def minions() -> FakeMinions:
-    """Return minions whose certificates are far from expiry."""
-    return FakeMinions(every=certificate(300.0))
 
 
 def node(name: str, deployed: bool = True) -> dict[str, Any]:

@@ -15,6 +15,7 @@ from metalk8s_expand.operations.expansion import workflow
 from metalk8s_expand.operations.preflight.findings import PreflightResult
 from metalk8s_expand.platform.salt import running_jobs
 from metalk8s_expand.runs.reports.report import NodeReport
+from tests.fakes.minions import live_minions
 from tests.fakes.runner import PILLAR, RunnerCalls, node
 
 MakeRunner = Callable[..., RunnerCalls]
@@ -29,9 +30,19 @@ WITHOUT_SSH: dict[str, Any] = {
 }
 
 
-def unreachable(opts: Any) -> ClusterContext:
-    """Fail the test if the cluster is contacted, which an invalid pillar must prevent."""
-    raise AssertionError("the API was contacted")
+def unreachable(opts: Any, error: Exception | None = None) -> ClusterContext:
+    """Return a cluster with live minions, whose API raises ``error`` or else fails the test."""
+    minions = live_minions()
+
+    class WithoutApi(ClusterContext):
+        @property
+        def kube(self) -> Any:
+            raise error or AssertionError("the API was contacted")
+
+        def minions(self) -> Any:
+            return minions
+
+    return WithoutApi(opts)
 
 
 BOOTSTRAP = """\

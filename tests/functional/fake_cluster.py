@@ -9,16 +9,13 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Mapping
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from metalk8s_expand.cluster.certificates import inspection as certificates_inspection
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.commands.context import CommandContext
 from tests.fakes.cluster import FakeCluster
 from tests.fakes.kube import FakeKube
-from tests.fakes.runner import minions
 
 COREDNS = {
     "metadata": {"name": "coredns"},
@@ -49,12 +46,6 @@ def install() -> None:
         return FakeCluster(opts, FileKube(Path(opts["metalk8s_expand"]["kubeconfig"])))
 
     ClusterContext.from_opts = from_opts  # type: ignore[assignment,method-assign]
-    real_from_opts = CommandContext.from_opts
-
-    def with_fake_minions(opts: Mapping[str, Any]) -> CommandContext:
-        return replace(real_from_opts(opts), minions=minions())  # type: ignore[arg-type]
-
-    CommandContext.from_opts = with_fake_minions  # type: ignore[assignment,method-assign]
     certificates_inspection.inspect_master_certificate = lambda kubeconfig, context, clock: {}  # type: ignore[assignment]
 
 

@@ -7,7 +7,7 @@ import json
 import pytest
 
 from metalk8s_expand.platform.salt.saltenv import ORCHESTRATION
-from metalk8s_expand.platform.salt.sls_renderer import open_renderer
+from metalk8s_expand.platform.salt.states.sls_renderer import open_renderer
 from tests.fakes.metalk8s_cluster import VERSION, MetalK8sCluster, read_deployment
 from tests.functional.metalk8s_releases import RELEASES, write_tree
 

@@ -21,8 +21,7 @@ from typing import Any
 from metalk8s_expand.deployments.standalone.host import fence
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import ExpandError
-from metalk8s_expand.platform.kubernetes.client import Kube
-from metalk8s_expand.platform.kubernetes.lease import LeaseClient
+from metalk8s_expand.platform.kubernetes.client import Kube, LeaseClient
 from metalk8s_expand.runs.locking.holder import describe_this_process
 from metalk8s_expand.runs.locking.lock import Lock, acquire
 

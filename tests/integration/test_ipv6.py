@@ -11,15 +11,15 @@ from typing import Any
 
 import pytest
 
-from metalk8s_expand.cluster import verification
-from metalk8s_expand.cluster.access import build_access
 from metalk8s_expand.cluster.config import settings
+from metalk8s_expand.cluster.context import build_etcd_client
 from metalk8s_expand.cluster.etcd import members as etcd_members
 from metalk8s_expand.cluster.etcd.members import find_by_peer_url
 from metalk8s_expand.cluster.etcd.snapshots import gateway_download, grpc_download
 from metalk8s_expand.cluster.etcd.snapshots.gateway_download import is_local
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.cluster.nodes.node_addresses import get_internal_ip
+from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.operations.registration import node_registration
 from metalk8s_expand.platform.clock import Clock, Wait, retry_until
 from metalk8s_expand.platform.kubernetes.client import Kube
@@ -92,13 +92,11 @@ def test_registered_node_is_found_at_the_canonical_address(server: ApiServer) ->
 
 @pytest.mark.parametrize("reported", ["::1", "0:0:0:0:0:0:0:1"])
 def test_etcd_client_uses_the_address_that_the_node_reports(first: Host, reported: str) -> None:
-    access = build_access(
-        Kube("https://[::1]:6443", None, {}, 1.0), [etcd_node(reported)], first.site.credentials()
-    )
-    assert access.etcd is not None
-    assert access.etcd.urls == ("https://[::1]:2379",)
-    assert verification.find_etcd_problems(access.etcd) == []
-    member = find_by_peer_url(access.etcd.members(), etcd_members.format_peer_url(reported))
+    etcd = build_etcd_client([etcd_node(reported)], first.site.credentials())
+    assert etcd is not None
+    assert etcd.urls == ("https://[::1]:2379",)
+    assert verification.find_etcd_problems(etcd) == []
+    member = find_by_peer_url(etcd.members(), etcd_members.format_peer_url(reported))
     assert member is not None
     assert (member.name, member.client_url) == ("host-1", "https://[::1]:2379")
 

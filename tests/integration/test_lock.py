@@ -22,8 +22,7 @@ import pytest
 from metalk8s_expand.deployments.standalone.host import fence
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import LockedError
-from metalk8s_expand.platform.kubernetes.client import Kube
-from metalk8s_expand.platform.kubernetes.lease import LeaseClient
+from metalk8s_expand.platform.kubernetes.client import Kube, LeaseClient
 from metalk8s_expand.platform.kubernetes.metadata import LEASE_NAME, LEASE_NAMESPACE
 from metalk8s_expand.runs.locking import lock
 from metalk8s_expand.runs.locking.holder import describe_this_process

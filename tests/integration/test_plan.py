@@ -17,11 +17,10 @@ import pytest
 import yaml
 from saltfactories.manager import FactoriesManager
 
-from metalk8s_expand.cluster import verification
-from metalk8s_expand.cluster.access import ClusterAccess
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd.members import Member
 from metalk8s_expand.cluster.nodes import manifest
+from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.platform.errors import ConflictError, UnreachableError
 from tests.fakes.etcd_members import FakeEtcd
 from tests.integration.apiserver import ApiServer
@@ -170,7 +169,7 @@ def test_plan_of_changed_cluster_is_rejected(master: Master) -> None:
     etcd: Any = FakeEtcd(member)
     with (
         mock.patch.object(verification, "find_etcd_problems", return_value=[]),
-        mock.patch.object(ClusterContext, "access", lambda self: ClusterAccess(self.kube, etcd)),
+        mock.patch.object(ClusterContext, "connect_etcd", return_value=etcd),
     ):
         digest = master.commands.plan("plan-w")["digest"]
         assert master.commands.plan("plan-w")["digest"] == digest

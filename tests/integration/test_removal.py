@@ -204,9 +204,7 @@ def test_removal_executes_all_steps_and_second_removal_is_empty(
                 def remove(options: RemovalOptions) -> dict[str, Any]:
                     clock = Clock()
                     progress = Progress(world.opts, clock)
-                    ctx = CommandContext(
-                        world.opts, clock, progress, None, None, lambda opts: world
-                    )  # type: ignore[arg-type]
+                    ctx = CommandContext(world.opts, clock, progress, None, world)  # type: ignore[arg-type]
                     return lifecycle.run_action(ctx, RemoveNode(leaving.name, options))
 
                 with pytest.raises(ConflictError, match="refused"):

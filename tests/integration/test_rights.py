@@ -17,10 +17,10 @@ import pytest
 import yaml
 from saltfactories.manager import FactoriesManager
 
-from metalk8s_expand.cluster import verification
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.hosts import roster
 from metalk8s_expand.cluster.nodes import roles
+from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.deployments.metalk8s import references
 from metalk8s_expand.deployments.metalk8s.registry import list_archives
 from metalk8s_expand.deployments.metalk8s.volumes import list_storage_volumes

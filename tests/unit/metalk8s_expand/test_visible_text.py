@@ -27,8 +27,9 @@ from metalk8s_expand.platform.errors import (
 )
 from metalk8s_expand.platform.kubernetes import api
 from metalk8s_expand.platform.kubernetes.client import Kube
-from metalk8s_expand.platform.salt import cache, minions, orchestration_result
+from metalk8s_expand.platform.salt import cache, minions
 from metalk8s_expand.platform.salt.keys import Keys
+from metalk8s_expand.platform.salt.states import orchestration_result
 from metalk8s_expand.platform.sanitize import escape_control_chars, escape_lines, sanitize_json
 from metalk8s_expand.platform.ssh import command, host_keys
 from metalk8s_expand.runs.journal import record as journal_record
@@ -270,7 +271,7 @@ def test_report_that_is_read_back_is_escaped(tmp_path: Path) -> None:
                    "error": {"text": "node w-1: \x1b[2J", "node": "w-1"}, "state": None}],
     }  # fmt: skip
     cache.save_report(opts, data)
-    ctx = CommandContext(opts, FakeClock(), None, None, None, lambda opts: None)  # type: ignore[arg-type,return-value]
+    ctx = CommandContext(opts, FakeClock(), None, None, None)  # type: ignore[arg-type,return-value]
     text = report.report(ctx, None)["text"]
     # The name of the node is in the table and in front of its failure.
     assert text.count(r"\x1b") == 5

@@ -8,7 +8,6 @@ from contextlib import contextmanager
 from functools import cached_property
 from typing import Any
 
-from metalk8s_expand.cluster.access import ClusterAccess, build_access
 from metalk8s_expand.cluster.config import settings
 from metalk8s_expand.cluster.config.cluster_defaults import complete_settings
 from metalk8s_expand.cluster.config.cluster_values import SourcedValue
@@ -17,11 +16,11 @@ from metalk8s_expand.cluster.config.sources import (
     read_cluster_configuration,
     read_complete_declaration,
 )
-from metalk8s_expand.cluster.etcd.client import Etcd
-from metalk8s_expand.cluster.etcd.members import Member
+from metalk8s_expand.cluster.etcd.client import Credentials, Etcd
+from metalk8s_expand.cluster.etcd.members import Member, format_client_url
 from metalk8s_expand.cluster.nodes import roles
-from metalk8s_expand.cluster.nodes.manifest import VERSION_LABEL
-from metalk8s_expand.cluster.nodes.observed import infer_spec
+from metalk8s_expand.cluster.nodes.manifest import VERSION_LABEL, infer_spec
+from metalk8s_expand.cluster.nodes.node_addresses import get_internal_ip
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.platform.errors import ExpandError, SettingsError, UnreachableError
 from metalk8s_expand.platform.hints import (
@@ -29,9 +28,8 @@ from metalk8s_expand.platform.hints import (
     build_command,
 )
 from metalk8s_expand.platform.kubernetes.api import FORBIDDEN
-from metalk8s_expand.platform.kubernetes.client import Kube
+from metalk8s_expand.platform.kubernetes.client import Kube, LeaseClient
 from metalk8s_expand.platform.kubernetes.kubeconfig import find_kubeconfig
-from metalk8s_expand.platform.kubernetes.lease import LeaseClient
 from metalk8s_expand.platform.kubernetes.metadata import (
     SYSTEM_NAMESPACE,
     get_annotations,
@@ -164,20 +162,17 @@ class ClusterContext:
     def keys(self) -> Keys:
         return Keys(self.opts)
 
-    def access(self) -> ClusterAccess:
-        """Return the Kubernetes client, and an etcd client for the current etcd Nodes."""
-        etcd_nodes = self.kube.nodes(roles.format_label_key(roles.ETCD))
-        access = build_access(self.kube, etcd_nodes)
-        if access.etcd and self._member_caches:
-            access.etcd.member_cache = self._member_caches[-1]
-        return access
-
     def connect_etcd(self, nodes: Sequence[NodeObject] | None = None) -> Etcd | None:
         """Return a client for the etcd Nodes, or None if none of them has reported an address.
 
         With ``nodes``, only the etcd Nodes among them are contacted, and nothing is cached.
         """
-        return (self.access() if nodes is None else build_access(self.kube, nodes)).etcd
+        if nodes is not None:
+            return build_etcd_client(nodes)
+        etcd = build_etcd_client(self.kube.nodes(roles.format_label_key(roles.ETCD)))
+        if etcd and self._member_caches:
+            etcd.member_cache = self._member_caches[-1]
+        return etcd
 
     def list_members(self) -> list[Member] | None:
         """Return etcd's members with their health, or None if etcd is unavailable."""
@@ -204,3 +199,16 @@ class ClusterContext:
                 yield
         finally:
             self._member_caches.pop()
+
+
+def build_etcd_client(
+    nodes: Sequence[NodeObject], credentials: Credentials | None = None
+) -> Etcd | None:
+    """Return a client for the etcd Nodes among ``nodes``, or None if none has an InternalIP."""
+    urls = []
+    for node_obj in nodes:
+        if roles.format_label_key(roles.ETCD) not in get_labels(node_obj):
+            continue
+        if address := get_internal_ip(node_obj):
+            urls.append(format_client_url(address))
+    return Etcd(urls, credentials) if urls else None

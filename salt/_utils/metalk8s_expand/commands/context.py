@@ -1,25 +1,16 @@
-"""The dependencies of a runner command: the master's options, the cluster, the clock and output.
-
-"The declaration" is the operator's configuration in the pillar under ``metalk8s_expand``, which
-lists the nodes that the cluster should have.
-
-Commands that change the cluster also use ``exclusive_run``, which adds the cluster-wide lock, the
-journal (the ConfigMap that records the command's progress), signal handling and Salt events.
-"""
+"""The dependencies of a runner command: the master's options, the cluster, the clock and output."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import cached_property
 from typing import Any, TypeVar
 
 from metalk8s_expand.cluster.config.settings import Settings
-from metalk8s_expand.cluster.config.sources import read_complete_declaration, read_raw_declaration
+from metalk8s_expand.cluster.config.sources import read_raw_declaration
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.commands.boundary import is_called_by_operator, prints_for_terminal
-from metalk8s_expand.deployments.metalk8s.address_families import ensure_families_supported
-from metalk8s_expand.deployments.standalone.roles import ensure_roles_supported
+from metalk8s_expand.deployments.resolver import ensure_deployable
 from metalk8s_expand.operations.expansion.request import ExpandRequest
 from metalk8s_expand.platform.clock import Clock, TickingClock
 from metalk8s_expand.platform.console import terminal
@@ -27,9 +18,8 @@ from metalk8s_expand.platform.console.salt_output import build_printable_result,
 from metalk8s_expand.platform.console.terminal import OperatorTerminal
 from metalk8s_expand.platform.console.text import Block
 from metalk8s_expand.platform.errors import SettingsError, StoppedError
-from metalk8s_expand.platform.salt import saltenv
+from metalk8s_expand.platform.hints import Hint, Text
 from metalk8s_expand.platform.salt.event_bus import EventBus
-from metalk8s_expand.platform.salt.minions import Minions
 from metalk8s_expand.platform.salt_calls.terminal_logs import hide_routine_logs
 from metalk8s_expand.platform.sanitize import escape_lines
 from metalk8s_expand.runs.output.progress import Progress
@@ -37,7 +27,6 @@ from metalk8s_expand.runs.output.progress import Progress
 # What a runner function returns to Salt. The keys depend on the command.
 Result = dict[str, Any]
 Data = TypeVar("Data", bound=Mapping[str, Any])
-Connect = Callable[[Mapping[str, Any]], ClusterContext]
 CONFIRMATION_PROMPT = "Do you want to perform these actions? Only 'yes' is accepted: "
 YES = "yes"
 
@@ -53,10 +42,7 @@ class CommandContext:
     progress: Progress
     # The master's event bus.
     bus: EventBus
-    # Runs Salt functions on minions.
-    minions: Minions
-    # Creates the cluster clients from ``opts``. Use the ``cluster`` property instead.
-    connect: Connect
+    cluster: ClusterContext
     # The terminal on which ``confirm=True`` prompts.
     operator: OperatorTerminal = field(default_factory=OperatorTerminal)
 
@@ -70,17 +56,8 @@ class CommandContext:
             TickingClock(Clock(), progress.tick),
             progress,
             EventBus(opts),
-            Minions(opts),
-            ClusterContext.from_opts,
+            ClusterContext.from_opts(opts),
         )
-
-    @cached_property
-    def cluster(self) -> ClusterContext:
-        """Return the cluster's clients, which are created on first use.
-
-        That way, mistakes in the pillar can be reported even if the API server is unreachable.
-        """
-        return self.connect(self.opts)
 
     def declaration(self) -> Settings:
         """Parse the ``metalk8s_expand`` pillar without making any Kubernetes API request.
@@ -98,9 +75,8 @@ class CommandContext:
 
         Raises SettingsError if the pillar is invalid or contradicts the cluster.
         """
-        # The lambda delays connecting, so that mistakes in the declaration are reported first.
-        declared = read_complete_declaration(self.opts, lambda: self.cluster.version())  # noqa: PLW0108
-        self._ensure_deployable(declared)
+        declared = self.cluster.settings()
+        ensure_deployable(self.cluster, declared)
         return declared
 
     def resolve(self, request: ExpandRequest) -> tuple[Settings, tuple[str, ...] | None]:
@@ -109,26 +85,15 @@ class CommandContext:
         Return the resulting settings and the names of the selected nodes (None for all).
         """
         settings, names = request.resolve(self.settings())
-        self._ensure_deployable(settings)
+        ensure_deployable(self.cluster, settings)
         return settings, names
-
-    def _ensure_deployable(self, settings: Settings) -> None:
-        ensure_families_supported(self._is_deployed_by_metalk8s, settings)
-        ensure_roles_supported(self._is_standalone, settings)
-
-    def _is_standalone(self, version: str) -> bool:
-        # A missing saltenv is neither MetalK8s's nor standalone. The plan reports it.
-        return self.cluster.files.has_sls(saltenv.RENEWAL, saltenv.format_saltenv(version))
-
-    def _is_deployed_by_metalk8s(self, version: str) -> bool:
-        return self.cluster.uses_metalk8s(version)
 
     @property
     def renders_text(self) -> bool:
         """Return whether the result should be rendered as text instead of returned as data."""
         return prints_for_terminal(self.opts)
 
-    def ensure_can_prompt(self, hint: str) -> None:
+    def ensure_can_prompt(self, hint: Text) -> None:
         """Raise SettingsError with this hint unless an operator can be prompted on a terminal.
 
         Reactors, orchestrations, scheduled calls and jobs have no operator, even if their process
@@ -141,13 +106,15 @@ class CommandContext:
             raise SettingsError(
                 f"confirm=True asks on the terminal, and {obstacle}, so nothing was changed",
                 code="no-terminal",
-                hint=f"{hint}; or give the command a terminal, with kubectl exec --stdin --tty",
+                hint=Hint(
+                    hint, "; or give the command a terminal, with kubectl exec --stdin --tty"
+                ),
             )
 
     def confirm_plan(self, command: str, plan: Sequence[Block]) -> None:
         """Show the plan on the terminal, and raise StoppedError unless the operator types "yes".
 
-        Call this before acquiring the cluster-wide lock, because the operator may walk away. The
+        Call this before acquiring the lock, because the operator may walk away. The
         time spent at the prompt does not count toward the command's reported duration.
         """
         width = min(self.operator.columns, terminal.MAX_WIDTH)

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
 from itertools import chain
 
-from metalk8s_expand.cluster import pod_subnets, verification
 from metalk8s_expand.cluster.certificates import expiry
 from metalk8s_expand.cluster.certificates.collection import summarize_expiry
 from metalk8s_expand.cluster.certificates.expiry import CertificatesByNode
@@ -26,6 +26,8 @@ from metalk8s_expand.cluster.nodes.node_addresses import get_internal_ip
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.commands.report import list_recent_runs
+from metalk8s_expand.deployments.health import pod_subnets, verification
+from metalk8s_expand.deployments.resolver import resolve_deployment
 from metalk8s_expand.operations.expansion.planning.node_diagnosis import (
     find_unfinished_deployments,
     read_unfinished_deployments,
@@ -63,7 +65,7 @@ from metalk8s_expand.platform.problems import (
     serialize_texts,
     to_problem,
 )
-from metalk8s_expand.platform.salt import cache, minions, saltenv
+from metalk8s_expand.platform.salt import cache, minions
 from metalk8s_expand.platform.salt.master import get_master_node
 from metalk8s_expand.platform.salt_calls.terminal_logs import hide_logs_from_terminal
 
@@ -111,7 +113,9 @@ def health(
     problems += proxy_problems + proxies.find_redundancy_problems(deployed_names)
 
     saltenvs = get_saltenvs(observed)
-    certificates = read_certificates(ctx.opts, ctx.minions, deployed_names, saltenvs, ctx.clock)
+    certificates = read_certificates(
+        ctx.opts, ctx.cluster.minions(), deployed_names, saltenvs, ctx.clock
+    )
     renewal = _read_renewal_method(ctx)
     problems += expiry.find_problems(certificates, settings.certificates, renewal)
     problems += expiry.find_missing_certificates(certificates, saltenvs)
@@ -299,13 +303,8 @@ def _read_renewal_method(ctx: CommandContext) -> expiry.Renewal:
     if sourced_version is None:
         return expiry.Renewal(locate_document=locate_document)
     version = sourced_version.items[0]
-    uses_metalk8s = ctx.cluster.uses_metalk8s(version)
-    return expiry.Renewal(
-        saltenv.format_saltenv(version),
-        uses_metalk8s,
-        get_master_node(ctx.opts),
-        locate_document=locate_document,
-    )
+    renewal = resolve_deployment(ctx.cluster, version).describe_renewal(ctx.cluster, version)
+    return replace(renewal, master=get_master_node(ctx.opts), locate_document=locate_document)
 
 
 def _build_hint(

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from metalk8s_expand.cluster.config import arguments
 from metalk8s_expand.cluster.config.settings import INVALID_ARGUMENTS_MESSAGE, Settings
 from metalk8s_expand.cluster.hosts import roster
-from metalk8s_expand.cluster.nodes.observed import infer_spec
+from metalk8s_expand.cluster.nodes.manifest import infer_spec
 from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.operations.expansion.request import parse_node_name
 from metalk8s_expand.operations.status.node_logs import LogPart, LogsData, Transport, sanitize_logs
@@ -28,8 +28,8 @@ from metalk8s_expand.platform.problems import (
     to_problem,
 )
 from metalk8s_expand.platform.remote import read_logs
-from metalk8s_expand.platform.salt import orchestration_result
 from metalk8s_expand.platform.salt.minions import Minions
+from metalk8s_expand.platform.salt.states import orchestration_result
 from metalk8s_expand.platform.ssh.scripts import build_ssh_hint, run_script
 from metalk8s_expand.platform.ssh.target import Target
 
@@ -56,7 +56,7 @@ def logs(ctx: CommandContext, node: object, lines: object) -> Result:
     data = fetch_node_logs(
         name,
         max_lines,
-        ctx.minions,
+        ctx.cluster.minions(),
         lambda: _build_ssh_target(ctx, settings, name),
         settings.ssh_timeout,
     )
@@ -64,7 +64,7 @@ def logs(ctx: CommandContext, node: object, lines: object) -> Result:
 
 
 def _ensure_node_exists(ctx: CommandContext, settings: Settings, name: str) -> None:
-    minions = ctx.minions
+    minions = ctx.cluster.minions()
     # The Kubernetes API is queried last, because it may be down.
     if name in settings.nodes or minions.accepted([name]) or ctx.cluster.kube.node(name):
         return

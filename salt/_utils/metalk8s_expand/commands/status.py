@@ -115,7 +115,7 @@ def status(ctx: CommandContext, follow: bool = False, with_certificates: bool = 
             _add_problems(configuration, proxy_problems)
             saltenvs = get_saltenvs(observed)
             by_node = read_certificates(
-                ctx.opts, ctx.minions, list_deployed_nodes(observed), saltenvs, ctx.clock
+                ctx.opts, ctx.cluster.minions(), list_deployed_nodes(observed), saltenvs, ctx.clock
             )
             certificates = summarize_expiry(by_node, saltenvs)
         inspected_saltenvs = inspector.collect()

@@ -6,6 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from metalk8s_expand.cluster.certificates.expiry import Renewal
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.deployments.host_profile import HostProfile, HostRequirements
@@ -44,6 +45,10 @@ class Deployment(ABC):
         self, cluster: ClusterContext, version: str, node: str, read_pillar: PillarReader
     ) -> str:
         """Return an image with a shell and ``wget`` that the node can run without the internet."""
+
+    @abstractmethod
+    def describe_renewal(self, cluster: ClusterContext, version: str) -> Renewal:
+        """Return how an operator renews the certificates of this version."""
 
     @abstractmethod
     def find_pending_proxies(self, cluster: ClusterContext) -> list[str]:

@@ -10,14 +10,15 @@ from typing import Any
 import mock
 import pytest
 
-from metalk8s_expand.cluster import verification
-from metalk8s_expand.cluster.access import ClusterAccess, build_access
+from metalk8s_expand.cluster.context import ClusterContext, build_etcd_client
 from metalk8s_expand.cluster.etcd.members import Alarm, Member
 from metalk8s_expand.cluster.nodes import manifest, roles
 from metalk8s_expand.cluster.nodes.spec import NodeSpec, SshSpec
+from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.platform.errors import DeployError, QuorumError
 from metalk8s_expand.platform.problems import serialize_texts
 from tests.fakes.clock import FakeClock
+from tests.fakes.cluster import FakeCluster
 from tests.fakes.etcd_members import FakeEtcd, dead_etcd, voter
 from tests.fakes.kube import FakeKube
 from tests.fakes.nodes import READY, infra
@@ -34,16 +35,16 @@ def stored(node: NodeSpec) -> dict[str, Any]:
     return {**manifest.build_manifest(node), "status": copy.deepcopy(READY)}
 
 
-def access(kube: FakeKube, *members: Member) -> ClusterAccess:
-    return ClusterAccess(kube, FakeEtcd(*members))  # type: ignore[arg-type]
+def access(kube: FakeKube, *members: Member) -> ClusterContext:
+    return FakeCluster({}, kube, FakeEtcd(*members))  # type: ignore[arg-type]
 
 
-def dead(kube: FakeKube) -> ClusterAccess:
-    return ClusterAccess(kube, dead_etcd())  # type: ignore[arg-type]
+def dead(kube: FakeKube) -> ClusterContext:
+    return FakeCluster({}, kube, dead_etcd())  # type: ignore[arg-type]
 
 
-def alone(kube: FakeKube) -> ClusterAccess:
-    return ClusterAccess(kube, None)
+def alone(kube: FakeKube) -> ClusterContext:
+    return FakeCluster({}, kube, None)
 
 
 def agent(name: str, on: str, ready: str = "True", **metadata: Any) -> dict[str, Any]:
@@ -132,7 +133,7 @@ class TestNode:
         ],
     )
     def test_unhealthy_member_is_a_problem(
-        self, make: Callable[[FakeKube], ClusterAccess], words: str
+        self, make: Callable[[FakeKube], ClusterContext], words: str
     ) -> None:
         kube = FakeKube(stored(ETCD))
         kube.put_static_pods("e-1", "etcd")
@@ -167,7 +168,8 @@ class TestNode:
         kube = FakeKube(stored(MASTER))
         kube.put_static_pods("m-1", "kube-apiserver", "kube-controller-manager", "kube-scheduler")
         kube.put_slice("default", "kubernetes", {"endpoints": [{"addresses": ["127.0.0.1"]}]})
-        clients = ClusterAccess(kube, None, str(tmp_path / "missing"))
+        clients = ClusterContext({}, kube)
+        clients.ca_path = str(tmp_path / "missing")
         [problem] = verification.find_node_problems(clients, MASTER)
         assert str(problem).startswith("the API server at 127.0.0.1:6443 does not respond")
 
@@ -175,7 +177,8 @@ class TestNode:
         kube = FakeKube(stored(MASTER))
         kube.put_slice("default", "kubernetes", {"endpoints": [{"addresses": ["192.0.2.1"]}]})
         kube.put_slice("default", "kubernetes", {"endpoints": None})
-        clients = ClusterAccess(kube, None, str(tmp_path / "missing"))
+        clients = ClusterContext({}, kube)
+        clients.ca_path = str(tmp_path / "missing")
         assert any(
             "lack 127.0.0.1" in str(problem)
             for problem in verification.find_node_problems(clients, MASTER)
@@ -248,7 +251,7 @@ class TestCluster:
         [(alone, "no Node has the etcd role"), (dead, "no etcd member answers")],
     )
     def test_unreachable_cluster_is_a_problem(
-        self, make: Callable[[FakeKube], ClusterAccess], words: str
+        self, make: Callable[[FakeKube], ClusterContext], words: str
     ) -> None:
         [problem] = verification.find_cluster_problems(make(FakeKube()))
         assert words in str(problem)
@@ -379,13 +382,13 @@ class TestAccess:
             item("c", "node-role.kubernetes.io/node", ("InternalIP", "192.0.2.3")),
             item("d", label, ("InternalIP", "192.0.2.4")),
         ]
-        clients = build_access(FakeKube(), nodes)
-        assert clients.etcd is not None
-        assert clients.etcd.urls == ("https://192.0.2.1:2379", "https://192.0.2.4:2379")
+        etcd = build_etcd_client(nodes)
+        assert etcd is not None
+        assert etcd.urls == ("https://192.0.2.1:2379", "https://192.0.2.4:2379")
 
     @pytest.mark.parametrize("nodes", [[], [{}], [{"metadata": {"labels": None}, "status": None}]])
     def test_cluster_without_members_has_no_etcd_client(self, nodes: list[dict[str, Any]]) -> None:
-        assert build_access(FakeKube(), nodes).etcd is None
+        assert build_etcd_client(nodes) is None
 
 
 class TestBrokenMember:

@@ -9,8 +9,8 @@ from typing import Any
 import mock
 import pytest
 
-from metalk8s_expand.platform.kubernetes.lease import LeaseClient
-from metalk8s_expand.platform.kubernetes.timestamps import format_micro_time
+from metalk8s_expand.platform.kubernetes.client import LeaseClient
+from metalk8s_expand.platform.kubernetes.metadata import format_micro_time
 from metalk8s_expand.runs.locking.holder import (
     choose_run_id,
     describe_this_process,

@@ -20,8 +20,8 @@ from metalk8s_expand.platform.hints import (
     join_hints,
     serialize_commands,
 )
-from metalk8s_expand.platform.salt import orchestration_result
 from metalk8s_expand.platform.salt.minions import BATCH_SIZE, NO_KEY, NO_RESPONSE, Minions
+from metalk8s_expand.platform.salt.states import orchestration_result
 from metalk8s_expand.platform.sanitize import sanitize_json
 
 log = logging.getLogger(__name__)

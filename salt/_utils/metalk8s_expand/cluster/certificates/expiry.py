@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import json
 import shlex
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass
 from typing import TypedDict
 
@@ -19,7 +18,6 @@ from metalk8s_expand.platform.hints import (
 from metalk8s_expand.platform.parsing import scalars
 from metalk8s_expand.platform.parsing.reader import Reader
 from metalk8s_expand.platform.problems import Problem, to_problem
-from metalk8s_expand.platform.salt.saltenv import METALK8S_RENEWAL, RENEWAL
 
 # The certificates of one node, by purpose.
 NodeCertificates = Mapping[str, CertificateEntry]
@@ -50,8 +48,6 @@ _KNOWN_PURPOSES = {
 }
 # Every deployed node has one of these: the first without MetalK8s, the second with it.
 _KUBELET_CLIENT_PURPOSES = ("kubelet-client", files.KUBELET_KUBECONFIG)
-# MetalK8s renews these kubeconfigs together with its other certificates.
-_METALK8S_KUBECONFIG_PATHS = {f"/etc/{name}" for name in files.METALK8S_KUBECONFIGS.values()}
 
 DAY_S = 86_400
 MAX_THRESHOLD_DAYS = 3_650
@@ -74,45 +70,28 @@ class ExpirySummary(TypedDict, total=False):
 class Renewal:
     """The facts about a cluster that are needed to tell an operator how to renew a certificate."""
 
-    # The saltenv of the cluster's version, or None if the cluster does not record its version.
-    saltenv: str | None = None
-    # Whether MetalK8s's states renew the certificates, rather than this project's.
-    uses_metalk8s: bool = False
+    # Takes a node and a certificate's path. None if the cluster's deployment is unknown.
+    build_command: Callable[[str, str], Command] | None = None
+    # The paths of the kubeconfigs that this command renews too.
+    kubeconfigs: Collection[str] = ()
+    # Where the rotation of a CA is explained, if not in our own documentation.
+    authority_guide: str = ""
     # The node that runs the Salt master.
     master: str = "BOOTSTRAP"
     # Returns where a documentation file, such as ``docs/security.md``, is installed.
     locate_document: Callable[[str], str] = lambda name: name
 
     def format_hint(self, node: str, purpose: str, path: str) -> Text | None:
-        """Return the command that renews a certificate, or a pointer to the documentation.
-
-        Without a saltenv, it is unknown whose states renew certificates, so there is no command.
-        """
+        """Return the command that renews a certificate, or a pointer to the documentation."""
         if purpose in _CA_PURPOSES:
-            if self.uses_metalk8s:
-                return "see MetalK8s's documentation"
-            return f"see {self.locate_document('docs/standalone.md')}"
-
-        is_renewed_by_metalk8s = self.uses_metalk8s and path in _METALK8S_KUBECONFIG_PATHS
-        if purpose in _KUBECONFIG_PURPOSES and not is_renewed_by_metalk8s:
+            guide = self.authority_guide or self.locate_document("docs/standalone.md")
+            return f"see {guide}"
+        if purpose in _KUBECONFIG_PURPOSES and path not in self.kubeconfigs:
             return f"see {self.locate_document('docs/security.md')}"
-
-        if self.saltenv is None:
+        if self.build_command is None:
             return None
-        if not self.uses_metalk8s:
-            return Hint(
-                "renew it: ",
-                Command(f"salt-run state.orchestrate {RENEWAL} saltenv={self.saltenv}"),
-            )
         target = self.master if node == MASTER else node
-        pillar = json.dumps({"orchestrate": {"target": target, "certificates": [path]}})
-        return Hint(
-            "renew it: ",
-            Command(
-                f"salt-run state.orchestrate {METALK8S_RENEWAL} saltenv={self.saltenv}"
-                f" pillar={shlex.quote(pillar)}"
-            ),
-        )
+        return Hint("renew it: ", self.build_command(target, path))
 
 
 @dataclass(frozen=True)

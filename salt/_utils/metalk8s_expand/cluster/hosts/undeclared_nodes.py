@@ -1,21 +1,31 @@
-"""Find the SSH settings of nodes that the pillar does not list, such as those of MetalK8s's UI."""
+"""Find the SSH settings of nodes that the pillar does not list, such as those of MetalK8s's UI.
+
+Their Node is the only record of their address. A rollback or a forced removal deletes it without
+resetting the host, so its manifest is saved in the master's cache for a later ``remove_node``.
+"""
 
 from __future__ import annotations
 
 import copy
-from collections.abc import Collection
+import json
+import logging
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from dataclasses import replace
+from pathlib import Path
+from typing import Any, cast
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.cluster.hosts import former_hosts
-from metalk8s_expand.cluster.nodes import roles, ssh_annotations
-from metalk8s_expand.cluster.nodes.observed import infer_spec
+from metalk8s_expand.cluster.nodes import manifest, roles, ssh_annotations
+from metalk8s_expand.cluster.nodes.manifest import infer_spec
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.platform.kubernetes.metadata import get_annotations, get_labels, get_name
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.parsing import scalars
+from metalk8s_expand.platform.salt import cache
+
+log = logging.getLogger(__name__)
 
 
 def find_nodes(
@@ -34,10 +44,40 @@ def find_nodes(
             scalars.node_name(name)
         except scalars.InvalidValueError:
             continue
-        node_obj = existing.get(name) or former_hosts.load_manifest(cluster.opts, name)
+        node_obj = existing.get(name) or load_manifest(cluster.opts, name)
         if node_obj and roles.BOOTSTRAP not in roles.parse_roles(get_labels(node_obj)):
             found[name] = _describe_node(node_obj, declared)
     return found
+
+
+def save_manifest(opts: Mapping[str, Any], node: NodeSpec) -> None:
+    """Save the Node manifest of ``node``, which includes its SSH settings, in the master's cache.
+
+    This allows the host to be reached and reset after its Node has been deleted. A failure is only
+    logged: the operator can still supply the address by adding the node to the pillar.
+    """
+    path = locate_manifest(opts, node.name)
+    content = json.dumps(manifest.build_manifest(node))
+    try:
+        cache.store_file(str(path.parent), path.name, content)
+    except OSError as error:
+        log.warning("the address of %s was not saved in %s: %s", node.name, path, error.strerror)
+
+
+def load_manifest(opts: Mapping[str, Any], name: str) -> NodeObject | None:
+    """Return the manifest that was saved when this node's Node was deleted, or None."""
+    return cast("NodeObject | None", cache.load_report(locate_manifest(opts, name)))
+
+
+def delete_manifest(opts: Mapping[str, Any], name: str) -> None:
+    """Delete the saved manifest of a node whose host has been reset."""
+    with suppress(OSError):
+        locate_manifest(opts, name).unlink()
+
+
+def locate_manifest(opts: Mapping[str, Any], name: str) -> Path:
+    """Return the path in the master's cache for a deleted Node's manifest. It may not exist."""
+    return cache.locate_directory(opts) / "former-hosts" / f"{name}.json"
 
 
 def _describe_node(node_obj: NodeObject, declared: Settings) -> NodeSpec:

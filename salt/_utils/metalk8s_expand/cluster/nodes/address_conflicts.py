@@ -30,10 +30,10 @@ class Termination:
     # Says that the Node is terminating, and names its finalizers.
     problem: Problem
     # How to finish the deletion.
-    advice: Hint
+    hint: Hint
 
     def explain(self) -> Problem:
-        return self.problem.extend(": ", self.advice)
+        return self.problem.extend(": ", self.hint)
 
 
 @dataclass(frozen=True)
@@ -54,7 +54,7 @@ class ConflictingNode:
         """Describe a Node object. ``declared_names`` are the names of all nodes in the pillar."""
         deletion = None
         if termination.is_terminating(node_obj):
-            deletion = Termination(termination.describe(node_obj), termination.advise(node_obj))
+            deletion = Termination(termination.describe(node_obj), termination.build_hint(node_obj))
         return cls(
             name=get_name(node_obj),
             ready=not health.find_ready_problems(node_obj),
@@ -75,7 +75,7 @@ class ConflictingNode:
         return not self.ready or self.termination is not None
 
 
-def advise_rename(node: NodeSpec, existing: ConflictingNode, has_moved: bool = False) -> Text:
+def build_rename_hint(node: NodeSpec, existing: ConflictingNode, has_moved: bool = False) -> Text:
     """Say what to do if the new node's host is already in the cluster as ``existing``.
 
     A node cannot be renamed in place, so the usual hint is to remove it and add it again.
@@ -101,7 +101,7 @@ def advise_rename(node: NodeSpec, existing: ConflictingNode, has_moved: bool = F
     )
 
 
-def advise_replacement(node: NodeSpec, existing: ConflictingNode) -> Hint:
+def build_replacement_hint(node: NodeSpec, existing: ConflictingNode) -> Hint:
     """Tell the operator how to remove the dead Node ``existing``, whose address ``node`` reuses."""
     if existing.termination:
         return Hint(existing.termination.explain(), "; then run: ", node.command())
@@ -127,13 +127,13 @@ def explain_conflict(node: NodeSpec, existing: ConflictingNode, is_blank: bool |
         )
     if not existing.may_be_replaced or is_blank is False:
         return Hint(
-            f"{conflict}, so this host is node {existing.name}: ", advise_rename(node, existing)
+            f"{conflict}, so this host is node {existing.name}: ", build_rename_hint(node, existing)
         )
     if is_blank or existing.termination:
-        return Hint(f"{conflict}: ", advise_replacement(node, existing))
+        return Hint(f"{conflict}: ", build_replacement_hint(node, existing))
     return Hint(
         f"{conflict}, which is not Ready and has to be removed first: ",
         build_command("remove_node", existing.name),
         "; ",
-        advise_replacement(node, existing),
+        build_replacement_hint(node, existing),
     )

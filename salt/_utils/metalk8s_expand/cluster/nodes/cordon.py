@@ -9,9 +9,9 @@ from metalk8s_expand.platform.sanitize import sanitize
 # Marks a Node that this project has cordoned.
 CORDON_ANNOTATION = "metalk8s-expand.scality.com/cordoned"
 # Marks a Node that this project has deployed, until the Pod test no longer keeps it out of service.
-SMOKE_TEST_ANNOTATION = "metalk8s-expand.scality.com/probe-pending"
+POD_TEST_ANNOTATION = "metalk8s-expand.scality.com/probe-pending"
 # Its value changes from "true" to this when the node fails the test.
-SMOKE_TEST_FAILED = "failed"
+POD_TEST_FAILED = "failed"
 # Kubernetes adds this taint to a cordoned Node.
 CORDON_TAINT = "node.kubernetes.io/unschedulable"
 # The default field manager of the Python Kubernetes client, which MetalK8s's states use.
@@ -32,14 +32,14 @@ def has_our_cordon_mark(node_obj: NodeObject) -> bool:
     return get_annotations(node_obj).get(CORDON_ANNOTATION) == "true"
 
 
-def awaits_smoke_test(node_obj: NodeObject) -> bool:
+def awaits_pod_test(node_obj: NodeObject) -> bool:
     """Return whether the Pod test of the Node's last deployment has failed or has yet to run."""
-    return get_annotations(node_obj).get(SMOKE_TEST_ANNOTATION) in ("true", SMOKE_TEST_FAILED)
+    return get_annotations(node_obj).get(POD_TEST_ANNOTATION) in ("true", POD_TEST_FAILED)
 
 
-def has_failed_smoke_test(node_obj: NodeObject) -> bool:
+def has_failed_pod_test(node_obj: NodeObject) -> bool:
     """Return whether the Node has failed the Pod test, and has not been released since."""
-    return get_annotations(node_obj).get(SMOKE_TEST_ANNOTATION) == SMOKE_TEST_FAILED
+    return get_annotations(node_obj).get(POD_TEST_ANNOTATION) == POD_TEST_FAILED
 
 
 def is_cordoned_by_us(node_obj: NodeObject) -> bool:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
-from metalk8s_expand.cluster.nodes import manifest, pod_network
+from metalk8s_expand.cluster.nodes import manifest
 from metalk8s_expand.cluster.nodes.cordon import (
     describe_external_cordon,
     is_cordoned,
@@ -25,7 +25,6 @@ from metalk8s_expand.platform.hints import (
 )
 from metalk8s_expand.platform.kubernetes.metadata import (
     SYSTEM_NAMESPACE,
-    get_annotations,
     get_labels,
     get_name,
 )
@@ -92,27 +91,15 @@ def find_ready_problems(node_obj: NodeObject | PodObject) -> list[Problem]:
     return [describe_node("node-not-ready", get_name(node_obj), f"is not Ready: {reason}")]
 
 
-def find_scheduling_problems(node_obj: NodeObject) -> list[Problem]:
-    """Check for conditions that keep new Pods off the Node or disconnect them from the network."""
-    problems = pod_network.find_problems(node_obj)
+def find_blocking_conditions(node_obj: NodeObject) -> list[Problem]:
+    """Check for conditions that keep new Pods off the Node."""
+    problems = []
     for condition in _get_conditions(node_obj):
         if condition.get("type") in BLOCKING_CONDITIONS and condition.get("status") == "True":
             reason = sanitize(condition.get("message") or "no reason given")
             message = f"has {condition['type']} and takes no Pods: {reason}"
             problems.append(describe_node("node-rejects-pods", get_name(node_obj), message))
     return problems
-
-
-def observe_pod_network(nodes: Iterable[NodeObject]) -> pod_network.PodNetworkStatus | None:
-    """Return the state of the Pod network among the Ready Nodes, or None if it is not monitored."""
-    ready = []
-    not_ready = []
-    for node in nodes:
-        if not find_ready_problems(node):
-            ready.append(node)
-        elif is_deployed(node) or manifest.IN_PROGRESS_ANNOTATION in get_annotations(node):
-            not_ready.append(get_name(node))
-    return pod_network.observe(ready, not_ready)
 
 
 def find_cordon_problems(node_obj: NodeObject, declared: bool = True) -> list[Problem]:

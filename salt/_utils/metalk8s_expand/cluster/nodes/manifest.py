@@ -20,6 +20,8 @@ from typing import Any
 
 from metalk8s_expand.cluster.nodes import roles, ssh_annotations
 from metalk8s_expand.cluster.nodes.cordon import CORDON_ANNOTATION, has_our_cordon_mark
+from metalk8s_expand.cluster.nodes.node_addresses import get_internal_ip
+from metalk8s_expand.cluster.nodes.roles import Taint
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.platform.kubernetes.metadata import get_annotations, get_labels, get_uid
 from metalk8s_expand.platform.kubernetes.types import NodeObject, NodeObjectSpec, TaintData
@@ -37,8 +39,6 @@ HOSTNAME_LABEL = "kubernetes.io/hostname"
 ATTACH_DETACH_ANNOTATION = "volumes.kubernetes.io/controller-managed-attach-detach"
 # The label that excludes a Node from the node controller's count of unhealthy Nodes.
 EXCLUDE_DISRUPTION_LABEL = "node.kubernetes.io/exclude-disruption"
-# MetalK8s sets this on a Node when its deployment starts, and removes it at the end.
-IN_PROGRESS_ANNOTATION = "metalk8s.scality.com/version-in-progress"
 
 # A taint's key and effect, which together identify it on a Node.
 TaintIdentity = tuple[str, str]
@@ -215,6 +215,27 @@ def is_self_registered(node_obj: NodeObject) -> bool:
 
 def is_created_by_us(node_obj: NodeObject) -> bool:
     return get_annotations(node_obj).get(OWNED_ANNOTATION) == "true"
+
+
+def infer_spec(node_obj: NodeObject) -> NodeSpec:
+    """Build a NodeSpec from a Node's role labels, role taints and SSH annotations."""
+    metadata = node_obj["metadata"]
+    labels = metadata.get("labels") or {}
+    spec = node_obj.get("spec") or {}
+    ssh = ssh_annotations.parse_annotations(metadata["name"], metadata.get("annotations"))
+    taints = [
+        Taint(taint["key"], taint.get("effect", ""), taint.get("value", ""))
+        for taint in spec.get("taints") or ()
+        if roles.is_core_role_key(taint.get("key"))
+    ]
+    return NodeSpec(
+        name=metadata["name"],
+        version=labels.get(VERSION_LABEL, ""),
+        roles=roles.parse_roles(labels),
+        taints=tuple(taints),
+        ssh=ssh,
+        address=get_internal_ip(node_obj) or ssh.host,
+    )
 
 
 def _diff_labels(node: NodeSpec, node_obj: NodeObject, owned: OwnedFields) -> _Updates:

@@ -46,7 +46,7 @@ def describe(node_obj: NodeObject) -> Problem:
     return describe_node("node-terminating", get_name(node_obj), message)
 
 
-def advise(node_obj: NodeObject, declared: NodeSpec | None = None) -> Hint:
+def build_hint(node_obj: NodeObject, declared: NodeSpec | None = None) -> Hint:
     """Return a hint for the operator on how to finish deleting a terminating Node.
 
     If ``declared``, the node's desired configuration, is given, the hint includes the command that
@@ -74,7 +74,7 @@ def advise(node_obj: NodeObject, declared: NodeSpec | None = None) -> Hint:
 
 def explain(node_obj: NodeObject, declared: NodeSpec | None = None) -> Problem:
     """Return one line that says that the Node is terminating and what to do about it."""
-    return describe(node_obj).extend(": ", advise(node_obj, declared))
+    return describe(node_obj).extend(": ", build_hint(node_obj, declared))
 
 
 def ensure_not_terminating(
@@ -93,7 +93,7 @@ def build_error(
         f"cannot {operation} the node: {describe(node_obj).text}",
         code="node-terminating",
         node=get_name(node_obj),
-        hint=advise(node_obj, declared),
+        hint=build_hint(node_obj, declared),
         retry=False,
     )
     error.cause = CAUSE

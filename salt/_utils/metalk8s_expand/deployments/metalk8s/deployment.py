@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import json
+import shlex
 from functools import partial
 
+from metalk8s_expand.cluster.certificates.expiry import Renewal
+from metalk8s_expand.cluster.certificates.files import METALK8S_KUBECONFIGS
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.deployments import detection
@@ -17,6 +21,7 @@ from metalk8s_expand.deployments.metalk8s.host_profile import (
     parse_host_requirements,
 )
 from metalk8s_expand.deployments.metalk8s.installer import INSTALLER
+from metalk8s_expand.platform.hints import Command
 from metalk8s_expand.platform.parsing.nested import get_nested_string
 from metalk8s_expand.platform.salt.saltenv import format_saltenv
 from metalk8s_expand.runs.operation import Operation
@@ -51,6 +56,14 @@ class MetalK8s(Deployment):
     ) -> str:
         return _read_proxy_image(cluster, node) or _format_utils_image(cluster, version)
 
+    def describe_renewal(self, cluster: ClusterContext, version: str) -> Renewal:
+        sls = releases.RENEWAL.resolve(cluster.files.has_sls, version)
+        return Renewal(
+            partial(_build_renewal_command, sls, format_saltenv(version)),
+            kubeconfigs={f"/etc/{name}" for name in METALK8S_KUBECONFIGS.values()},
+            authority_guide="MetalK8s's documentation",
+        )
+
     def find_pending_proxies(self, cluster: ClusterContext) -> list[str]:
         return proxies.inspect(cluster).pending
 
@@ -73,3 +86,8 @@ def _format_utils_image(cluster: ClusterContext, version: str) -> str:
     defaults = cluster.files.read_yaml(DEFAULTS_FILE, saltenv)
     registry = get_nested_string(defaults, "repo", "registry_endpoint") or REGISTRY
     return f"{registry}/{saltenv}/metalk8s-utils:{version}"
+
+
+def _build_renewal_command(sls: str, saltenv: str, node: str, path: str) -> Command:
+    pillar = shlex.quote(json.dumps({"orchestrate": {"target": node, "certificates": [path]}}))
+    return Command(f"salt-run state.orchestrate {sls} saltenv={saltenv} pillar={pillar}")

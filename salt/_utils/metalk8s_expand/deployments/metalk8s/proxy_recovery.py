@@ -10,9 +10,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 
-from metalk8s_expand.cluster import verification
 from metalk8s_expand.cluster.nodes import health
 from metalk8s_expand.cluster.nodes.heartbeats import HeartbeatWatch, watch_kubelet
+from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.platform.clock import Clock, Wait, wait_until
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.errors import DeadlineError, InvalidField

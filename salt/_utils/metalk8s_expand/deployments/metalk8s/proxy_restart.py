@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from functools import partial
 
-from metalk8s_expand.cluster import verification
 from metalk8s_expand.cluster.nodes import health
 from metalk8s_expand.deployments import stale_proxies
+from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.deployments.metalk8s import proxies as metalk8s_proxies
 from metalk8s_expand.deployments.metalk8s import proxy_recovery
 from metalk8s_expand.deployments.metalk8s.proxies import Proxies

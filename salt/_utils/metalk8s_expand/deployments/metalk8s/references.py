@@ -40,7 +40,8 @@ from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_name
 from metalk8s_expand.platform.kubernetes.types import PodObject
 from metalk8s_expand.platform.parsing.addresses import canonicalize
 from metalk8s_expand.platform.problems import Problem, to_problem
-from metalk8s_expand.platform.salt import orchestration_result, orchestrations, saltenv
+from metalk8s_expand.platform.salt import saltenv
+from metalk8s_expand.platform.salt.states import orchestration_result, orchestrations
 from metalk8s_expand.platform.sanitize import sanitize
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.operation import Operation

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
+from metalk8s_expand.cluster.certificates.expiry import Renewal
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.deployments import detection
@@ -14,8 +15,10 @@ from metalk8s_expand.deployments.standalone import proxies
 from metalk8s_expand.deployments.standalone.host_profile import PROFILE
 from metalk8s_expand.deployments.standalone.installer import INSTALLER
 from metalk8s_expand.deployments.standalone.roles import ensure_roles_supported
+from metalk8s_expand.platform.hints import Command
 from metalk8s_expand.platform.kubernetes.metadata import get_name
 from metalk8s_expand.platform.parsing.nested import get_nested_string
+from metalk8s_expand.platform.salt.saltenv import RENEWAL, format_saltenv
 from metalk8s_expand.runs.operation import Operation
 
 # Every node imports this image, unless the master's pillar names another.
@@ -44,6 +47,10 @@ class Standalone(Deployment):
     ) -> str:
         image = get_nested_string(read_pillar(), "metalk8s", "cluster", "images", "busybox")
         return image or BUSYBOX
+
+    def describe_renewal(self, cluster: ClusterContext, version: str) -> Renewal:
+        command = Command(f"salt-run state.orchestrate {RENEWAL} saltenv={format_saltenv(version)}")
+        return Renewal(lambda node, path: command)
 
     def find_pending_proxies(self, cluster: ClusterContext) -> list[str]:
         return proxies.select_reachable(cluster, proxies.list_marked(cluster))

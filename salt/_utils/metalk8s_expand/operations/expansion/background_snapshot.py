@@ -10,7 +10,6 @@ from collections.abc import Generator
 from contextlib import suppress
 from multiprocessing.connection import Connection, Pipe
 
-from metalk8s_expand.cluster.access import list_members
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.etcd.snapshots import backup, snapshot_policy
 from metalk8s_expand.cluster.etcd.snapshots.backup import SnapshotReport
@@ -88,10 +87,9 @@ def start(run: RunContext, settings: Settings, plan: Plan) -> BackgroundSnapshot
     policy = settings.etcd_snapshot
     if not policy.enabled or not _has_independent_work(plan):
         return None
-    access = run.cluster.access()
-    members = list_members(access) or []
+    members = run.cluster.list_members() or []
     size = snapshot_policy.estimate_size(members) or 0
-    etcd = access.etcd
+    etcd = run.cluster.connect_etcd()
     if etcd is None or size < MIN_DATABASE_BYTES:
         log.debug("no background snapshot for an etcd database of %d bytes", size)
         return None

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 
-from metalk8s_expand.cluster.nodes import health
+from metalk8s_expand.deployments.health import pod_network
 from metalk8s_expand.deployments.metalk8s.peer_limit import PeerLimit
 from metalk8s_expand.operations.expansion.failure_streak import FailureStreak
 from metalk8s_expand.operations.expansion.node_verification import POD_NETWORK_TIMEOUT_S
@@ -20,7 +20,7 @@ from metalk8s_expand.platform.clock import Pending, Wait, retry_until
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.errors import DeadlineError, DeployError, ExpandError, StoppedError
 from metalk8s_expand.platform.problems import to_problem
-from metalk8s_expand.platform.salt.orchestration_result import truncate_failures
+from metalk8s_expand.platform.salt.states.orchestration_result import truncate_failures
 from metalk8s_expand.runs.operation import build_node_error
 from metalk8s_expand.runs.reports.phases import PhaseName
 
@@ -81,7 +81,7 @@ def _confirm_pod_network(expansion: Expansion) -> ExpandError | None:
 
     def check_network() -> Pending | None:
         nonlocal has_announced_wait
-        network = health.observe_pod_network(run.cluster.kube.nodes())
+        network = pod_network.observe(run.cluster.kube.nodes())
         if network is None:
             return Pending([to_problem("no Ready node reports on the Pod network any longer")])
         if not network.problems:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
 
-from metalk8s_expand.cluster import verification
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments import proxy_update
+from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.deployments.metalk8s.adjustments.deferred_work import find_deferred_work
 from metalk8s_expand.deployments.metalk8s.adjustments.learners import Learner, is_declared
 from metalk8s_expand.deployments.traits import (

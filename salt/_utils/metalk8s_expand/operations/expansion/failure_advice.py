@@ -18,8 +18,8 @@ from metalk8s_expand.platform.hints import (
     Hint,
 )
 from metalk8s_expand.platform.problems import Problem, to_problem
-from metalk8s_expand.platform.salt import orchestration_result
-from metalk8s_expand.platform.salt.orchestration_result import Failure
+from metalk8s_expand.platform.salt.states import orchestration_result
+from metalk8s_expand.platform.salt.states.orchestration_result import Failure
 
 # These come first, because a full disk also causes the errors that other rules match.
 _FILE_SYSTEM_RULES = (

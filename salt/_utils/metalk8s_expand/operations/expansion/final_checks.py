@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 
-from metalk8s_expand.cluster import verification
+from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.deployments.metalk8s.adjustments import coredns
 from metalk8s_expand.operations.expansion import pod_verification
 from metalk8s_expand.operations.expansion.node_verification import VERIFY_TIMEOUT_S

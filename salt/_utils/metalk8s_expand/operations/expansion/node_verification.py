@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from metalk8s_expand.cluster import verification
-from metalk8s_expand.cluster.nodes import pod_network, termination
+from metalk8s_expand.cluster.nodes import termination
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.deployments.health import pod_network, verification
 from metalk8s_expand.deployments.traits import (
     VERIFY_DAEMON_SETS,
 )
@@ -67,7 +67,7 @@ def verify_node(expansion: Expansion, node: NodeSpec) -> Task[None]:
     try:
         yield from poll_problems(wait, notice.watch(find_problems), run.clock)
     except DeployError as error:
-        hint = verification.advise_on_problems(node.name, error.problems)
+        hint = verification.choose_hint(node.name, error.problems)
         error.hint = error.hint or Hint(node_plan.hint or hint or RETRY_HINT)
         raise
     if checks_pod_network and not _has_pod_network_report(expansion, node):

@@ -5,11 +5,11 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 
-from metalk8s_expand.cluster import pod_subnets
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.nodes import termination
 from metalk8s_expand.cluster.nodes.heartbeats import HeartbeatWatch, watch_heartbeats
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.deployments.health import pod_subnets
 from metalk8s_expand.deployments.metalk8s.adjustments.deferred_work import DeferredWorkRunner
 from metalk8s_expand.deployments.metalk8s.adjustments.learners import Learner
 from metalk8s_expand.operations.expansion.background_snapshot import BackgroundSnapshot
@@ -23,7 +23,7 @@ from metalk8s_expand.platform.hints import (
     Hint,
 )
 from metalk8s_expand.platform.kubernetes.metadata import get_name
-from metalk8s_expand.platform.salt.orchestrations import Orchestrations
+from metalk8s_expand.platform.salt.states.orchestrations import Orchestrations
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.operation import Operation, build_node_error
 from metalk8s_expand.runs.output.events import StepState

@@ -32,8 +32,8 @@ from metalk8s_expand.platform.hints import (
     join_hints,
 )
 from metalk8s_expand.platform.problems import Problem, label_with_node, to_problem
-from metalk8s_expand.platform.salt import orchestration_result
 from metalk8s_expand.platform.salt.saltenv import format_saltenv
+from metalk8s_expand.platform.salt.states import orchestration_result
 from metalk8s_expand.platform.sanitize import sanitize
 from metalk8s_expand.runs.orphaned_jobs import JobWatch
 from metalk8s_expand.runs.output.events import StepState

@@ -13,14 +13,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from metalk8s_expand.cluster import pod_subnets
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.cluster.nodes.cordon import (
-    SMOKE_TEST_ANNOTATION,
-    SMOKE_TEST_FAILED,
-    has_failed_smoke_test,
+    POD_TEST_ANNOTATION,
+    POD_TEST_FAILED,
+    has_failed_pod_test,
 )
 from metalk8s_expand.cluster.nodes.health import UNTESTED_NOTE
+from metalk8s_expand.deployments.health import pod_subnets
 from metalk8s_expand.operations.expansion.operation import RETRY_HINT, Expansion
 from metalk8s_expand.operations.expansion.planning.plan import Plan
 from metalk8s_expand.operations.expansion.rollback import describe_final_state
@@ -207,7 +207,7 @@ def mark_pending(expansion: Expansion, name: str) -> Task[None]:
 
 def _read_earlier_failure(expansion: Expansion, name: str) -> Task[None]:
     def read() -> list[Problem]:
-        if has_failed_smoke_test(expansion.run.cluster.kube.node(name) or {}):
+        if has_failed_pod_test(expansion.run.cluster.kube.node(name) or {}):
             expansion.earlier_pod_test_failures.add(name)
         return []
 
@@ -218,12 +218,12 @@ def _read_earlier_failure(expansion: Expansion, name: str) -> Task[None]:
 
 def _hold(expansion: Expansion, name: str) -> Task[None]:
     """Keep a node that has failed the test out of service."""
-    yield from _annotate(expansion, name, SMOKE_TEST_FAILED)
+    yield from _annotate(expansion, name, POD_TEST_FAILED)
     yield from _cordon(expansion, name)
 
 
 def _annotate(expansion: Expansion, name: str, value: str | None) -> Task[None]:
-    patch = {"metadata": {"annotations": {SMOKE_TEST_ANNOTATION: value}}}
+    patch = {"metadata": {"annotations": {POD_TEST_ANNOTATION: value}}}
     return _update_node(expansion, lambda: expansion.run.cluster.kube.merge_patch_node(name, patch))
 
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 
-from metalk8s_expand.cluster import verification
 from metalk8s_expand.cluster.nodes import termination
 from metalk8s_expand.cluster.nodes.heartbeat_rules import find_stale
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.operations.expansion.node_verification import VERIFY_TIMEOUT_S
 from metalk8s_expand.operations.expansion.operation import Expansion
 from metalk8s_expand.operations.expansion.planning.node_diagnosis import (

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from metalk8s_expand.cluster.etcd import members as etcd_members
 from metalk8s_expand.cluster.etcd import quorum
 from metalk8s_expand.cluster.etcd.members import find_by_peer_url
-from metalk8s_expand.cluster.hosts import former_hosts
+from metalk8s_expand.cluster.hosts import undeclared_nodes
 from metalk8s_expand.cluster.nodes import health, termination
 from metalk8s_expand.cluster.nodes.cordon import (
     describe_external_cordon,
@@ -198,7 +198,7 @@ def delete_node_without_kubelet(run: RunContext, node: NodeSpec) -> str | None:
     node_obj = kube.node(node.name)
     if node_obj is None or health.is_deployed(node_obj) or not has_our_cordon_mark(node_obj):
         return None
-    former_hosts.save_manifest(run.cluster.opts, node)
+    undeclared_nodes.save_manifest(run.cluster.opts, node)
     if termination.is_terminating(node_obj):
         return None
     run.lock.check()

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from metalk8s_expand.cluster.nodes import health
-from metalk8s_expand.cluster.nodes.cordon import awaits_smoke_test, is_cordoned_by_us
+from metalk8s_expand.cluster.nodes.cordon import awaits_pod_test, is_cordoned_by_us
 from metalk8s_expand.platform.hints import (
     Text,
 )
@@ -106,7 +106,7 @@ def reason_to_uncordon(node: DeclaredNode) -> str | None:
     """
     if node.node_obj is None:
         return "a new Node is cordoned until it is verified"
-    if awaits_smoke_test(node.node_obj) and not reason_to_deploy(node):
+    if awaits_pod_test(node.node_obj) and not reason_to_deploy(node):
         return "it has not passed the Pod test since its deployment"
     return (
         "it is still cordoned from its registration" if is_cordoned_by_us(node.node_obj) else None

@@ -6,10 +6,10 @@ results so far.
 
 from __future__ import annotations
 
-from metalk8s_expand.cluster import verification
 from metalk8s_expand.cluster.etcd import members as etcd_members
 from metalk8s_expand.cluster.hosts import minion_key, roster
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.deployments.metalk8s.adjustments.learners import Learner
 from metalk8s_expand.deployments.traits import (
     EtcdJoin,

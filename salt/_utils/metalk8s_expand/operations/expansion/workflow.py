@@ -12,8 +12,8 @@ from functools import partial
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
-from metalk8s_expand.cluster.verification import COREDNS
 from metalk8s_expand.deployments import running_operations
+from metalk8s_expand.deployments.health.verification import COREDNS
 from metalk8s_expand.operations.expansion import canary
 from metalk8s_expand.operations.expansion.completion import (
     clean_up_learners,
@@ -45,7 +45,8 @@ from metalk8s_expand.platform.problems import (
     serialize_texts,
     to_problem,
 )
-from metalk8s_expand.platform.salt import orchestrations, salt_ssh
+from metalk8s_expand.platform.salt import salt_ssh
+from metalk8s_expand.platform.salt.states import orchestrations
 from metalk8s_expand.runs import orphaned_jobs
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.operation import build_node_error

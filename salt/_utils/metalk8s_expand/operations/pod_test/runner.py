@@ -14,8 +14,9 @@ from functools import cached_property
 from itertools import chain, islice
 
 from metalk8s_expand.cluster.nodes import health
-from metalk8s_expand.cluster.nodes.cordon import awaits_smoke_test, is_cordoned
+from metalk8s_expand.cluster.nodes.cordon import awaits_pod_test, is_cordoned
 from metalk8s_expand.cluster.nodes.node_addresses import get_internal_ip
+from metalk8s_expand.deployments.health import pod_network
 from metalk8s_expand.operations.pod_test import pods
 from metalk8s_expand.operations.pod_test.pods import PodPair, Stage
 from metalk8s_expand.platform.clock import NEXT_TURN, Clock, Task
@@ -257,9 +258,9 @@ def _can_be_peer(node_obj: NodeObject) -> bool:
     spec = node_obj.get("spec") or {}
     return not (
         health.find_ready_problems(node_obj)
-        or health.find_scheduling_problems(node_obj)
+        or pod_network.find_scheduling_problems(node_obj)
         or is_cordoned(node_obj)
-        or awaits_smoke_test(node_obj)
+        or awaits_pod_test(node_obj)
         or any(taint.get("effect") == "NoExecute" for taint in spec.get("taints") or ())
     )
 

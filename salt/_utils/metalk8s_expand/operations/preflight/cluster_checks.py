@@ -10,18 +10,18 @@ from __future__ import annotations
 import logging
 from collections.abc import Collection, Sequence
 
-from metalk8s_expand.cluster import verification
 from metalk8s_expand.cluster.config.check_names import CheckName
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd import members as etcd_members
 from metalk8s_expand.cluster.etcd import quorum
 from metalk8s_expand.cluster.etcd.members import Member, find_by_node
-from metalk8s_expand.cluster.nodes import health, roles, termination, versions
+from metalk8s_expand.cluster.nodes import health, roles, termination
 from metalk8s_expand.cluster.nodes.manifest import VERSION_LABEL
 from metalk8s_expand.cluster.nodes.node_addresses import collect_node_addresses
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments import running_operations
+from metalk8s_expand.deployments.health import verification, versions
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.errors import ConflictError, ExpandError, QuorumError
 from metalk8s_expand.platform.hints import (

@@ -221,7 +221,7 @@ def find_terminating(nodes: Iterable[NodeSpec], cluster: ClusterFacts) -> dict[s
                 CheckName.STALE_NODE.value,
                 found=existing.status.termination.problem.text,
                 wanted="a Node that is not being deleted",
-                hint=Hint(existing.status.termination.advice, "; then run ", node.command()),
+                hint=Hint(existing.status.termination.hint, "; then run ", node.command()),
                 code="stale-node-terminating",
             )
     return findings

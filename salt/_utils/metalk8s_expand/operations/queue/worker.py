@@ -22,8 +22,7 @@ from metalk8s_expand.operations.queue.store import (
 )
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import ExpandError, LockedError
-from metalk8s_expand.platform.kubernetes.client import Kube
-from metalk8s_expand.platform.kubernetes.lease import LeaseClient
+from metalk8s_expand.platform.kubernetes.client import Kube, LeaseClient
 from metalk8s_expand.platform.problems import Problem
 from metalk8s_expand.runs.locking import rules
 from metalk8s_expand.runs.locking.holder import is_alive

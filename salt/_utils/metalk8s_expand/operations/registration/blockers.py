@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from metalk8s_expand.cluster.nodes import health, manifest, roles, termination, versions
+from metalk8s_expand.cluster.nodes import health, manifest, roles, termination
 from metalk8s_expand.cluster.nodes.health import is_deployed
 from metalk8s_expand.cluster.nodes.node_addresses import list_internal_ips
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.deployments.health import versions
 from metalk8s_expand.platform.hints import (
     Command,
     Hint,

@@ -31,6 +31,7 @@ from metalk8s_expand.platform.hints import (
     Command,
     Hint,
     Text,
+    join_hints,
 )
 from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_name
 from metalk8s_expand.platform.kubernetes.types import NodeObject
@@ -305,7 +306,7 @@ def _ensure_no_difference(
     name = get_name(node_obj)
     declared, problems = settings.parse_with_problems(_build_declaration({name: entry}, defaults))
     if problems:
-        raise _NotDescribableError("; ".join(map(str, problems)))
+        raise _NotDescribableError(join_hints(problems))
     differences = [
         f"{change.path} is {change.found!r} and would be {change.wanted!r}"
         for change in manifest.find_drift(declared.nodes[name], node_obj, owned)

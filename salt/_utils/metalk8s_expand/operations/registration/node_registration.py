@@ -14,7 +14,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
-from metalk8s_expand.cluster.nodes import manifest, roles, termination, versions
+from metalk8s_expand.cluster.nodes import manifest, roles, termination
 from metalk8s_expand.cluster.nodes.cordon import (
     CORDON_ANNOTATION,
     has_our_cordon_mark,
@@ -23,6 +23,7 @@ from metalk8s_expand.cluster.nodes.cordon import (
 )
 from metalk8s_expand.cluster.nodes.manifest import NOTHING_OWNED, OwnedFields
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.deployments.health import versions
 from metalk8s_expand.operations.registration import ownership_record
 from metalk8s_expand.operations.registration.blockers import find_blocker
 from metalk8s_expand.operations.registration.ownership_record import LEGACY_CONFIG_MAP
@@ -107,7 +108,10 @@ def register(kube: Kube, node: NodeSpec, test: bool = False) -> Changes:
     # Raised outside the retry loop, because another attempt would not help.
     if blocker is not None:
         raise ConflictError(
-            f"the Node was not changed: {blocker.text}", code="node-change-blocked", node=node.name
+            "the Node was not changed",
+            problems=[blocker],
+            code="node-change-blocked",
+            node=node.name,
         )
     return changes
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 
-from metalk8s_expand.cluster.hosts import former_hosts
+from metalk8s_expand.cluster.hosts import undeclared_nodes
 from metalk8s_expand.cluster.nodes import roles, termination
 from metalk8s_expand.deployments import removal as add_ons
 from metalk8s_expand.operations.registration.ownership_store import delete_record
@@ -133,7 +133,7 @@ def delete_node(removal: Removal) -> Task[str]:
     ensure_safe_to_continue(removal)
     if removal.plan.host_abandoned and removal.inventory.contact:
         # Save the address, so that a later removal can reset the host if it comes back.
-        former_hosts.save_manifest(removal.run.cluster.opts, removal.inventory.contact)
+        undeclared_nodes.save_manifest(removal.run.cluster.opts, removal.inventory.contact)
     delete_record(kube, name)
     node = kube.node(name)
     if node is None:

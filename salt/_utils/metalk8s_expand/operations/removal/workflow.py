@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.cluster.hosts import former_hosts
+from metalk8s_expand.cluster.hosts import undeclared_nodes
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.deployments import running_operations
 from metalk8s_expand.operations.removal import cleanup
@@ -141,7 +141,7 @@ def _run_steps(removal: Removal) -> NodeReport:
     planned_steps = tuple(step.name for step in removal.plan.steps)
     report = replace(removal.build_node_report(name), planned_steps=planned_steps)
     if report.ok and removal.inventory.host_report:
-        former_hosts.delete_manifest(removal.run.cluster.opts, name)
+        undeclared_nodes.delete_manifest(removal.run.cluster.opts, name)
     error_message = report.error["message"] if report.error else ""
     removal.run.journal.node_finished(name, error_message)
     return report

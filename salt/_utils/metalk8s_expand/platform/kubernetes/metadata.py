@@ -1,8 +1,9 @@
-"""Read the metadata of Kubernetes objects."""
+"""Read the metadata and timestamps of Kubernetes objects."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from datetime import datetime, timezone
 from typing import Any
 
 from metalk8s_expand.platform.kubernetes.types import ApiObject, ObjectMeta
@@ -34,3 +35,14 @@ def get_annotations(obj: ApiObject | JsonMapping) -> Mapping[str, str]:
 
 def get_metadata(obj: ApiObject | JsonMapping) -> ObjectMeta:
     return obj.get("metadata") or {}
+
+
+def format_micro_time(now: float) -> str:
+    """Format a Unix time as a Kubernetes MicroTime, such as ``2024-05-01T12:00:00.000000Z``."""
+    return datetime.fromtimestamp(now, timezone.utc).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
+
+
+def parse_timestamp(text: str) -> float:
+    """Convert a Kubernetes timestamp to a Unix time. Raises ValueError if it is malformed."""
+    # Python 3.10 does not accept the suffix Z.
+    return datetime.fromisoformat(text.replace("Z", "+00:00")).timestamp()

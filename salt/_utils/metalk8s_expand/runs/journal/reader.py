@@ -13,8 +13,7 @@ from metalk8s_expand.platform.clock import Clock, Pending, Wait, poll_until
 from metalk8s_expand.platform.console.formatting import format_count
 from metalk8s_expand.platform.errors import DeadlineError, UnreachableError
 from metalk8s_expand.platform.hints import build_command
-from metalk8s_expand.platform.kubernetes.client import Kube
-from metalk8s_expand.platform.kubernetes.lease import LeaseClient
+from metalk8s_expand.platform.kubernetes.client import Kube, LeaseClient
 from metalk8s_expand.platform.problems import MessageList, label_with_node
 from metalk8s_expand.runs.journal import record as journal_record
 from metalk8s_expand.runs.journal.record import NAME, NAMESPACE, JournalRecord

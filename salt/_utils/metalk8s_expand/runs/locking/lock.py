@@ -27,10 +27,13 @@ from metalk8s_expand.platform.errors import (
     UnreachableError,
 )
 from metalk8s_expand.platform.hints import Command, Hint, build_command
+from metalk8s_expand.platform.kubernetes.client import LeaseClient
 from metalk8s_expand.platform.kubernetes.conflicts import AttemptLimit, retry_on_conflict
-from metalk8s_expand.platform.kubernetes.lease import LeaseClient
-from metalk8s_expand.platform.kubernetes.metadata import LEASE_NAME, LEASE_NAMESPACE
-from metalk8s_expand.platform.kubernetes.timestamps import format_micro_time
+from metalk8s_expand.platform.kubernetes.metadata import (
+    LEASE_NAME,
+    LEASE_NAMESPACE,
+    format_micro_time,
+)
 from metalk8s_expand.runs.locking import rules
 from metalk8s_expand.runs.locking.holder import HolderWatch, choose_run_id
 from metalk8s_expand.runs.locking.rules import (

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from metalk8s_expand.cluster.nodes import manifest, pod_network
+from metalk8s_expand.deployments.metalk8s import releases
 from tests.fakes.metalk8s_cluster import VERSION, read_deployment
 
 WORKERS = [f"w-{number}" for number in range(1, 9)]
@@ -54,7 +54,9 @@ class TestCanary:
         sls.parent.mkdir(parents=True)
         sls.touch()
 
-        assert any(pod_network.CONDITION in warning for warning in metalk8s.plan()["warnings"])
+        assert any(
+            releases.NETWORK_CONDITIONS[0] in warning for warning in metalk8s.plan()["warnings"]
+        )
 
     def test_setting_turns_it_off(self, monitored):
         monitored.declare("w-1", "w-2", pod_network=None)
@@ -99,7 +101,7 @@ class TestCanary:
         monitored.add("w-1", "w-2")
         for name in ("w-1", "w-2"):
             monitored.node(name)["status"]["conditions"] = []
-            monitored.node(name)["metadata"]["annotations"][manifest.IN_PROGRESS_ANNOTATION] = (
+            monitored.node(name)["metadata"]["annotations"][releases.IN_PROGRESS_ANNOTATION] = (
                 VERSION
             )
 
@@ -209,14 +211,14 @@ class TestVerification:
 
         [node] = monitored.expand()["nodes"]
 
-        assert pod_network.CONDITION in node["error"]["problems"][0]
+        assert releases.NETWORK_CONDITIONS[0] in node["error"]["problems"][0]
 
     def test_resumed_node_without_a_report_is_noted_as_unknown(self, monitored):
         monitored.declare("cp-1", fails_in_highstate="no image", pod_network=None)
         monitored.expand()
         monitored.declare("cp-1", pod_network=None)
 
-        assert any(pod_network.CONDITION in note for note in monitored.expand()["notes"])
+        assert any(releases.NETWORK_CONDITIONS[0] in note for note in monitored.expand()["notes"])
 
     def test_node_without_a_report_is_noted_as_unknown(self, monitored):
         monitored.declare("w-1", pod_network=None)
@@ -224,19 +226,21 @@ class TestVerification:
         report = monitored.expand()
 
         assert report["retcode"] == 0
-        assert any(pod_network.CONDITION in note for note in report["notes"])
+        assert any(releases.NETWORK_CONDITIONS[0] in note for note in report["notes"])
 
     @pytest.mark.parametrize("name", ["w-1", "boot"])
     def test_health_reports_the_condition_and_the_taint(self, monitored, name):
         monitored.add("w-1")
         monitored.report_pod_network(name, "True")
-        monitored.node(name)["spec"]["taints"] = [{"key": pod_network.TAINT, "effect": "NoExecute"}]
+        monitored.node(name)["spec"]["taints"] = [
+            {"key": releases.NETWORK_TAINT, "effect": "NoExecute"}
+        ]
 
         result = monitored.call("health")
 
         assert result["retcode"] == 8
-        assert pod_network.CONDITION in result["error"]["text"]
-        assert pod_network.TAINT in result["error"]["text"]
+        assert releases.NETWORK_CONDITIONS[0] in result["error"]["text"]
+        assert releases.NETWORK_TAINT in result["error"]["text"]
 
 
 class TestFailureStreak:

@@ -16,8 +16,9 @@ from metalk8s_expand.operations.expansion.minion_checks import describe_unrespon
 from metalk8s_expand.operations.expansion.planning import planner
 from metalk8s_expand.platform.errors import SettingsError, UnreachableError
 from metalk8s_expand.platform.kubernetes.client import NODES_PATH
-from metalk8s_expand.platform.kubernetes.timestamps import format_micro_time
-from metalk8s_expand.platform.salt import orchestrations, salt_ssh, saltenv
+from metalk8s_expand.platform.kubernetes.metadata import format_micro_time
+from metalk8s_expand.platform.salt import salt_ssh, saltenv
+from metalk8s_expand.platform.salt.states import orchestrations
 from tests.fakes import journal
 from tests.fakes.clock import FakeClock
 from tests.fakes.etcd_members import voter

@@ -451,7 +451,7 @@ def test_decision_asks_etcd_once_and_the_guard_asks_again(
     jobs, etcd = jobs_of(runner), runner.cluster.etcd
     listed = mock.Mock(side_effect=lambda: MemberList(0, tuple(etcd.members())))
     with (
-        mock.patch.object(FakeCluster, "access", ClusterContext.access),
+        mock.patch.object(FakeCluster, "connect_etcd", ClusterContext.connect_etcd),
         mock.patch.object(Etcd, "_fetch_member_list", listed),
         mock.patch.object(Etcd, "_fetch_status", lambda self, member, listed: member),
     ):

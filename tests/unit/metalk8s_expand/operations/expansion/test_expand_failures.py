@@ -11,8 +11,8 @@ import mock
 import pytest
 
 from metalk8s_expand.cluster import etcd_snapshot
-from metalk8s_expand.cluster.access import build_access
 from metalk8s_expand.cluster.config import settings as config_settings
+from metalk8s_expand.cluster.context import build_etcd_client
 from metalk8s_expand.cluster.etcd.client import Etcd
 from metalk8s_expand.cluster.nodes import manifest
 from metalk8s_expand.platform.errors import LockedError, UnreachableError
@@ -171,9 +171,9 @@ class TestOneOddNode:
         for item, reported in zip(nodes, (address, "127.0.0.9"), strict=True):
             item["status"] = {"addresses": [{"type": "InternalIP", "address": reported}]}
         runner = make_runner(*everyone())
-        access = build_access(runner.cluster.kube, nodes)
+        etcd = build_etcd_client(nodes)
         with (
-            mock.patch.object(FakeCluster, "access", return_value=access),
+            mock.patch.object(FakeCluster, "connect_etcd", return_value=etcd),
             mock.patch.object(Etcd, "get_tls_context"),
         ):
             assert "127.0.0.9:2379 does not answer" in json.dumps(runner.status()["overview"])

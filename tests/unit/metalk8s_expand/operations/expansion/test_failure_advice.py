@@ -11,7 +11,7 @@ from metalk8s_expand.operations.expansion.failure_advice import explain_failure
 from metalk8s_expand.platform.errors import DeployError
 from metalk8s_expand.platform.hints import Hint
 from metalk8s_expand.platform.problems import to_problem
-from metalk8s_expand.platform.salt import orchestration_result
+from metalk8s_expand.platform.salt.states import orchestration_result
 
 
 def failed(comment: str, number: int = 0, **more: Any) -> dict[str, Any]:

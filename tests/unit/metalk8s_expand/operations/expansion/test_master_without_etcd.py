@@ -5,7 +5,7 @@ import pytest
 from metalk8s_expand.platform.errors import SettingsError
 from metalk8s_expand.platform.salt import saltenv
 from tests.fakes.removal_cluster import RemovalCluster
-from tests.fakes.runner import PILLAR, minions
+from tests.fakes.runner import PILLAR
 
 MASTER = {"roles": ["master"], "address": "192.0.2.9"}
 
@@ -34,7 +34,6 @@ def test_master_joins_without_changing_etcd(metalk8s):
     declared = metalk8s.call("declare", "cp-1")["declaration"]["metalk8s_expand"]
     assert declared["nodes"]["cp-1"]["roles"] == ["master"]
     metalk8s.kube.put_static_pods("boot", "etcd")
-    metalk8s.minions = minions()
     assert metalk8s.call("health").get("error") is None
 
 

@@ -7,8 +7,8 @@ import mock
 from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 
-from metalk8s_expand.cluster import verification
 from metalk8s_expand.cluster.nodes.manifest import STALE_PROXY_LABEL
+from metalk8s_expand.deployments.health import verification
 from tests.fakes.metalk8s_cluster import MetalK8sCluster
 
 NODES = ("cp-1", "infra-1")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +22,7 @@ from metalk8s_expand.platform.errors import (
     UnreachableError,
 )
 from metalk8s_expand.platform.kubernetes.api import FORBIDDEN
-from metalk8s_expand.platform.kubernetes.timestamps import format_micro_time
+from metalk8s_expand.platform.kubernetes.metadata import format_micro_time
 from metalk8s_expand.platform.salt import cache
 from tests.fakes.clock import FakeClock
 from tests.fakes.etcd_members import voter
@@ -94,7 +95,7 @@ class TestPlan:
             assert runner.check_ssh(list(NAMES_ONLY["nodes"]))["retcode"] == 0
 
     def test_check_ssh_names_an_undeclared_node_without_api(self, make_runner: MakeRunner) -> None:
-        connect = mock.Mock(side_effect=UnreachableError("the API is down"))
+        connect = partial(unreachable, error=UnreachableError("the API is down"))
         with pytest.raises(SettingsError, match="does not declare"):
             make_runner(pillar=NAMES_ONLY, connect=connect).check_ssh("w-9")
 

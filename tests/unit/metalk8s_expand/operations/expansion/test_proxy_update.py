@@ -4,6 +4,7 @@ import pytest
 
 from metalk8s_expand.cluster.nodes import manifest
 from metalk8s_expand.commands.state_result import build_state_result
+from metalk8s_expand.deployments.metalk8s import releases
 from metalk8s_expand.platform.kubernetes.client import NODES_PATH
 from tests.fakes.removal_cluster import ready_node
 
@@ -73,7 +74,7 @@ def test_no_proxy_restarts_for_a_master_that_failed(metalk8s):
 
 def test_no_update_is_planned_for_an_unfinished_master(cluster):
     cluster.proxies["boot"] = [BOOT]
-    cluster.node("cp-1")["metadata"]["annotations"][manifest.IN_PROGRESS_ANNOTATION] = "134.0.0"
+    cluster.node("cp-1")["metadata"]["annotations"][releases.IN_PROGRESS_ANNOTATION] = "134.0.0"
     assert cluster.plan()["pending_work"] == {}
 
 

@@ -12,13 +12,13 @@ from typing import Any
 import mock
 import pytest
 
-from metalk8s_expand.cluster import verification
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.etcd.members import Member
 from metalk8s_expand.cluster.nodes import manifest, roles
 from metalk8s_expand.cluster.nodes.cordon import is_cordoned_by_us
 from metalk8s_expand.cluster.nodes.heartbeats import watch_heartbeats
 from metalk8s_expand.cluster.nodes.spec import NodeSpec, SshSpec
+from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.deployments.metalk8s.installer import TRAITS as METALK8S
 from metalk8s_expand.deployments.standalone.installer import TRAITS as STANDALONE
 from metalk8s_expand.operations.expansion import scheduler
@@ -86,7 +86,7 @@ class Setting:
         self.progress = FakeProgress()
         self.asked = ""
         self.health: Callable[[], list[str]] = lambda: verification.find_cluster_problems(
-            self.cluster.access()
+            self.cluster.connect_etcd()
         )
         self.settings = Settings(
             {item.name: item for item in nodes},

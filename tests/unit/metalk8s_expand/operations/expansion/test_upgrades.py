@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from metalk8s_expand.cluster.nodes import manifest, versions
+from metalk8s_expand.cluster.nodes import manifest
 from metalk8s_expand.cluster.nodes.cordon import METALK8S_MANAGER
+from metalk8s_expand.deployments.metalk8s import releases
 from metalk8s_expand.platform.errors import ConflictError
 from tests.fakes.metalk8s_cluster import VERSION, read_deployment
 
@@ -58,8 +59,8 @@ def test_half_upgraded_control_plane_stops_the_whole_run(metalk8s):
 def test_node_at_which_an_upgrade_stopped_is_not_drained(metalk8s, applied, kubelet, is_upgrade):
     metalk8s.add("w-1")
     annotations = {
-        manifest.IN_PROGRESS_ANNOTATION: VERSION,
-        versions.APPLIED_VERSION_ANNOTATION: applied,
+        releases.IN_PROGRESS_ANNOTATION: VERSION,
+        releases.APPLIED_VERSION_ANNOTATION: applied,
     }
     metadata(metalk8s, "w-1")["annotations"].update(annotations)
     metalk8s.node("w-1")["status"]["nodeInfo"]["kubeletVersion"] = kubelet

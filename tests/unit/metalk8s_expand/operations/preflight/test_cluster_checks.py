@@ -9,7 +9,6 @@ from typing import Any
 import mock
 import pytest
 
-from metalk8s_expand.cluster.access import ClusterAccess
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd.members import Member
@@ -170,7 +169,7 @@ class TestHealth:
 
     def test_unresponsive_api_is_an_error(self) -> None:
         class Gone(FakeCluster):
-            def access(self) -> ClusterAccess:
+            def connect_etcd(self, nodes: object = None):
                 raise UnreachableError("no API")
 
         with pytest.raises(UnreachableError):

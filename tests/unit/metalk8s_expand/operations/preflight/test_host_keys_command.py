@@ -11,7 +11,7 @@ import pytest
 import yaml
 
 from metalk8s_expand.cluster.config import settings
-from metalk8s_expand.cluster.hosts import former_hosts
+from metalk8s_expand.cluster.hosts import undeclared_nodes
 from metalk8s_expand.cluster.nodes.manifest import build_manifest
 from metalk8s_expand.commands.preflight import host_keys
 from metalk8s_expand.operations.preflight.render import render_host_keys
@@ -70,7 +70,7 @@ def test_line_for_an_undeclared_node_makes_its_host_reachable(sshd, make_runner,
     existing = [{**build_manifest(spec), "status": status}] if has_node else []
     runner = make_runner(*existing, pillar=pillar)
     if not has_node:
-        former_hosts.save_manifest(runner.opts, spec)
+        undeclared_nodes.save_manifest(runner.opts, spec)
     sshd.trust(None)
     assert runner.check_ssh("ui-1")["unreachable"]["ui-1"]["cause"] == "host-key-unknown"
 

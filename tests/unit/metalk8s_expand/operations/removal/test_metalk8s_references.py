@@ -17,7 +17,8 @@ from metalk8s_expand.deployments.metalk8s import references, releases
 from metalk8s_expand.operations.removal import cleanup
 from metalk8s_expand.platform.child_process import ensure_can_fork
 from metalk8s_expand.platform.errors import UnreachableError
-from metalk8s_expand.platform.salt import orchestrations, saltenv
+from metalk8s_expand.platform.salt import saltenv
+from metalk8s_expand.platform.salt.states import orchestrations
 from tests.fakes.clock import FakeClock
 from tests.fakes.kube import CONFIG_MAPS
 from tests.fakes.orchestrations import FAILURE, SUCCESS

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from metalk8s_expand.cluster.config import settings
-from metalk8s_expand.cluster.hosts import former_hosts
+from metalk8s_expand.cluster.hosts import undeclared_nodes
 from metalk8s_expand.cluster.nodes import ssh_annotations
 from tests.fakes.etcd_members import voter
 from tests.fakes.pods import pod
@@ -265,7 +265,7 @@ def test_host_that_was_not_wiped_after_a_forced_removal_is_a_warning(cluster, ma
 def test_unrelated_machine_that_rejects_the_login_can_be_ignored(cluster, cause):
     cluster.stop_kubelet("w-1")
     cluster.host("w-1").ssh_failure = cause
-    former_hosts.save_manifest(cluster.opts, settings.parse(cluster.pillar).node("w-1"))
+    undeclared_nodes.save_manifest(cluster.opts, settings.parse(cluster.pillar).node("w-1"))
 
     refusal = cluster.remove("w-1", force=True)
     assert refusal["retcode"] == 5
@@ -292,7 +292,7 @@ def test_live_node_is_removed_once_its_address_is_corrected(cluster):
 
 @pytest.mark.parametrize("has_key", [True, False])
 def test_undeclared_node_is_wiped_after_a_rollback(cluster, has_key):
-    former_hosts.save_manifest(cluster.opts, settings.parse(cluster.pillar).node("w-1"))
+    undeclared_nodes.save_manifest(cluster.opts, settings.parse(cluster.pillar).node("w-1"))
     del cluster.pillar["nodes"]["w-1"]
     del cluster.kube.nodes_by_name["w-1"]
     if not has_key:

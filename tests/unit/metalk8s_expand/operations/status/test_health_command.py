@@ -21,8 +21,9 @@ from metalk8s_expand.runs.journal.record import JournalRecord
 from metalk8s_expand.runs.journal.writer import JournalWriter
 from metalk8s_expand.runs.locking.lock import acquire
 from tests.fakes.leases import who
+from tests.fakes.minions import certificate
 from tests.fakes.nodes import infra
-from tests.fakes.runner import PILLAR, certificate, node
+from tests.fakes.runner import PILLAR, node
 from tests.fakes.runner_scenarios import (
     MakeRunner,
     everyone,
@@ -68,10 +69,10 @@ class TestHealth:
 
     def test_expiring_certificates_are_warnings_or_errors(self, make_runner: MakeRunner) -> None:
         runner = make_runner(*everyone())
-        runner.minions.every = certificate(20)
+        runner.minions.certificates = certificate(20)
         assert len(runner.health(None)["warnings"]) == 3
         assert len(runner.health("w-1")["warnings"]) == 1
-        runner.minions.every = certificate(6)
+        runner.minions.certificates = certificate(6)
         [problem] = runner.health("w-1")["error"]["problems"]
         message = "certificate kubelet-client of w-1 expires on 2027-01-01T00:00:00Z, in 6 days"
         assert message in problem
@@ -90,7 +91,7 @@ class TestHealth:
         annotations = {VERSION_ANNOTATION: "2.0"}
         namespace = {"metadata": {"name": "kube-system", "annotations": annotations}}
         runner.cluster.kube.put("/api/v1/namespaces", namespace)
-        runner.minions.every = certificate(6)
+        runner.minions.certificates = certificate(6)
         if not uses_metalk8s:
             (tmp_path / "tree/metalk8s/orchestrate/renew_certificates.sls").touch()
         [problem] = runner.health("w-1")["error"]["problems"]

@@ -7,7 +7,7 @@ from typing import Any
 import mock
 import pytest
 
-from metalk8s_expand.cluster import verification
+from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.platform.errors import UnreachableError
 from tests.fakes.removal_cluster import ready_node
 from tests.fakes.runner import RunnerCalls, node
@@ -25,7 +25,7 @@ def declared_nodes() -> list[dict[str, Any]]:
 
 
 def report_certificates(runner: RunnerCalls, response: dict[str, Any]) -> None:
-    runner.ctx.minions.every = lambda name: response  # type: ignore[attr-defined]
+    runner.minions.certificates = lambda name: response  # type: ignore[attr-defined]
 
 
 def test_selection_counts_only_the_checked_nodes(make_runner: MakeRunner) -> None:

@@ -26,7 +26,7 @@ def build_context(tmp_path: Path, **opts: Any) -> CommandContext:
     """Return the context of a command that only reads files on the master."""
     unused: Any = None
     options = {"cachedir": str(tmp_path), **opts}
-    return CommandContext(options, unused, unused, unused, unused, unused)
+    return CommandContext(options, unused, unused, unused, unused)
 
 
 def save(ctx: CommandContext, report: dict[str, Any]) -> dict[str, Any]:

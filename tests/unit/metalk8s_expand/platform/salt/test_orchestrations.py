@@ -14,15 +14,15 @@ import mock
 import pytest
 
 from metalk8s_expand.platform.errors import SettingsError
-from metalk8s_expand.platform.salt.orchestrations import ensure_job_cache_has_space
 from metalk8s_expand.platform.salt.salt_ssh import ensure_roster_file
+from metalk8s_expand.platform.salt.states.orchestrations import ensure_job_cache_has_space
 
 ROOT = Path(__file__).resolve().parents[5]
 # Salt forks to start a job, so the job starts from a process of its own.
 START = """
 import json, sys, time
 import salt.config
-from metalk8s_expand.platform.salt.orchestrations import Orchestrations
+from metalk8s_expand.platform.salt.states.orchestrations import Orchestrations
 opts = salt.config.master_config(sys.argv[1])
 jobs = Orchestrations(opts, declared=int(sys.argv[2]))
 job = jobs.generate_job_id()

@@ -10,8 +10,8 @@ from typing import Any
 import mock
 import pytest
 
-from metalk8s_expand.platform.salt import state_events
-from metalk8s_expand.platform.salt.state_events import StateEvents
+from metalk8s_expand.platform.salt import event_bus
+from metalk8s_expand.platform.salt.event_bus import StateEvents
 
 JOB = "20261129130348"
 
@@ -47,7 +47,7 @@ def bus() -> Iterator[Bus]:
     made = Bus()
     with (
         mock.patch("salt.utils.event.get_master_event", made.open),
-        mock.patch.object(state_events, "POLL_INTERVAL_S", 0.0),
+        mock.patch.object(event_bus, "POLL_INTERVAL_S", 0.0),
     ):
         yield made
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.kubernetes.api import FORBIDDEN, MERGE_PATCH
 from metalk8s_expand.platform.kubernetes.client import Kube
-from metalk8s_expand.platform.kubernetes.timestamps import format_micro_time
+from metalk8s_expand.platform.kubernetes.metadata import format_micro_time
 from metalk8s_expand.platform.problems import Problem, to_problem
 
 DEPLOYMENT = "/apis/apps/v1/namespaces/kube-system/deployments/coredns"

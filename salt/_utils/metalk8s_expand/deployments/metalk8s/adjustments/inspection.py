@@ -26,10 +26,11 @@ from metalk8s_expand.deployments.traits import (
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.errors import DeployError, UnreachableError
 from metalk8s_expand.platform.problems import Problem, to_problem
-from metalk8s_expand.platform.salt import saltenv, state_calls
+from metalk8s_expand.platform.salt import saltenv
 from metalk8s_expand.platform.salt.file_server import FileServer
-from metalk8s_expand.platform.salt.sls_renderer import SlsRenderer, open_renderer
-from metalk8s_expand.platform.salt.state_calls import Call, States
+from metalk8s_expand.platform.salt.states import state_calls
+from metalk8s_expand.platform.salt.states.sls_renderer import SlsRenderer, open_renderer
+from metalk8s_expand.platform.salt.states.state_calls import Call, States
 from metalk8s_expand.platform.sanitize import sanitize
 
 log = logging.getLogger(__name__)

@@ -15,7 +15,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from itertools import chain
 from signal import SIGKILL, SIGTERM
 
-from metalk8s_expand.platform.salt.state_calls import Call
+from metalk8s_expand.platform.salt.states.state_calls import Call
 
 # What each state of ``deploy_node`` calls, by state ID.
 StateCalls = Mapping[str, Sequence[Call]]

@@ -7,14 +7,14 @@ from collections.abc import Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
-from metalk8s_expand.cluster import verification
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd.members import Member
-from metalk8s_expand.cluster.nodes import health, termination, versions
+from metalk8s_expand.cluster.nodes import health, termination
 from metalk8s_expand.cluster.nodes.cordon import is_cordoned_by_deployment
 from metalk8s_expand.cluster.nodes.heartbeats import find_unresponsive_kubelets
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.deployments.health import verification, versions
 from metalk8s_expand.operations.expansion.installers import get_installer
 from metalk8s_expand.operations.expansion.planning.repair_rules import (
     HostState,
@@ -34,9 +34,9 @@ from metalk8s_expand.platform.hints import (
 )
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import Problem, to_problem
-from metalk8s_expand.platform.salt import orchestration_result
 from metalk8s_expand.platform.salt.minions import find_unreachable_minions
-from metalk8s_expand.platform.salt.orchestrations import Orchestrations
+from metalk8s_expand.platform.salt.states import orchestration_result
+from metalk8s_expand.platform.salt.states.orchestrations import Orchestrations
 from metalk8s_expand.runs.journal.reader import read_journal
 
 log = logging.getLogger(__name__)

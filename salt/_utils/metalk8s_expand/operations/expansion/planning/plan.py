@@ -16,9 +16,9 @@ from dataclasses import asdict, dataclass, field, replace
 from typing import cast
 
 from metalk8s_expand.cluster.nodes.manifest import Change
-from metalk8s_expand.cluster.nodes.pod_network import PodNetworkStatus
 from metalk8s_expand.cluster.nodes.roles import format_label_key
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.deployments.health.pod_network import PodNetworkStatus
 from metalk8s_expand.deployments.traits import (
     Adjustments,
     EtcdJoin,

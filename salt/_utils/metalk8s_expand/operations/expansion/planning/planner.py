@@ -6,13 +6,13 @@ import logging
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 
-from metalk8s_expand.cluster import pod_subnets, verification
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.nodes import address_conflicts, health, termination
 from metalk8s_expand.cluster.nodes.node_addresses import list_internal_ips
-from metalk8s_expand.cluster.nodes.pod_network import ANY_CONDITION
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.deployments.health import pod_network, pod_subnets, verification
+from metalk8s_expand.deployments.health.pod_network import ANY_CONDITION
 from metalk8s_expand.deployments.optional_roles import find_role_blockers
 from metalk8s_expand.deployments.resolver import resolve_deployment
 from metalk8s_expand.deployments.traits import Adjustments, Traits
@@ -197,7 +197,7 @@ def _add_pod_network(cluster: ClusterContext, settings: Settings, plan: Plan) ->
     if not monitored:
         return plan
     versions = {node_plan.node.version for node_plan in monitored}
-    network = health.observe_pod_network(cluster.kube.nodes())
+    network = pod_network.observe(cluster.kube.nodes())
     plan = replace(plan, pod_network=network, allows_canary=settings.canary)
     has_monitor = any(
         resolve_deployment(cluster, version).monitors_pod_network(cluster, version)

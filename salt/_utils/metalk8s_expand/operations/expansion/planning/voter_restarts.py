@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from metalk8s_expand.cluster import verification
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd import members as etcd_members
 from metalk8s_expand.cluster.etcd import quorum
 from metalk8s_expand.cluster.etcd.members import Member, find_by_peer_url
+from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.operations.expansion.planning.plan import NodePlan
 from metalk8s_expand.platform.errors import QuorumError
 from metalk8s_expand.platform.hints import (

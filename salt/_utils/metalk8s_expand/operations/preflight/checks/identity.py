@@ -152,7 +152,7 @@ def check_address(host: CheckContext) -> CheckFailure | None:
         return CheckFailure(
             f"{declared}, also on Node {replaced.name}, which is not installed on this host",
             "a unique one",
-            address_conflicts.advise_replacement(host.node, replaced.status),
+            address_conflicts.build_replacement_hint(host.node, replaced.status),
             code="address-of-dead-node",
         )
     duplicates = host.find_duplicates(IdentifierKind.ADDRESS, [declared])

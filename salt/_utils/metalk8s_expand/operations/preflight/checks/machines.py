@@ -117,7 +117,7 @@ def check_renamed(host: CheckContext) -> CheckFailure | None:
     return CheckFailure(
         f"this host is node {existing.name}",
         "a host that is not in the cluster",
-        address_conflicts.advise_rename(host.node, existing.status, not has_same_address),
+        address_conflicts.build_rename_hint(host.node, existing.status, not has_same_address),
         code="stale-node-renamed",
     )
 

@@ -13,7 +13,7 @@ from metalk8s_expand.operations.removal.drain.volumes import PersistentVolumeObj
 from metalk8s_expand.platform.errors import ConflictError, UnreachableError
 from metalk8s_expand.platform.kubernetes.api import JsonObject
 from metalk8s_expand.platform.kubernetes.client import Kube, drop_managed_fields, explain_forbidden
-from metalk8s_expand.platform.kubernetes.timestamps import parse_timestamp
+from metalk8s_expand.platform.kubernetes.metadata import parse_timestamp
 from metalk8s_expand.platform.kubernetes.types import PodObject
 
 log = logging.getLogger(__name__)

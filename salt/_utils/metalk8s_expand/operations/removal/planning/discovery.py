@@ -15,14 +15,14 @@ from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd.client import Etcd
 from metalk8s_expand.cluster.etcd.snapshots.backup import predict_failure
-from metalk8s_expand.cluster.hosts import former_hosts
+from metalk8s_expand.cluster.hosts import undeclared_nodes
 from metalk8s_expand.cluster.nodes import health, roles, termination
+from metalk8s_expand.cluster.nodes.manifest import infer_spec
 from metalk8s_expand.cluster.nodes.node_addresses import (
     collect_node_addresses,
     get_internal_ip,
     list_internal_ips,
 )
-from metalk8s_expand.cluster.nodes.observed import infer_spec
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.removal import HOST_FILES, inspect_add_ons
 from metalk8s_expand.operations.registration.ownership_store import has_record
@@ -80,7 +80,7 @@ def discover_node(
     nodes = kube.nodes()
     node = _find_node(nodes, name)
     contact = _find_contact(cluster, settings, name, node)
-    contact_file = former_hosts.locate_manifest(cluster.opts, name)
+    contact_file = undeclared_nodes.locate_manifest(cluster.opts, name)
     host = host_reset.inspect_host(cluster, settings, contact)
     pods = list_pods(kube, name)
     etcd = connect_to_remaining_members(cluster, name, nodes)
@@ -266,7 +266,9 @@ def _find_contact(
     """
     if name in settings.nodes:
         return settings.nodes[name]
-    contact = _parse_contact(node) or _parse_contact(former_hosts.load_manifest(cluster.opts, name))
+    contact = _parse_contact(node) or _parse_contact(
+        undeclared_nodes.load_manifest(cluster.opts, name)
+    )
     if contact is None:
         return None
     # After a rename or a reinstallation, the pillar lists the same host under another node name.

@@ -11,7 +11,7 @@ from metalk8s_expand.operations.removal.drain import api as drain_api
 from metalk8s_expand.operations.removal.planning.render import render_removal_plan
 from metalk8s_expand.platform.console.text import render_text
 from metalk8s_expand.platform.errors import UnreachableError
-from metalk8s_expand.platform.kubernetes.timestamps import format_micro_time
+from metalk8s_expand.platform.kubernetes.metadata import format_micro_time
 from metalk8s_expand.runs.journal.reader import read_journal
 from tests.fakes.pods import EMPTY, pod
 from tests.fakes.removal_cluster import error_of

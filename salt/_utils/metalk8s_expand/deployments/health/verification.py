@@ -25,6 +25,7 @@ from metalk8s_expand.cluster.nodes.member_health import (
 )
 from metalk8s_expand.cluster.nodes.node_addresses import collect_node_addresses, get_internal_ip
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.deployments.health import pod_network
 from metalk8s_expand.platform.clock import Clock, Wait, wait_until
 from metalk8s_expand.platform.errors import DeployError, ExpandError, QuorumError
 from metalk8s_expand.platform.hints import (
@@ -109,7 +110,7 @@ def find_kubelet_problems(nodes: Iterable[NodeObject]) -> dict[str, list[Problem
         if health.find_ready_problems(node_obj):
             continue
         name = get_name(node_obj)
-        problems[name] = health.find_scheduling_problems(node_obj)
+        problems[name] = pod_network.find_scheduling_problems(node_obj)
         if address := get_internal_ip(node_obj):
             addresses[name] = address
     for name, reason in find_unreachable_kubelets(addresses).items():
@@ -322,7 +323,7 @@ def find_etcd_problems(etcd: Etcd, members: Sequence[Member] | None = None) -> l
     return quorum.find_health_problems(members)
 
 
-def advise_on_problems(name: str, problems: Iterable[object]) -> Hint | None:
+def choose_hint(name: str, problems: Iterable[object]) -> Hint | None:
     """Return a hint for the first of a node's health problems that has any, or None."""
     codes = [problem.code for problem in problems if isinstance(problem, Problem)]
     for code in codes:
@@ -349,7 +350,7 @@ def _wait_for_node(
     try:
         return wait_until(wait, find_problems, clock)
     except DeployError as error:
-        error.hint = error.hint or advise_on_problems(str(wait.node), error.problems)
+        error.hint = error.hint or choose_hint(str(wait.node), error.problems)
         raise
 
 

@@ -20,10 +20,11 @@ from metalk8s_expand.platform.hints import (
     Hint,
     Text,
 )
-from metalk8s_expand.platform.salt import no_op_states, running_jobs
+from metalk8s_expand.platform.salt import running_jobs
+from metalk8s_expand.platform.salt.event_bus import StateEvents
 from metalk8s_expand.platform.salt.pillar.compilation import PILLAR_KEY
 from metalk8s_expand.platform.salt.pillar.overlay import PillarOverlay
-from metalk8s_expand.platform.salt.state_events import StateEvents
+from metalk8s_expand.platform.salt.states import no_op_states
 from metalk8s_expand.platform.salt_calls.runners import JobCache, RunnerJob, generate_job_id
 from metalk8s_expand.platform.sanitize import sanitize
 

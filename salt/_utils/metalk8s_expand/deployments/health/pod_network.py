@@ -11,20 +11,17 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
+from metalk8s_expand.cluster.nodes import health
+from metalk8s_expand.deployments.metalk8s import releases
 from metalk8s_expand.platform.hints import (
     Hint,
 )
-from metalk8s_expand.platform.kubernetes.metadata import get_name
+from metalk8s_expand.platform.kubernetes.metadata import get_annotations, get_name
 from metalk8s_expand.platform.kubernetes.types import Condition, NodeObject
 from metalk8s_expand.platform.problems import Problem, describe_node
 from metalk8s_expand.platform.sanitize import sanitize
 
-CONDITION = "PodNetworkUnavailable"
-# Its name before MetalK8s 133.0.15. That detector takes its peers from the Salt mine, which has a
-# node long before its Pod network runs.
-LEGACY_CONDITION = "WorkloadPlaneNetworkUnavailable"
-ANY_CONDITION = f"{CONDITION} or {LEGACY_CONDITION}"
-TAINT = "node.scality.com/workload-plane-unreachable"
+ANY_CONDITION = " or ".join(releases.NETWORK_CONDITIONS)
 
 
 @dataclass(frozen=True)
@@ -58,7 +55,19 @@ class PodNetworkStatus:
         return not self.counts_unfinished or unreachable < len(self.connected)
 
 
-def observe(
+def observe(nodes: Iterable[NodeObject]) -> PodNetworkStatus | None:
+    """Return the state of the Pod network among the Ready Nodes, or None if it is not monitored."""
+    ready = []
+    not_ready = []
+    for node in nodes:
+        if not health.find_ready_problems(node):
+            ready.append(node)
+        elif health.is_deployed(node) or releases.IN_PROGRESS_ANNOTATION in get_annotations(node):
+            not_ready.append(get_name(node))
+    return _summarize(ready, not_ready)
+
+
+def _summarize(
     ready_nodes: Iterable[NodeObject], not_ready: Iterable[str] = ()
 ) -> PodNetworkStatus | None:
     """Return which of these Nodes report a working Pod network in their conditions.
@@ -80,7 +89,9 @@ def observe(
             problems[name] = first.extend(*(Hint("; ", other) for other in others))
         else:
             connected.add(name)
-    counts_unfinished = any(condition["type"] == LEGACY_CONDITION for condition in conditions)
+    counts_unfinished = any(
+        condition["type"] in releases.CONDITIONS_COUNTING_UNFINISHED for condition in conditions
+    )
     return PodNetworkStatus(frozenset(connected), problems, counts_unfinished, frozenset(not_ready))
 
 
@@ -112,10 +123,15 @@ def find_problems(node: NodeObject) -> list[Problem]:
         problems.append(describe_node("pod-network-unavailable", name, message))
     spec = node.get("spec") or {}
     taints = spec.get("taints") or ()
-    if any(taint.get("key") == TAINT for taint in taints):
-        message = f"has the taint {TAINT}, which evicts its Pods"
+    if any(taint.get("key") == releases.NETWORK_TAINT for taint in taints):
+        message = f"has the taint {releases.NETWORK_TAINT}, which evicts its Pods"
         problems.append(describe_node("pod-network-taint", name, message))
     return problems
+
+
+def find_scheduling_problems(node: NodeObject) -> list[Problem]:
+    """Check for conditions that keep new Pods off the Node or disconnect them from the network."""
+    return find_problems(node) + health.find_blocking_conditions(node)
 
 
 def _find_condition(node: NodeObject) -> Condition | None:
@@ -125,5 +141,5 @@ def _find_condition(node: NodeObject) -> Condition | None:
     """
     status = node.get("status") or {}
     by_type = {condition.get("type"): condition for condition in status.get("conditions") or ()}
-    found = [by_type[name] for name in (CONDITION, LEGACY_CONDITION) if name in by_type]
+    found = [by_type[name] for name in releases.NETWORK_CONDITIONS if name in by_type]
     return max(found, key=lambda each: str(each.get("lastHeartbeatTime") or ""), default=None)

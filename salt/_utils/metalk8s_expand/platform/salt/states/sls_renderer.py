@@ -8,7 +8,7 @@ from contextlib import closing, contextmanager
 from typing import Any
 
 from metalk8s_expand.platform.errors import DeployError, StoppedError, UnreachableError
-from metalk8s_expand.platform.salt.orchestration_result import summarize_return
+from metalk8s_expand.platform.salt.states.orchestration_result import summarize_return
 from metalk8s_expand.platform.salt_calls.states import StateRenderer
 
 log = logging.getLogger(__name__)

@@ -11,6 +11,7 @@ from collections.abc import Iterable
 
 from metalk8s_expand.cluster.nodes import health, manifest
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.deployments.metalk8s import releases
 from metalk8s_expand.platform.hints import (
     Command,
     Hint,
@@ -20,13 +21,10 @@ from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.sanitize import sanitize
 
-# The annotation in which newer MetalK8s releases record the last fully deployed version.
-APPLIED_VERSION_ANNOTATION = "metalk8s.scality.com/version-applied"
-
 
 def format_upgrade_command(version: str) -> Command:
     """Return the command that starts or resumes a MetalK8s upgrade on the bootstrap node."""
-    return Command(f"/srv/scality/metalk8s-{version}/upgrade.sh")
+    return Command(releases.UPGRADE_SCRIPT.format(version=version))
 
 
 def explain_relabeling(node: NodeSpec, node_obj: NodeObject) -> Problem | None:
@@ -60,8 +58,8 @@ def explain_interrupted_upgrade(
     version differs from that of any deployed ``control_plane`` Node.
     """
     annotations = get_annotations(node_obj)
-    target = annotations.get(manifest.IN_PROGRESS_ANNOTATION) or node.version
-    if applied := annotations.get(APPLIED_VERSION_ANNOTATION):
+    target = annotations.get(releases.IN_PROGRESS_ANNOTATION) or node.version
+    if applied := annotations.get(releases.APPLIED_VERSION_ANNOTATION):
         is_upgrade = applied != target
     else:
         control_plane_versions = {

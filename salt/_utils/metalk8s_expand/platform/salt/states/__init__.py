@@ -1,0 +1,1 @@
+"""Render and start orchestrations, and interpret their states and results."""
