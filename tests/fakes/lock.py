@@ -28,5 +28,5 @@ class FakeLock:
             raise LockLostError("this run has lost the lock")
 
     @contextmanager
-    def renewing(self, timeout_s: float = 0) -> Iterator[None]:
+    def renewing(self) -> Iterator[None]:
         yield

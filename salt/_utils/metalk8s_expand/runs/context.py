@@ -6,7 +6,6 @@ import logging
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 from metalk8s_expand.cluster import etcd_snapshot
 from metalk8s_expand.cluster.config.settings import Settings
@@ -24,8 +23,6 @@ from metalk8s_expand.runs.locking.lock import Lock
 from metalk8s_expand.runs.output.progress import Progress
 
 log = logging.getLogger(__name__)
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -83,30 +80,6 @@ class RunContext:
         Use it for waits between steps, where the run can safely stop.
         """
         return TickingClock(self.clock, self.ensure_not_stopped)
-
-    def call_or_note_failure(
-        self, what: str, work: Callable[[], T], *, default: T, notes: list[str]
-    ) -> T:
-        """Call ``work``. If it fails, add the error to ``notes`` and return ``default``.
-
-        This is only for work whose failure leaves nothing undone, such as collecting details for
-        the report. Changes and checks use ``Operation.require``. ``what`` names the work.
-        """
-        try:
-            return work()
-        except Exception as error:
-            notes.append(describe_failure(what, error))
-        return default
-
-    @contextmanager
-    def interruptible(self, timeout_s: float) -> Iterator[None]:
-        """Run a ``with`` block that a signal such as Ctrl-C may abort immediately.
-
-        Meanwhile, a thread renews the lock for up to ``timeout_s`` seconds. The block must not
-        start Salt jobs, and must either change nothing or undo its changes.
-        """
-        with self.lock.renewing(timeout_s), self.signal.interruptible():
-            yield
 
     @contextmanager
     def keep_alive(self, interruptible: bool = False) -> Iterator[None]:

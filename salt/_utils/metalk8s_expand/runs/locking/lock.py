@@ -235,7 +235,7 @@ class Lock:
             )
 
     @contextmanager
-    def renewing(self, timeout_s: float = 0) -> Iterator[None]:
+    def renewing(self) -> Iterator[None]:
         """Renew the Lease from a thread during the block. Use ``RunContext.keep_alive``."""
         self._ticked_at = self._clock.monotonic()
         block_finished = threading.Event()
