@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import inspect
+from dataclasses import asdict, dataclass
 from typing import Any
 
 import pytest
@@ -9,11 +11,14 @@ import pytest
 from metalk8s_expand.cluster.config import arguments, settings
 from metalk8s_expand.operations.expansion.options import (
     ExpandOptions,
+    build_apply_command,
     build_resume_command,
 )
 from metalk8s_expand.operations.expansion.request import ExpandRequest, build_single_node_request
+from metalk8s_expand.operations.removal.options import RemovalOptions
 from metalk8s_expand.platform.errors import SettingsError
 from metalk8s_expand.runs.options import parse_options
+from tests.fakes.runner import load_runner
 
 DECLARED = settings.parse(
     {
@@ -106,7 +111,7 @@ def test_profile_argument_does_not_select_nodes(nodes: Any, profiles: Any, overr
     with pytest.raises(SettingsError, match="these arguments describe one node: profile") as error:
         ExpandRequest.parse(nodes, profiles, overrides).resolve(DECLARED)
     assert (
-        error.value.hint
+        str(error.value.hint)
         == "name one node, or leave them out; select declared nodes with profiles=worker"
     )
 
@@ -177,7 +182,7 @@ def test_flags() -> None:
     arguments.validate_flags(probe=True, skip_failed=False)
     with pytest.raises(SettingsError) as error:
         arguments.validate_flags(probe="no", skip_failed=0, dry_run=True, preflight=None)
-    assert error.value.problems == (
+    assert tuple(map(str, error.value.problems)) == (
         "probe is 'no': write True or False", "skip_failed is 0: write True or False", "preflight is None: write True or False",
     )  # fmt: skip
 
@@ -206,3 +211,30 @@ def test_all_wrong_arguments_are_named_at_once() -> None:
     text = str(error.value)
     for wrong in ("nodes: ", "profiles: ", "max_parallel: ", "plan: ", "wait_s is ", "probe is "):
         assert text.count(wrong) == 1, text
+
+
+@pytest.mark.parametrize(
+    ("function", "options", "request_arguments"),
+    [
+        ("expand", ExpandOptions(), {"nodes", "profiles", "max_parallel", "redeploy"}),
+        ("remove_node", RemovalOptions(), {"node"}),
+    ],
+)
+def test_runner_function_has_the_declared_options(function, options, request_arguments):
+    signature = inspect.signature(getattr(load_runner({}, None), function))
+    names = signature.parameters.keys() - {"kwargs", *request_arguments}
+    declared = asdict(options)
+    declared.update(declared.pop("allowed", {}))
+    assert {name: signature.parameters[name].default for name in names} == declared
+
+
+def test_new_option_is_validated_and_suggested():
+    @dataclass(frozen=True)
+    class Extended(ExpandOptions):
+        extra: bool = False
+
+    options = parse_options(Extended, {"extra": True})
+    assert build_resume_command(ExpandRequest(), options).text.endswith(" extra=True")
+    assert build_apply_command("a" * 64, options).text.endswith(" extra=True")
+    with pytest.raises(SettingsError):
+        parse_options(Extended, {"extra": "no"})

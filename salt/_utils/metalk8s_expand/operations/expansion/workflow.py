@@ -154,11 +154,14 @@ def _build_result(prepared: PreparedExpansion) -> OperationResult:
         follow_up = find_follow_up(expansion, plan)
     report = expansion.build_report(expansion.build_node_reports(plan), is_stopped)
     untested = [*expansion.untested, *list_untested(expansion, plan)]
+    summary = plan.summarize()
     details: ReportDetails = {
         "follow_up": follow_up,
         "untested": serialize_texts(untested),
         "untested_details": serialize_details(untested),
-        **plan.summarize(),
+        "unchanged_nodes": summary["unchanged_nodes"],
+        "planned_work": summary["planned_work"],
+        "changes": summary["changes"],
     }
     return OperationResult(
         report, plan.is_empty, expansion.phases.as_list(), details, prepared.cluster_before
@@ -274,7 +277,7 @@ def select_nodes_to_change(expansion: Expansion, plan: Plan) -> Plan:
     """
     for node_plan in plan.rejected:
         error = ConflictError(
-            Hint(node_plan.blocker or ""),
+            str(node_plan.blocker),
             code="node-rejected",
             hint=Hint("fix this, then check the plan: ", build_command("plan", node_plan.name)),
         )

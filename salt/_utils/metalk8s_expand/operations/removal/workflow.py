@@ -61,7 +61,8 @@ def prepare_removal(
 ) -> PreparedRemoval:
     """Plan the removal. Raise if it must not start, or if it differs from ``confirmed_plan``.
 
-    Nothing is changed, except that the jobs of earlier runs on the node are killed.
+    Nothing is changed, except that the jobs of earlier runs on the node are killed. Give later
+    operations the removal's own ``run``, in which the node is no longer busy.
     """
     started = run.clock.now()
     with run.keep_alive(interruptible=True):
@@ -71,8 +72,9 @@ def prepare_removal(
         # The job keeps changing the node, and perhaps etcd, until it is killed, so plan again
         # afterward.
         orphaned_jobs.kill_jobs(run, node)
-        removal = _plan_and_check(run, settings, node, options, confirmed_plan)
         note = Hint("the removal stopped a job of an earlier run: ", run.busy[node])
+        run = replace(run, busy={name: job for name, job in run.busy.items() if name != node})
+        removal = _plan_and_check(run, settings, node, options, confirmed_plan)
         removal.notes.append(to_problem(note))
     removal.phases.record(PhaseName.PLANNING, started)
     return PreparedRemoval(removal, cluster_before)

@@ -21,6 +21,6 @@ def test_job_that_may_be_adding_an_etcd_member_must_not_be_killed(
     run = SimpleNamespace(busy={"n-1": "job 44 (state.sls) on n-1"})
     expansion: Any = SimpleNamespace(run=run, errors={})
     workflow.exclude_busy_nodes(expansion, Plan((NodePlan(node),)))
-    hint = expansion.errors["n-1"].hint
+    hint = str(expansion.errors["n-1"].hint)
     assert ("saltutil.kill_job" in hint) == may_kill
     assert hint.endswith("remove_node n-1")

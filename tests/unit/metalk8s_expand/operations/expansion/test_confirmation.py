@@ -106,7 +106,8 @@ class TestConfirmation:
         drifts = FakeOperator(meddle=lambda: labels.pop(manifest.VERSION_LABEL))
         with pytest.raises(ConflictError, match="plan has changed") as error:
             runner.asking(drifts).expand(confirm=True)
-        assert error.value.problems == ("node w-2: was not in the plan, and now needs steps",)
+        [problem] = error.value.problems
+        assert (problem.code, problem.node) == ("node-plan-changed", "w-2")
         assert "metadata" not in runner.cluster.kube.writes
 
     @pytest.mark.parametrize("dry_run", [True, False])

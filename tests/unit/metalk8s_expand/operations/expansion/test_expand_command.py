@@ -149,7 +149,8 @@ class TestExpand:
         runner.cluster.kube.nodes_by_name["w-1"]["metadata"]["labels"] = {}
         with pytest.raises(ConflictError, match="the plan has changed") as error:
             runner.expand(None, plan=digest)
-        assert error.value.problems == ("node w-1: was not in the plan, and now needs steps",)
+        [problem] = error.value.problems
+        assert (problem.code, problem.node) == ("node-plan-changed", "w-1")
 
     @pytest.mark.parametrize("digest", ["0" * 64, "0" * 8, 12345678])
     def test_unknown_digest_is_refused(self, make_runner: MakeRunner, digest: Any) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from metalk8s_expand.operations.expansion.workflow import format_host_warnings
+from metalk8s_expand.operations.expansion.workflow import list_host_warnings
 from metalk8s_expand.operations.preflight.checks.context import Severity
 from metalk8s_expand.operations.preflight.findings import Finding, PreflightResult
 
@@ -18,7 +18,7 @@ def test_unknown_facts_are_one_note_for_each_check() -> None:
     result = PreflightResult(
         findings=(*(unknown(node) for node in nodes), unknown("w-1", "dns")),
     )
-    assert format_host_warnings(result) == [
+    assert list_host_warnings(result) == [
         "product-uuid is unknown on 7 nodes (w-1, w-2, w-3, w-4, w-5, …): the host does not report"
         " it; look",
         "dns is unknown on node w-1: the host does not report it; look",
@@ -28,4 +28,4 @@ def test_unknown_facts_are_one_note_for_each_check() -> None:
 def test_warnings_are_notes_and_errors_are_not() -> None:
     warning = Finding("w-1", "fsync", "20 ms", "10 ms", "use a faster disk", Severity.WARNING)
     error = Finding("w-2", "cpus", "1", "2", "add one", Severity.ERROR)
-    assert format_host_warnings(PreflightResult(findings=(warning, error))) == [str(warning)]
+    assert list_host_warnings(PreflightResult(findings=(warning, error))) == [str(warning)]
