@@ -38,7 +38,6 @@ from metalk8s_expand.platform.kubernetes.metadata import (
 )
 from metalk8s_expand.platform.kubernetes.repairs import Repairs
 from metalk8s_expand.platform.kubernetes.types import NodeObject
-from metalk8s_expand.platform.salt import saltenv
 from metalk8s_expand.platform.salt.file_server import FileServer
 from metalk8s_expand.platform.salt.keys import Keys
 from metalk8s_expand.platform.salt.minions import Minions
@@ -143,14 +142,6 @@ class ClusterContext:
     def files(self) -> FileServer:
         """The master's file server. One instance is reused because it caches SLS lookups."""
         return FileServer(self.opts)
-
-    def uses_metalk8s(self, version: str) -> bool:
-        """Return whether the saltenv of this version deploys nodes with MetalK8s's Salt states.
-
-        False means that it does not, as on a master without MetalK8s, where this project's states
-        deploy the nodes. Raises UnreachableError if the master's file server cannot be read.
-        """
-        return saltenv.uses_metalk8s(self.files.has_sls, saltenv.format_saltenv(version))
 
     def leases(self) -> LeaseClient:
         """Return a client for the Lease of the lock."""

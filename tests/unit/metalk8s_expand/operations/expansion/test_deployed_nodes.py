@@ -12,12 +12,13 @@ import pytest
 from metalk8s_expand.cluster.config import settings as config_settings
 from metalk8s_expand.cluster.hosts import minion_key
 from metalk8s_expand.cluster.nodes import manifest
+from metalk8s_expand.deployments import detection
 from metalk8s_expand.operations.expansion.minion_checks import describe_unresponsive_minions
 from metalk8s_expand.operations.expansion.planning import planner
 from metalk8s_expand.platform.errors import SettingsError, UnreachableError
 from metalk8s_expand.platform.kubernetes.client import NODES_PATH
 from metalk8s_expand.platform.kubernetes.metadata import format_micro_time
-from metalk8s_expand.platform.salt import salt_ssh, saltenv
+from metalk8s_expand.platform.salt import salt_ssh
 from metalk8s_expand.platform.salt.states import orchestrations
 from tests.fakes import journal
 from tests.fakes.clock import FakeClock
@@ -486,7 +487,7 @@ class TestUnresponsiveMinions:
         assert runner.plan("w-1")["refusal"] is None
 
     def test_standalone_deployment_warns_without_a_delay(self, make_runner: MakeRunner) -> None:
-        with mock.patch.object(saltenv, "uses_metalk8s", return_value=False):
+        with mock.patch.object(detection, "is_metalk8s", return_value=False):
             runner = make_runner(*everyone()[1:])
             runner.cluster.salt.others = ["gone"]
             runner.cluster.salt.answers = {"gone": None}

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from metalk8s_expand.platform.salt import saltenv
+from metalk8s_expand.deployments.metalk8s.host_profile import DEFAULTS_FILE
 from tests.fakes.runner import PILLAR, RunnerCalls, node
 from tests.fakes.runner_scenarios import MakeRunner
 
@@ -50,7 +50,7 @@ def test_metalk8s_without_a_proxy_pod_has_its_toolbox(
     make_runner: MakeRunner, tmp_path: Path, registry: str | None
 ) -> None:
     runner = make_runner(node("w-1"), node("w-2"))
-    write(tmp_path / "tree" / saltenv.DEFAULTS_FILE, {"repo": {"registry_endpoint": registry}})
+    write(tmp_path / "tree" / DEFAULTS_FILE, {"repo": {"registry_endpoint": registry}})
 
     expected = registry or "metalk8s-registry-from-config.invalid"
     assert probe(runner) == [f"{expected}/metalk8s-2.0/metalk8s-utils:2.0"] * 2

@@ -6,8 +6,7 @@ import mock
 import pytest
 
 from metalk8s_expand.cluster import etcd_snapshot
-from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.deployments import proxy_update
+from metalk8s_expand.deployments import detection, proxy_update
 from metalk8s_expand.deployments.metalk8s import follow_up
 from metalk8s_expand.deployments.metalk8s.proxy_recovery import STATUS_DELAY_S
 from metalk8s_expand.operations.expansion.planning import planner
@@ -153,7 +152,7 @@ class TestFollowUp:
     def test_standalone_deployment_has_none(self, metalk8s):
         metalk8s.declare("cp-1", "infra-1")
 
-        with mock.patch.object(ClusterContext, "uses_metalk8s", return_value=False):
+        with mock.patch.object(detection, "is_metalk8s", return_value=False):
             report = metalk8s.expand()
 
         assert (report["retcode"], report["follow_up"]) == (0, [])

@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from metalk8s_expand.cluster.config.settings import parse
 from metalk8s_expand.cluster.nodes.manifest import STALE_PROXY_LABEL
 from metalk8s_expand.commands.context import CommandContext
+from metalk8s_expand.deployments import detection
 from metalk8s_expand.operations.preflight import hosts
 from metalk8s_expand.operations.preflight.findings import PreflightResult
 from metalk8s_expand.platform.salt import minions, saltenv
@@ -37,7 +38,7 @@ def create_site(root, patches, pillar):
         (minions, "Minions", lambda opts: client),
     ):
         patches.enter_context(mock.patch.object(owner, name, replacement))
-    assert not site.cluster.uses_metalk8s("2.0")
+    assert not detection.is_metalk8s(site.cluster, "2.0")
     return site
 
 

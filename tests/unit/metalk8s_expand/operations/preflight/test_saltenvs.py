@@ -9,18 +9,10 @@ import pytest
 
 from metalk8s_expand.cluster.config import settings
 from metalk8s_expand.cluster.config.settings import Settings
-from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.deployments.metalk8s.address_families import ensure_families_supported
 from metalk8s_expand.platform.errors import SettingsError
-from metalk8s_expand.platform.salt import saltenv
-from metalk8s_expand.platform.salt.file_server import FileServer
 
-STANDALONE, METALK8S = "metalk8s-2.0", "metalk8s-134.0"
-SERVED = {
-    (saltenv.ORCHESTRATION, STANDALONE),
-    (saltenv.RENEWAL, STANDALONE),
-    (saltenv.ORCHESTRATION, METALK8S),
-}
+METALK8S = "metalk8s-134.0"
 
 
 def is_of_metalk8s(version: str) -> bool:
@@ -30,28 +22,6 @@ def is_of_metalk8s(version: str) -> bool:
 def declared(address: str, version: str, **networks: str) -> Settings:
     node: dict[str, Any] = {"profile": "worker", "address": address, "version": version}
     return settings.parse({"nodes": {"w-1": node}, "networks": networks})
-
-
-@pytest.mark.parametrize("name", [STANDALONE, METALK8S, "metalk8s-9"])
-def test_tree_of_metalk8s_has_its_deployment_and_not_our_roles(name: str) -> None:
-    uses_metalk8s = saltenv.uses_metalk8s(lambda sls, env: (sls, env) in SERVED, name)
-    assert uses_metalk8s == (name == METALK8S)
-
-
-def test_command_queries_each_saltenv_only_once() -> None:
-    saltenv_by_path = {
-        f"{sls.replace('.', '/')}.sls": env for sls, env in sorted(SERVED) if env == METALK8S
-    }
-    served = mock.Mock()
-    served.find_file.side_effect = lambda path, env: {
-        "path": path if saltenv_by_path.get(path) == env else ""
-    }
-    with mock.patch.object(FileServer, "_server", served):
-        cluster = ClusterContext({}, mock.Mock())
-        assert (cluster.uses_metalk8s("134.0"), cluster.uses_metalk8s("2.0")) == (True, False)
-        call_count = served.find_file.call_count
-        assert (cluster.uses_metalk8s("134.0"), cluster.uses_metalk8s("2.0")) == (True, False)
-    assert served.find_file.call_count == call_count > 0
 
 
 @pytest.mark.parametrize(
