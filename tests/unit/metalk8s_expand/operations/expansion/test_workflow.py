@@ -18,7 +18,7 @@ def test_unknown_facts_are_one_note_for_each_check() -> None:
     result = PreflightResult(
         findings=(*(unknown(node) for node in nodes), unknown("w-1", "dns")),
     )
-    assert list_host_warnings(result) == [
+    assert [note.text for note in list_host_warnings(result)] == [
         "product-uuid is unknown on 7 nodes (w-1, w-2, w-3, w-4, w-5, …): the host does not report"
         " it; look",
         "dns is unknown on node w-1: the host does not report it; look",
@@ -28,4 +28,4 @@ def test_unknown_facts_are_one_note_for_each_check() -> None:
 def test_warnings_are_notes_and_errors_are_not() -> None:
     warning = Finding("w-1", "fsync", "20 ms", "10 ms", "use a faster disk", Severity.WARNING)
     error = Finding("w-2", "cpus", "1", "2", "add one", Severity.ERROR)
-    assert list_host_warnings(PreflightResult(findings=(warning, error))) == [str(warning)]
+    assert list_host_warnings(PreflightResult(findings=(warning, error))) == [warning.as_problem]
