@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from typing import TypedDict
 
 from metalk8s_expand.platform.enums import StrEnum
+from metalk8s_expand.platform.hints import Command
 
 # The kinds of deferred work: what a run does later instead of the kill state and the CoreDNS
 # restart state. These values are stored in the journal.
@@ -83,7 +84,7 @@ class FailureRule:
     pattern: str
     hint: str
     # The command that follows the hint, if any.
-    command: str = ""
+    command: Command | None = None
 
 
 @dataclass(frozen=True)

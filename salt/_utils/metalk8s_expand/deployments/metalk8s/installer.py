@@ -12,6 +12,7 @@ from metalk8s_expand.deployments.metalk8s import follow_up
 from metalk8s_expand.deployments.metalk8s.adjustments import inspection, stale_etcd
 from metalk8s_expand.deployments.metalk8s.releases import IN_PROGRESS_ANNOTATION, NETWORK_MONITOR
 from metalk8s_expand.deployments.traits import FailureRule, Traits
+from metalk8s_expand.platform.hints import Command
 from metalk8s_expand.platform.kubernetes.metadata import get_annotations
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.sanitize import sanitize
@@ -22,7 +23,9 @@ _REPOSITORY_HINT = (
     "check that {host} reaches TCP 8080 on the bootstrap node, and that the repositories Pod is"
     " running; on the bootstrap node"
 )
-_REPOSITORY_COMMAND = "kubectl get pods --namespace=kube-system --selector=app=repositories"
+_REPOSITORY_COMMAND = Command(
+    "kubectl get pods --namespace=kube-system --selector=app=repositories"
+)
 _FAILURE_RULES = (
     FailureRule(
         r"metadata for repo(?:sitory)? ['\"]metalk8s-", _REPOSITORY_HINT, _REPOSITORY_COMMAND
@@ -30,17 +33,17 @@ _FAILURE_RULES = (
     FailureRule(
         r"Package (?P<subject>\w[\w.+:~-]*) conflicts with MetalK8s",
         "if nothing on {host} needs this package, run as root there",
-        "dnf remove {subject}",
+        Command("dnf remove {subject}"),
     ),
     FailureRule(
         r"Service (?P<subject>\w[\w.@-]*) conflicts with MetalK8s",
         "run as root on {host}",
-        "systemctl disable --now {subject}",
+        Command("systemctl disable --now {subject}"),
     ),
     FailureRule(
         r"should be listening on .{1,200}? \(PID: (?P<subject>\d+)\)",
         "stop and disable the service that uses this port; to find it, run on {host}",
-        "systemctl status {subject}",
+        Command("systemctl status {subject}"),
     ),
     FailureRule(
         r"has ftype=0",

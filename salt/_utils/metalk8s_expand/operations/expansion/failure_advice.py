@@ -31,13 +31,13 @@ _FILE_SYSTEM_RULES = (
     FailureRule(
         r"(?i)no space left on device",
         "free space or inodes on {state_host}; to find the full file system, run there",
-        "df -h --output=target,avail,iavail",
+        Command("df -h --output=target,avail,iavail"),
     ),
     FailureRule(
         r"(?i)read-only file system",
         "make the file system writable on {state_host}; to see whether disk errors are the cause,"
         " run as root there",
-        "dmesg --level=err,crit",
+        Command("dmesg --level=err,crit"),
     ),
 )
 # These come after the deployment's rules, which are more specific.
@@ -46,19 +46,19 @@ _GENERAL_RULES = (
         r"metadata for repo(?:sitory)? ['\"](?P<subject>\w[\w.:-]*)",
         "make the repository {subject} reachable from {host}, or disable it in /etc/yum.repos.d if"
         " it is not needed; to test it, run as root there",
-        "dnf makecache --repo={subject}",
+        Command("dnf makecache --repo={subject}"),
     ),
     FailureRule(
         r"There are no enabled repositories|nothing provides |Unable to find a match",
         "check that the BaseOS and AppStream repositories are enabled on {host}; to list the"
         " repositories, run as root there",
-        "dnf repolist --all",
+        Command("dnf repolist --all"),
     ),
     FailureRule(
         r"key has not been accepted|Accept of minion '\S+' key failed",
         "check that {host} reaches TCP 4505 and 4506 on the Salt master; to see what its minion"
         " reports, run as root there",
-        "journalctl --unit salt-minion --lines 30",
+        Command("journalctl --unit salt-minion --lines 30"),
     ),
     FailureRule(
         r"failed to respond after \d+ retries|Minion did not return|No minions responded|"
@@ -66,7 +66,7 @@ _GENERAL_RULES = (
         "check that {host} is powered on, and that its minion is running and reaches TCP 4505 and"
         " 4506 on the Salt master; then run the same command again; to see what the minion"
         " reports, run as root on its host",
-        "journalctl --unit salt-minion --lines 30",
+        Command("journalctl --unit salt-minion --lines 30"),
     ),
 )
 
@@ -114,7 +114,7 @@ def _choose_hint(failure: Failure, node: str, rules: Sequence[FailureRule]) -> H
             text = rule.hint.format_map(values)
             if not rule.command:
                 return Hint(text)
-            return Hint(f"{text}: ", Command(rule.command.format_map(values)))
+            return Hint(f"{text}: ", Command(rule.command.text.format_map(values)))
     if failure.module == "service" and failure.subject:
         command = Command(f"journalctl --unit {shlex.quote(failure.subject)} --lines 30")
         return Hint(f"to see why it fails, run as root on {host}: ", command)
