@@ -87,9 +87,7 @@ def explain_failure(
     if failure and failure.hint:
         # The state's hint is taken out of the problem, so that it is printed once.
         inline_hint = orchestration_result.format_inline_hint(failure.hint)
-        problems[0] = to_problem(problems[0]).transform(
-            lambda text: text.replace(inline_hint, "", 1)
-        )
+        problems[0] = problems[0].transform(lambda text: text.replace(inline_hint, "", 1))
         return Explanation(problems, failure.hint)
     if failure and (hint := _choose_hint(failure, node, rules)):
         return Explanation(problems, hint)

@@ -187,7 +187,7 @@ def _select_other_nodes(expansion: Expansion, plan: Plan, names: Sequence[str] |
 def list_untested(expansion: Expansion, plan: Plan) -> list[Problem]:
     """Return the report's entries for the tests that did not run or were inconclusive."""
     if not expansion.pod_test_results:
-        return [] if expansion.probe or plan.is_empty else [to_problem(UNTESTED_NOTE)]
+        return [] if expansion.probe or plan.is_empty else [UNTESTED_NOTE]
     names_by_reason: dict[Hint, list[str]] = {}
     for name, error in expansion.pod_test_results.items():
         if error and not is_node_at_fault(error):

@@ -21,7 +21,6 @@ from metalk8s_expand.platform.clock import Wait, wait_until
 from metalk8s_expand.platform.errors import DeadlineError, DeployError
 from metalk8s_expand.platform.hints import (
     Hint,
-    Text,
     join_hints,
 )
 from metalk8s_expand.platform.kubernetes.metadata import get_name
@@ -106,7 +105,7 @@ class _RecoveryMonitor:
             expansion.heartbeats.baseline, names, VERIFY_TIMEOUT_S, expansion.run.clock.now()
         )
         # Why waiting cannot help, by node name.
-        self._unrecoverable: dict[str, Text | Problem] = {}
+        self._unrecoverable: dict[str, Problem] = {}
         self.node_problems = {
             name: [to_problem("its state is unknown: the API requests did not all succeed")]
             for name in names
@@ -146,7 +145,7 @@ class _RecoveryMonitor:
         hint = node_plan.hint
         if node_plan.name in self._unrecoverable:
             # This explanation already includes the commands to run.
-            problems = [to_problem(self._unrecoverable[node_plan.name])]
+            problems = [self._unrecoverable[node_plan.name]]
             hint = None
         return DeployError(
             f"the node is deployed, but still not healthy after {elapsed:.0f} s",

@@ -19,12 +19,7 @@ from metalk8s_expand.operations.expansion.step_reasons import (
 )
 from metalk8s_expand.operations.expansion.step_table import EXPANSION_STEPS
 from metalk8s_expand.operations.registration.blockers import find_blocker
-from metalk8s_expand.platform.hints import (
-    Hint,
-    Text,
-)
 from metalk8s_expand.platform.kubernetes.types import NodeObject
-from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.runs.steps import select_steps
 
 
@@ -86,11 +81,11 @@ def build_node_plan(
     """
     changes = manifest.find_drift(node, node_obj or {}, owned)
     diagnosis = condition or NodeDiagnosis()
-    blocker: Text | Problem | None = diagnosis.blocker
+    blocker = diagnosis.blocker
     if node_obj is not None:
-        blocker = find_blocker(node, node_obj, Hint(blocker or "")) or blocker
+        blocker = find_blocker(node, node_obj, blocker) or blocker
     if blocker:
-        return NodePlan(node, changes=changes, blocker=to_problem(blocker))
+        return NodePlan(node, changes=changes, blocker=blocker)
 
     declared_node = DeclaredNode(
         node_obj, len(changes), condition, lambda: get_traits(node).can_prepare

@@ -221,12 +221,12 @@ def find_interrupted_upgrades(
     nodes: Sequence[NodeSpec],
     node_objects: Mapping[str, NodeObject],
     conditions: Mapping[str, NodeDiagnosis],
-) -> dict[str, Text]:
+) -> dict[str, Problem]:
     """Return an error message, by node name, for each node whose upgrade was interrupted.
 
     Only nodes that the run would deploy, or that a deployment has left cordoned, are examined.
     """
-    blockers: dict[str, Text] = {}
+    blockers = {}
     for node in nodes:
         node_obj = node_objects[node.name]
         condition = conditions[node.name]

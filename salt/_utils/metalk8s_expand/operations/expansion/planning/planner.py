@@ -37,7 +37,6 @@ from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.hints import (
     Hint,
-    Text,
 )
 from metalk8s_expand.platform.kubernetes.metadata import get_name
 from metalk8s_expand.platform.kubernetes.types import NodeObject
@@ -92,8 +91,7 @@ def compute_plan(
         for name, condition in conditions.items():
             conditions[name] = replace(condition, redeploy=True)
 
-    blockers: dict[str, Text | Problem] = {}
-    blockers |= verification.find_broken_members(cluster, active, settings.nodes, members)
+    blockers = verification.find_broken_members(cluster, active, settings.nodes, members)
     blockers |= find_interrupted_upgrades(cluster, deployed, observed.nodes, conditions)
     if new:
         # If a single node was named, only its own Node has been read so far.
@@ -102,9 +100,7 @@ def compute_plan(
         blockers |= _find_address_conflicts(cluster, settings, new, all_nodes)
     blockers |= {name: observed.describe_record_error(name) for name in observed.record_errors}
     for name, blocker in blockers.items():
-        conditions[name] = replace(
-            conditions.get(name, NodeDiagnosis()), blocker=to_problem(blocker)
-        )
+        conditions[name] = replace(conditions.get(name, NodeDiagnosis()), blocker=blocker)
 
     def get_traits(node: NodeSpec) -> Traits:
         return get_installer(cluster, node).traits
@@ -125,7 +121,7 @@ def _find_address_conflicts(
     settings: Settings,
     new_nodes: Sequence[NodeSpec],
     existing_nodes: Iterable[NodeObject],
-) -> dict[str, Text | Problem]:
+) -> dict[str, Problem]:
     """Return an error message, by node name, for each new node whose IP another Node already has.
 
     This may connect to the host over SSH, to tell whether it has been reinstalled.
@@ -148,11 +144,12 @@ def _find_address_conflicts(
     # A reinstalled host and a stopped kubelet look the same in the API, so check the host.
     files = {name: [KUBELET_KUBECONFIG] for name, owner in owners.items() if owner.may_be_replaced}
     responses = find_missing_files(cluster, settings, files) if files else {}
-    blockers: dict[str, Text | Problem] = {}
+    blockers = {}
     for name, owner in owners.items():
         missing_files = responses.get(name)
         is_blank = bool(missing_files) if isinstance(missing_files, list) else None
-        blockers[name] = address_conflicts.explain_conflict(settings.nodes[name], owner, is_blank)
+        conflict = address_conflicts.explain_conflict(settings.nodes[name], owner, is_blank)
+        blockers[name] = to_problem(conflict)
     return blockers
 
 

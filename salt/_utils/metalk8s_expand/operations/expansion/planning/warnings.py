@@ -15,7 +15,7 @@ from metalk8s_expand.platform.hints import (
     Hint,
 )
 from metalk8s_expand.platform.kubernetes.metadata import get_name
-from metalk8s_expand.platform.problems import Problem, label_with_node, to_problem
+from metalk8s_expand.platform.problems import Problem, label_with_node
 from metalk8s_expand.platform.salt import capacity
 from metalk8s_expand.runs.reports import current_notes
 
@@ -78,7 +78,7 @@ def _describe_external_cordons(
             continue
         if get_name(node_obj) in candidates and describe_external_cordon(node_obj):
             for problem in health.find_cordon_problems(node_obj):
-                warnings.append(to_problem(problem).extend("; expand leaves it cordoned"))
+                warnings.append(problem.extend("; expand leaves it cordoned"))
     return warnings
 
 
