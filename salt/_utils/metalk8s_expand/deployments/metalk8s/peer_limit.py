@@ -45,7 +45,7 @@ class PeerLimit:
         self._working |= recovered
         self._broken -= recovered
 
-    def run(self, name: str, task: Task) -> Task[None]:
+    def run(self, name: str, task: Task[None]) -> Task[None]:
         """Run a node's task once that is safe, or record an error if waiting cannot make it so."""
         if name not in self._limited:
             yield from task

@@ -62,7 +62,7 @@ def wait_for_addons(run: RunContext) -> list[Problem]:
     try:
         _wait_with_notice(run, wait, lambda: verification.find_addon_problems(cluster))
     except DeadlineError as error:
-        return list(error.problems)
+        return [problem for problem in error.problems if isinstance(problem, Problem)]
     run.journal.update_checks(passed=[verification.COREDNS])
     return []
 

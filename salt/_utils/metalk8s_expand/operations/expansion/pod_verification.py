@@ -66,7 +66,8 @@ def wait_for_subnet(expansion: Expansion, name: str) -> Task[None]:
     try:
         yield from poll_problems(wait, find_problems, expansion.run.clock)
     except DeployError as error:
-        if not any(problem.code == error.code for problem in error.problems):
+        codes = [problem.code for problem in error.problems if isinstance(problem, Problem)]
+        if error.code not in codes:
             # The API is down, which says nothing about the subnet. The next check waits for it.
             return
         yield from _cordon(expansion, name)
@@ -239,4 +240,4 @@ def _update_node(expansion: Expansion, write: Callable[[], object]) -> Task[None
 
     expansion.run.lock.check()
     wait = Wait("the API to update the Node", WRITE_TIMEOUT_S, hint=RETRY_HINT)
-    return poll_problems(wait, attempt, expansion.run.clock)
+    yield from poll_problems(wait, attempt, expansion.run.clock)

@@ -456,7 +456,7 @@ class TestUnresponsiveMinions:
         plan = runner.plan("w-1")
         assert plan["refusal"] is None
         [warning] = [text for text in plan["warnings"] if "do not respond" in text]
-        assert "MetalK8s waits 30 s or more for them on each node" in warning
+        assert "30 s or more" in warning
         assert ": gone;" in warning
         assert "start salt-minion on the hosts of gone" in warning
         assert "salt-key --delete" in warning
@@ -495,10 +495,10 @@ class TestUnresponsiveMinions:
             settings = runner.settings()
             planned = planner.compute_plan(runner.cluster, settings, ["w-1"], runner.clock)
             [note] = describe_unresponsive_minions(runner.cluster, settings, planned)
-            assert "do not respond, which does not stop the run: gone" in note
+            assert "do not respond, which does not stop the run: gone" in note.text
             runner.cluster.salt.limit = 0
             [note] = describe_unresponsive_minions(runner.cluster, settings, planned)
-            assert note == "cannot check whether all minions respond: no master"
+            assert note.text == "cannot check whether all minions respond: no master"
 
     def test_plan_without_deployment_asks_no_other_minion(self, make_runner: MakeRunner) -> None:
         runner = make_runner(*everyone())
@@ -515,9 +515,8 @@ class TestRedeploy:
         [item] = plan["workers"]
         assert item["steps"][2] == {"name": "deploy", "reason": "redeploy=True requests it"}
         assert plan["digest"] != runner.plan("w-1")["digest"]
-        assert plan["warnings"] == [
-            "MetalK8s's deployment drains these nodes, which run Pods now: w-1"
-        ]
+        assert [each["code"] for each in plan["warning_details"]] == [DRAIN_CODE]
+        assert "w-1" in plan["warnings"][0]
 
     def test_digest_alone_keeps_the_request(self, make_runner: MakeRunner) -> None:
         runner = make_runner(*everyone(), pillar=WITHOUT_SSH)

@@ -23,6 +23,7 @@ from metalk8s_expand.operations.expansion.planning.render import render_plan
 from metalk8s_expand.operations.expansion.step_reasons import NodeDiagnosis
 from metalk8s_expand.platform.console.text import render_text
 from metalk8s_expand.platform.errors import SettingsError
+from metalk8s_expand.platform.problems import serialize_texts, to_problem
 
 ALL = ["check_ssh", "preflight", "register", "deploy", "verify", "uncordon"]
 DEPLOYED_AGAIN = ["check_ssh", "preflight", "deploy", "verify"]
@@ -67,7 +68,10 @@ def declared(nodes: dict[str, NodeSpec] = DECLARED, **more: Any) -> Settings:
     return Settings(nodes=nodes, **more)
 
 
-HEALTHY, ILL = NodeDiagnosis(), NodeDiagnosis(("Pod kube-system/etcd-w-1 does not exist",))
+HEALTHY, ILL = (
+    NodeDiagnosis(),
+    NodeDiagnosis((to_problem("Pod kube-system/etcd-w-1 does not exist"),)),
+)
 
 
 def steps(found: Any, condition: NodeDiagnosis | None = None) -> list[str]:
@@ -197,7 +201,9 @@ def shown(data: Mapping[str, Any]) -> str:
 def test_problems_of_a_node_are_shown_and_do_not_change_the_digest() -> None:
     observed = {"w-1": ready(W)}
     first = build_plan(declared(), observed, ["w-1"], {"w-1": ILL})
-    other = NodeDiagnosis(("the API server at 192.0.2.1:6443 does not answer: timed out",))
+    other = NodeDiagnosis(
+        (to_problem("the API server at 192.0.2.1:6443 does not answer: timed out"),)
+    )
     second = build_plan(declared(), observed, ["w-1"], {"w-1": other})
     assert first.workers[0].problems == ILL.problems
     assert f"problem: {ILL.problems[0]}" in shown(first.as_dict())
@@ -209,7 +215,7 @@ def test_problems_of_a_node_are_shown_and_do_not_change_the_digest() -> None:
 def test_role_change_of_deployed_node_is_refused(condition: NodeDiagnosis | None) -> None:
     node_plan = build_node_plan(W, ready(node("w-1", "worker")), condition)
     assert node_plan.blocker is not None
-    assert "roles of a deployed node" in node_plan.blocker
+    assert "roles of a deployed node" in node_plan.blocker.text
     assert (node_plan.steps, bool(node_plan.changes)) == ((), True)
 
 
@@ -235,9 +241,9 @@ def test_name_of_node_that_lives_elsewhere_is_refused(
     node_plan = build_node_plan(W, observed, HEALTHY)
     assert bool(node_plan.blocker) is refused
     if node_plan.blocker:
-        assert "Ready at 192.0.2.7" in node_plan.blocker
-        assert "declared at 192.0.2.1" in node_plan.blocker
-        assert "wait a minute until the Node is not Ready" in node_plan.blocker
+        assert "Ready at 192.0.2.7" in node_plan.blocker.text
+        assert "declared at 192.0.2.1" in node_plan.blocker.text
+        assert "wait a minute until the Node is not Ready" in node_plan.blocker.text
 
 
 def test_role_change_of_registered_node_is_planned() -> None:
@@ -294,7 +300,7 @@ def test_differences_of_plans_name_each_changed_node() -> None:
         ["w-1", "w-2", "cp-1"],
         {"w-2": HEALTHY},
     )
-    assert now.differences(before) == [
+    assert serialize_texts(now.differences(before)) == [
         "node w-2: no step is needed any longer",
         "node cp-1: was not in the plan, and now needs steps",
         "node w-1: steps, changes changed",
@@ -394,7 +400,9 @@ class TestPreparation:
         assert before.digest == build_plan(declared(), {}).digest
         assert now.digest != before.digest
         assert now.digest == self.build({"w-1"}).digest
-        assert now.differences(before.as_dict()) == ["node w-1: steps changed"]
+        [difference] = now.differences(before.as_dict())
+        assert (difference.code, difference.node) == ("node-plan-changed", "w-1")
+        assert "steps" in difference.text
 
     def test_preparation_is_in_the_dictionary_of_the_plan(self) -> None:
         found = json.loads(json.dumps(self.build({"w-1"}).as_dict()))

@@ -108,7 +108,7 @@ class TestTerminatingBeforeTheCommand:
         for command in (site.runner.add_node, site.runner.register, site.runner.declare):
             with pytest.raises(ConflictError) as caught:
                 command("w-1")
-            assert_advises_removal_first(caught.value.problems)
+            assert_advises_removal_first(caught.value.as_dict()["problems"])
         assert site.kube.nodes_by_name["w-1"] == terminating
 
     def test_status_and_health_report_one_problem(self, site: FakeSite) -> None:
