@@ -17,7 +17,7 @@ from metalk8s_expand.platform.hints import (
     Command,
     Hint,
 )
-from metalk8s_expand.platform.problems import Problem, to_problem
+from metalk8s_expand.platform.problems import Problem
 from metalk8s_expand.platform.salt.states import orchestration_result
 from metalk8s_expand.platform.salt.states.orchestration_result import Failure
 

@@ -12,7 +12,6 @@ from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.health import pod_subnets
 from metalk8s_expand.deployments.metalk8s.adjustments.deferred_work import DeferredWorkRunner
 from metalk8s_expand.deployments.metalk8s.adjustments.learners import Learner
-from metalk8s_expand.operations.expansion.background_snapshot import BackgroundSnapshot
 from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan
 from metalk8s_expand.operations.pod_test.image import PodTestImages
 from metalk8s_expand.operations.pod_test.runner import PodTest
@@ -57,7 +56,6 @@ class Expansion(Operation):
     learners: dict[str, Learner] = field(default_factory=dict)
     # The facts that the preflight checks collected from etcd hosts.
     etcd_host_facts: dict[str, HostFacts] = field(default_factory=dict)
-    background_snapshot: BackgroundSnapshot | None = None
     # Whether a monitor reports on the Pod network, so that it can be verified.
     monitors_pod_network: bool = False
     # See ``ExpandOptions.probe``.

@@ -42,17 +42,13 @@ HEALTH_TIMEOUT_S = 120.0
 def wait_for_control_plane(expansion: Expansion, node: NodeSpec) -> Task[None]:
     """Wait until it is safe for this control-plane node to join. Raises QuorumError on timeout.
 
-    Any etcd snapshot that is being taken in the background must be saved, the control plane must be
-    healthy, and etcd must be able to add or restart the node's member without losing its quorum.
+    The control plane must be healthy, and etcd must be able to add or restart the node's member
+    without losing its quorum.
     """
     ensure_not_terminating(expansion, node, "add")
     run = expansion.run
     cluster = run.cluster
     node_plan = expansion.plans[node.name]
-    needs_snapshot = expansion.snapshot is None and node_plan.has_step(StepName.DEPLOY)
-    if expansion.background_snapshot and needs_snapshot:
-        run.progress.set_detail(node.name, StepName.HEALTH, "waiting for the etcd snapshot")
-        expansion.snapshot = yield from expansion.background_snapshot.wait()
 
     def find_problems() -> list[Problem]:
         problems = cluster_checks.find_health_problems(cluster, expansion.settings, [node])

@@ -20,6 +20,7 @@ from metalk8s_expand.platform.kubernetes.client import NODES_PATH
 from metalk8s_expand.platform.kubernetes.metadata import format_micro_time
 from metalk8s_expand.platform.salt import salt_ssh
 from metalk8s_expand.platform.salt.states import orchestrations
+from metalk8s_expand.runs.reports.current_notes import DRAIN_CODE
 from tests.fakes import journal
 from tests.fakes.clock import FakeClock
 from tests.fakes.etcd_members import voter
