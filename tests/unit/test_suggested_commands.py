@@ -39,7 +39,7 @@ def find_in_call(call: ast.Call) -> Iterator[Suggestion]:
     """Yield the command that a call of one of the functions that format commands builds."""
     keywords = tuple(keyword.arg for keyword in call.keywords if keyword.arg)
     name = ast.unparse(call.func)
-    if name in ("build_command", "hints.build_command", "format_command"):
+    if name in ("build_command", "hints.build_command"):
         if isinstance(call.args[0], ast.Constant):
             yield Suggestion(str(call.args[0].value), keywords)
     elif name.endswith((".format_command", ".build_command")):

@@ -13,7 +13,7 @@ import shlex
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from decimal import Decimal
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 RUNNER_PREFIX = "salt-run metalk8s_expand."
 
@@ -28,29 +28,6 @@ _YAML_PLAIN_STRING = re.compile(r"[A-Za-z0-9_./]([\w./*?,@+=%-]|:(?! |$)| (?!$))
 _SHELL_SPECIAL = re.compile(r'["$`\\!]')
 
 
-if TYPE_CHECKING:
-    Transitional = object
-else:
-
-    class Transitional(str):
-        """Keeps callers working that still treat messages as strings."""
-
-        def __new__(cls, *args, **kwargs):
-            draft = str.__new__(cls)
-            draft.__init__(*args, **kwargs)
-            return str.__new__(cls, draft.text)
-
-        def __reduce__(self):
-            return _restore, (type(self), self.text), self.__dict__
-
-    def _restore(cls, text):
-        return str.__new__(cls, text)
-
-
-def format_command(function: str, *args: object, **kwargs: object) -> str:
-    return build_command(function, *args, **kwargs).text
-
-
 class Message(Protocol):
     """Anything that has a text and knows the commands in it."""
 
@@ -61,8 +38,8 @@ class Message(Protocol):
     def commands(self) -> tuple[Command, ...]: ...
 
 
-@dataclass(frozen=True, eq=False)
-class Command(Transitional):
+@dataclass(frozen=True)
+class Command:
     """A command line that is ready to be pasted into a shell."""
 
     text: str
@@ -75,8 +52,8 @@ class Command(Transitional):
         return (self,)
 
 
-@dataclass(frozen=True, init=False, eq=False)
-class Hint(Transitional):
+@dataclass(frozen=True, init=False)
+class Hint:
     """Text that may suggest commands. It is built by concatenating its parts."""
 
     text: str
@@ -86,7 +63,8 @@ class Hint(Transitional):
     def __init__(self, *parts: str | Message) -> None:
         commands: list[Command] = []
         for part in parts:
-            commands += getattr(part, "commands", ())
+            if not isinstance(part, str):
+                commands += part.commands
         object.__setattr__(self, "text", "".join(map(str, parts)))
         object.__setattr__(self, "commands", tuple(dict.fromkeys(commands)))
 

@@ -18,7 +18,6 @@ from metalk8s_expand.platform.hints import (
     Hint,
     Message,
     Text,
-    Transitional,
     load_hint,
     serialize_commands,
 )
@@ -38,8 +37,8 @@ class ProblemData(TypedDict):
     commands: list[str]
 
 
-@dataclass(frozen=True, init=False, eq=False)
-class Problem(Transitional):
+@dataclass(frozen=True, init=False)
+class Problem:
     """A message for the operator, with a machine-readable code and the node that it is about."""
 
     # Identifies the cause. Codes are part of the public interface.

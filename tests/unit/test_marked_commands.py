@@ -1,0 +1,72 @@
+"""The library marks each command that it suggests.
+
+This finds a command that was written as prose. ``tests/mypy_messages.py`` finds one that was marked
+and then formatted into a plain string.
+"""
+
+from __future__ import annotations
+
+import ast
+import re
+from collections.abc import Iterator
+
+import pytest
+
+from tests.extension import ROOT
+
+LIBRARY = ROOT / "salt" / "_utils" / "metalk8s_expand"
+PROGRAMS = (
+    r"salt(-(run|call|key|ssh))?|ssh(-[a-z-]+)?|[a-z]+ctl|sudo|dnf|rpm|firewall-cmd|iptables|nft|ip"
+    r"|ss|rm|mv|ls|df|du|mkdir|chmod|chown|getent|curl|openssl|modprobe|swapoff|umount|chronyc"
+)
+# By convention, a command follows a colon or the word "run".
+COMMAND_IN_PROSE = re.compile(
+    rf"(: |\brun )({PROGRAMS}) (?!(is|was|has|did|does|cannot|failed|exited|timed)\b)"
+    r"|salt-run [a-z0-9_]+\.|^kubectl "
+)
+OWN_COMMAND = "salt-run metalk8s_expand."
+EXEMPT = (
+    # It builds our own commands.
+    "platform/hints.py",
+    # It marks commands with <code>.
+    "runs/reports/html_template.py",
+    # These run without the rest of the library.
+    "pillar_guard/isolation.py",
+    "platform/remote/reset_host.py",
+)
+
+
+def find_unmarked_commands(node: ast.AST, is_marked: bool = False) -> Iterator[ast.Constant]:
+    if isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant):
+        return
+    if isinstance(node, ast.Call) and isinstance(node.func, ast.Name):
+        is_marked = is_marked or node.func.id == "Command"
+    if isinstance(node, ast.Constant) and isinstance(node.value, str):
+        is_in_prose = not is_marked and COMMAND_IN_PROSE.search(node.value)
+        if is_in_prose or OWN_COMMAND in node.value:
+            yield node
+    for child in ast.iter_child_nodes(node):
+        yield from find_unmarked_commands(child, is_marked)
+
+
+def test_library_marks_its_commands() -> None:
+    unmarked = [
+        f"{path.relative_to(LIBRARY)}:{string.lineno}: {string.value!r}"
+        for path in sorted(LIBRARY.rglob("*.py"))
+        if path.relative_to(LIBRARY).as_posix() not in EXEMPT
+        for string in find_unmarked_commands(ast.parse(path.read_text()))
+    ]
+    assert not unmarked, "use Command or build_command:\n" + "\n".join(unmarked)
+
+
+@pytest.mark.parametrize(
+    ("source", "count"),
+    [
+        ('hint = f"uncordon it: kubectl uncordon {name}"', 1),
+        ('hint = Hint("on the host, run systemctl start kubelet")', 1),
+        ('hint = Command("salt-run metalk8s_expand.status")', 1),
+        ('hint = Hint("uncordon it: ", Command(f"kubectl uncordon {name}"))', 0),
+    ],
+)
+def test_check_tells_marked_from_unmarked(source: str, count: int) -> None:
+    assert len(list(find_unmarked_commands(ast.parse(source)))) == count
