@@ -26,7 +26,7 @@ jobs.start(job, "deploy", "metalk8s-1", {}, ["kill", "restart", "no longer rende
 deadline = time.monotonic() + 240
 while jobs.result(job) is None and time.monotonic() < deadline:
     time.sleep(0.3)
-print(json.dumps(orchestration_result.find_problems(jobs.result(job))))
+print(json.dumps(list(map(str, orchestration_result.find_problems(jobs.result(job))))))
 """
 
 

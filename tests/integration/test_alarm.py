@@ -45,7 +45,7 @@ def test_nospace_alarm_is_reported_once_and_the_suggested_fix_works(trio: list[H
     )
     assert voters(a) == sorted(host.name for host in (a, b, c))
     [problem] = quorum.find_health_problems(a.members())
-    assert problem.startswith(
+    assert problem.text.startswith(
         f"etcd has the alarm NOSPACE of member {c.name} ({full_member_id:x}): "
     )
 

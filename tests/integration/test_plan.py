@@ -176,7 +176,7 @@ def test_plan_of_changed_cluster_is_rejected(master: Master) -> None:
         master.commands.register("plan-w")
         with pytest.raises(ConflictError, match="the plan has changed") as error:
             master.commands.expand(None, plan=digest)
-        assert error.value.problems == ("node plan-w: steps, changes changed",)
+        assert tuple(map(str, error.value.problems)) == ("node plan-w: steps, changes changed",)
 
 
 @pytest.mark.full

@@ -27,11 +27,13 @@ from metalk8s_expand.platform.errors import (
 )
 from metalk8s_expand.platform.kubernetes import api
 from metalk8s_expand.platform.kubernetes.client import Kube
+from metalk8s_expand.platform.remote import host_facts
 from metalk8s_expand.platform.salt import cache, minions
 from metalk8s_expand.platform.salt.keys import Keys
 from metalk8s_expand.platform.salt.states import orchestration_result
 from metalk8s_expand.platform.sanitize import escape_control_chars, escape_lines, sanitize_json
-from metalk8s_expand.platform.ssh import command, host_keys
+from metalk8s_expand.platform.ssh import host_keys
+from metalk8s_expand.platform.ssh.scripts import run_script
 from metalk8s_expand.runs.journal import record as journal_record
 from metalk8s_expand.runs.locking import rules
 from metalk8s_expand.runs.output.log_lines import LogLine
@@ -70,7 +72,7 @@ def test_control_characters_become_escapes(text: object, shown: str) -> None:
 
 def test_error_shows_message_and_problems_as_escapes() -> None:
     error = DeployError(HOSTILE, problems=[HOSTILE])
-    assert (error.message, error.problems) == (SHOWN, (SHOWN,))
+    assert (error.message, *map(str, error.problems)) == (SHOWN, SHOWN)
     assert str(error).splitlines() == [SHOWN, f"  - {SHOWN}"]
     assert error.as_dict()["message"] == SHOWN
 
@@ -87,7 +89,7 @@ def test_progress_prints_and_records_one_line(capsys: pytest.CaptureFixture[str]
 def test_return_of_job_is_escaped() -> None:
     state = {"result": False, "__id__": "Run", "__run_num__": 1, "comment": "a\x1b[2Jb"}
     [problem] = orchestration_result.find_problems({"data": {"m": {"a_|-Run_|-b_|-c": state}}})
-    assert r"a\x1b[2Jb" in problem
+    assert r"a\x1b[2Jb" in problem.text
 
 
 def test_fact_of_host_is_escaped() -> None:
@@ -110,7 +112,11 @@ def test_login_shell_of_host_is_escaped(sshd: Sshd) -> None:
 
 def is_clean(value: Any) -> bool:
     """Return whether the value is free of control characters and forged lines."""
-    return not {"\x1b", "\x07", "\n", "\u202e"} & set(json.dumps(value, ensure_ascii=False))
+    if isinstance(value, dict):
+        return is_clean(list(value.items()))
+    if isinstance(value, (list, tuple)):
+        return all(map(is_clean, value))
+    return not {"\x1b", "\x07", "\n", "\u202e"} & set(str(value))
 
 
 def test_nested_json_is_escaped_and_keeps_its_types() -> None:
@@ -135,7 +141,7 @@ BANNER = r"printf '\033[2J\033]0;owned\007\nforged: line\n' >&2; exit 3"
 def test_stderr_of_preflight_is_escaped(sshd: Sshd) -> None:
     sshd.force(BANNER)
     target = sshd.target()
-    response = command.run(target, ["true"])
+    response = run_script(target, host_facts, "", 10.0)
     # Even if the other checks of SSH find nothing.
     with mock.patch.object(hosts.ssh, "check_ssh", lambda *_: {target.name: None}):
         error = hosts._diagnose_script_failure(target, response, 10.0)
@@ -203,7 +209,7 @@ def test_return_of_other_nodes_is_escaped() -> None:
         "changes": {"ret": {"w-1": [HOSTILE]}},
     }  # fmt: skip
     [problem] = orchestration_result.find_problems({"data": {"m": {"a_|-Run_|-b_|-c": state}}})
-    assert is_clean(problem)
+    assert is_clean(problem.text)
 
 
 # The API: conditions, annotations, managers, the Lease, the journal.
@@ -214,8 +220,8 @@ def test_condition_of_node_is_escaped() -> None:
     [problem] = health.find_ready_problems(
         {"metadata": {"name": "w-1"}, "status": {"conditions": [ready]}}
     )
-    assert SHOWN in problem
-    assert is_clean(problem)
+    assert SHOWN in problem.text
+    assert is_clean(problem.text)
 
 
 def test_annotation_of_node_is_escaped() -> None:
@@ -291,4 +297,4 @@ def test_bootstrap_file_is_escaped() -> None:
     content = {"apiVersion": HOSTILE, "kind": HOSTILE, "networks": {"pods": HOSTILE}}
     parsed = cluster_values.parse_bootstrap_file(content, "bootstrap.yaml")
     assert parsed.problems
-    assert is_clean([*parsed.problems, *map(str, parsed.values.values())])
+    assert is_clean([*map(str, parsed.problems), *map(str, parsed.values.values())])
