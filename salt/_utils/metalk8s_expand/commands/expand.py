@@ -12,8 +12,8 @@ from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.commands.exclusive_run import RunScope
 from metalk8s_expand.commands.lifecycle import Preview, perform
-from metalk8s_expand.deployments.metalk8s.adjustments.learners import InheritedLearners
 from metalk8s_expand.operations.expansion import workflow
+from metalk8s_expand.operations.expansion.deploy.learners import InheritedLearners
 from metalk8s_expand.operations.expansion.options import (
     ExpandOptions,
     build_resume_command,

@@ -7,18 +7,18 @@ from collections.abc import Callable, Collection, Sequence
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments import proxy_update
 from metalk8s_expand.deployments.health import verification
-from metalk8s_expand.deployments.metalk8s.adjustments.deferred_work import find_deferred_work
-from metalk8s_expand.deployments.metalk8s.adjustments.learners import Learner, is_declared
 from metalk8s_expand.deployments.traits import (
     RECHECK_DAEMON_SETS,
     RESTART_COREDNS,
     VERIFY_DAEMON_SETS,
 )
+from metalk8s_expand.operations.expansion.deferred.work import find_deferred_work
+from metalk8s_expand.operations.expansion.deploy.learners import Learner, is_declared
 from metalk8s_expand.operations.expansion.installers import group_by_installer
 from metalk8s_expand.operations.expansion.operation import Expansion
 from metalk8s_expand.operations.expansion.planning.plan import Plan
-from metalk8s_expand.operations.expansion.recovery import wait_for_recovery
-from metalk8s_expand.operations.expansion.scheduler import skip_if_stopped
+from metalk8s_expand.operations.expansion.scheduling.scheduler import skip_if_stopped
+from metalk8s_expand.operations.expansion.verify.recovery import wait_for_recovery
 from metalk8s_expand.platform.clock import run_task
 from metalk8s_expand.platform.errors import DeployError
 from metalk8s_expand.platform.problems import Problem, label_with_node

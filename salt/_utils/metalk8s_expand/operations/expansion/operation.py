@@ -10,8 +10,8 @@ from metalk8s_expand.cluster.nodes import termination
 from metalk8s_expand.cluster.nodes.heartbeats import HeartbeatWatch, watch_heartbeats
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.health import pod_subnets
-from metalk8s_expand.deployments.metalk8s.adjustments.deferred_work import DeferredWorkRunner
-from metalk8s_expand.deployments.metalk8s.adjustments.learners import Learner
+from metalk8s_expand.operations.expansion.deferred.work import DeferredWorkRunner
+from metalk8s_expand.operations.expansion.deploy.learners import Learner
 from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan
 from metalk8s_expand.operations.pod_test.image import PodTestImages
 from metalk8s_expand.operations.pod_test.runner import PodTest

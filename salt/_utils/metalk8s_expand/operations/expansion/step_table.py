@@ -8,7 +8,7 @@ checked together beforehand.
 from __future__ import annotations
 
 from metalk8s_expand.operations.expansion import step_reasons, steps
-from metalk8s_expand.operations.expansion.node_verification import verify_node
+from metalk8s_expand.operations.expansion.verify.node_verification import verify_node
 from metalk8s_expand.runs.steps import Step, StepName
 
 # No plan lists this step. The scheduler inserts it when it is a control-plane node's turn to join.

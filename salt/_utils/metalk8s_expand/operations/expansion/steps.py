@@ -10,19 +10,19 @@ from metalk8s_expand.cluster.etcd import members as etcd_members
 from metalk8s_expand.cluster.hosts import minion_key, roster
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.health import verification
-from metalk8s_expand.deployments.metalk8s.adjustments.learners import Learner
 from metalk8s_expand.deployments.traits import (
     EtcdJoin,
 )
-from metalk8s_expand.operations.expansion import pod_verification
+from metalk8s_expand.operations.expansion.deploy.learners import Learner
+from metalk8s_expand.operations.expansion.deploy.orchestration import run_orchestration
 from metalk8s_expand.operations.expansion.installers import get_installer
 from metalk8s_expand.operations.expansion.operation import (
     RETRY_HINT,
     Expansion,
     ensure_not_terminating,
 )
-from metalk8s_expand.operations.expansion.orchestration import run_orchestration
 from metalk8s_expand.operations.expansion.planning import voter_restarts
+from metalk8s_expand.operations.expansion.verify import pod_verification
 from metalk8s_expand.operations.preflight import cluster_checks
 from metalk8s_expand.operations.registration import node_registration
 from metalk8s_expand.platform.clock import Task, Wait, poll_problems

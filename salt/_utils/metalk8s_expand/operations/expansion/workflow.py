@@ -14,23 +14,23 @@ from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments import running_operations
 from metalk8s_expand.deployments.health.verification import COREDNS
-from metalk8s_expand.operations.expansion import canary
 from metalk8s_expand.operations.expansion.completion import (
     clean_up_learners,
     find_follow_up,
     finish_run,
 )
-from metalk8s_expand.operations.expansion.final_checks import run_final_checks
 from metalk8s_expand.operations.expansion.operation import MINION_LOG, Expansion
 from metalk8s_expand.operations.expansion.options import ExpandOptions
 from metalk8s_expand.operations.expansion.planning.plan import Plan, SelectPlan, adds_etcd_member
 from metalk8s_expand.operations.expansion.planning.preview import (
     plan_and_check,
 )
-from metalk8s_expand.operations.expansion.pod_verification import list_untested
-from metalk8s_expand.operations.expansion.recovery import find_unready_pods
 from metalk8s_expand.operations.expansion.request import ExpandRequest
-from metalk8s_expand.operations.expansion.scheduler import schedule
+from metalk8s_expand.operations.expansion.scheduling import canary
+from metalk8s_expand.operations.expansion.scheduling.scheduler import schedule
+from metalk8s_expand.operations.expansion.verify.final_checks import run_final_checks
+from metalk8s_expand.operations.expansion.verify.pod_verification import list_untested
+from metalk8s_expand.operations.expansion.verify.recovery import find_unready_pods
 from metalk8s_expand.operations.preflight import hosts as preflight_hosts
 from metalk8s_expand.operations.preflight.checks.context import Severity
 from metalk8s_expand.operations.preflight.findings import PreflightResult

@@ -5,7 +5,7 @@ from __future__ import annotations
 import mock
 import pytest
 
-from metalk8s_expand.deployments.metalk8s.adjustments import coredns
+from metalk8s_expand.cluster import coredns
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.kubernetes.api import FORBIDDEN
 from tests.fakes.metalk8s_cluster import (

@@ -13,8 +13,10 @@ from metalk8s_expand.cluster.config import settings as config_settings
 from metalk8s_expand.cluster.hosts import minion_key
 from metalk8s_expand.cluster.nodes import manifest
 from metalk8s_expand.deployments import detection
-from metalk8s_expand.operations.expansion.minion_checks import describe_unresponsive_minions
 from metalk8s_expand.operations.expansion.planning import planner
+from metalk8s_expand.operations.expansion.planning.minion_checks import (
+    describe_unresponsive_minions,
+)
 from metalk8s_expand.platform.errors import SettingsError, UnreachableError
 from metalk8s_expand.platform.kubernetes.client import NODES_PATH
 from metalk8s_expand.platform.kubernetes.metadata import format_micro_time

@@ -21,12 +21,12 @@ from metalk8s_expand.cluster.nodes.spec import NodeSpec, SshSpec
 from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.deployments.metalk8s.installer import TRAITS as METALK8S
 from metalk8s_expand.deployments.standalone.installer import TRAITS as STANDALONE
-from metalk8s_expand.operations.expansion import scheduler
-from metalk8s_expand.operations.expansion.node_verification import VERIFY_TIMEOUT_S
 from metalk8s_expand.operations.expansion.operation import Expansion
 from metalk8s_expand.operations.expansion.planning.builder import build_plan
-from metalk8s_expand.operations.expansion.recovery import wait_for_recovery
+from metalk8s_expand.operations.expansion.scheduling import scheduler
 from metalk8s_expand.operations.expansion.step_reasons import NodeDiagnosis
+from metalk8s_expand.operations.expansion.verify.node_verification import VERIFY_TIMEOUT_S
+from metalk8s_expand.operations.expansion.verify.recovery import wait_for_recovery
 from metalk8s_expand.operations.preflight import cluster_checks
 from metalk8s_expand.platform.errors import (
     DeadlineError,

@@ -3,7 +3,7 @@
 import mock
 import pytest
 
-from metalk8s_expand.operations.expansion.job_activity import UNRESPONSIVE_MINION
+from metalk8s_expand.operations.expansion.deploy.job_activity import UNRESPONSIVE_MINION
 from metalk8s_expand.platform.salt.states.orchestration_result import NO_RESPONSE
 from metalk8s_expand.runs.output.progress import Progress
 

@@ -15,7 +15,7 @@ import pytest
 from metalk8s_expand.cluster import etcd_snapshot
 from metalk8s_expand.cluster.nodes.cordon import CORDON_ANNOTATION, is_cordoned
 from metalk8s_expand.deployments.standalone import proxies
-from metalk8s_expand.operations.expansion.node_verification import VERIFY_TIMEOUT_S
+from metalk8s_expand.operations.expansion.verify.node_verification import VERIFY_TIMEOUT_S
 from metalk8s_expand.operations.preflight import hosts as preflight_hosts
 from metalk8s_expand.operations.registration import node_registration
 from metalk8s_expand.platform.errors import ConflictError

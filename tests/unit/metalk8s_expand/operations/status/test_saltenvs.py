@@ -11,10 +11,10 @@ import mock
 import psutil
 import pytest
 
+from metalk8s_expand.cluster import coredns
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.deployments import saltenv_inspector
 from metalk8s_expand.deployments.metalk8s import saltenvs
-from metalk8s_expand.deployments.metalk8s.adjustments import coredns
 from metalk8s_expand.deployments.metalk8s.adjustments.inspection import Inspection
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.kubernetes.api import FORBIDDEN

@@ -10,6 +10,7 @@ import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
+from metalk8s_expand.cluster import coredns
 from metalk8s_expand.cluster.config.settings import PILLAR, Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd import members as etcd_members
@@ -18,7 +19,7 @@ from metalk8s_expand.cluster.etcd.members import Member, find_by_peer_url
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.installer import AdjustmentPlan
-from metalk8s_expand.deployments.metalk8s.adjustments import coredns, rules
+from metalk8s_expand.deployments.metalk8s.adjustments import rules
 from metalk8s_expand.deployments.traits import (
     Adjustments,
     EtcdJoin,

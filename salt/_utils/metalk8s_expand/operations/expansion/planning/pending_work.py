@@ -8,8 +8,8 @@ from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.nodes.manifest import STALE_PROXY_LABEL
 from metalk8s_expand.deployments import proxy_update
-from metalk8s_expand.deployments.metalk8s.adjustments import learners
-from metalk8s_expand.deployments.metalk8s.adjustments.deferred_work import find_deferred_work
+from metalk8s_expand.operations.expansion.deferred.work import find_deferred_work
+from metalk8s_expand.operations.expansion.deploy import learners
 from metalk8s_expand.operations.expansion.installers import get_installer
 from metalk8s_expand.operations.expansion.planning.plan import Plan
 from metalk8s_expand.platform.errors import UnreachableError

@@ -14,12 +14,12 @@ from typing import Any, cast
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd.snapshots.backup import predict_failure
-from metalk8s_expand.operations.expansion.minion_checks import (
+from metalk8s_expand.operations.expansion.options import ExpandOptions
+from metalk8s_expand.operations.expansion.planning import planner, voter_restarts
+from metalk8s_expand.operations.expansion.planning.minion_checks import (
     check_ca_minion,
     describe_unresponsive_minions,
 )
-from metalk8s_expand.operations.expansion.options import ExpandOptions
-from metalk8s_expand.operations.expansion.planning import planner, voter_restarts
 from metalk8s_expand.operations.expansion.planning.pending_work import add_pending_work
 from metalk8s_expand.operations.expansion.planning.plan import Plan, SelectPlan, adds_etcd_member
 from metalk8s_expand.operations.expansion.planning.schema import PreviewData

@@ -12,8 +12,8 @@ from functools import partial
 from typing import NamedTuple
 
 from metalk8s_expand.cluster.nodes.spec import SshSpec
-from metalk8s_expand.deployments.metalk8s.adjustments.render import render_adjustments
 from metalk8s_expand.operations.expansion.options import ExpandOptions, build_apply_command
+from metalk8s_expand.operations.expansion.planning.render_adjustments import render_adjustments
 from metalk8s_expand.operations.expansion.planning.schema import (
     CONTROL_PLANE_WAVE,
     DELAYED_WORKER_WAVE,

@@ -9,14 +9,14 @@ from metalk8s_expand.cluster.nodes import termination
 from metalk8s_expand.cluster.nodes.heartbeat_rules import find_stale
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.health import verification
-from metalk8s_expand.operations.expansion.node_verification import VERIFY_TIMEOUT_S
 from metalk8s_expand.operations.expansion.operation import Expansion
 from metalk8s_expand.operations.expansion.planning.node_diagnosis import (
     find_component_problems,
     list_etcd_members,
 )
 from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan
-from metalk8s_expand.operations.expansion.scheduler import skip_if_stopped
+from metalk8s_expand.operations.expansion.scheduling.scheduler import skip_if_stopped
+from metalk8s_expand.operations.expansion.verify.node_verification import VERIFY_TIMEOUT_S
 from metalk8s_expand.platform.clock import Wait, wait_until
 from metalk8s_expand.platform.errors import DeadlineError, DeployError
 from metalk8s_expand.platform.hints import (

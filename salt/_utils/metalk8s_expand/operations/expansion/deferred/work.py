@@ -10,19 +10,16 @@ from __future__ import annotations
 from collections.abc import Container, Sequence
 from dataclasses import dataclass
 
+from metalk8s_expand.cluster import coredns
 from metalk8s_expand.cluster.nodes import health, termination
 from metalk8s_expand.cluster.nodes.cordon import is_cordoned
-from metalk8s_expand.deployments.metalk8s.adjustments import (
-    controller_manager,
-    coredns,
-    daemon_sets,
-)
 from metalk8s_expand.deployments.traits import (
     CLEAN_UP_LEARNER,
     RECHECK_DAEMON_SETS,
     RESTART_COREDNS,
     VERIFY_DAEMON_SETS,
 )
+from metalk8s_expand.operations.expansion.deferred import controller_manager, daemon_sets
 from metalk8s_expand.platform.clock import NEXT_TURN, Task, Wait, poll_problems
 from metalk8s_expand.platform.documentation import locate_document
 from metalk8s_expand.platform.errors import (

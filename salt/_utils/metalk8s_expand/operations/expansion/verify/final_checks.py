@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 
+from metalk8s_expand.cluster import coredns
 from metalk8s_expand.deployments.health import verification
-from metalk8s_expand.deployments.metalk8s.adjustments import coredns
-from metalk8s_expand.operations.expansion import pod_verification
-from metalk8s_expand.operations.expansion.node_verification import VERIFY_TIMEOUT_S
 from metalk8s_expand.operations.expansion.operation import Expansion
 from metalk8s_expand.operations.expansion.planning.plan import Plan
+from metalk8s_expand.operations.expansion.verify import pod_verification
+from metalk8s_expand.operations.expansion.verify.node_verification import VERIFY_TIMEOUT_S
 from metalk8s_expand.platform.clock import Wait, wait_until
 from metalk8s_expand.platform.errors import DeadlineError
 from metalk8s_expand.platform.problems import Problem

@@ -9,11 +9,11 @@ from dataclasses import dataclass, field
 
 from metalk8s_expand.cluster.nodes import termination
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
-from metalk8s_expand.deployments.metalk8s.peer_limit import PeerLimit
-from metalk8s_expand.operations.expansion.failure_streak import FailureStreak
 from metalk8s_expand.operations.expansion.operation import Expansion
 from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan
 from metalk8s_expand.operations.expansion.rollback import clean_up_failed, roll_back
+from metalk8s_expand.operations.expansion.scheduling.failure_streak import FailureStreak
+from metalk8s_expand.operations.expansion.scheduling.peer_limit import PeerLimit
 from metalk8s_expand.operations.expansion.step_table import HEALTH_STEP
 from metalk8s_expand.platform.clock import NEXT_TURN, Task
 from metalk8s_expand.platform.errors import INTERNAL_HINT, ExpandError, StoppedError

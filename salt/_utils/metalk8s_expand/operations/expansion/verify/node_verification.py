@@ -8,8 +8,8 @@ from metalk8s_expand.deployments.health import pod_network, verification
 from metalk8s_expand.deployments.traits import (
     VERIFY_DAEMON_SETS,
 )
-from metalk8s_expand.operations.expansion import pod_verification
 from metalk8s_expand.operations.expansion.operation import RETRY_HINT, Expansion
+from metalk8s_expand.operations.expansion.verify import pod_verification
 from metalk8s_expand.platform.clock import Task, Wait, poll_problems
 from metalk8s_expand.platform.errors import DeployError
 from metalk8s_expand.platform.hints import (

@@ -10,12 +10,12 @@ from __future__ import annotations
 import logging
 
 from metalk8s_expand.deployments.health import pod_network
-from metalk8s_expand.deployments.metalk8s.peer_limit import PeerLimit
-from metalk8s_expand.operations.expansion.failure_streak import FailureStreak
-from metalk8s_expand.operations.expansion.node_verification import POD_NETWORK_TIMEOUT_S
 from metalk8s_expand.operations.expansion.operation import Expansion
 from metalk8s_expand.operations.expansion.planning.plan import Plan
-from metalk8s_expand.operations.expansion.scheduler import ControlPlaneProgress, schedule
+from metalk8s_expand.operations.expansion.scheduling.failure_streak import FailureStreak
+from metalk8s_expand.operations.expansion.scheduling.peer_limit import PeerLimit
+from metalk8s_expand.operations.expansion.scheduling.scheduler import ControlPlaneProgress, schedule
+from metalk8s_expand.operations.expansion.verify.node_verification import POD_NETWORK_TIMEOUT_S
 from metalk8s_expand.platform.clock import Pending, Wait, retry_until
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.errors import DeadlineError, DeployError, ExpandError, StoppedError

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from metalk8s_expand.deployments.metalk8s.installer import TRAITS
-from metalk8s_expand.operations.expansion.failure_advice import explain_failure
+from metalk8s_expand.operations.expansion.deploy.failure_hints import explain_failure
 from metalk8s_expand.platform.errors import DeployError
 from metalk8s_expand.platform.hints import Hint
 from metalk8s_expand.platform.problems import to_problem

@@ -1,0 +1,1 @@
+"""The work that replaces the states which a run skips or postpones."""

@@ -1,0 +1,1 @@
+"""Run a node's orchestrations, and watch over them."""

@@ -1,0 +1,1 @@
+"""Decide when each node may start."""

@@ -1,0 +1,1 @@
+"""Check that the new nodes and the cluster work."""
