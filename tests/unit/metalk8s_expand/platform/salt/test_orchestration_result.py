@@ -386,3 +386,16 @@ def test_arbitrary_return_is_truncated_and_escaped(answer: Any) -> None:
         texts += [state.name, *state.failures, *state.failed_minions, state.job or ""]
     assert not re.search(r"[\x00-\x1f\x7f-\x9f]", "".join(texts))
     assert max(map(len, texts), default=0) < 20_000
+
+
+@pytest.mark.parametrize(
+    ("commands", "expected"), [(["date -u", "reboot", None], ["date -u"]), (7, []), (None, [])]
+)
+def test_failed_state_keeps_the_commands_that_its_hint_contains(commands, expected):
+    error = {"message": "the clock is wrong", "hint": "check it: date -u", "commands": commands}
+    job_return = {"data": {"master": {"a_|-b_|-c_|-d": {"result": False, "error": error}}}}
+
+    [problem] = orchestration_result.find_problems(job_return)
+
+    assert problem.as_dict()["commands"] == expected
+    assert orchestration_result.find_first_failure(job_return).hint.commands == problem.commands
