@@ -42,7 +42,7 @@ def find_in_call(call: ast.Call) -> Iterator[Suggestion]:
     if name in ("build_command", "hints.build_command"):
         if isinstance(call.args[0], ast.Constant):
             yield Suggestion(str(call.args[0].value), keywords)
-    elif name.endswith((".format_command", ".build_command")):
+    elif name.endswith(".build_command"):
         # The methods of RemovalPlan and RemovalOptions.
         yield Suggestion("remove_node", keywords)
     elif name.endswith(".command"):
@@ -102,7 +102,7 @@ def test_suggested_functions_and_arguments_exist() -> None:
         '("run: salt-run" " metalk8s_expand.stop now=True")',
         'build_command("add_node", name, adress=address)',
         "node.command(force=True)",
-        "plan.format_command(redeploy=True)",
+        "plan.build_command(redeploy=True)",
     ],
 )
 def test_wrong_suggestion_is_detected(source: str) -> None:

@@ -228,8 +228,7 @@ def _render_snapshot(snapshot: SnapshotData) -> list[Block]:
         text += f", copied to {snapshot['copied_to']}"
     blocks = [build_text_block(Segment("etcd snapshot: ", "title"), text)]
     if snapshot.get("warning"):
-        warning = load_hint(snapshot["warning"], snapshot.get("commands"))
-        blocks.append(build_text_block(WARNING, warning))
+        blocks.append(build_text_block(WARNING, snapshot["warning"]))
     return blocks
 
 

@@ -98,8 +98,6 @@ class SnapshotData(TypedDict, total=False):
     member: str
     copied_to: str | None
     warning: str
-    # The commands in the warning.
-    commands: list[str]
 
 
 class NodeStateData(TypedDict):

@@ -21,6 +21,7 @@ from metalk8s_expand.platform.problems import (
     ProblemData,
     serialize_details,
     serialize_texts,
+    to_problem,
 )
 from metalk8s_expand.runs.plans import build_rejection, compute_digest
 from metalk8s_expand.runs.steps import PlannedStep, StepName
@@ -158,7 +159,7 @@ class RemovalPlan:
                 )
         return error
 
-    def differences(self, before: Mapping[str, Any]) -> list[str]:
+    def differences(self, before: Mapping[str, Any]) -> list[Problem]:
         """Describe how this plan differs from an earlier one, with one message per difference.
 
         ``before`` is the result of the earlier plan's ``as_dict``.
@@ -175,7 +176,7 @@ class RemovalPlan:
             messages.append("its host is contacted, and now is not contacted")
 
         old_reasons = {step["name"]: step["reason"] for step in before["steps"]}
-        new_reasons = {step.name: step.reason for step in self.steps}
+        new_reasons = {step.name: str(step.reason) for step in self.steps}
         old_decisions = _select_decisions(old_reasons)
         new_decisions = _select_decisions(new_reasons)
         for name in StepName:
@@ -185,7 +186,7 @@ class RemovalPlan:
                 messages.append(f"step {name}: {old_reason}, and now {new_reason}")
         approved = before.get("pending_work", self.pending_work)
         messages += [f"{kind} is now needed" for kind in self.pending_work if kind not in approved]
-        return messages
+        return [to_problem(message) for message in messages]
 
     @property
     def digest(self) -> str:
@@ -194,7 +195,7 @@ class RemovalPlan:
             "node": self.name,
             "roles": list(self.roles),
             "given_up": self.host_abandoned,
-            "steps": _select_decisions({step.name: step.reason for step in self.steps}),
+            "steps": _select_decisions({step.name: str(step.reason) for step in self.steps}),
             "refused": sorted({blocker.code.value for blocker in self.blockers}),
         }
         if self.pending_work and not self.steps:
@@ -207,7 +208,7 @@ class RemovalPlan:
             "node": self.name,
             "roles": list(self.roles),
             "given_up": self.host_abandoned,
-            "steps": [{"name": step.name, "reason": step.reason} for step in self.steps],
+            "steps": [{"name": step.name, "reason": str(step.reason)} for step in self.steps],
             "refused": [blocker.problem.text for blocker in self.blockers],
             "guard": self.guard,
             "digest": self.digest,
