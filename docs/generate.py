@@ -427,10 +427,14 @@ def list_error_codes() -> list[str]:
         if "checks" in path.parts or path.name in ("errors.py", "findings.py"):
             continue
         for node in ast.walk(_tree(path)):
-            is_argument = isinstance(node, ast.keyword) and node.arg == "code"
+            is_argument = isinstance(node, ast.keyword) and str(node.arg).endswith("code")
             is_variable = isinstance(node, ast.Assign) and ast.unparse(node.targets[0]) == "code"
             if isinstance(node, (ast.keyword, ast.Assign)) and (is_argument or is_variable):
                 codes.update(_list_literals(node.value))
+            elif isinstance(node, ast.arguments):
+                for parameter, default in zip(node.args[::-1], node.defaults[::-1], strict=False):
+                    if parameter.arg.endswith("code"):
+                        codes.update(filter(None, _list_literals(default)))
     return sorted(codes)
 
 
