@@ -74,7 +74,7 @@ def test_api_server_responds_at_ipv6_address(server: ApiServer) -> None:
 
 def test_failure_of_api_server_names_address_with_brackets(server: ApiServer) -> None:
     [problem] = find_api_server_problems("::2", str(server.root / "pki/ca.crt"))
-    assert problem.startswith("the API server at [::2]:6443 does not respond")
+    assert problem.text.startswith("the API server at [::2]:6443 does not respond")
 
 
 def test_registered_node_is_found_at_the_canonical_address(server: ApiServer) -> None:
