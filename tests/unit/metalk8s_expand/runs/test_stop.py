@@ -156,7 +156,7 @@ class TestFollow:
         assert now["alive"] is True
         listing = render_current_run({**now, "finished": 1})
         assert listing is not None
-        assert listing.messages == ["w-1: deploy for 5 s, job 42"]
+        assert list(map(str, listing.messages)) == ["w-1: deploy for 5 s, job 42"]
         assert "1 node is done" in listing.title
         lock.release()
         now = describe_current_run(kube, leases, kube.clock.time + 5)

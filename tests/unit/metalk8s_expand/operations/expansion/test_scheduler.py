@@ -86,7 +86,7 @@ class Setting:
         self.progress = FakeProgress()
         self.asked = ""
         self.health: Callable[[], list[str]] = lambda: verification.find_cluster_problems(
-            self.cluster.connect_etcd()
+            self.cluster
         )
         self.settings = Settings(
             {item.name: item for item in nodes},
@@ -322,7 +322,9 @@ def test_failed_worker_does_not_stop_other_nodes(setting: Any) -> None:
     assert scenario.expansion.build_node_report("cp-1").ok
     # No kubelet ever reported, so nothing else would delete the Node.
     assert "w-1" not in scenario.kube.nodes_by_name
-    assert report.undone == ("its Node was deleted: no kubelet has ever reported on it",)
+    assert tuple(map(str, report.undone)) == (
+        "its Node was deleted: no kubelet has ever reported on it",
+    )
     assert report.state == "there is no Node of this name"
     assert (
         "node_finished",
@@ -518,7 +520,7 @@ def test_requested_stop_takes_effect_between_two_steps(setting: Any) -> None:
     assert "verify" in scenario.expansion.errors["w-1"].message
     assert "asked by root on host" in scenario.expansion.skipped["w-2"]
     assert set(scenario.kube.nodes_by_name) == {"w-1", "cp-1"}, "nothing is taken back"
-    assert scenario.expansion.states["w-1"] == "Ready; still cordoned, so it takes no Pods"
+    assert str(scenario.expansion.states["w-1"]) == "Ready; still cordoned, so it takes no Pods"
 
 
 class TestRollback:
@@ -558,7 +560,10 @@ class TestRollback:
         scenario.jobs.returns = {"cp-1": FAILURE}
         scenario.execute()
         assert [item.name for item in scenario.etcd.members()] == ["boot"]
-        assert "its etcd learner" in scenario.expansion.build_node_report("cp-1").undone[0]
+        assert (
+            "its etcd learner"
+            in scenario.expansion.build_node_report("cp-1").as_dict()["undone"][0]
+        )
 
     def test_learner_that_responds_in_time_is_kept(self, setting: Any) -> None:
         scenario = setting(member("cp-1"))
@@ -567,7 +572,7 @@ class TestRollback:
         scenario.jobs.returns = {"cp-1": FAILURE}
         scenario.execute()
         assert len(scenario.etcd.listed) == 2
-        assert "is kept" in scenario.expansion.build_node_report("cp-1").undone[0]
+        assert "is kept" in scenario.expansion.build_node_report("cp-1").as_dict()["undone"][0]
 
     @pytest.mark.parametrize(
         ("others", "words", "left"),
@@ -590,7 +595,7 @@ class TestRollback:
         scenario.jobs.returns = {"cp-1": FAILURE}
         scenario.execute()
         assert len(scenario.etcd.listed) == left
-        [undone, *_] = scenario.expansion.build_node_report("cp-1").undone
+        [undone, *_] = scenario.expansion.build_node_report("cp-1").as_dict()["undone"]
         assert undone.startswith("its etcd member ")
         assert words in undone
 
@@ -603,7 +608,7 @@ class TestRollback:
         scenario.jobs.returns = {"cp-1": FAILURE}
         scenario.execute()
         assert len(scenario.etcd.listed) == 3
-        assert "no quorum" in scenario.expansion.build_node_report("cp-1").undone[0]
+        assert "no quorum" in scenario.expansion.build_node_report("cp-1").as_dict()["undone"][0]
 
     def test_learner_is_kept_while_the_deployment_may_still_run(self, setting: Any) -> None:
         scenario = setting(member("cp-1"), deploy_timeout=30.0)
@@ -648,7 +653,7 @@ class TestRunningJob:
         scenario.execute()
         assert len(scenario.etcd.listed) == 2
         assert set(scenario.kube.nodes_by_name) == {"cp-1"}
-        [undone] = scenario.expansion.build_node_report("cp-1").undone
+        [undone] = scenario.expansion.build_node_report("cp-1").as_dict()["undone"]
         assert "job 44 (state.sls) on cp-1, started by root" in undone
         assert not any(entry[0] == "node_finished" for entry in scenario.journal.written), (
             "the next run waits for the job"
@@ -666,7 +671,8 @@ class TestRunningJob:
         assert len(scenario.etcd.listed) == 1
         assert set(scenario.kube.nodes_by_name) == {"cp-1", "w-1"}
         assert (
-            "its minion does not respond" in scenario.expansion.build_node_report("cp-1").undone[-1]
+            "its minion does not respond"
+            in scenario.expansion.build_node_report("cp-1").as_dict()["undone"][-1]
         )
         assert ("forget_created_node", "cp-1") not in scenario.journal.written
         assert scenario.expansion.build_node_report("w-1").ok
@@ -731,7 +737,7 @@ def test_result_that_is_no_json_ends_no_schedule(setting: Any) -> None:
     scenario.kube.fail = odd
     scenario.execute()
     assert scenario.expansion.build_node_report("w-1").error["message"] == "it broke"
-    assert "Expecting value" in scenario.expansion.build_node_report("w-1").undone[-1]
+    assert "Expecting value" in scenario.expansion.build_node_report("w-1").as_dict()["undone"][-1]
     assert scenario.expansion.build_node_report("w-2").ok
 
 
@@ -879,7 +885,7 @@ class TestPreparation:
         assert error.job
         assert scenario.steps("cp-1")[-1] == ("prepare", False)
         assert "cp-1" not in scenario.kube.nodes_by_name
-        assert scenario.expansion.build_node_report("cp-1").undone == (
+        assert tuple(map(str, scenario.expansion.build_node_report("cp-1").undone)) == (
             "its Node was deleted: no kubelet has ever reported on it",
         )
         assert scenario.jobs.names.count("cp-1") == 0
@@ -905,7 +911,9 @@ class TestPreparation:
         for name in ("cp-2", "cp-3"):
             report = scenario.expansion.build_node_report(name)
             assert "cp-1 failed before it" in report.skipped
-            assert report.undone == ("its Node was deleted: no kubelet has ever reported on it",)
+            assert tuple(map(str, report.undone)) == (
+                "its Node was deleted: no kubelet has ever reported on it",
+            )
             assert ("forget_created_node", name) in scenario.journal.written
             # Otherwise status shows its preparation, and the next run waits for its minion.
             assert ("node_stopped", name) in scenario.journal.written
@@ -1023,13 +1031,13 @@ class TestRestartedPods:
         metadata = {"name": "proxy-boot", "namespace": "kube-system", "labels": labels}
         scenario.kube.put_pod({"metadata": metadata, "status": {}}, "boot")
         [problem] = self.run(scenario, 0)
-        assert "Pod proxy-boot on boot is not Ready" in problem
+        assert "Pod proxy-boot on boot is not Ready" in str(problem)
         assert scenario.clock.time > 1000 + VERIFY_TIMEOUT_S
 
     def test_run_reports_them_after_a_bounded_wait(self, setting: Any) -> None:
         scenario = setting(node("w-1"))
         [problem] = self.run(scenario, 10_000)
-        assert "Pod kube-controller-manager-boot is not Ready" in problem
+        assert "Pod kube-controller-manager-boot is not Ready" in str(problem)
         assert scenario.clock.time < 1000 + VERIFY_TIMEOUT_S + 60
 
     def test_pod_that_was_down_before_delays_no_run(self, setting: Any) -> None:
@@ -1080,7 +1088,10 @@ class TestMetalk8sCordon:
         theirs = [{"manager": manager, "fieldsV1": {"f:spec": {"f:unschedulable": {}}}}]
         scenario = self.failed(setting, managedFields=theirs)
         assert scenario.kube.nodes_by_name["w-1"]["spec"]["unschedulable"] is True
-        assert scenario.expansion.build_node_report("w-1").state == f"Ready; cordoned by {words}"
+        assert (
+            scenario.expansion.build_node_report("w-1").as_dict()["state"]
+            == f"Ready; cordoned by {words}"
+        )
 
     def test_report_of_uncordoned_node_shows_no_cordon(self, setting: Any) -> None:
         scenario = setting(node("w-1"))
@@ -1089,7 +1100,9 @@ class TestMetalk8sCordon:
         scenario.kube.nodes_by_name["w-1"]["spec"]["unschedulable"] = None
         scenario.jobs.returns = {"w-1": FAILURE}
         scenario.execute(unfinished=["w-1"])
-        assert scenario.expansion.build_node_report("w-1").state == "Ready; not cordoned"
+        assert (
+            scenario.expansion.build_node_report("w-1").as_dict()["state"] == "Ready; not cordoned"
+        )
 
     def test_our_cordon_is_kept_for_next_run(self, setting: Any) -> None:
         """MetalK8s does not change a cordoned Node, so the cordon remains this project's."""
@@ -1105,7 +1118,7 @@ class TestMetalk8sCordon:
         scenario.execute()
         assert scenario.kube.nodes_by_name["w-1"]["spec"]["unschedulable"] is True
         assert (
-            scenario.expansion.build_node_report("w-1").state
+            scenario.expansion.build_node_report("w-1").as_dict()["state"]
             == "Ready; still cordoned, so it takes no Pods"
         )
         scenario.jobs.returns = {}
