@@ -170,11 +170,12 @@ def store_file(folder: str, name: str, text: str) -> str:
         # ``parents=True`` ignores the mode for parent directories, so each is created by itself.
         for parent in (file.parent.parent, file.parent):
             parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        _write(file, text)
+        # There may be one for each node, and the next call rewrites a damaged one.
+        _write(file, text, durable=False)
     return str(file)
 
 
-def _write(target: Path, content: str | bytes) -> Path:
-    replace_file(target, content, concurrent=True)
+def _write(target: Path, content: str | bytes, *, durable: bool = True) -> Path:
+    replace_file(target, content, concurrent=True, durable=durable)
     log.debug("wrote %s", target)
     return target

@@ -88,7 +88,7 @@ class Keys:
             return
         directory = Path(self._opts["pki_dir"]) / ACCEPTED
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-        replace_file(directory / minion, public_key.encode("ascii"), 0o644)
+        replace_file(directory / minion, public_key.encode("ascii"), mode=None)
 
     def delete(self, minion: str) -> bool:
         """Delete all keys of a minion, and return whether there were any."""
