@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.deployments.metalk8s.releases import OPTIONAL_ROLES
 from metalk8s_expand.platform.salt import saltenv
 from metalk8s_expand.platform.salt.file_server import FileServer
 
@@ -21,7 +21,8 @@ def find_role_blockers(files: FileServer, nodes: Sequence[NodeSpec]) -> dict[str
         missing = [
             role
             for role in node.roles
-            if role in roles.OPTIONAL and not files.has_sls(f"metalk8s.roles.{role}", saltenv_name)
+            if role in OPTIONAL_ROLES
+            and not OPTIONAL_ROLES[role].exists(files.has_sls, node.version)
         ]
         # A saltenv that cannot deploy at all is reported by find_saltenv_blockers, more helpfully.
         if missing and files.has_sls(saltenv.ORCHESTRATION, saltenv_name):

@@ -18,7 +18,6 @@ from metalk8s_expand.platform.salt.running_jobs import RunnerProcess
 
 log = logging.getLogger(__name__)
 
-ORCHESTRATION_PREFIX = "metalk8s.orchestrate."
 # One command may apply several SLS, as a comma-separated string or a YAML list.
 SLS_SEPARATORS = re.compile(r"""[,\[\]'"\s]+""")
 # The names of the runner function that starts an orchestration.
@@ -108,7 +107,7 @@ def _identify_operation(runner: RunnerProcess) -> str | None:
     if any(word in ORCHESTRATE_FUNCTIONS for word in words):
         for sls in SLS_SEPARATORS.split(" ".join(words)):
             if (
-                sls.startswith(ORCHESTRATION_PREFIX)
+                sls.startswith(releases.ORCHESTRATION_PREFIXES)
                 and sls not in releases.BACKUP_REPLICATION.names
             ):
                 return sls

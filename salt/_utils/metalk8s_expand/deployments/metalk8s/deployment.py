@@ -57,7 +57,7 @@ class MetalK8s(Deployment):
         return _read_proxy_image(cluster, node) or _format_utils_image(cluster, version)
 
     def describe_renewal(self, cluster: ClusterContext, version: str) -> Renewal:
-        sls = releases.RENEWAL.resolve(cluster.files.has_sls, version)
+        sls = releases.RENEW_CERTS.resolve(cluster.files.has_sls, version)
         return Renewal(
             partial(_build_renewal_command, sls, format_saltenv(version)),
             kubeconfigs={f"/etc/{name}" for name in METALK8S_KUBECONFIGS.values()},

@@ -1,13 +1,18 @@
 """The MetalK8s releases, and the names that can differ between them.
 
-If a release renames a state or a condition, add the new name in front of the old one. The name is
-selected by what a saltenv or a Node has, never by version, so unlisted releases work too.
+If a release renames one of these SLS or conditions, add the new name in front of the old one. The
+name is selected by what a saltenv or a Node has, never by version, so unlisted releases work too.
+
+Two kinds of names are elsewhere. ``deploy_node`` is the entry point of every deployment, and is in
+``platform/salt/saltenv.py``. The states inside it are recognized by the functions that they call,
+not by their IDs: see ``adjustments/rules.py``.
 """
 
 from __future__ import annotations
 
 import re
 
+from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.platform.salt.saltenv import SlsLookup, format_saltenv
 
 
@@ -26,9 +31,14 @@ class Sls:
         return has_sls(self.resolve(has_sls, version), format_saltenv(version))
 
 
+# A running SLS with one of these prefixes, such as an upgrade, conflicts with a run.
+ORCHESTRATION_PREFIXES = ("metalk8s.orchestrate.",)
+ETCD_ROLE = Sls("metalk8s.roles.etcd")
+# A saltenv supports one of these roles only if it has the role's SLS.
+OPTIONAL_ROLES = {roles.REGISTRY: Sls("metalk8s.roles.registry")}
 API_PROXY = Sls("metalk8s.kubernetes.apiserver-proxy")
 # MetalK8s runs this automatically for certificates that are about to expire.
-RENEWAL = Sls("metalk8s.orchestrate.certs.renew")
+RENEW_CERTS = Sls("metalk8s.orchestrate.certs.renew")
 # MetalK8s runs this daily. It only creates Jobs that copy the backups to the masters.
 BACKUP_REPLICATION = Sls("metalk8s.orchestrate.backup.replication")
 # These update Kubernetes objects that list nodes. Older releases lack the second.
@@ -37,6 +47,10 @@ NETWORK_PEERS = Sls("metalk8s.addons.node-problem-detector.deployed.wp-monitor")
 # These restart the API servers, so they are only suggested.
 CHANGE_INGRESS_ADDRESS = Sls("metalk8s.orchestrate.update-control-plane-ingress-ip")
 API_SERVERS = Sls("metalk8s.orchestrate.apiserver")
+
+# State functions that only call another function: on minions, and locally.
+REMOTE_WRAPPERS = ("metalk8s.saltutil_cmd",)
+LOCAL_WRAPPERS = ("metalk8s.module_run",)
 
 # node-problem-detector's condition for a broken Pod network. It was renamed in 133.0.15.
 NETWORK_CONDITIONS = ("PodNetworkUnavailable", "WorkloadPlaneNetworkUnavailable")

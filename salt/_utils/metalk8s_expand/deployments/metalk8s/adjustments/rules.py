@@ -15,6 +15,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from itertools import chain
 from signal import SIGKILL, SIGTERM
 
+from metalk8s_expand.deployments.metalk8s import releases
 from metalk8s_expand.platform.salt.states.state_calls import Call
 
 # What each state of ``deploy_node`` calls, by state ID.
@@ -27,7 +28,6 @@ RESTART_FUNCTION = "metalk8s_kubernetes.rollout_restart"
 # This adds nothing if the peer URL is in the member list, even as a learner.
 ENSURE_MEMBER_FUNCTION = "metalk8s_etcd.member_present"
 HEALTH_CHECK_FUNCTION = "metalk8s_etcd.check_etcd_health"
-INSTALL_ETCD_SLS = "metalk8s.roles.etcd"
 # Prefixes of the functions that only read, wait, report, or refresh Salt's own data.
 HARMLESS_FUNCTIONS = (
     "event.",
@@ -121,7 +121,8 @@ def _checks_health_before_installing(deployment: StateCalls) -> bool:
     """Return whether a health check would fail on a learner that cannot have started yet."""
     has_checked = False
     for call in chain.from_iterable(deployment.values()):
-        if INSTALL_ETCD_SLS in str(call.keywords.get("sls")):
+        applied = str(call.keywords.get("sls"))
+        if any(name in applied for name in releases.ETCD_ROLE.names):
             return has_checked
         has_checked |= call.function == HEALTH_CHECK_FUNCTION
     return False
