@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.deployments.departure import AddOnInventory, DepartingNode
 from metalk8s_expand.deployments.metalk8s import references, registry, volumes
-from metalk8s_expand.deployments.metalk8s.host_files import HOST_FILES
+from metalk8s_expand.deployments.metalk8s.host_profile import HOST_FILES
 from metalk8s_expand.deployments.metalk8s.references import plan_list_updates, update_node_lists
 from metalk8s_expand.deployments.metalk8s.registry import leave_registry
 from metalk8s_expand.platform.kubernetes.types import NodeObject

@@ -1,4 +1,4 @@
-"""Clients for Kubernetes, Salt, SSH and the local host.
+"""Clients for Kubernetes, Salt and SSH, and shared basics: errors, clocks, parsing and output.
 
-They only talk to these systems. Other packages decide what to change in the cluster.
+The clients only talk to these systems. Higher tiers decide what to change in the cluster.
 """

@@ -20,7 +20,12 @@ from typing import TypeVar, cast
 from urllib.parse import urlsplit
 
 from metalk8s_expand.cluster.etcd import responses
-from metalk8s_expand.cluster.etcd.members import CLIENT_PORT, Member, format_client_url
+from metalk8s_expand.cluster.etcd.members import (
+    CLIENT_PORT,
+    PKI_DIRECTORY,
+    Member,
+    format_client_url,
+)
 from metalk8s_expand.cluster.etcd.responses import MemberList, Response, quote
 from metalk8s_expand.platform.errors import ConflictError, ExpandError, UnreachableError
 from metalk8s_expand.platform.hints import (
@@ -40,7 +45,6 @@ _TLS_FAILURE = "tls-failed"
 T = TypeVar("T")
 RequestBody = Mapping[str, object]
 
-PKI_DIRECTORY = "/etc/kubernetes/pki/etcd"
 MEMBER_LIST_PATH = "/v3/cluster/member/list"
 STATUS_PATH = "/v3/maintenance/status"
 # Learners reject a linearizable member list, and so does a voter that has lost its leader.

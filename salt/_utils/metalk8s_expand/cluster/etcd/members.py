@@ -9,6 +9,7 @@ from metalk8s_expand.platform.parsing.addresses import format_url
 
 CLIENT_PORT = 2379
 PEER_PORT = 2380
+PKI_DIRECTORY = "/etc/kubernetes/pki/etcd"
 # The page of the documentation that explains how to recover from an alarm.
 ALARM_GUIDE = "docs/troubleshooting.md"
 

@@ -17,7 +17,7 @@ import shlex
 from collections.abc import Iterable, Sequence
 from typing import TypedDict
 
-from metalk8s_expand.cluster.etcd.members import CLIENT_PORT, Alarm, Member
+from metalk8s_expand.cluster.etcd.members import CLIENT_PORT, PKI_DIRECTORY, Alarm, Member
 from metalk8s_expand.platform.console.formatting import format_count
 from metalk8s_expand.platform.hints import (
     Command,
@@ -45,7 +45,6 @@ ALARM_HINTS = {
     ),
 }
 UNKNOWN_ALARM_HINT = "look up this alarm in etcd's documentation before you disarm it"
-_PKI_DIRECTORY = "/etc/kubernetes/pki/etcd"
 
 
 class FaultTolerance(TypedDict):
@@ -84,9 +83,9 @@ def format_member_removal(members: Sequence[Member], member: Member) -> Command 
     return Command(
         f"kubectl -n kube-system exec {pod} -- etcdctl"
         f" --endpoints=https://127.0.0.1:{CLIENT_PORT}"
-        f" --cacert={_PKI_DIRECTORY}/ca.crt"
-        f" --cert={_PKI_DIRECTORY}/healthcheck-client.crt"
-        f" --key={_PKI_DIRECTORY}/healthcheck-client.key member remove {member.id:x}"
+        f" --cacert={PKI_DIRECTORY}/ca.crt"
+        f" --cert={PKI_DIRECTORY}/healthcheck-client.crt"
+        f" --key={PKI_DIRECTORY}/healthcheck-client.key member remove {member.id:x}"
     )
 
 

@@ -22,7 +22,7 @@ from metalk8s_expand.deployments.metalk8s.host_profile import (
 )
 from metalk8s_expand.deployments.metalk8s.installer import INSTALLER
 from metalk8s_expand.platform.hints import Command
-from metalk8s_expand.platform.parsing.nested import get_nested_string
+from metalk8s_expand.platform.parsing.schema import get_nested_string
 from metalk8s_expand.platform.salt.saltenv import format_saltenv
 from metalk8s_expand.runs.operation import Operation
 

@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.deployments.metalk8s.volumes import STORAGE_VOLUMES
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.hints import (
     Command,
@@ -26,7 +27,6 @@ VOLUMES_CODE = "monitoring-volumes"
 
 # Where the bootstrap node mounts the ISO of a MetalK8s version.
 ISO_MOUNT_POINT = "/srv/scality/metalk8s-{version}"
-STORAGE_VOLUMES = "/apis/storage.metalk8s.scality.com/v1alpha1/volumes"
 
 
 def find_follow_up(

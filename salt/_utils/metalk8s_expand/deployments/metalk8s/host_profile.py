@@ -12,6 +12,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from metalk8s_expand.cluster.config.check_names import CheckName
+from metalk8s_expand.deployments.departure import HostFiles
 from metalk8s_expand.deployments.host_profile import (
     DiskUsage,
     HostProfile,
@@ -75,6 +76,15 @@ PROFILE = HostProfile(
     ),
     dns_upstream_hint=None,
     sets_resolv_conf=False,
+)
+# The files that matter when a removal identifies or abandons a host.
+HOST_FILES = HostFiles(
+    early_paths=("/etc/yum", "/etc/salt/", "/var/cache/salt/", "/run/salt/"),
+    master_secrets=(
+        "/var/lib/metalk8s/backups, if MetalK8s has copied a backup there: it contains the keys"
+        " of all CAs, a snapshot of etcd and the SSH key for every host; if the disk is not"
+        " under your control, replace the CAs and the SSH key",
+    ),
 )
 
 

@@ -17,7 +17,7 @@ from metalk8s_expand.deployments.standalone.installer import INSTALLER
 from metalk8s_expand.deployments.standalone.roles import ensure_roles_supported
 from metalk8s_expand.platform.hints import Command
 from metalk8s_expand.platform.kubernetes.metadata import get_name
-from metalk8s_expand.platform.parsing.nested import get_nested_string
+from metalk8s_expand.platform.parsing.schema import get_nested_string
 from metalk8s_expand.platform.salt.saltenv import RENEWAL, format_saltenv
 from metalk8s_expand.runs.operation import Operation
 

@@ -1,4 +1,4 @@
-"""Validate the structure of JSON that another host has sent."""
+"""Validate and read documents that may have any shape, such as JSON from another host."""
 
 from __future__ import annotations
 
@@ -101,3 +101,10 @@ def _abbreviate(value: object) -> str:
     if isinstance(value, (str, int, float)):
         return repr(value)[:MAX_QUOTE_LENGTH]
     return type(value).__name__
+
+
+def get_nested_string(value: object, *keys: str) -> str | None:
+    """Return the string at this path of keys, or None if there is none."""
+    for key in keys:
+        value = value.get(key) if isinstance(value, dict) else None
+    return value if isinstance(value, str) else None

@@ -5,7 +5,7 @@ from contextlib import ExitStack
 from typing import Any, Dict, List, Mapping, Tuple
 
 from metalk8s_expand.platform.salt_calls.dispatch import runs_in_salt
-from metalk8s_expand.platform.salt_calls.master_minion import build_minion_opts
+from metalk8s_expand.platform.salt_calls.master import build_minion_opts
 from metalk8s_expand.platform.salt_calls.terminal_logs import hide_logs_from_terminal
 
 RUNNER_FUNCTION = "saltutil.runner"

@@ -34,8 +34,6 @@ log = logging.getLogger(__name__)
 
 # The step name in progress messages.
 STEP = "snapshot"
-# The time allowed for verifying and copying a snapshot, in addition to the download timeout.
-COPY_TIMEOUT_S = 300.0
 # The time between two messages about a running download.
 PROGRESS_INTERVAL_S = 15.0
 # The pillar path of the snapshot settings.

@@ -17,9 +17,10 @@ from dataclasses import dataclass
 from typing import Any, Literal
 
 from metalk8s_expand.cluster.etcd import quorum
-from metalk8s_expand.cluster.etcd.client import PKI_DIRECTORY, Etcd
+from metalk8s_expand.cluster.etcd.client import Etcd
 from metalk8s_expand.cluster.etcd.learner import GUARD_HINT, LOG_LOCATION, try_add, try_promote
 from metalk8s_expand.cluster.etcd.members import (
+    PKI_DIRECTORY,
     Member,
     find_by_peer_url,
     format_client_url,
