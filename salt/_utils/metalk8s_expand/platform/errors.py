@@ -48,7 +48,7 @@ class ErrorData(TypedDict):
     hint: str | None
     # Which log file or command shows more detail.
     log: str | None
-    # The commands in ``hint`` and ``log``. Reports of earlier releases do not have this key.
+    # The commands in ``message``, ``hint`` and ``log``. Reports of earlier releases lack this key.
     commands: list[str]
     # The ID of the Salt job that failed.
     job: str | None
@@ -153,7 +153,7 @@ class ExpandError(Exception):
 
     def __init__(
         self,
-        message: str,
+        message: Text,
         *,
         code: str | None = None,
         node: str | None = None,
@@ -163,7 +163,9 @@ class ExpandError(Exception):
         job: str | None = None,
         retry: bool | None = None,
     ) -> None:
-        self.message = sanitize(message, MAX_MESSAGE_LENGTH)
+        # The message together with the commands in it.
+        self.headline = Hint(message).transform(lambda text: sanitize(text, MAX_MESSAGE_LENGTH))
+        self.message = self.headline.text
         super().__init__(self.message)
         self.node = None if node is None else escape_control_chars(node)
         self.hint = None if hint is None else Hint(hint).transform(escape_control_chars)
@@ -186,7 +188,7 @@ class ExpandError(Exception):
     @property
     def summary(self) -> Hint:
         """Return the error's message and the individual problems that it lists, on one line."""
-        return join_hints([self.message, join_hints(self.problems)], ": ")
+        return join_hints([self.headline, join_hints(self.problems)], ": ")
 
     @property
     def as_problem(self) -> Problem:
@@ -216,7 +218,7 @@ class ExpandError(Exception):
             "node": self.node,
             "hint": None if self.hint is None else str(self.hint),
             "log": None if self.log is None else str(self.log),
-            "commands": serialize_commands(self.hint, self.log),
+            "commands": serialize_commands(self.headline, self.hint, self.log),
             "job": self.job,
             "problems": [
                 problem.as_dict() if isinstance(problem, InvalidField) else str(problem)
@@ -235,7 +237,7 @@ class SettingsError(ExpandError):
 
     def __init__(
         self,
-        message: str,
+        message: Text,
         *,
         node: str | None = None,
         hint: Text | None = None,
@@ -254,7 +256,7 @@ class SettingsError(ExpandError):
                 to_problem(f"and {len(problems) - MAX_PROBLEMS} more problems")
             )
         super().__init__(
-            redact_keys(message),
+            Hint(message).transform(redact_keys),
             node=node and _clean_quoted_input(str(node)),
             hint=hint and Hint(hint).transform(redact_keys),
             problems=redacted_problems,
@@ -279,7 +281,7 @@ class UnreachableError(ExpandError):
     code = "unreachable"
     retry = True
 
-    def __init__(self, message: str, *, cause: str | None = None, **kwargs: Any) -> None:
+    def __init__(self, message: Text, *, cause: str | None = None, **kwargs: Any) -> None:
         super().__init__(message, **kwargs)
         self.cause = cause
 

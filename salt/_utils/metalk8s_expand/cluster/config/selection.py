@@ -114,6 +114,11 @@ def select_single_node(node: object) -> Selection:
     return Selection(names)
 
 
+def parse_node_name(node: object) -> str:
+    """Return the ``node`` argument as one name. Raises SettingsError for anything else."""
+    return str(select_single_node(node).single)
+
+
 def is_glob(text: str) -> bool:
     """Return whether the text is a glob: node names never contain glob characters."""
     return any(character in text for character in "*?[")

@@ -33,7 +33,8 @@ def render_error(error: Mapping[str, Any], title: str = "Error") -> list[Block]:
     numbers are merged into one line.
     """
     node_prefix = f"node {error['node']}: " if error.get("node") else ""
-    headline = build_paragraph(Segment(f"{title}: ", "bad"), node_prefix, get_error_message(error))
+    message = load_hint(get_error_message(error), error.get("commands"))
+    headline = build_paragraph(Segment(f"{title}: ", "bad"), node_prefix, message)
     blocks = [Block(headline)]
 
     problems = list_problems(error)
