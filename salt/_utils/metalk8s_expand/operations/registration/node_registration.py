@@ -108,10 +108,7 @@ def register(kube: Kube, node: NodeSpec, test: bool = False) -> Changes:
     # Raised outside the retry loop, because another attempt would not help.
     if blocker is not None:
         raise ConflictError(
-            "the Node was not changed",
-            problems=[blocker],
-            code="node-change-blocked",
-            node=node.name,
+            f"the Node was not changed: {blocker}", code="node-change-blocked", node=node.name
         )
     return changes
 
