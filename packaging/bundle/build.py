@@ -45,13 +45,7 @@ SALT_FILE_SUFFIXES = (".py", ".sls")
 LIBRARY = "_utils/metalk8s_expand/"
 PACKED_LIBRARY_TEMPLATE = "packaging/bundle/packed_library.py"
 # These modules remain files, because they are read by their path.
-UNPACKED_MODULES = (
-    "pillar_guard/isolation.py",
-    "platform/remote/host_facts.py",
-    "platform/remote/read_logs.py",
-    "platform/remote/reset_host.py",
-    "deployments/standalone/minion_script.py",
-)
+UNPACKED_MODULES = ("pillar_guard/isolation.py",)
 # This is part of each plugin, because the library of an earlier release cannot replace itself.
 PLUGIN_PRELUDE = """
 # After a sync, Salt reloads plugins but not what they import. Drop the library of another build.
