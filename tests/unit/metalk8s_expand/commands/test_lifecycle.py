@@ -16,8 +16,13 @@ from metalk8s_expand.operations.removal.options import RemovalOptions
 from metalk8s_expand.operations.removal.planning import discovery
 from metalk8s_expand.platform.errors import ConflictError, DeployError, UnreachableError
 from metalk8s_expand.platform.hints import build_command
+from metalk8s_expand.platform.problems import Problem, serialize_details, serialize_texts
 from metalk8s_expand.platform.salt import cache
 from metalk8s_expand.runs.options import RunOptions
+from metalk8s_expand.runs.reports.current_notes import LAST_REGISTRY_CODE, list_current_notes
+from metalk8s_expand.runs.reports.html_report import render_html
+from metalk8s_expand.runs.reports.node_outcomes import list_outcomes
+from metalk8s_expand.runs.reports.schema import load_report
 from tests.fakes.metalk8s_cluster import MetalK8sCluster
 
 REMOVE = RemoveNode("w-1", RemovalOptions(force=True))
@@ -107,6 +112,21 @@ def test_one_run_removes_and_adds(cluster, actions, order, remaining):
     assert len(cluster.jobs_of(remaining)) == 1
     assert list_names(report["cluster"]["before"]["nodes"]) == ["boot", "w-1"]
     assert list_names(report["cluster"]["after"]["nodes"]) == ["boot", remaining]
+    outcomes = list_outcomes(load_report(report))
+    assert set(outcomes) == {("w-1", "removed"), (remaining, "added")}
+    page = render_html(report)
+    assert page.count('id="removal-plan"') == page.count('id="differences"') == 1
+
+
+def test_added_registry_node_cancels_the_warning_about_the_last_one(cluster):
+    report = run_chain(cluster, REMOVE, add("w-2"))
+    notes = [Problem(LAST_REGISTRY_CODE, "w-1 is the last one")]
+    report.update(notes=serialize_texts(notes), note_details=serialize_details(notes))
+    assert [note.code for note in list_current_notes(load_report(report))] == [LAST_REGISTRY_CODE]
+
+    report["cluster"]["after"]["nodes"][-1]["roles"].append("registry")
+
+    assert list_current_notes(load_report(report)) == []
 
 
 def test_failed_operation_ends_the_run(cluster):

@@ -6,6 +6,7 @@ report omits or restates as facts. They are recognized by their codes.
 
 from __future__ import annotations
 
+from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.platform.console.formatting import format_count
 from metalk8s_expand.platform.problems import Problem
 from metalk8s_expand.runs.reports.schema import LoadedReport, list_notes
@@ -34,12 +35,19 @@ def _update_note(note: Problem, report: LoadedReport) -> Problem | None:
     if note.code == FINALIZERS_CODE and report["removed"]:
         return None
     if note.code == LAST_REGISTRY_CODE and report["removed"]:
-        message = (
-            "no node has the registry role any more, so the registry serves no images;"
-            " give the role to another node"
-        )
-        return Problem(note.code, message)
+        return _restate_last_registry(note, report)
     return note
+
+
+def _restate_last_registry(warning: Problem, report: LoadedReport) -> Problem | None:
+    after = report["cluster"]["after"]
+    if after and any(roles.REGISTRY in node["roles"] for node in after["nodes"]):
+        return None
+    message = (
+        "no node has the registry role any more, so the registry serves no images;"
+        " give the role to another node"
+    )
+    return Problem(warning.code, message)
 
 
 def _restate_even_members(warning: Problem, report: LoadedReport) -> Problem:

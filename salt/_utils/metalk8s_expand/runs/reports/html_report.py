@@ -35,7 +35,12 @@ from metalk8s_expand.runs.reports.cluster_state import READY
 from metalk8s_expand.runs.reports.current_notes import list_current_notes
 from metalk8s_expand.runs.reports.html_style import STYLESHEET
 from metalk8s_expand.runs.reports.html_template import TEMPLATE
-from metalk8s_expand.runs.reports.node_outcomes import NodeOutcome, classify_nodes
+from metalk8s_expand.runs.reports.node_outcomes import (
+    NodeOutcome,
+    classify_nodes,
+    is_removal,
+    list_outcomes,
+)
 from metalk8s_expand.runs.reports.render import FailureGroup, group_failed_nodes
 from metalk8s_expand.runs.reports.report import RunOutcome, classify_run
 from metalk8s_expand.runs.reports.schema import (
@@ -114,7 +119,7 @@ def render_html(data: Mapping[str, Any]) -> str:
         run_outcome=run_outcome,
         outcomes=outcomes,
         title=_choose_title(report),
-        summary=_summarize(report, outcomes, run_outcome),
+        summary=_summarize(report, run_outcome),
         started=_format_start_time(report["id"]),
         tiles=_build_tiles(report, spans),
         failures=_group_failures(report["nodes"]),
@@ -156,17 +161,17 @@ def _escape_value(value: object) -> object:
 def _choose_title(report: LoadedReport) -> str:
     if report["plan"] is not None:
         node = report["plan"].get("node") or report["removed"] or "a node"
-        return f"Removal of {node}"
+        if all(is_removal(entry, report) for entry in report["nodes"]):
+            return f"Removal of {node}"
+        return f"Expansion and removal of {node}"
     if report["command"]:
         return "Expansion"
     return f"Run {report['id']}"
 
 
-def _summarize(
-    report: LoadedReport, outcomes: Mapping[str, NodeOutcome], run_outcome: RunOutcome
-) -> str:
+def _summarize(report: LoadedReport, run_outcome: RunOutcome) -> str:
     """Summarize the run in one sentence, such as "3 nodes added, 1 failed, in 52.0 s."."""
-    counts = Counter(outcomes.values())
+    counts = Counter(outcome for _, outcome in list_outcomes(report))
     parts: list[str] = []
     for outcome in (*_SUCCESSFUL, *_UNSUCCESSFUL):
         count = counts[outcome]

@@ -426,7 +426,7 @@ _TIMELINE = """\
 
 _DIFFERENCES = """\
 {% macro removal_plan_section() %}
-  <section id="differences">
+  <section id="{{ "removal-plan" if differences else "differences" }}">
     <h2>Removal plan</h2>
     {% if plan.given_up %}
       <p>The host is permanently off: the run did not contact it.</p>
@@ -516,6 +516,7 @@ _DOCUMENT = """\
   ("notes", "Notes", has_notes),
   ("cluster", "Cluster", cluster),
   ("timeline", "Timeline", timeline),
+  ("removal-plan", "Removal plan", differences and plan),
   ("differences", "Differences", differences or plan),
 ] | selectattr(2) | list %}
 {% set badge_class = {"succeeded": "good", "failed": "bad", "stopped": "warn"}[run_outcome] %}
@@ -575,7 +576,8 @@ _DOCUMENT = """\
       {% if timeline %}{{ timeline_section() }}{% endif %}
       {% if plan %}
         {{ removal_plan_section() }}
-      {% elif differences %}
+      {% endif %}
+      {% if differences %}
         {{ differences_section() }}
       {% endif %}
     </main>

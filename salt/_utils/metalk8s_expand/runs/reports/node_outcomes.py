@@ -33,28 +33,47 @@ def is_stopped(node: NodeData) -> bool:
     return error is not None and error.get("retcode") == StoppedError.retcode
 
 
-def classify_nodes(report: LoadedReport) -> dict[str, NodeOutcome]:
-    """Return the outcome of each node in the run, by name."""
+def classify_failure(node: NodeData) -> NodeOutcome | None:
+    """Return how the work on a node fell short, or None if it succeeded."""
+    if node["error"]:
+        return NodeOutcome.STOPPED if is_stopped(node) else NodeOutcome.FAILED
+    if node["skipped"]:
+        return NodeOutcome.SKIPPED
+    return None if node["ok"] else NodeOutcome.FAILED
+
+
+def is_removal(node: NodeData, report: LoadedReport) -> bool:
+    """Return whether an entry of ``nodes`` comes from a removal. A run may also add nodes."""
+    if report["plan"] is None:
+        return False
+    if node["planned_steps"]:
+        return StepName.GUARD in node["planned_steps"]
+    # A rejected node has no planned steps, and earlier releases did not store them.
+    return report["plan"].get("node") in (None, node["name"])
+
+
+def list_outcomes(report: LoadedReport) -> list[tuple[str, NodeOutcome]]:
+    """Return each entry's name and outcome. A node that was removed and added again has two."""
     before = report["cluster"]["before"]
     existing_names = {node["name"] for node in before["nodes"]} if before else set()
-    outcomes = {}
+    outcomes = []
     for node in report["nodes"]:
-        if is_stopped(node):
-            outcome = NodeOutcome.STOPPED
-        elif node["error"]:
-            outcome = NodeOutcome.FAILED
-        elif node["skipped"]:
-            outcome = NodeOutcome.SKIPPED
-        elif not node["ok"]:
-            outcome = NodeOutcome.FAILED
-        elif report["plan"] is not None:
+        if failure := classify_failure(node):
+            outcome = failure
+        elif is_removal(node, report):
             outcome = NodeOutcome.REMOVED
+            existing_names.discard(node["name"])
         elif node["name"] in existing_names:
             outcome = NodeOutcome.CHANGED
         else:
             outcome = NodeOutcome.ADDED
-        outcomes[node["name"]] = outcome
+        outcomes.append((node["name"], outcome))
     return outcomes
+
+
+def classify_nodes(report: LoadedReport) -> dict[str, NodeOutcome]:
+    """Return the last outcome of each node in the run, by name."""
+    return dict(list_outcomes(report))
 
 
 def list_steps(node: NodeData) -> list[StepData]:

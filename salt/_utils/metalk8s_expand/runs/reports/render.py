@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from enum import IntEnum
 from typing import Any
 
 from metalk8s_expand.cluster.etcd.snapshots.snapshot_policy import format_size
@@ -40,7 +39,13 @@ from metalk8s_expand.platform.hints import (
 )
 from metalk8s_expand.platform.problems import Problem, load_problems
 from metalk8s_expand.runs.reports.current_notes import list_current_notes
-from metalk8s_expand.runs.reports.node_outcomes import format_step_count, is_stopped, list_steps
+from metalk8s_expand.runs.reports.node_outcomes import (
+    NodeOutcome,
+    classify_failure,
+    format_step_count,
+    is_stopped,
+    list_steps,
+)
 from metalk8s_expand.runs.reports.report import RunOutcome, classify_run
 from metalk8s_expand.runs.reports.schema import (
     FollowUpData,
@@ -57,15 +62,6 @@ OUTCOME_LABELS = {
     RunOutcome.STOPPED: Segment("was STOPPED", "warn"),
     RunOutcome.FAILED: Segment("FAILED", "bad"),
 }
-
-
-class _NodeRank(IntEnum):
-    """The order in which a report lists nodes, by their result."""
-
-    FAILED = 0
-    STOPPED = 1
-    SKIPPED = 2
-    DONE = 3
 
 
 @dataclass(frozen=True)
@@ -91,7 +87,7 @@ def render_report(data: Mapping[str, Any], confirm: bool = False) -> list[Block]
     """Render a report: the outcome, failures with their hints, a row per node, and what is left."""
     report = load_report(data)
     nodes = sorted(report["nodes"], key=_rank_node)
-    blocks = [_render_headline(report)]
+    blocks = [_render_headline(report, nodes)]
 
     failures = tuple(_render_failure(group) for group in group_failed_nodes(nodes))
     if failures:
@@ -140,21 +136,19 @@ def _describe_failure(failure: tuple[NodeData, ErrorData]) -> tuple[str, str]:
     return node["name"], "\n".join(map(str, lines))
 
 
-def _rank_node(node: NodeData) -> _NodeRank:
-    if node["error"]:
-        return _NodeRank.STOPPED if is_stopped(node) else _NodeRank.FAILED
-    if node["skipped"]:
-        return _NodeRank.SKIPPED
-    return _NodeRank.DONE if node["ok"] else _NodeRank.FAILED
+def _rank_node(node: NodeData) -> int:
+    """Sort failures first, and keep successful nodes in the order of the run."""
+    failure = classify_failure(node)
+    return list(NodeOutcome).index(failure) if failure else len(NodeOutcome)
 
 
-def _render_headline(report: LoadedReport) -> Block:
+def _render_headline(report: LoadedReport, nodes: Sequence[NodeData]) -> Block:
     details = f" after {format_duration(report['elapsed'])}"
-    if report["nodes"]:
-        counts = Counter(_rank_node(node) for node in report["nodes"])
-        details += f": {format_count(len(report['nodes']), 'node')}"
-        for rank in sorted(counts):
-            details += f", {counts[rank]} {rank.name.lower()}"
+    if nodes:
+        counts = Counter(classify_failure(node) or "done" for node in nodes)
+        details += f": {format_count(len(nodes), 'node')}"
+        for label, count in counts.items():
+            details += f", {count} {label}"
     outcome = classify_run(report["ok"], report["retcode"])
     return build_text_block(f"run {report['id']} ", OUTCOME_LABELS[outcome], details)
 
