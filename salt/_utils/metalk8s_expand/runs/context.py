@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 
@@ -39,7 +39,8 @@ class RunContext:
     stop_requested: Callable[[], str]
     signal: SignalFlag = field(default_factory=SignalFlag)
     # The nodes on which a job of an earlier run is still running, with a description of that job.
-    busy: Mapping[str, str] = field(default_factory=dict)
+    # ``kill_jobs`` updates it, for all later operations of the run.
+    busy: dict[str, str] = field(default_factory=dict)
     # The IDs of all jobs of earlier runs that may still be running.
     earlier_jobs: Collection[str] = ()
     # Whether the run had to wait before it started, such as for the lock. If so, anything that was

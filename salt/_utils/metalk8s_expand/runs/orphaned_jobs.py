@@ -215,6 +215,7 @@ def kill_jobs(run: RunContext, node: str) -> None:
         with run.keep_alive():
             minions = run.cluster.minions()
             minions.run_job([node], "saltutil.kill_job", [job_id], limit_s=QUERY_TIMEOUT_S)
+    del run.busy[node]
 
 
 def _kill_orchestration(run: RunContext, node: str, job_id: str) -> None:

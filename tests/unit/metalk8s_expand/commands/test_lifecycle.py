@@ -5,7 +5,7 @@ from dataclasses import dataclass
 import mock
 import pytest
 
-from metalk8s_expand.commands import lifecycle
+from metalk8s_expand.commands import exclusive_run, lifecycle
 from metalk8s_expand.commands.exclusive_run import RunScope
 from metalk8s_expand.commands.expand import Expand
 from metalk8s_expand.commands.remove_node import RemoveNode
@@ -145,3 +145,11 @@ def test_rejected_operation_keeps_the_earlier_changes_in_the_report(cluster):
     assert (report["ok"], report["retcode"]) == (False, ConflictError.retcode)
     assert report["removed"] == "w-1"
     assert report["note_details"][-1]["code"] == "plan-changed"
+
+
+def test_node_is_no_longer_busy_after_its_removal(cluster):
+    with mock.patch.object(exclusive_run, "_wait_for_earlier_jobs", return_value={"w-1": "job 44"}):
+        report = run_chain(cluster, REMOVE, add("w-1"))
+
+    assert report["retcode"] == 0, report["nodes"]
+    assert len(cluster.jobs_of("w-1")) == 1

@@ -1,6 +1,7 @@
 """Add nodes within an open run: ``prepare_expansion``, and then ``execute_expansion``.
 
-Preparing changes nothing. If another operation changes the cluster in between, prepare again.
+Preparing updates the journal, but changes no node or host. If another operation changes the
+cluster in between, prepare again.
 """
 
 from __future__ import annotations
@@ -62,7 +63,7 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True)
 class PreparedExpansion:
-    """An expansion that has passed its checks, and has not changed anything yet."""
+    """An expansion that has passed its checks, and has not run a step yet."""
 
     expansion: Expansion
     plan: Plan

@@ -61,8 +61,7 @@ def prepare_removal(
 ) -> PreparedRemoval:
     """Plan the removal. Raise if it must not start, or if it differs from ``confirmed_plan``.
 
-    Nothing is changed, except that the jobs of earlier runs on the node are killed. Give later
-    operations the removal's own ``run``, in which the node is no longer busy.
+    Nothing is changed, except that the jobs of earlier runs on the node are killed.
     """
     started = run.clock.now()
     with run.keep_alive(interruptible=True):
@@ -71,9 +70,8 @@ def prepare_removal(
     if node in run.busy:
         # The job keeps changing the node, and perhaps etcd, until it is killed, so plan again
         # afterward.
-        orphaned_jobs.kill_jobs(run, node)
         note = Hint("the removal stopped a job of an earlier run: ", run.busy[node])
-        run = replace(run, busy={name: job for name, job in run.busy.items() if name != node})
+        orphaned_jobs.kill_jobs(run, node)
         removal = _plan_and_check(run, settings, node, options, confirmed_plan)
         removal.notes.append(to_problem(note))
     removal.phases.record(PhaseName.PLANNING, started)
