@@ -10,7 +10,6 @@ from typing import Any
 from metalk8s_expand.cluster.config.arguments import find_unknown_arguments
 from metalk8s_expand.cluster.config.node_entry import NODE_KEYS
 from metalk8s_expand.cluster.config.settings import INVALID_ARGUMENTS_MESSAGE
-from metalk8s_expand.operations.expansion.options import ExpandOptions
 from metalk8s_expand.platform.errors import InvalidField, SettingsError
 from metalk8s_expand.platform.hints import Command, Hint, build_command
 from metalk8s_expand.platform.parsing import addresses, scalars
@@ -18,8 +17,6 @@ from metalk8s_expand.runs.options import list_optional_flags
 
 # The parameter through which a function accepts the declaration of one node.
 _DECLARATION = "kwargs"
-# Flags whose default may be None, which does not show that they are booleans.
-_OPTIONAL_FLAGS = list_optional_flags(ExpandOptions)
 
 
 def parse_call(
@@ -35,8 +32,10 @@ def parse_call(
     SettingsError if the arguments do not match the signature. A ``read_only`` function changes
     neither the cluster nor a host, so it ignores ``test=True``.
     """
+    # A default of None does not show that these are booleans.
+    optional_flags = list_optional_flags()
     defaults = {
-        key: False if key in _OPTIONAL_FLAGS else parameter.default
+        key: False if key in optional_flags else parameter.default
         for key, parameter in signature.parameters.items()
     }
     named = {key: _unquote(value, defaults.get(key)) for key, value in kwargs.items()}

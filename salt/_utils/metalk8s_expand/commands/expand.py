@@ -24,7 +24,11 @@ from metalk8s_expand.operations.expansion.planning.preview import (
     preview_expansion,
 )
 from metalk8s_expand.operations.expansion.planning.render import render_confirmation, render_plan
-from metalk8s_expand.operations.expansion.request import ExpandRequest, build_single_node_request
+from metalk8s_expand.operations.expansion.request import (
+    ExpandRequest,
+    PlanOptions,
+    build_single_node_request,
+)
 from metalk8s_expand.platform.hints import Command, Hint, build_command
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.options import parse_options
@@ -57,11 +61,8 @@ def _parse_request(arguments: Mapping[str, Any]) -> ExpandRequest:
     overrides = arguments.get("kwargs")
     if "node" in arguments:
         request = build_single_node_request(arguments["node"], overrides)
-    else:
-        request = ExpandRequest.parse(
-            arguments["nodes"], arguments["profiles"], overrides, arguments["max_parallel"]
-        )
-    return request.with_redeploy(arguments["redeploy"])
+        return replace(request, options=parse_options(PlanOptions, arguments))
+    return ExpandRequest.parse(arguments["nodes"], arguments["profiles"], overrides, arguments)
 
 
 @dataclass(frozen=True)

@@ -9,7 +9,7 @@ Parsing and suggested commands both follow the declaration. A field is one of th
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import MISSING, Field, dataclass, field, fields
 from functools import partial
 from typing import Any, TypeVar
@@ -60,25 +60,38 @@ def parse_options(declaration: Callable[..., T], arguments: Mapping[str, object]
     return declaration(**{entry.name: value for entry, value in zip(declared, values, strict=True)})
 
 
-def collect_arguments(options: object) -> dict[str, object]:
-    """Return the arguments with which a suggested command repeats these options."""
-    arguments: dict[str, object] = {}
-    for entry in _list_fields(options):
-        value = getattr(options, entry.name)
-        if entry.default_factory is not MISSING:
-            arguments.update(collect_arguments(value))
-        elif _get_option(entry).is_suggested and value != entry.default:
+def collect_arguments(options: object, **overrides: object) -> dict[str, object]:
+    """Return the arguments with which a suggested command repeats these options.
+
+    ``overrides`` set options, even those that are not suggested. Defaults are omitted.
+    """
+    defaults = {}
+    arguments = {}
+    for entry, value in _flatten(options):
+        defaults[entry.name] = entry.default
+        if _get_option(entry).is_suggested and value != entry.default:
             arguments[entry.name] = value
-    return arguments
+    arguments.update(overrides)
+    return {name: value for name, value in arguments.items() if value != defaults[name]}
 
 
-def list_optional_flags(declaration: type[RunOptions]) -> list[str]:
-    """Return the names of the flags whose default is None."""
+def list_optional_flags() -> list[str]:
+    """Return the names of the flags whose default is None, for all imported commands."""
     return [
         entry.name
+        for declaration in RunOptions.__subclasses__()
         for entry in _list_fields(declaration)
         if entry.default is None and _get_option(entry).parse is parse_flag
     ]
+
+
+def _flatten(options: object) -> Iterator[tuple[Field[Any], object]]:
+    for entry in _list_fields(options):
+        value = getattr(options, entry.name)
+        if entry.default_factory is MISSING:
+            yield entry, value
+        else:
+            yield from _flatten(value)
 
 
 def _parse_field(entry: Field[Any], arguments: Mapping[str, object]) -> object:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from typing import Any
 
 import pytest
@@ -14,7 +14,11 @@ from metalk8s_expand.operations.expansion.options import (
     build_apply_command,
     build_resume_command,
 )
-from metalk8s_expand.operations.expansion.request import ExpandRequest, build_single_node_request
+from metalk8s_expand.operations.expansion.request import (
+    ExpandRequest,
+    PlanOptions,
+    build_single_node_request,
+)
 from metalk8s_expand.operations.removal.options import RemovalOptions
 from metalk8s_expand.platform.errors import SettingsError
 from metalk8s_expand.runs.options import parse_options
@@ -46,12 +50,12 @@ W_9 = {"profile": "worker", "address": "192.0.2.9"}
             "salt-run metalk8s_expand.expand 'nodes=w-*' profiles=worker",
         ),
         (
-            ExpandRequest.parse(None, None, None, 3),
+            ExpandRequest.parse(arguments={"max_parallel": 3}),
             {},
             "salt-run metalk8s_expand.expand max_parallel=3",
         ),
         (
-            ExpandRequest.parse("w-1", max_parallel=3),
+            ExpandRequest.parse("w-1", arguments={"max_parallel": 3}),
             {"probe": True, "skip_failed": True, "wait_s": 600, "plan": "0123abcd"},
             "salt-run metalk8s_expand.expand nodes=w-1 max_parallel=3 skip_failed=True probe=True"
             " wait_s=600",
@@ -63,7 +67,9 @@ W_9 = {"profile": "worker", "address": "192.0.2.9"}
         ),
         (
             ExpandRequest.parse(
-                "w-9", overrides={"profile": "worker", "roles": ["etcd"]}, max_parallel=3
+                "w-9",
+                overrides={"profile": "worker", "roles": ["etcd"]},
+                arguments={"max_parallel": 3},
             ),
             {"skip_failed": True},
             """salt-run metalk8s_expand.add_node w-9 profile=worker 'roles=["etcd"]'""",
@@ -77,7 +83,9 @@ def test_command_resumes_the_request_with_its_options(
 
 
 def test_request_is_applied_to_the_declaration() -> None:
-    declared, names = ExpandRequest.parse("w-*,i-1", "worker", max_parallel=1).resolve(DECLARED)
+    declared, names = ExpandRequest.parse(
+        "w-*,i-1", "worker", arguments={"max_parallel": 1}
+    ).resolve(DECLARED)
     assert (names, declared.max_parallel, DECLARED.max_parallel) == (("w-1", "w-2"), 1, 10)
     assert ExpandRequest.parse().resolve(DECLARED) == (DECLARED, None)
     declared, names = ExpandRequest.parse("w-9", overrides=W_9).resolve(DECLARED)
@@ -90,12 +98,15 @@ def test_max_parallel(wrong: Any) -> None:
         SettingsError,
         match=r"max_parallel: is (out of range|not a whole number) .*write a number from 1 to 100",
     ):
-        ExpandRequest.parse(max_parallel=wrong).resolve(DECLARED)
+        ExpandRequest.parse(arguments={"max_parallel": wrong}).resolve(DECLARED)
 
 
 @pytest.mark.parametrize("number", [1, 100])
 def test_max_parallel_for_one_run(number: int) -> None:
-    assert ExpandRequest.parse(max_parallel=number).resolve(DECLARED)[0].max_parallel == number
+    assert (
+        ExpandRequest.parse(arguments={"max_parallel": number}).resolve(DECLARED)[0].max_parallel
+        == number
+    )
 
 
 @pytest.mark.parametrize(
@@ -146,7 +157,9 @@ class TestSavedPlan:
     def test_new_arguments_override_the_saved_plan(self) -> None:
         before = {"asked": ["w-1"], "max_parallel": 2, "declaration": {}}
         declared, names = (
-            ExpandRequest.parse("i-1", max_parallel=5).with_saved_plan(before).resolve(DECLARED)
+            ExpandRequest.parse("i-1", arguments={"max_parallel": 5})
+            .with_saved_plan(before)
+            .resolve(DECLARED)
         )
         assert (names, declared.max_parallel) == (("i-1",), 5)
         assert (
@@ -163,7 +176,7 @@ class TestSavedPlan:
         assert ExpandRequest.parse("w-1").with_saved_plan(None) == ExpandRequest.parse("w-1")
 
     def test_saved_data_holds_names_and_max_parallel(self) -> None:
-        kept = ExpandRequest.parse("w-*", max_parallel=3).to_saved(("w-1", "w-2"))
+        kept = ExpandRequest.parse("w-*", arguments={"max_parallel": 3}).to_saved(("w-1", "w-2"))
         assert kept == {
             "asked": ("w-1", "w-2"),
             "max_parallel": 3,
@@ -205,7 +218,7 @@ def test_digest(given: Any, wanted: str | None) -> None:
 def test_all_wrong_arguments_are_named_at_once() -> None:
     with pytest.raises(SettingsError) as error:
         arguments.parse_all(
-            lambda: ExpandRequest.parse(12, ["a", 3.5], max_parallel=0),
+            lambda: ExpandRequest.parse(12, ["a", 3.5], arguments={"max_parallel": 0}),
             lambda: parse_options(ExpandOptions, {"plan": "x", "wait_s": "soon", "probe": "no"}),
         )
     text = str(error.value)
@@ -216,14 +229,14 @@ def test_all_wrong_arguments_are_named_at_once() -> None:
 @pytest.mark.parametrize(
     ("function", "options", "request_arguments"),
     [
-        ("expand", ExpandOptions(), {"nodes", "profiles", "max_parallel", "redeploy"}),
-        ("remove_node", RemovalOptions(), {"node"}),
+        ("expand", asdict(ExpandOptions()) | asdict(PlanOptions()), {"nodes", "profiles"}),
+        ("remove_node", asdict(RemovalOptions()), {"node"}),
     ],
 )
 def test_runner_function_has_the_declared_options(function, options, request_arguments):
     signature = inspect.signature(getattr(load_runner({}, None), function))
     names = signature.parameters.keys() - {"kwargs", *request_arguments}
-    declared = asdict(options)
+    declared = dict(options)
     declared.update(declared.pop("allowed", {}))
     assert {name: signature.parameters[name].default for name in names} == declared
 
@@ -238,3 +251,25 @@ def test_new_option_is_validated_and_suggested():
     assert build_apply_command("a" * 64, options).text.endswith(" extra=True")
     with pytest.raises(SettingsError):
         parse_options(Extended, {"extra": "no"})
+
+
+@pytest.mark.parametrize("name", [*asdict(ExpandOptions()), *asdict(PlanOptions())])
+def test_resume_command_calls_add_node_if_it_has_the_option(name):
+    def build(declaration):
+        return declaration(**{name: True}) if hasattr(declaration, name) else declaration()
+
+    request = replace(build_single_node_request("w-1"), options=build(PlanOptions))
+    command = build_resume_command(request, build(ExpandOptions)).text
+
+    parameters = inspect.signature(load_runner({}, None).add_node).parameters
+    assert (".add_node " in command) == (name in parameters)
+
+
+def test_removal_command_omits_defaults_and_keeps_false():
+    @dataclass(frozen=True)
+    class Extended(RemovalOptions):
+        wipe: bool = True
+
+    command = Extended(force=True, wipe=False, wait_s=5).build_command("w-1", force=False)
+
+    assert command.text.split()[2:] == ["w-1", "wipe=False"]

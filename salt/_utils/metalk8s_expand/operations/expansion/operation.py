@@ -12,6 +12,7 @@ from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.health import pod_subnets
 from metalk8s_expand.operations.expansion.deferred.work import DeferredWorkRunner
 from metalk8s_expand.operations.expansion.deploy.learners import Learner
+from metalk8s_expand.operations.expansion.options import ExpandOptions
 from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan
 from metalk8s_expand.operations.pod_test.image import PodTestImages
 from metalk8s_expand.operations.pod_test.runner import PodTest
@@ -41,6 +42,7 @@ class Expansion(Operation):
     All sets and mappings are keyed by node name.
     """
 
+    options: ExpandOptions = field(default_factory=ExpandOptions, kw_only=True)
     orchestrations: Orchestrations = field(kw_only=True)
     # Detects whether kubelets have renewed their Leases since the run started.
     heartbeats: HeartbeatWatch = field(kw_only=True)
@@ -58,15 +60,13 @@ class Expansion(Operation):
     etcd_host_facts: dict[str, HostFacts] = field(default_factory=dict)
     # Whether a monitor reports on the Pod network, so that it can be verified.
     monitors_pod_network: bool = False
-    # See ``ExpandOptions.probe``.
-    probe: bool | None = None
     # The result of each node's latest Pod test, which is None if it passed.
     pod_test_results: dict[str, DeployError | None] = field(default_factory=dict)
     # The nodes that failed the Pod test in an earlier run.
     earlier_pod_test_failures: set[str] = field(default_factory=set)
 
     @classmethod
-    def create(cls, run: RunContext, settings: Settings, probe: bool | None = None) -> Expansion:
+    def create(cls, run: RunContext, settings: Settings, options: ExpandOptions) -> Expansion:
         """Return the initial state of an expansion.
 
         The journal may list Nodes that an interrupted run created and no kubelet has reported on.
@@ -78,7 +78,7 @@ class Expansion(Operation):
             orchestrations=Orchestrations(run.cluster.opts, declared=len(settings.nodes)),
             heartbeats=watch_heartbeats(run.cluster.kube),
             created=set(run.journal.record.created),
-            probe=probe,
+            options=options,
         )
 
     @cached_property

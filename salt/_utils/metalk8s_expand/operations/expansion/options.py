@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 from metalk8s_expand.cluster.config.settings import INVALID_ARGUMENTS_MESSAGE
 from metalk8s_expand.operations.expansion.request import ExpandRequest
@@ -36,7 +36,7 @@ def parse_digest(name: str, value: object) -> str:
 
 @dataclass(frozen=True)
 class ExpandOptions(RunOptions):
-    """The options of ``expand`` and ``add_node``, apart from those that a saved plan stores."""
+    """The options of ``expand`` and ``add_node``, apart from ``PlanOptions``."""
 
     # Continue without the hosts that fail the preflight checks.
     skip_failed: bool = False
@@ -61,13 +61,9 @@ def build_apply_command(digest: str, options: ExpandOptions) -> Command:
 
 def build_resume_command(request: ExpandRequest, options: ExpandOptions) -> Command:
     """Return the command that resumes this run. ``confirm`` is up to whoever runs it."""
-    arguments = {
-        "max_parallel": request.max_parallel,
-        "redeploy": request.redeploy or None,
-        **collect_arguments(replace(options, confirm=False)),
-    }
+    arguments = collect_arguments(request.options) | collect_arguments(options, confirm=False)
     batch_arguments = {name: arguments.pop(name, None) for name in _BATCH_ARGUMENTS}
-    is_batch = any(batch_arguments.values())
+    is_batch = any(value is not None for value in batch_arguments.values())
 
     selection = request.selection
     # Only ``add_node`` accepts a node's settings on the command line.

@@ -6,33 +6,34 @@ A previewed plan is saved with these arguments, so that a later command only nee
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
-from typing import Any, TypedDict
+from dataclasses import asdict, dataclass, field, replace
+from typing import Any
 
 from metalk8s_expand.cluster.config import selection, settings
 from metalk8s_expand.cluster.config.arguments import (
     find_unknown_arguments,
     parse_all,
-    validate_flags,
 )
 from metalk8s_expand.cluster.config.node_entry import NODE_KEYS
 from metalk8s_expand.cluster.config.selection import Selection
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.platform.errors import SettingsError
+from metalk8s_expand.runs.options import collect_arguments, option, parse_options
 
 
-class SavedRequest(TypedDict):
-    """The arguments that a plan was made with, as stored in the saved plan.
+def _validate_max_parallel(_name: str, value: object) -> object:
+    settings.with_max_parallel(Settings(), value)
+    return value
 
-    They let a later command execute that plan without the operator repeating them.
-    """
 
-    # The selected node names, or None for all nodes in the pillar.
-    asked: tuple[str, ...] | None
-    max_parallel: object
-    # See ``ExpandRequest.overrides``.
-    declaration: dict[str, Any]
-    redeploy: bool
+@dataclass(frozen=True)
+class PlanOptions:
+    """The options that change the plan. A saved plan stores each under its name."""
+
+    # Overrides the pillar's ``max_parallel`` for this call.
+    max_parallel: object = option(None, _validate_max_parallel)
+    # Deploy nodes again even if they are already up to date.
+    redeploy: bool = False
 
 
 @dataclass(frozen=True)
@@ -43,10 +44,7 @@ class ExpandRequest:
     # The settings of the one selected node, such as its address and profile, if they come from the
     # command's arguments instead of the pillar.
     overrides: Mapping[str, Any] = field(default_factory=dict)
-    # Overrides the pillar's ``max_parallel`` for this call. It is validated by ``resolve``.
-    max_parallel: object = None
-    # Whether to deploy nodes again even if they are already up to date.
-    redeploy: bool = False
+    options: PlanOptions = field(default_factory=PlanOptions)
     # The previously saved plan whose digest the caller has passed, if any.
     saved: Mapping[str, Any] | None = field(default=None, compare=False)
     # Whether the command takes exactly one node, as ``add_node`` does.
@@ -58,34 +56,25 @@ class ExpandRequest:
         nodes: object = None,
         profiles: object = None,
         overrides: Mapping[str, Any] | None = None,
-        max_parallel: object = None,
+        arguments: Mapping[str, object] | None = None,
     ) -> ExpandRequest:
         """Parse and validate the arguments of a command that plans or adds nodes.
 
         ``nodes`` and ``profiles`` select the nodes. ``overrides`` holds the settings of a node that
-        are given as arguments instead of in the pillar. Raises SettingsError if an argument is
-        invalid.
+        are given as arguments instead of in the pillar. The options are taken from ``arguments``.
+        Raises SettingsError if an argument is invalid.
         """
-        selected, _ = parse_all(
+        selected, options = parse_all(
             lambda: selection.parse_selection(nodes, profiles),
-            lambda: settings.with_max_parallel(Settings(), max_parallel),
+            lambda: parse_options(PlanOptions, arguments or {}),
         )
-        return cls(selected, overrides or {}, max_parallel)
-
-    def with_redeploy(self, redeploy: object) -> ExpandRequest:
-        """Return a copy with ``redeploy`` set: whether to deploy up-to-date nodes again.
-
-        Raises SettingsError if the value is not a boolean, or is true although no nodes are
-        selected.
-        """
-        validate_flags(redeploy=redeploy)
-        if redeploy and self.selection == Selection():
+        if options.redeploy and selected == Selection():
             raise SettingsError(
                 "redeploy=True deploys up-to-date nodes again, so it needs their names",
                 code="invalid-argument",
                 hint="name the nodes, or select them with profiles",
             )
-        return replace(self, redeploy=bool(redeploy))
+        return cls(selected, overrides or {}, options)
 
     def with_saved_plan(self, saved: Mapping[str, Any] | None) -> ExpandRequest:
         """Return a copy in which omitted arguments are those that a saved plan was made with.
@@ -95,14 +84,11 @@ class ExpandRequest:
         """
         if saved is None:
             return self
-        max_parallel = saved.get("max_parallel") if self.max_parallel is None else self.max_parallel
-        redeploy = self.redeploy or bool(saved.get("redeploy"))
-        if self.selection != Selection():
-            return replace(self, max_parallel=max_parallel, redeploy=redeploy, saved=saved)
-        request = ExpandRequest.parse(
-            saved["asked"], overrides=saved.get("declaration"), max_parallel=max_parallel
-        )
-        return replace(request, redeploy=redeploy, saved=saved)
+        options = parse_options(PlanOptions, {**saved, **collect_arguments(self.options)})
+        request = self
+        if self.selection == Selection():
+            request = ExpandRequest.parse(saved["asked"], overrides=saved.get("declaration"))
+        return replace(request, options=options, saved=saved)
 
     def resolve(self, declared: Settings) -> tuple[Settings, tuple[str, ...] | None]:
         """Apply a command's arguments to ``declared``, the settings from the pillar.
@@ -110,21 +96,16 @@ class ExpandRequest:
         Return the resulting settings and the names of the selected nodes (None for all).
         """
         resolved = add_undeclared_node(declared, self.selection.single, self.overrides)
-        resolved = settings.with_max_parallel(resolved, self.max_parallel)
+        resolved = settings.with_max_parallel(resolved, self.options.max_parallel)
         return resolved, self.selection.resolve(resolved)
 
-    def to_saved(self, names: tuple[str, ...] | None) -> SavedRequest:
+    def to_saved(self, names: tuple[str, ...] | None) -> dict[str, Any]:
         """Return the command's arguments in the form in which they are stored with a saved plan.
 
         ``names`` are the nodes that the arguments selected, or None for all. ``with_saved_plan``
         restores the arguments from the result.
         """
-        return {
-            "asked": names,
-            "max_parallel": self.max_parallel,
-            "declaration": dict(self.overrides),
-            "redeploy": self.redeploy,
-        }
+        return {"asked": names, "declaration": dict(self.overrides), **asdict(self.options)}
 
 
 def build_single_node_request(

@@ -115,7 +115,7 @@ def deploy_node(expansion: Expansion, node: NodeSpec) -> Task[None]:
     journal = expansion.run.journal
     options = {"prepared": True} if node.name in expansion.prepared else {}
     adjustments = expansion.plans[node.name].adjustments
-    if expansion.probe is not False:
+    if expansion.options.probe is not False:
         yield from pod_verification.mark_pending(expansion, node.name)
     if adjustments.etcd_join:
         yield from _prepare_etcd_member(expansion, node, adjustments.etcd_join)

@@ -103,7 +103,7 @@ def prepare_expansion(
             # now, because the master's job cache expires after a day.
             run.journal.clear_unfinished(name)
         cluster_before = read_cluster_state(run.cluster)
-        expansion = Expansion.create(run, settings, options.probe)
+        expansion = Expansion.create(run, settings, options)
         record_plan_notes(expansion, plan, warnings)
         available = exclude_busy_nodes(expansion, plan)
         expansion.phases.record(PhaseName.PLANNING, started)

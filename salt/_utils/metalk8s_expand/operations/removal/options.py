@@ -34,8 +34,7 @@ class RemovalOptions(RunOptions):
     def build_command(self, node: str, **overrides: object) -> Command:
         """Return the command that removes ``node`` with these options, apart from ``wait_s``.
 
-        ``overrides`` add or replace arguments. An override of False or 0 omits the argument.
+        ``overrides`` add or replace arguments.
         """
-        arguments = {**collect_arguments(self), "wait_s": 0, **overrides}
-        arguments = {name: value for name, value in arguments.items() if value}
+        arguments = collect_arguments(self, **{"wait_s": 0, **overrides})
         return build_command("remove_node", node, **arguments)

@@ -76,7 +76,7 @@ def wait_for_subnet(expansion: Expansion, name: str) -> Task[None]:
 
 def verify_pods(expansion: Expansion, name: str, notice: WaitNotice) -> Task[None]:
     """Test a deployed node. If it is at fault, cordon it and raise DeployError."""
-    if expansion.probe is not False:
+    if expansion.options.probe is not False:
         for pause in _test_node(expansion, name):
             notice.update("waiting for the test Pods")
             yield pause
@@ -95,7 +95,7 @@ def _test_node(expansion: Expansion, name: str) -> Task[None]:
 
 
 def _is_optional(expansion: Expansion, name: str) -> bool:
-    return not expansion.probe and name not in expansion.earlier_pod_test_failures
+    return not expansion.options.probe and name not in expansion.earlier_pod_test_failures
 
 
 def _must_hold(expansion: Expansion, name: str, error: DeployError) -> bool:
@@ -129,7 +129,7 @@ def _build_failure(error: DeployError, message: str, hint: Text | None) -> Deplo
 
 def _needs_second_test(expansion: Expansion, name: str) -> bool:
     error = expansion.pod_test_results.get(name)
-    return error is not None and bool(error.retry or expansion.probe)
+    return error is not None and bool(error.retry or expansion.options.probe)
 
 
 def verify_remaining_nodes(expansion: Expansion, plan: Plan, names: Sequence[str] | None) -> None:
@@ -144,7 +144,7 @@ def verify_remaining_nodes(expansion: Expansion, plan: Plan, names: Sequence[str
         if name not in expansion.errors and _needs_second_test(expansion, name)
     }
     selected = sorted(repeated)
-    if expansion.probe:
+    if expansion.options.probe:
         selected += _select_other_nodes(expansion, plan, names)
     if not selected:
         return
@@ -159,10 +159,10 @@ def verify_remaining_nodes(expansion: Expansion, plan: Plan, names: Sequence[str
             continue
         if name in repeated and _must_hold(expansion, name, error):
             expansion.errors[name] = _explain_hold(error)
-        elif expansion.probe and error.code == "probe-inconclusive":
+        elif expansion.options.probe and error.code == "probe-inconclusive":
             # Callers of probe=True rely on one code for a test that did not pass.
             expansion.errors[name] = _build_failure(error, error.message, error.hint)
-        elif expansion.probe:
+        elif expansion.options.probe:
             expansion.errors[name] = error
     for name in sorted(repeated):
         error = results[name]
@@ -188,7 +188,7 @@ def _select_other_nodes(expansion: Expansion, plan: Plan, names: Sequence[str] |
 def list_untested(expansion: Expansion, plan: Plan) -> list[Problem]:
     """Return the report's entries for the tests that did not run or were inconclusive."""
     if not expansion.pod_test_results:
-        return [] if expansion.probe or plan.is_empty else [UNTESTED_NOTE]
+        return [] if expansion.options.probe or plan.is_empty else [UNTESTED_NOTE]
     names_by_reason: dict[Hint, list[str]] = {}
     for name, error in expansion.pod_test_results.items():
         if error and not is_node_at_fault(error):
