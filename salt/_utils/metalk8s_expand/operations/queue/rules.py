@@ -16,11 +16,14 @@ from typing import TypedDict
 
 from metalk8s_expand.platform.errors import SettingsError
 from metalk8s_expand.platform.hints import Hint, Text, build_command
+from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE
 from metalk8s_expand.platform.parsing import scalars
 from metalk8s_expand.platform.parsing.scalars import InvalidValueError
 from metalk8s_expand.platform.problems import MessageList, label_with_node
 from metalk8s_expand.runs.journal.record import parse_timestamp
-from metalk8s_expand.runs.queue_location import CONFIG_MAP_NAME, NAMESPACE
+
+NAMESPACE = SYSTEM_NAMESPACE
+CONFIG_MAP_NAME = "metalk8s-expand-queue"
 
 # After this many attempts, a request is "parked": it is ignored until an operator retries it.
 MAX_ATTEMPTS = 5

@@ -9,6 +9,8 @@ from typing import TypedDict
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.operations.queue.rules import (
+    CONFIG_MAP_NAME,
+    NAMESPACE,
     Request,
     RequestData,
     add_request,
@@ -20,7 +22,6 @@ from metalk8s_expand.operations.queue.rules import (
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.kubernetes.client import Kube, store_config_map
 from metalk8s_expand.platform.kubernetes.conflicts import TimeLimit, retry_on_conflict
-from metalk8s_expand.runs.queue_location import CONFIG_MAP_NAME, NAMESPACE
 
 log = logging.getLogger(__name__)
 
@@ -100,6 +101,23 @@ def submit_request(
     if name not in read_requests(kube) and name not in load_settings().nodes:
         raise build_rejection(name, "the pillar does not declare it")
     return {"node": name, "changed": store_request(kube, name, retry, clock=clock)}
+
+
+def has_request(kube: Kube, node: str) -> bool:
+    config_map = kube.config_map(NAMESPACE, CONFIG_MAP_NAME) or {}
+    return node in (config_map.get("data") or {})
+
+
+def delete_request(kube: Kube, node: str, clock: Clock) -> None:
+    """Delete the node's request, without losing one that arrives for another node meanwhile."""
+
+    def attempt() -> None:
+        config_map = kube.config_map(NAMESPACE, CONFIG_MAP_NAME) or {}
+        entries = dict(config_map.get("data") or {})
+        if entries.pop(node, None) is not None:
+            store_config_map(kube, NAMESPACE, CONFIG_MAP_NAME, entries, config_map)
+
+    retry_on_conflict(attempt, TimeLimit(WRITE_TIMEOUT_S, clock, _choose_retry_delay))
 
 
 def _parse_entries(entries: Mapping[str, str] | None) -> dict[str, Request]:

@@ -11,8 +11,9 @@ import logging
 from metalk8s_expand.cluster.hosts import undeclared_nodes
 from metalk8s_expand.cluster.nodes import roles, termination
 from metalk8s_expand.deployments import removal as add_ons
+from metalk8s_expand.operations.queue import store as queue_store
 from metalk8s_expand.operations.registration.ownership_store import delete_record
-from metalk8s_expand.operations.removal import etcd_steps, host_reset, queued_request
+from metalk8s_expand.operations.removal import etcd_steps, host_reset
 from metalk8s_expand.operations.removal.drain.steps import cordon_node, drain_node
 from metalk8s_expand.operations.removal.operation import Removal
 from metalk8s_expand.operations.removal.safety_checks import (
@@ -44,7 +45,7 @@ def dequeue(removal: Removal) -> str:
     """Delete the queued request to add the node."""
     run = removal.run
     run.lock.check()
-    queued_request.delete_request(run.cluster.kube, removal.name, run.clock)
+    queue_store.delete_request(run.cluster.kube, removal.name, run.clock)
     return "deleted"
 
 

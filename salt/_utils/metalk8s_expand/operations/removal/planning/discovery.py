@@ -25,8 +25,9 @@ from metalk8s_expand.cluster.nodes.node_addresses import (
 )
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.removal import HOST_FILES, inspect_add_ons
+from metalk8s_expand.operations.queue import store as queue_store
 from metalk8s_expand.operations.registration.ownership_store import has_record
-from metalk8s_expand.operations.removal import host_reset, queued_request
+from metalk8s_expand.operations.removal import host_reset
 from metalk8s_expand.operations.removal.drain.api import (
     get_bound_volumes,
     list_persistent_volumes,
@@ -103,7 +104,7 @@ def discover_node(
         local_claims=find_local_claims(kube, name, pods, nodes),
         host_files=HOST_FILES,
         has_ownership_record=has_record(kube, name),
-        is_queued=queued_request.has_request(kube, name),
+        is_queued=queue_store.has_request(kube, name),
         is_salt_master=get_master_node(cluster.opts) == name,
         is_ca=settings.ca_minion == name,
         master_key=read_master_key(cluster.opts),
