@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, TypedDict
 
 from metalk8s_expand.platform.enums import StrEnum
 from metalk8s_expand.platform.hints import Text
@@ -77,6 +77,13 @@ class Step:
     can_run_before_join: bool = False
 
 
+class PlannedStepData(TypedDict):
+    """A planned step, as it appears in JSON output."""
+
+    name: str
+    reason: str
+
+
 @dataclass(frozen=True)
 class PlannedStep:
     """A step that a node needs, and why."""
@@ -88,7 +95,7 @@ class PlannedStep:
     def name(self) -> str:
         return self.step.name.value
 
-    def as_dict(self) -> dict[str, str]:
+    def as_dict(self) -> PlannedStepData:
         return {"name": self.name, "reason": str(self.reason)}
 
 

@@ -16,6 +16,7 @@ from metalk8s_expand.deployments.traits import AdjustmentsData
 from metalk8s_expand.operations.preflight.findings import PreflightData
 from metalk8s_expand.platform.errors import ErrorData
 from metalk8s_expand.platform.problems import ProblemData
+from metalk8s_expand.runs.steps import PlannedStepData
 
 CONTROL_PLANE_WAVE = "control plane"
 WORKER_WAVE = "workers"
@@ -32,13 +33,6 @@ class SshData(TypedDict):
     key_path: str
     sudo: bool
     host_key: str | None
-
-
-class StepData(TypedDict):
-    """A planned step, and why the node needs it."""
-
-    name: str
-    reason: str
 
 
 class ChangeData(TypedDict):
@@ -62,7 +56,7 @@ class NodePlanData(TypedDict):
     ssh: SshData
     # The preflight checks to skip.
     skip: list[str]
-    steps: list[StepData]
+    steps: list[PlannedStepData]
     problems: list[str]
     # What to do if the problems persist, or an empty string.
     remedy: str

@@ -24,14 +24,7 @@ from metalk8s_expand.platform.problems import (
     to_problem,
 )
 from metalk8s_expand.runs.plans import build_rejection, compute_digest
-from metalk8s_expand.runs.steps import PlannedStep, StepName
-
-
-class StepData(TypedDict):
-    """A planned step, as it appears in JSON output."""
-
-    name: str
-    reason: str
+from metalk8s_expand.runs.steps import PlannedStep, PlannedStepData, StepName
 
 
 class ToleranceChangeData(TypedDict):
@@ -63,7 +56,7 @@ class RemovalPlanData(TypedDict):
     roles: list[str]
     # Whether the operator has stated that the host is permanently off, so that it is not reset.
     given_up: bool
-    steps: list[StepData]
+    steps: list[PlannedStepData]
     # The message of each blocker.
     refused: list[str]
     guard: GuardData | None
