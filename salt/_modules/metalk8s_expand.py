@@ -62,9 +62,9 @@ def manifest(node, **kwargs):
         {% set labels = salt["metalk8s_expand.manifest"]("worker-1").metadata.labels %}
     """
     _ensure_on_master("manifest")
+    from metalk8s_expand.cluster.config.selection import parse_node_name
     from metalk8s_expand.commands import register as commands
     from metalk8s_expand.commands.boundary import drop_salt_kwargs, module_boundary
-    from metalk8s_expand.operations.expansion.request import parse_node_name
 
     with module_boundary():
         name = parse_node_name(node)
@@ -94,10 +94,10 @@ def register(node, dry_run=False, **kwargs):
         salt-run salt.cmd metalk8s_expand.register worker-1 dry_run=True
     """
     _ensure_on_master("register")
+    from metalk8s_expand.cluster.config.selection import parse_node_name
     from metalk8s_expand.commands import register as commands
     from metalk8s_expand.commands.boundary import drop_salt_kwargs, module_boundary
     from metalk8s_expand.commands.call_arguments import parse_call
-    from metalk8s_expand.operations.expansion.request import parse_node_name
 
     with module_boundary():
         named = {**drop_salt_kwargs(kwargs), "dry_run": dry_run}

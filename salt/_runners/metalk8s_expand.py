@@ -59,6 +59,7 @@ if _UNSUPPORTED_REASON:
         return lambda function: function
 
 else:
+    from metalk8s_expand.cluster.config.selection import parse_node_name
     from metalk8s_expand.commands import expand as expansion_commands
     from metalk8s_expand.commands import health as health_command
     from metalk8s_expand.commands import logs as logs_command
@@ -71,9 +72,6 @@ else:
     from metalk8s_expand.commands.boundary import runner_boundary
     from metalk8s_expand.commands.context import CommandContext
     from metalk8s_expand.loader import detect_mixed_installation
-    from metalk8s_expand.operations.expansion.request import (
-        parse_node_name,
-    )
 
 __virtualname__ = "metalk8s_expand"
 

@@ -7,11 +7,11 @@ import logging
 from collections.abc import Callable
 
 from metalk8s_expand.cluster.config import arguments
+from metalk8s_expand.cluster.config.selection import parse_node_name
 from metalk8s_expand.cluster.config.settings import INVALID_ARGUMENTS_MESSAGE, Settings
 from metalk8s_expand.cluster.hosts import roster
 from metalk8s_expand.cluster.nodes.manifest import infer_spec
 from metalk8s_expand.commands.context import CommandContext, Result
-from metalk8s_expand.operations.expansion.request import parse_node_name
 from metalk8s_expand.operations.status.node_logs import LogPart, LogsData, Transport, sanitize_logs
 from metalk8s_expand.operations.status.render import render_logs
 from metalk8s_expand.platform.errors import (

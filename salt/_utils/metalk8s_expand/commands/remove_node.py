@@ -8,12 +8,12 @@ from functools import partial
 from typing import Any
 
 from metalk8s_expand.cluster.config.arguments import parse_all
+from metalk8s_expand.cluster.config.selection import parse_node_name
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.commands.exclusive_run import RunScope
 from metalk8s_expand.commands.lifecycle import Preview, perform
-from metalk8s_expand.operations.expansion.request import parse_node_name
 from metalk8s_expand.operations.removal import workflow
 from metalk8s_expand.operations.removal.options import RemovalOptions
 from metalk8s_expand.operations.removal.planning.plan import RemovalPlan

@@ -119,11 +119,6 @@ def build_single_node_request(
     return ExpandRequest(selection.select_single_node(node), overrides or {}, takes_one_node=True)
 
 
-def parse_node_name(node: object) -> str:
-    """Return the ``node`` argument as one name. Raises SettingsError for anything else."""
-    return str(build_single_node_request(node).selection.single)
-
-
 def add_undeclared_node(
     declared: Settings, name: str | None, overrides: Mapping[str, Any]
 ) -> Settings:
