@@ -278,7 +278,7 @@ def select_nodes_to_change(expansion: Expansion, plan: Plan) -> Plan:
     """
     for node_plan in plan.rejected:
         error = ConflictError(
-            str(node_plan.blocker),
+            Hint(node_plan.blocker or ""),
             code="node-rejected",
             hint=Hint("fix this, then check the plan: ", build_command("plan", node_plan.name)),
         )

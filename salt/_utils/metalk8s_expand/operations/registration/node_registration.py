@@ -108,7 +108,7 @@ def register(kube: Kube, node: NodeSpec, test: bool = False) -> Changes:
     # Raised outside the retry loop, because another attempt would not help.
     if blocker is not None:
         raise ConflictError(
-            f"the Node was not changed: {blocker}", code="node-change-blocked", node=node.name
+            Hint("the Node was not changed: ", blocker), code="node-change-blocked", node=node.name
         )
     return changes
 
