@@ -26,9 +26,11 @@ PYTEST = $(BIN)/python -m pytest $(LIMIT)
 # does not allow that, as for unprivileged users, only the Python network guard applies.
 ALONE := $(if $(shell unshare --net ip link set lo up 2>&1 || echo no),,unshare --net sh -c 'ip link set lo up && exec "$$@"' alone)
 INSTALL_PYTHON := @command -v python3 >/dev/null || { apt-get update -qq && apt-get install -y -qq python3; }
-# Many unit tests wait for a subprocess, so it pays to have more workers than cores.
+# Many process tests wait for a subprocess, so it pays to have more workers than cores.
 PARALLEL := --numprocesses 4 --dist worksteal
-UNIT_TESTS := --ignore=tests/unit/release tests/unit
+UNIT_TESTS := --ignore=tests/process/release tests/process tests/unit
+# These plugins do work for every test, and no unit test uses them.
+UNUSED_PLUGINS := skip-markers salt-factories salt-factories-loader-mock salt-factories-markers
 COVERAGE := --cov=metalk8s_expand --cov-branch --cov-report=
 # With this seed, the bootstrap node (Salt master, runner and only etcd member) loses power during a deployment.
 CI_SEED := 70
@@ -37,16 +39,16 @@ IMITATION := tests/lab/test_metalk8s.py
 OLD_IMITATION := tests/lab/test_metalk8s_133.py
 # The tests to run for each Salt version. `make test` also runs a subset on MetalK8s's version: the loader, exit codes
 # and the archive, which the functional suite therefore skips. The lab's nodes run that version too, and cover the rest.
-TESTS := tests/functional tests/unit/metalk8s_expand
+TESTS := tests/functional tests/process/metalk8s_expand tests/unit/metalk8s_expand
 ARCHIVE := tests/functional/test_bundle.py
 # The archive's tests never use the wheel, so they would only repeat the synced run. A file named in TESTS still runs.
 WHEEL_TESTS = --ignore=$(ARCHIVE) $(TESTS)
 OTHER_SALT_TESTS := -m 'not full' $(ARCHIVE) tests/functional/test_boundary.py tests/functional/test_loader.py \
-	tests/unit/metalk8s_expand/platform/salt
+	tests/process/metalk8s_expand/platform/salt tests/unit/metalk8s_expand/platform/salt
 
 SALT_TARGETS := $(foreach series,3006 3007 3008,salt-$(series)-synced salt-$(series)-installed)
 # The suites of `make test`. The two lanes run in parallel, because both spend much of their time waiting. Within a
-# lane, suites must not overlap: unit tests would see the orchestrations of functional tests as other operations.
+# lane, suites must not overlap: process tests would see the orchestrations of functional tests as other operations.
 # Which lane is longer depends on the machine, so the one that finishes first runs chaos-one.
 LAB_LANE := lab-build nodes imitation old-imitation chaos-one
 LOCAL_LANE := lint unit release-tests docs other-salt functional integration chaos-one
@@ -71,9 +73,11 @@ demo: ## Start a one-node cluster on this machine and expand it to five nodes (r
 	./lab/lab exec bootstrap -- salt-run metalk8s_expand.health
 	@cat lab/demo-next-steps.txt
 
-# To stay fast, this target leaves coverage, the release tests and the slow tests to make test.
+# To stay fast, this target leaves coverage, tests/process, the slow tests and most examples of the property tests to
+# make test. Each worker collects all tests, so more workers than cores would only add work.
 check: lint ## Run the linters, the type checker and the fast unit tests
-	$(ALONE) $(PYTEST) -m "not full and not slow" $(PARALLEL) $(UNIT_TESTS)
+	$(ALONE) $(PYTEST) -m "not full and not slow" --hypothesis-profile=quick $(UNUSED_PLUGINS:%=-p no:%) \
+		--numprocesses logical --maxprocesses 4 --dist worksteal tests/unit
 
 # Tests marked "full" are left to test-full. tests/machine runs before the lanes start, because lab-build
 # also runs apt, and two runs cannot overlap.
@@ -117,12 +121,12 @@ unit: $(VENV)/.done
 
 # These tests run `make release`, which reads the package registry.
 release-tests: $(VENV)/.done $(VENV_RELEASE)/.done runtime
-	$(PYTEST) $(PARALLEL) tests/unit/release
+	$(PYTEST) $(PARALLEL) tests/process/release
 
 # Each test runs until it finds a counterexample, so exit code 124 (timeout) means that it passed.
 properties: TEST_S := 0
 properties: $(VENV)/.done ## Run each property test with new examples for 30 minutes, or MINUTES=N
-	@for test in $$($(PYTEST) -m hypothesis -k "$(ONLY)" --collect-only -q tests/unit | grep ::); do \
+	@for test in $$($(PYTEST) -m hypothesis -k "$(ONLY)" --collect-only -q $(UNIT_TESTS) | grep ::); do \
 		echo "$$test"; code=0; \
 		said=$$(timeout --signal=INT $(or $(MINUTES),30)m $(PYTEST) -q --hypothesis-profile=endless "$$test" 2>&1) || code=$$?; \
 		test $$code = 124 || { echo "$$said"; exit 1; }; \
@@ -168,8 +172,8 @@ chromium:
 	@command -v chromium >/dev/null || { apt-get update -qq && apt-get install -y -qq chromium; }
 	@command -v npm >/dev/null || { apt-get update -qq && apt-get install -y -qq npm; }
 
-versions: $(SALT_TARGETS) ## Run the unit and functional tests on every supported Salt
-	@echo "== unit and functional tests passed: $^"
+versions: $(SALT_TARGETS) ## Run the unit, process and functional tests on every supported Salt
+	@echo "== unit, process and functional tests passed: $^"
 
 salt-3006-synced: $(VENV_3006)/.done
 	$(ALONE) $(VENV_3006)/bin/python -m pytest $(LIMIT) $(TESTS)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import sys
 from collections.abc import Iterator
@@ -25,8 +26,25 @@ USUAL = hypothesis.settings(
     suppress_health_check=list(hypothesis.HealthCheck),
 )
 hypothesis.settings.register_profile("usual", USUAL)
+hypothesis.settings.register_profile("quick", USUAL, max_examples=16)
 hypothesis.settings.register_profile("endless", USUAL, derandomize=False, max_examples=10**9)
 hypothesis.settings.load_profile("usual")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    # The environments of the other Salt versions do not have pytest-cov, which declares it.
+    config.addinivalue_line("markers", "no_cover: runs without measuring coverage")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Iterator[None]:
+    """Keep the garbage collector from rescanning thousands of tests and Salt's modules."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
 
 
 def pytest_report_header() -> str:

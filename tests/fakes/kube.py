@@ -194,7 +194,7 @@ class FakeKube(Kube):
                 if obj is not None:
                     self.writes.append(_describe_write(method, path, content_type))
                     self.after()
-            return copy.deepcopy(obj)
+            return _copy_json(obj)
 
     def _renew_leases(self) -> None:
         """Do what the kubelets of Ready Nodes do."""
@@ -290,6 +290,13 @@ def down(times: int) -> Callable[..., None]:
             raise DOWN
 
     return fail
+
+
+def _copy_json(value: Any) -> Any:
+    """Return a deep copy of a response, several times faster than ``copy.deepcopy``."""
+    if isinstance(value, dict):
+        return {key: _copy_json(item) for key, item in value.items()}
+    return [_copy_json(item) for item in value] if isinstance(value, list) else value
 
 
 def _is_collection(path: str) -> bool:

@@ -7,9 +7,10 @@ cluster is simulated on a fake clock.
 from __future__ import annotations
 
 import copy
+import functools
 import json
 import shutil
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
 
 import mock
@@ -480,15 +481,19 @@ class MetalK8sCluster:
 
     @contextmanager
     def _open_renderer(self, opts, saltenv, pillar):
+        @functools.cache
+        def open_real_renderer():
+            return resources.enter_context(sls_renderer.open_renderer(opts, saltenv, pillar))
+
         def render(sls, runner_results):
             sources = [path.read_text() for path in sorted(self.tree.rglob("*.sls"))]
             key = json.dumps([sources, pillar, sls, runner_results])
             if key not in RENDERED:
-                with sls_renderer.open_renderer(opts, saltenv, pillar) as renderer:
-                    RENDERED[key] = renderer.render(sls, runner_results)
+                RENDERED[key] = open_real_renderer().render(sls, runner_results)
             return RENDERED[key]
 
-        yield mock.Mock(render=render)
+        with ExitStack() as resources:
+            yield mock.Mock(render=render)
 
     def _create_context(self):
         progress = Progress(self.opts, self.clock)

@@ -7,6 +7,7 @@ import json
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import mock
@@ -14,7 +15,11 @@ import pytest
 import salt.config
 import salt.pillar
 
+# The runner imports this on first use, when it could keep the patched run_host_preflight for good.
+import metalk8s_expand.commands.preflight  # noqa: F401
 from metalk8s_expand.commands.status import DEPLOY_NODE_SLS_PATH
+from metalk8s_expand.deployments import saltenv_inspector
+from metalk8s_expand.deployments.metalk8s.adjustments.inspection import Inspection
 from metalk8s_expand.operations.expansion import operation
 from metalk8s_expand.operations.expansion.planning import node_diagnosis, planner
 from metalk8s_expand.operations.preflight import hosts as preflight_hosts
@@ -22,6 +27,9 @@ from metalk8s_expand.operations.preflight.findings import PreflightResult
 from metalk8s_expand.operations.removal import host_reset
 from metalk8s_expand.operations.removal.planning import discovery
 from metalk8s_expand.platform.salt import running_jobs, salt_ssh
+from metalk8s_expand.platform.ssh import command as ssh_command
+from metalk8s_expand.platform.ssh.diagnosis import build_error
+from metalk8s_expand.platform.ssh.failures import SSHFailure
 from tests.fakes.clock import FakeClock
 from tests.fakes.cluster import FakeCluster
 from tests.fakes.inventories import LIVES
@@ -40,6 +48,18 @@ def no_other_runners() -> Iterator[None]:
     """Hide the ``salt-run`` of other tests on this machine."""
     with mock.patch.object(running_jobs, "list_runners", return_value=[]):
         yield
+
+
+@pytest.fixture
+def child_processes(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Replace a runner's processes: hosts refuse SSH, and ``status`` finds nothing to adjust."""
+
+    def refuse(target, *arguments):
+        raise build_error(target, SSHFailure("connection-refused", "connection refused"))
+
+    child = SimpleNamespace(is_done=lambda wait_s: True, result=Inspection, cancel=lambda: None)
+    monkeypatch.setattr(saltenv_inspector, "ChildCall", lambda *_, **__: child)
+    monkeypatch.setattr(ssh_command, "_run", refuse)
 
 
 @pytest.fixture
@@ -62,7 +82,12 @@ def missing_files() -> Iterator[dict[str, Any]]:
 
 @pytest.fixture
 def make_runner(
-    tmp_path: Path, clock: FakeClock, rendered_pillars, no_other_runners, missing_files
+    tmp_path: Path,
+    clock: FakeClock,
+    rendered_pillars,
+    no_other_runners,
+    missing_files,
+    child_processes,
 ) -> MakeRunner:
     """Return a factory for runners, which takes Nodes, a pillar and additional master options."""
 

@@ -13,7 +13,7 @@ from saltfactories.manager import FactoriesManager
 
 from tests import extension, masters
 from tests.fakes.runner import PILLAR
-from tests.unit.metalk8s_expand.conftest import free_port
+from tests.ports import free_port
 
 
 class FakeClusterRun(SaltRun):

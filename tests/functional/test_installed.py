@@ -14,7 +14,7 @@ from saltfactories.daemons.master import SaltMaster
 from saltfactories.manager import FactoriesManager
 
 from tests import extension, masters
-from tests.unit.release.conftest import copy_working_tree
+from tests.process.release.conftest import copy_working_tree
 
 
 def install_from_git(base: Path) -> Path:

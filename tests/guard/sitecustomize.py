@@ -1,4 +1,4 @@
-"""Refuse connections of unit tests that leave loopback, also in each Python that such a test starts.
+"""Refuse connections that leave loopback, in unit and process tests and each Python that they start.
 
 Python imports this file at its start, because ``tests/unit/conftest.py`` puts its directory on PYTHONPATH.
 Programs that are not Python are not guarded, nor are Salt's sockets of ZeroMQ.
@@ -11,7 +11,7 @@ import socket
 # The methods that take an address, and its position in their arguments.
 SENDERS = {"connect": 0, "connect_ex": 0, "sendto": -1, "sendmsg": 3}
 # pytest names the test in the environment.
-GUARDED = "tests/unit/"
+GUARDED = ("tests/unit/", "tests/process/")
 
 
 class LeavesLoopbackError(RuntimeError):
@@ -35,7 +35,7 @@ def guard(name, position):
     def guarded(connection, *arguments):
         address = arguments[position] if len(arguments) > max(position, 0) else None
         if (
-            GUARDED in os.environ.get("PYTEST_CURRENT_TEST", "")
+            any(folder in os.environ.get("PYTEST_CURRENT_TEST", "") for folder in GUARDED)
             and connection.family in (socket.AF_INET, socket.AF_INET6)
             and address is not None
             and not is_local(address[0])

@@ -1,15 +1,19 @@
-"""Install the network guard in this process and in every Python that a unit test starts."""
+"""Install the guards: a unit test starts no process, and sends nothing to other machines."""
 
 from __future__ import annotations
 
-import gc
 import os
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+import salt.utils.gitfs  # noqa: F401 - runs git when Salt first imports it
 
+from tests.fakes import salt_loaders
 from tests.guard import sitecustomize
+from tests.guard.processes import forbid_processes
 
+# The network guard also applies to every Python that tests/process starts.
 os.environ["PYTHONPATH"] = os.pathsep.join(
     filter(None, (str(Path(sitecustomize.__file__).parent), os.environ.get("PYTHONPATH")))
 )
@@ -17,23 +21,27 @@ os.environ["PYTHONPATH"] = os.pathsep.join(
 
 # Hypothesis adds its marker in the same hook, so this one must run later.
 @pytest.hookimpl(trylast=True)
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Run property tests and slow tests without measuring coverage.
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Run property tests without measuring coverage.
 
     They repeat the same lines thousands of times, and tracing more than doubles their time. The
     other tests must reach the coverage thresholds on their own.
     """
-    if not config.pluginmanager.has_plugin("pytest_cov"):
-        return  # The environments of the other Salt versions do not have it.
     for item in items:
-        if item.get_closest_marker("hypothesis") or item.get_closest_marker("slow"):
+        if item.get_closest_marker("hypothesis"):
             item.add_marker(pytest.mark.no_cover)
 
 
-@pytest.fixture(autouse=True, scope="session")
-def _short_collections() -> None:
-    """Keep the garbage collector from rescanning thousands of tests and Salt's modules."""
-    gc.freeze()
+@pytest.fixture(autouse=True, scope="package")
+def _no_processes() -> Iterator[None]:
+    with forbid_processes(), salt_loaders.fake_machine():
+        yield
+
+
+@pytest.fixture(autouse=True, scope="package")
+def _fast_loaders() -> Iterator[None]:
+    with salt_loaders.cache_module_searches():
+        yield
 
 
 @pytest.fixture(autouse=True)

@@ -1,4 +1,4 @@
-"""Unit tests and their subprocesses send nothing to other machines.
+"""Unit tests start no processes, and send nothing to other machines.
 
 Local servers play the part of the other machine, so no test here connects to a real one.
 """
@@ -6,10 +6,10 @@ Local servers play the part of the other machine, so no test here connects to a 
 from __future__ import annotations
 
 import asyncio
+import os
 import socket
 import ssl
 import subprocess
-import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
@@ -31,12 +31,6 @@ def refused(place: Place) -> Iterator[None]:
         ),
     ):
         yield
-
-
-def python(program: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(
-        [sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=False
-    )
 
 
 def with_tls(one: socket.socket, place: Place) -> None:
@@ -102,17 +96,6 @@ def test_guard_raises_before_sending_a_packet(send: Callable[..., object]) -> No
         assert server.recv(100) == b"allowed"
 
 
-def test_processes_of_tests_are_guarded() -> None:
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        host, port = server.getsockname()
-        result = python(
-            "import socket, sys; sys.modules['sitecustomize'].is_local = lambda host: False;"
-            f" socket.create_connection({(host, port)})"
-        )
-    assert result.returncode == 1
-    assert f"LeavesLoopbackError: a test sends to {host} port {port}" in result.stderr
-
-
 @pytest.mark.parametrize("host", ["127.0.0.1", "127.9.8.7", "::1", "::ffff:127.0.0.1", "localhost"])
 def test_loopback_is_this_machine(host: str) -> None:
     assert sitecustomize.is_local(host)
@@ -123,18 +106,7 @@ def test_host_outside_loopback_is_not_local(host: str) -> None:
     assert not sitecustomize.is_local(host)
 
 
-TRACERS = """
-import sys, threading
-def trace():
-    for _ in range(100_000):
-        sys.settrace(None)
-sys.setswitchinterval(1e-6)
-for _ in range(8):
-    threading.Thread(target=trace).start()
-"""
-
-
-def test_threads_set_their_tracers_at_the_same_time() -> None:
-    """Coverage does this. If it killed a thread, a pool would wait forever for its work."""
-    result = python(TRACERS)
-    assert (result.returncode, result.stderr) == (0, "")
+@pytest.mark.parametrize(("module", "function"), [(subprocess, "run"), (os, "system")])
+def test_unit_test_cannot_start_a_process(module: object, function: str) -> None:
+    with pytest.raises(pytest.fail.Exception, match="tests/process"):
+        getattr(module, function)("true")

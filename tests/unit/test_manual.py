@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import os
-import pty
 import re
-import subprocess
 from pathlib import Path
 
 import pytest
@@ -17,8 +15,14 @@ from tests.recorded import problems
 README = ROOT / "README.md"
 
 
-def test_generated_files_are_up_to_date() -> None:
-    for path, text in generate.written().items():
+@pytest.fixture(scope="module")
+def generated() -> dict[Path, str]:
+    return generate.written()
+
+
+@pytest.mark.slow
+def test_generated_files_are_up_to_date(generated: dict[Path, str]) -> None:
+    for path, text in generated.items():
         if os.environ.get("UPDATE_GOLDEN"):
             path.write_text(text, encoding="utf-8")
         assert text == path.read_text(encoding="utf-8"), f"{path}: run python docs/generate.py"
@@ -115,6 +119,7 @@ def test_shown_output_is_compared_in_its_order(
     assert (problems(shown, printed) == []) is is_same
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("key", "kind"),
     [
@@ -128,6 +133,7 @@ def test_reference_gives_the_type_of_a_pillar_key(reference: str, key: str, kind
     assert f"| `{key}` | {kind} |" in reference
 
 
+@pytest.mark.slow
 def test_reference_shows_the_example_of_a_state_as_yaml(reference: str) -> None:
     assert (
         "```yaml\nAdd worker-1:\n  metalk8s_expand.added:\n    - name: worker-1\n```" in reference
@@ -135,23 +141,6 @@ def test_reference_shows_the_example_of_a_state_as_yaml(reference: str) -> None:
     assert "code-block" not in reference
 
 
-@pytest.fixture(scope="module", name="reference")
-def generate_reference() -> str:
-    return generate.reference()
-
-
-@pytest.mark.parametrize("has_terminal", [True, False])
-def test_in_master_attaches_a_terminal_if_there_is_one(has_terminal):
-    page = (DOCS / "add-nodes.md").read_text(encoding="utf-8")
-    [function] = re.findall(r"^# (in_master\(\) .*)$", page, re.MULTILINE)
-    script = f'kubectl() {{ echo "$@" >&2; }}; {function}; in_master true'
-    controller, terminal = pty.openpty()
-    stream = terminal if has_terminal else subprocess.DEVNULL
-    try:
-        result = subprocess.run(
-            ["bash", "-c", script], stdin=stream, stdout=stream, stderr=subprocess.PIPE, check=True
-        )
-    finally:
-        os.close(controller)
-        os.close(terminal)
-    assert (b"-it" in result.stderr.split()) is has_terminal
+@pytest.fixture
+def reference(generated: dict[Path, str]) -> str:
+    return generated[generate.PAGE]

@@ -14,6 +14,7 @@ import pytest
 
 from bundle import api_runner, build
 from metalk8s_expand.platform.errors import ExpandError
+from metalk8s_expand.platform.hints import load_hint
 
 ROOT = Path(__file__).resolve().parents[3]
 
@@ -89,7 +90,9 @@ def test_placeholder_fails_like_the_library() -> None:
         result = vars(api_runner)["plan"]("w-1", preflight=True)
     assert result["retcode"] == context["retcode"] == ExpandError.retcode
     error = result["error"]
-    assert error == ExpandError(error["message"], code=error["code"], hint=error["hint"]).as_dict()
+    hint = load_hint(error["hint"], error["commands"])
+    assert hint.commands
+    assert error == ExpandError(error["message"], code=error["code"], hint=hint).as_dict()
 
 
 def test_command_writes_archive_and_checksum(

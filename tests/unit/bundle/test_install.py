@@ -866,6 +866,7 @@ def _downgrade_to_first_release(host: FakeSaltContainer) -> None:
     ],
 )
 @pytest.mark.slow
+@pytest.mark.no_cover
 def test_run_killed_at_any_point_is_completed_by_next(
     tmp_path: Path, host: FakeSaltContainer, archive: Path, newer: Path, kill: Kill, kind: str
 ) -> None:

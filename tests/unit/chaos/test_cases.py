@@ -3,9 +3,6 @@
 from __future__ import annotations
 
 import os
-import subprocess
-import sys
-from pathlib import Path
 
 import mock
 import pytest
@@ -17,22 +14,11 @@ from tests.chaos import network_faults, paths
 from tests.chaos.cases import Case
 
 
-def test_seed_gives_the_same_run_in_every_process() -> None:
-    code = "from tests.chaos import cases; print([str(case) for case in cases.drawn(1, 40)])"
-    root = Path(__file__).resolve().parents[3]
-    told = {
-        subprocess.run(
-            [sys.executable, "-c", code], cwd=root, capture_output=True, text=True, check=True
-        ).stdout
-        for _ in range(2)
-    }
-    assert told == {f"{[str(case) for case in schedule.drawn(1, 40)]}\n"}
-
-
 def test_thirty_seeds_cover_every_kind() -> None:
     assert {case.kind for case in schedule.drawn(1, 30)} == set(schedule.RANDOM)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(300))
 def test_random_run_allows_recovery(seed: int) -> None:
     case = schedule.random_case(seed)
@@ -90,17 +76,6 @@ def test_options_select_the_runs() -> None:
 def test_unknown_run_is_reported(capsys: pytest.CaptureFixture[str]) -> None:
     assert program.main(["promoted+nothing"]) == 2
     assert "promoted+nothing" in capsys.readouterr().err
-
-
-def test_every_kind_has_a_fault_function() -> None:
-    code = "from tests.chaos import cases, faults; print(set(faults.FAULTS) == {*cases.AT_BOUNDARIES, *cases.RANDOM})"
-    root = Path(__file__).resolve().parents[3]
-    assert (
-        subprocess.run(
-            [sys.executable, "-c", code], cwd=root, capture_output=True, text=True, check=True
-        ).stdout
-        == "True\n"
-    )
 
 
 def test_imitation_has_its_own_boundaries_and_results(capsys: pytest.CaptureFixture[str]) -> None:

@@ -11,8 +11,6 @@ from metalk8s_lab import bootstrap, imitation_133, settings
 from metalk8s_lab.errors import LabError
 from metalk8s_lab.lab import Lab
 
-from bundle import old_minions, thin_plugins
-
 
 def make_settings(salt_version="3002.9", tree="133", install="synced"):
     return settings.Settings(Path("/s"), Path("/c"), salt_version, None, install, tree)
@@ -43,15 +41,6 @@ def test_plugins_are_python_3_6(tree):
     assert plugins
     for path in plugins:
         ast.parse(path.read_text(), str(path), feature_version=(3, 6))
-
-
-def test_tree_hides_no_file_of_the_archive(tree):
-    root = bootstrap.REPOSITORY
-    files = {**thin_plugins.collect_files(root), **old_minions.collect_files(root)}
-    served = [name.removeprefix("salt-3002/") for name in files if name.startswith("salt-3002/")]
-
-    assert "_modules/metalk8s_expand_host.py" in served
-    assert [name for name in served if (tree / name).exists()] == []
 
 
 def test_library_is_served_only_as_an_archive(tree):

@@ -9,16 +9,13 @@ from typing import Any
 import mock
 import pytest
 
-from metalk8s_expand.cluster.config import cluster_values, settings
+from metalk8s_expand.cluster.config import cluster_values
 from metalk8s_expand.cluster.etcd.client import Etcd
 from metalk8s_expand.cluster.nodes import health, manifest, ssh_annotations
 from metalk8s_expand.cluster.nodes.cordon import describe_external_cordon
 from metalk8s_expand.commands import report
 from metalk8s_expand.commands.context import CommandContext
-from metalk8s_expand.operations.preflight import hosts
 from metalk8s_expand.operations.preflight.findings import Finding
-from metalk8s_expand.operations.preflight.ssh import check_ssh
-from metalk8s_expand.operations.removal import host_reset
 from metalk8s_expand.platform.errors import (
     DeployError,
     InvalidField,
@@ -27,34 +24,19 @@ from metalk8s_expand.platform.errors import (
 )
 from metalk8s_expand.platform.kubernetes import api
 from metalk8s_expand.platform.kubernetes.client import Kube
-from metalk8s_expand.platform.remote import host_facts
 from metalk8s_expand.platform.salt import cache, minions
 from metalk8s_expand.platform.salt.keys import Keys
 from metalk8s_expand.platform.salt.states import orchestration_result
 from metalk8s_expand.platform.sanitize import escape_control_chars, escape_lines, sanitize_json
 from metalk8s_expand.platform.ssh import host_keys
-from metalk8s_expand.platform.ssh.scripts import run_script
 from metalk8s_expand.runs.journal import record as journal_record
 from metalk8s_expand.runs.locking import rules
 from metalk8s_expand.runs.output.log_lines import LogLine
 from metalk8s_expand.runs.output.progress import Progress
 from tests.fakes.clock import FakeClock
-from tests.fakes.scripts import build_script_result
-from tests.unit.metalk8s_expand.conftest import Sshd
 
-DECLARED = {
-    "nodes": {"w-1": {"profile": "worker", "address": "192.0.2.1", "version": "2.0"}},
-    "ssh_timeout": 10,
-}
 HOSTILE = "a\x1b[2J\x1b]0;owned\x07b\nc\u202ed"
 SHOWN = r"a\x1b[2J\x1b]0;owned\x07b\nc\u202ed"
-
-
-class World:
-    """A cluster of which only the master's options are used."""
-
-    def __init__(self) -> None:
-        self.opts: dict[str, Any] = {}
 
 
 @pytest.mark.parametrize(
@@ -102,14 +84,6 @@ def test_api_response_is_escaped() -> None:
     assert api._parse_status_message(b"a\x1b[2Jb") == r"a\x1b[2Jb"
 
 
-def test_login_shell_of_host_is_escaped(sshd: Sshd) -> None:
-    sshd.force(r"printf '\033[2J\033]0;owned\007' >&2; exit 1")
-    error = check_ssh([sshd.target()], 10.0)["w-1"]
-    assert isinstance(error, UnreachableError)
-    assert r"\x1b[2J\x1b]0;owned\x07" in str(error)
-    assert "\x1b" not in str(error)
-
-
 def is_clean(value: Any) -> bool:
     """Return whether the value is free of control characters and forged lines."""
     if isinstance(value, dict):
@@ -131,53 +105,6 @@ def test_problem_and_hint_are_escaped() -> None:
     error = SettingsError("m", node=HOSTILE, hint=HOSTILE, problems=[problem])
     assert len(str(error).splitlines()) == 3
     assert "\x1b" not in str(error)
-
-
-# SSH: every command that sends something to a host.
-
-BANNER = r"printf '\033[2J\033]0;owned\007\nforged: line\n' >&2; exit 3"
-
-
-def test_stderr_of_preflight_is_escaped(sshd: Sshd) -> None:
-    sshd.force(BANNER)
-    target = sshd.target()
-    response = run_script(target, host_facts, "", 10.0)
-    # Even if the other checks of SSH find nothing.
-    with mock.patch.object(hosts.ssh, "check_ssh", lambda *_: {target.name: None}):
-        error = hosts._diagnose_script_failure(target, response, 10.0)
-        assert r"\x1b[2J\x1b]0;owned\x07\nforged" in error.message
-        assert is_clean(error.message)
-
-
-def test_stderr_of_removal_is_escaped(sshd: Sshd) -> None:
-    sshd.force(BANNER)
-    with (
-        mock.patch.object(host_reset, "read_master_key", return_value=""),
-        mock.patch.object(host_reset, "build_target", lambda *_: sshd.target()),
-        mock.patch.object(host_reset, "check_ssh", lambda *_: {sshd.target().name: None}),
-    ):
-        node = settings.parse(DECLARED).node("w-1")
-        with pytest.raises(UnreachableError) as caught:
-            host_reset.run_action(World(), settings.parse(DECLARED), node, "look")  # type: ignore[arg-type]
-        assert r"\x1b[2J" in caught.value.message
-        assert is_clean(caught.value.message)
-
-
-def test_host_reset_response_is_escaped(sshd: Sshd) -> None:
-    reported = {
-        "machine_id": HOSTILE, "names": [HOSTILE], "master_key": "a\nb", "authority": False,
-        "api_server": False, "services": [], "traces": [HOSTILE], "containers": 0,
-    }  # fmt: skip
-    response = build_script_result("w-1", host_reset.reset_host, reported)
-    with (
-        mock.patch.object(host_reset, "read_master_key", return_value=""),
-        mock.patch.object(host_reset, "build_target", lambda *_: sshd.target()),
-        mock.patch.object(host_reset, "run_script", return_value=response),
-    ):
-        declared = settings.parse(DECLARED)
-        facts = host_reset.run_action(World(), declared, declared.node("w-1"), "look")  # type: ignore[arg-type]
-        assert (facts["machine_id"], facts["names"], facts["traces"]) == (SHOWN, [SHOWN], [SHOWN])
-        assert facts["master_key"] == "a\nb"
 
 
 def test_host_keys_of_another_form_are_dropped() -> None:

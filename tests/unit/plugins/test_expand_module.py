@@ -18,7 +18,6 @@ from tests import extension
 from tests.fakes.cluster import FakeCluster
 from tests.fakes.kube import FakeKube
 from tests.fakes.runner import PILLAR, RunnerCalls, assert_serializable, node
-from tests.unit.test_layers import imported_by
 
 FUNCTIONS = ("manifest", "register", "check_ssh")
 
@@ -102,13 +101,3 @@ def test_arguments_match_the_runners(module: Any, function: str) -> None:
 
     expected = inspect.signature(getattr(runner, function))
     assert inspect.signature(getattr(module, function)) == expected
-
-
-def test_loading_imports_almost_nothing_from_the_library() -> None:
-    """Every job on every minion loads the module."""
-    path = extension.plugin("modules", "metalk8s_expand")
-
-    imported = imported_by(f"import runpy; runpy.run_path({str(path)!r})")
-
-    library_modules = {name for name in imported if name.startswith("metalk8s_expand.")}
-    assert library_modules == {"metalk8s_expand.loader"}

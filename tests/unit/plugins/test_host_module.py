@@ -14,8 +14,8 @@ import pytest
 from metalk8s_expand.operations.preflight.facts_request import DEFAULT_REQUEST
 from metalk8s_expand.platform.remote import host_facts
 from tests import extension
+from tests.ports import free_port
 from tests.timing import does_not_hang
-from tests.unit.metalk8s_expand.conftest import free_port
 
 LOCAL = "127.0.0.1"
 

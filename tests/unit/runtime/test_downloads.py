@@ -10,15 +10,14 @@ import io
 import os
 import tarfile
 import threading
-import zipfile
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from runtime import conda, wheels
+from runtime import conda
 from runtime.errors import RuntimeBuildError
-from runtime.packages import CondaPackage, Wheel
+from runtime.packages import CondaPackage
 
 
 @pytest.fixture
@@ -48,16 +47,6 @@ def publish_conda_package(registry: Path, name: str) -> CondaPackage:
     return CondaPackage(path.name, hashlib.sha256(path.read_bytes()).hexdigest(), "MIT")
 
 
-def publish_wheel(registry: Path) -> Wheel:
-    path = registry / "an_example-1.0-py3-none-any.whl"
-    with zipfile.ZipFile(path, "w") as archive:
-        archive.writestr("example.py", "")
-        metadata = "Metadata-Version: 2.1\nName: an-example\nVersion: 1.0\n"
-        archive.writestr("an_example-1.0.dist-info/METADATA", metadata)
-        archive.writestr("an_example-1.0.dist-info/WHEEL", "Wheel-Version: 1.0\n")
-    return Wheel(path.name, hashlib.sha256(path.read_bytes()).hexdigest(), "MIT")
-
-
 def test_conda_packages_are_merged_and_downloaded_once(registry: Path, tmp_path: Path) -> None:
     packages = [publish_conda_package(registry, name) for name in ("one", "two")]
     conda.unpack(packages, tmp_path / "first", tmp_path / "cache")
@@ -82,18 +71,3 @@ def test_conda_package_with_other_checksum_is_not_cached(registry: Path, tmp_pat
 def test_missing_conda_package_is_named(tmp_path: Path) -> None:
     with pytest.raises(RuntimeBuildError, match=r"cannot download one-1-0\.conda"):
         conda.fetch(CondaPackage("one-1-0.conda", "0" * 64, "MIT"), tmp_path / "cache")
-
-
-def test_wheel_is_downloaded_once(registry: Path, tmp_path: Path) -> None:
-    wheel = publish_wheel(registry)
-    [directory] = wheels.fetch([wheel], tmp_path / "cache")
-    assert (directory / "example.py").is_file()
-    (registry / wheel.filename).unlink()
-    assert wheels.fetch([wheel], tmp_path / "cache") == [directory]
-
-
-def test_wheel_with_other_checksum_is_not_cached(registry: Path, tmp_path: Path) -> None:
-    wheel = dataclasses.replace(publish_wheel(registry), sha256="0" * 64)
-    with pytest.raises(RuntimeBuildError, match="DO NOT MATCH THE HASHES"):
-        wheels.fetch([wheel], tmp_path / "cache")
-    assert os.listdir(tmp_path / "cache") == ["lock"]

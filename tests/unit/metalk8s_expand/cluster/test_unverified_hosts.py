@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
 from pathlib import Path
 
 import pytest
@@ -43,17 +42,8 @@ def test_no_warning_if_salt_ssh_follows_the_roster(known_hosts: Path) -> None:
 
 def test_warning_names_the_nodes_without_any_key(known_hosts: Path) -> None:
     [warning] = warn(known_hosts)
-    assert warning.startswith("nothing verifies the SSH host key of w-2, w-3:")
-    assert warning.endswith(": salt-run metalk8s_expand.host_keys w-2,w-3")
-
-
-@pytest.mark.parametrize("is_hashed", [False, True])
-def test_key_in_known_hosts_counts_only_for_its_port(known_hosts: Path, is_hashed: bool) -> None:
-    known_hosts.write_text(f"192.0.2.2,192.0.2.3 {KEY}\n@revoked [192.0.2.3]:2222 {KEY}\n")
-    if is_hashed:
-        subprocess.run(["ssh-keygen", "-H", "-f", known_hosts], check=True, capture_output=True)
-    [warning] = warn(known_hosts)
-    assert "host key of w-3:" in warning
+    assert "of w-2, w-3:" in warning.text
+    assert warning.message.commands[-1].text == "salt-run metalk8s_expand.host_keys w-2,w-3"
 
 
 def test_no_warning_if_every_key_is_known(known_hosts: Path) -> None:

@@ -211,6 +211,7 @@ def test_failed_run_continues_with_its_options(make: Make) -> None:
     assert f"Continue with: {command}" in text
 
 
+@pytest.mark.usefixtures("child_processes")
 def test_master_keeps_the_configured_number_of_reports(make: Make) -> None:
     runs = []
     for _ in range(3):

@@ -8,5 +8,5 @@ from tests.fakes.metalk8s_cluster import MetalK8sCluster
 
 
 @pytest.fixture
-def metalk8s(tmp_path, patches):
+def metalk8s(tmp_path, patches, child_processes):
     return MetalK8sCluster(tmp_path, patches)

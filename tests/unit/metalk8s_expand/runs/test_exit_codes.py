@@ -43,7 +43,9 @@ def test_retcode_of_run_follows_from_its_nodes(
     assert (found.retcode, found.ok) == (retcode, retcode == 0)
     assert found.notes[0] == "a note"
     assert set(closing) <= set(found.notes)
-    assert any("unreachable" in note for note in found.notes) is any(item.skipped for item in nodes)
+    assert any("unreachable" in str(note) for note in found.notes) is any(
+        item.skipped for item in nodes
+    )
 
 
 @pytest.mark.parametrize(

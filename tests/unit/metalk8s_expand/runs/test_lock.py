@@ -497,6 +497,7 @@ class Actor:
 )
 @pytest.mark.parametrize("seed", range(10))
 @pytest.mark.slow
+@pytest.mark.no_cover
 def test_random_faults_never_allow_two_holders(seed: int, fresh: float) -> None:
     """Only the holder that the API names passes ``check``, and epochs only grow."""
     with mock.patch.object(lock, "MAX_LEASE_AGE_S", fresh):

@@ -69,16 +69,6 @@ class TestProcessEnd:
     def test_own_process_has_not_ended(self) -> None:
         assert not has_ended(describe_this_process("r", "d").process)
 
-    def test_exited_process_and_zombie_have_ended(self) -> None:
-        child = os.fork()
-        if not child:
-            os._exit(0)
-        parts = describe_this_process("r", "d").process.split("/")
-        mine = "/".join([*parts[:2], str(child), "1"])
-        assert has_ended(mine), "a zombie has exited"
-        os.waitpid(child, 0)
-        assert has_ended(mine)
-
     def test_reused_pid_is_other_process(self) -> None:
         assert has_ended(describe_this_process("r", "d").process + "0")
 

@@ -104,7 +104,8 @@ VALUES = st.recursive(
 def test_malformed_response_affects_only_its_node(answer: Any) -> None:
     by_node = observed(FakeMinions({"a": answer, "b": ANSWER}), ["a", "b"])
     limits = expiry.ExpiryThresholds()
-    messages = [*expiry.find_problems(by_node, limits), *expiry.find_warnings(by_node, limits)]
+    problems = [*expiry.find_problems(by_node, limits), *expiry.find_warnings(by_node, limits)]
+    messages = [problem.text for problem in problems]
     assert [
         text for text in messages if " of b " in text and "kubelet-client of b" not in text
     ] == []

@@ -22,7 +22,7 @@ from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import DeployError
 from tests.fakes.clock import FakeClock
 from tests.integration.pki import Authority
-from tests.unit.metalk8s_expand.conftest import free_port
+from tests.ports import free_port
 
 
 class Host:

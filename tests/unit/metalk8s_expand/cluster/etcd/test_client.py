@@ -24,8 +24,8 @@ from metalk8s_expand.platform import documentation
 from metalk8s_expand.platform.errors import ConflictError, UnreachableError
 from tests.fakes import https_server
 from tests.fakes.certificates import certificate_builder, distinguished_name, write_pair
+from tests.ports import free_port
 from tests.timing import GENEROUS_S
-from tests.unit.metalk8s_expand.conftest import free_port
 
 Responder = Callable[[str, dict[str, Any]], tuple[int, Any]]
 

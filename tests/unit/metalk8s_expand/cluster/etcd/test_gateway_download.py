@@ -94,6 +94,7 @@ def test_chunks_arrive_in_order_however_they_are_split(received: Callable[..., b
     assert received(answer) == b"firstsecondthird"
 
 
+@pytest.mark.slow
 def test_a_large_store_is_never_in_memory(received: Callable[..., int]) -> None:
     piece = line(bytes(32 * 1024), 1)
 

@@ -142,6 +142,7 @@ def test_settings_and_pings_are_acknowledged(server: Server) -> None:
     assert b"response" not in server.received
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("length", range(len(BODY)))
 def test_truncated_body_is_rejected(server: Server, length: int) -> None:
     with pytest.raises(UnreachableError):

@@ -38,6 +38,6 @@ def test_every_changed_lease_is_a_renewal_whatever_its_time() -> None:
 
 
 def test_problem_names_the_node_and_its_last_renewal() -> None:
-    assert "Node a is not Ready" in describe_missing_renewal("a", {"a": beat(10)})
-    assert describe_missing_renewal("a", {"a": beat(10)}).endswith("last at at 10")
-    assert "no Lease" in describe_missing_renewal("a", {})
+    assert "Node a is not Ready" in describe_missing_renewal("a", {"a": beat(10)}).text
+    assert describe_missing_renewal("a", {"a": beat(10)}).text.endswith("last at at 10")
+    assert "no Lease" in describe_missing_renewal("a", {}).text

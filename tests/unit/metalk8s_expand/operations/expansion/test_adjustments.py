@@ -15,6 +15,8 @@ from tests.fakes.metalk8s_cluster import (
     read_deployment,
 )
 
+pytestmark = pytest.mark.slow
+
 KILLED = "controller managers killed"
 STOPPED, BACK = "controller manager stopped", "controller manager back"
 KILL_STATE = f"\n{KILL_CONTROLLER_MANAGER_STATE}:\n"

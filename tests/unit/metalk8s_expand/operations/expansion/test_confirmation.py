@@ -28,7 +28,7 @@ from tests.fakes.runner_scenarios import (
     heard,
     unreachable,
 )
-from tests.unit.metalk8s_expand.conftest import free_port
+from tests.ports import free_port
 
 # What an operator sees before the question.
 SHOWN = """\

@@ -49,7 +49,7 @@ from tests.fakes.runner_scenarios import (
     interrupt_at,
     operation_during_the_checks,
 )
-from tests.unit.metalk8s_expand.conftest import free_port
+from tests.ports import free_port
 
 
 class TestExpand:

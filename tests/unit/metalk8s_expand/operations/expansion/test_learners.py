@@ -16,6 +16,8 @@ from metalk8s_expand.platform.remote import clear_etcd
 from tests.fakes.metalk8s_cluster import VERSION, read_deployment
 from tests.fakes.scripts import build_script_result
 
+pytestmark = pytest.mark.slow
+
 
 def list_changes(metalk8s):
     """Return the kinds of the changes to etcd's members."""

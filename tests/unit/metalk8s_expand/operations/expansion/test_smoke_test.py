@@ -15,6 +15,8 @@ from tests.fakes.metalk8s_cluster import MetalK8sCluster, read_deployment
 from tests.fakes.nodes import READY
 from tests.fakes.pod_network import SANDBOX_ERROR
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[MetalK8sCluster]:

@@ -6,6 +6,8 @@ import pytest
 
 from tests.fakes.metalk8s_cluster import read_deployment
 
+pytestmark = pytest.mark.slow
+
 HEADER = """
 {% set node = pillar.orchestrate.node_name %}
 {% set address = salt.saltutil.runner("mine.get", tgt=node, fun="control_plane_ip")[node] %}

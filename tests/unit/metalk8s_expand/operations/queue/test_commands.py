@@ -28,7 +28,7 @@ from tests.fakes.runner_scenarios import (
     heard,
     operation_during_the_checks,
 )
-from tests.unit.metalk8s_expand.conftest import free_port
+from tests.ports import free_port
 
 
 class Killed(BaseException):

@@ -138,6 +138,7 @@ class Killed(BaseException):
     """An exception that no error handler catches."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("when", ["before", "after"])
 @pytest.mark.parametrize("name", ["cp-1", "w-1"])
 @pytest.mark.parametrize("step", ALL_STEPS)

@@ -86,6 +86,7 @@ def follow_advice(cluster, name, command, result):
 
 
 @pytest.mark.slow
+@pytest.mark.no_cover
 @pytest.mark.parametrize("first_option", ["", " force=True"], ids=["plain", "force"])
 @pytest.mark.parametrize("name", ["w-1", "cp-1"])
 @pytest.mark.parametrize("is_declared", [True, False], ids=["declared", "undeclared"])

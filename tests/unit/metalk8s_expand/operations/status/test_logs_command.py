@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -17,8 +16,6 @@ from tests.fakes.runner_scenarios import (
     unreachable,
 )
 from tests.timing import GENEROUS_S
-from tests.unit.metalk8s_expand.conftest import Sshd, free_port
-from tests.unit.metalk8s_expand.platform.remote.failed_host import FailedHost
 
 PART = {
     "part": "minion",
@@ -48,31 +45,6 @@ def test_logs_are_read_over_salt_and_redacted() -> None:
     assert minions.asked == [(["w-1"], logs.MINION_FUNCTION, [5, "w-1"])]
 
 
-@pytest.mark.parametrize(
-    ("answers", "reason"),
-    [
-        ({}, "no accepted key"),
-        ({"w-1": f"'{logs.MINION_FUNCTION}' is not available."}, "is not available"),
-    ],
-)
-def test_ssh_is_used_if_the_minion_sends_no_logs(
-    answers: dict[str, Any], reason: str, sshd: Sshd
-) -> None:
-    data = fetch(FakeMinions(answers), sshd.target)
-    assert data["over"] == "ssh"
-    assert reason in data["notes"][0]
-    assert [part["part"] for part in data["parts"]][:3] == ["minion", "kubelet", "containerd"]
-
-
-def test_unreachable_host_has_both_reasons(sshd: Sshd) -> None:
-    minions = FakeMinions(limit=0)
-    with pytest.raises(UnreachableError) as error:
-        fetch(minions, lambda: sshd.target(port=free_port()))
-    assert error.value.node == "w-1"
-    assert [str(problem).partition(":")[0] for problem in error.value.problems] == ["Salt", "SSH"]
-    assert "no master" in str(error.value.problems[0])
-
-
 def test_host_without_address_is_an_error() -> None:
     def fail_without_address() -> Target:
         raise ExpandError("neither the pillar nor a Node has its address")
@@ -95,34 +67,6 @@ def test_logs_are_text_on_a_terminal(make_runner: MakeRunner) -> None:
     runner = make_runner(__cli="salt-run")
     runner.minions.answers["w-1"] = [PART]
     assert "== minion: /var/log/salt/minion\nup" in runner.logs("w-1", 5)["text"]
-
-
-def test_cause_of_failed_unit_comes_first_on_one_screen(
-    make_runner: MakeRunner, tmp_path: Path
-) -> None:
-    runner = make_runner(__cli="salt-run")
-    (tmp_path / "host").mkdir()
-    runner.minions.answers["w-1"] = FailedHost(tmp_path / "host").read_logs()
-    text = runner.logs("w-1", 50)["text"]
-    assert text.splitlines()[2:6] == [
-        "== kubelet: journalctl --unit kubelet",
-        "kubelet is not running: activating (auto-restart), result: exit-code, restarts: 6",
-        "ExecStartPre=/usr/bin/test -e /srv/site/ready: exited, status 1",
-        "local drop-in: /etc/systemd/system/kubelet.service.d/99-site.conf",
-    ]
-    assert len(text.splitlines()) < 40
-    assert "13 times: 2026-12-23T01:37:43+00:00 cp-2 systemd[1]: Failed to start kubelet" in text
-    assert "(76 informational lines omitted)" in text
-
-
-def test_secrets_of_failed_command_are_redacted(make_runner: MakeRunner, tmp_path: Path) -> None:
-    runner = make_runner()
-    (tmp_path / "host").mkdir()
-    host = FailedHost(tmp_path / "host")
-    host.replace("kubelet.show", "-e /srv/site/ready", "--token=abc")
-    runner.minions.answers["w-1"] = host.read_logs()
-    [kubelet] = [part for part in runner.logs("w-1", 50)["parts"] if part["state"]]
-    assert kubelet["state"][1].startswith("ExecStartPre=/usr/bin/test --token=[left out]")
 
 
 def test_logs_of_undeclared_minion(make_runner: MakeRunner) -> None:

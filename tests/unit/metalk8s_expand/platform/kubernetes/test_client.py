@@ -25,8 +25,8 @@ from metalk8s_expand.platform.kubernetes.client import Kube, explain_forbidden
 from metalk8s_expand.platform.kubernetes.metadata import FIELD_MANAGER
 from metalk8s_expand.runs.locking import rules
 from tests.fakes.clock import FakeClock
+from tests.ports import free_port
 from tests.timing import GENEROUS_S, does_not_hang
-from tests.unit.metalk8s_expand.conftest import free_port
 
 
 @dataclass

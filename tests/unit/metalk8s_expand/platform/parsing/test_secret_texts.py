@@ -137,6 +137,7 @@ def test_ordinary_line_stays(line: str) -> None:
     assert cleaned(line) == line
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "piece",
     [

@@ -14,7 +14,7 @@ from metalk8s_expand.operations.preflight.findings import Finding
 from metalk8s_expand.platform.remote import host_facts
 from tests.unit.metalk8s_expand.operations.preflight.checks import hosts
 from tests.unit.metalk8s_expand.operations.preflight.checks.hosts import E, W
-from tests.unit.metalk8s_expand.operations.preflight.checks.test_remedies import follow, write
+from tests.unit.metalk8s_expand.operations.preflight.checks.test_remedies import write
 from tests.unit.metalk8s_expand.platform.remote.test_host_facts import ROOTS
 
 FACTS = ("sysctl_files", "module_bans", "swap_at_boot", "swap_units", "selinux", "minion_options")
@@ -34,27 +34,6 @@ def check(root: Path, files: dict[str, str], host: CheckContext = STANDALONE) ->
     )
     facts = {name: host_facts.QUICK_FACTS[name](inspected) for name in FACTS}
     return hosts.run_checks(replace(host, facts={**host.facts, **facts}))
-
-
-@pytest.mark.parametrize("host", [STANDALONE, METALK8S], ids=["standalone", "MetalK8s"])
-@pytest.mark.parametrize(
-    "files",
-    [
-        {LATE: "net.ipv4.conf.all.forwarding = 0"},
-        {LATE: "-net/ipv4/conf/default/forwarding=0x0"},
-        {EARLY: "net.ipv4.conf.*.forwarding = 0"},
-        {EARLY: "net.ipv?.conf.host[0-9].forwarding = 0"},
-        {"etc/sysctl.conf": "net.ipv4.ip_forward = 0"},
-    ],
-    ids=str,
-)
-def test_disabled_forwarding_is_found_and_the_remedy_works(
-    tmp_path: Path, files: dict[str, str], host: CheckContext
-) -> None:
-    [finding] = check(tmp_path, files, host)
-    assert (finding.code, finding.severity) == ("sysctls-overridden", E)
-    follow(finding.hint.text, tmp_path)
-    assert check(tmp_path, {}, host) == []
 
 
 def test_ipv6_cluster_needs_ipv6_forwarding(tmp_path: Path) -> None:

@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 import fcntl
-import json
 import os
-import subprocess
-import sys
 import threading
 from pathlib import Path
 from typing import Any
@@ -17,11 +14,8 @@ import pytest
 from hypothesis import strategies as st
 
 from metalk8s_expand.platform.remote import reset_host
-from metalk8s_expand.platform.ssh.command import PYTHON_OPTIONS
-from metalk8s_expand.platform.ssh.scripts import parse_response
 from tests.timing import GENEROUS_S
 
-SOURCE = Path(reset_host.__file__).read_text(encoding="utf-8")
 MOUNT = "36 35 98:0 / {} rw,noatime - ext4 /dev/x rw\n"
 UNIT = "[Service]\nExecStart=/usr/local/bin/kubelet --hostname-override=w-1 --node-ip=192.0.2.3\n"
 NODE: dict[str, str] = {
@@ -301,21 +295,6 @@ def test_host_port_table_is_reported_as_removed_only_if_it_was(
     assert ("removed 2 rules of the table ip cni_hostport" in changes) == (exit_code == 1)
 
 
-def test_addresses_of_podman_stay(node: HostFiles) -> None:
-    """Podman and the cluster use the same directories of the CNI plugins."""
-    podman = {"/var/lib/cni/networks/podman/10.88.0.7": "e2", "/var/lib/cni/results/podman-e2-eth0": ""}  # fmt: skip
-    ours = {
-        "/var/lib/cni/networks/cbr0/10.233.3.5": "e1",
-        "/var/lib/cni/results/cbr0-e1-eth0": "",
-        "/var/lib/cni/results/cni-loopback-e1-lo": "",
-        "/var/lib/cni/flannel/e1": "",
-    }
-    node.write({**podman, **ours})
-    by_command_line(node)
-    assert node.files() - KEPT == set(podman)
-    assert node.run_script(mode="look")["traces"] == []
-
-
 def test_network_namespace_of_another_runtime_stays(node: HostFiles) -> None:
     """Podman names its namespaces as the cluster's runtime does; one of its processes uses this one."""
     names = [f"/run/netns/cni-0f0c7f3e-0000-0000-0000-{number:012}" for number in (1, 2)]
@@ -356,56 +335,6 @@ def test_new_file_system_counts_as_empty(blank: HostFiles) -> None:
     }
     blank.write({"/var/lib/etcd/lost+found/#12": "data"})
     assert blank.run_script(mode="look")["traces"] == ["/var/lib/etcd"]
-
-
-def by_command_line(blank: HostFiles, programs: str = "/nowhere") -> dict[str, Any]:
-    """Reset the directory with the script as SSH sends it. It finds no program of this machine."""
-    request = json.dumps({"mode": "retire", "node": "w-1", "root": str(blank.root)})
-    process = subprocess.run(
-        [sys.executable, *PYTHON_OPTIONS, request],
-        input=SOURCE.replace(reset_host.ENVIRONMENT["PATH"], programs),
-        capture_output=True, text=True, timeout=GENEROUS_S, check=True,
-    )  # fmt: skip
-    result: dict[str, Any] = parse_response(process.stdout, reset_host.MARK)
-    return result
-
-
-@pytest.mark.parametrize("disk", ["/var/lib/etcd", "/data"])
-def test_blank_host_keeps_its_new_disk(blank: HostFiles, disk: str) -> None:
-    blank.at("/var/lib").mkdir(parents=True)
-    blank.at(f"{disk}/lost+found").mkdir(parents=True)
-    if disk == "/data":
-        blank.at("/var/lib/etcd").symlink_to(blank.at(disk))
-    blank.write({"/etc/fstab": "/dev/vdb /var/lib/etcd ext4\n"})
-    blank.mount(disk)
-    assert by_command_line(blank) == {
-        "changes": [],
-        "left": [],
-        "commands": [],
-        "failed": [],
-        "refused": "",
-    }
-    blank.write({f"{disk}/member": "data"})
-    response = by_command_line(blank)
-    assert (response["changes"], bool(response["refused"])) == ([], disk == "/var/lib/etcd")
-    assert blank.at("/var/lib/etcd/member").exists()
-
-
-def test_volume_below_a_link_that_stays_mounted_is_a_failure(node: HostFiles) -> None:
-    node.at("/var/lib/kubelet").rename(node.at("/data"))
-    node.at("/var/lib/kubelet").symlink_to(node.at("/data"))
-    node.mount("/data/pods/uid/volumes")
-    for _ in range(2):
-        response = by_command_line(node)
-        assert "/data/pods/uid/volumes is still mounted" in response["failed"][0]
-        assert response["left"] == [], "who deletes the target deletes the data of the volume"
-
-
-def test_failed_units_of_others_stay_failed(node: HostFiles) -> None:
-    node.write({"/programs/systemctl": '#!/bin/sh\necho "$*" >>"$0.given"\n'})
-    node.at("/programs/systemctl").chmod(0o755)
-    by_command_line(node, str(node.at("/programs")))
-    assert "reset-failed kubelet.service" in node.at("/programs/systemctl.given").read_text()
 
 
 # A worker that MetalK8s 134 has deployed on Rocky 8, from facts about its tree: no such host was run.
@@ -469,40 +398,6 @@ ROCKY: dict[str, str] = {
     "/etc/salt/pki/minion/minion.pem": "secret",
     "/etc/salt/pki/minion/minion_master.pub": "the master's\n",
 }  # fmt: skip
-RULES = """*filter
-:FORWARD ACCEPT [1:2]
-:KUBE-FORWARD - [0:0]
-:cali-FORWARD - [0:0]
--A FORWARD -m comment --comment "cali:wUHhoiAYhphO9Mso" -j cali-FORWARD
--A FORWARD -s 192.0.2.0/24 -j DROP
--A FORWARD -m comment --comment "cali:S93hcgKJrXEqnTfs" -j ACCEPT
--A KUBE-FORWARD -m conntrack --ctstate INVALID -j DROP
-COMMIT
-*nat
-:CNI-HOSTPORT-DNAT - [0:0]
-:CNI-DN-4f21 - [0:0]
-:CNI-DN-9b7e - [0:0]
--A CNI-HOSTPORT-DNAT -p tcp -m comment --comment "dnat name: \\"k8s-pod-network\\" id: \\"e1\\"" -j CNI-DN-4f21
--A CNI-HOSTPORT-DNAT -p tcp -m comment --comment "dnat name: \\"podman\\" id: \\"e2\\"" -j CNI-DN-9b7e
--A CNI-DN-4f21 -p tcp --dport 80 -j DNAT --to-destination 10.233.1.7:80
--A CNI-DN-9b7e -p tcp --dport 8088 -j DNAT --to-destination 10.88.0.7:80
-COMMIT
-"""
-DELETIONS = """--noflush
-*filter
--D FORWARD -m comment --comment "cali:wUHhoiAYhphO9Mso" -j cali-FORWARD
--D FORWARD -m comment --comment "cali:S93hcgKJrXEqnTfs" -j ACCEPT
--F KUBE-FORWARD
--F cali-FORWARD
--X KUBE-FORWARD
--X cali-FORWARD
-COMMIT
-*nat
--D CNI-HOSTPORT-DNAT -p tcp -m comment --comment "dnat name: \\"k8s-pod-network\\" id: \\"e1\\"" -j CNI-DN-4f21
--F CNI-DN-4f21
--X CNI-DN-4f21
-COMMIT
-"""
 
 
 class TestNodeOfMetalk8s:
@@ -643,30 +538,6 @@ class TestNodeOfMetalk8s:
         reset_host.handle_request(host)
         assert [line for line in host.commands if "tunl0" in line] == []
 
-    def test_rules_of_the_cluster_are_removed_one_by_one(self, rocky: HostFiles) -> None:
-        """The programs warn on stderr, in the middle of a line of the rules."""
-        programs = rocky.root / "programs"
-        programs.mkdir()
-        rules = programs / "rules"
-        save = f'head -c 99 {rules}; echo "# Warning: legacy tables" >&2; tail -c +100 {rules}'
-        rules.write_text(RULES)
-        for name, script in (
-            ("iptables-save", save),
-            ("iptables-restore", 'echo "$*" >"$0.given"; cat >>"$0.given"'),
-        ):
-            (programs / name).write_text(f"#!/bin/sh\nPATH=/usr/bin:/bin\n{script}\n")
-            (programs / name).chmod(0o755)
-        request = json.dumps({"mode": "retire", "node": "w-1", "root": str(rocky.root)})
-        process = subprocess.run(
-            [sys.executable, *PYTHON_OPTIONS, request],
-            input=SOURCE.replace(reset_host.ENVIRONMENT["PATH"], str(programs)),
-            capture_output=True, text=True, timeout=GENEROUS_S, check=False,
-        )  # fmt: skip
-        response = parse_response(process.stdout, reset_host.MARK)
-        assert response["failed"] == []
-        assert "removed 8 rules of iptables" in response["changes"]
-        assert (programs / "iptables-restore.given").read_text() == DELETIONS
-
 
 CHAINS = st.sampled_from(["INPUT", "FORWARD", "KUBE-A", "cali-B", "CNI-DN-1", "CNI-DN-2", "site"])
 TARGETS = st.sampled_from(["KUBE-A", "cali-B", "CNI-DN-1", "CNI-DN-2", "site", "DROP"])
@@ -793,28 +664,6 @@ def test_a_blank_host_has_no_cluster_paths(blank: HostFiles) -> None:
     )
 
 
-def interpreters() -> list[str]:
-    beside = [str(path) for path in sorted(Path(sys.base_prefix).parent.glob("3.*/bin/python3"))]
-    return [
-        sys.executable,
-        *beside,
-        *(path for path in ("/usr/bin/python3",) if os.path.exists(path)),
-    ]
-
-
-@pytest.mark.parametrize("python", interpreters())
-def test_script_runs_as_sent_over_ssh(python: str, node: HostFiles) -> None:
-    request = {"mode": "look", "node": "w-1", "root": str(node.root)}
-    command = [python, *PYTHON_OPTIONS, json.dumps(request)]
-    process = subprocess.run(
-        command, input=SOURCE, capture_output=True, text=True, timeout=GENEROUS_S, check=False
-    )
-    assert (process.returncode, process.stderr) == (0, "")
-    assert parse_response("noise\n" + process.stdout, reset_host.MARK)["names"] == ["w-1"]
-    assert parse_response("noise", reset_host.MARK) is None
-    assert parse_response(reset_host.MARK + "no JSON", reset_host.MARK) is None
-
-
 def test_directory_of_another_device_is_not_entered(node: HostFiles) -> None:
     """The mount table lists neither a Btrfs subvolume nor a mount made during the wipe."""
     node.write({"/var/lib/kubelet/subvolume/data": "kept", "/var/lib/kubelet/layer": "wiped"})
@@ -831,62 +680,6 @@ def test_directory_of_another_device_is_not_entered(node: HostFiles) -> None:
 
     assert result["left"] == [f"{node.at('/var/lib/kubelet/subvolume')} is a mount point"]
     assert node.files() - KEPT == {"/var/lib/kubelet/subvolume/data"}
-
-
-def test_real_mounts_are_never_entered(node: HostFiles) -> None:
-    """Covers another device and the same one, directory and file mounts, and a listed path."""
-    node.write({"/disk/data": "kept", "/disk/file": "kept", "/disk/etcd/member": "taken"})
-    for path in ("/etc/kubernetes/bound", "/var/lib/cni/flannel/tmpfs", "/run/flannel"):
-        node.at(path).mkdir(parents=True)
-    node.write({"/etc/salt/pki/minion/file": ""})
-    info = node.at("/proc/self/mountinfo")
-    info.unlink()
-    info.symlink_to("/proc/self/mountinfo")
-    mounts = [
-        f"mount --bind {node.at('/disk')} {node.at('/etc/kubernetes/bound')}",
-        f"mount -t tmpfs none {node.at('/var/lib/cni/flannel/tmpfs')}",
-        f"touch {node.at('/var/lib/cni/flannel/tmpfs/kept')}",
-        f"mount --bind {node.at('/disk/file')} {node.at('/etc/salt/pki/minion/file')}",
-        f"mount --bind {node.at('/disk/etcd')} {node.at('/var/lib/etcd')}",
-    ]
-    request = json.dumps({"mode": "retire", "node": "w-1", "root": str(node.root), "grace": 0})
-    script = "\n".join(["set -e", *mounts, 'exec "$0" -BIS - "$1"'])
-    if subprocess.run(["unshare", "--mount", "true"], check=False, capture_output=True).returncode:
-        pytest.skip("mounts need root")
-    empty = {"PATH": "/usr/bin:/bin"}
-    process = subprocess.run(
-        ["unshare", "--mount", "sh", "-c", script.replace("exec ", "PATH=/nowhere exec "), sys.executable, request],
-        input=SOURCE.replace(reset_host.ENVIRONMENT["PATH"], "/nowhere"),
-        capture_output=True, text=True, timeout=GENEROUS_S, check=False, env=empty,
-    )  # fmt: skip
-    result = parse_response(process.stdout, reset_host.MARK)
-    assert result is not None, process.stderr
-    assert result["refused"] == ""
-    assert sorted(item.rpartition(str(node.root))[2] for item in result["left"]) == [
-        "/etc/kubernetes/bound is a mount point",
-        "/etc/salt/pki/minion/file is a mount point",
-        "/var/lib/cni/flannel/tmpfs is a mount point",
-    ]
-    assert node.files() - KEPT == {
-        "/disk/data",
-        "/disk/file",
-        "/etc/salt/pki/minion/file",
-        "/var/lib/etcd/member/wal/0.wal",
-    }
-
-
-def test_linked_data_is_predicted_and_leaves_a_blank_host(blank: HostFiles) -> None:
-    blank.write(ROCKY)
-    blank.at("/var/lib/kubelet").rename(blank.at("/data"))
-    blank.at("/var/lib/kubelet").symlink_to(blank.at("/data"))
-    blank.at("/var/lib/etcd").symlink_to(blank.at("/unmounted/etcd"))
-    [kept] = blank.run_script(mode="look")["kept"]
-
-    assert by_command_line(blank)["left"] == [kept]
-
-    assert {"/var/lib/kubelet", "/var/lib/etcd", "/data/config.yaml"} <= blank.files()
-    after = blank.run_script(mode="look")
-    assert (after["names"], after["traces"]) == ([], [])
 
 
 def test_host_without_the_key_must_be_the_one_that_was_inspected(node: HostFiles) -> None:

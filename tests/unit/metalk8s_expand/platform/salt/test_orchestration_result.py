@@ -378,12 +378,11 @@ ANSWERS = st.recursive(
 def test_arbitrary_return_is_truncated_and_escaped(answer: Any) -> None:
     """A minion may return anything, and its text goes to terminals, events and reports."""
     found = orchestration_result.parse_states(answer)
-    texts = orchestration_result.find_problems(answer) + orchestration_result.find_replaced_members(
-        answer
-    )
+    texts = [problem.text for problem in orchestration_result.find_problems(answer)]
+    texts += orchestration_result.find_replaced_members(answer)
     for state in found:
         assert 0 <= state.elapsed < math.inf
-        texts += [state.name, *state.failures, *state.failed_minions, state.job or ""]
+        texts += [state.name, *map(str, state.failures), *state.failed_minions, state.job or ""]
     assert not re.search(r"[\x00-\x1f\x7f-\x9f]", "".join(texts))
     assert max(map(len, texts), default=0) < 20_000
 

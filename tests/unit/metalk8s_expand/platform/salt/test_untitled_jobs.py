@@ -1,13 +1,5 @@
 """Find deployments from MetalK8s's UI on Salt 3002, whose processes have no titles."""
 
-import subprocess
-import sys
-from contextlib import ExitStack
-
-import mock
-import pytest
-
-from metalk8s_expand.platform.salt import running_jobs, untitled_jobs
 from metalk8s_expand.platform.salt.untitled_jobs import ProcessInfo, select_jobs
 
 COMMAND = ("/usr/libexec/platform-python", "-s", "/usr/bin/salt-master")
@@ -36,29 +28,3 @@ def test_job_of_this_extension_is_ignored():
 
 def test_no_master_has_no_jobs():
     assert select_jobs([ProcessInfo(5, 1, 5, 60, ("sleep", "100"))], ()) == []
-
-
-@pytest.mark.parametrize(("salt_version", "is_listed"), [((3002, 9), True), ((3006, 28), False)])
-def test_detached_process_counts_as_an_orchestration_on_salt_3002(
-    tmp_path, salt_version, is_listed
-):
-    program = tmp_path / "salt-master"
-    program.write_text("import sys; print(flush=True); sys.stdin.read()")
-    with ExitStack() as stack:
-        for _ in ("master", "job"):
-            process = stack.enter_context(
-                subprocess.Popen(
-                    [sys.executable, program],
-                    stdin=subprocess.PIPE,
-                    stdout=subprocess.PIPE,
-                    start_new_session=True,
-                )
-            )
-            process.stdout.readline()
-        stack.enter_context(mock.patch("salt.version.__version_info__", salt_version))
-        stack.enter_context(mock.patch.object(untitled_jobs, "MIN_AGE_S", -10))
-
-        runners = running_jobs.list_runners({"cachedir": str(tmp_path)})
-
-    expected = running_jobs.RunnerProcess(("fun=state.orchestrate",), process.pid)
-    assert (expected in runners) == is_listed

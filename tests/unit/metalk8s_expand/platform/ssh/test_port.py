@@ -11,8 +11,8 @@ import mock
 import pytest
 
 from metalk8s_expand.platform.ssh import port_probe
+from tests.ports import free_port
 from tests.timing import GENEROUS_S, HANG_S, does_not_hang
-from tests.unit.metalk8s_expand.conftest import free_port
 
 Listener = Callable[[bytes], int]
 

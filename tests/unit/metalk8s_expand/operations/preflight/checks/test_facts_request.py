@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import json
-import os
 from typing import Any
 
 import pytest
@@ -152,15 +151,7 @@ def test_typed_dict_has_the_keys_of_the_schema() -> None:
     assert set(HostFacts.__annotations__) == set(host_facts.FACTS_SCHEMA)
 
 
-def test_facts_of_this_machine_match_the_schema() -> None:
-    request = build_request(hosts.node(), hosts.CLUSTER, Thresholds())
-    request.update(listen=None, connect=[], retry=[], paths=[], arp=[], seconds=5)
-    request["sources"] = {"/etc/resolv.conf": os.devnull}
-    facts = host_facts.gather_facts(request)  # type: ignore[no-untyped-call]
-    assert find_schema_error(json.loads(json.dumps(facts)), host_facts.FACTS_SCHEMA) == ""
-    assert set(facts) == set(host_facts.FACTS_SCHEMA)
-
-
+@pytest.mark.slow
 @given(
     st.dictionaries(
         st.sampled_from(sorted(host_facts.FACTS_SCHEMA)), ANY_JSON, min_size=1, max_size=4

@@ -1,0 +1,3 @@
+"""Make the lab importable."""
+
+import tests.unit.lab.conftest  # noqa: F401
