@@ -19,7 +19,7 @@ on failure:
 """
 PROGRAM = """
 import time
-from metalk8s_expand.platform.salt import orchestration_result, orchestrations
+from metalk8s_expand.platform.salt.states import orchestration_result, orchestrations
 jobs = orchestrations.Orchestrations(opts)
 job = jobs.generate_job_id()
 jobs.start(job, "deploy", "metalk8s-1", {}, ["kill", "restart", "no longer rendered"])

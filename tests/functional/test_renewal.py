@@ -48,7 +48,7 @@ class Node:
         for path in (
             roles / "map.jinja",
             roles / "ca" / "init.sls",
-            library / "certificates" / "signing_policies.py",
+            library / "cluster" / "certificates" / "signing_policies.py",
         ):
             path.write_text(path.read_text().replace(signing_policies.PKI, str(self.pki)))
         epoch = library / "deployments" / "standalone" / "host" / "fence.py"
@@ -58,7 +58,7 @@ class Node:
         text = api.read_text().replace("/etc/salt/pki/api", str(site.base / "api"))
         assert text.count("ctr --namespace k8s.io") == 2
         api.write_text(text.replace("ctr --namespace k8s.io", "true"))
-        inspection = library / "certificates" / "inspection.py"
+        inspection = library / "cluster" / "certificates" / "inspection.py"
         inspection.write_text(
             inspection.read_text().replace(
                 "ports: Mapping[str, int] = signing_policies.PORTS", "ports: Mapping[str, int] = {}"

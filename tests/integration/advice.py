@@ -10,13 +10,14 @@ from saltfactories.manager import FactoriesManager
 
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.platform.clock import Clock
+from metalk8s_expand.platform.hints import Text
 from tests import masters
 from tests.fakes.runner import RunnerCalls
 
 SALTENV = "metalk8s-2.0.0"
 
 
-def extract_command(hint: str | None, program: str) -> str:
+def extract_command(hint: Text | None, program: str) -> str:
     """Return the command in a hint that starts with ``program``, as an operator would copy it."""
     _, separator, rest = str(hint).partition(f": {program}")
     assert separator, f"no {program} command in: {hint}"

@@ -26,6 +26,7 @@ from metalk8s_expand.operations.removal.planning import discovery
 from metalk8s_expand.platform.clock import Clock, Wait, wait_until
 from metalk8s_expand.platform.errors import ConflictError, QuorumError
 from metalk8s_expand.platform.kubernetes.client import Kube
+from metalk8s_expand.platform.problems import Problem
 from metalk8s_expand.runs import context
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.output.progress import Progress
@@ -69,7 +70,7 @@ def test_dead_member_is_removed_and_second_removal_is_rejected(trio: list[Host])
     eventually("two healthy voters", is_up(leader, [leader, second]))
 
 
-def guard(etcd: Any, host: Host) -> list[str]:
+def guard(etcd: Any, host: Host) -> list[Problem]:
     """Return the problems that the guard reports right before the change."""
     members = etcd.members()
     [member] = [member for member in members if member.name == host.name]
