@@ -89,6 +89,9 @@ def _options(
 ) -> dict[str, Any]:
     return {
         "log_level_logfile": "error",
+        # Otherwise each command, and each runner in an orchestration, collects the grains again.
+        "grains_cache": True,
+        "enable_fqdns_grains": False,
         # Commands would send each record to the tests.
         section: {"log": {"disabled": True}},
         **(extension.options() if plugins is None else plugins),

@@ -34,6 +34,7 @@ worker_threads: 3
 no_host_keys: true
 log_level: error
 enable_fqdns_grains: false
+grains_cache: true
 rest_cherrypy: {host: 127.0.0.1, port: 4507, disable_ssl: true}
 netapi_enable_clients: [runner, runner_async]
 sharedsecret: password-of-the-test
@@ -45,6 +46,7 @@ master: 127.0.0.1
 id: boot
 log_level: error
 enable_fqdns_grains: false
+grains_cache: true
 """
 # The container of salt-api has a read-only /etc/salt and /var/run/salt, and no other mount.
 API_CONTAINER = """

@@ -9,7 +9,9 @@ import pytest
 from tests import extension
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture(scope="session")
 def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Install the wheel with pip into a separate directory, and return the directory."""
+    if extension.INSTALLED:
+        return extension.LIBRARY
     return extension.install(tmp_path_factory.mktemp("installed"))

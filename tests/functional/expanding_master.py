@@ -7,12 +7,15 @@ import sys
 from pathlib import Path
 from typing import Any
 
+from pytestshellutils.utils.processes import ProcessResult
 from saltfactories.cli.run import SaltRun
 from saltfactories.daemons.master import SaltMaster
 from saltfactories.manager import FactoriesManager
 
 from tests import extension, masters
 from tests.fakes.runner import PILLAR
+from tests.functional import fake_cluster
+from tests.functional.forked_run import run_forked
 from tests.ports import free_port
 
 
@@ -68,6 +71,10 @@ class ExpandingMaster:
             timeout=masters.LIMIT_S,
             environ={**base_environment, **environment},
         )
+
+    def run(self, *args: str, **kwargs: Any) -> ProcessResult:
+        """Run ``salt-run`` without a terminal."""
+        return run_forked(self._master, *args, prepare=fake_cluster.install, **kwargs)
 
     def label(self, name: str) -> str | None:
         """Return the version label of a Node."""

@@ -7,15 +7,16 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
 import pytest
 from pytestshellutils.utils.processes import ProcessResult
+from saltfactories.daemons.master import SaltMaster
 from saltfactories.manager import FactoriesManager
 
 from tests import extension, masters
+from tests.functional.forked_run import run_forked
 
 RUNNER = """
 from metalk8s_expand.commands.boundary import runner_boundary
@@ -68,8 +69,10 @@ Run = Callable[..., ProcessResult]
 
 
 @pytest.fixture(scope="module")
-def salt_run(salt_factories: FactoriesManager, tmp_path_factory: pytest.TempPathFactory) -> Run:
-    """Return a function that calls salt-run on a master with the runner ``outcomes``."""
+def master(
+    salt_factories: FactoriesManager, tmp_path_factory: pytest.TempPathFactory
+) -> SaltMaster:
+    """Return a master with the runner ``outcomes``."""
     base = tmp_path_factory.mktemp("master")
     for name in ("runners", "states"):
         (base / name).mkdir()
@@ -79,7 +82,12 @@ def salt_run(salt_factories: FactoriesManager, tmp_path_factory: pytest.TempPath
     plugins = extension.options()
     plugins["runner_dirs"] = [*plugins.get("runner_dirs", []), str(base / "runners")]
     roots = {"base": [str(base / "states")]}
-    master = masters.master(salt_factories, base, plugins, file_roots=roots)
+    return masters.master(salt_factories, base, plugins, file_roots=roots)
+
+
+@pytest.fixture(scope="module")
+def salt_run(master: SaltMaster) -> Run:
+    """Return a function that starts the real program, which may print warnings when it exits."""
 
     def run(*arguments: str) -> ProcessResult:
         return master.salt_run_cli(timeout=masters.LIMIT_S).run(*arguments)
@@ -88,16 +96,13 @@ def salt_run(salt_factories: FactoriesManager, tmp_path_factory: pytest.TempPath
 
 
 @pytest.fixture(scope="module")
-def runs(salt_run: Run) -> dict[str, ProcessResult]:
-    with ThreadPoolExecutor(4) as pool:
-        return dict(
-            zip(ROWS, pool.map(lambda name: salt_run(f"outcomes.{name}"), ROWS), strict=True)
-        )
+def runs(master: SaltMaster) -> dict[str, ProcessResult]:
+    return {name: run_forked(master, f"outcomes.{name}") for name in ROWS}
 
 
 @pytest.fixture(scope="module")
-def orchestrated(salt_run: Run) -> dict[str, Any]:
-    [states] = salt_run("state.orchestrate", "rows").data["data"].values()
+def orchestrated(master: SaltMaster) -> dict[str, Any]:
+    [states] = run_forked(master, "state.orchestrate", "rows").data["data"].values()
     return {state["__id__"].removeprefix("row_"): state["result"] for state in states.values()}
 
 
@@ -136,8 +141,8 @@ def test_unexpected_exception_shows_its_traceback(salt_run: Run) -> None:
     assert "unclosed" not in result.stderr
 
 
-def test_unknown_argument_is_named(salt_run: Run) -> None:
-    result = salt_run("outcomes.missing_argument", "n", "profile=worker", "nome=x")
+def test_unknown_argument_is_named(master: SaltMaster) -> None:
+    result = run_forked(master, "outcomes.missing_argument", "n", "profile=worker", "nome=x")
     assert result.returncode == 2, result.stdout + result.stderr
     problems = result.data["error"]["problems"]
     assert [(problem["path"], problem["remedy"]) for problem in problems] == [

@@ -11,6 +11,7 @@ import re
 import shutil
 import time
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -90,8 +91,13 @@ NODE = "    w-1: {profile: worker, address: 192.0.2.7, version: '134.0.0'}\n"
 VALID = f"metalk8s_expand:\n  nodes:\n{NODE}"
 
 
+@cache
+def read_master_id(host: BootstrapHost) -> str:
+    return str(option(host, "id"))
+
+
 def read_master_pillar(host: BootstrapHost) -> Any:
-    master = str(option(host, "id"))
+    master = read_master_id(host)
     return json.loads(host.salt_run("--out=json", "pillar.show_pillar", master).stdout)
 
 
@@ -128,6 +134,8 @@ def test_salt_api_starts_a_job_whose_result_can_be_read(host: BootstrapHost) -> 
     deadline = time.monotonic() + 120
     results: Any = {}
     while not results and time.monotonic() < deadline:
+        # Each lookup is a job too, which competes with the awaited one.
+        time.sleep(1)
         results = host.call_api(client="runner", fun="jobs.lookup_jid", jid=job["jid"])
 
     [result] = results.values()

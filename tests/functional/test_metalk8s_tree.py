@@ -36,6 +36,7 @@ opts = salt.config.master_config(None)
 opts.update({"root_dir": base, "cachedir": base + "/cache", "extension_modules": base + "/ext", "pki_dir": base + "/pki",
              "sock_dir": base + "/sock", "conf_file": base + "/master", "id": "boot_master", "log_file": base + "/log",
              "file_roots": given["file_roots"], "pillar_roots": {"base": [base + "/pillar"]},
+             "grains_cache": True, "enable_fqdns_grains": False,
              # Roots that have just changed are looked at, not what was listed in them up to 20 s ago.
              "fileserver_list_cache_time": 0})
 """
@@ -92,6 +93,8 @@ class Wire:
 
 salt.client.get_local_client = Wire
 jobs = orchestrations.Orchestrations(opts)
+# Fill the cache of grains, or all jobs would collect them at the same time.
+salt.config.mminion_config(opts["conf_file"], opts)
 started, found = {}, {}
 for name, saltenv in given["runs"]:
     started[name + " " + saltenv] = job = jobs.generate_job_id()

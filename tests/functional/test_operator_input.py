@@ -20,6 +20,7 @@ from saltfactories.manager import FactoriesManager
 from metalk8s_expand.cluster.config import settings
 from metalk8s_expand.platform.errors import MAX_PROBLEMS
 from tests import masters
+from tests.functional.forked_run import run_forked
 
 NODE = {"profile": "worker", "address": "192.0.2.1"}
 Call = Callable[..., Any]
@@ -68,16 +69,14 @@ def test_null_on_the_command_line_is_rejected(
 ) -> None:
     function, *arguments = words.split()
 
-    result = master.salt_run_cli(timeout=masters.LIMIT_S).run(
-        f"metalk8s_expand.{function}", *arguments
-    )
+    result = run_forked(master, f"metalk8s_expand.{function}", *arguments)
 
     assert result.returncode == 2
     assert set(list_paths(result.data)) == rejected
 
 
 def test_salt_run_passes_test_on_to_the_function(master: SaltMaster) -> None:
-    result = master.salt_run_cli(timeout=masters.LIMIT_S).run("metalk8s_expand.stop", "test=True")
+    result = run_forked(master, "metalk8s_expand.stop", "test=True")
 
     assert (result.returncode, list_paths(result.data)) == (2, ["test"])
 
@@ -90,8 +89,13 @@ def test_none_of_a_program_selects_the_default(call: Call) -> None:
 
 
 def test_none_that_another_runner_passes_on_selects_the_default(master: SaltMaster) -> None:
-    result = master.salt_run_cli(timeout=masters.LIMIT_S).run(
-        "salt.cmd", "saltutil.runner", "metalk8s_expand.check_ssh", "nodes=w-9", "profiles=null"
+    result = run_forked(
+        master,
+        "salt.cmd",
+        "saltutil.runner",
+        "metalk8s_expand.check_ssh",
+        "nodes=w-9",
+        "profiles=null",
     )
 
     assert list_paths(result.data) == ["metalk8s_expand:nodes"]

@@ -41,7 +41,7 @@ class Outcome:
 
     def __init__(self, master: ExpandingMaster, sls: str, asked: Any, test: bool) -> None:
         pillar_argument = {} if asked is None else {"pillar": {"metalk8s_expand_run": asked}}
-        result = master.salt_run().run("state.orchestrate", sls, test=test, **pillar_argument)
+        result = master.run("state.orchestrate", sls, test=test, **pillar_argument)
         self.code, self.stderr = result.returncode, result.stderr
         assert result.data, result
         [states] = result.data["data"].values()

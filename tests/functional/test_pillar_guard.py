@@ -20,6 +20,7 @@ from metalk8s_expand.platform.errors import SettingsError
 from metalk8s_expand.platform.salt.pillar.compilation import read_declared_pillar
 from metalk8s_expand.platform.salt.pillar.overlay import MIN_NODES, PillarOverlay
 from tests import extension, masters
+from tests.functional.forked_run import run_forked
 
 MASTER = "lab_master"
 SALTENV = "metalk8s-134.0.0"
@@ -248,10 +249,9 @@ def test_lines_around_a_mistake_are_not_logged(
 
 def test_orchestration_runs_while_our_command_fails(site: Site) -> None:
     site.write({DECLARATION: VALID + NODE})
-    salt_run = site.master.salt_run_cli(timeout=masters.LIMIT_S)
 
-    upgrade = salt_run.run("state.orchestrate", "upgrade", f"saltenv={SALTENV}")
-    manifest = salt_run.run("metalk8s_expand.manifest", "w-1")
+    upgrade = run_forked(site.master, "state.orchestrate", "upgrade", f"saltenv={SALTENV}")
+    manifest = run_forked(site.master, "metalk8s_expand.manifest", "w-1")
 
     assert upgrade.returncode == 0, upgrade
     assert manifest.returncode == 2, manifest

@@ -106,8 +106,8 @@ class ApiServer:
         return self
 
     def stop(self) -> None:
-        """Stop the API server."""
-        self._daemon.stop()
+        """Kill the API server. It has no data of its own, and a clean shutdown takes seconds."""
+        self._daemon.crash()
 
     def _certificates(self, host: Host) -> None:
         pki = self.root / "pki"

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+import mock
 import pytest
 
 from tests.integration.apiserver import ApiServer
@@ -16,6 +18,13 @@ from tests.integration.programs import find
 from tests.timing import eventually
 
 HOSTS = 4
+
+
+@pytest.fixture(autouse=True, scope="package")
+def _rare_garbage_collection() -> Iterator[None]:
+    """Let etcd, the API server and their clients use more memory and less CPU time."""
+    with mock.patch.dict(os.environ, GOGC="400"):
+        yield
 
 
 @pytest.fixture(scope="session")

@@ -12,6 +12,7 @@ from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.platform.clock import Clock
 from tests import masters
 from tests.fakes.runner import RunnerCalls
+from tests.functional.forked_run import run_forked
 from tests.integration.apiserver import ApiServer
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -67,7 +68,7 @@ class Master:
 
     def run(self, *words: str) -> tuple[int, dict[str, Any]]:
         """Run ``salt-run`` with these words; return its exit code and its JSON document."""
-        result = self._master.salt_run_cli(timeout=masters.LIMIT_S).run(*words)
+        result = run_forked(self._master, *words)
         assert result.data, result
         return result.returncode, dict(result.data)
 

@@ -69,6 +69,7 @@ if mkdir "$1"; then
     echo "{{master: 127.0.0.1, id: $1, root_dir: $PWD/$1}}" > "$1/minion"
     mkdir "$1/minion.d"
     echo "{{log_level_logfile: info, enable_fqdns_grains: false}}" > "$1/minion.d/test.conf"
+    echo "{{grains_cache: true, mine_enabled: false}}" > "$1/minion.d/less-work.conf"
 fi
 ready="grep -qs 'Minion is ready to receive requests' $1/var/log/salt/minion"
 for attempt in 1 2 3; do

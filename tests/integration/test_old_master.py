@@ -211,10 +211,7 @@ def test_declaration_can_use_grains(master: OldMaster) -> None:
     assert [wave["nodes"] for wave in plan["waves"]] == [[NEVER_ADDED]]
 
 
-def test_plan_lists_the_new_worker(master: OldMaster) -> None:
-    code, plan = master.run("metalk8s_expand.plan")
-    assert code == 0, plan
-    assert [wave["nodes"] for wave in plan["waves"]] == [[NEVER_ADDED]]
+def test_plan_is_printed_by_our_outputter(master: OldMaster) -> None:
     assert (
         "Plan: 1 " in master.host.salt_run("metalk8s_expand.plan", "--out=metalk8s_expand").stdout
     )
@@ -362,19 +359,12 @@ def test_ctrl_z_suspends_the_interpreter_until_the_shell_continues_the_run(
     assert master.is_in_service("w-10")
 
 
-@pytest.mark.parametrize(
-    ("number", "worker"),
-    [
-        pytest.param(signal.SIGHUP, "w-11", id="lost terminal"),
-        # The kernel discards this signal if no shell could continue the process.
-        pytest.param(signal.SIGTSTP, "w-12", id="Ctrl-Z without a shell"),
-    ],
-)
-def test_signal_does_not_disturb_the_run(
-    master: OldMaster, number: signal.Signals, worker: str
-) -> None:
+def test_lost_terminal_and_ctrl_z_without_a_shell_do_not_disturb_the_run(master: OldMaster) -> None:
+    worker = "w-11"
     with master.expanding(worker) as expansion:
-        expansion.send_signal(number)
+        expansion.send_signal(signal.SIGHUP)
+        # The kernel discards this signal if no shell could continue the process.
+        expansion.send_signal(signal.SIGTSTP)
         master.release(worker)
         code, report = expansion.finish()
     assert (code, report.get("ok")) == (0, True), report
