@@ -79,9 +79,8 @@ print(json.dumps({"functions": functions, "errors": codes}))
 def current(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     """Return the interface of this tree."""
     base = tmp_path_factory.mktemp("synced")
-    ignored = shutil.ignore_patterns("__pycache__")
     for kind in KINDS:
-        shutil.copytree(ROOT / "salt" / f"_{kind}", base / "ext" / kind, ignore=ignored)
+        shutil.copytree(ROOT / "salt" / f"_{kind}", base / "ext" / kind)
     environment = {key: value for key, value in os.environ.items() if key != "PYTHONPATH"}
     command = [sys.executable, "-c", PROGRAM, str(base)]
     result = subprocess.run(

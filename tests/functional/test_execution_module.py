@@ -33,21 +33,21 @@ def master(salt_factories: FactoriesManager, tmp_path: Path) -> ExpandingMaster:
 
 
 def test_salt_cmd_returns_the_manifest(master: ExpandingMaster) -> None:
-    result = master.salt_run().run("salt.cmd", "metalk8s_expand.manifest", "w-1")
+    result = master.run("salt.cmd", "metalk8s_expand.manifest", "w-1")
 
     assert result.returncode == 0, result
     assert result.data["metadata"]["name"] == "w-1"
 
 
 def test_salt_cmd_exits_with_4_for_an_unreachable_host(master: ExpandingMaster) -> None:
-    result = master.salt_run().run("salt.cmd", "metalk8s_expand.check_ssh", "far-1")
+    result = master.run("salt.cmd", "metalk8s_expand.check_ssh", "far-1")
 
     assert result.returncode == 4, result
     assert list(result.data["unreachable"]) == ["far-1"]
 
 
 def test_salt_cmd_reports_an_undeclared_node(master: ExpandingMaster) -> None:
-    result = master.salt_run().run("salt.cmd", "metalk8s_expand.register", "w-9")
+    result = master.run("salt.cmd", "metalk8s_expand.register", "w-9")
 
     assert "CommandExecutionError: node w-9: the pillar does not declare" in result.stdout
 
@@ -55,7 +55,7 @@ def test_salt_cmd_reports_an_undeclared_node(master: ExpandingMaster) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize(("test", "version"), [(False, "2.0"), (True, None)])
 def test_jinja_gets_data(master: ExpandingMaster, test: bool, version: str | None) -> None:
-    result = master.salt_run().run("state.orchestrate", "example", test=test)
+    result = master.run("state.orchestrate", "example", test=test)
 
     assert result.returncode == 0, result
     [states] = result.data["data"].values()

@@ -101,13 +101,18 @@ def mode(request: pytest.FixtureRequest) -> Installation:
     return installation
 
 
-def test_modules_and_states_load(mode: Installation) -> None:
-    modules = mode.call("sys.list_functions", "metalk8s_expand*")
+def test_modules_and_states_load(mode: Installation, tmp_path: Path) -> None:
+    # One call for both lists, because each of them loads all of Salt's modules.
+    template = tmp_path / "functions.sls"
+    template.write_text(
+        "- {{ salt['sys.list_functions']('metalk8s_expand*') | json }}\n"
+        "- {{ salt['sys.list_state_functions']('metalk8s_expand*') | json }}\n"
+    )
+    modules, states = mode.call("slsutil.renderer", str(template))
     assert set(modules) >= {f"metalk8s_expand_{name}" for name in MODULES}
     assert set(modules) >= {
         f"metalk8s_expand.{name}" for name in ("check_ssh", "manifest", "register")
     }
-    states = mode.call("sys.list_state_functions", "metalk8s_expand*")
     assert set(states) >= {f"metalk8s_expand{name}" for name in STATES}
 
 

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from saltfactories.manager import FactoriesManager
+from saltfactories.utils.functional import Loaders
 
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.platform.clock import Clock
@@ -58,6 +59,8 @@ class Master:
 
     def declare(self, pillar: dict[str, Any]) -> None:
         """Write the pillar."""
+        # Loaders are slow to create, and keep the pillar that they have read.
+        self._loaders: Loaders | None = None
         (self.base / "pillar" / "declared.sls").write_text(json.dumps({"metalk8s_expand": pillar}))
 
     def orchestrate(self, sls: str, *words: str) -> tuple[int, list[dict[str, Any]]]:
@@ -79,5 +82,7 @@ class Master:
 
     def registered(self, name: str, test: bool) -> dict[str, Any]:
         """Run the state metalk8s_expand_node.registered and return its result."""
-        states = masters.loaders(self._minion).states
+        self._loaders = self._loaders or masters.loaders(self._minion)
+        self._loaders.context.clear()
+        states = self._loaders.states
         return dict(states.metalk8s_expand_node.registered(name, test=test).full_return)
