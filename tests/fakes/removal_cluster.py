@@ -18,6 +18,7 @@ from metalk8s_expand.cluster import context, etcd_snapshot
 from metalk8s_expand.cluster.config import settings
 from metalk8s_expand.cluster.nodes import manifest, roles, ssh_annotations
 from metalk8s_expand.commands.context import CommandContext
+from metalk8s_expand.deployments.standalone import sls_names
 from metalk8s_expand.operations.removal import host_reset, workflow
 from metalk8s_expand.operations.removal.planning import discovery
 from metalk8s_expand.platform.errors import UnreachableError
@@ -146,7 +147,7 @@ class RemovalCluster:
         }
         self.ca_minion = "boot"
         # The SLS files of the master, and its running orchestrations.
-        self.sls = {saltenv.ORCHESTRATION, saltenv.RENEWAL}
+        self.sls = {saltenv.ORCHESTRATION, sls_names.RENEWAL}
         self.orchestrations = []
         # For each snapshot, the number of members and whether cp-1's API server was running.
         self.snapshots = []

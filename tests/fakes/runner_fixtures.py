@@ -18,7 +18,7 @@ import salt.pillar
 # The runner imports this on first use, when it could keep the patched run_host_preflight for good.
 import metalk8s_expand.commands.preflight  # noqa: F401
 from metalk8s_expand.commands.status import DEPLOY_NODE_SLS_PATH
-from metalk8s_expand.deployments import saltenv_inspector
+from metalk8s_expand.deployments.cluster_wide import saltenv_inspector
 from metalk8s_expand.deployments.metalk8s.adjustments.inspection import Inspection
 from metalk8s_expand.operations.expansion import operation
 from metalk8s_expand.operations.expansion.planning import node_diagnosis, planner

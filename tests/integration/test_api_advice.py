@@ -293,7 +293,7 @@ def test_wrong_port(access: Access) -> None:
     ("sls", "command"),
     [
         ("metalk8s.kubernetes.apiserver-proxy", "systemctl status kubelet"),
-        ("metalk8s.roles.node.apiserver_proxy", "systemctl restart apiserver-proxy"),
+        ("metalk8s.roles.certificates", "systemctl restart apiserver-proxy"),
     ],
 )
 def test_local_proxy_is_down(access: Access, sls: str, command: str) -> None:

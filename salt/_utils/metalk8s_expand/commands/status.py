@@ -28,7 +28,7 @@ from metalk8s_expand.cluster.nodes import health, roles, termination
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.commands.report import list_recent_runs
-from metalk8s_expand.deployments.saltenv_inspector import SaltenvInspector
+from metalk8s_expand.deployments.cluster_wide.saltenv_inspector import SaltenvInspector
 from metalk8s_expand.operations.queue.diagnosis import find_queue_problems
 from metalk8s_expand.operations.queue.store import list_requests
 from metalk8s_expand.operations.status.reader import (

@@ -7,7 +7,8 @@ file server caches its lookups for the whole command, and raises UnreachableErro
 from __future__ import annotations
 
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.platform.salt.saltenv import ORCHESTRATION, RENEWAL, format_saltenv
+from metalk8s_expand.deployments.standalone.sls_names import RENEWAL
+from metalk8s_expand.platform.salt.saltenv import ORCHESTRATION, format_saltenv
 
 
 def is_standalone(cluster: ClusterContext, version: str) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.deployments import detection
-from metalk8s_expand.deployments.interface import Deployment
+from metalk8s_expand.deployments.interface.deployment import Deployment
 from metalk8s_expand.deployments.metalk8s.deployment import MetalK8s
 from metalk8s_expand.deployments.standalone.deployment import Standalone
 

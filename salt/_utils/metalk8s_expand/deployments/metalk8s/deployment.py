@@ -11,8 +11,8 @@ from metalk8s_expand.cluster.certificates.files import METALK8S_KUBECONFIGS
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.deployments import detection
-from metalk8s_expand.deployments.host_profile import HostRequirements
-from metalk8s_expand.deployments.interface import Deployment, PillarReader
+from metalk8s_expand.deployments.interface.deployment import Deployment, PillarReader
+from metalk8s_expand.deployments.interface.host_profile import HostRequirements
 from metalk8s_expand.deployments.metalk8s import proxies, proxy_restart, releases
 from metalk8s_expand.deployments.metalk8s.address_families import ensure_families_supported
 from metalk8s_expand.deployments.metalk8s.host_profile import (

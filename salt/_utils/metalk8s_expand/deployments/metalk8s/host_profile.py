@@ -12,8 +12,8 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from metalk8s_expand.cluster.config.check_names import CheckName
-from metalk8s_expand.deployments.departure import HostFiles
-from metalk8s_expand.deployments.host_profile import (
+from metalk8s_expand.deployments.interface.departure import HostFiles
+from metalk8s_expand.deployments.interface.host_profile import (
     DiskUsage,
     HostProfile,
     HostRequirements,

@@ -7,11 +7,11 @@ from collections.abc import Mapping, Sequence
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
-from metalk8s_expand.deployments.installer import AdjustmentPlan, Installer
+from metalk8s_expand.deployments.interface.installer import AdjustmentPlan, Installer
+from metalk8s_expand.deployments.interface.traits import FailureRule, Traits
 from metalk8s_expand.deployments.metalk8s import follow_up
 from metalk8s_expand.deployments.metalk8s.adjustments import inspection, stale_etcd
 from metalk8s_expand.deployments.metalk8s.releases import IN_PROGRESS_ANNOTATION, NETWORK_MONITOR
-from metalk8s_expand.deployments.traits import FailureRule, Traits
 from metalk8s_expand.platform.hints import Command
 from metalk8s_expand.platform.kubernetes.metadata import get_annotations
 from metalk8s_expand.platform.kubernetes.types import NodeObject

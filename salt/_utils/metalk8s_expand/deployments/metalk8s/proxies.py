@@ -22,8 +22,8 @@ from metalk8s_expand.cluster.nodes.manifest import (
 )
 from metalk8s_expand.cluster.nodes.node_addresses import get_internal_ip
 from metalk8s_expand.deployments import detection
+from metalk8s_expand.deployments.cluster_wide.stale_proxies import RESPONSE_TIMEOUT_S
 from metalk8s_expand.deployments.metalk8s import releases
-from metalk8s_expand.deployments.stale_proxies import RESPONSE_TIMEOUT_S
 from metalk8s_expand.platform.clock import Clock, Wait, wait_until
 from metalk8s_expand.platform.hints import Command, Hint, build_command
 from metalk8s_expand.platform.kubernetes.client import Kube

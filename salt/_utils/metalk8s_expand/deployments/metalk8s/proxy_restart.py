@@ -6,7 +6,7 @@ from collections.abc import Collection, Sequence
 from functools import partial
 
 from metalk8s_expand.cluster.nodes import health
-from metalk8s_expand.deployments import stale_proxies
+from metalk8s_expand.deployments.cluster_wide import stale_proxies
 from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.deployments.metalk8s import proxies as metalk8s_proxies
 from metalk8s_expand.deployments.metalk8s import proxy_recovery

@@ -21,7 +21,7 @@ from metalk8s_expand.cluster.nodes import health, roles
 from metalk8s_expand.cluster.nodes.manifest import VERSION_LABEL
 from metalk8s_expand.cluster.nodes.node_addresses import collect_node_addresses
 from metalk8s_expand.deployments import detection
-from metalk8s_expand.deployments.departure import DepartingNode
+from metalk8s_expand.deployments.interface.departure import DepartingNode
 from metalk8s_expand.deployments.metalk8s import releases
 from metalk8s_expand.platform.clock import (
     Pending,

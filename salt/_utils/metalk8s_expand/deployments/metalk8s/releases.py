@@ -3,9 +3,10 @@
 If a release renames one of these SLS or conditions, add the new name in front of the old one. The
 name is selected by what a saltenv or a Node has, never by version, so unlisted releases work too.
 
-Two kinds of names are elsewhere. ``deploy_node`` is the entry point of every deployment, and is in
+Some names are elsewhere. ``deploy_node`` is the entry point of every deployment, and is in
 ``platform/salt/saltenv.py``. The states inside it are recognized by the functions that they call,
-not by their IDs: see ``adjustments/rules.py``.
+not by their IDs: see ``adjustments/rules.py``. The SLS that rewrites the master's kubeconfig is in
+``platform/kubernetes/repairs.py``, which suggests it only if the saltenv has it.
 """
 
 from __future__ import annotations

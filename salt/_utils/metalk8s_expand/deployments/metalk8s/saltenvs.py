@@ -6,13 +6,17 @@ from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.deployments.interface.saltenv_status import (
+    Adjustment,
+    AdjustmentState,
+    SaltenvData,
+)
 from metalk8s_expand.deployments.metalk8s.adjustments.inspection import (
     SAMPLE_NAME,
     Inspection,
     inspect_deployment,
 )
 from metalk8s_expand.deployments.metalk8s.releases import is_known_release
-from metalk8s_expand.deployments.saltenv_status import Adjustment, AdjustmentState, SaltenvData
 from metalk8s_expand.platform.sanitize import sanitize
 
 # A node with these roles needs every adjustment. The sample is never contacted.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from metalk8s_expand.cluster.nodes.termination import CLEAR_FINALIZERS
-from metalk8s_expand.deployments.departure import ManagedVolumes
+from metalk8s_expand.deployments.interface.departure import ManagedVolumes
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.hints import Command, Hint, chain_commands, join_hints

@@ -8,17 +8,18 @@ from metalk8s_expand.cluster.certificates.expiry import Renewal
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.deployments import detection
-from metalk8s_expand.deployments.host_profile import HostRequirements
-from metalk8s_expand.deployments.interface import Deployment, PillarReader
-from metalk8s_expand.deployments.stale_proxies import record_update
+from metalk8s_expand.deployments.cluster_wide.stale_proxies import record_update
+from metalk8s_expand.deployments.interface.deployment import Deployment, PillarReader
+from metalk8s_expand.deployments.interface.host_profile import HostRequirements
 from metalk8s_expand.deployments.standalone import proxies
 from metalk8s_expand.deployments.standalone.host_profile import PROFILE
 from metalk8s_expand.deployments.standalone.installer import INSTALLER
 from metalk8s_expand.deployments.standalone.roles import ensure_roles_supported
+from metalk8s_expand.deployments.standalone.sls_names import RENEWAL
 from metalk8s_expand.platform.hints import Command
 from metalk8s_expand.platform.kubernetes.metadata import get_name
 from metalk8s_expand.platform.parsing.schema import get_nested_string
-from metalk8s_expand.platform.salt.saltenv import RENEWAL, format_saltenv
+from metalk8s_expand.platform.salt.saltenv import format_saltenv
 from metalk8s_expand.runs.operation import Operation
 
 # Every node imports this image, unless the master's pillar names another.

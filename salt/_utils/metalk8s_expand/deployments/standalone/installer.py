@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from metalk8s_expand.deployments.installer import Installer
-from metalk8s_expand.deployments.traits import Traits
+from metalk8s_expand.deployments.interface.installer import Installer
+from metalk8s_expand.deployments.interface.traits import Traits
 
 # The state IDs are those of ``orchestrate/*_node.sls``: change both or neither.
 JOIN_STATE_ID = "Join {node} to the cluster"

@@ -16,12 +16,13 @@ from metalk8s_expand.cluster.nodes import health, termination
 from metalk8s_expand.cluster.nodes.manifest import STALE_PROXY_LABEL, VERSION_LABEL
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments import detection
-from metalk8s_expand.deployments.stale_proxies import (
+from metalk8s_expand.deployments.cluster_wide.stale_proxies import (
     RESPONSE_TIMEOUT_S,
     has_succeeded,
     mark_stale,
     unmark_stale,
 )
+from metalk8s_expand.deployments.standalone import sls_names
 from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_name
 from metalk8s_expand.platform.kubernetes.readiness import API_PORT
 from metalk8s_expand.platform.kubernetes.types import NodeObject
@@ -76,7 +77,7 @@ def update(
         # ``__kwarg__`` marks keyword arguments for Salt. ``concurrent`` lets the job run even if
         # the minion is applying other states.
         keywords = {"__kwarg__": True, "saltenv": env, "concurrent": True}
-        arguments = [saltenv.APISERVER_PROXY, keywords]
+        arguments = [sls_names.APISERVER_PROXY, keywords]
         job_returns = client.run_job(names, "state.sls", arguments, RESPONSE_TIMEOUT_S)
         returns.update(job_returns)
         for name in names:

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Sequence
 
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
-from metalk8s_expand.deployments import proxy_update
+from metalk8s_expand.deployments.cluster_wide import proxy_update
 from metalk8s_expand.deployments.health import verification
-from metalk8s_expand.deployments.traits import (
+from metalk8s_expand.deployments.interface.traits import (
     RECHECK_DAEMON_SETS,
     RESTART_COREDNS,
     VERIFY_DAEMON_SETS,

@@ -13,7 +13,7 @@ from functools import partial
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
-from metalk8s_expand.deployments import running_operations
+from metalk8s_expand.deployments.cluster_wide import running_operations
 from metalk8s_expand.deployments.health.verification import COREDNS
 from metalk8s_expand.operations.expansion.completion import (
     clean_up_learners,

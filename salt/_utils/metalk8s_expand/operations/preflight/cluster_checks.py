@@ -20,7 +20,7 @@ from metalk8s_expand.cluster.nodes import health, roles, termination
 from metalk8s_expand.cluster.nodes.manifest import VERSION_LABEL
 from metalk8s_expand.cluster.nodes.node_addresses import collect_node_addresses
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
-from metalk8s_expand.deployments import running_operations
+from metalk8s_expand.deployments.cluster_wide import running_operations
 from metalk8s_expand.deployments.health import verification, versions
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.errors import ConflictError, ExpandError, QuorumError

@@ -23,8 +23,8 @@ from metalk8s_expand.cluster.hosts import roster
 from metalk8s_expand.cluster.nodes import health, roles, termination
 from metalk8s_expand.cluster.nodes.address_conflicts import ConflictingNode
 from metalk8s_expand.cluster.nodes.manifest import VERSION_LABEL
-from metalk8s_expand.deployments.host_profile import HostProfile
-from metalk8s_expand.deployments.known_profiles import ALL_PROFILES
+from metalk8s_expand.deployments.cluster_wide.known_profiles import ALL_PROFILES
+from metalk8s_expand.deployments.interface.host_profile import HostProfile
 from metalk8s_expand.deployments.resolver import resolve_deployment
 from metalk8s_expand.operations.preflight.checks.context import ClusterFacts, ExistingNode
 from metalk8s_expand.operations.preflight.endpoints import collect_role_addresses, list_endpoints

@@ -14,8 +14,8 @@ from metalk8s_expand.cluster.config.check_names import CheckName
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.nodes import health, roles
 from metalk8s_expand.cluster.nodes.node_addresses import get_internal_ip
-from metalk8s_expand.deployments.host_profile import HostProfile
-from metalk8s_expand.deployments.known_profiles import ALL_PROFILES
+from metalk8s_expand.deployments.cluster_wide.known_profiles import ALL_PROFILES
+from metalk8s_expand.deployments.interface.host_profile import HostProfile
 from metalk8s_expand.operations.preflight.checks.context import Endpoint
 from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE, get_labels, get_name
 from metalk8s_expand.platform.kubernetes.types import NodeObject

@@ -10,7 +10,7 @@ from typing import TypedDict
 from metalk8s_expand.cluster.config.check_names import CheckName
 from metalk8s_expand.cluster.config.thresholds import Thresholds
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
-from metalk8s_expand.deployments.known_profiles import DEFAULT_PROFILE
+from metalk8s_expand.deployments.cluster_wide.known_profiles import DEFAULT_PROFILE
 from metalk8s_expand.operations.preflight.checks import (
     firewall,
     leftovers,

@@ -7,8 +7,8 @@ from dataclasses import replace
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.nodes import roles
-from metalk8s_expand.deployments import proxy_update
-from metalk8s_expand.deployments.removal import plan_list_updates, update_node_lists
+from metalk8s_expand.deployments.cluster_wide import proxy_update
+from metalk8s_expand.deployments.cluster_wide.removal import plan_list_updates, update_node_lists
 from metalk8s_expand.operations.removal.operation import Removal
 from metalk8s_expand.operations.removal.planning.plan import RemovalPlan
 from metalk8s_expand.runs.plans import UPDATE_PROXIES

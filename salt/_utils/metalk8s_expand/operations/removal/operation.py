@@ -8,7 +8,7 @@ from functools import cached_property
 
 from metalk8s_expand.cluster.etcd.client import Etcd
 from metalk8s_expand.cluster.etcd.members import Member, find_by_node
-from metalk8s_expand.deployments.departure import DepartingNode
+from metalk8s_expand.deployments.interface.departure import DepartingNode
 from metalk8s_expand.operations.removal.drain.blocked_pods import BlockedPod
 from metalk8s_expand.operations.removal.options import RemovalOptions
 from metalk8s_expand.operations.removal.planning import discovery

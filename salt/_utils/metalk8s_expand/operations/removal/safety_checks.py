@@ -7,7 +7,7 @@ can change the cluster whenever a step yields, so it must not yield between a ch
 from __future__ import annotations
 
 from metalk8s_expand.cluster.nodes.heartbeats import read_renewal
-from metalk8s_expand.deployments import running_operations
+from metalk8s_expand.deployments.cluster_wide import running_operations
 from metalk8s_expand.operations.removal.operation import Removal
 from metalk8s_expand.operations.removal.planning import discovery
 from metalk8s_expand.operations.removal.planning.blockers import find_control_plane_blockers

@@ -10,7 +10,7 @@ import logging
 
 from metalk8s_expand.cluster.hosts import undeclared_nodes
 from metalk8s_expand.cluster.nodes import roles, termination
-from metalk8s_expand.deployments import removal as add_ons
+from metalk8s_expand.deployments.cluster_wide import removal as add_ons
 from metalk8s_expand.operations.queue import store as queue_store
 from metalk8s_expand.operations.registration.ownership_store import delete_record
 from metalk8s_expand.operations.removal import etcd_steps, host_reset

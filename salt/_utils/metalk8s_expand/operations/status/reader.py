@@ -20,8 +20,8 @@ from metalk8s_expand.cluster.etcd.members import Member
 from metalk8s_expand.cluster.nodes.health import is_deployed
 from metalk8s_expand.cluster.nodes.manifest import VERSION_LABEL
 from metalk8s_expand.cluster.nodes.termination import is_terminating
+from metalk8s_expand.deployments.cluster_wide.proxy_update import Proxies, inspect_proxies
 from metalk8s_expand.deployments.health.verification import COREDNS
-from metalk8s_expand.deployments.proxy_update import Proxies, inspect_proxies
 from metalk8s_expand.operations.status.overview import DeploymentObject, Dns, Overview, Unknown
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import ExpandError, UnreachableError

@@ -8,7 +8,11 @@ from typing import NamedTuple, TypeVar
 
 from metalk8s_expand.cluster.certificates.expiry import ExpirySummary
 from metalk8s_expand.cluster.etcd.snapshots import snapshot_policy
-from metalk8s_expand.deployments.saltenv_status import Adjustment, AdjustmentState, SaltenvData
+from metalk8s_expand.deployments.interface.saltenv_status import (
+    Adjustment,
+    AdjustmentState,
+    SaltenvData,
+)
 from metalk8s_expand.operations.queue.rules import format_requests
 from metalk8s_expand.operations.status.node_logs import LogPart, LogsData, Transport
 from metalk8s_expand.operations.status.schema import (

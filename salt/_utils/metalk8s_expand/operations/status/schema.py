@@ -7,7 +7,7 @@ from typing import TypedDict
 from metalk8s_expand.cluster.certificates.expiry import ExpirySummary
 from metalk8s_expand.cluster.config.cluster_values import SourcedValueData
 from metalk8s_expand.cluster.nodes import termination
-from metalk8s_expand.deployments.saltenv_status import SaltenvData
+from metalk8s_expand.deployments.interface.saltenv_status import SaltenvData
 from metalk8s_expand.operations.queue.rules import RequestData
 from metalk8s_expand.platform.enums import StrEnum
 from metalk8s_expand.platform.errors import ErrorData

@@ -37,7 +37,6 @@ STANDALONE_KUBECONFIGS = (
     "/etc/salt/metalk8s-expand.kubeconfig",
 )
 CERTIFICATES_SLS = "metalk8s.roles.certificates"
-STANDALONE_PROXY_SLS = "metalk8s.roles.node.apiserver_proxy"
 ADDONS_SLS = "metalk8s.roles.addons"
 RBAC_MANIFEST = "expand-rbac.yaml.j2"
 # The user to which that manifest grants its permissions.
@@ -105,9 +104,7 @@ class Repairs:
 
     def start_local_proxy(self) -> Hint:
         """Return the hint for a bootstrap node on which the local API proxy does not listen."""
-        if self._find_saltenv(STANDALONE_PROXY_SLS) and not self._find_saltenv(
-            METALK8S_KUBECONFIG_SLS
-        ):
+        if self._find_saltenv(CERTIFICATES_SLS) and not self._find_saltenv(METALK8S_KUBECONFIG_SLS):
             return Hint(
                 "start it on the bootstrap node: ", Command("systemctl restart apiserver-proxy")
             )

@@ -113,7 +113,8 @@ def main(peer_url: str) -> None:
     except (ClearError, OSError, subprocess.SubprocessError) as error:
         response["error"] = str(error)
         response["is_other_member"] = isinstance(error, OtherMemberError)
-    print(MARK + json.dumps(response))
+    # The mark must start a line, even if a login script has left one unfinished.
+    print("\n" + MARK + json.dumps(response))
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The names of saltenvs, and of the SLS that this project ships.
+"""The names of saltenvs, and of the orchestrations that a run starts in them.
 
 A saltenv is a tree of states on the master's file server. Each version of a node has its own.
 """
@@ -13,10 +13,8 @@ SlsLookup = Callable[[str, str], bool]
 PREFIX = "metalk8s-"
 # Every deployment has this one.
 ORCHESTRATION = "metalk8s.orchestrate.deploy_node"
-# Only the standalone deployment has these.
+# A deployment has this one if it can prepare a host before its turn to join.
 PREPARATION = "metalk8s.orchestrate.prepare_node"
-RENEWAL = "metalk8s.orchestrate.renew_certificates"
-APISERVER_PROXY = "metalk8s.roles.node.apiserver_proxy"
 
 
 def format_saltenv(version: str) -> str:

@@ -13,7 +13,7 @@ import pytest
 
 from metalk8s_expand.cluster import coredns
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.deployments import saltenv_inspector
+from metalk8s_expand.deployments.cluster_wide import saltenv_inspector
 from metalk8s_expand.deployments.metalk8s import saltenvs
 from metalk8s_expand.deployments.metalk8s.adjustments.inspection import Inspection
 from metalk8s_expand.platform.errors import UnreachableError

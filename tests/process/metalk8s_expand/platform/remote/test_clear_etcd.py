@@ -29,7 +29,7 @@ def host(tmp_path, monkeypatch):
 
 def run(capfd, peer_url=PEER_URL):
     clear_etcd.main(peer_url)
-    return json.loads(capfd.readouterr().out.removeprefix(clear_etcd.MARK))
+    return json.loads(capfd.readouterr().out.removeprefix("\n" + clear_etcd.MARK))
 
 
 def test_pod_is_removed_and_its_data_is_kept_aside(host, capfd):

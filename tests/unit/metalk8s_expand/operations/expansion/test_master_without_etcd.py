@@ -2,6 +2,7 @@
 
 import pytest
 
+from metalk8s_expand.deployments.standalone import sls_names
 from metalk8s_expand.platform.errors import SettingsError
 from metalk8s_expand.platform.salt import saltenv
 from tests.fakes.removal_cluster import RemovalCluster
@@ -18,7 +19,7 @@ def make_master_only(cluster, name):
 
 @pytest.fixture
 def _standalone(tmp_path):
-    sls = tmp_path / "tree" / f"{saltenv.RENEWAL.replace('.', '/')}.sls"
+    sls = tmp_path / "tree" / f"{sls_names.RENEWAL.replace('.', '/')}.sls"
     sls.parent.mkdir(parents=True)
     sls.touch()
 

@@ -6,7 +6,8 @@ import mock
 import pytest
 
 from metalk8s_expand.cluster import etcd_snapshot
-from metalk8s_expand.deployments import detection, proxy_update
+from metalk8s_expand.deployments import detection
+from metalk8s_expand.deployments.cluster_wide import proxy_update
 from metalk8s_expand.deployments.metalk8s import follow_up
 from metalk8s_expand.deployments.metalk8s.proxy_recovery import STATUS_DELAY_S
 from metalk8s_expand.operations.expansion.planning import planner

@@ -12,8 +12,9 @@ import mock
 import pytest
 
 from metalk8s_expand.cluster.nodes.manifest import VERSION_LABEL
-from metalk8s_expand.deployments import proxy_update
+from metalk8s_expand.deployments.cluster_wide import proxy_update
 from metalk8s_expand.deployments.metalk8s import references, releases
+from metalk8s_expand.deployments.standalone import sls_names
 from metalk8s_expand.operations.removal import cleanup
 from metalk8s_expand.platform.child_process import ensure_can_fork
 from metalk8s_expand.platform.errors import UnreachableError
@@ -150,7 +151,7 @@ def test_sls_that_the_tree_lacks_is_not_run(cluster: Metalk8s) -> None:
 
 
 def test_nothing_is_run_without_metalk8s(cluster: Metalk8s) -> None:
-    cluster.sls.add(saltenv.RENEWAL)
+    cluster.sls.add(sls_names.RENEWAL)
     assert (cluster.remove("w-1")["retcode"], cluster.started) == (0, [])
 
 

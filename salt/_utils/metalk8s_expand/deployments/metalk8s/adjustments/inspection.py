@@ -18,20 +18,16 @@ from metalk8s_expand.cluster.etcd import quorum
 from metalk8s_expand.cluster.etcd.members import Member, find_by_peer_url
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
-from metalk8s_expand.deployments.installer import AdjustmentPlan
-from metalk8s_expand.deployments.metalk8s.adjustments import rules
-from metalk8s_expand.deployments.traits import (
-    Adjustments,
-    EtcdJoin,
-)
+from metalk8s_expand.deployments.interface.installer import AdjustmentPlan
+from metalk8s_expand.deployments.interface.traits import Adjustments, EtcdJoin
+from metalk8s_expand.deployments.metalk8s.adjustments import rules, state_calls
+from metalk8s_expand.deployments.metalk8s.adjustments.state_calls import Call, States
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.errors import DeployError, UnreachableError
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.salt import saltenv
 from metalk8s_expand.platform.salt.file_server import FileServer
-from metalk8s_expand.platform.salt.states import state_calls
 from metalk8s_expand.platform.salt.states.sls_renderer import SlsRenderer, open_renderer
-from metalk8s_expand.platform.salt.states.state_calls import Call, States
 from metalk8s_expand.platform.sanitize import sanitize
 
 log = logging.getLogger(__name__)

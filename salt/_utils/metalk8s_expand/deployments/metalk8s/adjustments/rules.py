@@ -16,7 +16,7 @@ from itertools import chain
 from signal import SIGKILL, SIGTERM
 
 from metalk8s_expand.deployments.metalk8s import releases
-from metalk8s_expand.platform.salt.states.state_calls import Call
+from metalk8s_expand.deployments.metalk8s.adjustments.state_calls import Call
 
 # What each state of ``deploy_node`` calls, by state ID.
 StateCalls = Mapping[str, Sequence[Call]]

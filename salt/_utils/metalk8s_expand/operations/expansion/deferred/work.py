@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from metalk8s_expand.cluster import coredns
 from metalk8s_expand.cluster.nodes import health, termination
 from metalk8s_expand.cluster.nodes.cordon import is_cordoned
-from metalk8s_expand.deployments.traits import (
+from metalk8s_expand.deployments.interface.traits import (
     CLEAN_UP_LEARNER,
     RECHECK_DAEMON_SETS,
     RESTART_COREDNS,

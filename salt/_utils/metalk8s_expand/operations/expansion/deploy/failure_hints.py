@@ -12,7 +12,7 @@ import shlex
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from metalk8s_expand.deployments.traits import FailureRule
+from metalk8s_expand.deployments.interface.traits import FailureRule
 from metalk8s_expand.platform.hints import (
     Command,
     Hint,

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from metalk8s_expand.cluster.nodes import health
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.health import verification
-from metalk8s_expand.deployments.traits import Traits
+from metalk8s_expand.deployments.interface.traits import Traits
 from metalk8s_expand.platform.errors import ExpandError
 from metalk8s_expand.platform.hints import (
     Text,

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 from metalk8s_expand.cluster.nodes import termination
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
-from metalk8s_expand.deployments.stale_proxies import mark_stale
+from metalk8s_expand.deployments.cluster_wide.stale_proxies import mark_stale
 from metalk8s_expand.operations.expansion.deploy.failure_hints import explain_failure
 from metalk8s_expand.operations.expansion.deploy.job_activity import JobActivity
 from metalk8s_expand.operations.expansion.deploy.learners import PROGRESS_LABEL

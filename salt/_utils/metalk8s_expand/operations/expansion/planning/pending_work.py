@@ -7,7 +7,7 @@ from dataclasses import replace
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.nodes.manifest import STALE_PROXY_LABEL
-from metalk8s_expand.deployments import proxy_update
+from metalk8s_expand.deployments.cluster_wide import proxy_update
 from metalk8s_expand.operations.expansion.deferred.work import find_deferred_work
 from metalk8s_expand.operations.expansion.deploy import learners
 from metalk8s_expand.operations.expansion.installers import get_installer

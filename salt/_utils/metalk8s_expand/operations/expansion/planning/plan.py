@@ -19,11 +19,7 @@ from metalk8s_expand.cluster.nodes.manifest import Change
 from metalk8s_expand.cluster.nodes.roles import format_label_key
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.health.pod_network import PodNetworkStatus
-from metalk8s_expand.deployments.traits import (
-    Adjustments,
-    EtcdJoin,
-    Traits,
-)
+from metalk8s_expand.deployments.interface.traits import Adjustments, EtcdJoin, Traits
 from metalk8s_expand.operations.expansion.planning.identity import (
     compute_identity,
     describe_differences,

@@ -11,11 +11,11 @@ from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.nodes import address_conflicts, health, termination
 from metalk8s_expand.cluster.nodes.node_addresses import list_internal_ips
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.deployments.cluster_wide.optional_roles import find_role_blockers
 from metalk8s_expand.deployments.health import pod_network, pod_subnets, verification
 from metalk8s_expand.deployments.health.pod_network import ANY_CONDITION
-from metalk8s_expand.deployments.optional_roles import find_role_blockers
+from metalk8s_expand.deployments.interface.traits import Adjustments, Traits
 from metalk8s_expand.deployments.resolver import resolve_deployment
-from metalk8s_expand.deployments.traits import Adjustments, Traits
 from metalk8s_expand.operations.expansion.installers import get_installer, group_by_installer
 from metalk8s_expand.operations.expansion.planning.builder import build_plan
 from metalk8s_expand.operations.expansion.planning.node_diagnosis import (

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
-from metalk8s_expand.deployments.traits import (
+from metalk8s_expand.deployments.interface.traits import (
     CLEAN_UP_LEARNER,
     RECHECK_DAEMON_SETS,
     RESTART_COREDNS,

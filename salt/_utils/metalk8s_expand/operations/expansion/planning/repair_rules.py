@@ -11,7 +11,7 @@ from metalk8s_expand.cluster.etcd.members import Member, find_by_peer_url
 from metalk8s_expand.cluster.nodes import health, manifest
 from metalk8s_expand.cluster.nodes.cordon import is_cordoned_by_deployment, is_cordoned_by_us
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
-from metalk8s_expand.deployments.traits import Traits
+from metalk8s_expand.deployments.interface.traits import Traits
 from metalk8s_expand.platform.hints import (
     Command,
     Hint,

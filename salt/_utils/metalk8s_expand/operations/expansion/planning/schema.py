@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TypedDict
 
-from metalk8s_expand.deployments.traits import AdjustmentsData
+from metalk8s_expand.deployments.interface.traits import AdjustmentsData
 from metalk8s_expand.operations.preflight.findings import PreflightData
 from metalk8s_expand.platform.errors import ErrorData
 from metalk8s_expand.platform.problems import ProblemData

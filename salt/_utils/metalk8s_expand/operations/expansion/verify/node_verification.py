@@ -5,9 +5,7 @@ from __future__ import annotations
 from metalk8s_expand.cluster.nodes import termination
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.health import pod_network, verification
-from metalk8s_expand.deployments.traits import (
-    VERIFY_DAEMON_SETS,
-)
+from metalk8s_expand.deployments.interface.traits import VERIFY_DAEMON_SETS
 from metalk8s_expand.operations.expansion.operation import RETRY_HINT, Expansion
 from metalk8s_expand.operations.expansion.verify import pod_verification
 from metalk8s_expand.platform.clock import Task, Wait, poll_problems

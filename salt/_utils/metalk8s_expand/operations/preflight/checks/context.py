@@ -18,8 +18,8 @@ from metalk8s_expand.cluster.config.check_names import CheckName
 from metalk8s_expand.cluster.config.thresholds import Thresholds
 from metalk8s_expand.cluster.nodes.address_conflicts import ConflictingNode
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
-from metalk8s_expand.deployments.host_profile import HostProfile
-from metalk8s_expand.deployments.known_profiles import DEFAULT_PROFILE
+from metalk8s_expand.deployments.cluster_wide.known_profiles import DEFAULT_PROFILE
+from metalk8s_expand.deployments.interface.host_profile import HostProfile
 from metalk8s_expand.operations.preflight.checks.facts import HostFacts, InterfaceFacts
 from metalk8s_expand.platform.enums import StrEnum
 from metalk8s_expand.platform.hints import (

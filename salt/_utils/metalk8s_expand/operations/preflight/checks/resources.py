@@ -7,8 +7,8 @@ from collections.abc import Mapping, Sequence
 
 from metalk8s_expand.cluster.config.check_names import CheckName
 from metalk8s_expand.cluster.config.thresholds import get_largest
-from metalk8s_expand.deployments.host_profile import DiskUsage
-from metalk8s_expand.deployments.known_profiles import ALL_PROFILES
+from metalk8s_expand.deployments.cluster_wide.known_profiles import ALL_PROFILES
+from metalk8s_expand.deployments.interface.host_profile import DiskUsage
 from metalk8s_expand.operations.preflight.checks.context import (
     CheckContext,
     CheckFailure,

@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 
 from metalk8s_expand.cluster.config.check_names import CheckName
 from metalk8s_expand.cluster.nodes import roles
-from metalk8s_expand.deployments.host_profile import (
+from metalk8s_expand.deployments.interface.host_profile import (
     CONTROL_PLANE_IP,
     WORKLOAD_PLANE_IP,
     HostRequirements,

@@ -14,7 +14,7 @@ from fnmatch import fnmatchcase
 from posixpath import basename
 
 from metalk8s_expand.cluster.config.check_names import CheckName
-from metalk8s_expand.deployments.host_profile import HostProfile
+from metalk8s_expand.deployments.interface.host_profile import HostProfile
 from metalk8s_expand.operations.preflight.checks.context import (
     CheckContext,
     CheckFailure,

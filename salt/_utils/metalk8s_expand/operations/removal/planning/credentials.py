@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from metalk8s_expand.cluster.certificates import signing_policies
 from metalk8s_expand.cluster.nodes import roles
-from metalk8s_expand.deployments.departure import HostFiles
+from metalk8s_expand.deployments.interface.departure import HostFiles
 from metalk8s_expand.platform.hints import (
     Hint,
     Text,

@@ -24,7 +24,7 @@ from metalk8s_expand.cluster.nodes.node_addresses import (
     list_internal_ips,
 )
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
-from metalk8s_expand.deployments.removal import HOST_FILES, inspect_add_ons
+from metalk8s_expand.deployments.cluster_wide.removal import HOST_FILES, inspect_add_ons
 from metalk8s_expand.operations.queue import store as queue_store
 from metalk8s_expand.operations.registration.ownership_store import has_record
 from metalk8s_expand.operations.removal import host_reset

@@ -8,7 +8,7 @@ from dataclasses import replace
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.nodes import roles
-from metalk8s_expand.deployments import running_operations
+from metalk8s_expand.deployments.cluster_wide import running_operations
 from metalk8s_expand.operations.removal.drain.steps import predict_blocked_pods
 from metalk8s_expand.operations.removal.options import RemovalOptions
 from metalk8s_expand.operations.removal.planning import discovery

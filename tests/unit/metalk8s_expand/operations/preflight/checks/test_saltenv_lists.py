@@ -11,7 +11,7 @@ import pytest
 from metalk8s_expand.cluster.config.thresholds import Thresholds
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
-from metalk8s_expand.deployments.host_profile import HostRequirements, RequiredPort
+from metalk8s_expand.deployments.interface.host_profile import HostRequirements, RequiredPort
 from metalk8s_expand.deployments.metalk8s.host_profile import PROFILE, parse_host_requirements
 from metalk8s_expand.operations.preflight.checks import software
 from metalk8s_expand.operations.preflight.checks.context import ClusterFacts

@@ -11,12 +11,14 @@ from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from typing import Any
 
+from metalk8s_expand.deployments.metalk8s import releases
+
 # Salt's "high data": the states of an SLS by their IDs.
 States = Mapping[str, Any]
 
 # State functions that only call another function: on minions, locally, and as a runner.
-_REMOTE_WRAPPERS = ("salt.function", "metalk8s.saltutil_cmd")
-_LOCAL_WRAPPERS = ("module.run", "metalk8s.module_run", "loop.until_no_eval")
+_REMOTE_WRAPPERS = ("salt.function", *releases.REMOTE_WRAPPERS)
+_LOCAL_WRAPPERS = ("module.run", "loop.until_no_eval", *releases.LOCAL_WRAPPERS)
 _RUNNER_WRAPPER = "salt.runner"
 _ORCHESTRATE_FUNCTIONS = ("state.orchestrate", "state.orch")
 

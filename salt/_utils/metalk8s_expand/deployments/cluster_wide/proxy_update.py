@@ -11,10 +11,10 @@ from collections.abc import Collection
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.nodes import health, roles, termination
+from metalk8s_expand.deployments.cluster_wide.stale_proxies import mark_stale
 from metalk8s_expand.deployments.metalk8s import proxies as metalk8s_proxies
 from metalk8s_expand.deployments.metalk8s.proxies import Proxies
 from metalk8s_expand.deployments.resolver import DEPLOYMENTS
-from metalk8s_expand.deployments.stale_proxies import mark_stale
 from metalk8s_expand.deployments.standalone import proxies as standalone_proxies
 from metalk8s_expand.platform.kubernetes.metadata import get_name
 from metalk8s_expand.platform.problems import to_problem

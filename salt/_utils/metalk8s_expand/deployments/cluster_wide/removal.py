@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.deployments.departure import AddOnInventory, DepartingNode
+from metalk8s_expand.deployments.interface.departure import AddOnInventory, DepartingNode
 from metalk8s_expand.deployments.metalk8s import references, registry, volumes
 from metalk8s_expand.deployments.metalk8s.host_profile import HOST_FILES
 from metalk8s_expand.deployments.metalk8s.references import plan_list_updates, update_node_lists

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
-from metalk8s_expand.deployments.traits import Adjustments, Traits
+from metalk8s_expand.deployments.interface.traits import Adjustments, Traits
 from metalk8s_expand.platform.hints import (
     Text,
 )

@@ -9,8 +9,8 @@ from typing import Any
 from metalk8s_expand.cluster.certificates.expiry import Renewal
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.deployments.host_profile import HostProfile, HostRequirements
-from metalk8s_expand.deployments.installer import Installer
+from metalk8s_expand.deployments.interface.host_profile import HostProfile, HostRequirements
+from metalk8s_expand.deployments.interface.installer import Installer
 from metalk8s_expand.runs.operation import Operation
 
 # Returns the master's pillar. Compiling it is slow, so it is deferred and the caller caches it.

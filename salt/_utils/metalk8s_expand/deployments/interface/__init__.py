@@ -1,0 +1,1 @@
+"""What a deployment implements, and the data that it returns. Start at ``deployment``."""
