@@ -206,7 +206,7 @@ def test_removal_executes_all_steps_and_second_removal_is_empty(
                     clock = Clock()
                     progress = Progress(world.opts, clock)
                     ctx = CommandContext(world.opts, clock, progress, None, world)  # type: ignore[arg-type]
-                    return lifecycle.run_action(ctx, RemoveNode(leaving.name, options))
+                    return lifecycle.run_and_report(ctx, RemoveNode(leaving.name, options))
 
                 with pytest.raises(ConflictError, match="refused"):
                     remove(RemovalOptions(force=True))

@@ -79,10 +79,10 @@ def perform(ctx: CommandContext, action: Action) -> Result:
         return ctx.render(lambda _: preview.render(), data)
     if options.confirm:
         action = _confirm(ctx, action)
-    return ctx.render(partial(render_report, confirm=options.confirm), run_action(ctx, action))
+    return ctx.render(partial(render_report, confirm=options.confirm), run_and_report(ctx, action))
 
 
-def run_action(ctx: CommandContext, action: Action) -> Result:
+def run_and_report(ctx: CommandContext, action: Action) -> Result:
     """Run an action under the lock, and save and return its report.
 
     An error before the first change is raised. Later errors are listed in the report.

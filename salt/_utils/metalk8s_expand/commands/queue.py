@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.commands.expand import Expand
-from metalk8s_expand.commands.lifecycle import run_action
+from metalk8s_expand.commands.lifecycle import run_and_report
 from metalk8s_expand.operations.expansion.options import ExpandOptions
 from metalk8s_expand.operations.expansion.planning import planner
 from metalk8s_expand.operations.expansion.planning.plan import SelectPlan
@@ -33,7 +33,7 @@ def work(ctx: CommandContext) -> Result:
 
     def expand_nodes(names: Sequence[str], wait_s: float, select_plan: SelectPlan) -> Result:
         options = ExpandOptions(skip_failed=True, wait_s=wait_s)
-        return run_action(ctx, Expand(ExpandRequest.parse(names), options, select_plan))
+        return run_and_report(ctx, Expand(ExpandRequest.parse(names), options, select_plan))
 
     worker = QueueWorker(
         ctx.cluster.kube,
