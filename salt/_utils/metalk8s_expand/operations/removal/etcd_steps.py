@@ -7,6 +7,7 @@ change.
 from __future__ import annotations
 
 import logging
+from collections.abc import Sequence
 from contextlib import suppress
 
 from metalk8s_expand.cluster.etcd import quorum
@@ -60,22 +61,29 @@ def transfer_leadership(removal: Removal) -> Task[str]:
             return Pending([to_problem("etcd has no leader at the moment")])
         if leader_id != member.id:
             return True
-        voters = quorum.list_healthy_voters(members)
-        candidates = [voter for voter in voters if voter.id != member.id and voter.name]
-        if not candidates:
-            return Pending([to_problem("no other voter is healthy")])
-        successor = max(candidates, key=lambda voter: voter.raft_index or 0)
-        removal.run.lock.check()
         was_requested = True
-        log.debug("transferring etcd leadership from %x to %x", member.id, successor.id)
-        etcd.move_leader(member.id, successor.id)
-        return Pending([to_problem("etcd does not report another leader yet")])
+        return _request_transfer(removal, etcd, members, member)
 
     wait = _build_wait(
         removal, "another etcd member to lead", LEADERSHIP_TIMEOUT_S, code="leader-transfer-failed"
     )
     yield from retry(wait, attempt, removal.run.clock)
     return "another member leads" if was_requested else NOTHING_TO_DO
+
+
+def _request_transfer(
+    removal: Removal, etcd: Etcd, members: Sequence[Member], leader: Member
+) -> Pending:
+    """Ask the leader to step down, and return what to wait for next."""
+    voters = quorum.list_healthy_voters(members)
+    candidates = [voter for voter in voters if voter.id != leader.id and voter.name]
+    if not candidates:
+        return Pending([to_problem("no other voter is healthy")])
+    successor = max(candidates, key=lambda voter: voter.raft_index or 0)
+    removal.run.lock.check()
+    log.debug("transferring etcd leadership from %x to %x", leader.id, successor.id)
+    etcd.move_leader(leader.id, successor.id)
+    return Pending([to_problem("etcd does not report another leader yet")])
 
 
 def has_member(removal: Removal) -> Task[bool]:
@@ -109,10 +117,8 @@ def remove_member(removal: Removal) -> Task[str]:
 
 def _request_removal(removal: Removal, etcd: Etcd) -> Task[None]:
     """Remove the member as soon as that is safe, and wait until etcd no longer lists it."""
-    is_leader = False
 
     def attempt() -> bool | Pending:
-        nonlocal is_leader
         members = etcd.members()
         member = removal.find_member(members)
         if member is None:
@@ -120,12 +126,17 @@ def _request_removal(removal: Removal, etcd: Etcd) -> Task[None]:
         problems = quorum.find_remove_problems(members, member.id)
         if problems:
             return Pending(problems)
-        is_leader = etcd.leader() == member.id
-        if is_leader:
-            return Pending([to_problem("its member was the leader")])
+        if etcd.leader() == member.id:
+            # The member has won an election since the plan was built.
+            return _request_transfer(removal, etcd, members, member)
         removal.run.lock.check()
         log.debug("removing etcd member %x", member.id)
         etcd.remove(member.id)
+        return True
+
+    def confirm() -> bool | Pending:
+        if removal.find_member(etcd.members()) is None:
+            return True
         return Pending([to_problem("etcd still lists the removed member")])
 
     wait = _build_wait(
@@ -136,12 +147,10 @@ def _request_removal(removal: Removal, etcd: Etcd) -> Task[None]:
     )
     ensure_safe_to_continue(removal)
     for pause in retry(wait, attempt, removal.run.clock):
-        if is_leader:
-            # The member has won an election since the plan was built.
-            yield from transfer_leadership(removal)
         yield pause
         # The next attempt may remove the member.
         ensure_safe_to_continue(removal)
+    yield from retry(wait, confirm, removal.run.clock)
 
 
 def read_member(removal: Removal) -> Task[Member | None]:

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
+import mock
 import pytest
 
 from metalk8s_expand.operations.removal import etcd_steps
@@ -72,6 +73,22 @@ def test_lost_response_of_removal_is_read_again(etcd: FakeEtcd) -> None:
     etcd.lost_replies = ["remove"]
     assert removed(etcd)
     assert etcd.changed == ["remove 1"]
+
+
+def test_removal_is_confirmed_even_if_the_lock_is_then_lost(etcd: FakeEtcd) -> None:
+    def check_lock() -> None:
+        if etcd.changed:
+            raise LockLostError("lost")
+
+    etcd.led_by = 2
+    assert run_step(etcd_steps.remove_member, removal_of(etcd, "m1", check_lock)) != NOTHING_TO_DO
+    assert etcd.changed == ["remove 1"]
+
+
+def test_member_that_keeps_leading_fails_its_removal(etcd: FakeEtcd) -> None:
+    with mock.patch.object(etcd, "move_leader"), pytest.raises(QuorumError) as raised:
+        run_step(etcd_steps.remove_member, removal_of(etcd, "m1"))
+    assert (raised.value.code, etcd.changed) == ("member-removal-failed", [])
 
 
 def test_guard_refuses_removal(etcd: FakeEtcd) -> None:
