@@ -155,7 +155,8 @@ def _render_headline(report: LoadedReport, nodes: Sequence[NodeData]) -> Block:
 
 def _render_failure(group: FailureGroup) -> Entry:
     node = group.nodes[0]
-    lines = [build_paragraph(Segment(f"{group.label}:", "title"), f" {group.message}", indent=2)]
+    message = load_hint(group.message, group.error.get("commands"))
+    lines = [build_paragraph(Segment(f"{group.label}:", "title"), " ", message, indent=2)]
     for problem in group.problems:
         lines.append(build_paragraph("- ", problem, indent=4))
     lines += render_next_steps(group.error, indent=4)
