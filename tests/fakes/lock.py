@@ -28,5 +28,5 @@ class FakeLock:
             raise LockLostError("this run has lost the lock")
 
     @contextmanager
-    def renewing(self) -> Iterator[None]:
+    def renewing(self, max_blocked_s: float) -> Iterator[None]:
         yield

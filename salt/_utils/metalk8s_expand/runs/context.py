@@ -24,6 +24,11 @@ from metalk8s_expand.runs.output.progress import Progress
 
 log = logging.getLogger(__name__)
 
+# How long a blocking call keeps the lock alive.
+MAX_BLOCKED_S = 900.0
+# The same for work that the operator can interrupt, such as checking thousands of hosts.
+MAX_INTERRUPTIBLE_S = 3600.0
+
 
 @dataclass(frozen=True)
 class RunContext:
@@ -93,7 +98,8 @@ class RunContext:
         block must then either change nothing or undo its changes.
         """
         interruption = self.signal.interruptible() if interruptible else nullcontext()
-        with forbid_forks(), self.lock.renewing(), interruption:
+        max_blocked_s = MAX_INTERRUPTIBLE_S if interruptible else MAX_BLOCKED_S
+        with forbid_forks(), self.lock.renewing(max_blocked_s), interruption:
             yield
 
     def take_etcd_snapshot(self, settings: Settings) -> SnapshotReport | None:

@@ -374,11 +374,11 @@ def test_constant_writes_of_other_client_lose_lock(leases: FakeLeases, clock: Fa
 def test_long_call_renews_lease_for_bounded_time(leases: FakeLeases, clock: FakeClock) -> None:
     # The renewal thread pauses in real time, for a fraction of the duration.
     held = acquire(leases, who("a"), clock=clock, duration=1)
-    with held.renewing():
+    with held.renewing(max_blocked_s=60):
         outlast_lease(leases, clock)
         held.check()
     held.check()
-    with mock.patch("metalk8s_expand.runs.locking.lock.MAX_BLOCKED_S", 0.5), held.renewing():
+    with held.renewing(max_blocked_s=0.5):
         clock.sleep(0.6)
         # The thread wakes up several times, and must not renew the Lease.
         Clock().sleep(0.2)
@@ -390,7 +390,7 @@ def test_long_call_renews_lease_for_bounded_time(leases: FakeLeases, clock: Fake
 def test_renewal_thread_ends_with_the_call() -> None:
     before = threading.active_count()
     held = acquire(FakeLeases(), who("a"), clock=Clock())
-    with pytest.raises(ZeroDivisionError), held.renewing():
+    with pytest.raises(ZeroDivisionError), held.renewing(max_blocked_s=60):
         assert threading.active_count() == before + 1
         raise ZeroDivisionError
     assert threading.active_count() == before

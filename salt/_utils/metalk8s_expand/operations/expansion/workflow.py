@@ -315,4 +315,5 @@ def prepare_salt_ssh(run: RunContext, plan: Plan) -> None:
     Only MetalK8s's deployment uses salt-ssh.
     """
     if any(node_plan.traits.uses_salt_ssh for node_plan in plan.nodes):
-        salt_ssh.prepare_salt_ssh(run.cluster.opts)
+        with run.keep_alive():
+            salt_ssh.prepare_salt_ssh(run.cluster.opts)

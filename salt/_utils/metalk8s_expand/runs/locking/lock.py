@@ -53,9 +53,6 @@ POLL_INTERVAL_S = 0.5
 MAX_LEASE_AGE_S = 1.0
 # How often a write is attempted if it conflicts. A waiting candidate then goes back to polling.
 MAX_WRITE_ATTEMPTS = 5
-# A run that has not ticked for this long counts as hung, and its Lease is left to expire. Blocking
-# calls have their own timeouts. The slowest is the planning of a large expansion.
-MAX_BLOCKED_S = 3600.0
 
 STATUS_HINT = Command(f"kubectl -n {LEASE_NAMESPACE} get lease {LEASE_NAME} -o yaml")
 FOLLOW_HINT = build_command("status", follow=True)
@@ -235,14 +232,17 @@ class Lock:
             )
 
     @contextmanager
-    def renewing(self) -> Iterator[None]:
-        """Renew the Lease from a thread during the block. Use ``RunContext.keep_alive``."""
+    def renewing(self, max_blocked_s: float) -> Iterator[None]:
+        """Renew the Lease from a thread during the block. Use ``RunContext.keep_alive``.
+
+        A run that does not tick for ``max_blocked_s`` counts as hung, and its Lease expires.
+        """
         self._ticked_at = self._clock.monotonic()
         block_finished = threading.Event()
 
         def renew_periodically() -> None:
             while not block_finished.wait(self._retry_interval_s):
-                if self._clock.monotonic() - self._ticked_at < MAX_BLOCKED_S:
+                if self._clock.monotonic() - self._ticked_at < max_blocked_s:
                     self._renew_if_due()
 
         thread = threading.Thread(target=renew_periodically, name="renew the lock", daemon=True)
