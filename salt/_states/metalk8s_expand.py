@@ -28,10 +28,7 @@ def expanded(name, dry_run=False, **kwargs):
     dry_run
         Show what would be done, as test=True does.
     kwargs
-        The arguments of the runner's ``expand``: ``nodes``, ``profiles``, ``max_parallel``,
-        ``skip_failed``, ``probe`` (require or skip the Pod test), ``plan`` (the hash that the
-        runner's ``plan`` returned; the state fails if the planned changes differ from those) and
-        ``wait_s`` (seconds to wait for the cluster-wide lock).
+        The arguments of the runner's ``expand``, such as ``nodes`` and ``max_parallel``.
 
     .. code-block:: yaml
 

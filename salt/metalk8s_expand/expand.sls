@@ -1,5 +1,5 @@
 {#- Expand the cluster from an SLS file. The pillar key ``metalk8s_expand_run`` holds the arguments for the runner's
-    ``expand``: nodes, profiles, max_parallel, skip_failed, probe, plan, wait_s, dry_run. Without it, all declared nodes are
+    ``expand``, such as nodes and max_parallel. Without it, all declared nodes are
     added. With test=True, the state only shows what it would change. -#}
 {%- set options = pillar.get("metalk8s_expand_run") or {} %}
 {%- if options is not mapping %}
