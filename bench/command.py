@@ -1,8 +1,8 @@
 """Measure one runner function in a child process: ``python -m bench.command DIRECTORY FUNCTION``.
 
-The API server, etcd, the pillar and Salt's file server are real. Minions, SSH and orchestrations
-are fakes that respond immediately. ``DIRECTORY`` holds the Salt master's configuration and the
-certificates. The parent process is ``bench.simulated_nodes``.
+The API server, etcd, the pillar and Salt's file server are real. Minions, SSH, orchestrations and
+test Pods are fakes that respond immediately. ``DIRECTORY`` holds the Salt master's configuration
+and the certificates. The parent process is ``bench.simulated_nodes``.
 
 Instead of deploying a node, this process prints the node's name and waits for a line on standard
 input, which the parent sends once it has marked the Node as Ready. The last line of output is a
@@ -38,7 +38,7 @@ from metalk8s_expand.operations.preflight.findings import PreflightResult
 from metalk8s_expand.platform.child_process import ensure_can_fork
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import StoppedError
-from metalk8s_expand.platform.kubernetes.client import LeaseClient
+from metalk8s_expand.platform.kubernetes.client import Kube, LeaseClient
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.salt import cache, running_jobs
 from metalk8s_expand.platform.salt.minions import GATHER_JOB_TIMEOUT_S, RESPONSE_TIMEOUT_S
@@ -47,6 +47,7 @@ from metalk8s_expand.platform.salt.pillar.overlay import PillarOverlay
 from metalk8s_expand.platform.salt.saltenv import ORCHESTRATION
 from tests.fakes.minions import live_minions
 from tests.fakes.orchestrations import SUCCESS
+from tests.fakes.pod_network import FakePodNetwork
 from tests.fakes.runner import RunnerCalls
 
 # The only function that deploys nodes.
@@ -308,9 +309,30 @@ def _fake_hosts() -> Iterator[None]:
             (planner, "find_missing_files", _fail_on_unhealthy_nodes),
             (node_diagnosis, "find_missing_files", _fail_on_unhealthy_nodes),
             (operation, "Orchestrations", FakeOrchestrations),
+            (Kube, "request", _divert_test_pods(Kube.request)),
         ):
             stack.enter_context(mock.patch.object(owner, name, value))
         yield
+
+
+def _divert_test_pods(send: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap ``Kube.request`` so that a fake serves the Pod test, whose Pods no kubelet would run."""
+    network: Any = FakePodNetwork()
+
+    def request(
+        kube: Kube,
+        method: str,
+        path: str,
+        body: Any = None,
+        query: Any = None,
+        *args: Any,
+        **kwargs: Any,
+    ) -> Any:
+        if network.serves(path, body):
+            return network.request(method, path, body, query or {})
+        return send(kube, method, path, body, query, *args, **kwargs)
+
+    return request
 
 
 def _fail_on_unhealthy_nodes(

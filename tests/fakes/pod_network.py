@@ -19,7 +19,7 @@ class FakePodNetwork:
     "runtime", "inbound" and "dns".
     """
 
-    def __init__(self):
+    def __init__(self) -> None:
         self.faults = {}
         self.namespace = None
         self.pods = {}
