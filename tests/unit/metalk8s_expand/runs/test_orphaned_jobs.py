@@ -55,7 +55,7 @@ class Site(FakeMinions):
         run: Any = SimpleNamespace(
             cluster=SimpleNamespace(opts={}, minions=lambda: self),
             clock=self.clock,
-            keep_alive=self.lock.renewing,
+            keep_alive=lambda: self.lock.renewing(max_blocked_s=900),
             journal=SimpleNamespace(record=before),
             progress=lambda node, step, text: self.messages.append(text),
             ensure_not_stopped=self.stop,
