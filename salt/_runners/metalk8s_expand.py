@@ -407,20 +407,24 @@ def remove_node(
     wait_s=0,
     volumes=False,
     confirm=False,
+    max_parallel=None,
+    plan=None,
 ):
     """
-    Remove one node: its Pods, its etcd member, the cluster's files and processes on its host, its
-    minion key and its Node object.
+    Remove nodes: their Pods, their etcd members, the cluster's files and processes on their hosts,
+    their minion keys and their Node objects.
 
     Returns the report, including the ``plan`` that was run. Everything that blocks the removal is
     reported before the first change.
 
     node
-        Name of the node.
+        Name of the node, or up to 500 names as a list or separated by commas. Globs are not
+        accepted. If any node is refused, nothing changes.
     force
         Confirm that the host is permanently powered off. The host is not contacted, its Pods are
         deleted along with the Node, and the report lists the credentials that remain on it. This is
         rejected while the node shows any sign of life, and it never puts etcd's quorum at risk.
+        It applies to every named node.
     dry_run
         Show the steps, anything that blocks the removal, and the Pods that would block the drain,
         without changing anything.
@@ -432,7 +436,7 @@ def remove_node(
         Remove the node even if it has bound PersistentVolumes that no other node can serve, and
         evict the Pods that use its disks. The volumes and disks are left untouched.
     drain_timeout_s
-        Seconds to wait for the Pods to be evicted. Their disruption budgets are respected.
+        Seconds to wait for each node's Pods to be evicted. Their disruption budgets are respected.
     wait_s
         Seconds to wait if another run holds the lock. With 0, the command exits with 9 at once.
     volumes
@@ -441,6 +445,10 @@ def remove_node(
     confirm
         Show the plan on standard error and ask for confirmation first, as ``expand`` does. Only the
         plan shown is run: if it has changed in the meantime, the command exits with 5.
+    max_parallel
+        How many workers are drained and wiped at once. Defaults to the pillar's ``max_parallel``.
+    plan
+        Run only if the plan still has this digest, which a dry run returns.
 
     CLI Example:
 
@@ -450,6 +458,7 @@ def remove_node(
         salt-run metalk8s_expand.remove_node worker-1 confirm=True
         salt-run metalk8s_expand.remove_node worker-1 delete_emptydir_data=True
         salt-run metalk8s_expand.remove_node cp-1 force=True
+        salt-run metalk8s_expand.remove_node worker-1,worker-2,cp-2 max_parallel=2
     """
     return removal_command.remove_node(_context(), locals())
 

@@ -56,6 +56,9 @@ class ClusterContext:
 
     # The cluster's CA certificate, for connecting to individual API servers.
     ca_path = "/etc/kubernetes/pki/ca.crt"
+    # Only in a ``ClusterWithoutNode``: the hidden Node, if a new node takes over its host. What
+    # that Node has installed there is wiped before the deployment.
+    wiped_node: NodeObject | None = None
 
     def __init__(self, opts: Mapping[str, Any], kube: Kube | None = None) -> None:
         # The Salt master's configuration.

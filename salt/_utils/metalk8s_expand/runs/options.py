@@ -9,21 +9,43 @@ Parsing and suggested commands both follow the declaration. A field is one of th
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import MISSING, Field, dataclass, field, fields
 from functools import partial
 from typing import Any, TypeVar
 
 from metalk8s_expand.cluster.config.arguments import parse_all, parse_seconds, validate_flags
+from metalk8s_expand.cluster.config.settings import INVALID_ARGUMENTS_MESSAGE
+from metalk8s_expand.platform.errors import InvalidField, SettingsError
 
 T = TypeVar("T")
 # Receives an argument's name and value. Returns the parsed value, or raises SettingsError.
 Parser = Callable[[str, Any], object]
 
+# A full digest has 64 characters. A shorter prefix than this could easily match another plan.
+MIN_DIGEST_LENGTH = 8
+_DIGEST_PATTERN = re.compile(rf"[0-9a-f]{{{MIN_DIGEST_LENGTH},64}}")
+
 
 def parse_flag(name: str, value: object) -> bool:
     validate_flags(**{name: value})
     return bool(value)
+
+
+def parse_digest(name: str, value: object) -> str:
+    """Return a plan's digest or a prefix of it. Raises SettingsError for anything else."""
+    digest = str(value)
+    if isinstance(value, bool) or not _DIGEST_PATTERN.fullmatch(digest):
+        hint = (
+            f"copy at least the first {MIN_DIGEST_LENGTH} characters of the digest, in quotes, from"
+            " the plan that the same command returns with dry_run=True"
+        )
+        raise SettingsError(
+            INVALID_ARGUMENTS_MESSAGE,
+            problems=[InvalidField(name, value, "is not the digest of a plan", hint)],
+        )
+    return digest
 
 
 @dataclass(frozen=True)

@@ -25,6 +25,7 @@ class ReportDetails(TypedDict, total=False):
     plan: Mapping[str, object]
     blocked_pods: Sequence[Mapping[str, object]]
     removed: str
+    removed_nodes: list[str]
 
 
 @dataclass(frozen=True)
