@@ -30,9 +30,7 @@ def removal_of(etcd: Any, name: str, admit: Callable[[], None] = _allow_change) 
     return SimpleNamespace(
         run=run,
         name=name,
-        notes=[],
-        settings=None,
-        snapshot=None,
+        batch=SimpleNamespace(settings=None, snapshot=None, departing_member_ids=set()),
         inventory=SimpleNamespace(is_host_confirmed=True),
         connect_to_etcd=lambda: etcd,
         find_member=find_member,

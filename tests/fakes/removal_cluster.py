@@ -19,7 +19,7 @@ from metalk8s_expand.cluster.config import settings
 from metalk8s_expand.cluster.nodes import manifest, roles, ssh_annotations
 from metalk8s_expand.commands.context import CommandContext
 from metalk8s_expand.deployments.standalone import sls_names
-from metalk8s_expand.operations.removal import host_reset, workflow
+from metalk8s_expand.operations.removal import host_reset, scheduler
 from metalk8s_expand.operations.removal.planning import discovery
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.problems import to_problem
@@ -133,6 +133,7 @@ class RemovalCluster:
         self.etcd = FakeEtcd(*members, clock=clock)
         # By node name: an outdated view of etcd, which a client gets if that node is an endpoint.
         self.stale_etcd = {}
+        self.addresses = dict(ADDRESSES)
         self.hosts = {address: FakeHost(name, name != "w-1") for name, address in ADDRESSES.items()}
         self.host("boot").facts["authority"] = True
         self.keys = FakeKeys(dict.fromkeys(ADDRESSES, ("minions", "key")))
@@ -182,9 +183,19 @@ class RemovalCluster:
         self.opts.update({"__cli": "salt-run", "output": "json"})
         return self.remove(name, confirm=True, **arguments)
 
+    def add_node(self, name, *node_roles):
+        """Add a running node that is not declared."""
+        number = len(self.hosts) + 1
+        address = self.addresses[name] = f"192.0.2.{number}"
+        self.kube.nodes_by_name[name] = ready_node(name, *node_roles, address=address)
+        self.hosts[address] = FakeHost(name, roles.MASTER in node_roles)
+        self.keys.known[name] = ("minions", "key")
+        if roles.ETCD in node_roles:
+            self.etcd.put(voter(number, name=name, db_size=1000))
+
     def host(self, name):
         """Return the machine at the original address of a node."""
-        return self.hosts[ADDRESSES[name]]
+        return self.hosts[self.addresses[name]]
 
     def node(self, name):
         return self.kube.nodes_by_name[name]
@@ -251,7 +262,7 @@ class RemovalCluster:
         """Every change to the cluster and its hosts, apart from the journal and records."""
         writes = [write for write in self.kube.writes if write != "record"]
         requests = [mode for host in self.hosts.values() for mode in host.modes]
-        deleted_keys = sorted(ADDRESSES.keys() - self.keys.known.keys())
+        deleted_keys = sorted(self.addresses.keys() - self.keys.known.keys())
         return [*writes, *self.etcd.changed, *requests, *deleted_keys]
 
     # The master's file server.
@@ -321,6 +332,6 @@ def wrap_step(name, wrapper):
     """Return a patch that replaces a removal step with ``wrapper(run_step, removal)``."""
     steps = [
         replace(step, run=partial(wrapper, step.run)) if step.name == name else step
-        for step in workflow.REMOVAL_STEPS
+        for step in scheduler.REMOVAL_STEPS
     ]
-    return mock.patch.object(workflow, "REMOVAL_STEPS", steps)
+    return mock.patch.object(scheduler, "REMOVAL_STEPS", steps)

@@ -23,6 +23,7 @@ from metalk8s_expand.operations.registration.ownership_store import has_record
 from metalk8s_expand.operations.removal import etcd_steps, host_reset
 from metalk8s_expand.operations.removal.options import RemovalOptions
 from metalk8s_expand.operations.removal.planning import discovery
+from metalk8s_expand.operations.removal.request import RemovalRequest
 from metalk8s_expand.platform.clock import Clock, Wait, wait_until
 from metalk8s_expand.platform.errors import ConflictError, QuorumError
 from metalk8s_expand.platform.kubernetes.client import Kube
@@ -206,7 +207,9 @@ def test_removal_executes_all_steps_and_second_removal_is_empty(
                     clock = Clock()
                     progress = Progress(world.opts, clock)
                     ctx = CommandContext(world.opts, clock, progress, None, world)  # type: ignore[arg-type]
-                    return lifecycle.run_and_report(ctx, RemoveNode(leaving.name, options))
+                    return lifecycle.run_and_report(
+                        ctx, RemoveNode(RemovalRequest((leaving.name,), options))
+                    )
 
                 with pytest.raises(ConflictError, match="refused"):
                     remove(RemovalOptions(force=True))

@@ -309,9 +309,9 @@ def empty(admin: Kube, kube: Kube) -> None:
     drain_api.cordon(kube, "leaving", uid, {})
     [pod] = list_pods(kube, "leaving")
     assert drain_api.evict(kube, pod).accepted
-    assert list_attachments(kube, "leaving") == []
-    assert list_storage_volumes(kube, "leaving") == []
-    assert list_archives(kube, "leaving") == ()
+    assert list_attachments(kube) == {}
+    assert list_storage_volumes(kube) == {}
+    assert list_archives(kube) == {}
     assert kube.daemon_sets("kube-system") == []
     assert kube.delete_node("leaving", uid)
 

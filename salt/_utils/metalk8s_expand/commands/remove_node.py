@@ -8,7 +8,7 @@ from functools import partial
 from typing import Any
 
 from metalk8s_expand.cluster.config.arguments import parse_all
-from metalk8s_expand.cluster.config.selection import parse_node_name
+from metalk8s_expand.cluster.config.selection import Selection, parse_node_names
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.commands.context import CommandContext, Result
@@ -18,10 +18,12 @@ from metalk8s_expand.operations.removal import workflow
 from metalk8s_expand.operations.removal.options import RemovalOptions
 from metalk8s_expand.operations.removal.planning.plan import RemovalPlan
 from metalk8s_expand.operations.removal.planning.render import render_removal_plan
+from metalk8s_expand.operations.removal.request import MAX_NODES, RemovalRequest
 from metalk8s_expand.platform.hints import Command, Hint
 from metalk8s_expand.platform.kubernetes.metadata import get_labels
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.options import parse_options
+from metalk8s_expand.runs.plans import SHORT_DIGEST_LENGTH
 from metalk8s_expand.runs.result import OperationResult
 
 # How long to wait for earlier runs' jobs on the node before killing them. A hung job must not
@@ -30,61 +32,68 @@ JOBS_TIMEOUT_S = 60.0
 
 
 def remove_node(ctx: CommandContext, arguments: Mapping[str, Any]) -> Result:
-    node, options = parse_all(
-        lambda: parse_node_name(arguments["node"]), lambda: parse_options(RemovalOptions, arguments)
+    names, options = parse_all(
+        lambda: parse_node_names(arguments["node"], MAX_NODES),
+        lambda: parse_options(RemovalOptions, arguments),
     )
-    return perform(ctx, RemoveNode(node, options))
+    return perform(ctx, RemoveNode(RemovalRequest(names, options)))
 
 
 @dataclass(frozen=True)
 class RemoveNode:
-    """The ``Action`` that removes one node from the cluster."""
+    """The ``Action`` that removes nodes from the cluster."""
 
-    node: str
-    options: RemovalOptions
+    request: RemovalRequest
     # The plan that the operator approved at the prompt.
     confirmed_plan: RemovalPlan | None = None
 
     @property
+    def options(self) -> RemovalOptions:
+        return self.request.options
+
+    @property
     def title(self) -> str:
-        return f"remove_node {self.node}"
+        return f"remove_node {Selection(self.request.names)}"
 
     @property
     def resume_command(self) -> Command:
-        return self.options.build_command(self.node, wait_s=self.options.wait_s, confirm=False)
+        return self.request.build_command(wait_s=self.options.wait_s, confirm=False)
 
     @property
     def no_terminal_hint(self) -> Hint:
-        command = self.options.build_command(self.node, dry_run=True, confirm=False)
-        return Hint("review the plan: ", command, "; then remove the node without confirm=True")
+        command = self.request.build_command(dry_run=True, confirm=False)
+        return Hint("review the plan: ", command, "; then run the command without confirm=True")
 
     def read_settings(self, ctx: CommandContext) -> Settings:
         return ctx.settings()
 
     def preview(self, ctx: CommandContext, settings: Settings) -> Preview:
-        plan = workflow.preview_removal(ctx.cluster, settings, self.node, self.options, ctx.clock)
+        plan = workflow.preview_removal(ctx.cluster, settings, self.request, ctx.clock)
+        if not plan.blockers:
+            workflow.ensure_approved(ctx.opts, plan)
         data = plan.as_dict()
-        next_command = self.options.build_command(self.node) if self.options.dry_run else None
+        workflow.save_plan(ctx.opts, plan)
+        digest = None if self.request.single else plan.digest[:SHORT_DIGEST_LENGTH]
+        next_command = self.request.build_command(plan=digest) if self.options.dry_run else None
         return Preview(
             data,
             partial(render_removal_plan, data, next_command),
             plan.rejection,
-            has_work=bool(plan.steps or plan.pending_work),
+            has_work=plan.has_work,
             approve=lambda: replace(self, confirmed_plan=plan),
         )
 
     def build_scope(self, ctx: CommandContext, settings: Settings) -> RunScope:
+        names = self.request.names
         return RunScope(
-            [self.node],
+            names,
             JOBS_TIMEOUT_S,
             skip_busy_nodes=True,
-            changes_members=_may_have_etcd_role(ctx, settings, self.node),
+            changes_members=any(_may_have_etcd_role(ctx, settings, name) for name in names),
         )
 
     def execute(self, run: RunContext, settings: Settings) -> Iterator[OperationResult]:
-        prepared = workflow.prepare_removal(
-            run, settings, self.node, self.options, self.confirmed_plan
-        )
+        prepared = workflow.prepare_removal(run, settings, self.request, self.confirmed_plan)
         yield workflow.execute_removal(prepared)
 
 

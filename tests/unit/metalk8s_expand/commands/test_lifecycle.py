@@ -14,6 +14,7 @@ from metalk8s_expand.operations.expansion.request import ExpandRequest
 from metalk8s_expand.operations.removal import host_reset
 from metalk8s_expand.operations.removal.options import RemovalOptions
 from metalk8s_expand.operations.removal.planning import discovery
+from metalk8s_expand.operations.removal.request import RemovalRequest
 from metalk8s_expand.platform.errors import ConflictError, DeployError, UnreachableError
 from metalk8s_expand.platform.hints import build_command
 from metalk8s_expand.platform.problems import Problem, serialize_details, serialize_texts
@@ -25,7 +26,7 @@ from metalk8s_expand.runs.reports.node_outcomes import list_outcomes
 from metalk8s_expand.runs.reports.schema import load_report
 from tests.fakes.metalk8s_cluster import MetalK8sCluster
 
-REMOVE = RemoveNode("w-1", RemovalOptions(force=True))
+REMOVE = RemoveNode(RemovalRequest(("w-1",), RemovalOptions(force=True)))
 
 
 @dataclass

@@ -102,21 +102,36 @@ def parse_selection(nodes: object = None, profiles: object = None) -> Selection:
     return Selection(node_names, profile_names)
 
 
-def select_single_node(node: object) -> Selection:
-    """Parse the ``node`` argument. Raises SettingsError unless it is exactly one literal name."""
+def select_single_node(node: object, key: str = NODE) -> Selection:
+    """Parse the argument ``key``. Raises SettingsError unless it is exactly one literal name."""
     problems: list[InvalidField] = []
-    names = _parse_names(NODE, [node], "the name of one node", problems) or ()
+    names = _parse_names(key, [node], "the name of one node", problems) or ()
     if not problems and (len(names) != 1 or is_glob(names[0])):
         hint = "write the name of one node; expand takes several names, and globs"
-        problems.append(InvalidField(NODE, node, "is not one name", hint))
+        problems.append(InvalidField(key, node, "is not one name", hint))
     if problems:
         raise SettingsError(INVALID_ARGUMENTS_MESSAGE, code="invalid-argument", problems=problems)
     return Selection(names)
 
 
-def parse_node_name(node: object) -> str:
-    """Return the ``node`` argument as one name. Raises SettingsError for anything else."""
-    return str(select_single_node(node).single)
+def parse_node_name(node: object, key: str = NODE) -> str:
+    """Return the argument ``key`` as one name. Raises SettingsError for anything else."""
+    return str(select_single_node(node, key).single)
+
+
+def parse_node_names(node: object, limit: int) -> tuple[str, ...]:
+    """Return the ``node`` argument as up to ``limit`` literal names, or raise SettingsError."""
+    problems: list[InvalidField] = []
+    syntax = "one name, or several as a list or comma separated"
+    names = _parse_names(NODE, [None] if node is None else node, syntax, problems) or ()
+    for glob in filter(is_glob, names):
+        problems.append(InvalidField(NODE, glob, "is a glob", f"write {syntax}"))
+    if len(names) > limit:
+        hint = f"split them into runs of at most {limit} nodes"
+        problems.append(InvalidField(NODE, len(names), "has too many names", hint))
+    if problems:
+        raise SettingsError(INVALID_ARGUMENTS_MESSAGE, code="invalid-argument", problems=problems)
+    return names
 
 
 def is_glob(text: str) -> bool:
@@ -147,7 +162,7 @@ def _parse_names(
         else:
             names += [name for name in _SEPARATORS.split(value) if name]
     if not names and not problems:
-        alternative = "" if key == NODE else ", or omit it to select all"
+        alternative = ", or omit it to select all" if key in (NODES, PROFILES) else ""
         problems.append(InvalidField(key, argument, "is empty", f"write {syntax}{alternative}"))
     return tuple(dict.fromkeys(names))
 

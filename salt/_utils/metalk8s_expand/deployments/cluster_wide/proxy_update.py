@@ -6,7 +6,7 @@ fixed list of API servers.
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
@@ -16,6 +16,7 @@ from metalk8s_expand.deployments.metalk8s import proxies as metalk8s_proxies
 from metalk8s_expand.deployments.metalk8s.proxies import Proxies
 from metalk8s_expand.deployments.resolver import DEPLOYMENTS
 from metalk8s_expand.deployments.standalone import proxies as standalone_proxies
+from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.kubernetes.metadata import get_name
 from metalk8s_expand.platform.problems import to_problem
 from metalk8s_expand.runs.operation import Operation
@@ -76,42 +77,56 @@ def update_proxies(
 def select_for_removal(
     cluster: ClusterContext,
     settings: Settings,
-    name: str,
-    node_roles: Collection[str],
-    is_leaving: bool,
+    leaving: Mapping[str, Collection[str]],
+    gone: Mapping[str, Collection[str]],
 ) -> set[str]:
-    """Return the nodes whose proxy needs an update after a node leaves, or because it has left."""
-    declared = settings.nodes.get(name)
-    if is_leaving and roles.MASTER in node_roles:
-        # Standalone proxies list every declared master, whether it exists or not.
-        unaffected = _list_standalone_nodes(cluster) if declared else set()
-        return set(list_proxies(cluster)) - unaffected
-    known_roles = declared.roles if declared else node_roles
-    if known_roles and roles.MASTER not in known_roles:
-        return set()
-    # Without its Node, only the proxies can tell whether the node was a master.
-    names = set(find_pending(cluster))
-    if not declared:
-        names.update(standalone_proxies.find_proxies_listing(cluster, name))
-    return names
+    """Return the nodes whose proxy needs an update after nodes leave, or because they are gone.
+
+    Both mappings have the known roles of those nodes, by name.
+    """
+    names: set[str] = set()
+    if masters := [name for name in leaving if roles.MASTER in leaving[name]]:
+        names.update(list_proxies(cluster))
+        if all(_is_declared_master(settings, name) for name in masters):
+            # Standalone proxies list every declared master, whether it exists or not.
+            names -= _list_standalone_nodes(cluster)
+    # Without its Node, only the proxies can tell whether a node was a master.
+    possible_masters = [
+        name
+        for name, known_roles in {**leaving, **gone}.items()
+        if name not in masters and (not known_roles or roles.MASTER in known_roles)
+    ]
+    if possible_masters:
+        names.update(find_pending(cluster))
+    if undeclared := [name for name in possible_masters if not _is_declared_master(settings, name)]:
+        names.update(standalone_proxies.find_proxies_listing(cluster, undeclared))
+    return names.difference(leaving, gone)
 
 
 def update_after_removal(
-    operation: Operation, name: str, was_master: bool, planned: Collection[str]
+    operation: Operation, outdated: Collection[str], planned: Collection[str]
 ) -> None:
-    """Update the proxies that ``select_for_removal`` has selected."""
-    if not planned and not was_master:
+    """Update the ``outdated`` proxies that are ``planned``. A later run finds the others."""
+    if not outdated:
         return
     cluster = operation.run.cluster
-    standalone = _list_standalone_nodes(cluster)
-    if was_master and standalone and name in operation.settings.nodes:
+    mark_stale(cluster.kube, _list_standalone_nodes(cluster).intersection(outdated))
+    update_proxies(operation, set(outdated).intersection(planned))
+
+
+def note_declared_masters(operation: Operation, removed: Collection[str]) -> None:
+    """Add a note if standalone proxies keep listing some of the removed nodes."""
+    masters = [name for name in removed if _is_declared_master(operation.settings, name)]
+    if masters and _list_standalone_nodes(operation.run.cluster):
         note = (
-            f"the API proxies list {name} as long as the pillar does; they skip it while it"
-            " does not respond"
+            f"the API proxies list {format_first_names(masters)} as long as the pillar does; they"
+            " skip a server that does not respond"
         )
         operation.notes.append(to_problem(note))
-    mark_stale(cluster.kube, standalone.intersection(planned))
-    update_proxies(operation, planned)
+
+
+def _is_declared_master(settings: Settings, name: str) -> bool:
+    return name in settings.nodes and roles.MASTER in settings.nodes[name].roles
 
 
 def _list_standalone_nodes(cluster: ClusterContext) -> set[str]:

@@ -26,17 +26,22 @@ __all__ = [
 
 
 def inspect_add_ons(
-    cluster: ClusterContext, node: DepartingNode, nodes: Sequence[NodeObject]
-) -> AddOnInventory:
-    """Find what the add-ons keep on a node. ``nodes`` are all Nodes of the cluster."""
-    volume_names = volumes.list_storage_volumes(cluster.kube, node.name)
+    cluster: ClusterContext, nodes: Sequence[DepartingNode], remaining_nodes: Sequence[NodeObject]
+) -> dict[str, AddOnInventory]:
+    """Find what the add-ons keep on each departing node."""
+    volume_names = volumes.list_storage_volumes(cluster.kube)
     # Archives may outlast the role's label, so they are listed for any node.
-    archives = registry.list_archives(cluster.kube, node.name)
-    return AddOnInventory(
-        volumes=volumes.describe_volumes(node.name, volume_names),
-        archives=archives or (),
-        warnings=(
-            *references.find_ingress_address_warnings(cluster, node),
-            *registry.find_warnings(node, archives, nodes),
-        ),
-    )
+    all_archives = registry.list_archives(cluster.kube)
+    ingress_warnings = references.find_ingress_address_warnings(cluster, nodes)
+    inventories = {}
+    for node in nodes:
+        archives = None if all_archives is None else all_archives.get(node.name, [])
+        inventories[node.name] = AddOnInventory(
+            volumes=volumes.describe_volumes(node.name, volume_names.get(node.name, ())),
+            archives=tuple(archives or ()),
+            warnings=(
+                *ingress_warnings.get(node.name, ()),
+                *registry.find_warnings(node, archives, remaining_nodes),
+            ),
+        )
+    return inventories

@@ -131,28 +131,38 @@ NODE_LISTS = (
 )
 
 
-def find_ingress_address_warnings(cluster: ClusterContext, node: DepartingNode) -> list[Problem]:
-    """Return a warning if the control-plane ingress is reached at one of a node's addresses."""
-    name = node.name
+def find_ingress_address_warnings(
+    cluster: ClusterContext, nodes: Sequence[DepartingNode]
+) -> dict[str, list[Problem]]:
+    """Return a warning, by name, for a node at whose address the ingress is reached."""
     try:
         version = _find_metalk8s_version(cluster)
         if version is None or not releases.CONTROL_PLANE_INGRESS.exists(
             cluster.files.has_sls, version
         ):
-            return []
+            return {}
         external_ips = _read_ingress_addresses(cluster.kube)
     except ExpandError as error:
-        return [error.as_problem.prepend(f"cannot tell whether {name} has the ingress address: ")]
-    if not external_ips or external_ips[0] not in node.released_addresses:
-        return []
+        warning = error.as_problem.prepend("cannot tell which node has the ingress address: ")
+        return {node.name: [warning] for node in nodes}
+    return {
+        node.name: [_describe_ingress_address(cluster, node.name, external_ips[0], version)]
+        for node in nodes
+        if external_ips and external_ips[0] in node.released_addresses
+    }
+
+
+def _describe_ingress_address(
+    cluster: ClusterContext, name: str, address: str, version: str
+) -> Problem:
     hint = Hint(
-        f"{external_ips[0]}, the address of {name}, is the address of the control-plane ingress:"
+        f"{address}, the address of {name}, is the address of the control-plane ingress:"
         " the MetalK8s UI, Grafana and OIDC logins do not work without this node. To move it,"
         " follow 'Changing the Control Plane Ingress IP' in the MetalK8s documentation: change"
         " spec.controlPlane.ingress of the ClusterConfig main, and then run: ",
         _build_command(cluster, releases.CHANGE_INGRESS_ADDRESS, version),
     )
-    return [to_problem(hint)]
+    return to_problem(hint)
 
 
 def plan_list_updates(
@@ -173,11 +183,13 @@ def plan_list_updates(
     return updates
 
 
-def update_node_lists(removal: Operation, node: DepartingNode, kinds: Collection[str]) -> None:
+def update_node_lists(
+    removal: Operation, nodes: Sequence[DepartingNode], kinds: Collection[str]
+) -> None:
     """Take removed nodes out of the Kubernetes objects in which MetalK8s lists nodes.
 
     The objects are those in ``NODE_LISTS`` of the planned ``kinds``, and each is rewritten by a
-    MetalK8s orchestration. A note says if API servers still have the node as an etcd endpoint.
+    MetalK8s orchestration. A note says if API servers still have a node as an etcd endpoint.
     """
     cluster = removal.run.cluster
     version = _find_metalk8s_version(cluster)
@@ -188,8 +200,7 @@ def update_node_lists(removal: Operation, node: DepartingNode, kinds: Collection
             failure = _update_list(removal, node_list, version)
             if failure:
                 removal.problems.append(Problem("node-list-outdated", failure))
-    addresses = node.released_addresses
-    removal.notes += _describe_stale_etcd_endpoints(cluster, node.name, addresses, version)
+    removal.notes += _describe_stale_etcd_endpoints(cluster, nodes, version)
 
 
 def _update_list(removal: Operation, node_list: NodeList, version: str) -> Hint | None:
@@ -277,9 +288,9 @@ def _orchestrate(run: RunContext, sls: str, version: str) -> list[Problem]:
 
 
 def _describe_stale_etcd_endpoints(
-    cluster: ClusterContext, name: str, addresses: Collection[str], version: str
+    cluster: ClusterContext, removed: Sequence[DepartingNode], version: str
 ) -> list[Problem]:
-    """Return a note if API servers still have the removed node in their ``--etcd-servers`` flag.
+    """Return a note if API servers still have removed nodes in their ``--etcd-servers`` flag.
 
     The flag is not updated here. That would restart every API server, so the operator chooses the
     time.
@@ -287,20 +298,23 @@ def _describe_stale_etcd_endpoints(
     try:
         pods = cluster.kube.list_all(SYSTEM_PODS, {"labelSelector": "component=kube-apiserver"})
     except ExpandError as error:
-        return [
-            error.as_problem.prepend(f"the API servers may still list {name} as an etcd endpoint: ")
-        ]
-    nodes = []
+        return [error.as_problem.prepend("the API servers may still list removed etcd members: ")]
+    removed_names = {node.name for node in removed}
+    servers = []
+    listed: set[str] = set()
     for pod in cast("list[PodObject]", pods):
         pod_node = sanitize(pod["spec"].get("nodeName", ""))
-        lists_removed_node = any(host in addresses for host in _parse_etcd_hosts(pod))
-        # The mirror Pod of the removed node may outlive its Node for a minute.
-        if lists_removed_node and pod_node != name:
-            nodes.append(pod_node)
-    if not nodes:
+        hosts = _parse_etcd_hosts(pod)
+        stale = [node.name for node in removed if node.released_addresses.intersection(hosts)]
+        # The mirror Pod of a removed node may outlive its Node for a minute.
+        if stale and pod_node not in removed_names:
+            servers.append(pod_node)
+            listed.update(stale)
+    if not servers:
         return []
+    names = format_first_names(sorted(listed))
     hint = Hint(
-        f"the API servers of {format_first_names(nodes)} still list {name} in --etcd-servers."
+        f"the API servers of {format_first_names(servers)} still list {names} in --etcd-servers."
         " They use the other members, and updating the flag restarts them one after another."
         f" To update it, run: ",
         _build_command(cluster, releases.API_SERVERS, version),

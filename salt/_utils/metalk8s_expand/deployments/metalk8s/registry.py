@@ -39,12 +39,11 @@ ROLE_LABEL = roles.format_label_key(roles.REGISTRY)
 POLL_INTERVAL_S = 2.0
 
 
-def list_archives(kube: Kube, node: str) -> tuple[str, ...] | None:
-    """Return the sorted names of a node's archives.
+def list_archives(kube: Kube) -> dict[str, list[str]] | None:
+    """Return the sorted names of the archives, by node.
 
     Return None if RBAC forbids listing them. A cluster without MetalK8s's registry operator has
-    none. The objects of all nodes are fetched, but there is only one per archive and registry node,
-    so the response stays small in a large cluster.
+    none. There is only one per archive and registry node, so the response stays small.
     """
     try:
         archives = kube.list_all(ARCHIVES)
@@ -53,30 +52,34 @@ def list_archives(kube: Kube, node: str) -> tuple[str, ...] | None:
         if error.cause != FORBIDDEN:
             raise
         return None
-    names = []
-    for archive in archives:
+    names: dict[str, list[str]] = {}
+    for archive in sorted(archives, key=get_name):
         spec = archive.get("spec") or {}
-        if spec.get("nodeName") == node:
-            names.append(get_name(archive))
-    return tuple(sorted(names))
+        names.setdefault(spec.get("nodeName", ""), []).append(get_name(archive))
+    return names
+
+
+def _list_node_archives(kube: Kube, node: str) -> list[str] | None:
+    archives = list_archives(kube)
+    return None if archives is None else archives.get(node, [])
 
 
 def find_warnings(
-    node: DepartingNode, archives: Sequence[str] | None, nodes: Sequence[NodeObject]
+    node: DepartingNode, archives: Sequence[str] | None, remaining_nodes: Sequence[NodeObject]
 ) -> Iterator[Problem]:
     """Yield warnings about how the removal of a node affects the registry."""
     name = node.name
-    registry_nodes = [get_name(other) for other in nodes if ROLE_LABEL in get_labels(other)]
-    if archives is None and name in registry_nodes:
+    has_role = ROLE_LABEL in get_labels(node.node_obj or {})
+    if archives is None and has_role:
         hint = Hint(
             f"whether {name} leaves registry archives behind is unknown, because the master may not"
             " list them; to allow it, on the bootstrap node: ",
             Command(f"kubectl apply -f {locate_document('expand-rbac.yaml.j2')}"),
         )
         yield to_problem(hint)
-    if registry_nodes == [name]:
+    if has_role and not any(ROLE_LABEL in get_labels(other) for other in remaining_nodes):
         message = (
-            f"{name} is the last node with the role registry: without it, the registry has no copy"
+            f"no node with the role registry remains after {name}, so the registry has no copy"
             " of its archives and serves no image. Give the role to another node first"
         )
         yield Problem(current_notes.LAST_REGISTRY_CODE, message)
@@ -96,7 +99,7 @@ def leave_registry(
     if _remove_label(run, node.name):
         outcomes.append("label removed")
     yield from _wait_for_agent(run, node, archives, timeout_s)
-    remaining = list_archives(run.cluster.kube, node.name)
+    remaining = _list_node_archives(run.cluster.kube, node.name)
     if remaining:
         note = _describe_orphaned_archives(node.name, remaining)
         # The plan has the same warning if the node was already down.
@@ -130,7 +133,7 @@ def _wait_for_agent(
         run.ensure_not_stopped()
         if not _can_agent_run(kube.node(name), node.host_is_gone):
             return []
-        remaining = list_archives(kube, name)
+        remaining = _list_node_archives(kube, name)
         if remaining is None:
             # RBAC forbids listing the archives, so watch the agent's Pod instead. The registry
             # operator deletes it once the archives are gone.

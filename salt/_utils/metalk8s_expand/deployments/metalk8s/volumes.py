@@ -11,13 +11,14 @@ from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.hints import Command, Hint, chain_commands, join_hints
 from metalk8s_expand.platform.kubernetes.api import FORBIDDEN
 from metalk8s_expand.platform.kubernetes.client import Kube
+from metalk8s_expand.platform.kubernetes.metadata import get_name
 
 STORAGE_VOLUMES = "/apis/storage.metalk8s.scality.com/v1alpha1/volumes"
 RESOURCE = "volumes.storage.metalk8s.scality.com"
 
 
-def list_storage_volumes(kube: Kube, node: str) -> list[str]:
-    """Return the sorted names of the Volumes on a Node.
+def list_storage_volumes(kube: Kube) -> dict[str, list[str]]:
+    """Return the sorted names of the Volumes, by node.
 
     A cluster without the operator has none. Raises UnreachableError if the request fails.
     """
@@ -28,12 +29,11 @@ def list_storage_volumes(kube: Kube, node: str) -> list[str]:
             permission = f"allow the user of the master's kubeconfig to list {RESOURCE}"
             error.hint = join_hints([permission, error.hint])
         raise
-    names = []
-    for volume in volumes:
+    names: dict[str, list[str]] = {}
+    for volume in sorted(volumes, key=get_name):
         spec = volume.get("spec") or {}
-        if spec.get("nodeName") == node:
-            names.append(str(volume["metadata"]["name"]))
-    return sorted(names)
+        names.setdefault(spec.get("nodeName", ""), []).append(get_name(volume))
+    return names
 
 
 def describe_volumes(node: str, volumes: Sequence[str]) -> ManagedVolumes:

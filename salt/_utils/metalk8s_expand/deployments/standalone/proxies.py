@@ -7,7 +7,7 @@ uses the API servers that it knows, and skips any that were removed.
 from __future__ import annotations
 
 import logging
-from collections.abc import Container, Iterable, Mapping, Sequence
+from collections.abc import Collection, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -148,8 +148,8 @@ def select_reachable(cluster: ClusterContext, nodes: Iterable[NodeObject]) -> li
     return [name for name in ready if name in returns]
 
 
-def find_proxies_listing(cluster: ClusterContext, server: str) -> list[str]:
-    """Return the reachable standalone nodes whose proxy lists the API server of this node."""
+def find_proxies_listing(cluster: ClusterContext, masters: Collection[str]) -> list[str]:
+    """Return the reachable standalone nodes whose proxy lists one of these masters."""
     nodes = select_standalone_nodes(cluster, cluster.kube.nodes())
     ready = [get_name(node_obj) for node_obj in nodes if not health.find_ready_problems(node_obj)]
     if not ready:
@@ -158,5 +158,5 @@ def find_proxies_listing(cluster: ClusterContext, server: str) -> list[str]:
     return [
         name
         for name, servers in returns.items()
-        if isinstance(servers, Mapping) and server in servers
+        if isinstance(servers, Mapping) and not servers.keys().isdisjoint(masters)
     ]

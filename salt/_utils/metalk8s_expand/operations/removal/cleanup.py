@@ -1,48 +1,53 @@
-"""Plan and perform the changes to the rest of the cluster that follow a node's removal."""
+"""Plan and perform the changes to the rest of the cluster that follow a removal."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.deployments.cluster_wide import proxy_update
 from metalk8s_expand.deployments.cluster_wide.removal import plan_list_updates, update_node_lists
-from metalk8s_expand.operations.removal.operation import Removal
+from metalk8s_expand.operations.removal.operation import Batch
+from metalk8s_expand.operations.removal.planning.node_plan import NodePlan
 from metalk8s_expand.operations.removal.planning.plan import RemovalPlan
 from metalk8s_expand.runs.plans import UPDATE_PROXIES
 from metalk8s_expand.runs.reports.phases import PhaseName
 
 
 def add_pending_work(cluster: ClusterContext, settings: Settings, plan: RemovalPlan) -> RemovalPlan:
-    """Return the plan with its cleanup. If the node is gone, that is what an earlier run left."""
+    """Return the plan with its cleanup, including what earlier runs left of it."""
     if plan.blockers:
         return plan
     with cluster.cache_reads():
-        leaving = {plan.name: plan.roles} if plan.steps else {}
+        leaving = {node.name: node.roles for node in plan.leaving}
         work = plan_list_updates(cluster, settings, leaving)
-        proxies = proxy_update.select_for_removal(
-            cluster, settings, plan.name, plan.roles, is_leaving=bool(plan.steps)
-        )
-        proxies.discard(plan.name)
-        if proxies:
-            work[UPDATE_PROXIES] = sorted(proxies)
+        if proxies := _select_proxies(cluster, settings, plan.nodes):
+            work[UPDATE_PROXIES] = proxies
     return replace(plan, pending_work=work)
 
 
-def clean_up(removal: Removal) -> None:
-    """Do the plan's pending work."""
-    plan = removal.plan
-    with (
-        removal.phases.measure(PhaseName.REFERENCES),
-        removal.require("the update of the add-ons"),
-    ):
-        update_node_lists(removal, removal.departing_node, plan.pending_work)
-    with (
-        removal.phases.measure(PhaseName.PROXIES),
-        removal.require("the update of the API proxies"),
-    ):
-        planned = plan.pending_work.get(UPDATE_PROXIES, ())
-        was_master = bool(plan.steps) and roles.MASTER in plan.roles
-        proxy_update.update_after_removal(removal, plan.name, was_master, planned)
+def clean_up(batch: Batch, removed: Sequence[NodePlan]) -> None:
+    """Do the plan's pending work, once for all the nodes that have left."""
+    plan = batch.plan
+    with batch.phases.measure(PhaseName.REFERENCES), batch.require("the update of the add-ons"):
+        nodes = [node.inventory.as_departing_node(plan.request.options.force) for node in removed]
+        update_node_lists(batch, nodes, plan.pending_work)
+    with batch.phases.measure(PhaseName.PROXIES), batch.require("the update of the API proxies"):
+        if not plan.request.reuses_name:
+            proxy_update.note_declared_masters(batch, [node.name for node in removed if node.steps])
+        outdated = planned = plan.pending_work.get(UPDATE_PROXIES, [])
+        if planned and len(removed) < len(plan.nodes):
+            # A master that has stayed needs no update. Any node that has stayed has a proxy.
+            with batch.run.keep_alive():
+                outdated = _select_proxies(batch.run.cluster, batch.settings, removed)
+        proxy_update.update_after_removal(batch, outdated, planned)
+
+
+def _select_proxies(
+    cluster: ClusterContext, settings: Settings, nodes: Sequence[NodePlan]
+) -> list[str]:
+    leaving = {node.name: node.roles for node in nodes if node.steps}
+    gone = {node.name: node.roles for node in nodes if not node.steps}
+    return sorted(proxy_update.select_for_removal(cluster, settings, leaving, gone))

@@ -16,7 +16,6 @@ from metalk8s_expand.cluster.etcd.learner import GUARD_HINT
 from metalk8s_expand.cluster.etcd.members import Member
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.operations.removal.operation import Removal
-from metalk8s_expand.operations.removal.planning import discovery
 from metalk8s_expand.operations.removal.safety_checks import (
     CHECK_TIMEOUT_S,
     ensure_safe_to_continue,
@@ -76,9 +75,10 @@ def _request_transfer(
 ) -> Pending:
     """Ask the leader to step down, and return what to wait for next."""
     voters = quorum.list_healthy_voters(members)
-    candidates = [voter for voter in voters if voter.id != leader.id and voter.name]
+    departing = {leader.id, *removal.batch.departing_member_ids}
+    candidates = [voter for voter in voters if voter.id not in departing and voter.name]
     if not candidates:
-        return Pending([to_problem("no other voter is healthy")])
+        return Pending([to_problem("no remaining voter is healthy")])
     successor = max(candidates, key=lambda voter: voter.raft_index or 0)
     removal.run.lock.check()
     log.debug("transferring etcd leadership from %x to %x", leader.id, successor.id)
@@ -111,7 +111,7 @@ def remove_member(removal: Removal) -> Task[str]:
         quorum_size = quorum.compute_quorum(voter_count)
         voters = format_count(voter_count, "voter")
         note = f"etcd now has {voters}, and needs {quorum_size} for a quorum"
-        removal.notes.append(to_problem(note))
+        removal.batch.quorum_note = to_problem(note)
     return "removed"
 
 
@@ -171,7 +171,7 @@ def ensure_no_member(removal: Removal) -> Task[None]:
     known_ids = {member.id for member in removal.inventory.members}
 
     def attempt() -> bool | Pending:
-        inventory = discovery.refresh_control_plane(removal.run.cluster, removal.inventory)
+        inventory = removal.read_control_plane()
         members = [inventory.member] if inventory.member else []
         # A new member that has not started has no name, and perhaps an unexpected address.
         members += [member for member in inventory.unclaimed_members if member.id not in known_ids]
@@ -191,19 +191,19 @@ def ensure_no_member(removal: Removal) -> Task[None]:
 
 
 def save_snapshot(removal: Removal) -> None:
-    """Save an etcd snapshot as a backup, unless an earlier step of this removal has done so."""
-    if removal.snapshot is not None:
+    """Save an etcd snapshot as a backup, unless an earlier step of any node has done so."""
+    if removal.batch.snapshot is not None:
         return
     started = removal.run.clock.now()
     try:
-        removal.snapshot = removal.run.take_etcd_snapshot(removal.settings)
+        removal.batch.snapshot = removal.run.take_etcd_snapshot(removal.batch.settings)
     except PreflightError as error:
         # The exit code of PreflightError promises that nothing was changed, which is no longer so.
         raise DeployError(
             error.message, code="snapshot-failed", node=removal.name, hint=error.hint
         ) from error
-    if removal.snapshot is not None:
-        removal.phases.record(PhaseName.SNAPSHOT, started)
+    if removal.batch.snapshot is not None:
+        removal.batch.phases.record(PhaseName.SNAPSHOT, started)
 
 
 def _build_wait(removal: Removal, description: str, timeout_s: float, code: str) -> Wait:

@@ -1,10 +1,14 @@
-"""Tell the operator what remains to be done after a node's removal."""
+"""Tell the operator what remains to be done after a removal."""
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
+
 from metalk8s_expand.cluster.nodes import termination
-from metalk8s_expand.operations.removal.operation import Removal
+from metalk8s_expand.operations.removal.operation import Batch
 from metalk8s_expand.operations.removal.planning.credentials import build_credential_notes
+from metalk8s_expand.operations.removal.planning.node_plan import NodePlan
+from metalk8s_expand.platform.console.names import format_names
 from metalk8s_expand.platform.hints import (
     Hint,
     build_command,
@@ -14,32 +18,44 @@ from metalk8s_expand.runs.reports.report import NodeReport
 from metalk8s_expand.runs.steps import StepName
 
 
-def build_notes(removal: Removal, result: NodeReport) -> list[Problem]:
-    """Return the closing notes of a removal's report."""
-    name = removal.name
-    plan = removal.plan
-    if plan.is_empty:
-        return [] if plan.pending_work else [to_problem(f"{name} does not exist: nothing to do")]
-    if not result.ok:
-        return [_describe_failed_removal(removal, result)]
+def build_notes(batch: Batch, results: Mapping[str, NodeReport]) -> list[Problem]:
+    """Return the closing notes of a report. ``results`` has the nodes with steps, by name."""
+    plan = batch.plan
+    notes = [batch.quorum_note] if batch.quorum_note else []
+    for node in plan.leaving:
+        if not results[node.name].ok:
+            notes.append(_describe_failed_removal(node, results[node.name]))
+        elif node.host_abandoned:
+            files = node.inventory.host_files
+            notes += build_credential_notes(node.name, node.roles, files, plan.request.reuses_name)
+    if declared := [
+        node.name for node in plan.leaving if node.inventory.declared and results[node.name].ok
+    ]:
+        notes.append(_describe_declared(declared))
+    if not plan.pending_work and not plan.request.replacement:
+        gone = [node.name for node in plan.nodes if not node.steps]
+        notes += [to_problem(f"{name} does not exist: nothing to do") for name in gone]
+    return list(dict.fromkeys(notes))
 
-    notes = []
-    if plan.host_abandoned:
-        notes += build_credential_notes(name, plan.roles, removal.inventory.host_files)
-    if name in removal.settings.nodes:
-        hint = Hint(
-            f"the pillar still declares {name}; remove it there, or the next expand adds it again."
-            " To replace the host instead, update its address and SSH host key in the pillar, and"
-            f" run: ",
-            build_command("expand", name),
+
+def _describe_declared(names: Sequence[str]) -> Problem:
+    if len(names) > 1:
+        return to_problem(
+            f"the pillar still declares {format_names(names)}; remove them there, or the next"
+            " expand adds them again"
         )
-        notes.append(to_problem(hint))
-    return notes
+    [name] = names
+    hint = Hint(
+        f"the pillar still declares {name}; remove it there, or the next expand adds it again. To"
+        " replace the host instead, update its address and SSH host key in the pillar, and run: ",
+        build_command("expand", name),
+    )
+    return to_problem(hint)
 
 
-def _describe_failed_removal(removal: Removal, result: NodeReport) -> Problem:
+def _describe_failed_removal(node: NodePlan, result: NodeReport) -> Problem:
     """Describe the state in which a failed removal left the node, and how to continue."""
-    name = removal.name
+    name = node.name
     started_steps = {step.name for step in result.steps}
     if started_steps <= {StepName.GUARD}:
         return to_problem(f"this run has not changed {name}")
@@ -50,8 +66,8 @@ def _describe_failed_removal(removal: Removal, result: NodeReport) -> Problem:
         note = "is partly removed and stays cordoned; run the same command again to finish"
     problem = Problem("node-partly-removed", note, name, prefix=f"{name} ")
     # The deletion of a Node cannot be undone once it has started.
-    was_terminating = termination.is_terminating(removal.inventory.node)
+    was_terminating = termination.is_terminating(node.inventory.node)
     may_be_deleted = was_terminating or StepName.NODE in started_steps
-    if name in removal.settings.nodes and not may_be_deleted:
+    if node.inventory.declared and not may_be_deleted:
         return problem.extend(", or add the node again: ", build_command("expand", name))
     return problem

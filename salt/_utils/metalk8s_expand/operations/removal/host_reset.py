@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import logging
 from collections.abc import Mapping
+from functools import partial
 from typing import TypedDict, cast
 
 from metalk8s_expand.cluster.config import cluster_values
@@ -37,6 +38,7 @@ from metalk8s_expand.platform.remote import reset_host
 from metalk8s_expand.platform.salt.master import read_master_key
 from metalk8s_expand.platform.salt_calls.ssh import list_thin_directories
 from metalk8s_expand.platform.sanitize import sanitize, sanitize_json
+from metalk8s_expand.platform.ssh.process import run_on_all
 from metalk8s_expand.platform.ssh.scripts import run_script
 from metalk8s_expand.platform.ssh.target import Target
 
@@ -130,6 +132,22 @@ def build_target(cluster: ClusterContext, settings: Settings, node: NodeSpec) ->
     """Return the SSH connection settings for a node's host."""
     access = roster.build_settings(cluster.opts, settings)
     return roster.build_ssh_targets([node], access)[0]
+
+
+def inspect_hosts(
+    cluster: ClusterContext, settings: Settings, contacts: Mapping[str, NodeSpec | None]
+) -> dict[str, HostInventory]:
+    """Call ``inspect_host`` for several nodes at once, and return the results by name."""
+    inspect = partial(inspect_host, cluster, settings)
+    results = run_on_all([contact for contact in contacts.values() if contact], inspect)
+    hosts = {}
+    for name, contact in contacts.items():
+        result = results[contact.name] if contact else inspect(None)
+        if isinstance(result, UnreachableError):
+            # An unexpected error is no evidence that the host is off.
+            result = HostInventory(failure=result.message, hint=result.hint, responds=True)
+        hosts[name] = result
+    return hosts
 
 
 def inspect_host(

@@ -18,8 +18,9 @@ from metalk8s_expand.cluster.nodes.heartbeats import (
 from metalk8s_expand.platform.clock import (
     Clock,
     Pending,
+    Task,
     Wait,
-    retry_until,
+    retry,
 )
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.kubernetes.client import Kube
@@ -72,7 +73,7 @@ class KubeletMonitor:
         timeout = LEASE_DURATION_S if is_ready else RENEWAL_TIMEOUT_S
         return now - self._unchanged_since >= timeout
 
-    def wait_for_renewal(self) -> bool:
+    def wait_for_renewal(self) -> Task[bool]:
         """Return True as soon as the kubelet renews its Lease, or False once it counts as dead.
 
         After the first poll, requests that fail with a temporary error are retried.
@@ -97,4 +98,4 @@ class KubeletMonitor:
             node=self._name,
             code="kubelet-state-unknown",
         )
-        return retry_until(wait, poll, self._clock)
+        return (yield from retry(wait, poll, self._clock))

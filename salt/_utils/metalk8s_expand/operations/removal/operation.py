@@ -8,25 +8,65 @@ from functools import cached_property
 
 from metalk8s_expand.cluster.etcd.client import Etcd
 from metalk8s_expand.cluster.etcd.members import Member, find_by_node
-from metalk8s_expand.deployments.interface.departure import DepartingNode
+from metalk8s_expand.operations.removal.drain.api import list_attachments
 from metalk8s_expand.operations.removal.drain.blocked_pods import BlockedPod
 from metalk8s_expand.operations.removal.options import RemovalOptions
 from metalk8s_expand.operations.removal.planning import discovery
 from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
+from metalk8s_expand.operations.removal.planning.node_plan import NodePlan
 from metalk8s_expand.operations.removal.planning.plan import RemovalPlan
+from metalk8s_expand.operations.removal.request import RemovalRequest
+from metalk8s_expand.operations.removal.sharing import BackgroundCalls, SharedRead
 from metalk8s_expand.platform.errors import QuorumError
+from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.problems import Problem
+from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.operation import Operation
 from metalk8s_expand.runs.reports.phases import PhaseLog
 
+# How long all drains reuse one list of the cluster's Nodes, and one of its VolumeAttachments.
+MAX_NODES_AGE_S = 10.0
+MAX_ATTACHMENTS_AGE_S = 1.0
+
 
 @dataclass
-class Removal(Operation):
+class Batch(Operation):
+    """The state that all nodes of a removal share, including their results."""
+
+    plan: RemovalPlan = field(kw_only=True)
+    host_calls: BackgroundCalls = field(default_factory=BackgroundCalls)
+    # Whether the step ``guard`` has passed for any node.
+    has_passed_guard: bool = False
+    # The size of etcd after the last member that has left.
+    quorum_note: Problem | None = None
+
+    @cached_property
+    def phases(self) -> PhaseLog:
+        return PhaseLog(self.run.clock.now)
+
+    @cached_property
+    def remaining_nodes(self) -> SharedRead[list[NodeObject]]:
+        def list_nodes() -> list[NodeObject]:
+            return discovery.select_remaining(self.run.cluster.kube.nodes(), self.plan.request)
+
+        return SharedRead(list_nodes, self.run.clock, MAX_NODES_AGE_S)
+
+    @cached_property
+    def attachments(self) -> SharedRead[dict[str, list[str]]]:
+        kube = self.run.cluster.kube
+        return SharedRead(lambda: list_attachments(kube), self.run.clock, MAX_ATTACHMENTS_AGE_S)
+
+    @property
+    def departing_member_ids(self) -> set[int]:
+        return {node.inventory.member.id for node in self.plan.nodes if node.inventory.member}
+
+
+@dataclass
+class Removal:
     """The state of one node's removal while it runs. Every step function receives it."""
 
-    # What was known about the node at the start of the run.
-    inventory: NodeInventory = field(kw_only=True)
-    options: RemovalOptions = field(kw_only=True)
-    plan: RemovalPlan = field(kw_only=True)
+    batch: Batch
+    plan: NodePlan
     # The Pods that made the drain fail.
     blocked_pods: list[BlockedPod] = field(default_factory=list)
 
@@ -35,16 +75,30 @@ class Removal(Operation):
         return self.plan.name
 
     @property
-    def departing_node(self) -> DepartingNode:
-        return self.inventory.as_departing_node(self.options.force)
+    def run(self) -> RunContext:
+        return self.batch.run
 
-    @cached_property
-    def phases(self) -> PhaseLog:
-        return PhaseLog(self.run.clock.now)
+    @property
+    def request(self) -> RemovalRequest:
+        return self.batch.plan.request
+
+    @property
+    def options(self) -> RemovalOptions:
+        return self.request.options
+
+    @property
+    def inventory(self) -> NodeInventory:
+        """What was known about the node at the start of the run."""
+        return self.plan.inventory
+
+    def read_control_plane(self) -> NodeInventory:
+        """Return the inventory with the current etcd members and API servers."""
+        [inventory] = discovery.read_control_plane(self.run.cluster, self.request, [self.inventory])
+        return inventory
 
     def connect_to_etcd(self) -> Etcd:
         """Return an etcd client for the remaining nodes. Raises QuorumError without an endpoint."""
-        etcd = discovery.connect_to_remaining_members(self.run.cluster, self.name)
+        etcd = discovery.connect_to_remaining_members(self.run.cluster, self.request.names)
         if etcd is None:
             raise QuorumError(
                 "no reachable etcd member is known", code="etcd-unreachable", node=self.name

@@ -5,14 +5,18 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass, field
 
-from metalk8s_expand.cluster.config.settings import INVALID_ARGUMENTS_MESSAGE
+from metalk8s_expand.cluster.config.settings import (
+    INVALID_ARGUMENTS_MESSAGE,
+    Settings,
+    with_max_parallel,
+)
 from metalk8s_expand.operations.removal.drain.rules import AllowedLosses
 from metalk8s_expand.platform.errors import SettingsError
 from metalk8s_expand.platform.hints import Command, build_command
 from metalk8s_expand.platform.problems import (
     to_problem,
 )
-from metalk8s_expand.runs.options import RunOptions, collect_arguments, option
+from metalk8s_expand.runs.options import RunOptions, collect_arguments, option, parse_digest
 
 
 def _parse_timeout(name: str, value: object) -> float:
@@ -20,6 +24,10 @@ def _parse_timeout(name: str, value: object) -> float:
         problem = to_problem(f"{name} is {value!r}: use a number of seconds greater than 0")
         raise SettingsError(INVALID_ARGUMENTS_MESSAGE, code="invalid-argument", problems=[problem])
     return float(value)
+
+
+def _parse_max_parallel(_name: str, value: object) -> int:
+    return with_max_parallel(Settings(), value).max_parallel
 
 
 @dataclass(frozen=True)
@@ -30,6 +38,10 @@ class RemovalOptions(RunOptions):
     force: bool = False
     allowed: AllowedLosses = field(default_factory=AllowedLosses)
     drain_timeout_s: float = option(600.0, _parse_timeout)
+    # Overrides the pillar's ``max_parallel`` for this call.
+    max_parallel: int | None = option(None, _parse_max_parallel)
+    # Run only if the plan's digest starts with this.
+    plan: str | None = option(None, parse_digest, is_suggested=False)
 
     def build_command(self, node: str, **overrides: object) -> Command:
         """Return the command that removes ``node`` with these options, apart from ``wait_s``.

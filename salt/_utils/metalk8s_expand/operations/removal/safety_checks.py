@@ -6,10 +6,11 @@ can change the cluster whenever a step yields, so it must not yield between a ch
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 from metalk8s_expand.cluster.nodes.heartbeats import read_renewal
 from metalk8s_expand.deployments.cluster_wide import running_operations
 from metalk8s_expand.operations.removal.operation import Removal
-from metalk8s_expand.operations.removal.planning import discovery
 from metalk8s_expand.operations.removal.planning.blockers import find_control_plane_blockers
 from metalk8s_expand.platform.clock import (
     Pending,
@@ -27,11 +28,22 @@ from metalk8s_expand.platform.hints import (
 CHECK_TIMEOUT_S = 30.0
 
 
-def ensure_cluster_works_without_node(removal: Removal) -> Task[str]:
-    """Check that the Kubernetes API and etcd will keep working without the node.
+def guard(removal: Removal) -> Task[str]:
+    """Check, before any node is changed, that the cluster will work when this one has left."""
+    # For a worker, the result does not depend on the node.
+    if removal.inventory.is_control_plane or not removal.batch.has_passed_guard:
+        yield from ensure_cluster_works_without_node(removal, removal.plan.earlier_member_ids)
+    removal.batch.has_passed_guard = True
+    return "the rest of the cluster works without it"
 
-    The check is retried, so a transient failure does not stop the removal. Return a summary for the
-    report, or raise QuorumError if the check still fails after ``CHECK_TIMEOUT_S``.
+
+def ensure_cluster_works_without_node(
+    removal: Removal, earlier_member_ids: Collection[int] = ()
+) -> Task[None]:
+    """Check that the Kubernetes API and etcd will keep working without the node and these members.
+
+    The check is retried, so a transient failure does not stop the removal. Raise QuorumError if it
+    still fails after ``CHECK_TIMEOUT_S``.
     """
     wait = Wait(
         "the rest of the cluster to work without it",
@@ -43,12 +55,11 @@ def ensure_cluster_works_without_node(removal: Removal) -> Task[str]:
 
     def attempt() -> bool | Pending:
         removal.run.ensure_not_stopped()
-        inventory = discovery.refresh_control_plane(removal.run.cluster, removal.inventory)
+        inventory = removal.read_control_plane().without_members(earlier_member_ids)
         problems = [blocker.problem for blocker in find_control_plane_blockers(inventory)]
         return Pending(problems) if problems else True
 
     yield from retry(wait, attempt, removal.run.clock)
-    return "the rest of the cluster works without it"
 
 
 def ensure_safe_to_continue(removal: Removal) -> None:
@@ -79,6 +90,6 @@ def ensure_safe_to_continue(removal: Removal) -> None:
             code="node-is-alive",
             node=removal.name,
             hint=Hint(
-                "drain the node and wipe its host: ", removal.plan.build_command(force=False)
+                "drain the node and wipe its host: ", removal.request.build_command(force=False)
             ),
         )

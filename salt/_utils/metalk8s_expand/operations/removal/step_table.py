@@ -5,6 +5,8 @@ the removal is known to be unfinished, and no StatefulSet starts a second copy o
 
 The cluster can change while a removal runs, so a step may do the work of another: ``reset_host``
 drains the Node again if it was uncordoned, and deletes the minion key before it resets the host.
+
+For several nodes, ``planning/order.py`` moves the cordon ahead of ``leave_registry``.
 """
 
 from __future__ import annotations
@@ -17,7 +19,7 @@ REMOVAL_STEPS = (
     Step(
         name=StepName.GUARD,
         purpose="etcd keeps its quorum, and an API server remains",
-        run=safety_checks.ensure_cluster_works_without_node,
+        run=safety_checks.guard,
         reason_if_changed="the cluster must keep working without the node",
         changes=False,
     ),

@@ -7,6 +7,7 @@ did for the report. ``step_table.py`` lists these steps along with those from ot
 from __future__ import annotations
 
 import logging
+from functools import partial
 
 from metalk8s_expand.cluster.hosts import undeclared_nodes
 from metalk8s_expand.cluster.nodes import roles, termination
@@ -53,7 +54,8 @@ def leave_registry(removal: Removal) -> Task[str]:
     """Take the node out of the image registry. This may take as long as a drain."""
     archives = removal.inventory.add_ons.archives
     timeout_s = removal.options.drain_timeout_s
-    return add_ons.leave_registry(removal, removal.departing_node, archives, timeout_s)
+    node = removal.inventory.as_departing_node(removal.options.force)
+    return add_ons.leave_registry(removal.batch, node, archives, timeout_s)
 
 
 def stop_api_server(removal: Removal) -> Task[str]:
@@ -66,7 +68,7 @@ def stop_api_server(removal: Removal) -> Task[str]:
         etcd_steps.save_snapshot(removal)
     yield from ensure_cluster_works_without_node(removal)
     ensure_safe_to_continue(removal)
-    return _change_host(removal, host_reset.STOP_API_SERVER)
+    return (yield from _change_host(removal, host_reset.STOP_API_SERVER))
 
 
 def reset_host(removal: Removal) -> Task[str]:
@@ -81,7 +83,7 @@ def reset_host(removal: Removal) -> Task[str]:
     run_task(_vacate_host(removal), removal.run.clock)
     ensure_safe_to_continue(removal)
     removal.run.cluster.keys().delete(removal.name)
-    return _change_host(removal, host_reset.RESET)
+    return (yield from _change_host(removal, host_reset.RESET))
 
 
 def _vacate_host(removal: Removal) -> Task[None]:
@@ -104,7 +106,8 @@ def delete_minion_key(removal: Removal) -> str:
     name = removal.name
     ensure_safe_to_continue(removal)
     master_keys = removal.run.cluster.keys()
-    was_deleted = master_keys.delete(name)
+    # The reset has usually deleted the key, and each deletion lists the keys of all minions.
+    was_deleted = has_minion_key(removal) and master_keys.delete(name)
     if master_keys.public_key(name) is not None:
         raise ConflictError(
             "the key of its minion still exists after its deletion",
@@ -132,7 +135,11 @@ def delete_node(removal: Removal) -> Task[str]:
     kube = removal.run.cluster.kube
     name = removal.name
     ensure_safe_to_continue(removal)
-    if removal.plan.host_abandoned and removal.inventory.contact:
+    if (
+        removal.plan.host_abandoned
+        and removal.inventory.contact
+        and not removal.request.reuses_name
+    ):
         # Save the address, so that a later removal can reset the host if it comes back.
         undeclared_nodes.save_manifest(removal.run.cluster.opts, removal.inventory.contact)
     delete_record(kube, name)
@@ -170,7 +177,7 @@ def _wait_for_deletion(removal: Removal, uid: str) -> Task[None]:
     yield from poll_problems(wait, find_problems, removal.run.clock)
 
 
-def _change_host(removal: Removal, mode: str) -> str:
+def _change_host(removal: Removal, mode: str) -> Task[str]:
     """Run ``remote/reset_host.py`` on the node's host, and return a summary of its changes.
 
     ``mode`` is ``host_reset.STOP_API_SERVER`` or ``host_reset.RESET``. Anything that the script
@@ -181,10 +188,24 @@ def _change_host(removal: Removal, mode: str) -> str:
     report = removal.inventory.host_report
     assert contact is not None, "steps that change a host are only planned if it has responded"
     assert report is not None
-    with run.keep_alive():
-        changes, leftovers = host_reset.apply_action(
-            run.cluster, removal.settings, contact, mode, run.lock.epoch, report.identity
-        )
+    settings = removal.batch.settings
+    apply = partial(
+        host_reset.apply_action,
+        run.cluster,
+        settings,
+        contact,
+        mode,
+        run.lock.epoch,
+        report.identity,
+    )
+    if removal.request.single:
+        with run.keep_alive():
+            changes, leftovers = apply()
+    else:
+        # A host may hang for minutes, which must not use up the other nodes' timeouts.
+        changes, leftovers = yield from removal.batch.host_calls.call(apply)
     for leftover in leftovers:
-        removal.notes.append(to_problem(Hint(f"left on the host of {removal.name}: ", leftover)))
+        removal.batch.notes.append(
+            to_problem(Hint(f"left on the host of {removal.name}: ", leftover))
+        )
     return "; ".join(changes) or NOTHING_TO_DO

@@ -1,4 +1,4 @@
-"""Remove a node within an open run: ``prepare_removal``, and then ``execute_removal``.
+"""Remove nodes within an open run: ``prepare_removal``, and then ``execute_removal``.
 
 Each step reads the current state before it changes anything. Completed steps are not looked up in a
 saved list: after an interruption, the next run detects them from the state of the cluster.
@@ -6,7 +6,10 @@ saved list: after an interruption, the next run detects them from the state of t
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, replace
+from typing import Any
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
@@ -15,19 +18,21 @@ from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.deployments.cluster_wide import running_operations
 from metalk8s_expand.operations.removal import cleanup
 from metalk8s_expand.operations.removal.final_notes import build_notes
-from metalk8s_expand.operations.removal.operation import Removal
-from metalk8s_expand.operations.removal.options import RemovalOptions
+from metalk8s_expand.operations.removal.operation import Batch, Removal
 from metalk8s_expand.operations.removal.planning import planner
+from metalk8s_expand.operations.removal.planning.node_plan import NodePlan
 from metalk8s_expand.operations.removal.planning.plan import RemovalPlan
-from metalk8s_expand.operations.removal.step_table import REMOVAL_STEPS
-from metalk8s_expand.platform.clock import Clock, run_task
+from metalk8s_expand.operations.removal.request import RemovalRequest
+from metalk8s_expand.operations.removal.scheduler import schedule
+from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import raise_if_error
-from metalk8s_expand.platform.hints import Hint
 from metalk8s_expand.platform.problems import (
     to_problem,
 )
+from metalk8s_expand.platform.salt import cache
 from metalk8s_expand.runs import orphaned_jobs
 from metalk8s_expand.runs.context import RunContext
+from metalk8s_expand.runs.journal.record import REMOVAL_STARTED
 from metalk8s_expand.runs.plans import find_plan_change
 from metalk8s_expand.runs.reports.phases import PhaseName
 from metalk8s_expand.runs.reports.report import NodeReport
@@ -35,113 +40,160 @@ from metalk8s_expand.runs.reports.schema import ClusterStateData
 from metalk8s_expand.runs.reports.storage import read_cluster_state
 from metalk8s_expand.runs.result import OperationResult, ReportDetails
 
+PLAN_KIND = "removal"
+
 
 @dataclass(frozen=True)
 class PreparedRemoval:
     """A removal that has passed its checks, and has not run a step yet."""
 
-    removal: Removal
+    batch: Batch
     cluster_before: ClusterStateData | None
+
+    @property
+    def plan(self) -> RemovalPlan:
+        return self.batch.plan
 
 
 def preview_removal(
-    cluster: ClusterContext, settings: Settings, node: str, options: RemovalOptions, clock: Clock
+    cluster: ClusterContext, settings: Settings, request: RemovalRequest, clock: Clock
 ) -> RemovalPlan:
     """Plan a removal without taking the lock."""
-    plan = planner.preview(cluster, settings, node, options, clock)
+    plan = planner.preview(cluster, settings, request, clock)
     return cleanup.add_pending_work(cluster, settings, plan)
+
+
+def save_plan(opts: Mapping[str, Any], plan: RemovalPlan) -> None:
+    """Store a previewed plan, so that a run with its digest can list what has changed since."""
+    # The digest alone is enough to detect a change, so a full disk must not fail the preview.
+    with suppress(OSError):
+        cache.save_plan(opts, plan.as_dict(), PLAN_KIND)
+
+
+def ensure_approved(
+    opts: Mapping[str, Any], plan: RemovalPlan, confirmed_plan: RemovalPlan | None = None
+) -> None:
+    """Raise ConflictError if the operator has approved another plan, at the prompt or by digest."""
+    request = plan.request
+    # The digest of a replacement covers more than its removal.
+    digest = None if request.replacement else request.options.plan
+    approved: Mapping[str, Any] | None = None
+    if confirmed_plan:
+        digest, approved = confirmed_plan.digest, confirmed_plan.as_dict()
+    elif digest:
+        approved = cache.load_plan(opts, digest, PLAN_KIND)
+    raise_if_error(find_plan_change(plan, digest, approved, request.single))
 
 
 def prepare_removal(
     run: RunContext,
     settings: Settings,
-    node: str,
-    options: RemovalOptions,
+    request: RemovalRequest,
     confirmed_plan: RemovalPlan | None = None,
 ) -> PreparedRemoval:
     """Plan the removal. Raise if it must not start, or if it differs from ``confirmed_plan``.
 
-    Nothing is changed, except that the jobs of earlier runs on the node are killed.
+    Nothing is changed, except that the jobs of earlier runs on the nodes are killed.
     """
     started = run.clock.now()
     with run.keep_alive(interruptible=True):
         cluster_before = read_cluster_state(run.cluster)
-    removal = _plan_and_check(run, settings, node, options, confirmed_plan)
-    if node in run.busy:
-        # The job keeps changing the node, and perhaps etcd, until it is killed, so plan again
-        # afterward.
-        note = Hint("the removal stopped a job of an earlier run: ", run.busy[node])
-        orphaned_jobs.kill_jobs(run, node)
-        removal = _plan_and_check(run, settings, node, options, confirmed_plan)
-        removal.notes.append(to_problem(note))
-    removal.phases.record(PhaseName.PLANNING, started)
-    return PreparedRemoval(removal, cluster_before)
+    plan = _plan_and_check(run, settings, request, confirmed_plan)
+    busy = [name for name in request.names if name in run.busy and not request.is_cleanup_only]
+    notes = []
+    for name in busy:
+        notes.append(to_problem(f"the removal stopped a job of an earlier run: {run.busy[name]}"))
+        orphaned_jobs.kill_jobs(run, name)
+    if busy:
+        # The jobs kept changing the nodes, and perhaps etcd, until they were killed.
+        plan = _plan_and_check(run, settings, request, confirmed_plan)
+    batch = Batch(run, settings, notes=notes, plan=plan)
+    batch.phases.record(PhaseName.PLANNING, started)
+    return PreparedRemoval(batch, cluster_before)
 
 
 def execute_removal(prepared: PreparedRemoval) -> OperationResult:
     """Run the steps of ``step_table``, and clean up. Errors are part of the result."""
-    removal = prepared.removal
-    run = removal.run
-    plan = removal.plan
+    batch = prepared.batch
+    plan = batch.plan
+    single = plan.request.single
+    assert plan.request.arriving is None, "the quorum must not depend on a future member"
     for warning in plan.warnings:
-        run.progress(removal.name, "warning", warning)
-    removal.notes += plan.warnings
+        batch.run.progress(single or "", "warning", warning)
+    batch.notes += plan.warnings
+    if not single:
+        batch.run.progress.set_node_count(len(plan.leaving))
 
-    node_report = _run_steps(removal)
+    removals = [Removal(batch, node) for node in plan.leaving]
+    schedule(batch, removals)
 
-    removal.notes += build_notes(removal, node_report)
+    results = {node.name: _build_node_report(batch, node) for node in plan.leaving}
+    batch.notes += build_notes(batch, results)
+    removed = [node for node in plan.nodes if not node.steps or results[node.name].ok]
+    if removed:
+        cleanup.clean_up(batch, removed)
+    for node in removed:
+        _forget_node(batch.run, plan.request, node)
+
     details: ReportDetails = {
         "plan": plan.as_dict(),
-        "blocked_pods": [pod.as_dict() for pod in removal.blocked_pods],
+        "blocked_pods": [pod.as_dict() for removal in removals for pod in removal.blocked_pods],
     }
-    if node_report.ok:
-        cleanup.clean_up(removal)
-        # Until now, a killed run needed this record to be resumed for an undeclared node.
-        run.journal.clear_unfinished(removal.name)
-        details["removed"] = removal.name
-    report = removal.build_report(() if plan.is_empty else (node_report,))
-    is_unchanged = plan.is_empty and not plan.pending_work
+    if not single:
+        details["removed_nodes"] = [node.name for node in removed]
+    elif removed:
+        details["removed"] = single
+    report = batch.build_report(list(results.values()))
     return OperationResult(
-        report, is_unchanged, removal.phases.as_list(), details, prepared.cluster_before
+        report, not plan.has_work, batch.phases.as_list(), details, prepared.cluster_before
     )
 
 
 def _plan_and_check(
     run: RunContext,
     settings: Settings,
-    node: str,
-    options: RemovalOptions,
-    confirmed_plan: RemovalPlan | None,
-) -> Removal:
+    request: RemovalRequest,
+    confirmed_plan: RemovalPlan | None = None,
+) -> RemovalPlan:
     """Plan the removal without changing anything. Raise an error if it must not go ahead."""
     with run.keep_alive(interruptible=True):
         running_operations.ensure_none_running(run.cluster, run.earlier_jobs)
-        run.progress(node, "plan", "inspecting the cluster and the host")
-        inventory, plan = planner.discover_and_plan(run.cluster, settings, node, options, run.clock)
+        if not request.is_cleanup_only:
+            hosts = "the host" if request.single else f"{len(request.names)} hosts"
+            run.progress(request.single or "", "plan", f"inspecting the cluster and {hosts}")
+        plan = planner.discover_and_plan(run.cluster, settings, request, run.clock)
         plan = cleanup.add_pending_work(run.cluster, settings, plan)
-        if roles.ETCD in plan.roles and not plan.is_empty:
-            raise_if_error(orphaned_jobs.find_membership_conflict(run, node))
+        _ensure_no_membership_conflict(run, plan)
     raise_if_error(plan.rejection)
-    if confirmed_plan:
-        change = find_plan_change(plan, confirmed_plan.digest, confirmed_plan.as_dict(), node)
-        raise_if_error(change)
-    return Removal(run, settings, inventory=inventory, options=options, plan=plan)
+    ensure_approved(run.cluster.opts, plan, confirmed_plan)
+    return plan
 
 
-def _run_steps(removal: Removal) -> NodeReport:
-    """Run the removal's steps in order until one fails, and return the node's result.
+def _ensure_no_membership_conflict(run: RunContext, plan: RemovalPlan) -> None:
+    # The jobs on the departing nodes are killed before any member is removed.
+    other_jobs = {name: job for name, job in run.busy.items() if name not in plan.request.names}
+    for node in plan.nodes:
+        if roles.ETCD in node.roles and (node.steps or node.blockers):
+            raise_if_error(
+                orphaned_jobs.find_membership_conflict(replace(run, busy=other_jobs), node.name)
+            )
 
-    The result is also written to the journal. After a success in which the host was reached, any
-    file in which an earlier run saved the host's address is deleted.
-    """
-    name = removal.name
-    if not removal.plan.is_empty:
-        task = removal.run_steps(name, REMOVAL_STEPS, removal, is_planned=removal.plan.has_step)
-        run_task(task, removal.run.clock)
-    planned_steps = tuple(step.name for step in removal.plan.steps)
-    report = replace(removal.build_node_report(name), planned_steps=planned_steps)
-    if report.ok and removal.inventory.host_report:
-        undeclared_nodes.delete_manifest(removal.run.cluster.opts, name)
-    error_message = report.error["message"] if report.error else ""
-    removal.run.journal.node_finished(name, error_message)
-    return report
+
+def _build_node_report(batch: Batch, node: NodePlan) -> NodeReport:
+    planned_steps = tuple(step.name for step in node.steps)
+    return replace(batch.build_node_report(node.name), planned_steps=planned_steps)
+
+
+def _forget_node(run: RunContext, request: RemovalRequest, node: NodePlan) -> None:
+    """Delete the records with which a killed run would have been resumed for an undeclared node."""
+    if node.inventory.host_report:
+        undeclared_nodes.delete_manifest(run.cluster.opts, node.name)
+    if request.replacement and not request.reuses_name:
+        # The replacement is not complete, so a later run may still need to recognize the old name.
+        return
+    # After the old node has gone, any other entry is about the deployment of its replacement.
+    if (
+        not request.is_cleanup_only
+        or run.journal.record.unfinished.get(node.name) == REMOVAL_STARTED
+    ):
+        run.journal.clear_unfinished(node.name)

@@ -120,17 +120,18 @@ def load_report(path: Path) -> dict[str, Any] | None:
     return report if isinstance(report, dict) else None
 
 
-def save_plan(opts: Mapping[str, Any], plan: Mapping[str, Any]) -> Path:
+def save_plan(opts: Mapping[str, Any], plan: Mapping[str, Any], kind: str = "plan") -> Path:
     """Store a plan as JSON, and return the file's path.
 
-    The file is named after ``plan["digest"]``. Only the newest ``MAX_STORED_PLANS`` plans are kept.
+    The file is named after ``plan["digest"]`` and ``kind``, so that a command never loads another
+    command's plan. Only the newest ``MAX_STORED_PLANS`` plans of each kind are kept.
     """
     path = _write(
-        ensure_directory(opts) / f"plan-{plan['digest']}.json",
+        ensure_directory(opts) / f"{kind}-{plan['digest']}.json",
         json.dumps(plan, sort_keys=True, default=str),
     )
     newest = sorted(
-        ensure_directory(opts).glob("plan-*.json"),
+        ensure_directory(opts).glob(f"{kind}-*.json"),
         key=lambda file: file.stat().st_mtime,
         reverse=True,
     )
@@ -139,7 +140,7 @@ def save_plan(opts: Mapping[str, Any], plan: Mapping[str, Any]) -> Path:
     return path
 
 
-def load_plan(opts: Mapping[str, Any], digest: str) -> dict[str, Any] | None:
+def load_plan(opts: Mapping[str, Any], digest: str, kind: str = "plan") -> dict[str, Any] | None:
     """Return the plan that ``save_plan`` stored under this digest.
 
     ``digest`` may be abbreviated, like a Git commit ID. Returns None if no plan or several plans
@@ -147,7 +148,7 @@ def load_plan(opts: Mapping[str, Any], digest: str) -> dict[str, Any] | None:
     """
     if not digest.isalnum():
         return None
-    matches = list(ensure_directory(opts).glob(f"plan-{digest}*.json"))
+    matches = list(ensure_directory(opts).glob(f"{kind}-{digest}*.json"))
     # An unreadable plan counts as missing. The caller can still compare the digest alone.
     return load_report(matches[0]) if len(matches) == 1 else None
 

@@ -35,7 +35,7 @@ def test_remove_node_dry_run_returns_steps(make_runner: MakeRunner) -> None:
     inventory = NodeInventory(
         "w-1", key_directory="minions", host=HostInventory(report), master_key="key"
     )
-    with mock.patch.object(discovery, "discover_node", return_value=inventory):
+    with mock.patch.object(discovery, "discover_nodes", return_value=[inventory]):
         runner = make_runner(node("w-1"))
         assert [step["name"] for step in runner.remove_node("w-1", dry_run=True)["steps"]] == [
             "guard",
@@ -49,7 +49,7 @@ def test_remove_node_dry_run_returns_steps(make_runner: MakeRunner) -> None:
 
 
 def test_refused_removal_has_the_same_exit_code_as_dry_run(make_runner: MakeRunner) -> None:
-    with mock.patch.object(discovery, "discover_node", return_value=NodeInventory("w-9")):
+    with mock.patch.object(discovery, "discover_nodes", return_value=[NodeInventory("w-9")]):
         runner = make_runner(node("w-1"))
         preview = runner.remove_node("w-9", dry_run=True)
         assert preview["refused"]
@@ -73,7 +73,7 @@ def test_remove_node_holds_the_lock(make_runner: MakeRunner) -> None:
     acquire(runner.cluster.leases(), describe_this_process("other", "expand"), clock=runner.clock)
     with (
         mock.patch.object(
-            discovery, "discover_node", lambda *_: pytest.fail("discovery must not start")
+            discovery, "discover_nodes", lambda *_: pytest.fail("discovery must not start")
         ),
         pytest.raises(LockedError),
     ):

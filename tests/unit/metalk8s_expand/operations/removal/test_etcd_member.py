@@ -47,7 +47,7 @@ def test_unhealthy_voter_never_becomes_leader(etcd: FakeEtcd) -> None:
 
 def test_leadership_without_candidate_is_refused(etcd: FakeEtcd) -> None:
     etcd.listed = {1: voter(1), 2: voter(2, False)}
-    with pytest.raises(QuorumError, match="no other voter is healthy"):
+    with pytest.raises(QuorumError, match="no remaining voter is healthy"):
         moved(etcd)
 
 

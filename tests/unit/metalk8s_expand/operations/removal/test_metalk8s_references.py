@@ -99,6 +99,13 @@ def test_both_lists_are_updated_once(cluster: Metalk8s) -> None:
     assert max(cluster.threads_at_start) <= threads, "Salt forks, which is unsafe with threads"
 
 
+def test_both_lists_are_updated_once_for_several_nodes(cluster: Metalk8s) -> None:
+    report = cluster.remove("cp-1,w-1")
+
+    assert report["retcode"] == 0
+    assert cluster.started == [(INGRESS, SALTENV), (PEERS, SALTENV)]
+
+
 def test_report_has_the_time_of_the_updates(cluster: Metalk8s) -> None:
     def update_slowly(*arguments: Any) -> list[str]:
         cluster.clock.sleep(4)

@@ -25,6 +25,7 @@ from metalk8s_expand.operations.removal.planning.credentials import (
 from metalk8s_expand.operations.removal.planning.inventory import HostInventory, NodeInventory
 from metalk8s_expand.operations.removal.planning.plan import RemovalPlan
 from metalk8s_expand.operations.removal.planning.render import render_removal_plan
+from metalk8s_expand.operations.removal.request import RemovalRequest
 from metalk8s_expand.operations.removal.step_table import REMOVAL_STEPS
 from metalk8s_expand.platform.console.text import render_text
 from metalk8s_expand.runs.steps import StepName
@@ -100,11 +101,13 @@ def with_volumes(*names: str) -> AddOnInventory:
 
 
 def step_names(plan: RemovalPlan) -> list[str]:
-    return [step.name for step in plan.steps]
+    return [step.name for step in plan.nodes[0].steps]
 
 
 def build_plan(inventory: NodeInventory, options: RemovalOptions | None = None) -> RemovalPlan:
-    return build_removal_plan(inventory, options or RemovalOptions())
+    return build_removal_plan(
+        [inventory], RemovalRequest((inventory.name,), options or RemovalOptions())
+    )
 
 
 CONTROL_PLANE_STEPS = [
@@ -119,7 +122,7 @@ def test_plan_of_etcd_leader_has_every_step_in_order() -> None:
     assert step_names(plan) == CONTROL_PLANE_STEPS
     assert step_names(plan)[0] == "guard"
     assert step_names(plan)[-1] == "node"
-    assert all(step.reason for step in plan.steps)
+    assert all(step.reason for step in plan.nodes[0].steps)
 
 
 def test_plan_of_worker_has_no_etcd_steps() -> None:
@@ -172,7 +175,7 @@ DECLARED = NodeSpec("w-1", "2", ("node",), (), address="192.0.2.9")
 def test_plan_of_absent_node_is_empty(gone: NodeInventory) -> None:
     for options in (RemovalOptions(), FORCE):
         plan = build_plan(gone, options)
-        assert plan.is_empty
+        assert (plan.has_work, plan.blockers) == (False, ())
         assert "Nothing to do" in render_text(render_removal_plan(plan.as_dict()))
 
 
@@ -195,7 +198,7 @@ def test_volumes_of_the_storage_operator_are_named_unless_the_operator_allows_th
     assert "the Volumes data-1, data-2 on its disks" in blocker.problem.text
     assert "volumes=True" in blocker.problem.text
     allowed = build_plan(inventory, RemovalOptions(allowed=AllowedLosses(volumes=True)))
-    assert allowed.steps == build_plan(worker()).steps
+    assert allowed.nodes[0].steps == build_plan(worker()).nodes[0].steps
 
 
 def test_volumes_of_a_dead_node_are_named_also_with_force() -> None:
@@ -203,19 +206,19 @@ def test_volumes_of_a_dead_node_are_named_also_with_force() -> None:
         BlockerCode.OPERATOR_VOLUMES
     ]
     both = RemovalOptions(force=True, allowed=AllowedLosses(volumes=True))
-    assert build_plan(powered_off(add_ons=with_volumes("data-1")), both).steps
+    assert build_plan(powered_off(add_ons=with_volumes("data-1")), both).nodes[0].steps
 
 
 def test_volumes_of_a_removed_node_block_nothing() -> None:
     gone = NodeInventory("w-1", declared=DECLARED, host=UNREACHABLE, add_ons=with_volumes("data-1"))
-    assert build_plan(gone).is_empty
+    assert (build_plan(gone).has_work, build_plan(gone).blockers) == (False, ())
 
 
 def blocker_codes(
     inventory: NodeInventory, options: RemovalOptions | None = None
 ) -> list[BlockerCode]:
     plan = build_plan(inventory, options)
-    assert not (plan.blockers and plan.steps)
+    assert not (plan.blockers and plan.nodes[0].steps)
     return [blocker.code for blocker in plan.blockers]
 
 
@@ -345,7 +348,9 @@ def test_plan_shows_refusal_of_guard_with_tolerance() -> None:
 
 def test_plan_of_control_plane_node_fits_on_one_screen_and_ends_with_its_command() -> None:
     plan = build_plan(control_plane(members=FIVE_VOTERS))
-    lines = render_text(render_removal_plan(plan.as_dict(), plan.build_command())).splitlines()
+    lines = render_text(
+        render_removal_plan(plan.as_dict(), plan.request.build_command())
+    ).splitlines()
     assert len(lines) <= 24
     assert "member remove its etcd member" in [" ".join(line.split()) for line in lines]
     assert lines[-1] == "To apply it: salt-run metalk8s_expand.remove_node cp-1"
@@ -371,7 +376,7 @@ def test_refusal_for_pods_shows_guard_that_agrees() -> None:
 
 def test_plan_with_force_does_not_contact_dead_host() -> None:
     plan = build_plan(powered_off(pods=(pod("b", "", EMPTY),)), FORCE)
-    assert (step_names(plan), plan.host_abandoned) == (
+    assert (step_names(plan), plan.nodes[0].host_abandoned) == (
         ["guard", "cordon", "member", "key", "node"],
         True,
     )
@@ -380,7 +385,7 @@ def test_plan_with_force_does_not_contact_dead_host() -> None:
 def test_blank_host_of_same_machine_needs_no_force() -> None:
     for options in (RemovalOptions(), FORCE):
         plan = build_plan(powered_off(host=inspected(BLANK), pods=(pod("b", "", EMPTY),)), options)
-        assert (step_names(plan), plan.host_abandoned) == (
+        assert (step_names(plan), plan.nodes[0].host_abandoned) == (
             ["guard", "cordon", "member", "key", "node"],
             False,
         )
@@ -388,7 +393,7 @@ def test_blank_host_of_same_machine_needs_no_force() -> None:
 
 def test_new_machine_at_address_of_dead_host_is_not_contacted() -> None:
     plan = build_plan(powered_off(host=inspected(BLANK, machine_id="new")), FORCE)
-    assert (step_names(plan), plan.host_abandoned) == (
+    assert (step_names(plan), plan.nodes[0].host_abandoned) == (
         ["guard", "cordon", "member", "key", "node"],
         True,
     )

@@ -146,3 +146,17 @@ def test_other_role_labels_need_no_step(cluster: RemovalCluster) -> None:
 
     assert report["ok"]
     assert STEP not in step_names(report)
+
+
+def test_stuck_agent_does_not_hold_up_other_nodes(registry: RemovalCluster) -> None:
+    registry.add_node("w-2", "node", "registry")
+    del labels(registry, "boot")[LABEL]
+
+    report = registry.remove("w-1,w-2", drain_timeout_s=20)
+
+    stuck, other = report["nodes"]
+    assert [step["name"] for step in stuck["steps"]] == ["guard", "cordon", STEP]
+    assert stuck["planned_steps"][:3] == ["guard", "cordon", STEP]
+    assert report["removed_nodes"] == ["w-2"]
+    assert other["steps"][-1]["started"] < stuck["steps"][-1]["started"] + 20
+    assert "last-registry-node" in [each["code"] for each in report["plan"]["warning_details"]]

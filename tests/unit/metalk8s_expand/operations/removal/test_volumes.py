@@ -220,3 +220,14 @@ class TestStorageOperator:
         assert error["retcode"] == 4
         assert "to list volumes.storage.metalk8s.scality.com; see the role" in error["hint"]
         assert cluster.changes == []
+
+
+def test_volume_that_only_departing_nodes_serve_blocks_them(cluster):
+    add_volume(cluster, label(HOSTNAME, "In", "w-1", "cp-1"))
+    cluster.kube.put_pod(pod("db", "StatefulSet", CLAIM), "w-1")
+    assert refusal_codes(cluster) == []
+
+    plan = cluster.remove("w-1,cp-1", dry_run=True)
+
+    assert plan["refusal_codes"] == ["pods", "local-volumes", "local-volumes"]
+    assert cluster.run(plan["next_command"])["retcode"] == 0

@@ -115,16 +115,15 @@ def compute_grace_left_s(pod: PodObject, now: float) -> float:
     return parse_timestamp(pod["metadata"]["deletionTimestamp"]) - now
 
 
-def list_attachments(kube: Kube, node: str) -> list[str]:
-    """Return the PersistentVolume names of the volumes that are still attached to a Node."""
-    volumes = []
+def list_attachments(kube: Kube) -> dict[str, list[str]]:
+    """Return the names of the attached PersistentVolumes, by node. The API cannot select one."""
+    volumes: dict[str, list[str]] = {}
     for attachment in kube.list_all(ATTACHMENTS):
         spec = attachment.get("spec") or {}
-        if spec.get("nodeName") == node:
-            source = spec.get("source") or {}
-            volume = source.get("persistentVolumeName")
-            volumes.append(str(volume or "a volume without a name"))
-    return sorted(volumes)
+        source = spec.get("source") or {}
+        volume = str(source.get("persistentVolumeName") or "a volume without a name")
+        volumes.setdefault(spec.get("nodeName", ""), []).append(volume)
+    return volumes
 
 
 def list_persistent_volumes(kube: Kube) -> list[PersistentVolumeObject]:

@@ -1,10 +1,11 @@
-"""Predict which of a node's Pods no other node can take.
+"""Predict which Pods of the departing nodes no remaining node can take.
 
 This is an estimate. It ignores Pod affinity, topology spread, host ports and preemption.
 """
 
 from __future__ import annotations
 
+import json
 import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -16,8 +17,8 @@ from metalk8s_expand.operations.removal.drain import rules
 from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_metadata, get_name
 from metalk8s_expand.platform.kubernetes.types import Container, NodeObject, PodObject, PodSpec
 
-# The Pods of only this many Nodes are read, so that the cost does not grow with the cluster. Any
-# further Node is assumed to be empty.
+# The Pods of only this many Nodes are read for each departing node, so that the cost does not grow
+# with the cluster. Any further Node is assumed to be empty.
 MAX_NODES_TO_READ = 30
 
 CAUSES = {
@@ -43,7 +44,7 @@ class UnschedulablePod(TypedDict):
 
 
 def find_unschedulable(
-    pods: Iterable[PodObject],
+    pods: Sequence[PodObject],
     other_nodes: Sequence[NodeObject],
     list_pods: Callable[[str], Iterable[PodObject]],
 ) -> tuple[UnschedulablePod, ...]:
@@ -52,31 +53,28 @@ def find_unschedulable(
     ``list_pods`` returns the Pods on the Node with a given name.
     """
     loads: dict[str, _NodeLoad] = {}
+    sources = {(pod.get("spec") or {}).get("nodeName") for pod in pods}
+
+    def read_load(node: NodeObject) -> _NodeLoad:
+        name = get_name(node)
+        if name not in loads:
+            may_read = len(loads) < MAX_NODES_TO_READ * len(sources)
+            loads[name] = _NodeLoad(node, list_pods(name) if may_read else ())
+        return loads[name]
 
     def place(pod: PodObject, nodes: Sequence[NodeObject]) -> str | None:
         if not nodes:
             matches = (selectors.selects_node(pod.get("spec") or {}, node) for node in other_nodes)
             return "taints" if any(matches) else "node-selector"
-        cause = "anti-affinity"
-        for node in nodes:
-            name = get_name(node)
-            if name not in loads:
-                may_read = len(loads) < MAX_NODES_TO_READ
-                loads[name] = _NodeLoad(node, list_pods(name) if may_read else ())
-            if loads[name].repels(pod):
-                continue
-            if loads[name].has_room_for(pod):
-                loads[name].add(pod)
+        requests = _compute_requests(pod)
+        for load in map(read_load, nodes):
+            if load.has_room_for(requests) and not load.repels(pod):
+                load.add(pod)
                 return None
-            cause = "resources"
-        return cause
+        is_repelled = all(read_load(node).repels(pod) for node in nodes)
+        return "anti-affinity" if is_repelled else "resources"
 
-    ready_nodes = [node for node in other_nodes if not health.find_ready_problems(node)]
-    choices = [
-        (pod, [node for node in ready_nodes if _admits(node, pod)])
-        for pod in pods
-        if rules.will_be_replaced(pod)
-    ]
+    choices = _list_choices(filter(rules.will_be_replaced, pods), other_nodes)
     # Pods with few choices go first, so that other Pods do not take their room.
     choices.sort(key=lambda choice: len(choice[1]))
     return tuple(
@@ -84,6 +82,23 @@ def find_unschedulable(
         for pod, nodes in choices
         if (cause := place(pod, nodes))
     )
+
+
+def _list_choices(
+    pods: Iterable[PodObject], nodes: Sequence[NodeObject]
+) -> list[tuple[PodObject, list[NodeObject]]]:
+    """Pair each Pod with the Nodes that admit it. Pods with equal constraints share one search."""
+    ready_nodes = [node for node in nodes if not health.find_ready_problems(node)]
+    admitting: dict[str, list[NodeObject]] = {}
+    choices = []
+    for pod in pods:
+        spec = pod.get("spec") or {}
+        node_affinity = (spec.get("affinity") or {}).get("nodeAffinity")
+        constraints = json.dumps([spec.get("nodeSelector"), node_affinity, spec.get("tolerations")])
+        if constraints not in admitting:
+            admitting[constraints] = [node for node in ready_nodes if _admits(node, pod)]
+        choices.append((pod, admitting[constraints]))
+    return choices
 
 
 def _admits(node: NodeObject, pod: PodObject) -> bool:
@@ -109,8 +124,8 @@ class _NodeLoad:
         self._pods.append(pod)
         self._free -= _compute_requests(pod)
 
-    def has_room_for(self, pod: PodObject) -> bool:
-        return not self._is_capacity_known or _compute_requests(pod) <= self._free
+    def has_room_for(self, requests: Counter[str]) -> bool:
+        return not self._is_capacity_known or requests <= self._free
 
     def repels(self, pod: PodObject) -> bool:
         return any(self._avoids(pod, other) or self._avoids(other, pod) for other in self._pods)

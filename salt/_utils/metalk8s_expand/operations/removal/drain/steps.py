@@ -11,7 +11,6 @@ from metalk8s_expand.operations.removal.drain import api, blocked_pods
 from metalk8s_expand.operations.removal.drain.api import (
     compute_grace_left_s,
     evict_all,
-    list_attachments,
     list_pods,
 )
 from metalk8s_expand.operations.removal.drain.blocked_pods import BlockedPod, Cause
@@ -26,8 +25,8 @@ from metalk8s_expand.operations.removal.drain.rules import (
 )
 from metalk8s_expand.operations.removal.kubelet_monitor import KubeletMonitor
 from metalk8s_expand.operations.removal.operation import Removal
-from metalk8s_expand.operations.removal.planning import discovery
 from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
+from metalk8s_expand.operations.removal.planning.storage import find_local_claims
 from metalk8s_expand.platform.clock import (
     Clock,
     Pending,
@@ -110,7 +109,7 @@ def drain_node(removal: Removal) -> Task[str]:
     except (DeadlineError, DeployError):
         removal.blocked_pods = drain.blocked
         raise
-    removal.notes += drain.describe_remaining_pods()
+    removal.batch.notes += drain.describe_remaining_pods()
     # If the kubelet could not stop some Pods, their volumes stay mounted until the host is reset.
     if not drain.abandoned:
         yield from _wait_for_volumes(removal)
@@ -120,7 +119,7 @@ def drain_node(removal: Removal) -> Task[str]:
 
 def predict_blocked_pods(
     kube: Kube, inventory: NodeInventory, timeout_s: float, clock: Clock
-) -> list[BlockedPod]:
+) -> Task[list[BlockedPod]]:
     """Return the Pods that would hold up a drain that started now. Nothing is changed."""
     pods = select_pods_to_evict(inventory.pods)
     running = [pod for pod in pods if not is_terminating(pod)]
@@ -142,7 +141,7 @@ def predict_blocked_pods(
 
     # The drain does not wait for Pods to terminate if the kubelet is dead. If the Node is not
     # Ready, it only waits until their grace period is over.
-    if not slow or not KubeletMonitor(kube, inventory.name, clock).wait_for_renewal():
+    if not slow or not (yield from KubeletMonitor(kube, inventory.name, clock).wait_for_renewal()):
         return rejected
     if health.find_ready_problems(inventory.node or {}):
         slow = [blocked for blocked in slow if blocked.cause is Cause.GRACE_PERIOD]
@@ -350,7 +349,9 @@ class _Drain:
 def _ensure_evictable(removal: Removal, pods: Sequence[PodObject]) -> None:
     """Raise PodsRefusedError for Pods whose loss the operator has not accepted."""
     allowed = removal.options.allowed
-    local_claims = discovery.find_local_claims(removal.run.cluster.kube, removal.name, pods)
+    local_claims = find_local_claims(
+        removal.run.cluster.kube, removal.inventory, pods, removal.batch.remaining_nodes.read
+    )
     obstacles = find_obstacles(pods, allowed, local_claims)
     if obstacles:
         options = dict.fromkeys((obstacle.option for obstacle in obstacles), True)
@@ -362,7 +363,7 @@ def _ensure_evictable(removal: Removal, pods: Sequence[PodObject]) -> None:
             hint=Hint(
                 "the node stays cordoned; move them and run the same command again, or accept"
                 " their loss: ",
-                removal.plan.build_command(**options),
+                removal.request.build_command(**options),
             ),
         )
 
@@ -372,7 +373,8 @@ def _wait_for_volumes(removal: Removal) -> Task[None]:
     run = removal.run
 
     def find_attached() -> list[Problem]:
-        return [to_problem(volume) for volume in list_attachments(run.cluster.kube, removal.name)]
+        volumes = removal.batch.attachments.read().get(removal.name, ())
+        return [to_problem(volume) for volume in sorted(volumes)]
 
     def attempt() -> bool | Pending:
         attached = collect_problems(find_attached)
@@ -386,4 +388,4 @@ def _wait_for_volumes(removal: Removal) -> Task[None]:
         yield from poll(wait, attempt, run.clock)
     except DeadlineError as error:
         note = f"volumes are still attached to {removal.name} after {DETACH_TIMEOUT_S:.0f} s: "
-        removal.notes.append(to_problem(Hint(note, join_hints(error.problems, ", "))))
+        removal.batch.notes.append(to_problem(Hint(note, join_hints(error.problems, ", "))))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from typing import TypedDict
 
@@ -65,19 +65,20 @@ def is_on_local_disk(volume: PersistentVolumeObject) -> bool:
 
 
 def find_pinned(
-    volumes: Iterable[PersistentVolumeObject], node: NodeObject, other_nodes: Iterable[NodeObject]
+    volumes: Iterable[PersistentVolumeObject], node: NodeObject, other_nodes: Collection[NodeObject]
 ) -> list[PinnedVolume]:
     """Return the bound volumes whose node affinity matches this Node and no other.
 
     The affinity decides, not the kind of volume: CSI drivers such as TopoLVM also use local disks.
     """
-    remaining_nodes = [other for other in other_nodes if not is_terminating(other)]
     pinned = []
     for volume in volumes:
         terms = _get_affinity_terms(volume)
         if not _is_bound(volume) or not matches_any_term(node, terms):
             continue
-        if not any(matches_any_term(other, terms) for other in remaining_nodes):
+        if not any(
+            matches_any_term(other, terms) for other in other_nodes if not is_terminating(other)
+        ):
             claim = volume["spec"]["claimRef"]
             namespace = claim.get("namespace", "")
             pinned.append(PinnedVolume(get_name(volume), namespace, claim.get("name", "")))

@@ -269,7 +269,7 @@ def _find_volume_blockers(inventory: NodeInventory, allowed: AllowedLosses) -> I
         labels = [f"{volume.name} (claim {'/'.join(volume.claim)})" for volume in pinned]
         yield Blocker(
             BlockerCode.LOCAL_VOLUMES,
-            f"no other node can serve the PersistentVolumes {format_first_names(labels)}:"
+            f"no remaining node can serve the PersistentVolumes {format_first_names(labels)}:"
             " move their data and delete their claims, or use delete_local_volumes=True",
             overridden_by={"delete_local_volumes": True},
         )

@@ -1,24 +1,23 @@
-"""Build the plan of a removal from the node's inventory."""
+"""Build the plan of a removal from the nodes' inventories."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
 from metalk8s_expand.cluster.etcd import quorum
 from metalk8s_expand.operations.removal.drain.placement import CAUSES
-from metalk8s_expand.operations.removal.options import RemovalOptions
 from metalk8s_expand.operations.removal.planning.blockers import (
     find_blockers,
     find_control_plane_blockers,
     suggest_proof,
 )
 from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
-from metalk8s_expand.operations.removal.planning.plan import (
-    GuardData,
-    RemovalPlan,
-    ToleranceChangeData,
-)
+from metalk8s_expand.operations.removal.planning.node_plan import NodePlan
+from metalk8s_expand.operations.removal.planning.order import list_opening_steps, rank_node
+from metalk8s_expand.operations.removal.planning.plan import RemovalPlan
+from metalk8s_expand.operations.removal.planning.schema import GuardData, ToleranceChangeData
+from metalk8s_expand.operations.removal.request import RemovalRequest
 from metalk8s_expand.operations.removal.step_table import REMOVAL_STEPS
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.hints import (
@@ -28,31 +27,44 @@ from metalk8s_expand.platform.hints import (
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.sanitize import sanitize
 from metalk8s_expand.runs.reports import current_notes
-from metalk8s_expand.runs.steps import PlannedStep, select_steps
+from metalk8s_expand.runs.steps import select_steps
 
 
-def build_removal_plan(inventory: NodeInventory, options: RemovalOptions) -> RemovalPlan:
-    """Plan a node's removal from what is known about the node, without any I/O.
+def build_removal_plan(
+    inventories: Iterable[NodeInventory], request: RemovalRequest, max_parallel: int = 1
+) -> RemovalPlan:
+    """Plan a removal without any I/O. If any node has a blocker, no node has steps.
 
-    The plan has either blockers, or steps and warnings.
+    Each node is judged by the etcd members that are left when its turn comes.
     """
-    blockers = tuple(find_blockers(inventory, options.force, options.allowed))
+    nodes = []
+    member_ids: frozenset[int] = frozenset()
+    for inventory in sorted(inventories, key=rank_node):
+        nodes.append(_plan_node(inventory, request, member_ids))
+        if inventory.member:
+            member_ids |= {inventory.member.id}
+    plan = RemovalPlan(request, tuple(nodes), max_parallel)
+    return plan.refuse() if plan.blockers else plan
+
+
+def _plan_node(
+    inventory: NodeInventory, request: RemovalRequest, earlier_member_ids: frozenset[int]
+) -> NodePlan:
+    options = request.options
     inventory = replace(inventory, host_abandoned=options.force and not inventory.is_blank)
-    steps: tuple[PlannedStep, ...] = ()
-    warnings: tuple[Problem, ...] = ()
-    if not blockers:
-        steps = select_steps(REMOVAL_STEPS, inventory)
-        warnings = tuple(_collect_warnings(inventory))
-    return RemovalPlan(
-        name=inventory.name,
-        roles=inventory.roles,
-        steps=steps,
-        blockers=blockers,
-        host_abandoned=inventory.host_abandoned,
-        guard=_evaluate_guard(inventory) if inventory.exists else None,
-        options=options,
-        warnings=warnings,
-        unschedulable_pods=inventory.unschedulable_pods,
+    expected = inventory.without_members(earlier_member_ids)
+    plan = NodePlan(
+        inventory,
+        blockers=tuple(find_blockers(expected, options.force, options.allowed)),
+        guard=_evaluate_guard(expected) if expected.exists else None,
+        earlier_member_ids=earlier_member_ids,
+    )
+    if plan.blockers:
+        return plan
+    opening = list_opening_steps(request)
+    steps = sorted(REMOVAL_STEPS, key=lambda step: step.name not in opening)
+    return replace(
+        plan, steps=select_steps(steps, expected), warnings=tuple(_collect_warnings(expected))
     )
 
 
@@ -105,8 +117,8 @@ def _collect_warnings(inventory: NodeInventory) -> Iterator[Problem]:
     if inventory.pinned_volumes:
         claims = format_first_names(["/".join(volume.claim) for volume in inventory.pinned_volumes])
         yield to_problem(
-            f"these claims stay bound to volumes that only {name} can serve: {claims}. Their Pods"
-            " stay Pending until you add the node again or delete the claims"
+            f"these claims stay bound to volumes on {name} that no remaining node can serve:"
+            f" {claims}. Their Pods stay Pending until you add the node again or delete the claims"
         )
     if inventory.add_ons.volumes.names:
         yield to_problem(inventory.add_ons.volumes.warning)

@@ -56,7 +56,9 @@ def _describe_certificates(node_roles: Sequence[str]) -> str:
     return f"the certificates {', '.join(names)}: their holder can {'; '.join(privileges)}"
 
 
-def build_credential_notes(name: str, node_roles: Sequence[str], files: HostFiles) -> list[Problem]:
+def build_credential_notes(
+    name: str, node_roles: Sequence[str], files: HostFiles, is_name_reused: bool = False
+) -> list[Problem]:
     """Return the report's notes about the credentials on a host that could not be reset."""
     etcd_note = " etcd rejects its member, but" if roles.ETCD in node_roles else ""
     restart_note = Hint(
@@ -64,8 +66,16 @@ def build_credential_notes(name: str, node_roles: Sequence[str], files: HostFile
         f" in that case, wipe the host: ",
         build_command("remove_node", name),
     )
+    disk = f"the disk of {name}"
+    if is_name_reused:
+        # ``remove_node`` would now remove the replacement.
+        disk = f"the disk of the old host of {name}"
+        restart_note = Hint(
+            f"keep the old host of {name} off the network until it is wiped: its kubelet would act"
+            " as the new node"
+        )
     disk_note = (
-        f"wipe or destroy the disk of {name}: it still holds credentials, and Kubernetes and etcd"
+        f"wipe or destroy {disk}: it still holds credentials, and Kubernetes and etcd"
         " cannot revoke certificates, which stay valid until they expire. If another person may"
         " have read the disk, replace the CAs"
     )

@@ -1,7 +1,8 @@
-"""Find out everything about a node that is to be removed.
+"""Find out everything about the nodes that are to be removed.
 
-This module queries the Kubernetes API, etcd, the Salt master and the node's host, and changes
-nothing. The result is the node's inventory (``NodeInventory``), from which the removal is planned.
+This module queries the Kubernetes API, etcd, the Salt master and the nodes' hosts, and changes
+nothing. The result is one inventory (``NodeInventory``) for each node, from which the removal is
+planned. Whatever concerns the whole cluster is read once for all of them.
 """
 
 from __future__ import annotations
@@ -29,153 +30,230 @@ from metalk8s_expand.operations.queue import store as queue_store
 from metalk8s_expand.operations.registration.ownership_store import has_record
 from metalk8s_expand.operations.removal import host_reset
 from metalk8s_expand.operations.removal.drain.api import (
-    get_bound_volumes,
-    list_persistent_volumes,
     list_pods,
 )
 from metalk8s_expand.operations.removal.drain.placement import find_unschedulable
-from metalk8s_expand.operations.removal.drain.rules import Claim, list_claims, select_pods_to_evict
-from metalk8s_expand.operations.removal.drain.volumes import (
-    PersistentVolumeObject,
-    PinnedVolume,
-    find_pinned,
-    infer_deleted_node,
-    is_on_local_disk,
+from metalk8s_expand.operations.removal.drain.rules import (
+    format_pod_name,
 )
 from metalk8s_expand.operations.removal.kubelet_monitor import KubeletMonitor
+from metalk8s_expand.operations.removal.planning import arrival, storage
 from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
-from metalk8s_expand.platform.clock import Clock
-from metalk8s_expand.platform.errors import SettingsError, UnreachableError
+from metalk8s_expand.operations.removal.request import RemovalRequest
+from metalk8s_expand.platform.clock import Clock, Task
+from metalk8s_expand.platform.errors import SettingsError
 from metalk8s_expand.platform.hints import (
-    Hint,
     join_hints,
 )
-from metalk8s_expand.platform.kubernetes.api import FORBIDDEN
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_name
 from metalk8s_expand.platform.kubernetes.readiness import find_api_server_problems
-from metalk8s_expand.platform.kubernetes.types import NodeObject, PodObject
+from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.salt import cache
 from metalk8s_expand.platform.salt.master import get_master_node, read_master_key
 from metalk8s_expand.platform.sanitize import sanitize
 from metalk8s_expand.runs.journal.reader import read_journal
 from metalk8s_expand.runs.journal.record import REMOVAL_STARTED
+from metalk8s_expand.runs.scheduler import run_tasks
 
 log = logging.getLogger(__name__)
 
-# The report of a successful removal has the name of the node under this key.
-REMOVED_NODE_KEY = "removed"
 
+def discover_nodes(
+    cluster: ClusterContext, settings: Settings, request: RemovalRequest, clock: Clock
+) -> list[NodeInventory]:
+    """Collect what Kubernetes, etcd, the Salt master and the hosts know about the nodes.
 
-def discover_node(
-    cluster: ClusterContext, settings: Settings, name: str, force: bool, clock: Clock
-) -> NodeInventory:
-    """Collect what Kubernetes, etcd, the Salt master and the host know about a node.
-
-    If SSH does not confirm that the machine at the node's address is this node, the call also waits
+    If SSH does not confirm that the machine at a node's address is that node, the call also waits
     to see whether the kubelet still renews its Lease. Raises UnreachableError if the Kubernetes API
     or etcd does not respond.
     """
-    kube = cluster.kube
-    nodes = kube.nodes()
-    node = _find_node(nodes, name)
-    contact = _find_contact(cluster, settings, name, node)
-    contact_file = undeclared_nodes.locate_manifest(cluster.opts, name)
-    host = host_reset.inspect_host(cluster, settings, contact)
-    pods = list_pods(kube, name)
-    etcd = connect_to_remaining_members(cluster, name, nodes)
-    other_addresses = collect_node_addresses(settings.nodes, nodes)
-    other_addresses.pop(name, None)
-    other_nodes = [other for other in nodes if other is not node]
-    inventory = NodeInventory(
-        name=name,
-        declared=settings.nodes.get(name),
-        node=node,
-        members=tuple(etcd.members()) if etcd else (),
-        other_addresses=other_addresses,
-        leader_id=etcd.leader() if etcd else 0,
-        key_directory=_find_key_directory(cluster, name),
-        contact=contact,
-        contact_file=str(contact_file) if contact_file.exists() else None,
-        host=host,
-        pods=tuple(pods),
-        unschedulable_pods=find_unschedulable(pods, other_nodes, partial(list_pods, kube)),
-        local_claims=find_local_claims(kube, name, pods, nodes),
-        host_files=HOST_FILES,
-        has_ownership_record=has_record(kube, name),
-        is_queued=queue_store.has_request(kube, name),
-        is_salt_master=get_master_node(cluster.opts) == name,
-        is_ca=settings.ca_minion == name,
-        master_key=read_master_key(cluster.opts),
-        master_addresses=_list_master_addresses(cluster, nodes),
-    )
-    if not inventory.is_known:
-        return replace(inventory, was_removed=_was_removed(cluster, name))
-    inventory = _add_api_servers(inventory, nodes)
-    inventory = _add_pinned_volumes(kube, inventory, nodes)
-    add_ons = inspect_add_ons(cluster, inventory.as_departing_node(force), nodes)
-    inventory = replace(inventory, add_ons=add_ons)
-    if inventory.member:
-        error = predict_failure(settings.etcd_snapshot, inventory.members)
-        if error:
-            problem = join_hints([error.message, error.hint])
-            inventory = replace(inventory, snapshot_problem=problem)
-    # Waiting for a Lease renewal takes time, so skip it if SSH has confirmed that the machine is
-    # this node. Such a host is reset whether or not its kubelet is alive.
-    if not inventory.is_host_confirmed:
-        kubelet = KubeletMonitor(kube, name, clock)
-        log.debug("the host of %s is not identified: watching its kubelet's Lease", sanitize(name))
-        is_alive = kubelet.wait_for_renewal()
-        log.debug("the kubelet of %s is %s", sanitize(name), "alive" if is_alive else "dead")
-        inventory = replace(inventory, kubelet_is_alive=is_alive, last_renewal=kubelet.last_renewal)
+    if request.is_cleanup_only:
+        return [NodeInventory(name, was_removed=True) for name in request.names]
+    nodes = cluster.kube.nodes()
+    inventories = _inspect_nodes(cluster, settings, request, nodes)
+    inventories = read_control_plane(cluster, request, inventories, nodes)
+    inventories = read_leader(cluster, request, inventories, nodes)
+    unknown = [inventory for inventory in inventories if not inventory.is_known]
+    removed = find_removed(cluster, [inventory.name for inventory in unknown])
+    found = {each.name: replace(each, was_removed=each.name in removed) for each in unknown}
+
+    if known := [inventory for inventory in inventories if inventory.is_known]:
+        remaining_nodes = select_remaining(nodes, request)
+        known = _add_pods(cluster.kube, known, remaining_nodes)
+        known = storage.add_pinned_volumes(cluster.kube, known, remaining_nodes)
+        departing = [inventory.as_departing_node(request.options.force) for inventory in known]
+        add_ons = inspect_add_ons(cluster, departing, remaining_nodes)
+        known = [replace(each, add_ons=add_ons[each.name]) for each in known]
+        known = [_add_snapshot_problem(settings, inventory) for inventory in known]
+        watches = {each.name: _watch_kubelet(cluster.kube, each, clock) for each in known}
+        found |= run_tasks(watches, clock, len(watches))
+    return [found[name] for name in request.names]
+
+
+def select_remaining(nodes: Iterable[NodeObject], request: RemovalRequest) -> list[NodeObject]:
+    """Return the Nodes that the cluster will have after the removal."""
+    departing = set(request.names)
+    staying = [node for node in nodes if get_name(node) not in departing]
+    return arrival.add_node(staying, request.arriving)
+
+
+def _inspect_nodes(
+    cluster: ClusterContext,
+    settings: Settings,
+    request: RemovalRequest,
+    nodes: Sequence[NodeObject],
+) -> list[NodeInventory]:
+    """Start each inventory with the node's Node, host, minion key and records."""
+    nodes_by_name = {get_name(node): node for node in nodes}
+    if request.replacement:
+        contacts = dict.fromkeys(request.names, request.replacement.contact)
+    else:
+        contacts = {
+            name: find_contact(cluster, settings, name, nodes_by_name.get(name))
+            for name in request.names
+        }
+    hosts = host_reset.inspect_hosts(cluster, settings, contacts)
+    addresses = collect_node_addresses(settings.nodes, nodes)
+    master_key = read_master_key(cluster.opts)
+    master_addresses = _list_master_addresses(cluster, nodes)
+
+    def start_inventory(name: str) -> NodeInventory:
+        contact_file = undeclared_nodes.locate_manifest(cluster.opts, name)
+        other_addresses = dict(addresses)
+        other_addresses.pop(name, None)
+        return NodeInventory(
+            name=name,
+            declared=None if request.replacement else settings.nodes.get(name),
+            node=nodes_by_name.get(name),
+            other_addresses=other_addresses,
+            key_directory=_find_key_directory(cluster, name),
+            contact=contacts[name],
+            contact_file=str(contact_file) if contact_file.exists() else None,
+            host=hosts[name],
+            host_files=HOST_FILES,
+            has_ownership_record=has_record(cluster.kube, name),
+            is_queued=queue_store.has_request(cluster.kube, name),
+            is_salt_master=get_master_node(cluster.opts) == name,
+            is_ca=settings.ca_minion == name,
+            master_key=master_key,
+            master_addresses=master_addresses,
+        )
+
+    return [start_inventory(name) for name in request.names]
+
+
+def _add_pods(
+    kube: Kube, inventories: Sequence[NodeInventory], remaining_nodes: Sequence[NodeObject]
+) -> list[NodeInventory]:
+    """Add each node's Pods. Those of all the nodes compete for the room that remains."""
+    pods_by_node = {inventory.name: list_pods(kube, inventory.name) for inventory in inventories}
+    all_pods = [pod for pods in pods_by_node.values() for pod in pods]
+    unschedulable = find_unschedulable(all_pods, remaining_nodes, partial(list_pods, kube))
+
+    def add(inventory: NodeInventory) -> NodeInventory:
+        pods = pods_by_node[inventory.name]
+        names = {format_pod_name(pod) for pod in pods}
+        return replace(
+            inventory,
+            pods=tuple(pods),
+            unschedulable_pods=tuple(entry for entry in unschedulable if entry["pod"] in names),
+            local_claims=storage.find_local_claims(kube, inventory, pods, lambda: remaining_nodes),
+        )
+
+    return [add(inventory) for inventory in inventories]
+
+
+def _add_snapshot_problem(settings: Settings, inventory: NodeInventory) -> NodeInventory:
+    if inventory.member and (error := predict_failure(settings.etcd_snapshot, inventory.members)):
+        return replace(inventory, snapshot_problem=join_hints([error.message, error.hint]))
     return inventory
 
 
-def refresh_control_plane(cluster: ClusterContext, inventory: NodeInventory) -> NodeInventory:
-    """Return a copy of ``inventory`` with the etcd members and other API servers read again."""
+def _watch_kubelet(kube: Kube, inventory: NodeInventory, clock: Clock) -> Task[NodeInventory]:
+    # Waiting for a Lease renewal takes time, so skip it if SSH has confirmed that the machine is
+    # this node. Such a host is reset whether or not its kubelet is alive.
+    if inventory.is_host_confirmed:
+        return inventory
     name = inventory.name
-    etcd = connect_to_remaining_members(cluster, name)
-    masters = cluster.kube.nodes(roles.format_label_key(roles.MASTER))
-    members = tuple(etcd.members()) if etcd else ()
-    return _add_api_servers(replace(inventory, members=members), masters)
+    kubelet = KubeletMonitor(kube, name, clock)
+    log.debug("the host of %s is not identified: watching its kubelet's Lease", sanitize(name))
+    is_alive = yield from kubelet.wait_for_renewal()
+    log.debug("the kubelet of %s is %s", sanitize(name), "alive" if is_alive else "dead")
+    return replace(inventory, kubelet_is_alive=is_alive, last_renewal=kubelet.last_renewal)
+
+
+def read_control_plane(
+    cluster: ClusterContext,
+    request: RemovalRequest,
+    inventories: Sequence[NodeInventory],
+    nodes: Sequence[NodeObject] | None = None,
+) -> list[NodeInventory]:
+    """Return the inventories with etcd's current members and the API servers that will remain.
+
+    Pass all ``nodes`` to avoid listing them again.
+    """
+    etcd = connect_to_remaining_members(cluster, request.names, nodes)
+    members = arrival.add_member(etcd.members() if etcd else (), request.arriving)
+    inventories = [replace(each, members=members) for each in inventories]
+    if nodes is None:
+        nodes = cluster.kube.nodes(roles.format_label_key(roles.MASTER))
+    return _add_api_servers(request, inventories, nodes)
+
+
+def read_leader(
+    cluster: ClusterContext,
+    request: RemovalRequest,
+    inventories: Sequence[NodeInventory],
+    nodes: Sequence[NodeObject] | None = None,
+) -> list[NodeInventory]:
+    """Return the inventories with etcd's current leader. A dead member can make this slow."""
+    etcd = connect_to_remaining_members(cluster, request.names, nodes)
+    leader_id = etcd.leader() if etcd else 0
+    return [replace(inventory, leader_id=leader_id) for inventory in inventories]
 
 
 def connect_to_remaining_members(
-    cluster: ClusterContext, name: str, nodes: Sequence[NodeObject] | None = None
+    cluster: ClusterContext, names: Collection[str], nodes: Sequence[NodeObject] | None = None
 ) -> Etcd | None:
-    """Return an etcd client whose endpoints exclude the member of the node that is being removed.
+    """Return an etcd client whose endpoints exclude the members of the departing nodes.
 
-    That member's responses cannot be trusted once it has left the cluster. If no other Node runs
-    etcd, fall back to the cluster's regular client. Return None if no etcd endpoint is known at
-    all.
+    A member's responses cannot be trusted once it has left the cluster. If no other Node runs etcd,
+    fall back to the cluster's regular client. Return None if no etcd endpoint is known at all.
     """
     if nodes is None:
         nodes = cluster.kube.nodes(roles.format_label_key(roles.ETCD))
-    other_nodes = [node for node in nodes if get_name(node) != name]
+    other_nodes = [node for node in nodes if get_name(node) not in names]
     return cluster.connect_etcd(other_nodes) or cluster.connect_etcd()
 
 
-def _add_api_servers(inventory: NodeInventory, nodes: Sequence[NodeObject]) -> NodeInventory:
-    """Return ``inventory`` with the masters that can serve the API without this node."""
+def _add_api_servers(
+    request: RemovalRequest, inventories: Sequence[NodeInventory], nodes: Sequence[NodeObject]
+) -> list[NodeInventory]:
+    """Return the inventories with the masters that can serve the API after the whole removal."""
     masters = [
         node
-        for node in nodes
-        if get_name(node) != inventory.name
-        and roles.format_label_key(roles.MASTER) in get_labels(node)
+        for node in select_remaining(nodes, request)
+        if roles.format_label_key(roles.MASTER) in get_labels(node)
         and not health.find_ready_problems(node)
         and not termination.is_terminating(node)
     ]
+    stops_api_server = any(inventory.may_serve_api for inventory in inventories)
     working = []
     all_problems: list[Problem] = []
     for master in masters:
+        name = get_name(master)
+        is_arriving = request.arriving and request.arriving.name == name
         # A Node stays Ready while its API server is down.
-        problems = _check_api_server(master) if inventory.may_serve_api else []
-        for problem in problems:
-            all_problems.append(problem.prepend(f"{get_name(master)}: ").transform(sanitize))
+        problems = _check_api_server(master) if stops_api_server and not is_arriving else []
+        all_problems += [problem.prepend(f"{name}: ").transform(sanitize) for problem in problems]
         if not problems:
-            working.append(get_name(master))
-    return replace(inventory, other_masters=tuple(working), api_server_problems=tuple(all_problems))
+            working.append(name)
+    return [
+        replace(inventory, other_masters=tuple(working), api_server_problems=tuple(all_problems))
+        for inventory in inventories
+    ]
 
 
 def _check_api_server(master: NodeObject) -> list[Problem]:
@@ -193,52 +271,6 @@ def _list_master_addresses(cluster: ClusterContext, nodes: Sequence[NodeObject])
     return tuple(address for node in hosts for address in list_internal_ips(node))
 
 
-def find_local_claims(
-    kube: Kube,
-    name: str,
-    pods: Iterable[PodObject],
-    nodes: Sequence[NodeObject] | None = None,
-) -> frozenset[Claim]:
-    """Return the PersistentVolumeClaims of ``pods`` whose data cannot leave the node ``name``.
-
-    Their volumes are local or hostPath volumes, or have a node affinity that matches no other Node.
-    Pods that a drain does not evict are ignored.
-    """
-    claims: set[Claim] = set()
-    for pod in select_pods_to_evict(pods):
-        claims.update(list_claims(pod))
-    volumes = get_bound_volumes(kube, claims)
-    if not volumes:
-        return frozenset()
-    local_claims = {claim for claim, volume in volumes.items() if is_on_local_disk(volume)}
-    pinned = _find_pinned(volumes.values(), name, nodes or kube.nodes())
-    return frozenset(local_claims | {volume.claim for volume in pinned})
-
-
-def _add_pinned_volumes(
-    kube: Kube, inventory: NodeInventory, nodes: Sequence[NodeObject]
-) -> NodeInventory:
-    """Return ``inventory`` with the bound PersistentVolumes that only this node can mount.
-
-    This includes volumes that no Pod is using. If RBAC forbids listing PersistentVolumes, a warning
-    is added instead.
-    """
-    try:
-        volumes = list_persistent_volumes(kube)
-    except UnreachableError as error:
-        # The RBAC role of an earlier release lacks this permission, and removals must keep working.
-        if error.cause != FORBIDDEN:
-            raise
-        reason = join_hints([error.message, error.hint])
-        warning = to_problem(Hint("only volumes in use by its Pods were checked: ", reason))
-        return replace(inventory, warnings=(warning,))
-    return replace(inventory, pinned_volumes=tuple(_find_pinned(volumes, inventory.name, nodes)))
-
-
-def _find_node(nodes: Iterable[NodeObject], name: str) -> NodeObject | None:
-    return next((node for node in nodes if get_name(node) == name), None)
-
-
 def _find_key_directory(cluster: ClusterContext, name: str) -> str | None:
     """Return the directory of the master's PKI that has this minion's key, or None without a key.
 
@@ -248,16 +280,7 @@ def _find_key_directory(cluster: ClusterContext, name: str) -> str | None:
     return key[0] if key else None
 
 
-def _find_pinned(
-    volumes: Collection[PersistentVolumeObject], name: str, nodes: Sequence[NodeObject]
-) -> list[PinnedVolume]:
-    """Return the bound volumes that only the node ``name`` can mount, even if its Node is gone."""
-    node = _find_node(nodes, name)
-    other_nodes = [other for other in nodes if other is not node]
-    return find_pinned(volumes, node or infer_deleted_node(name, volumes), other_nodes)
-
-
-def _find_contact(
+def find_contact(
     cluster: ClusterContext, settings: Settings, name: str, node: NodeObject | None
 ) -> NodeSpec | None:
     """Return the node's address and SSH settings, or None if they are unknown.
@@ -288,17 +311,20 @@ def _parse_contact(node: NodeObject | None) -> NodeSpec | None:
         return None
 
 
-def _was_removed(cluster: ClusterContext, name: str) -> bool:
-    """Return whether an earlier run has removed this node, or at least started to."""
+def find_removed(cluster: ClusterContext, names: Collection[str]) -> set[str]:
+    """Return those of the nodes that an earlier run has removed, or at least started to remove."""
+    if not names:
+        return set()
     # A run that was killed, or that timed out on a finalizer, may still have deleted the Node.
     record = read_journal(cluster.kube)
-    if record and record.unfinished.get(name) == REMOVAL_STARTED:
-        return True
+    removed = {name for name in names if record and record.unfinished.get(name) == REMOVAL_STARTED}
     for path in reversed(cache.list_reports(cluster.opts)):
-        report = cache.load_report(path)
-        if not report or report.get(REMOVED_NODE_KEY) != name:
-            continue
+        if removed.issuperset(names):
+            break
+        report = cache.load_report(path) or {}
+        removed.update(report.get("removed_nodes") or ())
         # The run as a whole may have failed in its cleanup.
-        if report.get("ok") or any(node.get("ok") for node in report.get("nodes", ())):
-            return True
-    return False
+        is_done = report.get("ok") or any(node.get("ok") for node in report.get("nodes", ()))
+        if is_done and report.get("removed"):
+            removed.add(report["removed"])
+    return removed.intersection(names)

@@ -7,7 +7,8 @@ It covers the node's roles, Node object, etcd member, minion key, Pods, volumes 
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from functools import cached_property
 
 from metalk8s_expand.cluster.etcd.members import Member, find_by_node, find_unclaimed
 from metalk8s_expand.cluster.nodes import roles
@@ -112,7 +113,7 @@ class NodeInventory:
     pinned_volumes: tuple[PinnedVolume, ...] = ()
     add_ons: AddOnInventory = field(default_factory=AddOnInventory)
     host_files: HostFiles = field(default_factory=HostFiles)
-    # The names of the other Ready masters. If this node is a master, only those whose API server
+    # The names of the Ready masters that remain. If a master leaves, only those whose API server
     # has itself responded that it is ready.
     other_masters: tuple[str, ...] = ()
     # Why the API servers of the remaining Ready masters do not count.
@@ -167,6 +168,10 @@ class NodeInventory:
         return roles.MASTER in self.roles and bool(self.node or self.member)
 
     @property
+    def is_control_plane(self) -> bool:
+        return roles.MASTER in self.roles or roles.ETCD in self.roles or self.may_serve_api
+
+    @property
     def has_registry_label(self) -> bool:
         return roles.format_label_key(roles.REGISTRY) in get_labels(self.node or {})
 
@@ -211,7 +216,7 @@ class NodeInventory:
 
     # etcd
 
-    @property
+    @cached_property
     def member(self) -> Member | None:
         """The node's etcd member, if it has one."""
         return find_by_node(self.members, self.name, self.addresses)
@@ -226,6 +231,13 @@ class NodeInventory:
     def is_leader(self) -> bool:
         """Whether the node's etcd member is the leader."""
         return self.member is not None and self.member.id == self.leader_id
+
+    def without_members(self, member_ids: Collection[int]) -> NodeInventory:
+        """Return the inventory as it will be once these members have left."""
+        if not member_ids:
+            return self
+        members = tuple(member for member in self.members if member.id not in member_ids)
+        return replace(self, members=members)
 
     # The host
 

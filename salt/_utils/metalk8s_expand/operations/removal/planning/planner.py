@@ -10,12 +10,12 @@ from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.deployments.cluster_wide import running_operations
 from metalk8s_expand.operations.removal.drain.steps import predict_blocked_pods
-from metalk8s_expand.operations.removal.options import RemovalOptions
 from metalk8s_expand.operations.removal.planning import discovery
 from metalk8s_expand.operations.removal.planning.blockers import Blocker, BlockerCode
 from metalk8s_expand.operations.removal.planning.builder import build_removal_plan
-from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
+from metalk8s_expand.operations.removal.planning.node_plan import NodePlan
 from metalk8s_expand.operations.removal.planning.plan import RemovalPlan
+from metalk8s_expand.operations.removal.request import RemovalRequest
 from metalk8s_expand.platform.clock import (
     Clock,
     Pending,
@@ -31,6 +31,7 @@ from metalk8s_expand.platform.problems import to_problem
 from metalk8s_expand.platform.sanitize import sanitize
 from metalk8s_expand.runs import orphaned_jobs
 from metalk8s_expand.runs.journal.reader import describe_current_run, read_journal
+from metalk8s_expand.runs.scheduler import run_tasks
 from metalk8s_expand.runs.steps import StepName
 
 log = logging.getLogger(__name__)
@@ -43,25 +44,23 @@ QUORUM_TIMEOUT_S = 900.0
 
 
 def discover_and_plan(
-    cluster: ClusterContext, settings: Settings, name: str, options: RemovalOptions, clock: Clock
-) -> tuple[NodeInventory, RemovalPlan]:
-    """Inspect a node, and return what was found along with the plan to remove the node.
+    cluster: ClusterContext, settings: Settings, request: RemovalRequest, clock: Clock
+) -> RemovalPlan:
+    """Inspect the nodes, and return the plan to remove them.
 
     A failed etcd quorum check is retried, so that a leader election does not block the removal.
     """
-    inventory = discovery.discover_node(cluster, settings, name, options.force, clock)
+    inventories = discovery.discover_nodes(cluster, settings, request, clock)
+    max_parallel = request.options.max_parallel or settings.max_parallel
     attempts = 0
 
     def attempt() -> RemovalPlan | Pending:
-        nonlocal attempts, inventory
+        nonlocal attempts, inventories
         if attempts:
-            inventory = discovery.refresh_control_plane(cluster, inventory)
+            inventories = discovery.read_control_plane(cluster, request, inventories)
         attempts += 1
-        plan = build_removal_plan(inventory, options)
-        lacks_quorum = any(blocker.code is BlockerCode.QUORUM for blocker in plan.blockers)
-        # API servers are not ready during an election either.
-        lacks_api = inventory.api_server_problems and not inventory.other_masters
-        if (lacks_quorum or lacks_api) and attempts < MAX_QUORUM_ATTEMPTS:
+        plan = build_removal_plan(inventories, request, max_parallel)
+        if any(map(_may_be_blocked_by_election, plan.nodes)) and attempts < MAX_QUORUM_ATTEMPTS:
             log.debug("the quorum check failed on attempt %d, retrying", attempts)
             return Pending([to_problem("etcd has no healthy quorum at the moment")])
         return plan
@@ -70,44 +69,56 @@ def discover_and_plan(
         "etcd to be healthy",
         QUORUM_TIMEOUT_S,
         interval=QUORUM_RETRY_INTERVAL_S,
-        node=name,
+        node=request.single,
         code="etcd-unhealthy",
     )
     plan = poll_until(wait, attempt, clock)
-    log.debug(
-        "planned the removal of %s: steps %s, blockers %s",
-        sanitize(name),
-        [step.name for step in plan.steps],
-        [blocker.code.value for blocker in plan.blockers],
-    )
-    return inventory, plan
+    for node in plan.nodes:
+        log.debug(
+            "planned the removal of %s: steps %s, blockers %s",
+            sanitize(node.name),
+            [step.name for step in node.steps],
+            [blocker.code.value for blocker in node.blockers],
+        )
+    return plan
+
+
+def _may_be_blocked_by_election(node: NodePlan) -> bool:
+    lacks_quorum = any(blocker.code is BlockerCode.QUORUM for blocker in node.blockers)
+    # API servers are not ready during an election either.
+    lacks_api = bool(node.inventory.api_server_problems) and not node.inventory.other_masters
+    return lacks_quorum or lacks_api
 
 
 def preview(
-    cluster: ClusterContext, settings: Settings, node: str, options: RemovalOptions, clock: Clock
+    cluster: ClusterContext, settings: Settings, request: RemovalRequest, clock: Clock
 ) -> RemovalPlan:
-    """Plan a node's removal for a dry run or a confirmation prompt, without changing anything.
+    """Plan a removal for a dry run or a confirmation prompt, without changing anything.
 
     The plan also reports what would stop the removal if it started now: a running MetalK8s
     orchestration, or Pods that would hold up the drain.
     """
-    inventory, plan = discover_and_plan(cluster, settings, node, options, clock)
+    plan = discover_and_plan(cluster, settings, request, clock)
     ignored_jobs = _find_harmless_jobs(cluster, plan, clock)
     operations = running_operations.list_operations(cluster, ignored_jobs)
     if operations:
         message = Hint(join_hints(operations), ": ", running_operations.HINT)
-        blocker = Blocker(BlockerCode.OTHER_OPERATION, message, LockedError)
-        return replace(plan, steps=(), blockers=(blocker, *plan.blockers))
-    if not plan.has_step(StepName.DRAIN):
-        return plan
-    blocked = predict_blocked_pods(cluster.kube, inventory, options.drain_timeout_s, clock)
-    return replace(plan, blocked_pods=tuple(blocked))
+        return plan.refuse(Blocker(BlockerCode.OTHER_OPERATION, message, LockedError))
+    timeout_s = request.options.drain_timeout_s
+    predictions = {
+        node.name: predict_blocked_pods(cluster.kube, node.inventory, timeout_s, clock)
+        for node in plan.nodes
+        if node.has_step(StepName.DRAIN)
+    }
+    blocked = run_tasks(predictions, clock, plan.max_parallel)
+    nodes = [replace(node, blocked_pods=tuple(blocked.get(node.name, ()))) for node in plan.nodes]
+    return replace(plan, nodes=tuple(nodes))
 
 
 def _find_harmless_jobs(cluster: ClusterContext, plan: RemovalPlan, clock: Clock) -> set[str]:
     """Return the IDs of this extension's Salt jobs that would not prevent the removal.
 
-    All jobs in the journal are harmless, except in one case: their run has ended, and the node to
+    All jobs in the journal are harmless, except in one case: their run has ended, and a node to
     remove runs etcd.
     """
     kube = cluster.kube
@@ -118,8 +129,10 @@ def _find_harmless_jobs(cluster: ClusterContext, plan: RemovalPlan, clock: Clock
     if current_run and current_run["alive"]:
         # The jobs of an active run will have finished by the time the removal gets the lock.
         return record.jobs
-    if roles.ETCD not in plan.roles:
+    if not any(roles.ETCD in node.roles for node in plan.nodes):
         return record.jobs
     # A job on another etcd node may change the membership while this member is being removed.
-    other_etcd_nodes = orphaned_jobs.select_etcd_nodes(kube, record.nodes.keys() - {plan.name})
+    other_etcd_nodes = orphaned_jobs.select_etcd_nodes(
+        kube, record.nodes.keys() - set(plan.request.names)
+    )
     return record.jobs - {record.nodes[name].job for name in other_etcd_nodes}

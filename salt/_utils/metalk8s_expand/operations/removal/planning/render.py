@@ -2,14 +2,22 @@
 
 from __future__ import annotations
 
+from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.operations.removal.drain.blocked_pods import BlockedPodData
-from metalk8s_expand.operations.removal.planning.plan import GuardData, RemovalPlanData
+from metalk8s_expand.operations.removal.planning.schema import (
+    BatchPlanData,
+    GuardData,
+    NodePlanData,
+    RemovalPlanData,
+    SinglePlanData,
+)
 from metalk8s_expand.operations.removal.step_reasons import ONE_POD_MUST_MOVE
 from metalk8s_expand.platform.console.formatting import format_count
-from metalk8s_expand.platform.console.grouping import render_warnings
-from metalk8s_expand.platform.console.names import format_first_names
+from metalk8s_expand.platform.console.grouping import group_rows, render_warnings
+from metalk8s_expand.platform.console.names import format_first_names, format_names
 from metalk8s_expand.platform.console.text import (
     Block,
+    Row,
     Segment,
     build_list_block,
     build_paragraph,
@@ -48,32 +56,24 @@ PENDING_ACTIONS = {
 
 def render_removal_plan(plan: RemovalPlanData, command: Command | None = None) -> list[Block]:
     """Render a plan, followed by the ``command`` that applies it, if one is given."""
-    blocks = [build_text_block(Segment(f"Removal of {plan['node']}", "title"))]
-    pending_work = plan.get("pending_work") or {}
-    if not plan["steps"] and not plan["refused"] and not pending_work:
-        blocks.append(build_text_block("Nothing to do: the node does not exist.", joined=True))
+    nodes = _list_nodes(plan)
+    names = format_names([node["node"] for node in nodes])
+    blocks = [build_text_block(Segment(f"Removal of {names}", "title"))]
+    leaving = [node for node in nodes if node["steps"]]
+    if not leaving and not plan["refused"] and not plan["pending_work"]:
+        subject = "the node does" if len(nodes) == 1 else "the nodes do"
+        blocks.append(build_text_block(f"Nothing to do: {subject} not exist.", joined=True))
     if plan["refused"]:
         blocks.append(_render_blockers(plan))
     if next_command := plan.get("next_command"):
         heading = Segment("To accept the consequences:", "title")
         blocks.append(build_text_block(heading, " ", Command(next_command)))
-    if plan["guard"]:
-        blocks.append(_render_guard(plan["guard"]))
-    if plan["steps"]:
-        rows = tuple(
-            (step["name"], _describe_step(step["name"], step["reason"])) for step in plan["steps"]
-        )
-        blocks.append(Block(header=("step", "action"), rows=rows, complete=True))
-    blocks += [_render_cleanup(kind, names) for kind, names in pending_work.items()]
-    blocked_pods = plan.get("blocked_pods") or []
-    if blocked_pods:
-        blocks.append(_render_blocked_pods(blocked_pods))
-    blocks += render_warnings(
-        load_problems(plan.get("warnings") or (), plan.get("warning_details"))
-    )
-    if plan["steps"]:
-        summary = "1 node to remove"
-        if blocked_pods:
+    if guards := {node["node"]: node["guard"] for node in nodes if node["guard"]}:
+        blocks.append(_render_guards(guards, is_single=len(nodes) == 1))
+    blocks += render_removal_steps(plan)
+    if leaving:
+        summary = f"{format_count(len(leaving), 'node')} to remove"
+        if blocked_pods := plan["blocked_pods"]:
             summary += (
                 f", unless {format_count(len(blocked_pods), 'Pod')} cannot be evicted in time"
             )
@@ -81,6 +81,65 @@ def render_removal_plan(plan: RemovalPlanData, command: Command | None = None) -
         if command:
             blocks.append(build_text_block(Segment("To apply it: ", "title"), command, joined=True))
     return blocks
+
+
+def render_removal_steps(plan: RemovalPlanData) -> list[Block]:
+    """Render the steps and the cleanup, with the Pods that would block them and the warnings."""
+    blocks = _render_batch(plan) if "nodes" in plan else _render_single(plan)
+    blocks += [_render_cleanup(kind, names) for kind, names in plan["pending_work"].items()]
+    if plan["blocked_pods"]:
+        blocks.append(_render_blocked_pods(plan["blocked_pods"]))
+    return blocks + render_warnings(load_problems(plan["warnings"], plan["warning_details"]))
+
+
+def _list_nodes(plan: RemovalPlanData) -> list[NodePlanData]:
+    if "nodes" in plan:
+        return plan["nodes"]
+    return [plan]
+
+
+def _render_single(plan: SinglePlanData) -> list[Block]:
+    rows = tuple(
+        (step["name"], _describe_step(step["name"], step["reason"])) for step in plan["steps"]
+    )
+    return [Block(header=("step", "action"), rows=rows, complete=True)] if rows else []
+
+
+def _render_batch(plan: BatchPlanData) -> list[Block]:
+    """Render the steps of each node, what those steps do, and the order of the nodes."""
+    nodes = plan["nodes"]
+    planned = {step["name"] for node in nodes for step in node["steps"]}
+    if not planned:
+        return []
+    groups = group_rows(nodes, lambda node: (node["node"], _describe_node(node)))
+    rows = tuple((label, *_describe_node(group[0])) for label, group in groups)
+    actions = tuple(
+        (str(name), _describe_step(name, "as their disruption budgets allow"))
+        for name in STEP_ACTIONS
+        if name in planned
+    )
+    return [
+        Block(header=("node", "roles", "steps"), rows=rows, complete=True),
+        Block(header=("step", "action"), rows=actions, complete=True),
+        build_text_block(Segment("Order: ", "title"), _describe_order(plan)),
+    ]
+
+
+def _describe_node(node: NodePlanData) -> Row:
+    steps = ", ".join(step["name"] for step in node["steps"])
+    return (", ".join(node["roles"]), steps or "none: it does not exist")
+
+
+def _describe_order(plan: BatchPlanData) -> str:
+    leaving = [node for node in plan["nodes"] if node["steps"]]
+    control_plane = [
+        node["node"] for node in leaving if {roles.MASTER, roles.ETCD} & {*node["roles"]}
+    ]
+    stages = ["all are cordoned first"]
+    if len(leaving) > len(control_plane):
+        stages.append(f"the workers leave, up to {plan['max_parallel']} at a time")
+    stages += [f"{name} leaves" for name in control_plane]
+    return "; then ".join(stages)
 
 
 def _render_cleanup(kind: str, names: list[str]) -> Block:
@@ -101,21 +160,22 @@ def _render_blockers(plan: RemovalPlanData) -> Block:
     return Block(entries=entries, noun="reasons")
 
 
-def _render_guard(guard: GuardData) -> Block:
-    """Render whether the cluster works without the node, and how etcd's fault tolerance changes.
+def _render_guards(guards: dict[str, GuardData], is_single: bool) -> Block:
+    """Render whether the cluster works without the nodes, and how etcd's tolerance changes.
 
     The problems that this check found are omitted, because the plan already lists them among the
     blockers.
     """
-    result = Segment("passed", "good") if guard["agrees"] else Segment("failed", "bad")
-    tolerance = guard["etcd"]
-    if tolerance:
-        lines = [
-            f"etcd before: {format_tolerance(tolerance['before'])}",
-            f"etcd after: {format_tolerance(tolerance['after'])}",
-        ]
-    else:
-        lines = ["etcd: the node has no member, so fault tolerance does not change"]
+    changes = [(name, guard["etcd"]) for name, guard in guards.items() if guard["etcd"]]
+    lines = [f"etcd before: {format_tolerance(change['before'])}" for _, change in changes[:1]]
+    for name, change in changes:
+        label = "etcd after" if is_single else f"etcd after {name}"
+        lines.append(f"{label}: {format_tolerance(change['after'])}")
+    if not changes:
+        subject = "the node has" if is_single else "the nodes have"
+        lines.append(f"etcd: {subject} no member, so fault tolerance does not change")
+    has_passed = all(guard["agrees"] for guard in guards.values())
+    result = Segment("passed", "good") if has_passed else Segment("failed", "bad")
     entries = tuple((build_paragraph(line, indent=2),) for line in lines)
     return Block(
         build_paragraph("Check of etcd's quorum and the API servers: ", result), entries=entries

@@ -80,7 +80,7 @@ def test_pods_of_one_node() -> None:
 def test_attachments_of_one_node() -> None:
     spec = {"nodeName": "w-1", "source": {"persistentVolumeName": "pv-1"}}
     api = FakeApi({drain_api.ATTACHMENTS: [{"spec": spec}, {"spec": {**spec, "nodeName": "w-2"}}]})
-    assert list_attachments(api, "w-1") == ["pv-1"]  # type: ignore[arg-type]
+    assert list_attachments(api)["w-1"] == ["pv-1"]  # type: ignore[arg-type]
 
 
 def test_unbound_and_missing_claims_have_no_volume() -> None:

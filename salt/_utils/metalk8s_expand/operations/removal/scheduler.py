@@ -1,0 +1,104 @@
+"""Decide when each node of a removal runs its steps."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable, Sequence
+from contextlib import nullcontext
+
+from metalk8s_expand.operations.removal.operation import Batch, Removal
+from metalk8s_expand.operations.removal.planning import discovery
+from metalk8s_expand.operations.removal.planning.order import list_opening_steps, rank_node
+from metalk8s_expand.operations.removal.step_table import REMOVAL_STEPS
+from metalk8s_expand.platform.child_process import forbid_forks
+from metalk8s_expand.platform.clock import Task, run_task
+from metalk8s_expand.platform.errors import ExpandError, StoppedError
+from metalk8s_expand.runs.scheduler import run_tasks
+from metalk8s_expand.runs.steps import Step, StepName
+
+log = logging.getLogger(__name__)
+
+
+def schedule(batch: Batch, removals: Sequence[Removal]) -> None:
+    """Run the steps of all nodes, and record their results in ``batch``.
+
+    After the opening steps, up to ``max_parallel`` workers leave at once. The control-plane nodes
+    follow one at a time. A worker that fails does not affect any other node.
+    """
+    run = batch.run
+    request = batch.plan.request
+    opening = list_opening_steps(request)
+    guard = [step for step in REMOVAL_STEPS if step.name == StepName.GUARD]
+    early_steps = [step for step in REMOVAL_STEPS if step.name in opening and step not in guard]
+    late_steps = [step for step in REMOVAL_STEPS if step.name not in opening]
+    workers = [removal for removal in removals if not removal.inventory.is_control_plane]
+    control_plane = [removal for removal in removals if removal.inventory.is_control_plane]
+
+    # Hosts are changed from threads.
+    with forbid_forks(), nullcontext() if request.single else run.journal.batch_writes():
+        for removal in removals:
+            if not _run_and_pause(removal, guard):
+                _skip_after(removal, removals)
+                return
+        for removal in removals:
+            _run_and_pause(removal, early_steps)
+        tasks = {worker.name: _finish(worker, late_steps) for worker in workers}
+        run_tasks(tasks, run.clock, batch.plan.max_parallel)
+        _remove_control_plane(batch, control_plane, late_steps)
+
+
+def _remove_control_plane(batch: Batch, removals: Iterable[Removal], steps: Sequence[Step]) -> None:
+    """Remove these nodes one at a time until one fails, after which etcd may be weakened."""
+    waiting = {removal.name: removal for removal in removals}
+    while waiting:
+        removal = waiting.pop(_choose_next(batch, waiting.values()))
+        run_task(_finish(removal, steps), batch.run.clock)
+        if removal.name in batch.errors:
+            _skip_after(removal, waiting.values())
+            return
+
+
+def _choose_next(batch: Batch, waiting: Iterable[Removal]) -> str:
+    """Return the node whose turn it is. Members may have died or been elected since planning."""
+    cluster = batch.run.cluster
+    inventories = [removal.inventory for removal in waiting]
+    if len(inventories) > 1:
+        try:
+            with batch.run.keep_alive():
+                inventories = discovery.read_control_plane(cluster, batch.plan.request, inventories)
+                inventories = discovery.read_leader(cluster, batch.plan.request, inventories)
+        except ExpandError as error:
+            # No order is unsafe, because the steps check the quorum themselves.
+            log.debug("keeping the planned order: %s", error.code)
+    return min(inventories, key=rank_node).name
+
+
+def _run_and_pause(removal: Removal, steps: Sequence[Step]) -> bool:
+    """Run steps after which the node waits for the others. Return whether they succeeded."""
+    has_succeeded = run_task(_run_steps(removal, steps), removal.run.clock)
+    if has_succeeded and not removal.request.single:
+        removal.run.journal.node_stopped(removal.name)
+    return has_succeeded
+
+
+def _finish(removal: Removal, steps: Sequence[Step]) -> Task[None]:
+    """Run a node's last steps, unless an earlier one has failed."""
+    if removal.name not in removal.batch.errors and (yield from _run_steps(removal, steps)):
+        removal.run.journal.node_finished(removal.name)
+
+
+def _run_steps(removal: Removal, steps: Sequence[Step]) -> Task[bool]:
+    batch = removal.batch
+    yield from batch.run_steps(removal.name, steps, removal, is_planned=removal.plan.has_step)
+    if error := batch.errors.get(removal.name):
+        batch.run.journal.node_finished(removal.name, error.message)
+    return error is None
+
+
+def _skip_after(failed: Removal, removals: Iterable[Removal]) -> None:
+    batch = failed.batch
+    is_stopped = isinstance(batch.errors[failed.name], StoppedError)
+    reason = "the run was stopped" if is_stopped else f"the removal of {failed.name} failed"
+    for removal in removals:
+        if removal.name not in batch.errors:
+            batch.skipped[removal.name] = reason
