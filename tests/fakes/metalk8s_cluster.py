@@ -21,7 +21,7 @@ from metalk8s_expand.cluster.certificates import collection
 from metalk8s_expand.cluster.config import settings
 from metalk8s_expand.cluster.etcd import members as etcd_members
 from metalk8s_expand.cluster.etcd.members import find_by_peer_url
-from metalk8s_expand.cluster.nodes import manifest, roles
+from metalk8s_expand.cluster.nodes import cordon, manifest, roles
 from metalk8s_expand.commands.context import CommandContext
 from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.deployments.metalk8s import proxies, releases
@@ -80,6 +80,8 @@ class Host:
     # The comment with which its first state or its highstate fails.
     fails_early: str = ""
     fails_in_highstate: str = ""
+    # The comment with which a state fails after the node is back in service.
+    fails_late: str = ""
     install_s: float = 20.0
     etcd_starts: bool = True
     # Whether MetalK8s asks this node's learner for the members right after it has started.
@@ -98,6 +100,7 @@ class Job:
     ended: float | None = None
     result: dict | None = None
     progress: object = field(default=None, repr=False)
+    drains: bool = True
 
 
 class TickingClock(FakeClock):
@@ -207,11 +210,11 @@ class MetalK8sCluster:
     def expand(self, *arguments, **keywords):
         return self.call("expand", *arguments, **keywords)
 
-    def expand_until_killed(self, condition, with_jobs=False):
+    def expand_until_killed(self, condition, with_jobs=False, **arguments):
         """Start ``expand``, and kill it, perhaps with its deployments, once a condition holds."""
         self.kill_runner_when = condition
         try:
-            self.expand()
+            self.expand(**arguments)
         except Killed as killed:
             # A killed process does not write its journal again.
             self.kube.put(CONFIG_MAPS.format(record.NAMESPACE), killed.args[0])
@@ -261,6 +264,7 @@ class MetalK8sCluster:
     def start(self, jid, sls, saltenv, pillar, no_ops=()):
         ensure_can_fork()
         job = Job(pillar["orchestrate"]["node_name"], tuple(no_ops), self.clock.time)
+        job.drains = not pillar["orchestrate"].get("skip_draining")
         job.progress = self._deploy(job)
         self.jobs[jid] = job
 
@@ -315,6 +319,7 @@ class MetalK8sCluster:
         yield from self._pause(2 if host.fails_early else host.install_s)
         if host.fails_early:
             return "Check node", f"{host.fails_early} on {name} ({self._addresses[name]})"
+        self._cordon(name)
         if self._has_role(name, roles.ETCD):
             self._report_kubelet(name)
             if not (yield from self._register_etcd(name)):
@@ -324,12 +329,23 @@ class MetalK8sCluster:
             return "Run the highstate", host.fails_in_highstate
         self._start_node(name)
         self.node(name)["spec"].pop("unschedulable", None)
+        self.node(name)["metadata"].pop("managedFields", None)
+        if host.fails_late:
+            return "Reconfigure Control Plane Ingress", host.fails_late
         if KILL_CONTROLLER_MANAGER_STATE not in job.no_ops:
             self.events.append(("controller managers killed", name))
         if self._has_role(name, roles.INFRA) and RESTART_COREDNS_STATE not in job.no_ops:
             self.events.append(("dns restarted", name))
         del self.node(name)["metadata"]["annotations"][releases.IN_PROGRESS_ANNOTATION]
         return None
+
+    def _cordon(self, name):
+        node = self.node(name)
+        if not cordon.is_cordoned(node):
+            node["spec"]["unschedulable"] = True
+            fields = {"f:spec": {"f:unschedulable": {}}}
+            entry = {"manager": cordon.METALK8S_MANAGER, "fieldsV1": fields}
+            node["metadata"]["managedFields"] = [entry]
 
     def _register_etcd(self, name):
         host = self.hosts[name]
@@ -423,6 +439,8 @@ class MetalK8sCluster:
             return returns if waits_if_silent else {}
         if function == collection.FUNCTION:
             return {name: certificate(300.0)(name) for name in names}
+        if function == "file.remove":
+            self.events += [(f"removed {arguments[0]}", name) for name in names]
         if function == "ps.pkill":
             [name] = names
             self.events.append(("controller manager stopped", name))

@@ -20,6 +20,7 @@ class StepName(StrEnum):
     # Adding a node
     CHECK_SSH = "check_ssh"
     PREFLIGHT = "preflight"
+    REVERT_ROLES = "revert_roles"
     REGISTER = "register"
     RECONNECT = "reconnect"
     PREPARE = "prepare"

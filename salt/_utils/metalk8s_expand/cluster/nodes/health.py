@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
-from metalk8s_expand.cluster.nodes import manifest
+from metalk8s_expand.cluster.nodes import manifest, roles
 from metalk8s_expand.cluster.nodes.cordon import (
     describe_external_cordon,
     is_cordoned,
@@ -41,6 +41,7 @@ STATIC_PODS: Mapping[str, tuple[str, ...]] = {
     ETCD: ("etcd",),
 }
 
+STATIC_POD_MANIFEST = "/etc/kubernetes/manifests/{component}.yaml"
 # Agents are the Pods that every node needs. This label identifies them.
 NODE_DAEMON_LABEL = "k8s-app"
 # On MetalK8s, they are the proxy to the API servers and the Pod network.
@@ -62,6 +63,13 @@ def is_deployed(node_obj: NodeObject) -> bool:
     status = node_obj.get("status") or {}
     node_info = status.get("nodeInfo") or {}
     return bool(node_info.get("kubeletVersion"))
+
+
+def list_added_roles(node: NodeSpec, node_obj: NodeObject) -> tuple[str, ...]:
+    """Return the declared core roles that a Node was deployed without."""
+    if not is_deployed(node_obj) or manifest.is_self_registered(node_obj):
+        return ()
+    return roles.subtract_core_roles(node.roles, roles.parse_roles(get_labels(node_obj)))
 
 
 def find_node_problems(node: NodeSpec, node_obj: NodeObject | None) -> list[Problem]:
@@ -139,6 +147,15 @@ def list_static_pod_components(node: NodeSpec) -> tuple[str, ...]:
     for role in node.roles:
         components.extend(STATIC_PODS.get(role, ()))
     return tuple(components)
+
+
+def list_static_pod_manifests(node_roles: Iterable[str]) -> list[str]:
+    """Return the paths of the manifests of these roles' static Pods."""
+    return [
+        STATIC_POD_MANIFEST.format(component=component)
+        for role in node_roles
+        for component in STATIC_PODS.get(role, ())
+    ]
 
 
 def find_unready_static_pods(node: NodeSpec, pods: Iterable[PodObject]) -> dict[str, list[Problem]]:

@@ -14,7 +14,7 @@ other SSH annotations are written only if they differ from the default.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -202,6 +202,23 @@ def build_taints_patch(
     if desired:
         return [test, {"op": "add", "path": "/spec/taints", "value": desired}]
     return [test, {"op": "remove", "path": "/spec/taints"}]
+
+
+def list_tainted_roles(node_obj: NodeObject) -> tuple[str, ...]:
+    """Return the core roles whose NoSchedule taint the Node has."""
+    present = {_identify_taint(taint) for taint in _get_taints(node_obj) or ()}
+    return tuple(
+        role for role in roles.CORE if (roles.format_label_key(role), roles.NO_SCHEDULE) in present
+    )
+
+
+def replace_role_taints(node_obj: NodeObject, tainted_roles: Collection[str]) -> list[TaintData]:
+    """Return the Node's taints, with NoSchedule taints for exactly these of the core roles."""
+    current = {_identify_taint(taint): taint for taint in _get_taints(node_obj) or ()}
+    taints = [taint for identity, taint in current.items() if identity not in _ROLE_TAINTS]
+    for taint in roles.build_taints(role for role in roles.CORE if role in tainted_roles):
+        taints.append(current.get((taint.key, taint.effect), taint.as_dict()))
+    return taints
 
 
 def is_self_registered(node_obj: NodeObject) -> bool:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 
 from metalk8s_expand.platform.kubernetes.types import TaintData
@@ -74,11 +74,16 @@ def parse_roles(labels: Mapping[str, object]) -> tuple[str, ...]:
 
 
 def select_core_roles(roles: Iterable[str]) -> frozenset[str]:
-    """Return the roles that cannot change once a node is deployed, from among the given ones.
+    """Return the roles that only a deployment or a removal changes, from among the given ones.
 
     These core roles are bootstrap, master, etcd, infra and node.
     """
     return frozenset(roles).intersection(CORE)
+
+
+def subtract_core_roles(roles: Collection[str], others: Collection[str]) -> tuple[str, ...]:
+    """Return the core roles that are in ``roles`` but not in ``others``, in the order of CORE."""
+    return tuple(role for role in CORE if role in roles and role not in others)
 
 
 def is_core_role_key(key: object) -> bool:

@@ -7,6 +7,7 @@ The rules themselves are in ``nodes.health``, ``nodes.member_health`` and ``etcd
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import replace
 
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd import members as etcd_members
@@ -150,6 +151,13 @@ def find_running_problems(cluster: ClusterContext, name: str) -> list[Problem]:
         return [describe_node("node-not-registered", name, "is not registered")]
     problems = health.find_ready_problems(node_obj)
     return problems + _find_component_problems(cluster, _build_actual_spec(node_obj))
+
+
+def serves_as_master(cluster: ClusterContext, node_obj: NodeObject) -> bool:
+    """Return whether the node's API server takes requests, and a master's other Pods exist."""
+    master = replace(_build_actual_spec(node_obj), roles=(roles.MASTER,))
+    components = health.list_static_pod_components(master)
+    return not _find_component_problems(cluster, master, restarting_components=components)
 
 
 def find_unready_control_plane_pods(

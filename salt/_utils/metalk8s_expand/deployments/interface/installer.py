@@ -47,7 +47,7 @@ class Installer:
     def clear_stale_etcd(
         self, run: RunContext, settings: Settings, node: NodeSpec, leftovers: Sequence[str] | None
     ) -> None:
-        """Clear what would keep a new etcd member from starting on the host.
+        """Clear what would keep a new etcd member from starting on the host, which has none now.
 
         ``leftovers`` has the paths that the preflight found, or is None if it could not check.
         """

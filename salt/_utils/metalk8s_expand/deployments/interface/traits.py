@@ -95,6 +95,10 @@ class Traits:
     can_prepare: bool = False
     # Whether they cordon and drain the node first, and uncordon it near their end.
     drains_node: bool = False
+    # The keys of the ``orchestrate`` pillar that turn that drain off. The node is still cordoned.
+    no_drain_options: Mapping[str, object] = field(default_factory=dict)
+    # The annotations that they set on the Node at their start, and remove at their end.
+    progress_annotations: tuple[str, ...] = ()
     # Whether they add an etcd member as a learner, and replace a lost one. Otherwise they can only
     # add a voter.
     manages_etcd_member: bool = False

@@ -60,6 +60,8 @@ _FAILURE_RULES = (
 )
 TRAITS = Traits(
     drains_node=True,
+    no_drain_options={"skip_draining": True},
+    progress_annotations=(IN_PROGRESS_ANNOTATION,),
     rewrites_etcd_peers=True,
     restarts_proxies=True,
     uses_salt_ssh=True,

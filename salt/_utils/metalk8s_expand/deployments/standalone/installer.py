@@ -2,8 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
+from metalk8s_expand.cluster.config.settings import Settings
+from metalk8s_expand.cluster.nodes import role_files, roles
+from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.interface.installer import Installer
 from metalk8s_expand.deployments.interface.traits import Traits
+from metalk8s_expand.runs.context import RunContext
 
 # The state IDs are those of ``orchestrate/*_node.sls``: change both or neither.
 JOIN_STATE_ID = "Join {node} to the cluster"
@@ -18,4 +24,19 @@ TRAITS = Traits(
     proxy_state="Let every API proxy know {node}",
     activities=STATE_ACTIVITIES,
 )
-INSTALLER = Installer(TRAITS)
+
+
+class StandaloneInstaller(Installer):
+    """Its states manage the etcd member themselves, so only a rollback needs help."""
+
+    def clear_stale_etcd(
+        self, run: RunContext, settings: Settings, node: NodeSpec, leftovers: Sequence[str] | None
+    ) -> None:
+        minions = run.cluster.minions()
+        run.lock.check()
+        with run.keep_alive():
+            role_files.remove_static_pods(minions, node.name, [roles.ETCD])
+            role_files.move_etcd_data_aside(minions, node.name, run.clock.now())
+
+
+INSTALLER = StandaloneInstaller(TRAITS)

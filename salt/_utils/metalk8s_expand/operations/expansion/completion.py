@@ -6,6 +6,7 @@ from collections.abc import Callable, Collection, Sequence
 
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.cluster_wide import proxy_update
+from metalk8s_expand.deployments.cluster_wide.removal import plan_list_updates, update_node_lists
 from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.deployments.interface.traits import (
     RECHECK_DAEMON_SETS,
@@ -57,6 +58,9 @@ def finish_run(
 
     with expansion.require("the DaemonSet check or the CoreDNS restart"):
         do_deferred_work(expansion, plan)
+    if expansion.has_withdrawn_master:
+        with expansion.require("the update of the lists of masters"):
+            update_node_lists(expansion, [], plan_list_updates(run.cluster, expansion.settings, {}))
     with expansion.phases.measure(PhaseName.PROXIES):
         outdated = plan.deferred_work.get(UPDATE_PROXIES, ())
         proxy_update.update_proxies(expansion, plan.api_proxies, outdated)
@@ -172,6 +176,8 @@ def _find_new_roles(expansion: Expansion, plan: Plan) -> dict[str, Sequence[str]
     new_roles = {node_plan.name: node_plan.new_roles for node_plan in plan.nodes}
     # The run that deployed these nodes was interrupted, so it could not report their follow-up.
     for name in plan.unrecorded_successes:
-        new_roles[name] = expansion.settings.nodes[name].roles
+        new_roles[name] = new_roles.get(name) or expansion.settings.nodes[name].roles
+    for name, verified in plan.verified_roles.items():
+        new_roles[name] = new_roles.get(name) or verified
     unsuccessful = expansion.errors.keys() | expansion.skipped.keys()
     return {name: roles for name, roles in new_roles.items() if roles and name not in unsuccessful}

@@ -2,36 +2,12 @@
 
 from __future__ import annotations
 
-import re
 from dataclasses import dataclass
 
-from metalk8s_expand.cluster.config.settings import INVALID_ARGUMENTS_MESSAGE
 from metalk8s_expand.operations.expansion.request import ExpandRequest
-from metalk8s_expand.platform.errors import InvalidField, SettingsError
-from metalk8s_expand.platform.hints import Command, Hint, build_command
-from metalk8s_expand.runs.options import RunOptions, collect_arguments, option
+from metalk8s_expand.platform.hints import Command, build_command
+from metalk8s_expand.runs.options import RunOptions, collect_arguments, option, parse_digest
 from metalk8s_expand.runs.plans import SHORT_DIGEST_LENGTH
-
-# A full digest has 64 characters. A shorter prefix than this
-# could easily match another plan.
-MIN_DIGEST_LENGTH = 8
-_DIGEST_PATTERN = re.compile(rf"[0-9a-f]{{{MIN_DIGEST_LENGTH},64}}")
-
-
-def parse_digest(name: str, value: object) -> str:
-    """Return a plan's digest or a prefix of it. Raises SettingsError for anything else."""
-    digest = str(value)
-    if isinstance(value, bool) or not _DIGEST_PATTERN.fullmatch(digest):
-        hint = Hint(
-            f"copy at least the first {MIN_DIGEST_LENGTH} characters of the digest, in quotes, from"
-            " the last line that this prints: ",
-            build_command("plan"),
-        )
-        raise SettingsError(
-            INVALID_ARGUMENTS_MESSAGE,
-            problems=[InvalidField(name, value, "is not the digest of a plan", hint)],
-        )
-    return digest
 
 
 @dataclass(frozen=True)

@@ -7,6 +7,8 @@ member from joining, and a voter that never started, which counts toward the quo
 Everything else stays for the next run to resume: installed software, an accepted minion key, and
 the cordon that this tool has set. A replicating learner stays too if the deployment added it. One
 that the run added is promoted, because the deployment's etcd requests can fail while it exists.
+
+A deployed node that was to get more roles loses those that it does not serve.
 """
 
 from __future__ import annotations
@@ -25,8 +27,10 @@ from metalk8s_expand.cluster.nodes.cordon import (
     is_cordoned_by_deployment,
     is_cordoned_by_us,
 )
+from metalk8s_expand.cluster.nodes.roles import ETCD
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.operations.expansion.operation import Expansion
+from metalk8s_expand.operations.expansion.roles.withdrawal import withdraw_roles
 from metalk8s_expand.operations.registration.ownership_store import delete_record
 from metalk8s_expand.platform.clock import Task
 from metalk8s_expand.platform.errors import (
@@ -71,12 +75,14 @@ def clean_up_failed(expansion: Expansion, node: NodeSpec) -> Task[None]:
     """Roll back a failed node if that is safe, and record its final state for the report.
 
     A step can fail while its Salt job keeps running. If that may be the case, the Node is kept, and
-    the job stays in the journal for the next run to find. Nothing is rolled back after a stop
-    request, a timeout or the loss of the lock.
+    the job stays in the journal for the next run to find. Only new roles are rolled back after
+    a stop request or a timeout, and nothing after the loss of the lock.
     """
     run = expansion.run
     error = expansion.errors[node.name]
     notes = expansion.rolled_back.setdefault(node.name, [])
+    added_roles = expansion.plans[node.name].role_change.added
+    job = None
     if isinstance(error, StoppedError):
         run.journal.node_stopped(node.name)
     else:
@@ -89,14 +95,32 @@ def clean_up_failed(expansion: Expansion, node: NodeSpec) -> Task[None]:
             )
         elif not isinstance(error, ERRORS_WITHOUT_ROLLBACK):
             yield from roll_back(expansion, node, keeps_node=job is not None)
-            if job:
+            if job and not added_roles:
                 notes.append(
                     "its Node was kept, because a job may still be running on its host:"
                     f" {job.description}"
                 )
         if job is None and not isinstance(error, DeadlineError):
             run.journal.node_finished(node.name, error.message)
+    if added_roles and not isinstance(error, LockLostError):
+        yield from _roll_back_roles(expansion, node, job)
     expansion.states[node.name] = describe_final_state(run, node)
+
+
+def _roll_back_roles(expansion: Expansion, node: NodeSpec, job: ActiveJob | None) -> Task[None]:
+    """Take back a node's new roles, even after a stop, unless its deployment still needs them."""
+    notes = expansion.rolled_back[node.name]
+    added = expansion.plans[node.name].role_change.added
+    finish = Hint("; to finish adding its roles: ", node.command(redeploy=True))
+    if job and job.is_confirmed:
+        notes.append(Hint(f"that job needs its labels for {', '.join(added)}", finish))
+        return
+    try:
+        yield from withdraw_roles(expansion, node, added, notes, is_host_idle=job is None)
+    except ExpandError as error:
+        notes.append(Hint(f"the rollback could not be completed: {error.message}", finish))
+    if job:
+        notes.append(f"its host was left as it is, because a job may be running: {job.description}")
 
 
 def _find_active_job(expansion: Expansion, node: NodeSpec) -> Task[ActiveJob | None]:
@@ -139,7 +163,13 @@ def roll_back(expansion: Expansion, node: NodeSpec, keeps_node: bool = False) ->
         learner = expansion.learners.get(node.name)
         if learner and (outcome := (yield from learner.promote_or_remove())):
             notes.append(outcome)
-        if node.is_etcd and (outcome := (yield from remove_unstarted_member(run, node))):
+        node_plan = expansion.plans[node.name]
+        # Such states only add learners, and the learner of a new role is removed with that role.
+        goes_with_role = (
+            node_plan.traits.manages_etcd_member and ETCD in node_plan.role_change.added
+        )
+        may_have_member = node.is_etcd and not goes_with_role
+        if may_have_member and (outcome := (yield from remove_unstarted_member(run, node))):
             notes.append(outcome)
         may_delete_node = node.name in expansion.created and not keeps_node
         if may_delete_node and (outcome := delete_node_without_kubelet(run, node)):

@@ -24,6 +24,20 @@ AWAITS_RECOVERY = "it is deployed but unhealthy, so expand only waits for it to 
 
 
 @dataclass(frozen=True)
+class RoleChange:
+    """How a run changes the roles of a deployed node. The defaults change nothing."""
+
+    # The declared roles that are not deployed yet. An interrupted run may have set their labels.
+    added: tuple[str, ...] = ()
+    # The roles of an unfinished addition that are neither declared any longer nor served.
+    reverted: tuple[str, ...] = ()
+    # The roles that an earlier run has added and verified before it failed or was interrupted.
+    verified: tuple[str, ...] = ()
+    # Whether the node needed a deployment before any role was added.
+    needed_repair: bool = False
+
+
+@dataclass(frozen=True)
 class NodeDiagnosis:
     """What is wrong with a node, and what would repair it. The defaults describe a healthy node."""
 
@@ -39,6 +53,7 @@ class NodeDiagnosis:
     hint: Text | None = None
     # Why the run must reject the node, with the commands that can fix it instead.
     blocker: Problem | None = None
+    role_change: RoleChange = RoleChange()
 
 
 @dataclass(frozen=True)
@@ -55,12 +70,23 @@ class DeclaredNode:
     # only called for nodes that will be deployed.
     can_prepare: Callable[[], bool]
 
+    @property
+    def role_change(self) -> RoleChange:
+        return self.condition.role_change if self.condition else RoleChange()
+
+
+def reason_to_revert_roles(node: DeclaredNode) -> str | None:
+    if reverted := node.role_change.reverted:
+        return f"an earlier run began to add {', '.join(reverted)}, but that is no longer declared"
+    return None
+
 
 def reason_to_register(node: DeclaredNode) -> str | None:
     """Return why the Node object has to be created or updated, or None if it is up to date."""
     if node.node_obj is None:
         return NO_NODE
-    if not node.change_count:
+    # Other nodes act on role labels, so the deploy step sets new ones at the last moment.
+    if not node.change_count or node.role_change.added:
         return None
     noun = "field" if node.change_count == 1 else "fields"
     return f"the Node differs from the declaration in {node.change_count} {noun}"
@@ -78,6 +104,8 @@ def reason_to_deploy(node: DeclaredNode) -> Text | None:
         return NEVER_DEPLOYED
     if node.condition is None:
         return None
+    if added := node.role_change.added:
+        return f"it takes on {', '.join(added)}, without a drain"
     if node.condition.deploy_reason:
         return node.condition.deploy_reason
     return "redeploy=True requests it" if node.condition.redeploy else None
@@ -88,6 +116,9 @@ def reason_to_check_host(node: DeclaredNode) -> str | None:
 
 
 def reason_to_prepare(node: DeclaredNode) -> Text | None:
+    if node.role_change.added:
+        # The preparation may depend on the role labels, so the deployment includes it.
+        return None
     reason = reason_to_deploy(node)
     return reason if reason and node.can_prepare() else None
 

@@ -8,6 +8,7 @@ checked together beforehand.
 from __future__ import annotations
 
 from metalk8s_expand.operations.expansion import step_reasons, steps
+from metalk8s_expand.operations.expansion.roles.withdrawal import revert_roles
 from metalk8s_expand.operations.expansion.verify.node_verification import verify_node
 from metalk8s_expand.runs.steps import Step, StepName
 
@@ -35,6 +36,13 @@ EXPANSION_STEPS = (
         changes=False,
     ),
     Step(
+        name=StepName.REVERT_ROLES,
+        purpose="half-added roles that are no longer declared are taken back",
+        reason=step_reasons.reason_to_revert_roles,
+        run=revert_roles,
+        can_run_before_join=True,
+    ),
+    Step(
         name=StepName.REGISTER,
         purpose="the Node matches the declaration; a new one is cordoned",
         reason=step_reasons.reason_to_register,
@@ -58,7 +66,7 @@ EXPANSION_STEPS = (
     HEALTH_STEP,
     Step(
         name=StepName.DEPLOY,
-        purpose="the node has joined the cluster",
+        purpose="the node has joined the cluster with its declared roles",
         reason=step_reasons.reason_to_deploy,
         run=steps.deploy_node,
     ),

@@ -20,6 +20,7 @@ from metalk8s_expand.operations.expansion.operation import (
     ensure_not_terminating,
 )
 from metalk8s_expand.operations.expansion.planning import voter_restarts
+from metalk8s_expand.operations.expansion.roles.addition import label_node
 from metalk8s_expand.operations.expansion.verify import pod_verification
 from metalk8s_expand.operations.preflight import cluster_checks
 from metalk8s_expand.operations.registration import node_registration
@@ -111,12 +112,16 @@ def deploy_node(expansion: Expansion, node: NodeSpec) -> Task[None]:
     states that the run skips is recorded beforehand, so that it survives an interruption.
     """
     journal = expansion.run.journal
-    options = {"prepared": True} if node.name in expansion.prepared else {}
-    adjustments = expansion.plans[node.name].adjustments
-    if expansion.options.probe is not False:
-        yield from pod_verification.mark_pending(expansion, node.name)
+    options: dict[str, object] = {"prepared": True} if node.name in expansion.prepared else {}
+    node_plan = expansion.plans[node.name]
+    adjustments = node_plan.adjustments
     if adjustments.etcd_join:
         yield from _prepare_etcd_member(expansion, node, adjustments.etcd_join)
+    if node_plan.role_change.added:
+        label_node(expansion, node)
+        options.update(node_plan.traits.no_drain_options)
+    if expansion.options.probe is not False:
+        yield from pod_verification.mark_pending(expansion, node.name)
     journal.work_deferred(node.name, adjustments.deferred_work)
     yield from run_orchestration(expansion, node, StepName.DEPLOY, ORCHESTRATION, options)
     if learner := expansion.learners.get(node.name):

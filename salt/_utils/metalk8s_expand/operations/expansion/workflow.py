@@ -27,6 +27,7 @@ from metalk8s_expand.operations.expansion.planning.preview import (
     plan_and_check,
 )
 from metalk8s_expand.operations.expansion.request import ExpandRequest
+from metalk8s_expand.operations.expansion.roles.addition import forget_verified
 from metalk8s_expand.operations.expansion.scheduling import canary
 from metalk8s_expand.operations.expansion.scheduling.scheduler import schedule
 from metalk8s_expand.operations.expansion.verify.final_checks import run_final_checks
@@ -143,7 +144,10 @@ def execute_expansion(prepared: PreparedExpansion) -> OperationResult:
 
     check_cluster = partial(run_final_checks, expansion, plan, prepared.names)
     finish_run(expansion, prepared.usable, already_unready, check_cluster)
-    return _build_result(prepared)
+    result = _build_result(prepared)
+    if result.report.ok:
+        forget_verified(run, plan)
+    return result
 
 
 def _build_result(prepared: PreparedExpansion) -> OperationResult:

@@ -36,6 +36,7 @@ from metalk8s_expand.platform.salt.fingerprint import compute_fingerprint
 from metalk8s_expand.platform.salt.master import read_master_key
 from metalk8s_expand.platform.salt.pillar.compilation import read_master_pillar
 from metalk8s_expand.platform.salt_calls.master import get_python_version
+from metalk8s_expand.runs.journal.reader import read_journal
 
 log = logging.getLogger(__name__)
 
@@ -90,6 +91,8 @@ def collect_cluster_facts(
         lacks_dns_upstream=bool(cluster_pillar) and not cluster_pillar.get("dns_upstream"),
         resolv_conf=kubelet_options.get("resolvConf"),
         has_proxy=any(config.items(cluster_values.PROXIES[key]) for key in ("http", "https")),
+        added_roles=_find_added_roles(cluster, settings, names, nodes),
+        wiped_node=get_name(cluster.wiped_node) if cluster.wiped_node else None,
     )
     log.debug(
         "cluster facts: version %r, %d Nodes, %d etcd members, %d endpoints",
@@ -99,6 +102,23 @@ def collect_cluster_facts(
         len(facts.endpoints),
     )
     return facts
+
+
+def _find_added_roles(
+    cluster: ClusterContext, settings: Settings, names: Sequence[str], nodes: Sequence[NodeObject]
+) -> dict[str, tuple[str, ...]]:
+    """Return the roles that are new to the running host of each of the named nodes."""
+    node_objects = {get_name(node_obj): node_obj for node_obj in nodes}
+    read_record = cache(lambda: read_journal(cluster.kube))
+    added_roles = {}
+    for name in settings.nodes.keys() & names:
+        node_obj = node_objects.get(name, cluster.wiped_node)
+        if node_obj and (added := health.list_added_roles(settings.nodes[name], node_obj)):
+            # An unfinished rollback has removed the labels, but not yet the files.
+            record = read_record()
+            addition = record.get_role_addition(node_obj) if record else None
+            added_roles[name] = roles.subtract_core_roles(added, addition.roles if addition else ())
+    return added_roles
 
 
 def _find_bootstrap_node(nodes: Iterable[NodeObject]) -> NodeObject | None:

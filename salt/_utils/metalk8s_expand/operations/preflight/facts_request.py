@@ -9,6 +9,7 @@ from typing import TypedDict
 
 from metalk8s_expand.cluster.config.check_names import CheckName
 from metalk8s_expand.cluster.config.thresholds import Thresholds
+from metalk8s_expand.cluster.nodes import health, roles
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.cluster_wide.known_profiles import DEFAULT_PROFILE
 from metalk8s_expand.operations.preflight.checks import (
@@ -120,6 +121,8 @@ class FactsRequest(TypedDict, total=False):
     # An address to look up in the routing table.
     route: str | None
     listen: ListenRequest
+    # Whether to listen although the node is deployed, because that was without etcd.
+    adds_etcd: bool
     fsync: FsyncRequest
     workload_paths: WorkloadPathsRequest
     repositories: RepositoriesRequest
@@ -179,6 +182,12 @@ def build_request(
         "route": _get_first_address(cluster.service_cidr) if cluster.service_cidr else None,
         "sources": dict(sources or {}),
     }
+    if added_roles := cluster.added_roles.get(node.name):
+        request["leftovers"] = [
+            *leftovers.LEFTOVERS,
+            *health.list_static_pod_manifests(added_roles),
+        ]
+        request["adds_etcd"] = roles.ETCD in added_roles
     if requirements.sysctls:
         request["sysctl_ini"] = True
     if profile.os_repositories:

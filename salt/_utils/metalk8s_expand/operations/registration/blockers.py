@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from metalk8s_expand.cluster.nodes import health, manifest, roles, termination
+from collections.abc import Collection
+
+from metalk8s_expand.cluster.nodes import health, roles, termination
 from metalk8s_expand.cluster.nodes.health import is_deployed
 from metalk8s_expand.cluster.nodes.node_addresses import list_internal_ips
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
@@ -10,15 +12,21 @@ from metalk8s_expand.deployments.health import versions
 from metalk8s_expand.platform.hints import (
     Command,
     Hint,
+    build_command,
 )
 from metalk8s_expand.platform.kubernetes.metadata import get_labels
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.parsing.addresses import canonicalize
 from metalk8s_expand.platform.problems import Problem, to_problem
 
+REDEPLOY_REQUIRED_CODE = "roles-need-redeploy"
+
 
 def find_blocker(
-    node: NodeSpec, node_obj: NodeObject, known_blocker: Problem | None = None
+    node: NodeSpec,
+    node_obj: NodeObject,
+    known_blocker: Problem | None = None,
+    changing_roles: Collection[str] = (),
 ) -> Problem | None:
     """Return why an existing Node must not be changed to match its pillar entry, or None if it may.
 
@@ -26,6 +34,8 @@ def find_blocker(
     version or roles would change. Nor is one that is Ready at an address other than the one in the
     pillar, because its name then belongs to a different host. For that last case, the caller can
     pass a more specific message as ``known_blocker``, which is returned instead of the generic one.
+
+    ``changing_roles`` may differ, because the caller also installs or removes their components.
     """
     if roles.BOOTSTRAP in roles.parse_roles(get_labels(node_obj)):
         return to_problem(f"{node.name} is the bootstrap node: remove it from the declaration")
@@ -33,19 +43,20 @@ def find_blocker(
         return termination.explain(node_obj, node)
     if not is_deployed(node_obj):
         return None
-    return versions.explain_relabeling(node, node_obj) or _explain_mismatch(
-        node, node_obj, known_blocker
+    return (
+        versions.explain_relabeling(node, node_obj)
+        or _explain_address_change(node, node_obj, known_blocker)
+        or _explain_role_change(node, node_obj, changing_roles)
     )
 
 
-def _explain_mismatch(
+def _explain_address_change(
     node: NodeSpec, node_obj: NodeObject, known_blocker: Problem | None
 ) -> Problem | None:
-    """Return why a deployed Node's address or roles conflict with its pillar entry, or None.
+    """Return why a deployed Node's address conflicts with its pillar entry, or None.
 
     ``known_blocker``, if given, replaces the message about a conflicting address.
     """
-    observed_roles = roles.parse_roles(get_labels(node_obj))
     internal_ips = list_internal_ips(node_obj)
     has_moved = (
         bool(internal_ips and node.address) and canonicalize(node.address) not in internal_ips
@@ -66,11 +77,42 @@ def _explain_mismatch(
                 )
             )
         )
-    keeps_roles = roles.select_core_roles(observed_roles) == roles.select_core_roles(node.roles)
-    if keeps_roles or manifest.is_self_registered(node_obj):
-        return None
-    return to_problem(
-        f"{node.name} is deployed with the roles {', '.join(observed_roles) or 'none'},"
-        f" but declared with {', '.join(node.roles)}: the roles of a deployed node cannot"
-        " be changed; remove the node and add it again, or declare its current roles"
+    return None
+
+
+def _explain_role_change(
+    node: NodeSpec, node_obj: NodeObject, changing_roles: Collection[str]
+) -> Problem | None:
+    current = roles.parse_roles(get_labels(node_obj))
+    added = roles.subtract_core_roles(health.list_added_roles(node, node_obj), changing_roles)
+    removed = roles.subtract_core_roles(current, [*node.roles, *changing_roles])
+    difference = (
+        f"{node.name} is deployed with the roles {', '.join(current) or 'none'},"
+        f" but declared with {', '.join(node.roles)}"
     )
+    if removed:
+        declaration = _format_declaration({*node.roles, *removed})
+        # ``replace_node`` takes no node settings as arguments.
+        command = (
+            node.replace_commands() if node.arguments else build_command("replace_node", node.name)
+        )
+        message = Hint(
+            f"{difference}. To keep it running, declare {declaration}."
+            f" To take away {', '.join(removed)}, which drains and wipes it: ",
+            command,
+        )
+        return Problem("roles-need-replacement", message, node.name)
+    if added:
+        message = Hint(
+            f"{difference}. To add {', '.join(added)} without draining it: ",
+            node.command(redeploy=True),
+        )
+        return Problem(REDEPLOY_REQUIRED_CODE, message, node.name)
+    return None
+
+
+def _format_declaration(node_roles: set[str]) -> str:
+    names = [name for name, profile in roles.PROFILES.items() if set(profile.roles) == node_roles]
+    if names:
+        return f"the profile {' or '.join(names)}"
+    return f"roles: [{', '.join(role for role in roles.KNOWN if role in node_roles)}]"

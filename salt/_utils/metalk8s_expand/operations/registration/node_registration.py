@@ -9,7 +9,7 @@ has been removed from the Node.
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
@@ -17,8 +17,11 @@ from typing import Any
 from metalk8s_expand.cluster.nodes import manifest, roles, termination
 from metalk8s_expand.cluster.nodes.cordon import (
     CORDON_ANNOTATION,
+    POD_TEST_ANNOTATION,
+    has_failed_pod_test,
     has_our_cordon_mark,
     is_cordoned,
+    is_cordoned_by_deployment,
     is_cordoned_by_us,
 )
 from metalk8s_expand.cluster.nodes.manifest import NOTHING_OWNED, OwnedFields
@@ -93,17 +96,20 @@ def observe(kube: Kube, names: Sequence[str] | None = None) -> Observation:
     return Observation(nodes, owned, record_errors)
 
 
-def register(kube: Kube, node: NodeSpec, test: bool = False) -> Changes:
+def register(
+    kube: Kube, node: NodeSpec, test: bool = False, added_roles: Collection[str] = ()
+) -> Changes:
     """Create or patch the Node object so that it matches ``node``, and return the changes.
 
     A new Node is created cordoned. Its ownership record is updated too. With ``test``, nothing is
     written. The list is empty if the Node is up to date.
 
     Raises ConflictError if the Node is terminating, if the version or roles of a deployed Node
-    would change, or if other clients keep writing it.
+    would change, or if other clients keep writing it. Only ``added_roles``, which the caller is
+    about to deploy, may be new.
     """
     changes, blocker = retry_on_conflict(
-        lambda: _try_register(kube, node, test), _limit_attempts(node.name)
+        lambda: _try_register(kube, node, test, added_roles), _limit_attempts(node.name)
     )
     # Raised outside the retry loop, because another attempt would not help.
     if blocker is not None:
@@ -113,7 +119,9 @@ def register(kube: Kube, node: NodeSpec, test: bool = False) -> Changes:
     return changes
 
 
-def _try_register(kube: Kube, node: NodeSpec, test: bool) -> tuple[Changes, Problem | None]:
+def _try_register(
+    kube: Kube, node: NodeSpec, test: bool, added_roles: Collection[str]
+) -> tuple[Changes, Problem | None]:
     """Make one attempt to create or patch the Node. With ``test``, only compare.
 
     Returns the needed changes, and the reason why they are not allowed (None if they are). Nothing
@@ -133,21 +141,56 @@ def _try_register(kube: Kube, node: NodeSpec, test: bool) -> tuple[Changes, Prob
     else:
         changes = [change.as_dict() for change in manifest.find_drift(node, node_obj, owned)]
         is_record_outdated = ownership_record.is_outdated(node, node_obj, owned)
-        blocker = _find_patch_blocker(node, node_obj, changes)
+        blocker = _find_patch_blocker(node, node_obj, changes, added_roles)
     log.debug("Node %s: %d changes needed (dry run: %s)", node.name, len(changes), test)
     if (changes or is_record_outdated) and blocker is None and not test:
         _apply(kube, node, node_obj, owned, shared)
     return changes, blocker
 
 
-def _find_patch_blocker(node: NodeSpec, node_obj: NodeObject, changes: Changes) -> Problem | None:
+def _find_patch_blocker(
+    node: NodeSpec, node_obj: NodeObject, changes: Changes, added_roles: Collection[str]
+) -> Problem | None:
     """Return why the Node's roles or version must not be changed, or None."""
     current_roles = roles.parse_roles(get_labels(node_obj))
     blocker = None
     if changes and set(current_roles) != set(node.roles):
         # The components that run on the node depend on its roles.
-        blocker = find_blocker(node, node_obj)
+        blocker = find_blocker(node, node_obj, changing_roles=added_roles)
     return blocker or versions.explain_relabeling(node, node_obj)
+
+
+def withdraw_roles(
+    kube: Kube, name: str, withdrawn: Collection[str], tainted_roles: Collection[str]
+) -> None:
+    """Remove the labels of the ``withdrawn`` roles, and leave only ``tainted_roles`` tainted."""
+
+    def attempt() -> None:
+        if node_obj := kube.node(name):
+            labels = dict.fromkeys(roles.format_label_keys(withdrawn))
+            metadata = {**_build_preconditions(node_obj), "labels": labels}
+            taints = manifest.replace_role_taints(node_obj, tainted_roles)
+            kube.merge_patch_node(name, {"metadata": metadata, "spec": {"taints": taints or None}})
+
+    retry_on_conflict(attempt, _limit_attempts(name))
+
+
+def release_from_deployment(kube: Kube, name: str, annotations: Collection[str]) -> None:
+    """Remove the cordon that a failed deployment has left on a Node, and these annotations."""
+
+    def attempt() -> None:
+        node_obj = kube.node(name)
+        if node_obj is None:
+            return
+        removed = dict.fromkeys(annotations)
+        if not has_failed_pod_test(node_obj):
+            removed[POD_TEST_ANNOTATION] = None
+        patch: JsonObject = {"metadata": {**_build_preconditions(node_obj), "annotations": removed}}
+        if is_cordoned_by_deployment(node_obj) and not is_cordoned_by_us(node_obj):
+            patch["spec"] = {"unschedulable": None}
+        kube.merge_patch_node(name, patch)
+
+    retry_on_conflict(attempt, _limit_attempts(name))
 
 
 def cordon(kube: Kube, name: str) -> None:

@@ -1089,12 +1089,12 @@ def listen_for_peers(host):
     ``request["window"]`` seconds. Returns, for each port, any error from listening and the
     addresses that connected, or None if the test was not requested. The result is empty if an
     earlier attempt to add this node has already installed its Salt minion, because etcd may then
-    start on these ports at any moment.
+    start on these ports at any moment, unless ``request["adds_etcd"]`` rules that out.
     """
     request = host.request.get("listen")
     if not request:
         return None
-    if read_minion_id(host) == host.request.get("node"):
+    if read_minion_id(host) == host.request.get("node") and not host.request.get("adds_etcd"):
         return {}
     results = {}
     clients_by_server = {}

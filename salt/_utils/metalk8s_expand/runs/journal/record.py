@@ -15,7 +15,8 @@ from collections.abc import Collection, Mapping
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any, TypeVar
 
-from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE
+from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE, get_name, get_uid
+from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.sanitize import sanitize, sanitize_json
 from metalk8s_expand.runs.output.log_lines import LogLine, NodeUpdate, parse_legacy_line
 from metalk8s_expand.runs.steps import StepName
@@ -54,6 +55,22 @@ class StepInProgress:
     since: float
     # The ID of the step's Salt job, if it has one.
     job: str = ""
+
+
+@dataclass(frozen=True)
+class RoleAddition:
+    """Roles that a run has begun to add to a deployed node, and how to take them back."""
+
+    # The Node's UID.
+    uid: str
+    roles: tuple[str, ...]
+    # The roles whose NoSchedule taint the Node had before.
+    previous_taints: tuple[str, ...] = ()
+    # Whether the node needed a deployment anyway. A rollback then leaves it out of service.
+    needed_repair: bool = False
+    # A verified addition stays recorded until its command succeeds, so that resuming the command
+    # does not deploy the node again.
+    is_verified: bool = False
 
 
 @dataclass(frozen=True)
@@ -101,6 +118,8 @@ class JournalRecord:
     deferred: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     # The final checks that are due and have not passed: "coredns", or a control-plane Pod's name.
     pending_checks: tuple[str, ...] = ()
+    # By node. The labels cannot tell, because a role is labeled before it is deployed.
+    role_additions: Mapping[str, RoleAddition] = field(default_factory=dict)
 
     @property
     def jobs(self) -> set[str]:
@@ -126,10 +145,10 @@ class JournalRecord:
         partly removed.
         """
         nodes = {**self.nodes, node: StepInProgress(step, now)}
-        unfinished = dict(self.unfinished)
-        if disables_node:
-            unfinished[node] = REMOVAL_STARTED
-        return replace(self, nodes=nodes, unfinished=unfinished)
+        if not disables_node:
+            return replace(self, nodes=nodes)
+        unfinished = {**self.unfinished, node: REMOVAL_STARTED}
+        return replace(self.forget_role_addition(node), nodes=nodes, unfinished=unfinished)
 
     def job_started(self, node: str, job: str) -> JournalRecord:
         """Return a copy of the journal that has the Salt job ID of a node's current step."""
@@ -150,6 +169,17 @@ class JournalRecord:
     def forget_learner(self, node: str) -> JournalRecord:
         """Record that a node's learner was promoted or removed."""
         return replace(self, learners=_omit_key(self.learners, node))
+
+    def get_role_addition(self, node_obj: NodeObject) -> RoleAddition | None:
+        """Return the addition recorded for this Node, but not for an earlier Node of its name."""
+        addition = self.role_additions.get(get_name(node_obj))
+        return addition if addition and addition.uid == get_uid(node_obj) else None
+
+    def record_role_addition(self, node: str, addition: RoleAddition) -> JournalRecord:
+        return replace(self, role_additions={**self.role_additions, node: addition})
+
+    def forget_role_addition(self, node: str) -> JournalRecord:
+        return replace(self, role_additions=_omit_key(self.role_additions, node))
 
     def work_deferred(self, node: str, kinds: Collection[str]) -> JournalRecord:
         """Set the follow-up tasks, such as restarting CoreDNS, due after a node's deployment.
@@ -242,6 +272,7 @@ def build_next_record(previous: JournalRecord | None, new: JournalRecord) -> Jou
         learners=previous.learners,
         deferred=previous.deferred,
         pending_checks=previous.pending_checks,
+        role_additions=previous.role_additions,
     )
 
 
@@ -281,6 +312,7 @@ def _dump_json(record: JournalRecord) -> str:
         "learners": dict(record.learners),
         "deferred": dict(record.deferred),
         "pending_checks": record.pending_checks,
+        "role_additions": {name: asdict(entry) for name, entry in record.role_additions.items()},
     }
     return json.dumps(fields, separators=(",", ":"), sort_keys=True)
 
@@ -339,6 +371,20 @@ def _parse_fields(fields: Mapping[str, Any]) -> JournalRecord:
         learners=_parse_string_map(fields.get("learners", {})),
         deferred=deferred,
         pending_checks=tuple(map(str, fields.get("pending_checks", ()))),
+        role_additions={
+            str(name): _parse_role_addition(entry)
+            for name, entry in fields.get("role_additions", {}).items()
+        },
+    )
+
+
+def _parse_role_addition(fields: Mapping[str, Any]) -> RoleAddition:
+    return RoleAddition(
+        uid=str(fields["uid"]),
+        roles=tuple(map(str, fields["roles"])),
+        previous_taints=tuple(map(str, fields["previous_taints"])),
+        needed_repair=bool(fields["needed_repair"]),
+        is_verified=bool(fields["is_verified"]),
     )
 
 

@@ -26,7 +26,13 @@ from metalk8s_expand.platform.hints import Hint
 from metalk8s_expand.platform.kubernetes.client import Kube, store_config_map
 from metalk8s_expand.platform.kubernetes.conflicts import TimeLimit, retry_on_conflict
 from metalk8s_expand.runs.journal import record
-from metalk8s_expand.runs.journal.record import DATA_KEY, NAME, NAMESPACE, JournalRecord
+from metalk8s_expand.runs.journal.record import (
+    DATA_KEY,
+    NAME,
+    NAMESPACE,
+    JournalRecord,
+    RoleAddition,
+)
 from metalk8s_expand.runs.locking.lock import FOLLOW_HINT
 from metalk8s_expand.runs.locking.rules import LockLostError
 from metalk8s_expand.runs.output.log_lines import LogLine
@@ -116,8 +122,12 @@ class JournalWriter:
         A ``disables_node`` step also marks the node as partly removed. Raises LockLostError or
         UnreachableError if the journal cannot be written; the step must then not start.
         """
+        was_marked = self.record.unfinished.get(node) == record.REMOVAL_STARTED
         self.record = self.record.step_started(node, step, self._clock.now(), disables_node)
-        self._write_or_batch(self.save)
+        if disables_node and not was_marked:
+            self.save()
+        else:
+            self._write_or_batch(self.save)
 
     def job_started(self, node: str, job: str) -> None:
         """Record the Salt job of a node's current step before starting the job."""
@@ -140,6 +150,18 @@ class JournalWriter:
         The change stays in memory until the journal is next written.
         """
         self.record = self.record.forget_learner(node)
+
+    def record_role_addition(self, node: str, addition: RoleAddition) -> None:
+        """Record the roles that a deployed node is about to get, or how far it has got."""
+        self.record = self.record.record_role_addition(node, addition)
+        self.save()
+
+    def forget_role_addition(self, node: str) -> None:
+        """Record that a node's new roles need no further work.
+
+        The change stays in memory until the journal is next written.
+        """
+        self.record = self.record.forget_role_addition(node)
 
     def work_deferred(self, node: str, kinds: Collection[str]) -> None:
         """Record the follow-up tasks, such as restarting CoreDNS, due after a node's deployment.

@@ -30,6 +30,7 @@ START_MESSAGES: Mapping[str, str] = {
 }
 # ``{result}`` is the summary that the step returns.
 END_MESSAGES: Mapping[str, str] = {
+    StepName.REVERT_ROLES: "{result}",
     StepName.RECONNECT: "minion reconnected",
     StepName.PREPARE: "host prepared",
     StepName.DEPLOY: "node deployed",

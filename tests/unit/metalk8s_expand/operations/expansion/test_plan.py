@@ -215,7 +215,7 @@ def test_problems_of_a_node_are_shown_and_do_not_change_the_digest() -> None:
 def test_role_change_of_deployed_node_is_refused(condition: NodeDiagnosis | None) -> None:
     node_plan = build_node_plan(W, ready(node("w-1", "worker")), condition)
     assert node_plan.blocker is not None
-    assert "roles of a deployed node" in node_plan.blocker.text
+    assert node_plan.blocker.code == "roles-need-replacement"
     assert (node_plan.steps, bool(node_plan.changes)) == ((), True)
 
 

@@ -169,7 +169,7 @@ def test_roles_of_deployed_node_are_not_changed() -> None:
     kube.stored["status"] = {"nodeInfo": {"kubeletVersion": "v1.34.4"}}
     changed = dataclasses.replace(NODE, roles=(roles.NODE,), taints=())
     for test in (True, False):
-        with pytest.raises(ConflictError, match="roles of a deployed node cannot be changed"):
+        with pytest.raises(ConflictError, match="replace_node"):
             node_registration.register(kube, changed, test)
     assert (kube.reads, kube.writes) == (2, [])
 

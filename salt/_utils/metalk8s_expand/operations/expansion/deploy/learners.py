@@ -174,12 +174,18 @@ class Learner:
         if member is None or not member.learner:
             outcome = None
         elif not is_wanted:
-            self._reasons = (to_problem("it is no longer declared"),)
-            outcome = self._remove()
+            outcome = self.remove("it is no longer declared")
         elif member.name and (yield from self.wait_for_promotion()):
             outcome = f"its etcd learner {member.display_name} was promoted"
         else:
             outcome = self._remove()
+        self._run.journal.forget_learner(self._name)
+        return outcome
+
+    def remove(self, reason: str) -> Text | None:
+        """Remove the learner, but never a voter. Return a description, or None if there is none."""
+        self._reasons = (to_problem(reason),)
+        outcome = self._remove()
         self._run.journal.forget_learner(self._name)
         return outcome
 

@@ -82,10 +82,12 @@ def build_node_plan(
     changes = manifest.find_drift(node, node_obj or {}, owned)
     diagnosis = condition or NodeDiagnosis()
     blocker = diagnosis.blocker
+    role_change = diagnosis.role_change
     if node_obj is not None:
-        blocker = find_blocker(node, node_obj, blocker) or blocker
+        changing_roles = role_change.reverted + (role_change.added if diagnosis.redeploy else ())
+        blocker = find_blocker(node, node_obj, blocker, changing_roles) or blocker
     if blocker:
-        return NodePlan(node, changes=changes, blocker=blocker)
+        return NodePlan(node, changes=changes, blocker=blocker, role_change=role_change)
 
     declared_node = DeclaredNode(
         node_obj, len(changes), condition, lambda: get_traits(node).can_prepare
@@ -98,5 +100,8 @@ def build_node_plan(
         is_deployed=node_obj is not None and is_deployed(node_obj),
         hint=diagnosis.hint,
         traits=get_traits(node) if reason_to_deploy(declared_node) else Traits(),
-        is_requested_redeploy=diagnosis.redeploy and not diagnosis.deploy_reason,
+        is_requested_redeploy=diagnosis.redeploy
+        and not diagnosis.deploy_reason
+        and not role_change.added,
+        role_change=role_change,
     )

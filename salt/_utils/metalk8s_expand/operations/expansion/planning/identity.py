@@ -126,6 +126,9 @@ def _compute_node_identity(node_plan: NodePlanData) -> NodeIdentity:
         if not change["path"].startswith(SSH_ANNOTATION_PATH_PREFIX)
     ]
     identity["refused"] = bool(node_plan["refused"])
+    if not node_plan.get("added_roles"):
+        # Such a plan has the same digest in every release.
+        identity.pop("added_roles", None)
     return identity
 
 

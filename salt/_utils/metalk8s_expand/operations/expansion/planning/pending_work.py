@@ -7,6 +7,7 @@ from dataclasses import replace
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.nodes.manifest import STALE_PROXY_LABEL
+from metalk8s_expand.cluster.nodes.roles import MASTER
 from metalk8s_expand.deployments.cluster_wide import proxy_update
 from metalk8s_expand.operations.expansion.deferred.work import find_deferred_work
 from metalk8s_expand.operations.expansion.deploy import learners
@@ -73,12 +74,17 @@ def _add_affected_proxies(cluster: ClusterContext, plan: Plan) -> Plan:
         if node_plan.node.is_master
         and (node_plan.has_step(StepName.DEPLOY) or node_plan.has_step(StepName.UNCORDON))
     ]
+    masters += [
+        node_plan
+        for node_plan in plan.only(changing).nodes
+        if MASTER in node_plan.role_change.reverted
+    ]
     if masters:
         affected = plan.deploying.union(proxy_update.list_proxies(cluster))
     else:
         affected = changing.intersection(map(get_name, cluster.kube.nodes(STALE_PROXY_LABEL)))
     # A new master has a warning of its own.
-    is_repair = bool(masters) and all(master.is_deployed for master in masters)
+    is_repair = bool(masters) and not any(master.is_new_master for master in masters)
     if is_repair and get_installer(cluster, masters[0].node).traits.restarts_proxies:
         message = "each API proxy that does not list all API servers restarts at the end"
         plan = plan.add_warnings(Problem(PROXY_RESTART_CODE, message))

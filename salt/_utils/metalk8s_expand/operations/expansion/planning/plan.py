@@ -16,7 +16,7 @@ from dataclasses import asdict, dataclass, field, replace
 from typing import cast
 
 from metalk8s_expand.cluster.nodes.manifest import Change
-from metalk8s_expand.cluster.nodes.roles import format_label_key
+from metalk8s_expand.cluster.nodes.roles import MASTER, format_label_key
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.health.pod_network import PodNetworkStatus
 from metalk8s_expand.deployments.interface.traits import Adjustments, EtcdJoin, Traits
@@ -36,9 +36,13 @@ from metalk8s_expand.operations.expansion.planning.schema import (
     SshData,
     WaveData,
 )
+from metalk8s_expand.operations.expansion.step_reasons import RoleChange
+from metalk8s_expand.operations.registration.blockers import REDEPLOY_REQUIRED_CODE
 from metalk8s_expand.platform.errors import ConflictError, ExpandError, SettingsError
 from metalk8s_expand.platform.hints import (
+    Hint,
     Text,
+    build_command,
     serialize_commands,
 )
 from metalk8s_expand.platform.problems import Problem, serialize_texts, to_problem
@@ -73,6 +77,7 @@ class NodePlan:
     traits: Traits = field(default_factory=Traits)
     # Which states of the deployment are skipped or postponed, and how the node joins etcd.
     adjustments: Adjustments = field(default_factory=Adjustments)
+    role_change: RoleChange = field(default_factory=RoleChange)
 
     @property
     def name(self) -> str:
@@ -106,8 +111,14 @@ class NodePlan:
         return self.node.is_etcd and self.has_step(StepName.DEPLOY)
 
     @property
+    def is_new_master(self) -> bool:
+        return self.node.is_master and (not self.is_deployed or MASTER in self.role_change.added)
+
+    @property
     def new_roles(self) -> Sequence[str]:
         """The roles that the node takes on in this run."""
+        if self.role_change.added:
+            return self.role_change.added
         # The Node already has the labels if its first deployment failed.
         if self.has_step(StepName.DEPLOY) and not self.is_requested_redeploy:
             return self.node.roles
@@ -125,6 +136,7 @@ class NodePlan:
             "address": self.node.address,
             "profile": self.node.profile,
             "roles": list(self.node.roles),
+            "added_roles": list(self.role_change.added),
             "version": self.node.version,
             "ssh": cast(SshData, asdict(self.node.ssh)),
             "skip": list(self.skipped_checks),
@@ -162,6 +174,8 @@ class Plan:
     late_failures: Mapping[str, str] = field(default_factory=dict)
     # The nodes whose last deployment succeeded after its run had exited.
     unrecorded_successes: tuple[str, ...] = ()
+    # The roles that an unfinished command has already added, by node name.
+    verified_roles: Mapping[str, Sequence[str]] = field(default_factory=dict)
     # The state of the Pod network, if it is monitored and the plan deploys nodes.
     pod_network: PodNetworkStatus | None = None
     # The ``canary`` setting: whether one node may be deployed first to test the Pod network.
@@ -317,12 +331,16 @@ class Plan:
         if not rejected or len(rejected) < len(self.nodes):
             return None
         is_only_misdeclared = all(plan.is_misdeclared for plan in rejected)
-        return build_rejection(
-            self.preview_command,
-            SettingsError if is_only_misdeclared else ConflictError,
-            ", ".join(plan.name for plan in rejected),
-            [plan.blocker for plan in rejected if plan.blocker],
-        )
+        names = [plan.name for plan in rejected]
+        blockers = [plan.blocker for plan in rejected if plan.blocker]
+        error_class = SettingsError if is_only_misdeclared else ConflictError
+        error = build_rejection(self.preview_command, error_class, ", ".join(names), blockers)
+        if all(blocker.code == REDEPLOY_REQUIRED_CODE for blocker in blockers):
+            command = rejected[0].node.command(redeploy=True)
+            if len(names) > 1:
+                command = build_command("expand", ",".join(names), redeploy=True)
+            error.hint = Hint("add the roles: ", command)
+        return error
 
     @property
     def digest(self) -> str:

@@ -29,6 +29,7 @@ from metalk8s_expand.operations.expansion.planning.repair_rules import (
     KUBELET_KUBECONFIG,
     LastDeployment,
 )
+from metalk8s_expand.operations.expansion.roles.planning import RolePlanner
 from metalk8s_expand.operations.expansion.step_reasons import NodeDiagnosis
 from metalk8s_expand.operations.preflight import cluster_checks
 from metalk8s_expand.operations.preflight.hosts import find_missing_files
@@ -40,7 +41,7 @@ from metalk8s_expand.platform.hints import (
 )
 from metalk8s_expand.platform.kubernetes.metadata import get_name
 from metalk8s_expand.platform.kubernetes.types import NodeObject
-from metalk8s_expand.platform.problems import Problem, to_problem
+from metalk8s_expand.platform.problems import Problem, label_with_node, to_problem
 from metalk8s_expand.platform.salt import capacity
 from metalk8s_expand.runs.steps import StepName
 
@@ -84,12 +85,14 @@ def compute_plan(
 
     last_deployments = read_unfinished_deployments(cluster, [node.name for node in deployed])
     members = list_etcd_members(cluster, deployed)
+    role_planner = RolePlanner(cluster, deployed, observed.nodes)
+    as_deployed = [role_planner.omit_added_roles(node) for node in deployed]
     conditions = diagnose_nodes(
-        cluster, settings, deployed, observed.nodes, members, last_deployments, clock
+        cluster, settings, as_deployed, observed.nodes, members, last_deployments, clock
     )
-    if redeploy:
-        for name, condition in conditions.items():
-            conditions[name] = replace(condition, redeploy=True)
+    for node in deployed:
+        condition = replace(conditions[node.name], redeploy=redeploy)
+        conditions[node.name] = role_planner.add_role_change(node, condition)
 
     blockers = verification.find_broken_members(cluster, active, settings.nodes, members)
     blockers |= find_interrupted_upgrades(cluster, deployed, observed.nodes, conditions)
@@ -112,6 +115,7 @@ def compute_plan(
     plan = _add_subnet_warning(cluster, plan)
     plan = _limit_to_master_capacity(cluster, plan)
     plan = _add_late_results(last_deployments, plan)
+    plan = _add_verified_roles(conditions, plan, redeploy)
     _log_plan(plan)
     return plan
 
@@ -243,7 +247,7 @@ def _add_late_results(last_deployments: Mapping[str, LastDeployment], plan: Plan
     successes = []
     working = set(plan.unchanged)
     for node_plan in plan.without(plan.deploying).nodes:
-        if node_plan.changes_node and not node_plan.problems:
+        if node_plan.changes_node and not node_plan.problems and not node_plan.role_change.reverted:
             working.add(node_plan.name)
     for name, deployment in last_deployments.items():
         if deployment.succeeded:
@@ -251,6 +255,24 @@ def _add_late_results(last_deployments: Mapping[str, LastDeployment], plan: Plan
         elif deployment.succeeded is False and name in working:
             failures[name] = deployment.job
     return replace(plan, late_failures=failures, unrecorded_successes=tuple(successes))
+
+
+def _add_verified_roles(
+    conditions: Mapping[str, NodeDiagnosis], plan: Plan, redeploy: bool
+) -> Plan:
+    """Return the plan with the roles that the command which it resumes has already added."""
+    verified = {
+        name: condition.role_change.verified
+        for name, condition in conditions.items()
+        if condition.role_change.verified
+    }
+    message = (
+        "it got its new roles in a run that did not finish, so redeploy=True does not deploy it"
+        " again until an expand of it has succeeded"
+    )
+    spared = sorted(verified.keys() - plan.deploying) if redeploy else []
+    warnings = [label_with_node("roles-already-added", name, message) for name in spared]
+    return replace(plan.add_warnings(*warnings), verified_roles=verified)
 
 
 def _log_plan(plan: Plan) -> None:

@@ -61,11 +61,14 @@ def preview_expansion(
     clock: Clock,
     progress: Progress,
     preflight: bool,
+    run: RunContext | None = None,
+    save: bool = True,
 ) -> ExpansionPreview:
     """Plan an expansion without taking the lock. With ``preflight``, also check its hosts.
 
-    The plan is saved in the master's cache under its digest. If ``expand plan=DIGEST`` later
-    computes a different plan, it uses the saved one to report what has changed.
+    With ``save``, the plan is saved in the master's cache under its digest. If
+    ``expand plan=DIGEST`` later computes a different plan, it uses the saved one to report what has
+    changed. A caller that already holds the lock passes its ``run``.
     """
     names = request.selection.resolve(settings)
     errors: list[ExpandError] = []
@@ -76,11 +79,12 @@ def preview_expansion(
             errors.append(error)
 
     with cluster.cache_reads():
-        plan, warnings = plan_and_check(cluster, settings, request, options, clock, collect)
+        plan, warnings = plan_and_check(cluster, settings, request, options, clock, collect, run)
         data = cast(PreviewData, {**plan.as_dict(), **request.to_saved(names)})
         data["warnings"] = serialize_texts(warnings)
         data["warning_details"] = serialize_details(warnings)
-        cache.save_plan(cluster.opts, data)
+        if save:
+            cache.save_plan(cluster.opts, data)
         if adds_etcd_member(plan):
             members = cluster.list_members()
             collect(predict_failure(settings.etcd_snapshot, members or ()))

@@ -70,8 +70,8 @@ SUMMARY_LABELS = {
 }
 TABLE_HEADER = ("node", "profile", "address", "action", "steps")
 MAX_ADDRESS_COLUMN_WIDTH = 60
-# The other steps only accompany these two, or are explained by the differences of the Node.
-STEPS_WITH_OWN_REASON = (StepName.RECONNECT, StepName.DEPLOY)
+# The other steps only accompany these, or are explained by the differences of the Node.
+STEPS_WITH_OWN_REASON = (StepName.REVERT_ROLES, StepName.RECONNECT, StepName.DEPLOY)
 VERBOSE_NOTE = "For every detail, run plan with verbose=True."
 
 

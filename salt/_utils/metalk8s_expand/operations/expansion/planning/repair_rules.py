@@ -23,7 +23,6 @@ from metalk8s_expand.runs.journal.record import REMOVAL_STARTED
 
 # Every deployment writes these files.
 KUBELET_KUBECONFIG = "/etc/kubernetes/kubelet.conf"
-STATIC_POD_MANIFEST = "/etc/kubernetes/manifests/{component}.yaml"
 # The parent directory proves nothing: etcd creates it even if it has no data to start from.
 ETCD_WAL_DIRECTORY = "/var/lib/etcd/member/wal"
 
@@ -52,9 +51,7 @@ class HostState:
 
 def list_deployed_files(node: NodeSpec) -> list[str]:
     """Return the files that every deployment of this node leaves on its host."""
-    files = [KUBELET_KUBECONFIG]
-    for component in health.list_static_pod_components(node):
-        files.append(STATIC_POD_MANIFEST.format(component=component))
+    files = [KUBELET_KUBECONFIG, *health.list_static_pod_manifests(node.roles)]
     if node.is_etcd:
         files.append(ETCD_WAL_DIRECTORY)
     return files

@@ -52,6 +52,8 @@ class NodePlanData(TypedDict):
     address: str
     profile: str | None
     roles: list[str]
+    # Those of the roles that a deployed node lacks. Plans of earlier releases do not have this key.
+    added_roles: list[str]
     version: str
     ssh: SshData
     # The preflight checks to skip.

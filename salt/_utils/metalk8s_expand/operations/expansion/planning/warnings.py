@@ -107,9 +107,9 @@ def _describe_disruptions(plan: Plan) -> list[Problem]:
     new_masters = []
     for node_plan in plan.nodes:
         traits = node_plan.traits
-        if traits.drains_node and node_plan.is_deployed:
+        if traits.drains_node and node_plan.is_deployed and not node_plan.role_change.added:
             drained.append(node_plan.name)
-        if traits.restarts_proxies and node_plan.node.is_master and not node_plan.is_deployed:
+        if traits.restarts_proxies and node_plan.is_new_master:
             new_masters.append(node_plan.name)
 
     warnings: list[Problem] = []

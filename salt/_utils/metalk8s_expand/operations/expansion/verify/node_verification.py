@@ -7,6 +7,7 @@ from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.health import pod_network, verification
 from metalk8s_expand.deployments.interface.traits import VERIFY_DAEMON_SETS
 from metalk8s_expand.operations.expansion.operation import RETRY_HINT, Expansion
+from metalk8s_expand.operations.expansion.roles.addition import mark_verified
 from metalk8s_expand.operations.expansion.verify import pod_verification
 from metalk8s_expand.platform.clock import Task, Wait, poll_problems
 from metalk8s_expand.platform.errors import DeployError
@@ -68,6 +69,8 @@ def verify_node(expansion: Expansion, node: NodeSpec) -> Task[None]:
         hint = verification.choose_hint(node.name, error.problems)
         error.hint = error.hint or Hint(node_plan.hint or hint or RETRY_HINT)
         raise
+    if node_plan.role_change.added:
+        mark_verified(run, node.name)
     if checks_pod_network and not _has_pod_network_report(expansion, node):
         message = (
             "cannot verify that it reaches the Pods of the other nodes, because"

@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from metalk8s_expand.cluster.config.check_names import CheckName
 from metalk8s_expand.cluster.etcd.members import CLIENT_PORT, PEER_PORT
+from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.operations.preflight.checks.context import (
     CheckContext,
@@ -183,9 +184,9 @@ def check_etcd_inbound(host: CheckContext) -> CheckFailure | None:
     """Check that every current etcd member and every other new etcd node can reach the host.
 
     etcd does not run on the host yet, so the facts script listens on the etcd ports while those
-    nodes connect. The check is skipped if an earlier run has already deployed the node.
+    nodes connect. The check is skipped if an earlier run has already deployed etcd there.
     """
-    if not host.node.is_etcd or host.is_already_deployed:
+    if roles.ETCD not in host.new_roles:
         return None
     listeners = require_fact(host.facts.get("listen"), "listen")
     if not listeners:

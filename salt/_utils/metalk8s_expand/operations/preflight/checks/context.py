@@ -216,6 +216,10 @@ class ClusterFacts:
     lacks_dns_upstream: bool = False
     # The kubelet's option resolvConf, if that pillar sets it.
     resolv_conf: str | None = None
+    # The declared roles that no deployment has brought to a node's running host, by node name.
+    added_roles: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    # The node that still runs on the host being checked, and is wiped before the deployment.
+    wiped_node: str | None = None
 
     def get_profile(self, node: NodeSpec) -> HostProfile:
         return self.profiles.get(node.version, DEFAULT_PROFILE)
@@ -307,7 +311,19 @@ class CheckContext:
         expected = self.cluster.master_key
         if trusted_key and expected and compute_fingerprint(str(trusted_key)) != expected:
             return False
-        return self.facts.get("minion_id") == self.name
+        return self.facts.get("minion_id") in self.minion_ids
+
+    @property
+    def minion_ids(self) -> set[str]:
+        """The IDs that a minion on this host may have."""
+        return {self.name, self.cluster.wiped_node or self.name}
+
+    @property
+    def new_roles(self) -> tuple[str, ...]:
+        """The node's roles of which the host should have no trace yet."""
+        if self.is_already_deployed:
+            return self.cluster.added_roles.get(self.name, ())
+        return self.node.roles
 
     @property
     def clock_skew(self) -> float:

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from posixpath import dirname
 
 from metalk8s_expand.cluster.config.check_names import CheckName
+from metalk8s_expand.cluster.nodes import health, roles
 from metalk8s_expand.cluster.nodes.manifest import VERSION_LABEL
 from metalk8s_expand.operations.preflight.checks.context import (
     CheckContext,
@@ -42,6 +43,7 @@ DEPLOYED_OPTIONS = ("id", "master", "saltenv")
 POD_NETWORK_INTERFACES = ("cni0", "flannel.1", "kube-ipvs0")
 SYSFS_NET = "/sys/class/net/"
 MANIFESTS = "/etc/kubernetes/manifests"
+ETCD_DATA = "/var/lib/etcd/member"
 POD_DIRECTORIES = "/var/lib/kubelet/pods"
 # Where the operator is advised to move leftovers. They may be the only copy of some data.
 BACKUP_DIRECTORY = "/var/lib/old-cluster"
@@ -58,7 +60,7 @@ LEFTOVERS = (
     "/etc/kubernetes/controller-manager.conf",
     "/etc/kubernetes/scheduler.conf",
     "/etc/cni/net.d/*",
-    "/var/lib/etcd/member",
+    ETCD_DATA,
     "/var/lib/kubelet/config.yaml",
     "/var/lib/kubelet/pki",
     POD_DIRECTORIES,
@@ -72,7 +74,7 @@ def check_leftovers(host: CheckContext) -> CheckFailure | None:
     """Check that the host has no files or interfaces from a previous cluster."""
     leftovers = require_fact(host.facts.get("leftovers"), "leftovers")
     if host.is_already_deployed:
-        return None
+        return _find_role_leftovers(host, leftovers)
     interfaces = [path.removeprefix(SYSFS_NET) for path in leftovers if path.startswith(SYSFS_NET)]
     if interfaces and not host.profile.removes_old_interfaces:
         delete_commands = " && ".join(f"ip link delete {name}" for name in interfaces)
@@ -83,7 +85,11 @@ def check_leftovers(host: CheckContext) -> CheckFailure | None:
             code="leftovers-interfaces",
         )
     # The OS ships Podman's CNI configuration, which is harmless: it sorts after the cluster's.
-    paths = [path for path in leftovers if "podman" not in path and not path.startswith(SYSFS_NET)]
+    paths = [
+        path
+        for path in leftovers
+        if "podman" not in path and not path.startswith((SYSFS_NET, f"{MANIFESTS}/"))
+    ]
     # If this master knows the minion's key, the key is from a failed attempt to add this node.
     minion_key = host.facts.get("minion_key")
     if minion_key and compute_fingerprint(str(minion_key)) == host.cluster.keys.get(host.name):
@@ -106,6 +112,22 @@ def check_leftovers(host: CheckContext) -> CheckFailure | None:
             Command(command),
         )
     return CheckFailure(", ".join(descriptions), "none", hint, code="leftovers-files")
+
+
+def _find_role_leftovers(host: CheckContext, leftovers: Sequence[str]) -> CheckFailure | None:
+    """Look for the static Pods and the data of the roles that a deployed node is about to get."""
+    role_paths = health.list_static_pod_manifests(host.new_roles)
+    if roles.ETCD in host.new_roles:
+        role_paths.append(ETCD_DATA)
+    paths = [path for path in role_paths if path in leftovers]
+    if not paths:
+        return None
+    hint = Hint(
+        "if the node already serves these roles, restore their labels on its Node; if no cluster"
+        " uses these files, run as root on the host: ",
+        Command(_format_move_command(paths)),
+    )
+    return CheckFailure(", ".join(paths), "none", hint, code="leftovers-roles")
 
 
 def _format_move_command(paths: Sequence[str]) -> str:
@@ -177,7 +199,7 @@ def _is_harmless_option(host: CheckContext, path: str, option: str, value: str) 
         fingerprint = host.cluster.master_key
         return not fingerprint or value in ("", fingerprint)
     if option == "id":
-        return value == host.name
+        return value in host.minion_ids
     masters = [endpoint.host for endpoint in host.cluster.select_endpoints(CheckName.SALT_MASTER)]
     return option == "master" and value in masters
 

@@ -115,9 +115,7 @@ def check_planes(host: CheckContext) -> CheckFailure | None:
         # The etcd member is added as a learner with the declared address, and could never start if
         # the deployment picked another one.
         is_fatal = (
-            host.node.is_etcd
-            and not host.is_already_deployed
-            and _predict_address(addresses, control_plane) != declared
+            roles.ETCD in host.new_roles and _predict_address(addresses, control_plane) != declared
         )
         return CheckFailure(
             f"{', '.join(control_addresses)} are all in the control plane",
@@ -343,12 +341,12 @@ def _check_pod_name_servers(host: CheckContext, servers: Sequence[str]) -> Check
     if not servers or not all(ip and (ip.is_loopback or ip.is_unspecified) for ip in addresses):
         return None
     # Without its own upstream, CoreDNS would forward to itself, and exit on detecting that loop.
-    breaks_coredns = host.profile.dns_upstream_hint is None and roles.INFRA in host.node.roles
+    breaks_coredns = host.profile.dns_upstream_hint is None and roles.INFRA in host.new_roles
     return CheckFailure(
         f"only name servers on loopback: {', '.join(servers)}",
         "a name server that Pods can reach",
         "make the host's /etc/resolv.conf list the upstream name servers; with systemd-resolved,"
         " link it to /run/systemd/resolve/resolv.conf",
-        Severity.ERROR if breaks_coredns and not host.is_already_deployed else Severity.WARNING,
+        Severity.ERROR if breaks_coredns else Severity.WARNING,
         code="dns-loopback-only",
     )

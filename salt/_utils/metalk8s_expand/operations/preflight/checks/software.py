@@ -91,12 +91,11 @@ def check_ports(host: CheckContext) -> CheckFailure | None:
     """Check that no other process listens on the ports that the node's roles need."""
     # The saltenv's rules permit a specific process on each port. All other ports must be free.
     requirements = host.profile.requirements
-    port_rules = requirements.get_ports(host.node.roles)
-    required = {API_PROXY_PORT}
-    if not requirements.ports:
-        required.update(COMMON_PORTS)
-        for role in host.node.roles:
-            required.update(PORTS_BY_ROLE.get(role, ()))
+    required = _list_required_ports(requirements, host.node.roles)
+    if host.is_already_deployed:
+        deployed_roles = [role for role in host.node.roles if role not in host.new_roles]
+        required -= _list_required_ports(requirements, deployed_roles)
+    port_rules = [rule for rule in requirements.get_ports(host.node.roles) if rule.port in required]
     required.difference_update(rule.port for rule in port_rules)
     listening_ports = require_fact(host.facts.get("ports"), "ports")
     ports = sorted(required.intersection(listening_ports))
@@ -109,7 +108,7 @@ def check_ports(host: CheckContext) -> CheckFailure | None:
                 if port == rule.port and overlaps and not rule.permits(process):
                     in_use.append(f"{port} ({process or 'an unknown process'})")
                     ports.append(rule.port)
-    if not in_use or host.is_already_deployed:
+    if not in_use:
         return None
     port_filter = " or ".join(f"sport = :{port}" for port in dict.fromkeys(ports))
     return CheckFailure(
@@ -121,6 +120,15 @@ def check_ports(host: CheckContext) -> CheckFailure | None:
             Command(f"ss -ltnp '{port_filter}'"),
         ),
     )
+
+
+def _list_required_ports(requirements: HostRequirements, node_roles: Sequence[str]) -> set[int]:
+    ports = {API_PROXY_PORT, *list_ports_to_query(requirements, node_roles)}
+    if not requirements.ports:
+        ports.update(COMMON_PORTS)
+        for role in node_roles:
+            ports.update(PORTS_BY_ROLE.get(role, ()))
+    return ports
 
 
 def _resolve_address(host: CheckContext, rule: RequiredPort) -> str:

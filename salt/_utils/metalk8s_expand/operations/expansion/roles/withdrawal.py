@@ -1,0 +1,167 @@
+"""Take back the roles of an unfinished addition that the node does not serve.
+
+A role that it serves stays, because only a removal can safely stop a voter or an API server.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import replace
+from functools import partial
+
+from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.cluster.etcd import quorum
+from metalk8s_expand.cluster.etcd.members import format_peer_url
+from metalk8s_expand.cluster.nodes import health, manifest, role_files, roles
+from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.deployments.health import verification
+from metalk8s_expand.operations.expansion.deploy.learners import Learner
+from metalk8s_expand.operations.expansion.installers import get_installer
+from metalk8s_expand.operations.expansion.operation import RETRY_HINT, Expansion
+from metalk8s_expand.operations.expansion.roles.addition import get_unverified_addition
+from metalk8s_expand.operations.registration import node_registration
+from metalk8s_expand.platform.clock import Task, Wait, retry
+from metalk8s_expand.platform.errors import QuorumError, UnreachableError
+from metalk8s_expand.platform.hints import Hint, Text, join_hints
+from metalk8s_expand.platform.kubernetes.metadata import get_labels
+from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.runs.context import RunContext
+from metalk8s_expand.runs.journal.record import RoleAddition
+
+# The failed deployment may have taken the API down for a while.
+API_TIMEOUT_S = 120.0
+
+
+def find_served_roles(
+    cluster: ClusterContext, node: NodeSpec, node_obj: NodeObject, candidates: Collection[str]
+) -> list[str]:
+    """Return those of these roles for which the cluster relies, or may rely, on the node."""
+    served = []
+    is_labeled = roles.MASTER in roles.parse_roles(get_labels(node_obj))
+    if (
+        roles.MASTER in candidates
+        and is_labeled
+        and verification.serves_as_master(cluster, node_obj)
+    ):
+        served.append(roles.MASTER)
+    if roles.ETCD in candidates and _may_have_voter(cluster, node):
+        served.append(roles.ETCD)
+    return served
+
+
+def _may_have_voter(cluster: ClusterContext, node: NodeSpec) -> bool:
+    members = cluster.list_members()
+    peer_url = format_peer_url(node.address)
+    return not members or any(
+        voter.name == node.name or peer_url in voter.peer_urls
+        for voter in quorum.list_voters(members)
+    )
+
+
+def revert_roles(expansion: Expansion, node: NodeSpec) -> Task[Text]:
+    """The step that takes back half-added roles which the declaration no longer has."""
+    notes: list[Text] = []
+    reverted = expansion.plans[node.name].role_change.reverted
+    yield from withdraw_roles(expansion, node, reverted, notes)
+    return join_hints(notes)
+
+
+def withdraw_roles(
+    expansion: Expansion,
+    node: NodeSpec,
+    candidates: Collection[str],
+    notes: list[Text],
+    is_host_idle: bool = True,
+) -> Task[None]:
+    """Take back those of these roles that the node does not serve, and put it back in service.
+
+    Each change is appended to ``notes``, so that it survives a later failure. The roles stay in the
+    journal until their static Pods are gone, which has to wait unless ``is_host_idle``.
+    """
+    run = expansion.run
+    wait = Wait("the new roles to be taken back", API_TIMEOUT_S, hint=RETRY_HINT)
+    node_obj = yield from retry(wait, partial(run.cluster.kube.node, node.name), run.clock)
+    addition = get_unverified_addition(run, node_obj) if node_obj else None
+    if node_obj is None or addition is None:
+        return
+    candidates = [role for role in addition.roles if role in candidates]
+    # The learner goes first, so that it cannot become a voter after the decision.
+    has_learner = roles.ETCD in candidates and not _remove_learner(run, node, notes)
+    find_served = partial(find_served_roles, run.cluster, node, node_obj, candidates)
+    served = yield from retry(wait, find_served, run.clock)
+    withdrawn = roles.subtract_core_roles(
+        candidates, [*served, roles.ETCD] if has_learner else served
+    )
+    remaining = replace(addition, roles=roles.subtract_core_roles(addition.roles, withdrawn))
+
+    yield from retry(
+        wait, partial(_restore_node, run, node, node_obj, withdrawn, remaining), run.clock
+    )
+    expansion.has_withdrawn_master |= roles.MASTER in withdrawn
+    run.journal.work_deferred(node.name, ())
+    if withdrawn:
+        notes.append(f"its labels and taints for {', '.join(withdrawn)} were taken back")
+    if served:
+        notes.append(
+            Hint(
+                f"it keeps {', '.join(served)}, which it already serves; to finish: ",
+                node.command(redeploy=True),
+            )
+        )
+    if is_host_idle:
+        notes += _clean_host(expansion, node, withdrawn)
+        _record_remaining(run, node.name, remaining)
+
+
+def _remove_learner(run: RunContext, node: NodeSpec, notes: list[Text]) -> bool:
+    """Remove the node's etcd learner, if it has one. Return False if it may remain."""
+    try:
+        learner = Learner(run, node.name, format_peer_url(node.address))
+        if outcome := learner.remove("the node has not taken on the role"):
+            notes.append(outcome)
+    except (QuorumError, UnreachableError) as error:
+        notes.append(f"it keeps etcd, because it may still have a learner: {error.message}")
+        return False
+    return True
+
+
+def _restore_node(
+    run: RunContext,
+    node: NodeSpec,
+    node_obj: NodeObject,
+    withdrawn: Collection[str],
+    remaining: RoleAddition,
+) -> None:
+    kube = run.cluster.kube
+    run.lock.check()
+    if withdrawn:
+        tainted = set(remaining.roles).intersection(manifest.list_tainted_roles(node_obj))
+        tainted.update(remaining.previous_taints)
+        node_registration.withdraw_roles(kube, node.name, withdrawn, tainted)
+    if not remaining.needed_repair:
+        # While the node keeps a new role, its deployment really is unfinished.
+        traits = get_installer(run.cluster, node).traits
+        annotations = () if remaining.roles else traits.progress_annotations
+        node_registration.release_from_deployment(kube, node.name, annotations)
+
+
+def _clean_host(expansion: Expansion, node: NodeSpec, withdrawn: Collection[str]) -> list[Text]:
+    run = expansion.run
+    if roles.MASTER in withdrawn:
+        run.lock.check()
+        with run.keep_alive():
+            role_files.remove_static_pods(run.cluster.minions(), node.name, [roles.MASTER])
+    if roles.ETCD in withdrawn:
+        get_installer(run.cluster, node).clear_stale_etcd(run, expansion.settings, node, None)
+    with_pods = ", ".join(role for role in withdrawn if role in health.STATIC_PODS)
+    note = f"its host has no static Pods for {with_pods}, but keeps any keys and data that it got"
+    return [note] if with_pods else []
+
+
+def _record_remaining(run: RunContext, name: str, remaining: RoleAddition) -> None:
+    if remaining.roles:
+        run.journal.record_role_addition(name, remaining)
+        return
+    run.journal.forget_role_addition(name)
+    if not remaining.needed_repair:
+        run.journal.clear_unfinished(name)

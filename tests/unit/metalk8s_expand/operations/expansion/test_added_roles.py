@@ -1,0 +1,295 @@
+"""A deployed node takes on more roles in place, and never stays labeled as what it is not."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from metalk8s_expand.cluster.nodes import cordon, manifest, roles
+from metalk8s_expand.deployments.metalk8s import releases
+from metalk8s_expand.platform.errors import QuorumError
+from metalk8s_expand.runs.reports import current_notes
+from tests.fakes.metalk8s_cluster import Host, read_deployment
+
+pytestmark = pytest.mark.slow
+
+CONTROL_PLANE = ("master", "etcd", "node")
+COMMAND = "salt-run metalk8s_expand.expand w-1 redeploy=True"
+API_SERVER_REMOVED = "removed /etc/kubernetes/manifests/kube-apiserver.yaml"
+
+
+@pytest.fixture
+def cluster(metalk8s):
+    metalk8s.add("w-1", "w-2")
+    return metalk8s
+
+
+def declare(cluster, *node_roles, name="w-1", taints=(), **behavior):
+    entry = cluster.pillar["nodes"][name]
+    entry.pop("profile", None)
+    entry.update(roles=list(node_roles), taints=list(taints))
+    cluster.hosts[name] = Host(**behavior)
+
+
+def read_roles(cluster, name="w-1"):
+    return roles.parse_roles(cluster.node(name)["metadata"]["labels"])
+
+
+def add_roles(cluster, nodes="w-1"):
+    return cluster.expand(nodes, redeploy=True)
+
+
+def kill_when(cluster, condition, with_jobs=True):
+    cluster.expand_until_killed(condition, with_jobs, nodes="w-1", redeploy=True)
+
+
+def list_codes(plan):
+    return [warning["code"] for warning in plan["warning_details"]]
+
+
+def assert_plain_worker(cluster):
+    node = cluster.node("w-1")
+    assert read_roles(cluster) == ("node",)
+    assert manifest.list_tainted_roles(node) == ()
+    assert not cordon.is_cordoned(node)
+    assert releases.IN_PROGRESS_ANNOTATION not in node["metadata"]["annotations"]
+    assert cluster.member("w-1") is None
+    declare(cluster, "node")
+    plan = cluster.plan()
+    assert (plan["unchanged"], plan["pending_work"]) == (["w-1", "w-2"], {})
+
+
+def test_without_redeploy_the_node_is_rejected_with_the_command(cluster):
+    declare(cluster, *CONTROL_PLANE)
+
+    plan = cluster.plan()
+
+    assert read_deployment(plan, "w-1")["added_roles"] == ["master", "etcd"]
+    assert COMMAND in plan["refusal"]["hint"]
+    assert cluster.expand()["retcode"] == cluster.call("register", "w-1")["retcode"] == 5
+    assert_plain_worker(cluster)
+
+
+def test_one_command_is_suggested_for_several_nodes(cluster):
+    declare(cluster, "node", "infra")
+    declare(cluster, "node", "infra", name="w-2")
+
+    assert "expand w-1,w-2 redeploy=True" in cluster.plan()["refusal"]["hint"]
+
+
+@pytest.mark.parametrize(
+    ("declared", "alternative"),
+    [(("master", "etcd"), "control-plane-worker"), (("infra",), "[infra, node]")],
+)
+def test_taking_a_role_away_needs_a_replacement(cluster, declared, alternative):
+    declare(cluster, *declared)
+
+    node_plan = read_deployment(cluster.plan("w-1", redeploy=True), "w-1")
+
+    assert node_plan["commands"] == ["salt-run metalk8s_expand.replace_node w-1"]
+    assert alternative in node_plan["refused"]
+    assert add_roles(cluster)["retcode"] == 5
+    assert_plain_worker(cluster)
+
+
+def test_worker_becomes_an_infra_node(cluster):
+    declare(cluster, "node", "infra", taints=["infra"])
+
+    report = add_roles(cluster)
+
+    assert report["retcode"] == 0
+    assert read_roles(cluster) == ("infra", "node")
+    assert manifest.list_tainted_roles(cluster.node("w-1")) == ("infra",)
+    assert [job.drains for job in cluster.jobs.values()] == [False]
+    assert (cluster.dns_restarts, cluster.events) == (1, [])
+    assert [task["code"] for task in report["follow_up"]] == ["monitoring-volumes"]
+
+
+def test_worker_becomes_a_control_plane_node(cluster):
+    declare(cluster, *CONTROL_PLANE)
+    plan = cluster.plan("w-1", redeploy=True)
+    node_plan = read_deployment(plan, "w-1")
+    assert (node_plan["problems"], node_plan["adjustments"]["etcd_join"]) == ([], "learner")
+    assert current_notes.DRAIN_CODE not in list_codes(plan)
+    assert current_notes.PROXY_RESTART_CODE in list_codes(plan)
+
+    assert cluster.expand(plan=plan["digest"])["retcode"] == 0
+
+    assert read_roles(cluster) == CONTROL_PLANE
+    assert [change.split()[0] for change in cluster.etcd.changed] == ["add", "promote"]
+    assert cluster.events[0] == ("snapshot", "1")
+    assert [len(servers) for servers in cluster.proxies.values()] == [2, 2, 2]
+    assert [job.drains for job in cluster.jobs.values()] == [False]
+    assert cluster.plan()["unchanged"] == ["w-1", "w-2"]
+
+
+def test_later_redeploy_is_an_ordinary_one(cluster):
+    declare(cluster, "node", "infra")
+
+    assert add_roles(cluster)["retcode"] == add_roles(cluster)["retcode"] == 0
+
+    assert [job.drains for job in cluster.jobs.values()] == [False, True]
+
+
+def test_quorum_guard_comes_before_the_labels(cluster):
+    cluster.add("cp-1", "cp-2")
+    cluster.etcd.put(replace(cluster.member("cp-2"), healthy=None, error="no response"))
+    declare(cluster, *CONTROL_PLANE)
+
+    assert add_roles(cluster)["retcode"] == QuorumError.retcode
+
+    assert (read_roles(cluster), cluster.jobs) == (("node",), {})
+
+
+@pytest.mark.parametrize(
+    ("added", "behavior"),
+    [
+        (("master", "etcd"), {"fails_early": "no route"}),
+        (("master", "etcd"), {"etcd_starts": False}),
+        (("master",), {"fails_in_highstate": "no space"}),
+        (("infra",), {"fails_in_highstate": "no space"}),
+    ],
+)
+def test_failure_restores_the_worker(cluster, added, behavior):
+    foreign_taint = {"key": "example.com/rack", "effect": "NoSchedule"}
+    cluster.node("w-1")["spec"]["taints"] = [foreign_taint]
+    declare(cluster, "node", *added, taints=added, **behavior)
+
+    assert add_roles(cluster)["retcode"] == 8
+
+    assert_plain_worker(cluster)
+    assert cluster.node("w-1")["spec"]["taints"] == [foreign_taint]
+    assert bool(cluster.nodes_with(API_SERVER_REMOVED)) == ("master" in added)
+    assert bool(cluster.nodes_with("etcd cleared")) == ("etcd" in added)
+    assert cluster.nodes_with("proxy restarted") == []
+    declare(cluster, "node", *added)
+    assert add_roles(cluster)["retcode"] == 0
+
+
+def test_failure_restores_the_taints_that_the_new_profile_lacks(cluster):
+    cluster.add("cp-1")
+    declare(cluster, "master", "etcd", "infra", name="cp-1", taints=["infra"], fails_early="x")
+
+    assert add_roles(cluster, "cp-1")["retcode"] == 8
+
+    assert read_roles(cluster, "cp-1") == ("master", "etcd")
+    assert manifest.list_tainted_roles(cluster.node("cp-1")) == ("master", "etcd")
+    assert cluster.nodes_with(API_SERVER_REMOVED) == cluster.nodes_with("etcd cleared") == []
+
+
+@pytest.mark.parametrize(
+    ("behavior", "kept"),
+    [({"fails_in_highstate": "x"}, ("etcd", "node")), ({"fails_late": "x"}, CONTROL_PLANE)],
+)
+def test_served_roles_stay_after_a_failure(cluster, behavior, kept):
+    declare(cluster, *CONTROL_PLANE, **behavior)
+
+    assert add_roles(cluster)["retcode"] == 8
+
+    assert not cordon.is_cordoned(cluster.node("w-1"))
+    declare(cluster, "node")
+    assert cluster.expand()["retcode"] == 5
+    assert read_roles(cluster) == kept
+    declare(cluster, *CONTROL_PLANE)
+    assert add_roles(cluster)["retcode"] == 0
+    assert not any(job.drains for job in cluster.jobs.values())
+
+
+def test_failure_keeps_the_cordon_of_an_operator(cluster):
+    cluster.node("w-1")["spec"]["unschedulable"] = True
+    declare(cluster, "node", "infra", fails_in_highstate="x")
+
+    assert add_roles(cluster)["retcode"] == 8
+
+    assert cordon.is_cordoned(cluster.node("w-1"))
+
+
+def test_failure_does_not_hide_an_earlier_failed_deployment(cluster):
+    for declared in (["node"], ["node", "infra"]):
+        declare(cluster, *declared, fails_in_highstate="x")
+        assert add_roles(cluster)["retcode"] == 8
+    assert cordon.is_cordoned(cluster.node("w-1"))
+    declare(cluster, "node")
+
+    assert cluster.expand()["retcode"] == 0
+
+    assert len(cluster.jobs) == 3
+
+
+def test_host_that_was_silent_during_the_rollback_is_cleaned_later(cluster):
+    declare(cluster, "node", "master", fails_in_highstate="x")
+    cluster.on_tick = lambda: cluster.jobs and cluster.silent_minions.add("w-1")
+    assert add_roles(cluster)["retcode"] == 8
+    assert read_roles(cluster) == ("node",)
+    cluster.on_tick = lambda: None
+    cluster.silent_minions.clear()
+    declare(cluster, "node")
+
+    assert cluster.expand()["retcode"] == 0
+
+    assert cluster.nodes_with(API_SERVER_REMOVED) == ["w-1"]
+    assert_plain_worker(cluster)
+
+
+def test_deployment_that_outlasts_its_timeout_keeps_its_labels(cluster):
+    cluster.pillar["deploy_timeout"] = 60
+    declare(cluster, "node", "master", install_s=90)
+
+    assert add_roles(cluster)["retcode"] != 0
+
+    assert read_roles(cluster) == ("master", "node")
+    declare(cluster, "node", "master")
+    cluster.wait(60)
+    assert add_roles(cluster)["retcode"] == 0
+
+
+def test_resuming_spares_the_nodes_that_have_their_roles(cluster):
+    declare(cluster, *CONTROL_PLANE)
+    declare(cluster, *CONTROL_PLANE, name="w-2", fails_early="x")
+    assert add_roles(cluster, "w-1,w-2")["retcode"] == 8
+    declare(cluster, *CONTROL_PLANE, name="w-2")
+    assert "roles-already-added" in list_codes(cluster.plan("w-1,w-2", redeploy=True))
+
+    assert add_roles(cluster, "w-1,w-2")["retcode"] == 0
+
+    assert len(cluster.jobs_of("w-1")) == 1
+
+
+@pytest.mark.parametrize("with_jobs", [False, True])
+@pytest.mark.parametrize("moment", ["labeled", "voter", "proxies"])
+def test_killed_run_resumes_without_a_drain(cluster, moment, with_jobs):
+    declare(cluster, *CONTROL_PLANE)
+    conditions = {
+        "labeled": lambda: cluster.jobs,
+        "voter": lambda: len(cluster.etcd.changed) == 2,
+        "proxies": lambda: cluster.nodes_with("proxy restarted"),
+    }
+    kill_when(cluster, conditions[moment], with_jobs)
+
+    assert add_roles(cluster)["retcode"] == 0
+
+    assert not any(job.drains for job in cluster.jobs.values())
+    assert not cluster.member("w-1").learner
+    assert cluster.plan()["unchanged"] == ["w-1", "w-2"]
+
+
+def test_killed_run_is_rolled_back_if_the_roles_are_no_longer_declared(cluster):
+    declare(cluster, *CONTROL_PLANE, taints=["master"])
+    kill_when(cluster, lambda: cordon.is_cordoned(cluster.node("w-1")))
+    declare(cluster, "node")
+    assert read_deployment(cluster.plan(), "w-1")["steps"][0]["name"] == "revert_roles"
+
+    assert cluster.expand()["retcode"] == 0
+
+    assert len(cluster.jobs) == 1
+    assert_plain_worker(cluster)
+
+
+def test_record_of_an_earlier_node_of_the_same_name_is_ignored(cluster):
+    declare(cluster, "node", "master")
+    kill_when(cluster, lambda: cluster.jobs)
+    cluster.node("w-1")["metadata"]["uid"] = "another"
+    declare(cluster, "node")
+
+    assert cluster.expand()["retcode"] == 5
