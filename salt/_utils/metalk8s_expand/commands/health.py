@@ -20,6 +20,7 @@ from metalk8s_expand.cluster.nodes.health import (
     find_cordon_problems,
     find_ready_problems,
     is_deployed,
+    list_added_roles,
 )
 from metalk8s_expand.cluster.nodes.heartbeats import watch_heartbeats
 from metalk8s_expand.cluster.nodes.node_addresses import get_internal_ip
@@ -36,6 +37,9 @@ from metalk8s_expand.operations.expansion.request import ExpandRequest
 from metalk8s_expand.operations.pod_test.image import PodTestImages
 from metalk8s_expand.operations.pod_test.runner import PodTest, is_node_at_fault
 from metalk8s_expand.operations.preflight import cluster_checks
+from metalk8s_expand.operations.registration.blockers import (
+    find_blocker,
+)
 from metalk8s_expand.operations.status.overview import Overview, Unknown, summarize_api_servers
 from metalk8s_expand.operations.status.reader import (
     get_saltenvs,
@@ -218,10 +222,15 @@ def _check_declared_nodes(
         if termination.is_terminating(node_obj):
             # It has already been reported, and no other hint applies to it.
             continue
+        lacks_roles = bool(list_added_roles(node, node_obj))
+        # This comes first, because it explains the missing labels and Pods.
+        if lacks_roles and (blocker := find_blocker(node, node_obj)):
+            problems.append(blocker)
         problems += verification.find_node_problems(cluster, node, members, node_obj)
         if node.name in unfinished:
             # A cordon is not worth reporting here: finishing the deployment removes it.
-            message = Hint(unfinished[node.name], "; finish it: ", node.command())
+            command = node.command(redeploy=True) if lacks_roles else node.command()
+            message = Hint(unfinished[node.name], "; finish it: ", command)
             prefix = f"Node {node.name}: "
             problems.append(Problem("deployment-unfinished", message, node.name, prefix))
         else:

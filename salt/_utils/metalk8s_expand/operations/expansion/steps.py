@@ -110,6 +110,8 @@ def deploy_node(expansion: Expansion, node: NodeSpec) -> Task[None]:
 
     If the plan says so, the node is first added to etcd as a learner. Follow-up work for the Salt
     states that the run skips is recorded beforehand, so that it survives an interruption.
+
+    A deployed node gets the labels of its new roles only here, once etcd has accepted it.
     """
     journal = expansion.run.journal
     options: dict[str, object] = {"prepared": True} if node.name in expansion.prepared else {}

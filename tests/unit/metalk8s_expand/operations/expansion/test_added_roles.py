@@ -4,13 +4,18 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import mock
 import pytest
 
 from metalk8s_expand.cluster.nodes import cordon, manifest, roles
-from metalk8s_expand.deployments.metalk8s import releases
+from metalk8s_expand.deployments.health import verification
+from metalk8s_expand.deployments.metalk8s import references, releases
 from metalk8s_expand.platform.errors import QuorumError
+from metalk8s_expand.platform.problems import to_problem
+from metalk8s_expand.platform.salt.states import orchestrations
 from metalk8s_expand.runs.reports import current_notes
 from tests.fakes.metalk8s_cluster import Host, read_deployment
+from tests.fakes.orchestrations import SUCCESS
 
 pytestmark = pytest.mark.slow
 
@@ -69,6 +74,12 @@ def test_without_redeploy_the_node_is_rejected_with_the_command(cluster):
     assert COMMAND in plan["refusal"]["hint"]
     assert cluster.expand()["retcode"] == cluster.call("register", "w-1")["retcode"] == 5
     assert_plain_worker(cluster)
+
+
+def test_health_suggests_the_command(cluster):
+    declare(cluster, "node", "infra")
+
+    assert COMMAND in str(cluster.call("health"))
 
 
 def test_one_command_is_suggested_for_several_nodes(cluster):
@@ -293,3 +304,24 @@ def test_record_of_an_earlier_node_of_the_same_name_is_ignored(cluster):
     declare(cluster, "node")
 
     assert cluster.expand()["retcode"] == 5
+
+
+def test_ingress_forgets_a_master_that_fails_its_verification(cluster, patches):
+    sls = cluster.tree / f"{releases.CONTROL_PLANE_INGRESS.names[0].replace('.', '/')}.sls"
+    sls.parent.mkdir(parents=True)
+    sls.touch()
+    addresses = ["192.0.2.1", cluster.pillar["nodes"]["w-1"]["address"]]
+    collection, _, name = references.INGRESS_SERVICE.rpartition("/")
+    cluster.kube.put(collection, {"metadata": {"name": name}, "spec": {"externalIPs": addresses}})
+    jobs = patches.enter_context(mock.patch.object(orchestrations, "Orchestrations")).return_value
+    jobs.start.side_effect = lambda *arguments: addresses.pop()
+    jobs.result.return_value = SUCCESS
+    declare(cluster, "node", "master")
+
+    with mock.patch.object(
+        verification, "find_api_server_problems", return_value=[to_problem("down")]
+    ):
+        assert add_roles(cluster)["retcode"] == 8
+
+    assert addresses == cluster.proxies["w-1"] == ["192.0.2.1"]
+    assert_plain_worker(cluster)
