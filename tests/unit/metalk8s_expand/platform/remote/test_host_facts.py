@@ -470,6 +470,12 @@ def test_host_of_an_earlier_run_does_not_listen(make_host: Any) -> None:
     )
 
 
+def test_deployed_host_listens_if_etcd_is_new_to_it(make_host: Any) -> None:
+    port = free_port()
+    host = make_host({"/etc/salt/minion": "id: a"}, **etcd_request([port], [], adds_etcd=True))
+    assert host_facts.listen_for_peers(host) == {str(port): {"problem": "", "heard": []}}
+
+
 def test_names_are_resolved() -> None:
     assert host_facts.resolve_names(host_facts.InspectedHost({"resolve": ["localhost", UNRESOLVABLE]})) == {
         "localhost": "", UNRESOLVABLE: "the name does not resolve",
