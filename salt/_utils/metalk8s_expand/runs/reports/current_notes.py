@@ -9,7 +9,7 @@ from __future__ import annotations
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.platform.console.formatting import format_count
 from metalk8s_expand.platform.problems import Problem
-from metalk8s_expand.runs.reports.schema import LoadedReport, list_notes
+from metalk8s_expand.runs.reports.schema import LoadedReport, list_notes, list_removal_plans
 
 DRAIN_CODE = "deployment-drains-nodes"
 PROXY_RESTART_CODE = "api-proxies-restart"
@@ -32,9 +32,10 @@ def _update_note(note: Problem, report: LoadedReport) -> Problem | None:
         return None
     if note.code == EVEN_MEMBERS_CODE:
         return _restate_even_members(note, report)
-    if note.code == FINALIZERS_CODE and report["removed"]:
+    removed = report["removed_nodes"]
+    if note.code == FINALIZERS_CODE and removed and len(removed) >= len(list_removal_plans(report)):
         return None
-    if note.code == LAST_REGISTRY_CODE and report["removed"]:
+    if note.code == LAST_REGISTRY_CODE and removed:
         return _restate_last_registry(note, report)
     return note
 

@@ -38,7 +38,7 @@ from metalk8s_expand.runs.reports.html_template import TEMPLATE
 from metalk8s_expand.runs.reports.node_outcomes import (
     NodeOutcome,
     classify_nodes,
-    is_removal,
+    describe_replacement,
     list_outcomes,
 )
 from metalk8s_expand.runs.reports.render import FailureGroup, group_failed_nodes
@@ -50,6 +50,7 @@ from metalk8s_expand.runs.reports.schema import (
     ClusterStateData,
     LoadedReport,
     NodeData,
+    list_removal_plans,
     load_report,
 )
 from metalk8s_expand.runs.reports.timeline import (
@@ -130,6 +131,7 @@ def render_html(data: Mapping[str, Any]) -> str:
         timeline=html_timeline.build_timeline_section(spans, phases, report["elapsed"], outcomes),
         differences=_group_differences(report["changes"], outcomes),
         plan=report["plan"],
+        node_plans=list_removal_plans(report),
     )
 
 
@@ -159,11 +161,13 @@ def _escape_value(value: object) -> object:
 
 
 def _choose_title(report: LoadedReport) -> str:
-    if report["plan"] is not None:
-        node = report["plan"].get("node") or report["removed"] or "a node"
-        if all(is_removal(entry, report) for entry in report["nodes"]):
-            return f"Removal of {node}"
-        return f"Expansion and removal of {node}"
+    if report["replacement"]:
+        return f"Replacement of {report['replacement']['node']}"
+    plans = list_removal_plans(report)
+    if len(plans) > 1:
+        return f"Removal of {format_count(len(plans), 'node')}"
+    if plans:
+        return f"Removal of {plans[0].get('node') or report['removed'] or 'a node'}"
     if report["command"]:
         return "Expansion"
     return f"Run {report['id']}"
@@ -171,6 +175,9 @@ def _choose_title(report: LoadedReport) -> str:
 
 def _summarize(report: LoadedReport, run_outcome: RunOutcome) -> str:
     """Summarize the run in one sentence, such as "3 nodes added, 1 failed, in 52.0 s."."""
+    duration = format_duration(float(report["elapsed"]))
+    if replaced := describe_replacement(report):
+        return f"Node {replaced}, in {duration}."
     counts = Counter(outcome for _, outcome in list_outcomes(report))
     parts: list[str] = []
     for outcome in (*_SUCCESSFUL, *_UNSUCCESSFUL):
@@ -185,7 +192,7 @@ def _summarize(report: LoadedReport, run_outcome: RunOutcome) -> str:
         return "There was nothing to do: every node matches its declaration."
     if run_outcome is RunOutcome.FAILED and not counts[NodeOutcome.FAILED]:
         parts.append("a cluster-wide check failed")
-    return f"{', '.join(parts)}, in {format_duration(float(report['elapsed']))}."
+    return f"{', '.join(parts)}, in {duration}."
 
 
 def _build_tiles(report: LoadedReport, spans: Sequence[Span]) -> list[Tile]:

@@ -425,31 +425,42 @@ _TIMELINE = """\
 """
 
 _DIFFERENCES = """\
+{% macro node_removal(plan, caption) %}
+  {% if plan.given_up %}
+    <p>The host is permanently off: the run did not contact it.</p>
+  {% endif %}
+  {% if plan.guard and plan.guard.etcd %}
+    {% set before = plan.guard.etcd.before %}
+    {% set after = plan.guard.etcd.after %}
+    <p>
+      Quorum guard: etcd had {{ format_count(before.voters, "voter") }}
+      and {{ format_fault_tolerance(before.failures) }};
+      without this member it has {{ format_count(after.voters, "voter") }}
+      and {{ format_fault_tolerance(after.failures) }}.
+    </p>
+  {% endif %}
+  {% if plan.steps %}
+    {% call table(caption, ("Step", "Reason")) %}
+      {% for step in plan.steps %}
+        <tr><th scope="row">{{ step.name }}</th><td>{{ step.reason }}</td></tr>
+      {% endfor %}
+    {% endcall %}
+  {% else %}
+    <p>The plan has no steps: the node does not exist.</p>
+  {% endif %}
+{% endmacro %}
+
 {% macro removal_plan_section() %}
   <section id="{{ "removal-plan" if differences else "differences" }}">
     <h2>Removal plan</h2>
-    {% if plan.given_up %}
-      <p>The host is permanently off: the run did not contact it.</p>
-    {% endif %}
-    {% if plan.guard and plan.guard.etcd %}
-      {% set before = plan.guard.etcd.before %}
-      {% set after = plan.guard.etcd.after %}
-      <p>
-        Quorum guard: etcd had {{ format_count(before.voters, "voter") }}
-        and {{ format_fault_tolerance(before.failures) }};
-        without this member it has {{ format_count(after.voters, "voter") }}
-        and {{ format_fault_tolerance(after.failures) }}.
-      </p>
-    {% endif %}
-    {% if plan.steps %}
-      {% call table("Planned steps and their reasons", ("Step", "Reason")) %}
-        {% for step in plan.steps %}
-          <tr><th scope="row">{{ step.name }}</th><td>{{ step.reason }}</td></tr>
-        {% endfor %}
-      {% endcall %}
-    {% else %}
-      <p>The plan has no steps: the node does not exist.</p>
-    {% endif %}
+    {% for node_plan in node_plans %}
+      {% if loop.length > 1 %}
+        <h3>{{ node_plan.node }}</h3>
+        {{ node_removal(node_plan, "Planned steps of " ~ node_plan.node) }}
+      {% else %}
+        {{ node_removal(node_plan, "Planned steps and their reasons") }}
+      {% endif %}
+    {% endfor %}
   </section>
 {% endmacro %}
 

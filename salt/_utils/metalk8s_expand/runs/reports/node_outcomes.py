@@ -71,6 +71,15 @@ def list_outcomes(report: LoadedReport) -> list[tuple[str, NodeOutcome]]:
     return outcomes
 
 
+def describe_replacement(report: LoadedReport) -> str | None:
+    """Say which node the run has replaced, as in "cp-1 replaced with cp-4", if it has."""
+    old = report["replaced"]
+    if not old or not report["replacement"]:
+        return None
+    new = report["replacement"]["new"]
+    return f"{old} replaced" if new == old else f"{old} replaced with {new}"
+
+
 def classify_nodes(report: LoadedReport) -> dict[str, NodeOutcome]:
     """Return the last outcome of each node in the run, by name."""
     return dict(list_outcomes(report))

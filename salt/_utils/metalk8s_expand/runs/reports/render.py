@@ -42,7 +42,9 @@ from metalk8s_expand.runs.reports.current_notes import list_current_notes
 from metalk8s_expand.runs.reports.node_outcomes import (
     NodeOutcome,
     classify_failure,
+    describe_replacement,
     format_step_count,
+    is_removal,
     is_stopped,
     list_steps,
 )
@@ -86,7 +88,7 @@ class FailureGroup:
 def render_report(data: Mapping[str, Any], confirm: bool = False) -> list[Block]:
     """Render a report: the outcome, failures with their hints, a row per node, and what is left."""
     report = load_report(data)
-    nodes = sorted(report["nodes"], key=_rank_node)
+    nodes = sorted(_label_nodes(report), key=_rank_node)
     blocks = [_render_headline(report, nodes)]
 
     failures = tuple(_render_failure(group) for group in group_failed_nodes(nodes))
@@ -136,6 +138,16 @@ def _describe_failure(failure: tuple[NodeData, ErrorData]) -> tuple[str, str]:
     return node["name"], "\n".join(map(str, lines))
 
 
+def _label_nodes(report: LoadedReport) -> list[NodeData]:
+    """Mark the old and the new node of a replacement, which may have the same name."""
+    if not report["replacement"]:
+        return report["nodes"]
+    return [
+        {**node, "name": f"{node['name']} ({'old' if is_removal(node, report) else 'new'})"}
+        for node in report["nodes"]
+    ]
+
+
 def _rank_node(node: NodeData) -> int:
     """Sort failures first, and keep successful nodes in the order of the run."""
     failure = classify_failure(node)
@@ -144,7 +156,9 @@ def _rank_node(node: NodeData) -> int:
 
 def _render_headline(report: LoadedReport, nodes: Sequence[NodeData]) -> Block:
     details = f" after {format_duration(report['elapsed'])}"
-    if nodes:
+    if replaced := describe_replacement(report):
+        details += f": {replaced}"
+    elif nodes:
         counts = Counter(classify_failure(node) or "done" for node in nodes)
         details += f": {format_count(len(nodes), 'node')}"
         for label, count in counts.items():

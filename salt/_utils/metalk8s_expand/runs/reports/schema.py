@@ -192,10 +192,16 @@ class LoadedReport(ReportData):
     # When adding nodes: what the final checks of the cluster did not cover.
     untested: list[str]
     untested_details: list[ProblemData]
-    # When removing a node: the planned steps, as JSON. It is None when adding nodes.
+    # When removing nodes: the planned steps, as JSON. It is None when adding nodes.
     plan: Mapping[str, Any] | None
     # When removing a node: its name, if it was removed successfully.
     removed: str | None
+    # When removing any number of nodes: those that were removed successfully.
+    removed_nodes: list[str]
+    # When replacing a node: both names, the order and its stages.
+    replacement: Mapping[str, Any] | None
+    # When replacing a node: its name, if this run has both removed it and verified the new one.
+    replaced: str | None
     # The path of the HTML report.
     page: str | None
 
@@ -208,6 +214,7 @@ def load_report(stored: Mapping[str, Any]) -> LoadedReport:
     ok = bool(stored.get("ok"))
     notes = _load_notes(stored)
     cluster = stored.get("cluster") or {}
+    removed = stored.get("removed")
     return {
         "id": str(stored.get("id")),
         "ok": ok,
@@ -230,7 +237,10 @@ def load_report(stored: Mapping[str, Any]) -> LoadedReport:
         "untested": list(stored.get("untested") or ()),
         "untested_details": list(stored.get("untested_details") or ()),
         "plan": _load_removal_plan(stored),
-        "removed": stored.get("removed"),
+        "removed": removed,
+        "removed_nodes": [removed] if removed else list(stored.get("removed_nodes") or ()),
+        "replacement": stored.get("replacement"),
+        "replaced": stored.get("replaced"),
         "page": stored.get("page"),
     }
 
@@ -238,6 +248,12 @@ def load_report(stored: Mapping[str, Any]) -> LoadedReport:
 def list_notes(report: ReportData) -> list[Problem]:
     """Return a report's notes as ``Problem`` objects, which carry each note's code and node."""
     return load_problems(report["notes"], report["note_details"])
+
+
+def list_removal_plans(report: LoadedReport) -> list[Mapping[str, Any]]:
+    """Return the plan of each node that the run was to remove."""
+    plan = report["plan"]
+    return [] if plan is None else list(plan.get("nodes", [plan]))
 
 
 def add_note(report: dict[str, Any], note: Problem) -> None:
