@@ -166,13 +166,14 @@ def test_declared_key_is_the_only_accepted_key(tmp_path: Path) -> None:
     options = roster.build_entry("n", SshSpec("h", host_key="ssh-ed25519 AAAA"), access)[
         "ssh_options"
     ]
+    [key_file] = (tmp_path / "keys").iterdir()
     assert options == [
         "StrictHostKeyChecking=yes",
         "UserKnownHostsFile=/dev/null",
-        f"GlobalKnownHostsFile={tmp_path}/keys/n",
+        f"GlobalKnownHostsFile={key_file}",
         "HostKeyAlias=metalk8s-expand.n",
     ]
-    assert (tmp_path / "keys" / "n").read_text() == "metalk8s-expand.n ssh-ed25519 AAAA\n"
+    assert key_file.read_text() == "metalk8s-expand.n ssh-ed25519 AAAA\n"
 
 
 @pytest.fixture

@@ -7,6 +7,7 @@ salt-ssh would connect to any host of that name with default credentials.
 
 from __future__ import annotations
 
+import hashlib
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -27,6 +28,7 @@ from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.kubeconfig import find_kubeconfig
 from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_name
 from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.parsing import scalars
 from metalk8s_expand.platform.salt import cache
 from metalk8s_expand.platform.salt.pillar.compilation import read_declared_pillar
 from metalk8s_expand.platform.ssh.host_keys import DECLARED_ALIAS_PREFIX
@@ -255,13 +257,32 @@ def _build_host_key_options(name: str, ssh: SshSpec, shared: RosterSettings) -> 
             f"GlobalKnownHostsFile={shared.known_hosts}",
         ]
     alias = DECLARED_ALIAS_PREFIX + name
-    key_file = cache.store_file(shared.declared_keys, name, f"{alias} {ssh.host_key}\n")
+    file_name = _locate_host_key(name, ssh, shared).name
+    key_file = cache.store_file(shared.declared_keys, file_name, f"{alias} {ssh.host_key}\n")
     return [
         "StrictHostKeyChecking=yes",
         "UserKnownHostsFile=/dev/null",
         f"GlobalKnownHostsFile={key_file}",
         f"HostKeyAlias={alias}",
     ]
+
+
+def recall_host_key(name: str, ssh: SshSpec, shared: RosterSettings) -> str | None:
+    """Return the host key that was last pinned for this node at this SSH address, if any."""
+    try:
+        return scalars.host_key(_locate_host_key(name, ssh, shared).read_text(encoding="utf-8"))
+    except (OSError, UnicodeError, scalars.InvalidValueError):
+        return None
+
+
+def forget_host_key(name: str, ssh: SshSpec, shared: RosterSettings) -> None:
+    _locate_host_key(name, ssh, shared).unlink(missing_ok=True)
+
+
+def _locate_host_key(name: str, ssh: SshSpec, shared: RosterSettings) -> Path:
+    # During a replacement, one name has two hosts. Their addresses are not safe in a file name.
+    endpoint = hashlib.sha256(f"{ssh.host} {ssh.port}".encode()).hexdigest()[:16]
+    return Path(shared.declared_keys) / f"{name}.{endpoint}"
 
 
 def find_option_that_skips_host_keys(opts: Mapping[str, Any]) -> str | None:
