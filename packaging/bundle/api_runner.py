@@ -29,6 +29,7 @@ FUNCTIONS = (
     "preflight",
     "register",
     "remove_node",
+    "replace_node",
     "report",
     "request",
     "status",

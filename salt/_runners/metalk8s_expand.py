@@ -1,5 +1,5 @@
 """
-Add nodes to a MetalK8s cluster from a list in the pillar, and remove them.
+Add nodes to a MetalK8s cluster from a list in the pillar, and remove or replace them.
 
 Declare the nodes under ``metalk8s_expand`` in the pillar of ``<master id>_master``. Every function
 is idempotent: a second run changes nothing and says so. All functions accept ``--out=json``. Quote
@@ -67,6 +67,7 @@ else:
     from metalk8s_expand.commands import queue as queue_commands
     from metalk8s_expand.commands import register as registration_commands
     from metalk8s_expand.commands import remove_node as removal_command
+    from metalk8s_expand.commands import replace_node as replacement_command
     from metalk8s_expand.commands import report as report_command
     from metalk8s_expand.commands import status as status_command
     from metalk8s_expand.commands.boundary import runner_boundary
@@ -117,7 +118,7 @@ def plan(
         Maximum number of workers to deploy at a time, from 1 to 100. Overrides the declaration.
     redeploy
         Deploy the selected nodes again even if they already match their declaration. Requires
-        ``nodes`` or ``profiles``.
+        ``nodes`` or ``profiles``. This also adds newly declared roles to a deployed node.
     verbose
         Also print the reason for every step and every field of each new Node, even if that takes
         more than one screen. The JSON always has all of this.
@@ -311,7 +312,8 @@ def add_node(
     dry_run
         Show what would be done, without changing anything. See ``expand``.
     redeploy
-        Deploy the node again even if it already matches its declaration.
+        Deploy the node again even if it already matches its declaration. This also adds newly
+        declared roles to it.
     confirm
         Show the plan and ask for confirmation first. See ``expand``.
     verbose
@@ -371,7 +373,7 @@ def expand(
         that would prevent the run, or None). Exits with that error's code, or 0.
     redeploy
         Deploy the selected nodes again even if they already match their declaration. Requires
-        ``nodes`` or ``profiles``.
+        ``nodes`` or ``profiles``. This also adds newly declared roles to a deployed node.
     confirm
         Show the plan on standard error and ask for confirmation before waiting for the lock. Only
         ``yes`` starts the run, and only the plan shown is run: if it has changed in the meantime,
@@ -461,6 +463,74 @@ def remove_node(
         salt-run metalk8s_expand.remove_node worker-1,worker-2,cp-2 max_parallel=2
     """
     return removal_command.remove_node(_context(), locals())
+
+
+@runner_boundary(lambda: __context__, lambda: __opts__)
+def replace_node(
+    node,
+    new=None,
+    force=False,
+    dry_run=False,
+    confirm=False,
+    plan=None,
+    delete_emptydir_data=False,
+    delete_bare_pods=False,
+    delete_local_volumes=False,
+    volumes=False,
+    drain_timeout_s=600,
+    probe=None,
+    wait_s=0,
+):
+    """
+    Replace a node with the host that the declaration now describes, or with another declared node.
+
+    The new host is checked before anything changes. A healthy node is removed after its replacement
+    has joined. A node that is down, or whose name or address is reused, is removed first. Repeating
+    the command resumes it, and never removes the replacement.
+
+    Returns one report for both halves. Its ``replacement`` has the ``order``, etcd's fault
+    tolerance in the ``stages``, and the ``lost_roles``, ``lost_labels`` and ``lost_taints``. A dry
+    run returns these keys with the plans of the ``removal`` and the ``expansion``.
+
+    node
+        Name of the node to replace.
+    new
+        Name of the declared node that replaces it. By default, the name stays the same.
+    force
+        Confirm that the old host is permanently powered off, as in ``remove_node``.
+    dry_run
+        Check the new host, and show the plan and anything that blocks it, without changing
+        anything.
+    confirm
+        Show the plan on standard error and ask for confirmation first. Only the plan shown is run.
+    plan
+        Run only if the plan still has this digest, which a dry run returns.
+    delete_emptydir_data
+        Also evict Pods that have emptyDir volumes. Their data is lost.
+    delete_bare_pods
+        Also evict Pods that have no controller to recreate them on another node.
+    delete_local_volumes
+        Remove the old node even if it has bound PersistentVolumes that no other node can serve.
+        Their data is not copied to the new host.
+    volumes
+        Remove the old node even if it has Volumes of the MetalK8s storage operator. Their data is
+        not copied to the new host.
+    drain_timeout_s
+        Seconds to wait for the Pods to be evicted. Their disruption budgets are respected.
+    probe
+        Whether to run the Pod test on the new node, as in ``expand``.
+    wait_s
+        Seconds to wait if another run holds the lock. With 0, the command exits with 9 at once.
+
+    CLI Example:
+
+    .. code-block:: bash
+
+        salt-run metalk8s_expand.replace_node cp-1 force=True dry_run=True
+        salt-run metalk8s_expand.replace_node cp-1 force=True
+        salt-run metalk8s_expand.replace_node worker-1 new=worker-9 confirm=True
+    """
+    return replacement_command.replace_node(_context(), locals())
 
 
 @runner_boundary(lambda: __context__, lambda: __opts__)

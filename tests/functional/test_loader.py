@@ -44,6 +44,7 @@ PUBLIC = {
     "preflight",
     "register",
     "remove_node",
+    "replace_node",
     "report",
     "request",
     "status",

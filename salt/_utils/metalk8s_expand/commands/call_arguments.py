@@ -117,6 +117,8 @@ def _build_word_hint(name: str, parameters: Collection[str], word: str) -> str:
             "write several nodes as one argument, separated by commas; quote a glob, or the shell"
             " expands it"
         )
+    if "node" in parameters and "max_parallel" in parameters:
+        return "write several nodes as one argument, separated by commas"
     if "node" in parameters:
         return f"{name} takes one node; write its other arguments as NAME=VALUE"
     return "write it as NAME=VALUE"

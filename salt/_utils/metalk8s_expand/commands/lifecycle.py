@@ -66,7 +66,7 @@ class Action(Protocol):
     def build_scope(self, ctx: CommandContext, settings: Settings) -> RunScope: ...
 
     def execute(self, run: RunContext, settings: Settings) -> Iterator[OperationResult]:
-        """Run one or more operations, and yield the result of each. A failed one ends the run."""
+        """Run one or more operations, and yield the result of each."""
 
 
 def perform(ctx: CommandContext, action: Action) -> Result:
@@ -128,7 +128,7 @@ def _execute_and_report(
                 cluster["after"] = read_cluster_state(run.cluster)
         except Exception as error:
             note = describe_failure("the collection of the cluster's final state", error)
-            result = result.with_note(note)
+            result = result.with_notes(note)
 
     report = replace(result.report, elapsed=run.progress.elapsed())
     data = {
@@ -143,10 +143,10 @@ def _execute_and_report(
 
 
 def _collect_results(operations: Iterator[OperationResult]) -> OperationResult:
-    """Run operations until one fails, and combine their results."""
+    """Run the operations, and combine their results."""
     result = next(operations)
     try:
-        while result.report.ok and (later := next(operations, None)):
+        for later in operations:
             result = result.combine(later)
     except Exception as error:
         # The report must list the changes of the earlier operations.

@@ -26,6 +26,9 @@ class ReportDetails(TypedDict, total=False):
     blocked_pods: Sequence[Mapping[str, object]]
     removed: str
     removed_nodes: list[str]
+    # Those of a replacement.
+    replacement: Mapping[str, object]
+    replaced: str
 
 
 @dataclass(frozen=True)
@@ -62,9 +65,12 @@ class OperationResult:
             cluster_before=self.cluster_before,
         )
 
-    def with_note(self, note: Problem) -> OperationResult:
-        return replace(self, report=replace(self.report, notes=(*self.report.notes, note)))
+    def with_details(self, details: ReportDetails) -> OperationResult:
+        return replace(self, details={**self.details, **details})
+
+    def with_notes(self, *notes: Problem) -> OperationResult:
+        return replace(self, report=replace(self.report, notes=(*self.report.notes, *notes)))
 
     def with_failure(self, problem: Problem, retcode: int) -> OperationResult:
-        report = replace(self.report, ok=False, retcode=retcode)
-        return replace(self, report=report).with_note(problem)
+        report = replace(self.report, ok=False, retcode=self.report.retcode or retcode)
+        return replace(self, report=report).with_notes(problem)

@@ -78,7 +78,8 @@ def test_spelling_does_not_change_the_plan(plugin):
         ("manifest", "192.0.2.9", "address=192.0.2.9"),
         ("expand", "192.0.2.9", "add_node"),
         ("expand", "w-2", "commas"),
-        ("remove_node", "yes", "one node"),
+        ("remove_node", "w-2", "commas"),
+        ("logs", "yes", "one node"),
         ("stop", "now", "NAME=VALUE"),
     ],
 )

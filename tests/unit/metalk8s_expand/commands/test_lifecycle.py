@@ -15,7 +15,7 @@ from metalk8s_expand.operations.removal import host_reset
 from metalk8s_expand.operations.removal.options import RemovalOptions
 from metalk8s_expand.operations.removal.planning import discovery
 from metalk8s_expand.operations.removal.request import RemovalRequest
-from metalk8s_expand.platform.errors import ConflictError, DeployError, UnreachableError
+from metalk8s_expand.platform.errors import ConflictError, UnreachableError
 from metalk8s_expand.platform.hints import build_command
 from metalk8s_expand.platform.problems import Problem, serialize_details, serialize_texts
 from metalk8s_expand.platform.salt import cache
@@ -128,16 +128,6 @@ def test_added_registry_node_cancels_the_warning_about_the_last_one(cluster):
     report["cluster"]["after"]["nodes"][-1]["roles"].append("registry")
 
     assert list_current_notes(load_report(report)) == []
-
-
-def test_failed_operation_ends_the_run(cluster):
-    cluster.declare("w-2", fails_early="no space left")
-
-    report = run_chain(cluster, add("w-2"), REMOVE)
-
-    assert report["retcode"] == DeployError.retcode
-    assert "removed" not in report
-    assert "w-1" in cluster.kube.nodes_by_name
 
 
 def test_rejected_operation_keeps_the_earlier_changes_in_the_report(cluster):

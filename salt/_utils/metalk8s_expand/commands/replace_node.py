@@ -1,0 +1,111 @@
+"""Implement the runner function ``replace_node``."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any
+
+from metalk8s_expand.cluster.config.arguments import parse_all
+from metalk8s_expand.cluster.config.selection import parse_node_name
+from metalk8s_expand.cluster.config.settings import Settings
+from metalk8s_expand.commands.context import CommandContext, Result
+from metalk8s_expand.commands.exclusive_run import RunScope
+from metalk8s_expand.commands.lifecycle import Preview, perform
+from metalk8s_expand.operations.expansion.deploy.learners import InheritedLearners
+from metalk8s_expand.operations.replacement import workflow
+from metalk8s_expand.operations.replacement.planner import Planner
+from metalk8s_expand.operations.replacement.render import render_replacement_plan
+from metalk8s_expand.operations.replacement.request import ReplacementOptions, ReplacementRequest
+from metalk8s_expand.platform.errors import SettingsError
+from metalk8s_expand.platform.hints import Command, Hint
+from metalk8s_expand.platform.salt import cache
+from metalk8s_expand.runs.context import RunContext
+from metalk8s_expand.runs.options import parse_options
+from metalk8s_expand.runs.plans import find_plan_change
+from metalk8s_expand.runs.result import OperationResult
+
+PLAN_KIND = "replacement"
+
+
+def replace_node(ctx: CommandContext, arguments: Mapping[str, Any]) -> Result:
+    old, new, options = parse_all(
+        lambda: parse_node_name(arguments["node"]),
+        lambda: None if arguments["new"] is None else parse_node_name(arguments["new"], "new"),
+        lambda: parse_options(ReplacementOptions, arguments),
+    )
+    saved_plan = cache.load_plan(ctx.opts, options.plan, PLAN_KIND) if options.plan else None
+    return perform(ctx, ReplaceNode(ReplacementRequest(old, new or old, options), saved_plan))
+
+
+@dataclass(frozen=True)
+class ReplaceNode:
+    """The ``Action`` that replaces one node with a declared one."""
+
+    request: ReplacementRequest
+    # The plan whose digest is in the options, if it is known.
+    approved_plan: Mapping[str, Any] | None = None
+
+    @property
+    def options(self) -> ReplacementOptions:
+        return self.request.options
+
+    @property
+    def title(self) -> str:
+        new = "" if self.request.keeps_name else f" new={self.request.new}"
+        return f"replace_node {self.request.old}{new}"
+
+    @property
+    def resume_command(self) -> Command:
+        return self.request.build_command(confirm=False)
+
+    @property
+    def no_terminal_hint(self) -> Hint:
+        return Hint(
+            "replace confirm=True with plan=DIGEST, after reviewing the plan: ",
+            self.request.preview_command,
+        )
+
+    def read_settings(self, ctx: CommandContext) -> Settings:
+        settings = ctx.settings()
+        try:
+            settings.node(self.request.new)
+        except SettingsError as error:
+            error.hint = Hint(
+                f"declare the new host as {self.request.new} in the pillar, or name another"
+                " declared node with new=NAME"
+            )
+            raise
+        return settings
+
+    def preview(self, ctx: CommandContext, settings: Settings) -> Preview:
+        plan = Planner(ctx.cluster, settings, self.request, ctx.clock, ctx.progress).compute_plan()
+        change = find_plan_change(plan, self.options.plan, self.approved_plan, self.request.old)
+        plan = replace(plan, rejection=plan.rejection or change)
+        data = plan.as_dict()
+        # The digest alone is enough to detect a change, so a full disk must not fail the preview.
+        with suppress(OSError):
+            cache.save_plan(ctx.opts, data, PLAN_KIND)
+        approved = replace(self.request, options=replace(self.options, plan=plan.digest))
+        return Preview(
+            data,
+            partial(render_replacement_plan, plan),
+            plan.rejection,
+            has_work=plan.has_work,
+            approve=lambda: ReplaceNode(approved, data),
+        )
+
+    def build_scope(self, ctx: CommandContext, settings: Settings) -> RunScope:
+        return RunScope(
+            {self.request.old, self.request.new},
+            settings.deploy_timeout,
+            # Only the plan can tell whether the old node has a member.
+            changes_members=True,
+            while_waiting=InheritedLearners(settings).promote_if_ready,
+        )
+
+    def execute(self, run: RunContext, settings: Settings) -> Iterator[OperationResult]:
+        plan = workflow.prepare_replacement(run, settings, self.request, self.approved_plan)
+        yield from workflow.execute_replacement(run, settings, plan)

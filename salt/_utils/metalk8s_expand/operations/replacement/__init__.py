@@ -1,0 +1,1 @@
+"""Replace a node: a removal and an expansion in one run, in the safe order."""

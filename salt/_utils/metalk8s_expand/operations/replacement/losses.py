@@ -1,0 +1,102 @@
+"""Find the roles, labels and taints of an old Node that its replacement will lack."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+
+from metalk8s_expand.cluster.nodes import manifest, roles
+from metalk8s_expand.cluster.nodes.manifest import OwnedFields
+from metalk8s_expand.operations.replacement.rules import Observation
+from metalk8s_expand.platform.kubernetes.metadata import get_labels
+from metalk8s_expand.platform.kubernetes.types import NodeObject, TaintData
+from metalk8s_expand.platform.problems import Problem
+from metalk8s_expand.platform.sanitize import sanitize
+
+# The kubelet and the registration set these.
+AUTOMATIC_LABELS = (
+    "beta.kubernetes.io/arch",
+    "beta.kubernetes.io/os",
+    "kubernetes.io/arch",
+    "kubernetes.io/os",
+    manifest.EXCLUDE_DISRUPTION_LABEL,
+    manifest.HOSTNAME_LABEL,
+    manifest.STALE_PROXY_LABEL,
+    manifest.VERSION_LABEL,
+)
+# MetalK8s's deployment sets these on a Node that has no other value.
+DEFAULT_LABELS = {
+    "topology.kubernetes.io/region": "default",
+    "topology.kubernetes.io/zone": "default",
+}
+# Such taints reflect the state of one machine, such as being unreachable.
+CONDITION_TAINT_PREFIX = "node.kubernetes.io/"
+
+
+@dataclass(frozen=True)
+class Losses:
+    """What the old Node has, and the new one will not."""
+
+    roles: Sequence[str] = ()
+    labels: Mapping[str, str] = field(default_factory=dict)
+    # In the notation of kubectl: KEY=VALUE:EFFECT.
+    taints: Sequence[str] = ()
+
+    def describe(self, new_name: str) -> list[Problem]:
+        """Return a warning for each kind of loss."""
+        labels = [f"{key}={value}" for key, value in self.labels.items()]
+        kinds = (
+            ("roles-not-kept", "roles", self.roles),
+            ("labels-not-kept", "labels", labels),
+            ("taints-not-kept", "taints", self.taints),
+        )
+        return [
+            Problem(
+                code,
+                f"the replacement does not get these {noun} of the old node: {', '.join(items)};"
+                f" to keep them, declare them for {new_name}",
+            )
+            for code, noun, items in kinds
+            if items
+        ]
+
+
+def find_losses(observed: Observation, dropped: OwnedFields, new_node: NodeObject | None) -> Losses:
+    """Compare the old Node with the new node's declaration, and with its Node if that exists.
+
+    ``dropped`` are fields whose absence from the declaration is the operator's own edit.
+    """
+    old_node = observed.node or {}
+    kept_labels = {
+        **get_labels(new_node or {}),
+        **manifest.build_desired_labels(observed.new),
+    }
+    ignored = {*AUTOMATIC_LABELS, *roles.format_label_keys(roles.CORE), *dropped.labels}
+    labels = {
+        sanitize(key): sanitize(value)
+        for key, value in sorted(get_labels(old_node).items())
+        if key not in ignored and value not in (kept_labels.get(key), DEFAULT_LABELS.get(key))
+    }
+
+    declared_taints = [taint.as_dict() for taint in observed.new.taints]
+    kept_taints = set(map(_format_taint, [*declared_taints, *_list_taints(new_node or {})]))
+    taints = {
+        _format_taint(taint) for taint in _list_taints(old_node) if _is_custom(taint, dropped)
+    }
+    return Losses(observed.lost_roles, labels, sorted(taints - kept_taints))
+
+
+def _list_taints(node_obj: NodeObject) -> Sequence[TaintData]:
+    return (node_obj.get("spec") or {}).get("taints") or ()
+
+
+def _is_custom(taint: TaintData, dropped: OwnedFields) -> bool:
+    key, effect = taint["key"], taint["effect"]
+    if roles.is_core_role_key(key) and effect == roles.NO_SCHEDULE:
+        return False
+    return not key.startswith(CONDITION_TAINT_PREFIX) and (key, effect) not in dropped.taints
+
+
+def _format_taint(taint: TaintData) -> str:
+    value = f"={taint['value']}" if taint.get("value") else ""
+    return sanitize(f"{taint['key']}{value}:{taint['effect']}")

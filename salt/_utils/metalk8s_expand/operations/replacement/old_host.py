@@ -1,0 +1,86 @@
+"""Find out how to reach the old node's host, which the declaration may no longer describe."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import replace
+
+from metalk8s_expand.cluster.config.settings import Settings
+from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.cluster.hosts import roster, undeclared_nodes
+from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.operations.removal import host_reset
+from metalk8s_expand.operations.replacement.rules import Observation
+from metalk8s_expand.platform.errors import SettingsError
+from metalk8s_expand.platform.parsing import scalars
+
+PUBLIC_HOST_KEYS = (
+    "/etc/ssh/ssh_host_ed25519_key.pub",
+    "/etc/ssh/ssh_host_ecdsa_key.pub",
+    "/etc/ssh/ssh_host_rsa_key.pub",
+)
+MINION_TIMEOUT_S = 15.0
+
+
+def find_contact(
+    cluster: ClusterContext, settings: Settings, observed: Observation
+) -> NodeSpec | None:
+    """Return the old host's address and SSH settings, or None if no host may be contacted."""
+    new = observed.new
+    if not observed.keeps_name and observed.name in settings.nodes:
+        return settings.nodes[observed.name]
+    if observed.keeps_name and observed.node is None:
+        return new
+    old = _read_recorded_contact(cluster, settings, observed.name)
+    if old is None:
+        return None
+    has_same_endpoint = (old.ssh.host, old.ssh.port) == (new.ssh.host, new.ssh.port)
+    if observed.keeps_address or (has_same_endpoint and not observed.reported_addresses):
+        is_taken_over = not observed.keeps_name and observed.is_installed(new.name)
+        return None if is_taken_over else replace(old, ssh=new.ssh)
+    if has_same_endpoint:
+        # ``register`` has already written the new host into the old Node's annotations.
+        old = replace(old, ssh=replace(old.ssh, host=old.address))
+    return _add_host_key(cluster, settings, old)
+
+
+def _read_recorded_contact(
+    cluster: ClusterContext, settings: Settings, name: str
+) -> NodeSpec | None:
+    try:
+        return undeclared_nodes.find_nodes(cluster, settings, [name]).get(name)
+    except SettingsError:
+        return None
+
+
+def _add_host_key(cluster: ClusterContext, settings: Settings, old: NodeSpec) -> NodeSpec:
+    """Return the contact with the SSH host key that has left the pillar, if it needs one.
+
+    The master's cache usually still has it. Otherwise the host's minion, which the master has
+    authenticated, provides it. The cache then keeps it for a run that resumes without that minion.
+    """
+    shared = roster.build_settings(cluster.opts, settings)
+    if key := roster.recall_host_key(old.name, old.ssh, shared):
+        return replace(old, ssh=replace(old.ssh, host_key=key))
+    host = host_reset.inspect_host(cluster, settings, old)
+    if host.report or not host.responds or host.has_new_host_key:
+        return old
+    for key in _read_host_keys(cluster, old.name):
+        pinned = replace(old, ssh=replace(old.ssh, host_key=key))
+        if host_reset.inspect_host(cluster, settings, pinned).report:
+            return pinned
+        roster.forget_host_key(old.name, old.ssh, shared)
+    return old
+
+
+def _read_host_keys(cluster: ClusterContext, name: str) -> Iterator[str]:
+    """Yield the public SSH host keys that a minion finds on its host."""
+    for path in PUBLIC_HOST_KEYS:
+        returns = cluster.minions().run_job([name], "file.read", [path], MINION_TIMEOUT_S)
+        if name not in returns:
+            return
+        # Line breaks arrive escaped.
+        first_line = str(returns[name]).partition("\\")[0]
+        with suppress(scalars.InvalidValueError):
+            yield scalars.host_key(first_line)

@@ -1,0 +1,221 @@
+"""Plan both halves of a replacement, so that neither starts unless the other can follow."""
+
+from __future__ import annotations
+
+import copy
+from dataclasses import dataclass, replace
+
+from metalk8s_expand.cluster.config.settings import Settings
+from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.cluster.nodes.manifest import NOTHING_OWNED
+from metalk8s_expand.cluster.nodes.node_addresses import collect_node_addresses
+from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.cluster.projection import ClusterWithoutNode
+from metalk8s_expand.operations.expansion.options import ExpandOptions
+from metalk8s_expand.operations.expansion.planning.preview import (
+    ExpansionPreview,
+    preview_expansion,
+)
+from metalk8s_expand.operations.expansion.request import build_single_node_request
+from metalk8s_expand.operations.registration import node_registration
+from metalk8s_expand.operations.removal import host_reset
+from metalk8s_expand.operations.removal.planning import discovery
+from metalk8s_expand.operations.removal.request import RemovalRequest, Replacement
+from metalk8s_expand.operations.removal.workflow import preview_removal
+from metalk8s_expand.operations.replacement import old_host
+from metalk8s_expand.operations.replacement.losses import Losses, find_losses
+from metalk8s_expand.operations.replacement.plan import ReplacementPlan
+from metalk8s_expand.operations.replacement.request import ReplacementRequest
+from metalk8s_expand.operations.replacement.rules import Observation, Order, choose_order
+from metalk8s_expand.platform.clock import Clock
+from metalk8s_expand.platform.errors import (
+    ExpandError,
+    PreflightError,
+    SettingsError,
+    UnreachableError,
+)
+from metalk8s_expand.platform.hints import Hint, build_command, join_hints
+from metalk8s_expand.platform.kubernetes.metadata import get_name
+from metalk8s_expand.platform.problems import load_problems, serialize_details, serialize_texts
+from metalk8s_expand.runs.context import RunContext
+from metalk8s_expand.runs.journal.reader import read_journal
+from metalk8s_expand.runs.journal.record import REMOVAL_STARTED
+from metalk8s_expand.runs.output.progress import Progress
+from metalk8s_expand.runs.plans import UPDATE_PROXIES
+from metalk8s_expand.runs.reports.current_notes import EVEN_MEMBERS_CODE
+
+# The errors of an expansion whose hints only apply to ``expand``.
+CODES_WITH_EXPAND_HINTS = ("plan-rejected", "hosts-unreachable", PreflightError.code)
+
+
+@dataclass(frozen=True)
+class Planner:
+    """Plans one replacement, without changing anything."""
+
+    cluster: ClusterContext
+    settings: Settings
+    request: ReplacementRequest
+    clock: Clock
+    progress: Progress
+    # The open run, unless this is a preview.
+    run: RunContext | None = None
+
+    def compute_plan(self) -> ReplacementPlan:
+        """Return the plan. Raises an error if it is unknown what there is to replace."""
+        observed = self._observe()
+        order, reason = choose_order(observed, self.request.options.force)
+        contact = None
+        losses = Losses()
+        if order is Order.ADD_ONLY:
+            self._ensure_old_name_is_known()
+        else:
+            contact = old_host.find_contact(self.cluster, self.settings, observed)
+            losses = self._find_losses(observed)
+
+        expansion = self._plan_expansion(observed, order)
+        if observed.keeps_name and observed.new_host.report is None and expansion.plan.nodes:
+            raise _build_unreachable_error(observed)
+        arriving = observed.new if order is Order.ADD_FIRST else None
+        removal_request = build_removal_request(self.request, order, contact, arriving)
+        removal = preview_removal(self.cluster, self.settings, removal_request, self.clock)
+        rejection = _merge_errors(expansion.error, removal.rejection)
+        return ReplacementPlan(
+            self.request,
+            observed,
+            order,
+            reason,
+            contact,
+            removal,
+            expansion.data,
+            losses,
+            rejection,
+        )
+
+    def _observe(self) -> Observation:
+        cluster = self.cluster
+        name = self.request.old
+        new = self.settings.node(self.request.new)
+        nodes = {get_name(node): node for node in cluster.kube.nodes()}
+        etcd = discovery.connect_to_remaining_members(cluster, [name], list(nodes.values()))
+        journal = read_journal(cluster.kube)
+        return Observation(
+            name,
+            new,
+            node=nodes.get(name),
+            members=tuple(etcd.members()) if etcd else (),
+            addresses=collect_node_addresses(self.settings.nodes, nodes.values()),
+            has_minion_key=cluster.keys().public_key(name) is not None,
+            is_partly_removed=bool(journal and journal.unfinished.get(name) == REMOVAL_STARTED),
+            # This comes last. A deployment that is still running changes its host before the
+            # cluster, so its Node or key is never seen together with a blank host.
+            new_host=host_reset.inspect_host(cluster, self.settings, new),
+        )
+
+    def _ensure_old_name_is_known(self) -> None:
+        name = self.request.old
+        if name in self.settings.nodes or discovery.find_removed(self.cluster, [name]):
+            return
+        raise SettingsError(
+            "cannot replace the node: it is not declared, and it has no Node, no etcd member and no"
+            " key on the master",
+            code="node-not-found",
+            node=name,
+            hint=Hint(
+                "check the name: ",
+                build_command("status"),
+                "; to only add the new node: ",
+                build_command("expand", self.request.new),
+            ),
+        )
+
+    def _find_losses(self, observed: Observation) -> Losses:
+        kube = self.cluster.kube
+        if observed.node is None:
+            return Losses()
+        if not observed.keeps_name:
+            return find_losses(observed, NOTHING_OWNED, kube.node(observed.new.name))
+        records = node_registration.observe(kube, [observed.name]).owned
+        owned = records.get(observed.name, NOTHING_OWNED)
+        return find_losses(observed, owned.restrict_to(observed.node), None)
+
+    def _plan_expansion(self, observed: Observation, order: Order) -> ExpansionPreview:
+        is_second = order is Order.REMOVE_FIRST
+        preview = preview_expansion(
+            self._project_removal(observed) if is_second else self.cluster,
+            self.settings,
+            build_single_node_request(self.request.new),
+            ExpandOptions(),
+            self.clock,
+            self.progress,
+            preflight=True,
+            run=self.run,
+            save=False,
+        )
+        data = preview.data.copy()
+        if is_second:
+            # The proxies only look outdated because they list the old node, which is still there.
+            work = dict(data["pending_work"])
+            work.pop(UPDATE_PROXIES, None)
+            data["pending_work"] = work
+            data["digest"] = replace(preview.plan, deferred_work=work).digest
+        # The stages show the number of members, which is even only in passing.
+        warnings = load_problems(data["warnings"], data["warning_details"])
+        warnings = [warning for warning in warnings if warning.code != EVEN_MEMBERS_CODE]
+        data["warnings"] = serialize_texts(warnings)
+        data["warning_details"] = serialize_details(warnings)
+        if preview.error:
+            adapt_hint(preview.error, self.request)
+            data["refusal"] = preview.error.as_dict()
+        return replace(preview, data=data)
+
+    def _project_removal(self, observed: Observation) -> ClusterContext:
+        members = [member for member in observed.members if member != observed.member]
+        wiped_node = observed.node if observed.keeps_host else None
+        return ClusterWithoutNode(self.cluster, observed.name, members, wiped_node)
+
+
+def build_removal_request(
+    request: ReplacementRequest,
+    order: Order,
+    contact: NodeSpec | None,
+    arriving: NodeSpec | None = None,
+) -> RemovalRequest:
+    """Describe the removal of the old node. ``arriving`` counts as if it had already joined."""
+    replacement = Replacement(
+        request.new,
+        request.build_command,
+        contact=contact,
+        arriving=arriving,
+        is_old_node_gone=order is Order.ADD_ONLY,
+    )
+    return RemovalRequest((request.old,), request.options, replacement)
+
+
+def adapt_hint(error: ExpandError, request: ReplacementRequest) -> None:
+    """Make the hint of an expansion's error refer to the replacement."""
+    if error.code in CODES_WITH_EXPAND_HINTS:
+        error.hint = Hint(
+            "fix these problems and run the same command again; see the plan: ",
+            request.preview_command,
+        )
+
+
+def _merge_errors(first: ExpandError | None, second: ExpandError | None) -> ExpandError | None:
+    """Return one error with the problems of both. The first sets the exit code."""
+    if first is None or second is None:
+        return first or second
+    merged = copy.copy(first)
+    merged.problems = (*first.problems, *second.problems)
+    return merged
+
+
+def _build_unreachable_error(observed: Observation) -> UnreachableError:
+    host = observed.new_host
+    return UnreachableError(
+        f"cannot check the declared host, so nothing was changed: {host.failure}",
+        code="hosts-unreachable",
+        node=observed.name,
+        hint=join_hints(
+            [host.hint, "the declaration must have the address and SSH host key of the new host"]
+        ),
+    )

@@ -1,0 +1,74 @@
+"""Render the plan of a replacement for the terminal."""
+
+from __future__ import annotations
+
+from metalk8s_expand.operations.expansion.planning.render import render_confirmation
+from metalk8s_expand.operations.removal.planning.render import render_removal_steps
+from metalk8s_expand.operations.replacement.plan import ReplacementPlan, StageData
+from metalk8s_expand.operations.replacement.rules import Order
+from metalk8s_expand.platform.console.error_text import render_error
+from metalk8s_expand.platform.console.grouping import render_warnings
+from metalk8s_expand.platform.console.text import Block, Segment, build_text_block
+from metalk8s_expand.runs.plans import SHORT_DIGEST_LENGTH
+from metalk8s_expand.runs.reports.cluster_state import format_tolerance
+
+ORDER_LABELS = {
+    Order.ADD_FIRST: "add first, then remove",
+    Order.REMOVE_FIRST: "remove first, then add",
+    Order.ADD_ONLY: "nothing to remove",
+}
+STAGE_LABELS = {"start": "now", "add": "with the new {}", "remove": "without the old {}"}
+
+
+def render_replacement_plan(plan: ReplacementPlan) -> list[Block]:
+    """Render the order with its stages, and then either the two halves or what blocks them."""
+    blocks = [_render_title(plan)]
+    expansion = plan.expansion
+    is_needed = plan.has_work or expansion["control_plane"] or expansion["workers"]
+    if not is_needed and not plan.rejection:
+        return [*blocks, build_text_block(f"Nothing to replace: {plan.reason}.", joined=True)]
+
+    order = f"{ORDER_LABELS[plan.order]}, because {plan.reason}"
+    blocks.append(build_text_block(Segment("Order: ", "title"), order, joined=True))
+    rows = tuple(_build_stage_row(stage) for stage in plan.stages)
+    blocks.append(Block(header=("stage", "etcd"), rows=rows, complete=True))
+    blocks += render_warnings(plan.warnings)
+    if error := plan.rejection:
+        title = f"replace_node would fail (exit code {error.retcode})"
+        return [*blocks, *render_error(error.as_dict(), title)]
+
+    halves = [_render_addition(plan), _render_removal(plan)]
+    for half in reversed(halves) if plan.order is Order.REMOVE_FIRST else halves:
+        blocks += half
+    summary = "0 nodes to remove" if plan.order is Order.ADD_ONLY else "1 node to replace"
+    blocks.append(build_text_block(Segment("Plan: ", "title"), summary))
+    if plan.request.options.dry_run:
+        command = plan.request.build_command(plan=plan.digest[:SHORT_DIGEST_LENGTH])
+        blocks.append(build_text_block(Segment("To apply it: ", "title"), command, joined=True))
+    return blocks
+
+
+def _render_title(plan: ReplacementPlan) -> Block:
+    old = plan.request.old
+    if plan.old_node and plan.old_node["address"]:
+        old += f" ({plan.old_node['address']})"
+    new = plan.observed.new
+    return build_text_block(
+        Segment(f"Replacement of {old} with {new.name} ({new.address})", "title")
+    )
+
+
+def _build_stage_row(stage: StageData) -> tuple[str, str]:
+    return STAGE_LABELS[stage["action"]].format(stage["node"]), format_tolerance(stage["etcd"])
+
+
+def _render_addition(plan: ReplacementPlan) -> list[Block]:
+    *details, _summary = render_confirmation(plan.expansion)
+    return [build_text_block(Segment(f"Add the new {plan.request.new}:", "title")), *details]
+
+
+def _render_removal(plan: ReplacementPlan) -> list[Block]:
+    if not plan.removal.has_work:
+        return []
+    title = build_text_block(Segment(f"Remove the old {plan.request.old}:", "title"))
+    return [title, *render_removal_steps(plan.removal.as_dict())]

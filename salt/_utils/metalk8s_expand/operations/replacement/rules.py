@@ -1,0 +1,134 @@
+"""Tell the old node from its replacement, and choose the order of a replacement.
+
+Both may have the same name, address and machine ID, and no record of an earlier run is needed to
+tell them apart. Under one name, a node counts as old only on evidence that cannot hold for a node
+that was deployed from the current declaration. So repeating a command never removes its result.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+
+from metalk8s_expand.cluster.etcd.members import Member, find_by_node
+from metalk8s_expand.cluster.nodes import health, roles, termination
+from metalk8s_expand.cluster.nodes.node_addresses import list_internal_ips
+from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.operations.removal.planning.inventory import HostInventory
+from metalk8s_expand.platform.enums import StrEnum
+from metalk8s_expand.platform.kubernetes.metadata import get_labels
+from metalk8s_expand.platform.kubernetes.types import NodeObject
+
+
+class Order(StrEnum):
+    """Which half of a replacement comes first. The values are part of the JSON output."""
+
+    ADD_FIRST = "add-first"
+    REMOVE_FIRST = "remove-first"
+    # No old node is left. The new one is added or repaired if it needs that.
+    ADD_ONLY = "add-only"
+
+
+@dataclass(frozen=True)
+class Observation:
+    """What exists under the old node's name, and what is on the new node's host."""
+
+    # The old node's name.
+    name: str
+    new: NodeSpec
+    new_host: HostInventory
+    # The Node of that name. If the name is kept, it may already be the replacement.
+    node: NodeObject | None = None
+    # All members of etcd.
+    members: tuple[Member, ...] = ()
+    # The result of ``collect_node_addresses``.
+    addresses: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    has_minion_key: bool = False
+    is_partly_removed: bool = False
+
+    @property
+    def keeps_name(self) -> bool:
+        return self.name == self.new.name
+
+    @property
+    def reported_addresses(self) -> list[str]:
+        return list_internal_ips(self.node or {})
+
+    @property
+    def keeps_address(self) -> bool:
+        return self.new.address in self.reported_addresses
+
+    @property
+    def keeps_host(self) -> bool:
+        """Whether the Node is installed on the new node's host."""
+        return self.keeps_address and self.is_installed(self.name)
+
+    @property
+    def machine_id(self) -> str:
+        status = (self.node or {}).get("status") or {}
+        return (status.get("nodeInfo") or {}).get("machineID") or ""
+
+    @property
+    def member(self) -> Member | None:
+        """The etcd member that belongs to the old node's name."""
+        addresses = dict(self.addresses)
+        if not self.is_installed(self.new.name):
+            # A member at the declared address cannot be that of a node that is not there yet.
+            addresses[self.new.name] = ["", *addresses.get(self.new.name, ())[1:]]
+        return find_by_node(self.members, self.name, addresses)
+
+    @property
+    def lost_roles(self) -> list[str]:
+        """The core roles that the Node has, and the new node's declaration does not."""
+        current = roles.parse_roles(get_labels(self.node or {}))
+        return [role for role in current if role in roles.CORE and role not in self.new.roles]
+
+    def is_installed(self, name: str) -> bool:
+        """Return whether the new node's host has a minion or a kubelet of this name."""
+        report = self.new_host.report
+        return report is not None and name in report.names
+
+
+def has_old_node(observed: Observation) -> bool:
+    """Return whether anything is left of the node to replace."""
+    member = observed.member
+    if not observed.keeps_name:
+        return bool(observed.node or member or observed.has_minion_key)
+    report = observed.new_host.report
+    if report is None:
+        return False
+    if observed.node is None or not health.is_deployed(observed.node):
+        # A deployment writes to its host before the key exists, and before the member starts.
+        is_blank = not report.names and not report.cluster_paths
+        return is_blank and (observed.has_minion_key or bool(member and member.name))
+    if not observed.is_installed(observed.name):
+        return True
+    # A fresh image may come with a minion of the right name, but it has never met a master.
+    if not report.master_key and observed.machine_id not in ("", report.machine_id):
+        return True
+    return observed.keeps_address and bool(observed.lost_roles)
+
+
+def choose_order(observed: Observation, force: bool) -> tuple[Order, str]:
+    """Return the safe order, and the reason for it."""
+    if not has_old_node(observed):
+        if observed.keeps_name and observed.is_installed(observed.name):
+            return Order.ADD_ONLY, f"the declared host already is {observed.name}"
+        return Order.ADD_ONLY, "no old node is left"
+    if reason := _find_reason_to_remove_first(observed, force):
+        return Order.REMOVE_FIRST, reason
+    return Order.ADD_FIRST, "the old node is healthy, and serves until the new one works"
+
+
+def _find_reason_to_remove_first(observed: Observation, force: bool) -> str | None:
+    if observed.member and not observed.member.healthy:
+        return "the old etcd member is down, and would count against the quorum"
+    if observed.keeps_host:
+        return "both nodes use the same host, which is wiped in between"
+    if observed.keeps_name or observed.keeps_address:
+        return f"both nodes have the same {'name' if observed.keeps_name else 'address'}"
+    if observed.is_partly_removed or termination.is_terminating(observed.node):
+        return "the removal of the old node has already begun"
+    if force or health.find_ready_problems(observed.node or {}):
+        return "the old node is down, and would hold up the deployment"
+    return None

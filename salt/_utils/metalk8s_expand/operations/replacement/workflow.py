@@ -1,0 +1,180 @@
+"""Replace a node within an open run: ``prepare_replacement``, and then ``execute_replacement``.
+
+Each half is planned again when its turn comes, because the other has changed the cluster.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from typing import Any
+
+from metalk8s_expand.cluster.config.settings import Settings
+from metalk8s_expand.cluster.nodes import health
+from metalk8s_expand.operations.expansion import workflow as expansion_workflow
+from metalk8s_expand.operations.expansion.options import ExpandOptions
+from metalk8s_expand.operations.expansion.request import build_single_node_request
+from metalk8s_expand.operations.removal import workflow as removal_workflow
+from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
+from metalk8s_expand.operations.replacement import planner
+from metalk8s_expand.operations.replacement.plan import ReplacementPlan
+from metalk8s_expand.operations.replacement.request import ReplacementRequest
+from metalk8s_expand.operations.replacement.rules import Observation, Order
+from metalk8s_expand.platform.errors import (
+    ConflictError,
+    DeployError,
+    ExpandError,
+    LockedError,
+    raise_if_error,
+)
+from metalk8s_expand.platform.hints import Hint, build_command
+from metalk8s_expand.platform.kubernetes.metadata import get_uid
+from metalk8s_expand.platform.problems import Problem, to_problem
+from metalk8s_expand.platform.salt.states import orchestrations
+from metalk8s_expand.runs import orphaned_jobs
+from metalk8s_expand.runs.context import RunContext
+from metalk8s_expand.runs.plans import find_plan_change
+from metalk8s_expand.runs.reports.current_notes import EVEN_MEMBERS_CODE
+from metalk8s_expand.runs.result import OperationResult
+
+
+def prepare_replacement(
+    run: RunContext,
+    settings: Settings,
+    request: ReplacementRequest,
+    approved_plan: Mapping[str, Any] | None,
+) -> ReplacementPlan:
+    """Plan the replacement, and raise if either half must not start."""
+    _ensure_not_busy(run, request.new)
+    with run.keep_alive(interruptible=True):
+        run.progress(request.old, "plan", "checking the old node and the new host")
+        plan = planner.Planner(
+            run.cluster, settings, request, run.clock, run.progress, run
+        ).compute_plan()
+    raise_if_error(plan.rejection)
+    raise_if_error(find_plan_change(plan, request.options.plan, approved_plan, request.old))
+    if plan.order is not Order.ADD_ONLY:
+        orchestrations.ensure_job_cache_has_space(run.cluster.opts)
+        if plan.observed.new.is_etcd or plan.observed.member:
+            raise_if_error(orphaned_jobs.find_membership_conflict(run, request.old))
+    return plan
+
+
+def execute_replacement(
+    run: RunContext, settings: Settings, plan: ReplacementPlan
+) -> Iterator[OperationResult]:
+    """Run the two halves, and yield the result of each. The second needs the first to succeed."""
+    for warning in plan.warnings:
+        run.progress(plan.request.old, "warning", warning)
+    removes_first = plan.order is Order.REMOVE_FIRST
+    run_first, run_second = (_remove, _add) if removes_first else (_add, _remove)
+
+    first = run_first(run, settings, plan)
+    yield first.with_details({"replacement": plan.summarize()}).with_notes(*plan.warnings)
+    # Once the old node is gone, a failed cleanup must not keep its replacement out.
+    if not first.report.ok and "removed" not in first.details:
+        return
+
+    second = run_second(run, settings, plan)
+    if first.report.ok and second.report.ok:
+        second = _finish(run, settings, plan, second)
+    yield second
+
+
+def _add(run: RunContext, settings: Settings, plan: ReplacementPlan) -> OperationResult:
+    request = plan.request
+    run.ensure_can_continue(f"adding {request.new}")
+    options = ExpandOptions(probe=request.options.probe)
+    try:
+        prepared = expansion_workflow.prepare_expansion(
+            run, settings, build_single_node_request(request.new), options
+        )
+    except ExpandError as error:
+        planner.adapt_hint(error, request)
+        raise
+    if plan.order is Order.ADD_FIRST:
+        # The old member is about to leave.
+        notes = prepared.expansion.notes
+        notes[:] = [note for note in notes if note.code != EVEN_MEMBERS_CODE]
+    return expansion_workflow.execute_expansion(prepared)
+
+
+def _remove(run: RunContext, settings: Settings, plan: ReplacementPlan) -> OperationResult:
+    run.ensure_can_continue(f"removing {plan.request.old}")
+    request = planner.build_removal_request(plan.request, plan.order, plan.contact)
+    prepared = removal_workflow.prepare_removal(run, settings, request)
+    for node_plan in prepared.plan.nodes:
+        _ensure_same_node(plan, node_plan.inventory)
+    if plan.order is Order.ADD_FIRST:
+        _ensure_in_service(run, plan.observed)
+    result = removal_workflow.execute_removal(prepared)
+    if plan.order is Order.ADD_ONLY and plan.request.keeps_name:
+        # This was only a cleanup, and the name now stands for the new node.
+        return replace(result, details={})
+    return result
+
+
+def _ensure_not_busy(run: RunContext, name: str) -> None:
+    if name in run.busy:
+        raise LockedError(
+            "a job of an interrupted run is still running on this node, so nothing was started",
+            code="node-busy",
+            node=name,
+            problems=[to_problem(run.busy[name])],
+            hint=Hint(
+                "wait for the job to finish and run the same command again; if it is stuck, first"
+                " remove the node: ",
+                build_command("remove_node", name),
+            ),
+        )
+
+
+def _ensure_same_node(plan: ReplacementPlan, found: NodeInventory) -> None:
+    """Raise ConflictError if the removal has found a Node or a member that was not planned."""
+    old = plan.old_node
+    has_other_node = found.node and not (old and old["uid"] == get_uid(found.node))
+    has_other_member = found.member and not (old and old["member"] == f"{found.member.id:x}")
+    if has_other_node or has_other_member:
+        raise ConflictError(
+            "its Node or its etcd member is no longer the one that was planned, so it was not"
+            " removed",
+            code="plan-changed",
+            node=found.name,
+            hint=Hint("read the new plan: ", plan.preview_command),
+        )
+
+
+def _ensure_in_service(run: RunContext, observed: Observation) -> None:
+    """Raise DeployError unless the new node can take over the old one's Pods."""
+    node_obj = run.cluster.kube.node(observed.new.name)
+    problems = health.find_node_problems(observed.new, node_obj)
+    problems += health.find_cordon_problems(node_obj or {})
+    if problems:
+        raise DeployError(
+            f"the new node is not in service, so {observed.name} was not removed",
+            code="replacement-not-ready",
+            node=observed.new.name,
+            problems=problems,
+            hint="fix these problems and run the same command again",
+        )
+
+
+def _finish(
+    run: RunContext, settings: Settings, plan: ReplacementPlan, result: OperationResult
+) -> OperationResult:
+    """Record that the replacement is complete, and return the last result with closing notes."""
+    old = plan.request.old
+    if not plan.request.keeps_name:
+        # Until now, a killed run needed this record to tell the old name from a typo.
+        run.journal.clear_unfinished(old)
+        if old in settings.nodes:
+            message = (
+                f"the pillar still declares {old}; remove it there, or the next expand adds it"
+                " again"
+            )
+            result = result.with_notes(Problem("node-still-declared", message))
+    if plan.order is not Order.ADD_ONLY:
+        return result.with_details({"replaced": old})
+    if plan.has_work:
+        return result.with_notes(Problem("nothing-to-remove", f"nothing to remove: {plan.reason}"))
+    return result.with_notes(Problem("nothing-to-replace", f"nothing to replace: {plan.reason}"))

@@ -1,0 +1,10 @@
+"""The cluster in which the tests replace nodes."""
+
+import pytest
+
+from tests.unit.metalk8s_expand.operations.replacement.scenarios import create_cluster
+
+
+@pytest.fixture
+def cluster(tmp_path, patches):
+    return create_cluster(tmp_path, patches)

@@ -1,0 +1,258 @@
+"""Test what ``replace_node`` refuses, and what it leaves alone."""
+
+import base64
+import shutil
+
+import mock
+import pytest
+
+from metalk8s_expand.commands import exclusive_run
+from metalk8s_expand.platform.salt import cache
+from tests.fakes.etcd_members import voter
+from tests.fakes.metalk8s_cluster import Host
+from tests.fakes.pods import pod
+from tests.fakes.replacement_cluster import SPARE_ADDRESS
+from tests.unit.metalk8s_expand.operations.replacement.scenarios import SCENARIOS
+
+ADD_FIRST = SCENARIOS["live master, new name and address"]
+REMOVE_FIRST = SCENARIOS["live master, new address"]
+both_orders = pytest.mark.parametrize(
+    "scenario", [ADD_FIRST, REMOVE_FIRST], ids=lambda scenario: scenario.order
+)
+
+
+def refuse(cluster, command):
+    """Return the error of a command that its dry run predicts, and that changes nothing."""
+    before = cluster.read_state()
+    prediction = cluster.run(f"{command} dry_run=True")
+    error = cluster.run(command)["error"]
+    assert prediction["retcode"] == error["retcode"]
+    assert cluster.read_state() == before
+    return error
+
+
+def list_codes(report):
+    return [note["code"] for note in report["note_details"]]
+
+
+class TestNothingChanges:
+    @both_orders
+    def test_new_host_fails_the_preflight(self, cluster, scenario):
+        cluster.machines[SPARE_ADDRESS].has_swap = True
+        command = scenario.prepare(cluster)
+        error = refuse(cluster, command)
+        assert (error["retcode"], error["commands"]) == (3, [f"{command} dry_run=True"])
+
+    @both_orders
+    def test_new_host_is_unreachable(self, cluster, scenario):
+        cluster.machines[SPARE_ADDRESS].ssh_failure = "time-out"
+        assert refuse(cluster, scenario.prepare(cluster))["code"] == "hosts-unreachable"
+
+    @both_orders
+    def test_new_node_has_another_version(self, cluster, scenario):
+        command = scenario.prepare(cluster)
+        cluster.pillar["nodes"][scenario.new]["version"] = "135.0.0"
+        assert refuse(cluster, command)["code"] == "plan-rejected"
+
+    @both_orders
+    def test_pod_would_be_lost(self, cluster, scenario):
+        cluster.kube.put_pod(pod("bare", ""), "cp-1")
+        command = scenario.prepare(cluster)
+        assert refuse(cluster, command)["commands"] == [f"{command} delete_bare_pods=True"]
+
+    @both_orders
+    def test_another_member_is_down(self, cluster, scenario):
+        cluster.power_off("cp-2")
+        assert refuse(cluster, scenario.prepare(cluster))["retcode"] == 6
+
+    @both_orders
+    def test_force_is_given_for_a_live_host(self, cluster, scenario):
+        command = scenario.prepare(cluster)
+        assert refuse(cluster, f"{command} force=True")["commands"] == [command]
+
+    @both_orders
+    @pytest.mark.parametrize("is_new_node", [True, False])
+    def test_earlier_job_is_still_running(self, cluster, scenario, is_new_node):
+        command = scenario.prepare(cluster)
+        busy = {scenario.new if is_new_node else "cp-2": "job 44"}
+        before = cluster.read_state()
+        with mock.patch.object(exclusive_run, "_wait_for_earlier_jobs", return_value=busy):
+            assert cluster.run(command)["retcode"] == 9
+        assert cluster.read_state() == before
+
+    @both_orders
+    def test_both_halves_have_problems(self, cluster, scenario):
+        cluster.kube.put_pod(pod("bare", ""), "cp-1")
+        cluster.machines[SPARE_ADDRESS].has_swap = True
+        error = refuse(cluster, scenario.prepare(cluster))
+        assert (error["retcode"], len(error["problems"])) == (3, 2)
+
+    def test_dead_host_is_still_declared(self, cluster):
+        cluster.power_off("cp-1")
+        error = refuse(cluster, "salt-run metalk8s_expand.replace_node cp-1 force=True")
+        assert error["code"] == "hosts-unreachable"
+
+    def test_declared_host_is_another_node(self, cluster):
+        cluster.declare_like("cp-1", "cp-1", address=cluster.pillar["nodes"].pop("w-1")["address"])
+        assert refuse(cluster, "salt-run metalk8s_expand.replace_node cp-1")["retcode"] == 5
+
+    @pytest.mark.parametrize(
+        ("arguments", "retcode"),
+        [
+            ("typo", 2),
+            ("typo new=w-1", 2),
+            ("w-1 new=typo", 2),
+            ("w-1,cp-1", 2),
+            ("w-1 'new=w-*'", 2),
+            ("w-1 plan=xyz", 2),
+            ("boot new=cp-1", 5),
+        ],
+    )
+    def test_arguments_are_wrong(self, cluster, arguments, retcode):
+        error = refuse(cluster, f"salt-run metalk8s_expand.replace_node {arguments}")
+        assert error["retcode"] == retcode
+
+
+class TestDeclaredHostIsTheNode:
+    @pytest.mark.parametrize("arguments", [{}, {"force": True}, {"new": "cp-1"}])
+    @pytest.mark.parametrize("ssh_failure", [None, "time-out"])
+    def test_healthy_node_has_nothing_to_replace(self, cluster, arguments, ssh_failure):
+        cluster.machine("cp-1").ssh_failure = ssh_failure
+        before = cluster.read_state()
+        report = cluster.replace("cp-1", **arguments)
+        assert (report["retcode"], report["unchanged"]) == (0, True)
+        assert "nothing-to-replace" in list_codes(report)
+        assert "removed" not in report
+        assert cluster.read_state() == before
+
+    def test_unhealthy_replacement_is_not_removed(self, cluster):
+        command = SCENARIOS["reinstalled master"].prepare(cluster)
+        cluster.run(command)
+        cluster.power_off("cp-1")
+        cluster.machine("cp-1").ssh_failure = None
+        before = cluster.read_state()
+        assert cluster.run(command)["retcode"] != 0
+        assert cluster.read_state() == before
+
+    def test_old_kubelet_that_overwrites_the_node_does_not_make_it_old(self, cluster):
+        old_status = cluster.node("cp-1")["status"].copy()
+        command = SCENARIOS["dead master, new address"].prepare(cluster)
+        cluster.run(command)
+        cluster.node("cp-1")["status"] = old_status
+        assert refuse(cluster, command)["retcode"] == 5
+
+    def test_added_role_is_no_reason_to_wipe(self, cluster):
+        cluster.declare_like("w-1", "w-1", profile="control-plane-worker")
+        assert refuse(cluster, "salt-run metalk8s_expand.replace_node w-1")["retcode"] == 5
+
+    def test_image_with_an_unused_minion_of_that_name_is_another_machine(self, cluster):
+        cluster.reinstall("w-1", "fresh")
+        cluster.machine("w-1").facts["names"] = ["w-1"]
+        assert cluster.replace("w-1", force=True)["replaced"] == "w-1"
+        assert cluster.machine("w-1").requests == []
+
+
+class TestFailureHalfway:
+    @both_orders
+    @pytest.mark.parametrize("failure", ["fails_early", "fails_in_highstate"])
+    def test_failed_deployment_is_resumed(self, cluster, scenario, failure):
+        old_machine = cluster.machine("cp-1")
+        command = scenario.prepare(cluster)
+        cluster.hosts[scenario.new] = Host(**{failure: "no space left"})
+        report = cluster.run(command)
+        assert (report["retcode"], report.get("replaced")) == (8, None)
+        assert old_machine.is_wiped == (scenario is REMOVE_FIRST)
+
+        cluster.hosts[scenario.new] = Host()
+        assert cluster.run(report["command"])["retcode"] == 0
+        scenario.check(cluster, old_machine)
+
+    def test_failed_removal_starts_no_deployment(self, cluster):
+        cluster.machine("cp-1").failed = ["cannot stop the kubelet"]
+        assert cluster.run(REMOVE_FIRST.prepare(cluster))["retcode"] == 8
+        assert cluster.jobs == {}
+
+    def test_failed_cleanup_does_not_keep_the_replacement_out(self, cluster):
+        old_machine = cluster.machine("cp-1")
+        failure = {"state": {"result": False}}
+        cluster.on_proxy_restart = lambda name: None if cluster.jobs else failure
+        report = cluster.run(REMOVE_FIRST.prepare(cluster))
+        assert report["retcode"] == 8
+        REMOVE_FIRST.check(cluster, old_machine)
+        assert cluster.run(report["command"])["retcode"] == 0
+
+    @pytest.mark.parametrize("changed", ["Node", "member"])
+    def test_node_that_took_the_old_name_meanwhile_is_not_removed(self, cluster, changed):
+        old_id = cluster.member("cp-1").id
+
+        def take_name():
+            if cluster.jobs and changed == "Node":
+                cluster.node("cp-1")["metadata"]["uid"] = "another"
+            elif cluster.jobs and cluster.etcd.listed.pop(old_id, None):
+                cluster.etcd.put(voter(2, name="cp-1", db_size=1000))
+
+        cluster.on_tick = take_name
+        report = cluster.run(ADD_FIRST.prepare(cluster))
+        assert (report["retcode"], list_codes(report)[-1]) == (5, "plan-changed")
+        assert cluster.machine("cp-1").requests == []
+
+    def test_cordoned_node_replaces_nothing(self, cluster):
+        cluster.add("w-9")
+        cluster.node("w-9")["spec"]["unschedulable"] = True
+        report = cluster.replace("w-1", new="w-9")
+        assert (report["retcode"], list_codes(report)[-1]) == (8, "replacement-not-ready")
+        assert cluster.machine("w-1").requests == []
+
+    def test_stop_request_ends_the_run_between_the_halves(self, cluster):
+        cluster.on_tick = lambda: "cp-1" in cluster.kube.nodes_by_name or cluster.request_stop()
+        assert cluster.run(REMOVE_FIRST.prepare(cluster))["retcode"] == 10
+        assert cluster.jobs == {}
+
+    def test_key_of_the_old_name_does_not_lead_to_the_new_host(self, cluster):
+        scenario = SCENARIOS["reinstalled master, new name"]
+        command = scenario.prepare(cluster)
+        cluster.run(command)
+        cluster.minions.keys.known["cp-1"] = ("minions_pre", "old key")
+        assert cluster.run(command)["retcode"] == 0
+        scenario.check(cluster, None)
+
+
+def build_host_key(letter):
+    blob = b"\0\0\0\x0bssh-ed25519\0\0\0\x20" + letter * 32
+    return f"ssh-ed25519 {base64.b64encode(blob).decode()}"
+
+
+class TestPinnedHostKeys:
+    """The old host's key has left the pillar, and SSH accepts no unknown key."""
+
+    @pytest.fixture
+    def old_machine(self, cluster):
+        old_machine = cluster.machine("w-1")
+        old_machine.host_key = build_host_key(b"o")
+        cluster.declare_like("w-1", "w-1", ssh={"host_key": old_machine.host_key})
+        cluster.call("remove_node", "w-1", dry_run=True)
+        new_key = cluster.machines[SPARE_ADDRESS].host_key = build_host_key(b"n")
+        cluster.declare_like("w-1", "w-1", address=SPARE_ADDRESS, ssh={"host_key": new_key})
+        return old_machine
+
+    def clear_cache(self, cluster):
+        shutil.rmtree(cache.locate_directory(cluster.opts))
+
+    def test_master_remembers_the_key(self, cluster, old_machine):
+        cluster.silent_minions.add("w-1")
+        assert cluster.replace("w-1")["retcode"] == 0
+        assert old_machine.is_wiped
+
+    def test_key_from_the_minion_outlives_that_minion(self, cluster, old_machine):
+        self.clear_cache(cluster)
+        old_machine.failed = ["cannot stop the kubelet"]
+        assert cluster.replace("w-1")["retcode"] == 8
+        assert "w-1" not in cluster.minions.keys.known
+        old_machine.failed = []
+        assert cluster.replace("w-1")["retcode"] == 0
+        assert old_machine.is_wiped
+
+    def test_unknown_key_is_not_accepted(self, cluster, old_machine):
+        self.clear_cache(cluster)
+        cluster.silent_minions.add("w-1")
+        assert refuse(cluster, "salt-run metalk8s_expand.replace_node w-1")["retcode"] == 4
