@@ -1,4 +1,4 @@
-"""Test that the advice of ``remove_node`` leads out of every state of a node.
+"""Test that the advice of a removal, a replacement or a role change leads out of every state.
 
 An operator runs each suggested command literally, and does what the error asks for by hand.
 """
@@ -13,10 +13,13 @@ import pytest
 
 from metalk8s_expand.cluster.config import settings
 from metalk8s_expand.cluster.hosts import undeclared_nodes
-from metalk8s_expand.cluster.nodes import ssh_annotations
+from metalk8s_expand.cluster.nodes import roles, ssh_annotations
 from tests.fakes.etcd_members import voter
+from tests.fakes.metalk8s_cluster import Host
 from tests.fakes.pods import pod
 from tests.fakes.removal_cluster import ADDRESSES, FakeHost, error_of, ready_node
+from tests.fakes.replacement_cluster import SPARE_ADDRESS
+from tests.unit.metalk8s_expand.operations.replacement.scenarios import Scenario, create_cluster
 
 # What the master finds at the node's address, as arguments of FakeHost and the SSH failure.
 OTHER_MACHINES = {
@@ -34,7 +37,13 @@ UNREACHABLE = {
 }
 HOSTS = ["reachable", *UNREACHABLE, *OTHER_MACHINES]
 COMMAND = re.compile(r"salt-run metalk8s_expand\.remove_node \S+(?: \w+=True)*")
+CHANGING_COMMAND = re.compile(r"salt-run metalk8s_expand\.(expand|remove_node|replace_node) ")
+SWITCH_OFF = "switch (it|the node's host) off, and then use force=True"
 MAX_COMMANDS = 5
+FIRST_OPTIONS = [
+    pytest.param("", id="plain"),
+    pytest.param(" force=True", id="force", marks=pytest.mark.full),
+]
 
 
 def prepare(cluster, name, host, kubelet_is_alive, node_state, is_declared):
@@ -74,7 +83,7 @@ def follow_advice(cluster, name, command, result):
     suggested = [line for line in COMMAND.findall(error["hint"]) if "dry_run" not in line]
     if suggested:
         return suggested[0]
-    assert re.search("switch (it|the node's host) off, and then use force=True", text), text
+    assert re.search(SWITCH_OFF, text), text
     if "switch it off" in text:
         cluster.host(name).ssh_failure = "time-out"
     # The node's own host may be at its address or elsewhere.
@@ -123,6 +132,146 @@ def test_advice_ends_with_the_node_removed(
     assert machine is own_host or machine.requests == [], "another machine was changed"
     if host == "reachable" and (is_declared or node_state != "absent"):
         assert own_host.is_wiped
+
+
+def follow_commands(cluster, command, work_by_hand):
+    """Run a command, and those that its errors suggest, until one succeeds.
+
+    ``work_by_hand`` gets the text of an error that suggests none, and returns the next command.
+    """
+    errors = []
+    while True:
+        for part in command.split(" && "):
+            prediction = cluster.run(f"{part} dry_run=True")
+            result = cluster.run(part)
+            assert prediction["retcode"] == (result["retcode"] if "error" in result else 0)
+            if result["retcode"]:
+                break
+        else:
+            return
+        error = result.get("error") or next(filter(None, (n["error"] for n in result["nodes"])))
+        errors.append((command, error["text"]))
+        assert errors[-1] not in errors[:-1], f"the advice goes in a circle: {errors}"
+        assert len(errors) < MAX_COMMANDS, errors
+        commands = [
+            line for each in (error, *error["problem_details"]) for line in each["commands"]
+        ]
+        suggested = [
+            line for line in commands if CHANGING_COMMAND.match(line) and "dry_run" not in line
+        ]
+        command = suggested[0] if suggested else work_by_hand(error["text"]) or command
+
+
+@pytest.mark.slow
+@pytest.mark.no_cover
+@pytest.mark.parametrize("first_option", FIRST_OPTIONS)
+@pytest.mark.parametrize("is_declared", [True, False], ids=["declared", "undeclared"])
+@pytest.mark.parametrize("master_host", ["reachable", "off", "without sshd", "reinstalled"])
+@pytest.mark.parametrize("worker_host", HOSTS)
+def test_advice_ends_with_several_nodes_removed(
+    cluster, worker_host, master_host, is_declared, first_option
+):
+    hosts = {"w-1": worker_host, "cp-1": master_host}
+    for name, host in hosts.items():
+        prepare(cluster, name, host, host == "reachable", "present", is_declared)
+    command = "salt-run metalk8s_expand.remove_node w-1,cp-1"
+
+    def switch_off(text):
+        assert re.search(SWITCH_OFF, text), text
+        for name in hosts:
+            if cluster.host(name).ssh_failure:
+                cluster.power_off(name)
+        return f"{command} force=True"
+
+    follow_commands(cluster, command + first_option, switch_off)
+
+    for name, host in hosts.items():
+        assert cluster.is_removed(name)
+        assert bool(cluster.host(name).requests) == (host == "reachable")
+
+
+@pytest.mark.slow
+@pytest.mark.no_cover
+@pytest.mark.parametrize("first_option", FIRST_OPTIONS)
+@pytest.mark.parametrize(("old", "new"), [("w-1", "w-1"), ("cp-1", "cp-1"), ("cp-1", "cp-9")])
+@pytest.mark.parametrize(
+    ("host", "moves", "fault"),
+    [
+        ("live", True, "a bare Pod"),
+        ("live", True, "no sshd"),
+        ("live", True, "swap on the new host"),
+        ("off", True, "a full disk on the new host"),
+        ("off", True, "a deleted Node"),
+        ("reinstalled", False, "a deleted Node"),
+        ("reinstalled", False, "a full disk on the new host"),
+        ("reimaged", False, "a bare Pod"),
+    ],
+)
+def test_advice_ends_with_the_node_replaced(
+    tmp_path, patches, host, moves, fault, old, new, first_option
+):
+    cluster = create_cluster(tmp_path, patches)
+    old_machine = cluster.machine(old)
+    scenario = Scenario(old, new, host, moves)
+    command = scenario.prepare(cluster).removesuffix(" force=True")
+    if fault == "a bare Pod":
+        cluster.kube.put_pod(pod("bare", ""), old)
+    elif fault == "no sshd":
+        old_machine.ssh_failure = "connection-refused"
+        scenario = replace(scenario, host="off")
+    elif fault == "swap on the new host":
+        cluster.machines[SPARE_ADDRESS].has_swap = True
+    elif fault == "a full disk on the new host":
+        cluster.hosts[new] = Host(fails_in_highstate="no space left")
+    else:
+        del cluster.kube.nodes_by_name[old]
+
+    def work_by_hand(text):
+        if re.search(SWITCH_OFF, text):
+            cluster.power_off(old)
+            return f"{command} force=True"
+        assert "swap" in text or "no space left" in text, text
+        cluster.machines[SPARE_ADDRESS].has_swap = False
+        cluster.hosts[new] = Host()
+        return None
+
+    follow_commands(cluster, command + first_option, work_by_hand)
+
+    scenario.check(cluster, old_machine)
+
+
+@pytest.mark.slow
+@pytest.mark.no_cover
+@pytest.mark.parametrize(
+    "first_command", ["expand {}", "expand {} redeploy=True", "replace_node {}"]
+)
+@pytest.mark.parametrize("failure", ["", "no space left"], ids=["works", "fails once"])
+@pytest.mark.parametrize(
+    ("name", "profile", "is_wiped"),
+    [
+        ("w-1", "control-plane-worker", False),
+        ("cp-1", "control-plane-infra", False),
+        ("w-1", "infra", True),
+        ("cp-1", "worker", True),
+    ],
+)
+def test_advice_ends_with_the_declared_roles(
+    tmp_path, patches, name, profile, is_wiped, failure, first_command
+):
+    cluster = create_cluster(tmp_path, patches)
+    cluster.declare_like(name, name, profile=profile)
+    cluster.hosts[name] = Host(fails_in_highstate=failure)
+
+    def free_space(text):
+        assert "no space left" in text, text
+        cluster.hosts[name] = Host()
+
+    follow_commands(cluster, f"salt-run metalk8s_expand.{first_command.format(name)}", free_space)
+
+    declared_roles = roles.PROFILES[profile].roles
+    assert roles.parse_roles(cluster.node(name)["metadata"]["labels"]) == declared_roles
+    assert bool(cluster.member(name)) == (roles.ETCD in declared_roles)
+    assert cluster.machine(name).history == (["wiped", "installed"] if is_wiped else [])
 
 
 @pytest.mark.parametrize("host", HOSTS)
