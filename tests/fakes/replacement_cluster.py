@@ -96,7 +96,7 @@ class ReplacementCluster(MetalK8sCluster):
             _, function, *words = shlex.split(part)
             arguments, keywords = salt.utils.args.parse_input(words, condition=False)
             result = self.call(function.removeprefix("metalk8s_expand."), *arguments, **keywords)
-            if result["retcode"]:
+            if result.get("retcode"):
                 break
         return result
 

@@ -50,10 +50,6 @@ class _KubeWithoutNode(Kube):
         self._kube = kube
         self._name = name
 
-    @property
-    def url(self) -> str:  # type: ignore[override]
-        return self._kube.url
-
     def get_text(self, path: str) -> tuple[int, str]:
         return self._kube.get_text(path)
 

@@ -61,7 +61,7 @@ class Planner:
     run: RunContext | None = None
 
     def compute_plan(self) -> ReplacementPlan:
-        """Return the plan. Raises an error if it is unknown what there is to replace."""
+        """Return the plan. Raises an error for an unknown name or an unreachable new host."""
         observed = self._observe()
         order, reason = choose_order(observed, self.request.options.force)
         contact = None
@@ -73,7 +73,8 @@ class Planner:
             losses = self._find_losses(observed)
 
         expansion = self._plan_expansion(observed, order)
-        if observed.keeps_name and observed.new_host.report is None and expansion.plan.nodes:
+        # Only a node that needs nothing can do without its host.
+        if observed.new_host.report is None and expansion.plan.nodes:
             raise _build_unreachable_error(observed)
         arriving = observed.new if order is Order.ADD_FIRST else None
         removal_request = build_removal_request(self.request, order, contact, arriving)
@@ -147,7 +148,7 @@ class Planner:
             ExpandOptions(),
             self.clock,
             self.progress,
-            preflight=True,
+            preflight=observed.new_host.report is not None,
             run=self.run,
             save=False,
         )
@@ -214,7 +215,7 @@ def _build_unreachable_error(observed: Observation) -> UnreachableError:
     return UnreachableError(
         f"cannot check the declared host, so nothing was changed: {host.failure}",
         code="hosts-unreachable",
-        node=observed.name,
+        node=observed.new.name,
         hint=join_hints(
             [host.hint, "the declaration must have the address and SSH host key of the new host"]
         ),

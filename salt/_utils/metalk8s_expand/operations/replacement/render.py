@@ -8,15 +8,15 @@ from metalk8s_expand.operations.replacement.plan import ReplacementPlan, StageDa
 from metalk8s_expand.operations.replacement.rules import Order
 from metalk8s_expand.platform.console.error_text import render_error
 from metalk8s_expand.platform.console.grouping import render_warnings
-from metalk8s_expand.platform.console.text import Block, Segment, build_text_block
+from metalk8s_expand.platform.console.text import Block, Row, Segment, build_text_block
 from metalk8s_expand.runs.plans import SHORT_DIGEST_LENGTH
-from metalk8s_expand.runs.reports.cluster_state import format_tolerance
 
 ORDER_LABELS = {
     Order.ADD_FIRST: "add first, then remove",
     Order.REMOVE_FIRST: "remove first, then add",
     Order.ADD_ONLY: "nothing to remove",
 }
+STAGE_HEADER = ("stage", "etcd voters", "healthy", "tolerated failures")
 STAGE_LABELS = {"start": "now", "add": "with the new {}", "remove": "without the old {}"}
 
 
@@ -31,7 +31,7 @@ def render_replacement_plan(plan: ReplacementPlan) -> list[Block]:
     order = f"{ORDER_LABELS[plan.order]}, because {plan.reason}"
     blocks.append(build_text_block(Segment("Order: ", "title"), order, joined=True))
     rows = tuple(_build_stage_row(stage) for stage in plan.stages)
-    blocks.append(Block(header=("stage", "etcd"), rows=rows, complete=True))
+    blocks.append(Block(header=STAGE_HEADER, rows=rows, complete=True))
     blocks += render_warnings(plan.warnings)
     if error := plan.rejection:
         title = f"replace_node would fail (exit code {error.retcode})"
@@ -40,7 +40,7 @@ def render_replacement_plan(plan: ReplacementPlan) -> list[Block]:
     halves = [_render_addition(plan), _render_removal(plan)]
     for half in reversed(halves) if plan.order is Order.REMOVE_FIRST else halves:
         blocks += half
-    summary = "0 nodes to remove" if plan.order is Order.ADD_ONLY else "1 node to replace"
+    summary = "finish the replacement" if plan.order is Order.ADD_ONLY else "1 node to replace"
     blocks.append(build_text_block(Segment("Plan: ", "title"), summary))
     if plan.request.options.dry_run:
         command = plan.request.build_command(plan=plan.digest[:SHORT_DIGEST_LENGTH])
@@ -58,12 +58,16 @@ def _render_title(plan: ReplacementPlan) -> Block:
     )
 
 
-def _build_stage_row(stage: StageData) -> tuple[str, str]:
-    return STAGE_LABELS[stage["action"]].format(stage["node"]), format_tolerance(stage["etcd"])
+def _build_stage_row(stage: StageData) -> Row:
+    etcd = stage["etcd"]
+    label = STAGE_LABELS[stage["action"]].format(stage["node"])
+    failures = str(etcd["failures"]) if etcd["failures"] >= 0 else "no quorum"
+    return (label, str(etcd["voters"]), str(etcd["healthy"]), failures)
 
 
 def _render_addition(plan: ReplacementPlan) -> list[Block]:
-    *details, _summary = render_confirmation(plan.expansion)
+    # One node has no order to show.
+    *details, _summary = render_confirmation({**plan.expansion, "waves": []})
     return [build_text_block(Segment(f"Add the new {plan.request.new}:", "title")), *details]
 
 

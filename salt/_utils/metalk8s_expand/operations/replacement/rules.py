@@ -117,7 +117,7 @@ def choose_order(observed: Observation, force: bool) -> tuple[Order, str]:
         return Order.ADD_ONLY, "no old node is left"
     if reason := _find_reason_to_remove_first(observed, force):
         return Order.REMOVE_FIRST, reason
-    return Order.ADD_FIRST, "the old node is healthy, and serves until the new one works"
+    return Order.ADD_FIRST, "the old node can serve until the new one works"
 
 
 def _find_reason_to_remove_first(observed: Observation, force: bool) -> str | None:

@@ -16,6 +16,7 @@ PROXY_RESTART_CODE = "api-proxies-restart"
 EVEN_MEMBERS_CODE = "etcd-even-members"
 FINALIZERS_CODE = "node-has-finalizers"
 LAST_REGISTRY_CODE = "last-registry-node"
+UNSCHEDULABLE_CODE = "pods-unschedulable"
 # These announce what the run itself is about to do, so they are over however it ends.
 ANNOUNCEMENT_CODES = (DRAIN_CODE, PROXY_RESTART_CODE)
 
@@ -37,7 +38,17 @@ def _update_note(note: Problem, report: LoadedReport) -> Problem | None:
         return None
     if note.code == LAST_REGISTRY_CODE and removed:
         return _restate_last_registry(note, report)
+    if note.code == UNSCHEDULABLE_CODE and _has_room_returned(report):
+        return Problem(note.code, "some Pods had no node to go to until the new one had joined")
     return note
+
+
+def _has_room_returned(report: LoadedReport) -> bool:
+    """Return whether an equivalent node has joined after the drain."""
+    replacement = report["replacement"]
+    if not report["replaced"] or not replacement or replacement["order"] != "remove-first":
+        return False
+    return not replacement["lost_roles"] and not replacement["lost_labels"]
 
 
 def _restate_last_registry(warning: Problem, report: LoadedReport) -> Problem | None:

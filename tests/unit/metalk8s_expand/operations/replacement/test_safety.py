@@ -92,6 +92,13 @@ class TestNothingChanges:
         error = refuse(cluster, "salt-run metalk8s_expand.replace_node cp-1 force=True")
         assert error["code"] == "hosts-unreachable"
 
+    def test_new_node_is_dead_too(self, cluster):
+        cluster.add("w-9")
+        cluster.power_off("w-1")
+        cluster.power_off("w-9")
+        error = refuse(cluster, "salt-run metalk8s_expand.replace_node w-1 new=w-9 force=True")
+        assert (error["code"], error["node"]) == ("hosts-unreachable", "w-9")
+
     def test_declared_host_is_another_node(self, cluster):
         cluster.declare_like("cp-1", "cp-1", address=cluster.pillar["nodes"].pop("w-1")["address"])
         assert refuse(cluster, "salt-run metalk8s_expand.replace_node cp-1")["retcode"] == 5

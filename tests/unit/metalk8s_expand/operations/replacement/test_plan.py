@@ -1,0 +1,202 @@
+"""Test the plan of a replacement, its approval, and what the operator sees."""
+
+from pathlib import Path
+
+import pytest
+
+from metalk8s_expand.cluster.nodes import ssh_annotations
+from tests.fakes.metalk8s_cluster import Host
+from tests.fakes.operator import FakeOperator
+from tests.fakes.pods import pod
+from tests.fakes.replacement_cluster import SPARE_ADDRESS, Machine
+from tests.unit.metalk8s_expand.operations.replacement.scenarios import SCENARIOS
+
+NEW_NAME = SCENARIOS["live master, new name and address"]
+SAME_NAME = SCENARIOS["live master, new address"]
+
+
+@pytest.mark.parametrize(
+    ("name", "voters_and_failures"),
+    [
+        ("live master, new name and address", [(3, 1), (4, 1), (3, 1)]),
+        ("live master, new address", [(3, 1), (2, 0), (3, 1)]),
+        ("reinstalled master, new name", [(3, 0), (2, 0), (3, 1)]),
+        ("master becomes a worker", [(3, 1), (2, 0), (2, 0)]),
+        ("live worker, new name and address", [(3, 1), (3, 1), (3, 1)]),
+    ],
+)
+def test_stages_show_the_fault_tolerance(cluster, name, voters_and_failures):
+    plan = cluster.run(f"{SCENARIOS[name].prepare(cluster)} dry_run=True")
+    stages = [(stage["etcd"]["voters"], stage["etcd"]["failures"]) for stage in plan["stages"]]
+    assert stages == voters_and_failures
+    assert plan["expansion"]["pending_work"] == {}
+
+
+def test_partly_removed_node_leaves_first(cluster):
+    cluster.machine("cp-1").failed = ["cannot stop the API server"]
+    assert cluster.call("remove_node", "cp-1")["retcode"] == 8
+    assert cluster.run(f"{NEW_NAME.prepare(cluster)} dry_run=True")["order"] == "remove-first"
+
+
+def test_old_host_is_found_after_its_annotation_was_overwritten(cluster):
+    old_machine = cluster.machine("cp-1")
+    cluster.node("cp-1")["metadata"]["annotations"][ssh_annotations.HOST] = SPARE_ADDRESS
+    assert cluster.run(SAME_NAME.prepare(cluster))["retcode"] == 0
+    SAME_NAME.check(cluster, old_machine)
+
+
+def test_member_and_key_are_removed_after_the_node_was_deleted_by_hand(cluster):
+    scenario = SCENARIOS["dead master, new address"]
+    command = scenario.prepare(cluster)
+    del cluster.kube.nodes_by_name["cp-1"]
+    assert cluster.run(command)["replaced"] == "cp-1"
+    scenario.check(cluster, None)
+
+
+def test_old_name_that_is_still_declared_gets_a_note(cluster):
+    cluster.declare("cp-9")
+    report = cluster.replace("cp-1", new="cp-9")
+    codes = [note["code"] for note in report["note_details"]]
+    assert (report["retcode"], codes[-1]) == (0, "node-still-declared")
+    assert "etcd-even-members" not in codes
+
+
+class TestLosses:
+    @pytest.mark.parametrize("new", ["w-1", "w-9"])
+    def test_only_fields_that_were_set_by_hand_and_are_not_declared(self, cluster, new):
+        node = cluster.node("w-1")
+        node["metadata"]["labels"] |= {
+            "rack": "7",
+            "disk": "ssd",
+            "kubernetes.io/os": "linux",
+            "node-role.kubernetes.io/gpu": "",
+            "topology.kubernetes.io/region": "default",
+            "topology.kubernetes.io/zone": "b",
+        }
+        declared_taint = {"key": "gpu", "effect": "NoSchedule"}
+        node["spec"]["taints"] = [
+            declared_taint,
+            {"key": "team", "value": "a", "effect": "NoExecute"},
+            {"key": "node.kubernetes.io/unreachable", "effect": "NoSchedule"},
+        ]
+        del cluster.pillar["nodes"]["w-1"]["profile"]
+        fields = {"roles": ["node"], "labels": {"disk": "ssd"}, "taints": [declared_taint]}
+        cluster.declare_like("w-1", new, address=SPARE_ADDRESS, **fields)
+
+        plan = cluster.replace("w-1", new=new, dry_run=True)
+
+        assert plan["lost_labels"] == {
+            "node-role.kubernetes.io/gpu": "",
+            "rack": "7",
+            "topology.kubernetes.io/zone": "b",
+        }
+        assert plan["lost_taints"] == ["team=a:NoExecute"]
+        assert set(plan["warnings"]) <= set(cluster.replace("w-1", new=new)["notes"])
+
+    def test_label_that_was_taken_out_of_the_declaration_is_no_loss(self, cluster):
+        cluster.declare_like("w-1", "w-1", labels={"rack": "7"})
+        cluster.expand()
+        cluster.declare_like("w-1", "w-1", labels={}, address=SPARE_ADDRESS)
+        assert cluster.replace("w-1", dry_run=True)["lost_labels"] == {}
+
+    def test_roles_are_listed_apart_from_their_labels_and_taints(self, cluster):
+        cluster.declare("w-9")
+        plan = cluster.replace("cp-1", new="w-9", dry_run=True)
+        losses = (plan["lost_roles"], plan["lost_labels"], plan["lost_taints"])
+        assert losses == (["master", "etcd"], {}, [])
+
+
+def declare_another_host(cluster):
+    cluster.machines["192.0.2.51"] = Machine("another")
+    cluster.pillar["nodes"]["cp-1"]["address"] = "192.0.2.51"
+
+
+CHANGES = {
+    "another Node": lambda cluster: cluster.node("cp-1")["metadata"].update(uid="another"),
+    "another label": lambda cluster: cluster.node("cp-1")["metadata"]["labels"].update(rack="7"),
+    "another step": lambda cluster: cluster.minions.keys.delete("cp-1"),
+    "another new host": declare_another_host,
+}
+
+
+class TestApproval:
+    @pytest.mark.parametrize("change", CHANGES)
+    def test_digest_is_rejected_after_a_change(self, cluster, change):
+        command = SAME_NAME.prepare(cluster)
+        command += f" plan={cluster.run(f'{command} dry_run=True')['digest']}"
+        CHANGES[change](cluster)
+        before = cluster.read_state()
+        assert cluster.run(f"{command} dry_run=True")["refusal"]["code"] == "plan-changed"
+        assert cluster.run(command)["error"]["code"] == "plan-changed"
+        assert cluster.read_state() == before
+
+    def confirm(self, cluster, operator):
+        cluster.operator = operator
+        cluster.opts.update({"__cli": "salt-run", "output": "json"})
+        return cluster.replace("cp-1", confirm=True)
+
+    @pytest.mark.parametrize(("answer", "retcode"), [("yes", 0), ("no", 10)])
+    def test_operator_is_asked_once(self, cluster, answer, retcode):
+        old_machine = cluster.machine("cp-1")
+        SAME_NAME.prepare(cluster)
+        assert self.confirm(cluster, FakeOperator(answer))["retcode"] == retcode
+        assert (len(cluster.operator.asked), old_machine.is_wiped) == (1, answer == "yes")
+
+    def test_change_during_the_prompt_is_rejected(self, cluster):
+        SAME_NAME.prepare(cluster)
+        operator = FakeOperator(meddle=lambda: declare_another_host(cluster))
+        assert self.confirm(cluster, operator)["error"]["code"] == "plan-changed"
+
+    def test_no_prompt_if_there_is_nothing_to_replace(self, cluster):
+        assert self.confirm(cluster, FakeOperator("no"))["retcode"] == 0
+
+
+class TestOutput:
+    def show(self, cluster, command):
+        cluster.opts["__cli"] = "salt-run"
+        result = cluster.run(command)
+        del cluster.opts["__cli"]
+        return result["text"]
+
+    @pytest.mark.parametrize("scenario", [NEW_NAME, SAME_NAME], ids=lambda each: each.order)
+    def test_plan_shows_the_halves_in_order_and_ends_with_its_command(self, cluster, scenario):
+        cluster.node("cp-1")["metadata"]["labels"]["rack"] = "7"
+        command = scenario.prepare(cluster)
+        plan = self.show(cluster, f"{command} dry_run=True")
+        assert (plan.index("register") < plan.index("retire")) == (scenario is NEW_NAME)
+        assert "rack=7" in plan
+
+        report = self.show(cluster, plan[plan.rindex("salt-run") :])
+        assert "cp-1 replaced" in report.splitlines()[0]
+        assert "cp-1 replaced" in Path(report.split()[-1]).read_text()
+        assert "salt-run" not in self.show(cluster, f"{command} dry_run=True")
+
+    def test_refused_plan_shows_the_command_that_works(self, cluster):
+        cluster.kube.put_pod(pod("bare", ""), "cp-1")
+        plan = self.show(cluster, f"{SAME_NAME.prepare(cluster)} dry_run=True")
+        assert cluster.run(plan[plan.rindex("salt-run") :])["retcode"] == 0
+
+    @pytest.mark.parametrize("keeps_label", [True, False])
+    def test_pods_without_room_are_only_named_if_they_stay_pending(self, cluster, keeps_label):
+        cluster.node("w-1")["metadata"]["labels"]["rack"] = "7"
+        picky = pod("picky")
+        picky.setdefault("spec", {})["nodeSelector"] = {"rack": "7"}
+        cluster.kube.put_pod(picky, "w-1")
+        labels = {"rack": "7"} if keeps_label else {}
+        cluster.declare_like("w-1", "w-1", address=SPARE_ADDRESS, labels=labels)
+        report = self.show(cluster, "salt-run metalk8s_expand.replace_node w-1")
+        assert ("ns/picky" in report) != keeps_label
+
+    def test_report_of_several_removals_has_the_plan_of_each(self, cluster):
+        page = Path(cluster.call("remove_node", "w-1,cp-1")["page"]).read_text()
+        assert page.count('<th scope="row">retire</th>') >= 2
+        assert "<h3>w-1</h3>" in page
+        assert "<h3>cp-1</h3>" in page
+
+    def test_failure_says_which_node_of_that_name_has_failed(self, cluster):
+        command = SCENARIOS["dead master, new address"].prepare(cluster)
+        cluster.hosts["cp-1"] = Host(fails_early="no space left")
+        report = self.show(cluster, command)
+        [row] = [line for line in report.splitlines() if "FAILED in" in line]
+        assert row.startswith("cp-1 (new)")
+        assert "retire" not in self.show(cluster, f"{command} dry_run=True")
