@@ -19,6 +19,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
+from types import ModuleType
 from typing import Any, TypedDict
 from unittest import mock
 
@@ -35,6 +36,8 @@ from metalk8s_expand.operations.expansion import operation
 from metalk8s_expand.operations.expansion.planning import node_diagnosis, planner
 from metalk8s_expand.operations.preflight import hosts
 from metalk8s_expand.operations.preflight.findings import PreflightResult
+from metalk8s_expand.operations.removal import host_reset
+from metalk8s_expand.operations.removal.planning import discovery
 from metalk8s_expand.platform.child_process import ensure_can_fork
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import StoppedError
@@ -45,13 +48,19 @@ from metalk8s_expand.platform.salt.minions import GATHER_JOB_TIMEOUT_S, RESPONSE
 from metalk8s_expand.platform.salt.pillar.compilation import read_declared_pillar
 from metalk8s_expand.platform.salt.pillar.overlay import PillarOverlay
 from metalk8s_expand.platform.salt.saltenv import ORCHESTRATION
+from metalk8s_expand.platform.ssh.scripts import ScriptResult
+from metalk8s_expand.platform.ssh.target import Target
+from tests.fakes.inventories import LIVES
 from tests.fakes.minions import live_minions
 from tests.fakes.orchestrations import SUCCESS
 from tests.fakes.pod_network import FakePodNetwork
 from tests.fakes.runner import RunnerCalls
+from tests.fakes.scripts import build_script_result
 
 # The only function that deploys nodes.
 EXPAND = "expand"
+# It takes the names of the nodes as a further argument.
+REMOVE = "remove_node"
 # A special scenario: an empty orchestration, which shows Salt's overhead for each deployment.
 ORCHESTRATE = "orchestrate"
 # A special scenario: the planning phase of ``expand``, with one unresponsive minion.
@@ -194,7 +203,7 @@ class ApiCallRecorder:
         return timed
 
 
-def main(directory: str, function: str) -> None:
+def main(directory: str, function: str, *arguments: str) -> None:
     """Run a runner function or one of the two special scenarios, and print its costs as JSON."""
     opts = salt.config.master_config(str(Path(directory) / "salt" / "master"))
     opts["grains"] = {}
@@ -214,7 +223,7 @@ def main(directory: str, function: str) -> None:
         cpu_before = time.process_time()
         started = time.monotonic()
         with recorder.record_api_calls():
-            result = getattr(calls, function)()
+            result = getattr(calls, function)(*arguments)
         # Count the serialization of the result, because kubectl's CPU time includes it too.
         output = json.dumps(result)
     costs: CommandCosts = {
@@ -308,11 +317,24 @@ def _fake_hosts() -> Iterator[None]:
             ),
             (planner, "find_missing_files", _fail_on_unhealthy_nodes),
             (node_diagnosis, "find_missing_files", _fail_on_unhealthy_nodes),
+            (host_reset, "run_script", _respond_to_removal),
+            (discovery, "read_master_key", lambda opts: LIVES["master_key"]),
             (operation, "Orchestrations", FakeOrchestrations),
             (Kube, "request", _divert_test_pods(Kube.request)),
         ):
             stack.enter_context(mock.patch.object(owner, name, value))
         yield
+
+
+def _respond_to_removal(
+    target: Target, script: ModuleType, argument: str, timeout: float
+) -> ScriptResult:
+    """Respond as a worker's host does when it is inspected or wiped."""
+    if json.loads(argument)["mode"] == host_reset.INSPECT:
+        response = {**LIVES, "names": [target.name], "machine_id": "", "api_server": False}
+    else:
+        response = {"changes": ["wiped"], "left": [], "failed": [], "refused": ""}
+    return build_script_result(target.name, script, response)
 
 
 def _divert_test_pods(send: Callable[..., Any]) -> Callable[..., Any]:

@@ -15,7 +15,7 @@ import statistics
 from collections.abc import Iterator
 
 from bench.cluster import run_api_server
-from bench.rows import ComparisonRow, MeasurementRow, Row
+from bench.rows import ComparisonRow, LimitRow, MeasurementRow, Row
 from bench.simulated_nodes import SimulatedNodes, simulate_nodes
 from metalk8s_expand.runs.locking.rules import DURATION_S, SAFE_DURATION_FRACTION
 
@@ -32,6 +32,11 @@ SMALL_CLUSTER_DIVISOR = 10
 ADDED_NODES_DIVISOR = 5
 # The number of nodes in the expansion that is killed.
 KILLED_RUN_NODES = 10
+# The numbers of nodes in the two removals, which the cluster must be large enough for.
+SMALL_REMOVAL = 10
+LARGE_REMOVAL = 100
+# Far less than one list of all Nodes.
+MAX_READ_PER_REMOVED_NODE_KB = 300
 
 
 def run_benchmarks(count: int = 0) -> Iterator[Row]:
@@ -88,6 +93,7 @@ def run_benchmarks(count: int = 0) -> Iterator[Row]:
         simulator.create_pods()
         yield from _measure_commands(simulator, count)
         yield from _measure_idle_expansion(simulator, count)
+        yield from _measure_removals(simulator)
 
 
 def _measure_commands(simulator: SimulatedNodes, count: int) -> Iterator[Row]:
@@ -132,4 +138,33 @@ def _measure_idle_expansion(simulator: SimulatedNodes, count: int) -> Iterator[R
         "the gap at which a run loses the lock",
         DURATION_S * SAFE_DURATION_FRACTION,
         0.5,
+    )
+
+
+def _measure_removals(simulator: SimulatedNodes) -> Iterator[Row]:
+    """Compare the cost per node of a small and a large removal.
+
+    Reading the cluster is a fixed cost that favors the large one, so the last rows leave it out.
+    """
+    small = simulator.measure_removal(SMALL_REMOVAL)
+    large = simulator.measure_removal(LARGE_REMOVAL)
+    for title, unit, ours, baseline in (
+        ("CPU", "ms", large["cpu_s"] * 1000, small["cpu_s"] * 1000),
+        ("requests", "", large["requests"], small["requests"]),
+        ("read from the API", "kB", large["response_bytes"] / 1000, small["response_bytes"] / 1000),
+    ):
+        yield ComparisonRow(
+            f"per node, removing {LARGE_REMOVAL}: {title}",
+            ours / LARGE_REMOVAL,
+            f"per node, removing {SMALL_REMOVAL}",
+            baseline / SMALL_REMOVAL,
+            MAX_COST_RATIO,
+            unit=unit,
+        )
+    further_nodes = LARGE_REMOVAL - SMALL_REMOVAL
+    cpu_ms = (large["cpu_s"] - small["cpu_s"]) * 1000 / further_nodes
+    read_kb = (large["response_bytes"] - small["response_bytes"]) / 1000 / further_nodes
+    yield MeasurementRow("each further removed node: CPU", cpu_ms, "ms")
+    yield LimitRow(
+        "each further removed node: read from the API", read_kb, MAX_READ_PER_REMOVED_NODE_KB, "kB"
     )

@@ -171,6 +171,25 @@ def build_pod_status_reports(node: NodeSpec) -> list[Request]:
     return [Request("PATCH", path, json.dumps(status).encode(), MERGE_PATCH) for path in paths]
 
 
+def build_workload_creations(node: NodeSpec, count: int) -> list[Request]:
+    """Return the requests that create Pods to evict. They terminate without a kubelet."""
+    owner = {"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "web", "uid": "web"}
+    spec = {
+        "nodeName": node.name,
+        "terminationGracePeriodSeconds": 0,
+        "containers": [{"name": "web", "image": "web"}],
+    }
+    requests = []
+    for number in range(count):
+        metadata = {
+            "name": f"web-{node.name}-{number}",
+            "ownerReferences": [{**owner, "controller": True}],
+        }
+        body = {"metadata": metadata, "spec": spec}
+        requests.append(Request("POST", PODS_PATH, json.dumps(body).encode()))
+    return requests
+
+
 def _build_pod_request(name: str, component: str, node: NodeSpec) -> Request:
     """Return the request that creates a mirror Pod, which needs no service account."""
     variables = [{"name": f"SETTING_{number}", "value": "value"} for number in range(30)]

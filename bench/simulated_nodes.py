@@ -23,7 +23,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from bench.cluster import Cluster
-from bench.command import ORCHESTRATE, SLOW_PLANNING, CommandCosts
+from bench.command import ORCHESTRATE, REMOVE, SLOW_PLANNING, CommandCosts
 from bench.master import SaltMasterFiles
 from bench.nodes import (
     CLOSED_PORT,
@@ -35,6 +35,7 @@ from bench.nodes import (
     build_pod_creations,
     build_pod_status_reports,
     build_status_report,
+    build_workload_creations,
 )
 from bench.raw_http import RawHttpClient, Request
 from metalk8s_expand.cluster.config import settings
@@ -59,6 +60,9 @@ ORCHESTRATION_ROUNDS = 5
 OVERDUE_LEASE_S = 60
 COMMAND_TIMEOUT_S = 1800
 DEPLOYMENTS_PATH = "/apis/apps/v1/namespaces/kube-system/deployments"
+SERVICE_ACCOUNTS_PATH = "/api/v1/namespaces/kube-system/serviceaccounts"
+# How many Pods the drain of each removed node evicts.
+EVICTED_PODS = 10
 PUT_BYTES_METRIC = re.compile(r"^etcd_debugging_mvcc_total_put_size_in_bytes (\S+)", re.MULTILINE)
 
 
@@ -103,6 +107,9 @@ class SimulatedNodes:
         self._renewals = 0
         self._create_ready_nodes(self._existing)
         self._create_coredns()
+        # No controller runs that would create the service account of ordinary Pods.
+        account = json.dumps({"metadata": {"name": "default"}}).encode()
+        self._raw_client.send([Request("POST", SERVICE_ACCOUNTS_PATH, account)])
 
     @property
     def kubelet_addresses(self) -> list[str]:
@@ -130,6 +137,16 @@ class SimulatedNodes:
             json_report_mb=costs["json_report_mb"],
             html_report_mb=costs["html_report_mb"],
         )
+
+    def measure_removal(self, count: int) -> CommandCosts:
+        """Measure one ``remove_node`` of the newest ``count`` nodes, which run some Pods."""
+        self._existing, nodes = self._existing[:-count], self._existing[-count:]
+        self._raw_client.connect()
+        self._raw_client.send(
+            [pod for node in nodes for pod in build_workload_creations(node, EVICTED_PODS)]
+        )
+        _, costs = self.measure_command(REMOVE, ",".join(node.name for node in nodes))
+        return costs
 
     def compare_orchestrations(self, small: int, large: int) -> tuple[float, float]:
         """Return the CPU milliseconds of an empty Salt orchestration for two pillar sizes.
@@ -181,7 +198,7 @@ class SimulatedNodes:
                 [request for node in self._existing for request in requests(node)]
             )
 
-    def measure_command(self, function: str) -> tuple[float, CommandCosts]:
+    def measure_command(self, function: str, *arguments: str) -> tuple[float, CommandCosts]:
         """Run a runner function in a child process.
 
         Return the CPU seconds of the whole process, including its startup, and the costs that the
@@ -191,7 +208,7 @@ class SimulatedNodes:
         with ExitStack() as stack:
             if function == "health":
                 stack.enter_context(self._renew_node_leases())
-            process = stack.enter_context(self._start_process(function))
+            process = stack.enter_context(self._start_process(function, *arguments))
             costs = self._serve_deployments(process)
             cpu_s = _wait_for_cpu_seconds(process)
         if process.returncode or costs.get("problem"):
@@ -202,8 +219,8 @@ class SimulatedNodes:
         """Write a pillar that declares the first ``count`` nodes."""
         self._master.write_pillar({**build_pillar(count, PROFILES), **SHORT_LIVED_CERTIFICATES})
 
-    def _start_process(self, function: str) -> subprocess.Popen[str]:
-        argv = [sys.executable, "-m", "bench.command", str(self._root), function]
+    def _start_process(self, function: str, *arguments: str) -> subprocess.Popen[str]:
+        argv = [sys.executable, "-m", "bench.command", str(self._root), function, *arguments]
         return subprocess.Popen(
             argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, cwd=ROOT
         )
