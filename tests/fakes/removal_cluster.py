@@ -284,6 +284,7 @@ class RemovalCluster:
         replacements = (
             (CommandContext, "settings", lambda ctx: self._settings()),
             (host_reset, "run_script", self._run_script),
+            (host_reset, "_thin_directories", {}),
             (discovery, "find_api_server_problems", self._check_api_server),
             (FakeCluster, "connect_etcd", self._connect_etcd),
             (context, "FileServer", lambda opts: self),

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import logging
+import threading
 from collections.abc import Mapping
 from functools import partial
 from typing import TypedDict, cast
@@ -126,6 +127,10 @@ _CHANGE_SCHEMA: Schema = {
 }
 # Completes the sentence "the host could not ...".
 _ACTIONS = {STOP_API_SERVER: "stop its API server", RESET: "complete the reset"}
+
+# The directories of salt-ssh on a host, by SSH user.
+_thin_directories: dict[str, list[str]] = {}
+_thin_directories_lock = threading.Lock()
 
 
 def build_target(cluster: ClusterContext, settings: Settings, node: NodeSpec) -> Target:
@@ -261,7 +266,7 @@ def run_action(
         "identity": identity,
         "master_key": read_master_key(cluster.opts),
         "pod_networks": _read_pod_networks(cluster, settings) if mode == RESET else [],
-        "thin_directories": list_thin_directories(target.user),
+        "thin_directories": _list_thin_directories(target.user),
         "seconds": script_timeout_s,
     }
     timeout_s = settings.ssh_timeout + script_timeout_s + SSH_MARGIN_S
@@ -284,6 +289,14 @@ def run_action(
         field: value if field == "master_key" else sanitize_json(value)
         for field, value in response.items()
     }
+
+
+def _list_thin_directories(user: str) -> list[str]:
+    """Ask Salt once for all hosts: it looks up the master's name, which is slow if DNS is down."""
+    with _thin_directories_lock:
+        if user not in _thin_directories:
+            _thin_directories[user] = list_thin_directories(user)
+        return _thin_directories[user]
 
 
 def _read_pod_networks(cluster: ClusterContext, settings: Settings) -> list[str]:
