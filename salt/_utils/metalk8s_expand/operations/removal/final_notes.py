@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from metalk8s_expand.cluster.nodes import termination
+from metalk8s_expand.deployments.cluster_wide.removal import HOST_FILES
 from metalk8s_expand.operations.removal.operation import Batch
 from metalk8s_expand.operations.removal.planning.credentials import build_credential_notes
 from metalk8s_expand.operations.removal.planning.node_plan import NodePlan
@@ -22,20 +23,21 @@ def build_notes(batch: Batch, results: Mapping[str, NodeReport]) -> list[Problem
     """Return the closing notes of a report. ``results`` has the nodes with steps, by name."""
     plan = batch.plan
     notes = [batch.quorum_note] if batch.quorum_note else []
+    abandoned_by_roles: dict[tuple[str, ...], list[str]] = {}
     for node in plan.leaving:
         if not results[node.name].ok:
             notes.append(_describe_failed_removal(node, results[node.name]))
         elif node.host_abandoned:
-            files = node.inventory.host_files
-            notes += build_credential_notes(node.name, node.roles, files, plan.request.reuses_name)
-    if declared := [
-        node.name for node in plan.leaving if node.inventory.declared and results[node.name].ok
-    ]:
+            abandoned_by_roles.setdefault(node.roles, []).append(node.name)
+    for node_roles, names in abandoned_by_roles.items():
+        notes += build_credential_notes(names, node_roles, HOST_FILES, plan.request.reuses_name)
+    removed = [node for node in plan.leaving if results[node.name].ok]
+    if declared := [node.name for node in removed if node.inventory.declared]:
         notes.append(_describe_declared(declared))
     if not plan.pending_work and not plan.request.replacement:
         gone = [node.name for node in plan.nodes if not node.steps]
         notes += [to_problem(f"{name} does not exist: nothing to do") for name in gone]
-    return list(dict.fromkeys(notes))
+    return notes
 
 
 def _describe_declared(names: Sequence[str]) -> Problem:

@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from metalk8s_expand.cluster.certificates import signing_policies
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.deployments.interface.departure import HostFiles
+from metalk8s_expand.platform.console.names import format_names
 from metalk8s_expand.platform.hints import (
     Hint,
     Text,
@@ -57,14 +58,16 @@ def _describe_certificates(node_roles: Sequence[str]) -> str:
 
 
 def build_credential_notes(
-    name: str, node_roles: Sequence[str], files: HostFiles, is_name_reused: bool = False
+    names: Sequence[str], node_roles: Sequence[str], files: HostFiles, is_name_reused: bool = False
 ) -> list[Problem]:
-    """Return the report's notes about the credentials on a host that could not be reset."""
+    """Return the report's notes about the credentials on hosts that could not be reset."""
+    name = names[0] if len(names) == 1 else f"each of {format_names(names)}"
+    host = f"the host of {name}" if len(names) == 1 else "one of these hosts"
     etcd_note = " etcd rejects its member, but" if roles.ETCD in node_roles else ""
     restart_note = Hint(
-        f"if the host of {name} starts again,{etcd_note} its kubelet may register the Node again;"
+        f"if {host} starts again,{etcd_note} its kubelet may register the Node again;"
         f" in that case, wipe the host: ",
-        build_command("remove_node", name),
+        build_command("remove_node", ",".join(names)),
     )
     disk = f"the disk of {name}"
     if is_name_reused:
