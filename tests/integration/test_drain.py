@@ -49,12 +49,12 @@ def cluster(kube, tmp_path, patches):
     yield cluster
     for pod in kube.list_all(PODS):
         kube.merge_patch(f"{PODS}/{pod['metadata']['name']}", {"metadata": {"finalizers": None}})
-    for path in (PODS, BUDGETS, WEBHOOKS, "/api/v1/nodes/w-1"):
+    for path in (PODS, BUDGETS, WEBHOOKS, "/api/v1/nodes/w-1", "/api/v1/nodes/w-2"):
         kube.request("DELETE", path, {"gracePeriodSeconds": 0})
 
 
-def create_pod(kube, name, owner="ReplicaSet", grace_s=0, finalizers=()):
-    """Create a running Pod on w-1. Without a grace period, deleting it needs no kubelet."""
+def create_pod(kube, name, owner="ReplicaSet", grace_s=0, finalizers=(), node="w-1"):
+    """Create a running Pod. Without a grace period, deleting it needs no kubelet."""
     reference = {
         "apiVersion": "apps/v1",
         "kind": owner,
@@ -64,7 +64,7 @@ def create_pod(kube, name, owner="ReplicaSet", grace_s=0, finalizers=()):
     }
     metadata = {"name": name, "labels": {"app": name}, "finalizers": list(finalizers)}
     spec = {
-        "nodeName": "w-1",
+        "nodeName": node,
         "terminationGracePeriodSeconds": grace_s,
         "containers": [{"name": "c", "image": "x"}],
     }
@@ -112,6 +112,22 @@ def test_dry_run_changes_no_pod_and_no_budget(cluster, kube):
 
     assert cluster.remove("w-1", dry_run=True)["blocked_pods"] == []
     assert (kube.list_all(PODS), kube.list_all(BUDGETS), kube.node("w-1")) == before
+
+
+def test_parallel_drains_share_a_budget(cluster, kube):
+    cluster.add_node("w-2", "node")
+    del cluster.node("w-2")["metadata"]["uid"]
+    kube.create_node(cluster.node("w-2"))
+    create_pod(kube, "web")
+    create_pod(kube, "twin", node="w-2")
+    kube.merge_patch(f"{PODS}/twin", {"metadata": {"labels": {"app": "web"}}})
+    create_budget(kube, "shared", "web", 1)
+
+    report = cluster.remove("w-1,w-2", drain_timeout_s=6)
+
+    assert (report["removed_nodes"], causes(report)) == (["w-1"], {"twin": "disruption-budget"})
+    allow_disruptions(kube, "shared", 1)
+    assert cluster.run(report["command"])["removed_nodes"] == ["w-1", "w-2"]
 
 
 def test_blocking_budget_is_named(cluster, kube):

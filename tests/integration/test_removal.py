@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -36,6 +37,7 @@ from tests.fakes.journal import FakeJournal
 from tests.fakes.keys import FakeKeys
 from tests.fakes.lock import FakeLock
 from tests.fakes.removal import removal_of, run_step
+from tests.fakes.removal_cluster import RemovalCluster
 from tests.integration.apiserver import ApiServer
 from tests.integration.etcd_host import Host, is_up, voters
 from tests.timing import eventually
@@ -103,6 +105,25 @@ def test_member_removed_and_wiped_joins_again_immediately(trio: list[Host]) -> N
     third.files.data.mkdir()
     third.deploy([leader, second])
     assert voters(leader) == [host.name for host in sorted(trio[:3], key=lambda host: host.name)]
+
+
+def test_two_members_leave_in_one_run_with_the_leader_last(
+    trio: list[Host], tmp_path: Path, patches: ExitStack
+) -> None:
+    leader, staying, follower = by_leadership(trio)
+    # Only etcd is real, and it needs real waits.
+    cluster = RemovalCluster(tmp_path, mock.Mock(wraps=Clock(), time=0), patches)
+    for host in (leader, follower):
+        cluster.add_node(host.name, "master", "etcd")
+    cluster.etcd = staying.etcd([staying], own=True)
+    patches.enter_context(
+        mock.patch.object(context.etcd_snapshot, "take_etcd_snapshot", return_value=None)
+    )
+
+    report = cluster.remove([leader.name, follower.name])
+
+    assert (report["retcode"], report["removed_nodes"]) == (0, [follower.name, leader.name])
+    assert voters(staying) == [staying.name]
 
 
 # A whole removal; only the host and Salt's keys are fakes.

@@ -14,16 +14,17 @@ from metalk8s_expand.operations.removal.planning.render import render_removal_pl
 from metalk8s_expand.operations.removal.request import MAX_NODES
 from metalk8s_expand.platform.console.text import render_text
 from metalk8s_expand.platform.errors import DeployError
+from metalk8s_expand.runs.journal.reader import read_journal
+from metalk8s_expand.runs.journal.record import REMOVAL_STARTED
 from tests.fakes.operator import FakeOperator
 from tests.fakes.pods import EMPTY, pod
 from tests.fakes.removal_cluster import wrap_step
 from tests.fakes.removal_proxies import Proxies
+from tests.timing import GENEROUS_S
 
 WORKERS = ["w-1", "w-2", "w-3"]
 ALL = ["cp-1", "cp-2", *WORKERS]
 BUDGET = (429, "Cannot evict pod as it would violate the pod's disruption budget.")
-# Only a deadlock takes this long.
-HANG_S = 60
 
 
 @pytest.fixture(autouse=True)
@@ -142,6 +143,14 @@ class TestPlan:
 
         assert report["removed_nodes"] == WORKERS
         assert 20 <= report["elapsed"] < 30
+        [wipe] = [
+            command
+            for note in report["note_details"]
+            for command in note["commands"]
+            if "remove_node" in command
+        ]
+        cluster.host("w-3").ssh_failure = None
+        assert list_outcomes(cluster.run(wipe)) == {"w-3": "ok"}
 
     def test_unexpected_error_does_not_prove_that_a_host_is_off(self, cluster):
         cluster.power_off("w-2")
@@ -280,13 +289,31 @@ class TestFailure:
         assert list_outcomes(report) == {**dict.fromkeys(ALL, "skipped"), "cp-1": "injected"}
         assert (report["retcode"], report["removed_nodes"], cluster.changes) == (8, [], [])
 
+    def test_hung_eviction_does_not_hold_up_the_others(self, cluster):
+        other_is_done = threading.Event()
+        request_status = cluster.kube.request_status
+
+        def hang(method, path, body, *arguments):
+            if body["metadata"]["name"] != "web":
+                return request_status(method, path, body, *arguments)
+            cluster.clock.time += 1
+            assert other_is_done.wait(GENEROUS_S)
+            return BUDGET
+
+        cluster.kube.request_status = hang
+        cluster.before_step("node", other_is_done.set)
+
+        report = cluster.remove("w-1,w-2", drain_timeout_s=20)
+
+        assert list_outcomes(report) == {"w-1": "drain-timeout", "w-2": "ok"}
+
     def test_hung_host_does_not_hold_up_the_others(self, cluster):
         other_is_done = threading.Event()
         respond = cluster.host("w-1").respond
 
         def hang_and_fail(request):
             if request["mode"] == host_reset.RESET:
-                assert other_is_done.wait(HANG_S)
+                assert other_is_done.wait(GENEROUS_S)
                 cluster.host("w-1").ssh_failure = "time-out"
             return respond(request)
 
@@ -303,6 +330,19 @@ class TestFailure:
 
         assert (report["retcode"], report["removed_nodes"]) == (retcode, [])
         assert not any(cluster.host(name).modes for name in ALL)
+
+    def test_journal_marks_each_node_before_its_host_is_wiped(self, cluster):
+        marks = []
+
+        def read_mark(run_step, removal):
+            marks.append(read_journal(cluster.kube).unfinished.get(removal.name))
+            return run_step(removal)
+
+        with wrap_step("retire", read_mark):
+            cluster.remove(WORKERS)
+
+        assert marks == [REMOVAL_STARTED] * 3
+        assert read_journal(cluster.kube).unfinished == {}
 
     @pytest.mark.slow
     @pytest.mark.parametrize("name", ["w-2", "cp-2", "cp-1"])

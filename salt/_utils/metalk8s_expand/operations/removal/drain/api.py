@@ -24,7 +24,7 @@ ATTACHMENTS = "/apis/storage.k8s.io/v1/volumeattachments"
 # The API server waits up to 30 s for a webhook, and may then allow the eviction without it.
 EVICTION_TIMEOUT_S = 40.0
 MAX_PARALLEL_EVICTIONS = 10
-# How often ``evict_all`` checks whether it may continue.
+# How often ``Evictions.wait`` checks whether it may continue.
 _CHECK_INTERVAL_S = 0.5
 
 
@@ -41,7 +41,7 @@ class EvictionResult:
         return self.status is not None and self.status < 300
 
 
-# The result of an eviction that was still pending, or not yet sent, when the drain timed out.
+# The result of an eviction that is still pending, or has not been sent.
 UNFINISHED = EvictionResult(None, "the drain timed out before its eviction got a response")
 
 
@@ -80,33 +80,36 @@ def evict(kube: Kube, pod: PodObject, dry_run: bool = False) -> EvictionResult:
     return EvictionResult(status, message)
 
 
-def evict_all(
-    kube: Kube,
-    pods: Sequence[PodObject],
-    dry_run: bool = False,
-    may_continue: Callable[[], bool] = lambda: True,
-) -> list[EvictionResult]:
-    """Request the eviction of these Pods, and return the results in the same order.
+class Evictions:
+    """Requests to evict these Pods, which are sent from now until ``close``.
 
-    The requests are sent in parallel, so that a slow webhook for one Pod does not delay the rest.
-    ``may_continue`` is called before the first request and while requests are pending. Once it
-    returns False or raises, no further request is sent. The result for a Pod whose request has not
-    completed by then is ``UNFINISHED``.
+    They are sent in parallel, so that a slow webhook for one Pod does not delay the rest.
     """
-    pool = futures.ThreadPoolExecutor(MAX_PARALLEL_EVICTIONS, thread_name_prefix="evict")
-    try:
-        if not may_continue():
-            return [UNFINISHED] * len(pods)
-        requests = [pool.submit(evict, kube, pod, dry_run) for pod in pods]
-        while futures.wait(requests, _CHECK_INTERVAL_S).not_done:
-            if not may_continue():
-                break
-        results = [request.result() if request.done() else UNFINISHED for request in requests]
-        accepted_count = sum(result.accepted for result in results)
-        log.debug("%d of %d evictions accepted (dry run: %s)", accepted_count, len(pods), dry_run)
-        return results
-    finally:
-        pool.shutdown(wait=False, cancel_futures=True)
+
+    def __init__(self, kube: Kube, pods: Sequence[PodObject], dry_run: bool = False) -> None:
+        log.debug("requesting %d evictions (dry run: %s)", len(pods), dry_run)
+        self._pods = pods
+        self._pool = futures.ThreadPoolExecutor(MAX_PARALLEL_EVICTIONS, thread_name_prefix="evict")
+        self._requests = [self._pool.submit(evict, kube, pod, dry_run) for pod in pods]
+
+    def wait(self, may_wait: Callable[[], bool] = lambda: True) -> bool:
+        """Block for as long as ``may_wait`` allows. Return whether all requests have completed."""
+        while not all(request.done() for request in self._requests):
+            if not may_wait():
+                return False
+            futures.wait(self._requests, _CHECK_INTERVAL_S)
+        return True
+
+    @property
+    def results(self) -> list[tuple[PodObject, EvictionResult]]:
+        """Each Pod with its result, which is ``UNFINISHED`` until its request has completed."""
+        return [
+            (pod, request.result() if request.done() else UNFINISHED)
+            for pod, request in zip(self._pods, self._requests, strict=True)
+        ]
+
+    def close(self) -> None:
+        self._pool.shutdown(wait=False, cancel_futures=True)
 
 
 def compute_grace_left_s(pod: PodObject, now: float) -> float:

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
+from contextlib import closing
 
 from metalk8s_expand.cluster.nodes import health
 from metalk8s_expand.cluster.nodes.cordon import CORDON_ANNOTATION, is_cordoned
 from metalk8s_expand.operations.removal.drain import api, blocked_pods
 from metalk8s_expand.operations.removal.drain.api import (
+    Evictions,
     compute_grace_left_s,
-    evict_all,
     list_pods,
 )
 from metalk8s_expand.operations.removal.drain.blocked_pods import BlockedPod, Cause
@@ -56,6 +57,8 @@ log = logging.getLogger(__name__)
 POLL_INTERVAL_S = 1.0
 # kubectl retries a rejected eviction at this interval, too.
 EVICTION_RETRY_INTERVAL_S = 5.0
+# How long a drain blocks on its evictions. After that it polls them, so that other drains go on.
+MAX_EVICTION_BLOCK_S = 0.5
 # How long after its grace period a Pod may take to disappear from a Node that is not Ready.
 TERMINATION_MARGIN_S = 30.0
 # A controller detaches a volume within seconds after its Pod has exited. A volume of a DaemonSet
@@ -109,6 +112,8 @@ def drain_node(removal: Removal) -> Task[str]:
     except (DeadlineError, DeployError):
         removal.blocked_pods = drain.blocked
         raise
+    finally:
+        drain.stop_evicting()
     removal.batch.notes += drain.describe_remaining_pods()
     # If the kubelet could not stop some Pods, their volumes stay mounted until the host is reset.
     if not drain.abandoned:
@@ -123,9 +128,10 @@ def predict_blocked_pods(
     """Return the Pods that would hold up a drain that started now. Nothing is changed."""
     pods = select_pods_to_evict(inventory.pods)
     running = [pod for pod in pods if not is_terminating(pod)]
-    results = evict_all(kube, running, dry_run=True)
+    with closing(Evictions(kube, running, dry_run=True)) as evictions:
+        evictions.wait()
     rejected = []
-    for pod, result in zip(running, results, strict=True):
+    for pod, result in evictions.results:
         # 404 means that the Pod has disappeared since it was listed.
         if not result.accepted and result.status != 404:
             rejected.append(blocked_pods.explain_rejection(pod, result.status, result.message))
@@ -176,6 +182,8 @@ class _Drain:
         self._selections_left = 2
         self._next_eviction = self._clock.monotonic()
         self._deadline = self._clock.monotonic() + removal.options.drain_timeout_s
+        # The requests that have not all completed yet.
+        self._evictions: Evictions | None = None
         # Why the last eviction of a Pod was rejected, by UID.
         self._rejections: dict[str, BlockedPod] = {}
         # The evictable Pods on the node at the last poll.
@@ -222,6 +230,12 @@ class _Drain:
                 hint=RETRY_HINT,
             )
         return Pending(problems)
+
+    def stop_evicting(self) -> None:
+        """Cancel the requests that have not been sent."""
+        if self._evictions:
+            self._evictions.close()
+        self._evictions = None
 
     def describe_remaining_pods(self) -> list[Problem]:
         """Return notes about the Pods that are still on the node after the drain.
@@ -304,34 +318,49 @@ class _Drain:
 
     def _evict_if_due(self, pods: Sequence[PodObject]) -> None:
         """Request evictions and record any rejections, unless it is too early for a retry."""
-        if not pods or self._clock.monotonic() < self._next_eviction:
-            return
-        results = evict_all(self._kube, pods, may_continue=self._may_evict)
-        self._next_eviction = self._clock.monotonic() + EVICTION_RETRY_INTERVAL_S
-        for pod, result in zip(pods, results, strict=True):
-            uid = get_pod_identity(pod)
-            if result.accepted:
-                self._rejections.pop(uid, None)
-            # A request that the timeout has cut short is less informative than an earlier response.
-            elif result is not api.UNFINISHED or uid not in self._rejections:
-                blocked = blocked_pods.explain_rejection(pod, result.status, result.message)
-                self._rejections[uid] = blocked
+        now = self._clock.monotonic()
+        block_until = now
+        if self._evictions is None:
+            if not pods or not self._next_eviction <= now < self._deadline:
+                return
+            self._ensure_may_evict()
+            self._evictions = Evictions(self._kube, pods)
+            block_until += MAX_EVICTION_BLOCK_S
 
-    def _may_evict(self) -> bool:
-        """Return whether the drain's timeout has not expired yet.
+        def may_wait() -> bool:
+            self._ensure_may_evict()
+            return self._clock.monotonic() < block_until
 
-        Raises an error if the operator has asked the run to stop, or if the run has lost its lock.
-        """
+        is_complete = self._evictions.wait(may_wait)
+        for pod, result in self._evictions.results:
+            self._record_eviction(pod, result)
+        if is_complete:
+            self.stop_evicting()
+            self._next_eviction = self._clock.monotonic() + EVICTION_RETRY_INTERVAL_S
+
+    def _record_eviction(self, pod: PodObject, result: api.EvictionResult) -> None:
+        uid = get_pod_identity(pod)
+        if result.accepted:
+            self._rejections.pop(uid, None)
+        elif result is not api.UNFINISHED:
+            self._rejections[uid] = blocked_pods.explain_rejection(
+                pod, result.status, result.message
+            )
+
+    def _ensure_may_evict(self) -> None:
+        """Raise an error if the operator has asked the run to stop, or if it has lost its lock."""
         self._removal.run.lock.check()
         self._removal.run.ensure_not_stopped()
-        return self._clock.monotonic() < self._deadline
 
     def _explain_delay(self, pod: PodObject) -> BlockedPod | None:
-        """Return why a Pod is still there, or None if its eviction has just been accepted."""
-        if not is_terminating(pod):
-            return self._rejections.get(get_pod_identity(pod))
-        grace_left_s = compute_grace_left_s(pod, self._clock.now())
-        return blocked_pods.explain_termination(pod, grace_left_s)
+        """Return why a Pod is still there, or None if its eviction is under way."""
+        if is_terminating(pod):
+            grace_left_s = compute_grace_left_s(pod, self._clock.now())
+            return blocked_pods.explain_termination(pod, grace_left_s)
+        uid = get_pod_identity(pod)
+        if uid not in self._rejections and self._clock.monotonic() >= self._deadline:
+            return blocked_pods.explain_rejection(pod, None, api.UNFINISHED.message)
+        return self._rejections.get(uid)
 
     def _report_progress(self, pending_count: int) -> None:
         message = f"waiting for {pending_count} of {format_count(len(self.selected), 'Pod')}"
