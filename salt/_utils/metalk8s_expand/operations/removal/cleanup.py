@@ -9,6 +9,7 @@ from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.deployments.cluster_wide import proxy_update
 from metalk8s_expand.deployments.cluster_wide.removal import plan_list_updates, update_node_lists
+from metalk8s_expand.deployments.interface.departure import DepartingNode
 from metalk8s_expand.operations.removal.operation import Batch
 from metalk8s_expand.operations.removal.planning.node_plan import NodePlan
 from metalk8s_expand.operations.removal.planning.plan import RemovalPlan
@@ -32,7 +33,7 @@ def clean_up(batch: Batch, removed: Sequence[NodePlan]) -> None:
     """Do the plan's pending work, once for all the nodes that have left."""
     plan = batch.plan
     with batch.phases.measure(PhaseName.REFERENCES), batch.require("the update of the add-ons"):
-        nodes = [node.inventory.as_departing_node(plan.request.options.force) for node in removed]
+        nodes = [_describe_departure(batch, node) for node in removed]
         update_node_lists(batch, nodes, plan.pending_work)
     with batch.phases.measure(PhaseName.PROXIES), batch.require("the update of the API proxies"):
         if not plan.request.reuses_name:
@@ -43,6 +44,18 @@ def clean_up(batch: Batch, removed: Sequence[NodePlan]) -> None:
             with batch.run.keep_alive():
                 outdated = _select_proxies(batch.run.cluster, batch.settings, removed)
         proxy_update.update_after_removal(batch, outdated, planned)
+
+
+def _describe_departure(batch: Batch, node: NodePlan) -> DepartingNode:
+    request = batch.plan.request
+    departed = node.inventory.as_departing_node(request.options.force)
+    successor = batch.settings.nodes[request.replacement.name] if request.replacement else None
+    if successor and successor.is_etcd:
+        # API servers may keep an endpoint at which the replacement's member will respond.
+        return replace(
+            departed, released_addresses=departed.released_addresses - {successor.address}
+        )
+    return departed
 
 
 def _select_proxies(

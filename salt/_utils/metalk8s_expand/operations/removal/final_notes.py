@@ -22,7 +22,8 @@ from metalk8s_expand.runs.steps import StepName
 def build_notes(batch: Batch, results: Mapping[str, NodeReport]) -> list[Problem]:
     """Return the closing notes of a report. ``results`` has the nodes with steps, by name."""
     plan = batch.plan
-    notes = [batch.quorum_note] if batch.quorum_note else []
+    # A replacement may be about to add a member again.
+    notes = [batch.quorum_note] if batch.quorum_note and not plan.request.replacement else []
     abandoned_by_roles: dict[tuple[str, ...], list[str]] = {}
     for node in plan.leaving:
         if not results[node.name].ok:
