@@ -314,6 +314,19 @@ class CheckContext:
         return self.facts.get("minion_id") in self.minion_ids
 
     @property
+    def keeps_installation(self) -> bool:
+        """Whether the deployment builds on an earlier one, which excuses some faults.
+
+        A host that is wiped first must not be excused, or it would be rejected after the wipe.
+        """
+        return self.is_already_deployed and not self.cluster.wiped_node
+
+    @property
+    def roles_to_install(self) -> tuple[str, ...]:
+        """The roles that the deployment sets up from scratch."""
+        return self.new_roles if self.keeps_installation else self.node.roles
+
+    @property
     def minion_ids(self) -> set[str]:
         """The IDs that a minion on this host may have."""
         return {self.name, self.cluster.wiped_node or self.name}

@@ -115,7 +115,8 @@ def check_planes(host: CheckContext) -> CheckFailure | None:
         # The etcd member is added as a learner with the declared address, and could never start if
         # the deployment picked another one.
         is_fatal = (
-            roles.ETCD in host.new_roles and _predict_address(addresses, control_plane) != declared
+            roles.ETCD in host.roles_to_install
+            and _predict_address(addresses, control_plane) != declared
         )
         return CheckFailure(
             f"{', '.join(control_addresses)} are all in the control plane",
@@ -341,7 +342,7 @@ def _check_pod_name_servers(host: CheckContext, servers: Sequence[str]) -> Check
     if not servers or not all(ip and (ip.is_loopback or ip.is_unspecified) for ip in addresses):
         return None
     # Without its own upstream, CoreDNS would forward to itself, and exit on detecting that loop.
-    breaks_coredns = host.profile.dns_upstream_hint is None and roles.INFRA in host.new_roles
+    breaks_coredns = host.profile.dns_upstream_hint is None and roles.INFRA in host.roles_to_install
     return CheckFailure(
         f"only name servers on loopback: {', '.join(servers)}",
         "a name server that Pods can reach",

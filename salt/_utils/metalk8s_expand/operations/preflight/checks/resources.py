@@ -96,7 +96,7 @@ def check_disk(host: CheckContext) -> CheckFailure | None:
             hints.append(_format_shortage_hint(directories[paths[0]], paths, required))
             # If an earlier deployment has installed the software, that may be what used up the
             # space, so a shortage outside the data directories is only a warning.
-            if any(path in DATA_DIRECTORIES for path in paths) or not host.is_already_deployed:
+            if any(path in DATA_DIRECTORIES for path in paths) or not host.keeps_installation:
                 severity = Severity.ERROR
         elif any(directories[path].get("free_mb") is None for path in paths):
             unmeasured.append(mount)
@@ -155,7 +155,7 @@ def _compute_required_space(host: CheckContext, paths: Sequence[str]) -> DiskUsa
         # The thresholds already allow for the software, so the larger value applies, not the sum.
         # If the software is already installed, only the thresholds count: an operator may lower
         # them.
-        if host.is_already_deployed:
+        if host.keeps_installation:
             megabytes = inodes = 0
         megabytes = max(megabytes, get_largest(host.thresholds.disk_mb, host.node.roles))
         inodes = max(inodes, host.thresholds.disk_inodes)

@@ -146,7 +146,7 @@ def check_packages(host: CheckContext) -> CheckFailure | None:
 
     If the saltenv rejects only some versions of a package, finding that package is a warning.
     """
-    conflict = None if host.is_already_deployed else _find_conflicting_packages(host)
+    conflict = None if host.keeps_installation else _find_conflicting_packages(host)
     if conflict and conflict.severity == Severity.ERROR:
         return conflict
     return _find_missing_directories(host) or conflict
