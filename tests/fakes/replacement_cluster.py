@@ -23,13 +23,14 @@ from metalk8s_expand.operations.removal import host_reset
 from metalk8s_expand.operations.removal.planning import discovery
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.runs.journal import record
-from tests.fakes.kube import CONFIG_MAPS
+from tests.fakes.kube import CONFIG_MAPS, PODS
 from tests.fakes.metalk8s_cluster import SYSTEM_PODS, Host, Killed, MetalK8sCluster
 from tests.fakes.operator import FakeOperator
 from tests.fakes.removal_cluster import MASTER_KEY, FakeHost
 from tests.fakes.scripts import build_script_result
 
 SPARE_ADDRESS = "192.0.2.50"
+POD_GC_DELAY_S = 60
 # The real preflight checks that run: those that the old node could make fail.
 IDENTITY_CHECKS = {"address", "leftovers", "machine-id", "minion-options", "stale-node"}
 
@@ -59,6 +60,7 @@ class ReplacementCluster(MetalK8sCluster):
         self.operator = FakeOperator("yes")
         # Called after each change that the runner makes.
         self.on_change = lambda: None
+        self._orphaned_at = {}
         super().__init__(directory, patches)
         (directory / "master.pub").write_text(MASTER_KEY)
         self.opts["pki_dir"] = str(directory)
@@ -124,6 +126,10 @@ class ReplacementCluster(MetalK8sCluster):
 
     # What a test sees.
 
+    @property
+    def workloads(self):
+        return self.kube.objects[PODS.format("ns")]
+
     def machine(self, name):
         """Return the machine on which a node was last deployed."""
         return self.machines[self._addresses[name]]
@@ -151,6 +157,7 @@ class ReplacementCluster(MetalK8sCluster):
         for name, pod in list(pods.items()):
             if pod["spec"]["nodeName"] not in self.kube.nodes_by_name:
                 del pods[name]
+        self._label_system_pods()
         self.on_change()
 
     def _stop_services(self, name):
@@ -182,6 +189,19 @@ class ReplacementCluster(MetalK8sCluster):
 
     def _tick(self):
         super()._tick()
+        self._collect_orphaned_pods()
+        self._label_system_pods()
+
+    def _collect_orphaned_pods(self):
+        for name, pod in list(self.workloads.items()):
+            if pod["spec"]["nodeName"] in self.kube.nodes_by_name:
+                self._orphaned_at.pop(name, None)
+                continue
+            age_s = self.clock.time - self._orphaned_at.setdefault(name, self.clock.time)
+            if age_s >= POD_GC_DELAY_S and not pod["metadata"].get("finalizers"):
+                del self.workloads[name]
+
+    def _label_system_pods(self):
         # A drain leaves the Pods of DaemonSets and mirror Pods alone.
         for pod in self.kube.objects[SYSTEM_PODS].values():
             if owners := pod["metadata"].get("ownerReferences"):

@@ -224,6 +224,26 @@ class TestFailureHalfway:
         scenario.check(cluster, None)
 
 
+class TestPodsOfADeadNode:
+    def test_new_node_does_not_inherit_them(self, cluster):
+        cluster.kube.put_pod(pod("db", "StatefulSet"), "w-1")
+        cluster.reinstall("w-1", "fresh")
+        assert cluster.replace("w-1", force=True)["retcode"] == 0
+        assert cluster.workloads == {}
+
+    def test_name_is_not_reused_until_they_are_gone(self, cluster):
+        cluster.kube.put_pod(pod("db", "StatefulSet"), "w-1")
+        cluster.workloads["db"]["metadata"]["finalizers"] = ["a.b/hold"]
+        cluster.reinstall("w-1", "fresh")
+        report = cluster.replace("w-1", force=True)
+        assert (report["retcode"], list_codes(report)[-1]) == (7, "old-pods-remain")
+        assert cluster.run(report["command"])["error"]["code"] == "old-pods-remain"
+        assert "w-1" not in cluster.kube.nodes_by_name
+
+        del cluster.workloads["db"]["metadata"]["finalizers"]
+        assert cluster.run(report["command"])["retcode"] == 0
+
+
 def build_host_key(letter):
     blob = b"\0\0\0\x0bssh-ed25519\0\0\0\x20" + letter * 32
     return f"ssh-ed25519 {base64.b64encode(blob).decode()}"
