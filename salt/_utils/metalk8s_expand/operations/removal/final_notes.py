@@ -25,16 +25,18 @@ def build_notes(batch: Batch, results: Mapping[str, NodeReport]) -> list[Problem
     # A replacement may be about to add a member again.
     notes = [batch.quorum_note] if batch.quorum_note and not plan.request.replacement else []
     abandoned_by_roles: dict[tuple[str, ...], list[str]] = {}
+    # A replacement has its own advice on the declaration.
+    declared = set() if plan.request.replacement else set(batch.settings.nodes)
     for node in plan.leaving:
         if not results[node.name].ok:
-            notes.append(_describe_failed_removal(node, results[node.name]))
+            notes.append(_describe_failed_removal(node, results[node.name], node.name in declared))
         elif node.host_abandoned:
             abandoned_by_roles.setdefault(node.roles, []).append(node.name)
     for node_roles, names in abandoned_by_roles.items():
         notes += build_credential_notes(names, node_roles, HOST_FILES, plan.request.reuses_name)
     removed = [node for node in plan.leaving if results[node.name].ok]
-    if declared := [node.name for node in removed if node.inventory.declared]:
-        notes.append(_describe_declared(declared))
+    if still_declared := [node.name for node in removed if node.name in declared]:
+        notes.append(_describe_declared(still_declared))
     if not plan.pending_work and not plan.request.replacement:
         gone = [node.name for node in plan.nodes if not node.steps]
         notes += [to_problem(f"{name} does not exist: nothing to do") for name in gone]
@@ -56,7 +58,7 @@ def _describe_declared(names: Sequence[str]) -> Problem:
     return to_problem(hint)
 
 
-def _describe_failed_removal(node: NodePlan, result: NodeReport) -> Problem:
+def _describe_failed_removal(node: NodePlan, result: NodeReport, is_declared: bool) -> Problem:
     """Describe the state in which a failed removal left the node, and how to continue."""
     name = node.name
     started_steps = {step.name for step in result.steps}
@@ -71,6 +73,6 @@ def _describe_failed_removal(node: NodePlan, result: NodeReport) -> Problem:
     # The deletion of a Node cannot be undone once it has started.
     was_terminating = termination.is_terminating(node.inventory.node)
     may_be_deleted = was_terminating or StepName.NODE in started_steps
-    if node.inventory.declared and not may_be_deleted:
+    if is_declared and not may_be_deleted:
         return problem.extend(", or add the node again: ", build_command("expand", name))
     return problem

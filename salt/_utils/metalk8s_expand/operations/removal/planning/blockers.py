@@ -26,6 +26,7 @@ from metalk8s_expand.platform.hints import (
     Command,
     Hint,
     Text,
+    build_command,
     join_hints,
 )
 from metalk8s_expand.platform.problems import Problem, to_problem
@@ -230,6 +231,8 @@ def _suggest_how_to_reach(inventory: NodeInventory) -> Text:
         return "If you have changed the machine ID, restart the kubelet"
     if proof := suggest_proof(inventory):
         return proof
+    if inventory.is_name_reused:
+        return _suggest_how_to_reach_replaced_host(inventory)
 
     ssh_hint = inventory.host.hint
     address = get_internal_ip(inventory.node or {})
@@ -241,8 +244,18 @@ def _suggest_how_to_reach(inventory: NodeInventory) -> Text:
     hint = "Declare the node with the address of its own host"
     if address:
         hint += f" (its kubelet last reported {address})"
-    if ssh_hint:
-        return Hint(hint, ", or fix SSH: ", ssh_hint)
+    return Hint(hint, ", or fix SSH: ", ssh_hint) if ssh_hint else hint
+
+
+def _suggest_how_to_reach_replaced_host(inventory: NodeInventory) -> Hint:
+    """Suggest a separate removal, because the declaration can only describe one of the hosts."""
+    hint = Hint(
+        "If the old host needs another address or other SSH settings, declare those, run ",
+        build_command("remove_node", inventory.name),
+        ", and then declare the new host again",
+    )
+    if inventory.host.hint:
+        return Hint(hint, "; otherwise make it reachable: ", inventory.host.hint)
     return hint
 
 

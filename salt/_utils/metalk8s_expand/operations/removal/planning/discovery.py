@@ -125,7 +125,8 @@ def _inspect_nodes(
         other_addresses.pop(name, None)
         return NodeInventory(
             name=name,
-            declared=None if request.replacement else settings.nodes.get(name),
+            declared=None if request.reuses_name else settings.nodes.get(name),
+            is_name_reused=request.reuses_name,
             node=nodes_by_name.get(name),
             other_addresses=other_addresses,
             key_directory=_find_key_directory(cluster, name),

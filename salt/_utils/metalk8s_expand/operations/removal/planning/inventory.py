@@ -82,6 +82,8 @@ class NodeInventory:
     name: str
     # The node's entry in the pillar.
     declared: NodeSpec | None = None
+    # Whether the pillar's entry of this name describes a replacement. ``declared`` is then None.
+    is_name_reused: bool = False
     # The Node object in the Kubernetes API.
     node: NodeObject | None = None
     # All members of the etcd cluster, including this node's.
