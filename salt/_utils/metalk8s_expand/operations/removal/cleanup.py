@@ -32,6 +32,10 @@ def add_pending_work(cluster: ClusterContext, settings: Settings, plan: RemovalP
 def clean_up(batch: Batch, removed: Sequence[NodePlan]) -> None:
     """Do the plan's pending work, once for all the nodes that have left."""
     plan = batch.plan
+    # Salt forks to start an orchestration, which is unsafe while their threads are running.
+    for evictions in batch.unfinished_evictions:
+        with batch.run.keep_alive():
+            evictions.join()
     with batch.phases.measure(PhaseName.REFERENCES), batch.require("the update of the add-ons"):
         nodes = [_describe_departure(batch, node) for node in removed]
         update_node_lists(batch, nodes, plan.pending_work)

@@ -11,6 +11,7 @@ from metalk8s_expand.operations.removal.planning.credentials import build_creden
 from metalk8s_expand.operations.removal.planning.node_plan import NodePlan
 from metalk8s_expand.platform.console.names import format_names
 from metalk8s_expand.platform.hints import (
+    Command,
     Hint,
     build_command,
 )
@@ -37,6 +38,9 @@ def build_notes(batch: Batch, results: Mapping[str, NodeReport]) -> list[Problem
     removed = [node for node in plan.leaving if results[node.name].ok]
     if still_declared := [node.name for node in removed if node.name in declared]:
         notes.append(_describe_declared(still_declared))
+    if batch.errors and plan.request.options.plan and not plan.request.replacement:
+        message = "the digest no longer matches once a node has changed, so continue without it: "
+        notes.append(to_problem(Hint(message, plan.request.build_command())))
     if not plan.pending_work and not plan.request.replacement:
         gone = [node.name for node in plan.nodes if not node.steps]
         notes += [to_problem(f"{name} does not exist: nothing to do") for name in gone]
@@ -64,6 +68,13 @@ def _describe_failed_removal(node: NodePlan, result: NodeReport, is_declared: bo
     started_steps = {step.name for step in result.steps}
     if started_steps <= {StepName.GUARD}:
         return to_problem(f"this run has not changed {name}")
+    if started_steps == {StepName.GUARD, StepName.CORDON} and result.steps[-1].ok:
+        hint = Hint(
+            "was only cordoned; run the same command again to remove it, or keep it by running on"
+            " the bootstrap node: ",
+            Command(f"kubectl uncordon {name}"),
+        )
+        return Problem("node-partly-removed", hint, name, prefix=f"{name} ")
 
     if started_steps <= {StepName.GUARD, StepName.DEQUEUE, StepName.LEAVE_REGISTRY}:
         note = "is partly removed; run the same command again to finish"

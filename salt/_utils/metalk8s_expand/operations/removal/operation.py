@@ -8,7 +8,7 @@ from functools import cached_property
 
 from metalk8s_expand.cluster.etcd.client import Etcd
 from metalk8s_expand.cluster.etcd.members import Member, find_by_node
-from metalk8s_expand.operations.removal.drain.api import list_attachments
+from metalk8s_expand.operations.removal.drain.api import Evictions, list_attachments
 from metalk8s_expand.operations.removal.drain.blocked_pods import BlockedPod
 from metalk8s_expand.operations.removal.options import RemovalOptions
 from metalk8s_expand.operations.removal.planning import discovery
@@ -35,6 +35,8 @@ class Batch(Operation):
 
     plan: RemovalPlan = field(kw_only=True)
     host_calls: BackgroundCalls = field(default_factory=BackgroundCalls)
+    # The requests that were still pending when their drain ended.
+    unfinished_evictions: list[Evictions] = field(default_factory=list)
     # Whether the step ``guard`` has passed for any node.
     has_passed_guard: bool = False
     # The size of etcd after the last member that has left.

@@ -6,12 +6,15 @@ can change the cluster whenever a step yields, so it must not yield between a ch
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 
 from metalk8s_expand.cluster.nodes.heartbeats import read_renewal
 from metalk8s_expand.deployments.cluster_wide import running_operations
-from metalk8s_expand.operations.removal.operation import Removal
+from metalk8s_expand.operations.removal.operation import Batch, Removal
+from metalk8s_expand.operations.removal.planning import discovery
 from metalk8s_expand.operations.removal.planning.blockers import find_control_plane_blockers
+from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
+from metalk8s_expand.operations.removal.planning.order import order_nodes
 from metalk8s_expand.platform.clock import (
     Pending,
     Task,
@@ -60,6 +63,36 @@ def ensure_cluster_works_without_node(
         return Pending(problems) if problems else True
 
     yield from retry(wait, attempt, removal.run.clock)
+
+
+def choose_next_to_leave(batch: Batch, waiting: Sequence[NodeInventory]) -> Task[str]:
+    """Return the control-plane node whose turn it is. Raise QuorumError unless all can still leave.
+
+    Members may have died or been elected while other nodes were drained.
+    """
+    run = batch.run
+    request = batch.plan.request
+    wait = Wait(
+        "the cluster to work without the control-plane nodes that have yet to leave",
+        CHECK_TIMEOUT_S,
+        hint="fix these problems, then run the same command again",
+        error=QuorumError,
+    )
+
+    def attempt() -> str | Pending:
+        run.ensure_not_stopped()
+        with run.keep_alive():
+            inventories = discovery.read_control_plane(run.cluster, request, waiting)
+            inventories = discovery.read_leader(run.cluster, request, inventories)
+        order = list(order_nodes(inventories))
+        for inventory, earlier_member_ids in order:
+            blockers = find_control_plane_blockers(inventory.without_members(earlier_member_ids))
+            if problems := [blocker.problem for blocker in blockers]:
+                return Pending(problems)
+        first, _ = order[0]
+        return first.name
+
+    return retry(wait, attempt, run.clock)
 
 
 def ensure_safe_to_continue(removal: Removal) -> None:

@@ -2,21 +2,19 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterable, Sequence
 from contextlib import nullcontext
 
 from metalk8s_expand.operations.removal.operation import Batch, Removal
-from metalk8s_expand.operations.removal.planning import discovery
-from metalk8s_expand.operations.removal.planning.order import list_opening_steps, rank_node
+from metalk8s_expand.operations.removal.planning.order import list_opening_steps
+from metalk8s_expand.operations.removal.safety_checks import choose_next_to_leave
 from metalk8s_expand.operations.removal.step_table import REMOVAL_STEPS
 from metalk8s_expand.platform.child_process import forbid_forks
 from metalk8s_expand.platform.clock import Task, run_task
-from metalk8s_expand.platform.errors import ExpandError, StoppedError
+from metalk8s_expand.platform.errors import StoppedError
+from metalk8s_expand.runs.operation import build_node_error
 from metalk8s_expand.runs.scheduler import run_tasks
 from metalk8s_expand.runs.steps import Step, StepName
-
-log = logging.getLogger(__name__)
 
 
 def schedule(batch: Batch, removals: Sequence[Removal]) -> None:
@@ -51,26 +49,26 @@ def _remove_control_plane(batch: Batch, removals: Iterable[Removal], steps: Sequ
     """Remove these nodes one at a time until one fails, after which etcd may be weakened."""
     waiting = {removal.name: removal for removal in removals}
     while waiting:
-        removal = waiting.pop(_choose_next(batch, waiting.values()))
+        removal = waiting.pop(_choose_next(batch, list(waiting.values())))
         run_task(_finish(removal, steps), batch.run.clock)
         if removal.name in batch.errors:
             _skip_after(removal, waiting.values())
             return
 
 
-def _choose_next(batch: Batch, waiting: Iterable[Removal]) -> str:
-    """Return the node whose turn it is. Members may have died or been elected since planning."""
-    cluster = batch.run.cluster
-    inventories = [removal.inventory for removal in waiting]
-    if len(inventories) > 1:
-        try:
-            with batch.run.keep_alive():
-                inventories = discovery.read_control_plane(cluster, batch.plan.request, inventories)
-                inventories = discovery.read_leader(cluster, batch.plan.request, inventories)
-        except ExpandError as error:
-            # No order is unsafe, because the steps check the quorum themselves.
-            log.debug("keeping the planned order: %s", error.code)
-    return min(inventories, key=rank_node).name
+def _choose_next(batch: Batch, waiting: Sequence[Removal]) -> str:
+    """Return the node whose turn it is. If they can no longer all leave, fail the first one."""
+    first = waiting[0].name
+    # The guard of a single node has only just passed.
+    if batch.plan.request.single or first in batch.errors:
+        return first
+    try:
+        inventories = [removal.inventory for removal in waiting]
+        return run_task(choose_next_to_leave(batch, inventories), batch.run.clock)
+    except Exception as error:
+        batch.errors[first] = build_node_error(first, error)
+        batch.run.journal.node_finished(first, batch.errors[first].message)
+        return first
 
 
 def _run_and_pause(removal: Removal, steps: Sequence[Step]) -> bool:

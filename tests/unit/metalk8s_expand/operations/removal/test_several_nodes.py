@@ -282,6 +282,23 @@ class TestFailure:
         assert cluster.run(report["command"])["retcode"] == 0
         assert all(map(cluster.is_removed, ALL))
 
+    def test_member_that_dies_during_a_drain_keeps_the_whole_control_plane(self, cluster):
+        cluster.add_node("e-1", "etcd")
+        cluster.kube.on_eviction = lambda _pod: cluster.stop_etcd("e-1")
+
+        report = cluster.remove(ALL)
+
+        assert (report["retcode"], report["removed_nodes"]) == (6, WORKERS)
+        assert (cluster.etcd.changed, cluster.host("cp-2").modes) == ([], [])
+        assert ["kubectl uncordon cp-2"] in [note["commands"] for note in report["note_details"]]
+
+    def test_approved_run_is_continued_without_its_digest(self, cluster):
+        digest = cluster.remove("w-2,w-3", dry_run=True)["digest"]
+        with fail_step("drain", "w-3"):
+            notes = cluster.remove("w-2,w-3", plan=digest)["note_details"]
+
+        assert cluster.run(*notes[-1]["commands"])["removed_nodes"] == ["w-2", "w-3"]
+
     def test_failed_guard_changes_nothing(self, cluster):
         with fail_step("guard", "cp-1"):
             report = cluster.remove(ALL)

@@ -111,6 +111,10 @@ class Evictions:
     def close(self) -> None:
         self._pool.shutdown(wait=False, cancel_futures=True)
 
+    def join(self) -> None:
+        """After ``close``, wait until the requests that were sent have completed or timed out."""
+        self._pool.shutdown()
+
 
 def compute_grace_left_s(pod: PodObject, now: float) -> float:
     """Return the seconds until a terminating Pod's grace period ends; negative if it is over."""

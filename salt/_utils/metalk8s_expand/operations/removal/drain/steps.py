@@ -235,7 +235,7 @@ class _Drain:
         """Cancel the requests that have not been sent."""
         if self._evictions:
             self._evictions.close()
-        self._evictions = None
+            self._removal.batch.unfinished_evictions.append(self._evictions)
 
     def describe_remaining_pods(self) -> list[Problem]:
         """Return notes about the Pods that are still on the node after the drain.
@@ -335,7 +335,8 @@ class _Drain:
         for pod, result in self._evictions.results:
             self._record_eviction(pod, result)
         if is_complete:
-            self.stop_evicting()
+            self._evictions.close()
+            self._evictions = None
             self._next_eviction = self._clock.monotonic() + EVICTION_RETRY_INTERVAL_S
 
     def _record_eviction(self, pod: PodObject, result: api.EvictionResult) -> None:

@@ -14,7 +14,7 @@ from metalk8s_expand.operations.removal.planning.blockers import (
 )
 from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
 from metalk8s_expand.operations.removal.planning.node_plan import NodePlan
-from metalk8s_expand.operations.removal.planning.order import list_opening_steps, rank_node
+from metalk8s_expand.operations.removal.planning.order import list_opening_steps, order_nodes
 from metalk8s_expand.operations.removal.planning.plan import RemovalPlan
 from metalk8s_expand.operations.removal.planning.schema import GuardData, ToleranceChangeData
 from metalk8s_expand.operations.removal.request import RemovalRequest
@@ -37,12 +37,7 @@ def build_removal_plan(
 
     Each node is judged by the etcd members that are left when its turn comes.
     """
-    nodes = []
-    member_ids: frozenset[int] = frozenset()
-    for inventory in sorted(inventories, key=rank_node):
-        nodes.append(_plan_node(inventory, request, member_ids))
-        if inventory.member:
-            member_ids |= {inventory.member.id}
+    nodes = [_plan_node(each, request, earlier) for each, earlier in order_nodes(inventories)]
     plan = RemovalPlan(request, tuple(nodes), max_parallel)
     return plan.refuse() if plan.blockers else plan
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator
 from enum import IntEnum, auto
 
 from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
@@ -24,7 +25,18 @@ class Rank(IntEnum):
     LEADER = auto()
 
 
-def rank_node(inventory: NodeInventory) -> Rank:
+def order_nodes(
+    inventories: Iterable[NodeInventory],
+) -> Iterator[tuple[NodeInventory, frozenset[int]]]:
+    """Yield the nodes in order, each with the IDs of the etcd members that leave before it."""
+    member_ids: frozenset[int] = frozenset()
+    for inventory in sorted(inventories, key=_rank_node):
+        yield inventory, member_ids
+        if inventory.member:
+            member_ids |= {inventory.member.id}
+
+
+def _rank_node(inventory: NodeInventory) -> Rank:
     member = inventory.member
     if member is None:
         return Rank.NO_MEMBER if inventory.is_control_plane else Rank.WORKER
