@@ -30,6 +30,18 @@ from tests.lab.hosts import (
 IN_PROGRESS = "metalk8s.scality.com/version-in-progress"
 APPLIED = "metalk8s.scality.com/version-applied"
 ADDED = ["cp-1", "infra-1"]
+INGRESS = ("service", "ingress-nginx-control-plane-controller", "--namespace=metalk8s-ingress")
+MANIFESTS = "/etc/kubernetes/manifests"
+BACKUPS = "/var/lib/metalk8s/backups"
+# A reset leaves none of these paths. The links would start containerd at the next boot.
+WIPED = (
+    BACKUPS,
+    "/var/lib/image-cache",
+    "/etc/containerd/certs.d",
+    "/etc/systemd/system/*.wants/containerd*",
+    "/var/tmp/.*_salt",
+    f"{MANIFESTS}/*",
+)
 
 
 @dataclass(frozen=True)
@@ -72,23 +84,33 @@ BOTH_VERSIONS = (
 
 
 @contextmanager
+def separate_lab(settings, nodes):
+    """Create a lab with a bootstrap node and this many blank hosts, and destroy it afterwards.
+
+    ``settings`` are the environment variables that select it. Yield whether the lab is new.
+    """
+    with pytest.MonkeyPatch.context() as patch:
+        for name, value in settings.items():
+            patch.setitem(ENVIRONMENT, name, value)
+        is_new = not os.environ.get("LAB_AS_IT_IS")
+        if is_new:
+            lab("destroy")
+            lab("up", "--nodes", str(nodes), timeout=3600)
+        yield is_new
+        if is_new and not os.environ.get("KEEP_LAB"):
+            lab("destroy")
+
+
+@contextmanager
 def imitation_lab(imitation, nodes, *, install=True):
-    """Create the lab with a bootstrap node and this many blank hosts, and destroy it afterwards.
+    """Create a separate lab with this imitation.
 
     The lab of 133 starts without the extension. With ``install``, its archive is installed.
     """
-    with pytest.MonkeyPatch.context() as patch:
-        for name, value in imitation.settings.items():
-            patch.setitem(ENVIRONMENT, name, value)
-        as_it_is = os.environ.get("LAB_AS_IT_IS")
-        if not as_it_is:
-            lab("destroy")
-            lab("up", "--nodes", str(nodes), timeout=3600)
-            if install and imitation is METALK8S_133:
-                install_archive_for_salt_3002()
+    with separate_lab(imitation.settings, nodes) as is_new:
+        if is_new and install and imitation is METALK8S_133:
+            install_archive_for_salt_3002()
         yield imitation
-        if not (as_it_is or os.environ.get("KEEP_LAB")):
-            lab("destroy")
 
 
 def install_archive_for_salt_3002():
@@ -131,6 +153,27 @@ def members():
     return json.loads(output)["members"]
 
 
+def read_ingress_addresses() -> list[str]:
+    return list(get(*INGRESS)["spec"]["externalIPs"])
+
+
+def assert_host_is_reset(name: str) -> None:
+    """Check that a host has the directories of its packages, and nothing else of MetalK8s."""
+    script = f"""
+        test -d {MANIFESTS} || echo {MANIFESTS} is missing
+        ls -d {" ".join(WIPED)} 2>/dev/null
+        systemctl is-active containerd.service containerd-image-preload.timer | grep -x active
+        cat /etc/dnf/plugins/versionlock.list
+    """
+    assert on(name, "sh", "-c", script).stdout == ""
+
+
+def list_proxied_servers(node: str) -> list[str]:
+    """Return the addresses of the API servers that the API proxy of a node lists."""
+    text = on(node, "cat", "/var/lib/metalk8s/apiserver-proxy.conf").stdout
+    return sorted(re.findall(r"server (\S+):6443", text))
+
+
 def count_dns_rollouts():
     return get("deployment", "coredns", "--namespace=kube-system")["metadata"]["generation"]
 
@@ -142,15 +185,16 @@ def run_successfully(function, *arguments):
     return result
 
 
-def expand_and_check_adjustments(imitation):
-    """Add a control-plane node and an infra node to a new cluster, and return the report.
+def expand_and_check_adjustments(imitation, workers=()):
+    """Add a control-plane node, an infra node and ``workers`` to a new cluster; return the report.
 
     The evidence for each adjustment comes from Salt, etcd and Kubernetes, not from the report.
     """
-    wait_for_pod_network_check(",".join(ADDED))
+    added = [*ADDED, *workers]
+    wait_for_pod_network_check(",".join(added))
     rollouts = count_dns_rollouts()
 
-    report = run_successfully("expand", f"nodes={','.join(ADDED)}", "probe=True")
+    report = run_successfully("expand", f"nodes={','.join(added)}", "probe=True")
 
     jobs = json.loads(inside("salt-run", "--out=json", "jobs.list_jobs").stdout)
     functions = {job["Function"] for job in jobs.values()}
@@ -164,7 +208,7 @@ def expand_and_check_adjustments(imitation):
     assert is_learner == {"bootstrap": False, "cp-1": False}
 
     nodes = get("nodes")["items"]
-    assert names(nodes) == ["bootstrap", *ADDED]
+    assert names(nodes) == ["bootstrap", *added]
     assert all(is_true(node, "Ready") for node in nodes)
     assert not any(node["spec"].get("unschedulable") for node in nodes)
     for node in nodes[1:]:

@@ -22,6 +22,12 @@ def succeeded(function: str, *arguments: str) -> dict[str, Any]:
     return dict(report)
 
 
+def list_minion_keys() -> list[str]:
+    """Return every minion whose key the master has, accepted or not."""
+    keys_by_status = json.loads(on("bootstrap", "salt-key", "--out=json", "--list=all").stdout)
+    return sorted(name for minions in keys_by_status.values() for name in minions)
+
+
 def is_blank(host: str) -> None:
     """Check that the host has no process or file of the cluster, except the epoch file."""
     leftovers = on(

@@ -8,7 +8,6 @@ unless that state is made a no-op.
 from __future__ import annotations
 
 import json
-import re
 import time
 
 import pytest
@@ -26,29 +25,23 @@ from tests.lab.hosts import (
 )
 from tests.lab.imitation import (
     ADDED,
+    BACKUPS,
     BOTH_VERSIONS,
     IN_PROGRESS,
+    INGRESS,
+    MANIFESTS,
+    assert_host_is_reset,
     expand_and_check_adjustments,
     imitation_lab,
     list_orchestration_pids,
+    list_proxied_servers,
     members,
+    read_ingress_addresses,
     run_successfully,
     signal_orchestrations,
 )
 
 PROXY_BEHIND = "metalk8s-expand.scality.com/api-proxy-behind"
-INGRESS = ("service", "ingress-nginx-control-plane-controller", "--namespace=metalk8s-ingress")
-MANIFESTS = "/etc/kubernetes/manifests"
-BACKUPS = "/var/lib/metalk8s/backups"
-# A reset leaves none of these paths. The links would start containerd at the next boot.
-WIPED = (
-    BACKUPS,
-    "/var/lib/image-cache",
-    "/etc/containerd/certs.d",
-    "/etc/systemd/system/*.wants/containerd*",
-    "/var/tmp/.*_salt",
-    f"{MANIFESTS}/*",
-)
 # A service that MetalK8s rejects, and that the preflight checks do not know about.
 CONFLICT = """[Service]
 ExecStart=/bin/sleep infinity
@@ -97,21 +90,6 @@ def is_marked(name: str) -> bool:
     return IN_PROGRESS in get("node", name)["metadata"]["annotations"]
 
 
-def read_ingress_addresses() -> list[str]:
-    return list(get(*INGRESS)["spec"]["externalIPs"])
-
-
-def assert_host_is_reset(name: str) -> None:
-    """Check that a host has the directories of its packages, and nothing else of MetalK8s."""
-    script = f"""
-        test -d {MANIFESTS} || echo {MANIFESTS} is missing
-        ls -d {" ".join(WIPED)} 2>/dev/null
-        systemctl is-active containerd.service containerd-image-preload.timer | grep -x active
-        cat /etc/dnf/plugins/versionlock.list
-    """
-    assert on(name, "sh", "-c", script).stdout == ""
-
-
 def test_expand_calls_the_metalk8s_deployment_and_verifies_nodes(imitation) -> None:
     report = expand_and_check_adjustments(imitation)
 
@@ -136,16 +114,10 @@ def test_etcd_pod_has_the_resource_requests_of_metalk8s() -> None:
     assert etcd["resources"] == {"requests": {"cpu": "100m", "memory": "100Mi"}}
 
 
-def listed(node: str) -> list[str]:
-    """Return the addresses of the API servers that the API proxy of a node lists."""
-    text = on(node, "cat", "/var/lib/metalk8s/apiserver-proxy.conf").stdout
-    return sorted(re.findall(r"server (\S+):6443", text))
-
-
 def test_every_api_proxy_lists_new_api_server() -> None:
     """MetalK8s's deployment updates only the proxy of the node that it deploys."""
     for name in ["bootstrap", *ADDED]:
-        assert listed(name) == ["10.200.0.10", "10.200.0.11"], name
+        assert list_proxied_servers(name) == ["10.200.0.10", "10.200.0.11"], name
 
 
 def test_admin_kubeconfig_bypasses_the_api_proxy() -> None:
@@ -301,7 +273,7 @@ def test_control_plane_node_is_removed() -> None:
     assert code == 0, json.dumps(report, indent=1)[-5000:] + process.stderr[-3000:]
     assert names(get("nodes")) == ["bootstrap", "infra-1"]
     assert [member["name"] for member in members()] == ["bootstrap"]
-    assert listed("bootstrap") == ["10.200.0.10"]
+    assert list_proxied_servers("bootstrap") == ["10.200.0.10"]
     assert names(get("nodes", f"--selector={PROXY_BEHIND}")["items"]) == ["infra-1"]
     assert_host_is_reset("cp-1")
     assert read_ingress_addresses() == ["10.200.0.10"]
@@ -313,7 +285,7 @@ def test_next_expand_updates_stale_proxy() -> None:
     until("the minion answers", lambda: on("bootstrap", *ping, check=False).returncode == 0)
     code, report, _ = runner("expand", "nodes=infra-1")
     assert (code, report["unchanged"]) == (0, False), report
-    assert listed("infra-1") == ["10.200.0.10"]
+    assert list_proxied_servers("infra-1") == ["10.200.0.10"]
     assert get("nodes", f"--selector={PROXY_BEHIND}")["items"] == []
 
 

@@ -28,20 +28,27 @@ from tests.lab.hosts import (
 )
 from tests.lab.imitation import (
     METALK8S_133,
+    assert_host_is_reset,
     expand_and_check_adjustments,
     imitation_lab,
     install_archive_for_salt_3002,
+    list_proxied_servers,
+    members,
+    read_ingress_addresses,
     run_successfully,
 )
+from tests.lab.removals import list_minion_keys
 
 INFRA = "infra-1"
+# worker-1 stays blank until the upgrade.
+WORKER = "worker-2"
 VERSION_LABEL = "metalk8s.scality.com/version"
 
 
 @pytest.fixture(scope="module", autouse=True)
 def _old_lab():
-    """Create a bootstrap node without the extension and four blank hosts, and destroy them."""
-    with imitation_lab(METALK8S_133, nodes=4, install=False):
+    """Create a bootstrap node without the extension and five blank hosts, and destroy them."""
+    with imitation_lab(METALK8S_133, nodes=5, install=False):
         yield
 
 
@@ -69,10 +76,12 @@ def test_install_ends_with_status_of_declared_nodes() -> None:
     assert_minion_is_old("bootstrap")
 
 
-def test_control_plane_node_and_infra_node_are_added() -> None:
+def test_control_plane_node_infra_node_and_worker_are_added() -> None:
+    entry = f"    {WORKER}: {{profile: worker, address: 10.200.0.15}}\n"
+    on("bootstrap", "tee", "--append", PILLAR, stdin=entry)
     recorder.start()
 
-    report = expand_and_check_adjustments(METALK8S_133)
+    report = expand_and_check_adjustments(METALK8S_133, [WORKER])
 
     assert "Install python36" in json.dumps(report)
     assert get("node", INFRA)["metadata"]["labels"][VERSION_LABEL] == METALK8S_133.version
@@ -108,12 +117,17 @@ def test_events_have_the_tags_and_keys_of_earlier_releases() -> None:
     contracts.assert_events_keep_their_keys(absent_steps={"prepare"})
 
 
-def test_infra_node_is_removed() -> None:
-    run_successfully("remove_node", INFRA)
+def test_two_workers_and_a_master_are_removed_in_one_run() -> None:
+    removed = ("cp-1", INFRA, WORKER)
 
-    assert names(get("nodes")) == ["bootstrap", "cp-1"]
-    assert INFRA not in inside("salt-key", "--list=all").stdout
-    assert on(INFRA, "systemctl", "is-active", "kubelet", "salt-minion", check=False).returncode
+    run_successfully("remove_node", ",".join(removed))
+
+    assert names(get("nodes")) == list_minion_keys() == ["bootstrap"]
+    assert [member["name"] for member in members()] == ["bootstrap"]
+    assert list_proxied_servers("bootstrap") == read_ingress_addresses() == ["10.200.0.10"]
+    for name in removed:
+        assert_host_is_reset(name)
+        assert on(name, "systemctl", "is-active", "kubelet", "salt-minion", check=False).returncode
 
 
 def kill_master_during_deployment(name: str) -> None:
@@ -154,7 +168,7 @@ def upgrade_metalk8s_to_134() -> None:
 @pytest.mark.full
 def test_upgrade_to_134_keeps_declaration_reports_and_interrupted_run(tmp_path) -> None:
     # The lab can upgrade only the bootstrap node.
-    run_successfully("remove_node", "cp-1")
+    assert names(get("nodes")) == ["bootstrap"]
     declaration = on("bootstrap", "cat", PILLAR).stdout
     removal = run_successfully("report")
     kill_master_during_deployment("worker-1")

@@ -19,7 +19,7 @@ from tests import manifests
 from tests.lab import writer
 from tests.lab.hosts import PILLAR, get, is_true, kubectl, lab, names, on, runner, until
 from tests.lab.members import voters
-from tests.lab.removals import is_blank, succeeded
+from tests.lab.removals import is_blank, list_minion_keys, succeeded
 
 SSH = "metalk8s.scality.com/ssh-"
 PROXY_BEHIND = "metalk8s-expand.scality.com/api-proxy-behind"
@@ -62,12 +62,6 @@ def web(workers: int) -> dict[str, Any]:
     }  # fmt: skip
 
 
-def keys() -> list[str]:
-    """Return every minion whose key the master has, accepted or not."""
-    keys_by_status = json.loads(on("bootstrap", "salt-key", "--out=json", "--list=all").stdout)
-    return sorted(name for minions in keys_by_status.values() for name in minions)
-
-
 def is_away(name: str) -> None:
     """Check that the node has no Node, etcd member or key left.
 
@@ -75,7 +69,7 @@ def is_away(name: str) -> None:
     """
     assert name not in names(get("nodes"))
     assert name not in voters()
-    assert name not in keys()
+    assert name not in list_minion_keys()
     code, report, _ = runner("remove_node", name)
     assert (code, report["unchanged"], report["nodes"]) == (0, True, []), report
 
@@ -100,7 +94,7 @@ def test_removal_of_bootstrap_and_unknown_node_is_rejected() -> None:
     """The bootstrap node cannot be removed, even with ``force``; an unknown name is an error."""
     # An earlier test left these Pods; no controller would start them again elsewhere.
     kubectl("delete", "pods", "lives", "lookup", "--ignore-not-found", "--wait=false")
-    before = names(get("nodes")), keys()
+    before = names(get("nodes")), list_minion_keys()
     for name, options, code in (
         ("bootstrap", [], 5),
         ("bootstrap", ["force=True"], 5),
@@ -108,7 +102,7 @@ def test_removal_of_bootstrap_and_unknown_node_is_rejected() -> None:
     ):
         exit_code, result, _ = runner("remove_node", name, *options)
         assert exit_code == code, result
-    assert (names(get("nodes")), keys()) == before
+    assert (names(get("nodes")), list_minion_keys()) == before
 
 
 def test_force_is_rejected_for_reachable_host() -> None:
@@ -131,11 +125,11 @@ def test_removal_of_worker_with_volumes_is_rejected_and_names_them() -> None:
             kubectl(
                 "create", "--filename=-", stdin=json.dumps(manifests.operator_volume(name, node))
             )
-        before = names(get("nodes")), keys()
+        before = names(get("nodes")), list_minion_keys()
         code, result, _ = runner("remove_node", "worker-1")
         assert code == 5, result
         assert "the Volumes logs, metrics on its disks" in result["error"]["text"]
-        assert (names(get("nodes")), keys()) == before
+        assert (names(get("nodes")), list_minion_keys()) == before
         code, plan_with_volumes, _ = runner(
             "remove_node", "worker-1", "volumes=True", "dry_run=True"
         )
@@ -406,7 +400,7 @@ def given_up(name: str) -> None:
     ), notes
     assert name not in voters()
     assert name not in names(get("nodes"))
-    assert name not in keys()
+    assert name not in list_minion_keys()
 
 
 @pytest.mark.full
