@@ -196,7 +196,7 @@ salt-3008-installed: $(VENV)/.done
 bench: $(VENV)/.done lab-build ## Run the benchmarks and check their limits; select some with PARTS=api (root)
 	$(BIN)/python -m bench $(PARTS)
 
-chaos: $(VENV)/.done lab-build ## Inject faults into expansions; takes hours and can be resumed (root)
+chaos: $(VENV)/.done lab-build ## Inject faults into expansions and replacements; takes hours and can be resumed (root)
 	./tests/machine --chaos
 	$(BIN)/python -m tests.chaos $(if $(SEED),--seed $(SEED)) $(if $(RUNS),--runs $(RUNS)) $(MORE) $(RUN)
 

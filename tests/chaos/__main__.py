@@ -23,8 +23,8 @@ from tests.chaos.results import GOOD, Results, all_good, chains, remaining, summ
 FIRST_SEED, RANDOM_RUNS, SHORT_RUNS = 1, 30, 2
 # The maximum number of boundaries in one run. They are spaced far apart, because the kubelet
 # doubles its back-off after each crash of a container: from ten seconds to five minutes for the
-# sixth crash.
-CHAIN, CHAINS = 6, {schedule.MASTER_KILLED: 4}
+# sixth crash. Killing the runner crashes no container.
+CHAIN, CHAINS = 6, {schedule.MASTER_KILLED: 4, schedule.RUNNER_KILLED: 9}
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -92,6 +92,12 @@ def parser() -> argparse.ArgumentParser:
         "--kind", action="append", help="runs of this fault only; can be repeated"
     )
     argument_parser.add_argument(
+        "--replacement",
+        action="append",
+        choices=[replacement.name for replacement in schedule.REPLACEMENTS],
+        help="runs of this replacement only; can be repeated",
+    )
+    argument_parser.add_argument(
         "--again", action="store_true", help="also runs that are known to be good"
     )
     argument_parser.add_argument(
@@ -116,7 +122,9 @@ def chosen(options: argparse.Namespace) -> list[Case]:
         cases = list(schedule.named(options.run, tree))
     else:
         only_random = options.seed is not None or options.runs is not None
-        boundary_cases = schedule.short(tree) if options.short else schedule.enumerated(tree)
+        boundary_cases = (
+            schedule.short(tree) if options.short else schedule.list_boundary_cases(tree)
+        )
         if only_random:
             boundary_cases = []
         count = SHORT_RUNS if options.short else RANDOM_RUNS
@@ -127,6 +135,12 @@ def chosen(options: argparse.Namespace) -> list[Case]:
         cases = boundary_cases + schedule.drawn(
             FIRST_SEED if options.seed is None else options.seed, count
         )
+    if options.replacement:
+        cases = [
+            case
+            for case in cases
+            if case.replacement and case.replacement.name in options.replacement
+        ]
     return [case for case in cases if not options.kind or case.kind in options.kind]
 
 

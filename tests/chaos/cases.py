@@ -73,6 +73,44 @@ USUAL_S = 60.0
 
 
 @dataclass(frozen=True)
+class Replacement:
+    """A ``replace_node`` that replaces the last node of a base with ``new`` on the host ``host``."""
+
+    name: str
+    base: int
+    new: str
+    host: str
+
+    @property
+    def old(self) -> str:
+        """The name of the old node, and of its host."""
+        return BASES[self.base][-1]
+
+    @property
+    def is_reinstalled(self) -> bool:
+        """Whether the old host's disk is erased before the run, which leaves a dead member."""
+        return self.host == self.old
+
+    @property
+    def adds_first(self) -> bool:
+        return self.new != self.old
+
+    @property
+    def command(self) -> tuple[str, ...]:
+        new = [f"new={self.new}"] if self.adds_first else []
+        force = ["force=True"] if self.is_reinstalled else []
+        return ("replace_node", self.old, *new, *force)
+
+
+REPLACEMENTS = (
+    Replacement("same-name", base=2, new="cp-1", host="cp-2"),
+    Replacement("new-name", base=2, new="cp-2", host="cp-2"),
+    # The old and the new node have the same name, address, machine ID and SSH host key.
+    Replacement("reinstalled", base=3, new="cp-2", host="cp-2"),
+)
+
+
+@dataclass(frozen=True)
 class Case:
     """One fault to inject: its kind, base cluster, trigger, target host and duration.
 
@@ -89,16 +127,22 @@ class Case:
     options: Mapping[str, Any] = field(default_factory=dict)
     # Whether the run also adds a worker. The runs at boundaries need only the control-plane node.
     worker: bool = True
+    replacement: Replacement | None = None
+
+    @property
+    def command(self) -> tuple[str, ...]:
+        """The runner function that gets the fault, and its arguments."""
+        return self.replacement.command if self.replacement else ("expand",)
 
     @property
     def members(self) -> tuple[str, ...]:
-        """The control-plane nodes of the base."""
-        return BASES[self.base]
+        """The control-plane nodes of the base that stay."""
+        return BASES[self.base][:-1] if self.replacement else BASES[self.base]
 
     @property
     def newcomer(self) -> str:
         """The control-plane node that the run adds."""
-        return NEWCOMER[self.base]
+        return self.replacement.new if self.replacement else NEWCOMER[self.base]
 
     @property
     def declared(self) -> tuple[str, ...]:
@@ -108,7 +152,16 @@ class Case:
     @property
     def hosts(self) -> tuple[str, ...]:
         """The hosts that the run starts. Starting unused hosts would waste time."""
+        if self.replacement:
+            return tuple(dict.fromkeys((*BASES[self.base], self.replacement.host)))
         return (BASES[1][0], *self.declared)
+
+    @property
+    def addresses(self) -> Mapping[str, str]:
+        """The address that each node has at the end."""
+        if self.replacement:
+            return ADDRESSES | {self.newcomer: ADDRESSES[self.replacement.host]}
+        return ADDRESSES
 
     @property
     def voters(self) -> tuple[str, ...]:
@@ -125,7 +178,7 @@ class Case:
         )
 
 
-def pillar(nodes: tuple[str, ...]) -> dict[str, Any]:
+def pillar(nodes: tuple[str, ...], addresses: Mapping[str, str] = ADDRESSES) -> dict[str, Any]:
     """Return the pillar that declares these nodes."""
     profiles = {name: "worker" if name == WORKER else "control-plane" for name in nodes}
     return {
@@ -144,7 +197,7 @@ def pillar(nodes: tuple[str, ...]) -> dict[str, Any]:
                 }
             },
             "nodes": {
-                name: {"profile": profile, "address": ADDRESSES[name]}
+                name: {"profile": profile, "address": addresses[name]}
                 for name, profile in profiles.items()
             },
         }
@@ -237,16 +290,61 @@ def enumerated(tree: str = "own") -> list[Case]:
     return cases
 
 
+def list_replacement_boundaries(replacement: Replacement, tree: str) -> dict[str, Trigger]:
+    """Return the boundaries of a replacement, in chronological order.
+
+    A command that is killed at one of them cannot have passed the next, so one run can take all.
+    """
+    old, new = replacement.old, replacement.new
+    removal = {
+        "cordoned": moments.step(old, "cordon", "done"),
+        "api-server": moments.step(old, "api_server", "started"),
+        "member-removed": moments.step(old, "member", "done"),
+        "wiping": moments.step(old, "retire", "started"),
+        "node-deleted": moments.step(old, "node", "done"),
+    }
+    if replacement.is_reinstalled:
+        # Without an old host to work on, the steps follow each other too quickly.
+        removal = {"member-removed": removal["member-removed"]}
+    deployment = ("prepared", "learner-added") if tree == "own" else ("learner-added", "promoted")
+    addition = {name: boundaries(new)[name] for name in ("registered", *deployment, "verify")}
+    return addition | removal if replacement.adds_first else removal | addition
+
+
+def list_replacement_cases(tree: str = "own") -> list[Case]:
+    """Return every boundary of every replacement, with a killed runner and a killed master."""
+    return [
+        Case(
+            f"{replacement.name}.{name}+{kind}",
+            kind,
+            replacement.base,
+            trigger,
+            worker=False,
+            replacement=replacement,
+        )
+        for replacement in REPLACEMENTS
+        for kind in (RUNNER_KILLED, MASTER_KILLED)
+        for name, trigger in list_replacement_boundaries(replacement, tree).items()
+    ]
+
+
 SHORT = (
     f"registered+{RUNNER_KILLED}",
     f"learner-added+{RUN_KILLED}",
     f"promoted+{NEWCOMER_CRASHED}",
+    f"same-name.member-removed+{RUNNER_KILLED}",
+    f"same-name.learner-added+{RUNNER_KILLED}",
 )
+
+
+def list_boundary_cases(tree: str = "own") -> list[Case]:
+    """Return the boundary cases of expansions and of replacements."""
+    return [*enumerated(tree), *list_replacement_cases(tree)]
 
 
 def short(tree: str = "own") -> list[Case]:
     """Return the few boundary cases that ``--short`` selects."""
-    return [case for case in enumerated(tree) if case.name in SHORT]
+    return [case for case in list_boundary_cases(tree) if case.name in SHORT]
 
 
 def drawn(first: int, count: int) -> list[Case]:
@@ -303,7 +401,7 @@ def _around_the_join(dice: random.Random, node: str, kind: str) -> Trigger:
 
 def named(names: list[str], tree: str = "own") -> Iterator[Case]:
     """Yield the cases with these names. Raise ``KeyError`` for an unknown name."""
-    cases_by_name = {case.name: case for case in enumerated(tree)}
+    cases_by_name = {case.name: case for case in list_boundary_cases(tree)}
     for name in names:
         number = name.removeprefix("seed-")
         yield (

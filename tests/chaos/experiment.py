@@ -3,7 +3,7 @@
 The steps are: restore the snapshot of the base, start the workload, expand, inject the fault,
 recover as an operator would, and check the invariants. A run with several cases injects their
 faults one after another into the same expansion. If a fault terminates that expansion, the next
-fault goes into a new one.
+fault goes into a new one. The cases of a replacement run ``replace_node`` in place of ``expand``.
 """
 
 from __future__ import annotations
@@ -14,12 +14,20 @@ import subprocess
 import sys
 import time
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Any
 
-from tests.chaos import faults, https, invariants, lab_hosts, lab_snapshots, linearizability
+from tests.chaos import (
+    faults,
+    https,
+    invariants,
+    lab_hosts,
+    lab_snapshots,
+    linearizability,
+    replacements,
+)
 from tests.chaos.cases import ADDRESSES, Case, pillar
 from tests.chaos.diagnostics import keep
 from tests.chaos.event_log import Board
@@ -104,9 +112,13 @@ def _run(cases: Sequence[Case], scene: Scene, place: Place, result: dict[str, An
     case = scene.case
     faults.mend()
     lab_snapshots.begin(case.base, case.hosts)
-    lab_hosts.declare(pillar(case.declared))
+    if case.replacement and case.replacement.is_reinstalled:
+        lab_hosts.lab("reset", case.replacement.host)
+        _settled(scene)
+    lab_hosts.declare(pillar(case.declared, case.addresses))
+    _record_identity(scene)
     _copy_keys(place)
-    start_revision = int(_in_network(place, "revision", case.members[:1]))
+    start_revision = int(_in_network(place, "revision", _places(case.members[:1])))
     scene.note("begun")
     try:
         with _clients(scene, place, start_revision):
@@ -114,13 +126,18 @@ def _run(cases: Sequence[Case], scene: Scene, place: Place, result: dict[str, An
             while waiting:
                 _expanded(scene, waiting)
                 _settled(scene)
+                _record_identity(scene)
                 _check_for_stray_learner(scene, place)
                 if scene.main.process.code == 0:
                     break
             _finished(scene)
+            if case.replacement and scene.runners[-1].process.code == 0:
+                # Repeating a replacement that has succeeded must not remove the new node either.
+                _finished(scene)
     finally:
         faults.mend()
         result["attempts"] = [runner.outcome() for runner in scene.runners]
+        result["identities"] = scene.identities
         result["manual"] = int(not result["attempts"] or result["attempts"][-1]["code"] != 0)
     return _judged(scene, place, start_revision, result)
 
@@ -188,18 +205,33 @@ def _settled(scene: Scene) -> None:
     )
 
 
+def _record_identity(scene: Scene) -> None:
+    if scene.case.replacement:
+        scene.identities.append(replacements.read_identity(scene.case.replacement))
+
+
+def _check_replacement(scene: Scene) -> list[str]:
+    """Check that the old host was wiped, and that the new one never was."""
+    if not scene.case.replacement:
+        return []
+    return [
+        *invariants.identity_problems(scene.identities),
+        *replacements.check_old_host(scene.case.replacement),
+    ]
+
+
 def _check_for_stray_learner(scene: Scene, place: Place) -> None:
     """Record a problem if a run that reported a failed deployment on MetalK8s left a learner."""
     if tree() != "134" or scene.main.process.code != DEPLOYMENT_FAILED:
         return
-    members = json.loads(_in_network(place, "members", scene.case.members[:1]))
+    members = json.loads(_in_network(place, "members", _places(scene.case.members[:1])))
     scene.note(f"members after the failed deployment: {members}")
     if set(members.values()) != {"voter"}:
         scene.problems.append(f"a failed deployment left a learner: {members}")
 
 
 def _finished(scene: Scene) -> None:
-    """Run the same ``expand`` again until it succeeds, at most three times."""
+    """Run the same command again until it succeeds, at most three times."""
     for number in range(ATTEMPTS):
         runner = scene.expand("wait_s=90")
         if not runner.wait(RUNNER_S):
@@ -207,6 +239,7 @@ def _finished(scene: Scene) -> None:
             runner.kill(jobs=True)
             runner.wait(30)
         scene.note(f"expand {runner.number} ended with {runner.process.code}")
+        _record_identity(scene)
         if runner.process.code == 0 or number == ATTEMPTS - 1:
             return
         time.sleep(BETWEEN_S)
@@ -215,7 +248,12 @@ def _finished(scene: Scene) -> None:
 @contextmanager
 def _clients(scene: Scene, place: Place, start: int) -> Iterator[None]:
     """Run writers and watchers for all current and future members during the ``with`` block."""
-    voters = _places(scene.case.voters)
+    voters = _places(scene.case.voters, scene.case.addresses)
+    servers = list(voters)
+    replacement = scene.case.replacement
+    if replacement and not replacement.is_reinstalled:
+        # The writes that the departing API server acknowledges must survive too.
+        servers.append(f"old={ADDRESSES[replacement.old]}")
     running: list[Process] = []
     try:
         key_options = ["--keys", str(place.keys)]
@@ -237,7 +275,7 @@ def _clients(scene: Scene, place: Place, start: int) -> Iterator[None]:
                 *key_options,
                 "--log",
                 str(scene.evidence / "operations.jsonl"),
-                *voters,
+                *servers,
             )
         )
         yield
@@ -256,7 +294,9 @@ def _judged(scene: Scene, place: Place, start: int, result: dict[str, Any]) -> l
         (record["member"], linearizability.event(record))
         for record in _lines(scene.evidence / "seen.jsonl")
     ]
-    output = _in_network(place, "collect", case.voters, "--start", str(start))
+    output = _in_network(
+        place, "collect", _places(case.voters, case.addresses), "--start", str(start)
+    )
     (scene.evidence / "members.json").write_text(output)
     etcd_data = json.loads(output)
     result |= _figures(operations)
@@ -267,6 +307,7 @@ def _judged(scene: Scene, place: Place, start: int, result: dict[str, Any]) -> l
         ),
         *invariants.etcd_problems(etcd_data, case.voters),
         *_looked(case),
+        *_check_replacement(scene),
         *([] if result["writes"] else ["no write was ever acknowledged"]),
     ]
 
@@ -287,11 +328,11 @@ def _looked(case: Case) -> list[str]:
     return problems
 
 
-def _places(names: tuple[str, ...]) -> list[str]:
-    return [f"{name}={ADDRESSES[name]}" for name in names]
+def _places(names: tuple[str, ...], addresses: Mapping[str, str] = ADDRESSES) -> list[str]:
+    return [f"{name}={addresses[name]}" for name in names]
 
 
-def _in_network(place: Place, what: str, names: tuple[str, ...], *more: str) -> str:
+def _in_network(place: Place, what: str, members: list[str], *more: str) -> str:
     """Return the output of ``tests.chaos.etcd_state``; raise ``ChaosError`` if it fails."""
     argv = [
         sys.executable,
@@ -301,7 +342,7 @@ def _in_network(place: Place, what: str, names: tuple[str, ...], *more: str) -> 
         "--keys",
         str(place.keys),
         *more,
-        *_places(names),
+        *members,
     ]
     process = subprocess.run(
         lab_hosts.inside(argv),

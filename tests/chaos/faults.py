@@ -42,6 +42,8 @@ class Scene:
     problems: list[str] = field(default_factory=list)
     # The cases whose fault was injected.
     came: list[Case] = field(default_factory=list)
+    # In a replacement: what identifies the new node, at the start and after each command.
+    identities: list[dict[str, str]] = field(default_factory=list)
     since: float = field(default_factory=time.monotonic)
 
     @property
@@ -50,10 +52,15 @@ class Scene:
         return [runner for runner in self.runners if runner.source == RUNNER][-1]
 
     def expand(self, *arguments: str, source: str = "") -> Runner:
-        """Start another expansion."""
+        """Start the case's command once more."""
         number = len(self.runners) + 1
         runner = Runner(
-            self.board, self.evidence, number, source or f"{RUNNER}{number}", *arguments
+            self.board,
+            self.evidence,
+            number,
+            source or f"{RUNNER}{number}",
+            *self.case.command,
+            *arguments,
         )
         self.runners.append(runner)
         return runner

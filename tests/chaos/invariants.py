@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Mapping, Sequence
+from itertools import dropwhile
 from typing import Any
 
 from tests.chaos import linearizability
@@ -94,6 +95,22 @@ def key_problems(keys: Found, declared: Sequence[str]) -> list[str]:
     for kind in ("minions_pre", "minions_rejected", "minions_denied"):
         if keys.get(kind):
             problems.append(f"{kind}: {keys[kind]}")
+    return problems
+
+
+def identity_problems(identities: Sequence[Mapping[str, str]]) -> list[str]:
+    """Check that each part of a replacement's identity was created, and then never changed.
+
+    The first identity is from before the replacement, so its values are the old node's, or empty.
+    """
+    problems = []
+    for part, old_value in identities[0].items():
+        values = [identity[part] for identity in identities]
+        new_values = set(dropwhile({old_value, ""}.__contains__, values))
+        if not new_values:
+            problems.append(f"the replacement has no {part} of its own: {values}")
+        elif len(new_values) > 1:
+            problems.append(f"WIPED: the replacement lost its {part}: {values}")
     return problems
 
 

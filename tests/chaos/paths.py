@@ -16,7 +16,7 @@ REPOSITORY = Path(__file__).resolve().parents[2]
 # evaluate it are unchanged. It does not depend on the other modules: a new fault leaves the
 # existing faults as they are, and a result contains its case for comparison.
 MADE_OF = ("salt", "lab", "packaging/bundle")
-JUDGES = ("invariants", "linearizability", "etcd_state", "workload")
+JUDGES = ("invariants", "linearizability", "etcd_state", "workload", "replacements")
 PROVEN = (*MADE_OF, *(f"tests/chaos/{name}.py" for name in JUDGES))
 
 

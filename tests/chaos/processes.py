@@ -101,13 +101,13 @@ def _read(pipe: Any, heard: Callable[[str], None]) -> None:
 
 
 class Runner:
-    """An ``expand`` command, started on the master as an operator would start it.
+    """An ``expand`` or ``replace_node``, started on the master as an operator would start it.
 
     Its progress lines go to the event log, labeled with ``source``.
     """
 
     def __init__(
-        self, board: Board, evidence: Path, number: int, source: str, *arguments: str
+        self, board: Board, evidence: Path, number: int, source: str, function: str, *arguments: str
     ) -> None:
         self.number, self.source, self.arguments = number, source, arguments
         # No mark may be a prefix of another mark.
@@ -117,7 +117,7 @@ class Runner:
         self._err: list[str] = []
         self._board = board
         self._evidence = evidence
-        command = ["salt-run", "--out=json", "metalk8s_expand.expand", *arguments]
+        command = ["salt-run", "--out=json", f"metalk8s_expand.{function}", *arguments]
         wrapped_command = [*SESSION, "sh", "-c", START, "sh", self.mark, "env", TRACE, *command]
         self.process = Process(
             lab_hosts.argv(lab_hosts.BOOTSTRAP, wrapped_command), self._out.append, self._told

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from tests.chaos.cases import Case
+from tests.chaos.cases import Case, Replacement
 
 GOOD, BAD, MISSED = "good", "bad", "missed"
 Result = Mapping[str, Any]
@@ -76,14 +76,14 @@ def chains(
         name for name, result in made(cases, known).items() if result["outcome"] != GOOD
     }
     single_runs: list[list[Case]] = []
-    cases_by_kind: dict[str, list[Case]] = {}
+    groups: dict[tuple[str, Replacement | None], list[Case]] = {}
     for case in cases:
         if case.seed is not None or case.name in failed_names:
             single_runs.append([case])
         else:
-            cases_by_kind.setdefault(case.kind, []).append(case)
+            groups.setdefault((case.kind, case.replacement), []).append(case)
     return [
-        *(chain for kind, group in cases_by_kind.items() for chain in _spread(group, length(kind))),
+        *(chain for (kind, _), group in groups.items() for chain in _spread(group, length(kind))),
         *single_runs,
     ]
 
@@ -132,16 +132,16 @@ def all_good(cases: Sequence[Case], known: Mapping[str, Result]) -> bool:
 
 def _row(case: Case, result: Result | None) -> str:
     if result is None:
-        return f"{case.name:<34} {case.kind:<18} {'-':<7}"
+        return f"{case.name:<40} {case.kind:<18} {'-':<7}"
     if "within" in result:
         return (
-            f"{case.name:<34} {case.kind:<18} {result['outcome']:<7} in the run of"
+            f"{case.name:<40} {case.kind:<18} {result['outcome']:<7} in the run of"
             f" {result['within']}"
         )
     pause, took = float(result.get("pause", 0)), float(result.get("took", 0))
     codes = ",".join(str(attempt.get("code")) for attempt in result.get("attempts", ()))
     text = (
-        f"{case.name:<34} {case.kind:<18} {result['outcome']:<7} {took:>6.0f} s  pause"
+        f"{case.name:<40} {case.kind:<18} {result['outcome']:<7} {took:>6.0f} s  pause"
         f" {pause:>5.1f} s  exit codes {codes}"
     )
     first_problem = next(iter(result.get("problems", ())), "")

@@ -62,7 +62,7 @@ def chosen(*words: str) -> list[str]:
 
 
 def test_options_select_the_runs() -> None:
-    every = [case.name for case in schedule.enumerated()]
+    every = [case.name for case in schedule.list_boundary_cases()]
     seeds = [f"seed-{number}" for number in range(1, 31)]
     assert chosen() == every + seeds
     assert chosen("--boundaries") == every
