@@ -8,8 +8,12 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from metalk8s_expand.cluster.nodes.health import list_static_pod_manifests
+from metalk8s_expand.platform.clock import Clock, Wait, wait_until
 from metalk8s_expand.platform.errors import DeployError
-from metalk8s_expand.platform.remote.clear_etcd import DATA_DIRECTORY
+from metalk8s_expand.platform.kubernetes.client import Kube
+from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE
+from metalk8s_expand.platform.problems import Problem, to_problem
+from metalk8s_expand.platform.remote.clear_etcd import DATA_DIRECTORY, STOP_TIMEOUT_S
 from metalk8s_expand.platform.salt.minions import Minions
 from metalk8s_expand.platform.sanitize import sanitize
 
@@ -18,6 +22,17 @@ def remove_static_pods(minions: Minions, name: str, node_roles: Iterable[str]) -
     """Delete the manifests of these roles' static Pods, so that the kubelet stops them."""
     for path in list_static_pod_manifests(node_roles):
         _call(minions, name, "file.remove", path)
+
+
+def wait_for_etcd_to_stop(kube: Kube, name: str, clock: Clock) -> None:
+    """Wait for the mirror Pod to go, which the kubelet deletes once the container has stopped."""
+
+    def find_problems() -> list[Problem]:
+        pod = kube.pod(SYSTEM_NAMESPACE, f"etcd-{name}")
+        return [to_problem(f"Pod etcd-{name} still exists")] if pod else []
+
+    hint = "check that its kubelet is running, and run the same command again"
+    wait_until(Wait("its etcd to stop", STOP_TIMEOUT_S, node=name, hint=hint), find_problems, clock)
 
 
 def move_etcd_data_aside(minions: Minions, name: str, now: float) -> None:

@@ -18,6 +18,8 @@ VERIFY_DAEMON_SETS = "verify-daemon-sets"
 # The same check, once a restart of the controller managers has not helped.
 RECHECK_DAEMON_SETS = "recheck-daemon-sets"
 RESTART_COREDNS = "restart-coredns"
+# Due once a Node has lost a master label, from which add-ons may already have listed it.
+UNLIST_MASTER = "unlist-master"
 # A plan also lists this as deferred work if an earlier run has left a learner behind.
 CLEAN_UP_LEARNER = "promote-or-remove-learner"
 

@@ -36,6 +36,7 @@ class StandaloneInstaller(Installer):
         run.lock.check()
         with run.keep_alive():
             role_files.remove_static_pods(minions, node.name, [roles.ETCD])
+            role_files.wait_for_etcd_to_stop(run.cluster.kube, node.name, run.clock)
             role_files.move_etcd_data_aside(minions, node.name, run.clock.now())
 
 

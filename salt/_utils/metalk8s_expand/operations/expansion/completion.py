@@ -11,6 +11,7 @@ from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.deployments.interface.traits import (
     RECHECK_DAEMON_SETS,
     RESTART_COREDNS,
+    UNLIST_MASTER,
     VERIFY_DAEMON_SETS,
 )
 from metalk8s_expand.operations.expansion.deferred.work import find_deferred_work
@@ -58,9 +59,8 @@ def finish_run(
 
     with expansion.require("the DaemonSet check or the CoreDNS restart"):
         do_deferred_work(expansion, plan)
-    if expansion.has_withdrawn_master:
-        with expansion.require("the update of the lists of masters"):
-            update_node_lists(expansion, [], plan_list_updates(run.cluster, expansion.settings, {}))
+    with expansion.require("the update of the lists of masters"):
+        _unlist_masters(expansion)
     with expansion.phases.measure(PhaseName.PROXIES):
         outdated = plan.deferred_work.get(UPDATE_PROXIES, ())
         proxy_update.update_proxies(expansion, plan.api_proxies, outdated)
@@ -154,6 +154,18 @@ def do_deferred_work(expansion: Expansion, plan: Plan) -> None:
     with expansion.require("the restart of CoreDNS"):
         work.restart_dns(list_nodes(RESTART_COREDNS))
     work.forget_deleted_nodes()
+
+
+def _unlist_masters(expansion: Expansion) -> None:
+    """Take the nodes whose master role was taken back out of the add-ons' lists."""
+    run = expansion.run
+    names = [name for name, kinds in run.journal.record.deferred.items() if UNLIST_MASTER in kinds]
+    if not names:
+        return
+    problem_count = len(expansion.problems)
+    update_node_lists(expansion, [], plan_list_updates(run.cluster, expansion.settings, {}))
+    if len(expansion.problems) == problem_count:
+        run.journal.clear_deferred_work(UNLIST_MASTER, names)
 
 
 def find_follow_up(expansion: Expansion, plan: Plan) -> list[FollowUpData]:

@@ -64,8 +64,6 @@ class Expansion(Operation):
     pod_test_results: dict[str, DeployError | None] = field(default_factory=dict)
     # The nodes that failed the Pod test in an earlier run.
     earlier_pod_test_failures: set[str] = field(default_factory=set)
-    # Whether a Node has lost a master label, from which add-ons may already have listed it.
-    has_withdrawn_master: bool = False
 
     @classmethod
     def create(cls, run: RunContext, settings: Settings, options: ExpandOptions) -> Expansion:

@@ -36,6 +36,11 @@ class RoleChange:
     # Whether the node needed a deployment before any role was added.
     needed_repair: bool = False
 
+    @property
+    def new_roles(self) -> tuple[str, ...]:
+        """The roles that a deployment of the node would add or finish. It then needs no drain."""
+        return self.added or self.verified
+
 
 @dataclass(frozen=True)
 class NodeDiagnosis:

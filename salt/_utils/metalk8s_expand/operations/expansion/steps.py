@@ -121,6 +121,7 @@ def deploy_node(expansion: Expansion, node: NodeSpec) -> Task[None]:
         yield from _prepare_etcd_member(expansion, node, adjustments.etcd_join)
     if node_plan.role_change.added:
         label_node(expansion, node)
+    if node_plan.role_change.new_roles:
         options.update(node_plan.traits.no_drain_options)
     if expansion.options.probe is not False:
         yield from pod_verification.mark_pending(expansion, node.name)

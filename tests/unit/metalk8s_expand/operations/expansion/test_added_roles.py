@@ -14,7 +14,7 @@ from metalk8s_expand.platform.errors import QuorumError
 from metalk8s_expand.platform.problems import to_problem
 from metalk8s_expand.platform.salt.states import orchestrations
 from metalk8s_expand.runs.reports import current_notes
-from tests.fakes.metalk8s_cluster import Host, read_deployment
+from tests.fakes.metalk8s_cluster import SYSTEM_PODS, Host, read_deployment
 from tests.fakes.orchestrations import SUCCESS
 
 pytestmark = pytest.mark.slow
@@ -179,7 +179,7 @@ def test_failure_restores_the_worker(cluster, added, behavior):
 
 
 def test_failure_restores_the_taints_that_the_new_profile_lacks(cluster):
-    cluster.add("cp-1")
+    cluster.add("cp-1", "cp-2")
     declare(cluster, "master", "etcd", "infra", name="cp-1", taints=["infra"], fails_early="x")
 
     assert add_roles(cluster, "cp-1")["retcode"] == 8
@@ -210,6 +210,7 @@ def test_served_roles_stay_after_a_failure(cluster, behavior, kept):
 def test_failure_keeps_the_cordon_of_an_operator(cluster):
     cluster.node("w-1")["spec"]["unschedulable"] = True
     declare(cluster, "node", "infra", fails_in_highstate="x")
+    assert "cordon-removed" in list_codes(cluster.plan("w-1", redeploy=True))
 
     assert add_roles(cluster)["retcode"] == 8
 
@@ -314,7 +315,6 @@ def test_ingress_forgets_a_master_that_fails_its_verification(cluster, patches):
     collection, _, name = references.INGRESS_SERVICE.rpartition("/")
     cluster.kube.put(collection, {"metadata": {"name": name}, "spec": {"externalIPs": addresses}})
     jobs = patches.enter_context(mock.patch.object(orchestrations, "Orchestrations")).return_value
-    jobs.start.side_effect = lambda *arguments: addresses.pop()
     jobs.result.return_value = SUCCESS
     declare(cluster, "node", "master")
 
@@ -323,5 +323,45 @@ def test_ingress_forgets_a_master_that_fails_its_verification(cluster, patches):
     ):
         assert add_roles(cluster)["retcode"] == 8
 
+    # The first update had no effect.
+    jobs.start.side_effect = lambda *arguments: addresses.pop()
+    declare(cluster, "node")
+    assert cluster.plan()["pending_work"] == {"unlist-master": ["w-1"]}
+    assert cluster.expand()["retcode"] == 0
     assert addresses == cluster.proxies["w-1"] == ["192.0.2.1"]
     assert_plain_worker(cluster)
+
+
+def test_voter_that_the_quorum_needs_takes_on_no_role(cluster):
+    cluster.add("cp-1")
+    declare(cluster, "master", "etcd", "infra", name="cp-1")
+
+    assert cluster.plan("cp-1", redeploy=True)["refusal"]["code"] == "voter-restart-unsafe"
+
+
+def test_other_plans_warn_about_unfinished_roles(cluster):
+    declare(cluster, "node", "master")
+    kill_when(cluster, lambda: cluster.jobs)
+
+    assert "roles-unfinished" in list_codes(cluster.plan("w-2"))
+
+
+def test_resuming_does_not_drain_a_node_that_has_become_unhealthy(cluster):
+    declare(cluster, *CONTROL_PLANE)
+    kill_when(cluster, lambda: cluster.nodes_with("proxy restarted"))
+    del cluster.kube.objects[SYSTEM_PODS]["kube-scheduler-w-1"]
+
+    assert add_roles(cluster)["retcode"] == 0
+
+    assert [job.drains for job in cluster.jobs.values()] == [False, False]
+
+
+def test_host_is_cleaned_while_another_member_is_down(cluster):
+    cluster.add("cp-1", "cp-2")
+    down = replace(cluster.member("cp-2"), healthy=None, error="no response")
+    cluster.on_tick = lambda: cluster.jobs and cluster.etcd.put(down)
+    declare(cluster, *CONTROL_PLANE, etcd_starts=False)
+
+    assert add_roles(cluster)["retcode"] == 8
+
+    assert (read_roles(cluster), cluster.nodes_with("etcd cleared")) == (("node",), ["w-1"])

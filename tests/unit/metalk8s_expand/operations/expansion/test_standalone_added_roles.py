@@ -132,3 +132,13 @@ def test_files_of_an_unfinished_rollback_do_not_block_the_next_attempt(site):
     site.facts["w-1"]["leftovers"] = [ETCD_POD, ETCD_DATA]
 
     assert (read_roles(site), list_failed_checks(site)) == (("node",), [])
+
+
+def test_data_stays_while_etcd_is_running(site):
+    site.kube.put_static_pods("w-1", "etcd")
+    site.jobs.returns["w-1"] = FAILURE
+
+    assert site.runner.expand("w-1", redeploy=True)["retcode"] == 8
+
+    assert read_roles(site) == ("node",)
+    assert "file.rename" not in [function for _, function, _ in site.cluster.salt.asked]

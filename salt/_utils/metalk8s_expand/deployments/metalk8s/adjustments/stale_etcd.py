@@ -49,7 +49,7 @@ def may_have_leftovers(leftovers: Sequence[str] | None) -> bool:
 def clear(run: RunContext, settings: Settings, node: NodeSpec) -> None:
     """Stop the host's etcd and move its data aside over SSH, unless the node has an etcd member.
 
-    Raises QuorumError if a new member could not safely be added afterwards, DeployError if the host
+    Raises QuorumError if the member list cannot be trusted, DeployError if the host
     cannot be cleared, and UnreachableError if it cannot be reached.
     """
     etcd = run.cluster.connect_etcd()
@@ -57,8 +57,10 @@ def clear(run: RunContext, settings: Settings, node: NodeSpec) -> None:
     members = etcd.members() if etcd else []
     if find_by_peer_url(members, peer_url) is not None:
         return
-    if problems := quorum.find_add_problems(members, node.name, peer_url):
-        raise QuorumError("etcd cannot accept a new member", problems=problems, hint=GUARD_HINT)
+    if problems := quorum.find_steady_state_problems(members):
+        raise QuorumError(
+            "etcd cannot confirm that the node has no member", problems=problems, hint=GUARD_HINT
+        )
     [target] = roster.build_ssh_targets([node], roster.build_settings(run.cluster.opts, settings))
     run.lock.check()
     log.debug("node %s: clearing the etcd Pod and data of an earlier deployment", node.name)

@@ -17,6 +17,7 @@ from metalk8s_expand.deployments.interface.traits import (
     CLEAN_UP_LEARNER,
     RECHECK_DAEMON_SETS,
     RESTART_COREDNS,
+    UNLIST_MASTER,
     VERIFY_DAEMON_SETS,
 )
 from metalk8s_expand.operations.expansion.deferred import controller_manager, daemon_sets
@@ -57,7 +58,8 @@ def find_deferred_work(
     """Return the postponed work that can be done now, such as ``{"restart-coredns": ["node-1"]}``.
 
     As in the states that it replaces, a node's work is due only once the node is deployed and
-    uncordoned. The cleanup of an etcd learner that a run has left behind is always due.
+    uncordoned. The cleanup of an etcd learner that a run has left behind is always due, as is
+    that of a master whose role was taken back.
     ``finishing`` names nodes that a plan is about to put in service.
     """
     if record is None:
@@ -66,7 +68,7 @@ def find_deferred_work(
     if record.learners:
         nodes_by_kind[CLEAN_UP_LEARNER] = list(record.learners)
     for name, kinds in record.deferred.items():
-        if name in finishing or _is_in_service(kube.node(name)):
+        if name in finishing or UNLIST_MASTER in kinds or _is_in_service(kube.node(name)):
             for kind in kinds:
                 nodes_by_kind.setdefault(kind, []).append(name)
     return nodes_by_kind

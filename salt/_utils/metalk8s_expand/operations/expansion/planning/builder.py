@@ -102,6 +102,6 @@ def build_node_plan(
         traits=get_traits(node) if reason_to_deploy(declared_node) else Traits(),
         is_requested_redeploy=diagnosis.redeploy
         and not diagnosis.deploy_reason
-        and not role_change.added,
+        and not role_change.new_roles,
         role_change=role_change,
     )

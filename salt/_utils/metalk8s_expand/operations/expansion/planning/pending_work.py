@@ -7,8 +7,8 @@ from dataclasses import replace
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.nodes.manifest import STALE_PROXY_LABEL
-from metalk8s_expand.cluster.nodes.roles import MASTER
 from metalk8s_expand.deployments.cluster_wide import proxy_update
+from metalk8s_expand.deployments.interface.traits import UNLIST_MASTER
 from metalk8s_expand.operations.expansion.deferred.work import find_deferred_work
 from metalk8s_expand.operations.expansion.deploy import learners
 from metalk8s_expand.operations.expansion.installers import get_installer
@@ -16,10 +16,12 @@ from metalk8s_expand.operations.expansion.planning.plan import Plan
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.hints import (
     Hint,
+    build_command,
 )
 from metalk8s_expand.platform.kubernetes.metadata import get_name
 from metalk8s_expand.platform.problems import Problem, label_with_node
 from metalk8s_expand.runs.journal.reader import read_journal
+from metalk8s_expand.runs.journal.record import JournalRecord
 from metalk8s_expand.runs.plans import UPDATE_PROXIES
 from metalk8s_expand.runs.reports.current_notes import PROXY_RESTART_CODE
 from metalk8s_expand.runs.steps import StepName
@@ -43,12 +45,36 @@ def _add_recorded_work(cluster: ClusterContext, settings: Settings, plan: Plan) 
         for name, peer_url in record.learners.items()
         if not learners.is_declared(settings, name, peer_url)
     ]
+    warnings += _describe_unfinished_roles(cluster, record, plan)
+    work = find_deferred_work(cluster.kube, record, uncordoning - plan.deploying)
+    if reverted := {node.name for node in plan.nodes if node.reverts_master}:
+        work[UNLIST_MASTER] = sorted(reverted.union(work.get(UNLIST_MASTER, ())))
     return replace(
         plan,
-        deferred_work=find_deferred_work(cluster.kube, record, uncordoning - plan.deploying),
+        deferred_work=work,
         pending_checks=record.pending_checks,
         warnings=(*plan.warnings, *warnings),
     )
+
+
+def _describe_unfinished_roles(
+    cluster: ClusterContext, record: JournalRecord, plan: Plan
+) -> list[Problem]:
+    """Warn about half-added roles outside the plan, because deployments trust their labels."""
+    warnings = []
+    for name in sorted(record.role_additions.keys() - {node.name for node in plan.nodes}):
+        if record.role_additions[name].is_verified:
+            continue
+        if addition := record.get_role_addition(cluster.kube.node(name) or {}):
+            message = Hint(
+                f"the addition of {', '.join(addition.roles)} is unfinished, so it may be labeled"
+                " with roles that it does not serve; finish it: ",
+                build_command("expand", name, redeploy=True),
+                "; or declare its previous roles, and run: ",
+                build_command("expand", name),
+            )
+            warnings.append(label_with_node("roles-unfinished", name, message))
+    return warnings
 
 
 def _add_outdated_proxies(cluster: ClusterContext, plan: Plan) -> Plan:
@@ -74,11 +100,7 @@ def _add_affected_proxies(cluster: ClusterContext, plan: Plan) -> Plan:
         if node_plan.node.is_master
         and (node_plan.has_step(StepName.DEPLOY) or node_plan.has_step(StepName.UNCORDON))
     ]
-    masters += [
-        node_plan
-        for node_plan in plan.only(changing).nodes
-        if MASTER in node_plan.role_change.reverted
-    ]
+    masters += [node_plan for node_plan in plan.nodes if node_plan.reverts_master]
     if masters:
         affected = plan.deploying.union(proxy_update.list_proxies(cluster))
     else:

@@ -115,10 +115,14 @@ class NodePlan:
         return self.node.is_master and (not self.is_deployed or MASTER in self.role_change.added)
 
     @property
+    def reverts_master(self) -> bool:
+        return self.has_step(StepName.REVERT_ROLES) and MASTER in self.role_change.reverted
+
+    @property
     def new_roles(self) -> Sequence[str]:
         """The roles that the node takes on in this run."""
-        if self.role_change.added:
-            return self.role_change.added
+        if self.role_change.new_roles:
+            return self.role_change.new_roles
         # The Node already has the labels if its first deployment failed.
         if self.has_step(StepName.DEPLOY) and not self.is_requested_redeploy:
             return self.node.roles

@@ -9,6 +9,7 @@ from metalk8s_expand.deployments.interface.traits import (
     CLEAN_UP_LEARNER,
     RECHECK_DAEMON_SETS,
     RESTART_COREDNS,
+    UNLIST_MASTER,
     VERIFY_DAEMON_SETS,
     AdjustmentsData,
     EtcdJoin,
@@ -24,6 +25,7 @@ DEFERRED_WORK_DESCRIPTIONS = {
     RECHECK_DAEMON_SETS: "verify the DaemonSet Pods again",
     UPDATE_PROXIES: "update the API proxy (on MetalK8s, this restarts it)",
     RESTART_COREDNS: "restart CoreDNS once",
+    UNLIST_MASTER: "take the node out of the add-ons' lists of masters",
 }
 
 

@@ -12,6 +12,7 @@ from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd import members as etcd_members
 from metalk8s_expand.cluster.etcd import quorum
 from metalk8s_expand.cluster.etcd.members import Member, find_by_peer_url
+from metalk8s_expand.cluster.nodes.roles import ETCD
 from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.operations.expansion.planning.plan import NodePlan
 from metalk8s_expand.platform.errors import QuorumError
@@ -85,7 +86,8 @@ def _may_restart_member(
     A deployment that only completes an earlier one writes the same Pod again, unless the membership
     has changed. That must be allowed, or no run could resume adding a second voter.
     """
-    if node_plan.is_requested_redeploy:
+    new_roles = node_plan.role_change.new_roles
+    if node_plan.is_requested_redeploy or (new_roles and ETCD not in new_roles):
         return True
     if not node_plan.traits.rewrites_etcd_peers:
         return False
@@ -94,15 +96,16 @@ def _may_restart_member(
         # With three voters, the operator can repair the third one first. With two, there is no such
         # option, and only the deployment can repair the kubelet that would report the Pod.
         return len(quorum.list_voters(members)) > 2
-    return initial_cluster != {member.name for member in members if member.name}
+    return initial_cluster != {
+        f"{member.name}={url}" for member in members if member.name for url in member.peer_urls[:1]
+    }
 
 
 def _read_initial_cluster(cluster: ClusterContext, name: str) -> set[str] | None:
-    """Return the member names in the flags of a node's etcd Pod, or None if they are unknown."""
+    """Return each NAME=URL in the flags of a node's etcd Pod, or None if they are unknown."""
     pod = cluster.kube.pod(SYSTEM_NAMESPACE, f"etcd-{name}") or {}
     for container in (pod.get("spec") or {}).get("containers") or ():
         for flag in container.get("command") or ():
             if flag.startswith(INITIAL_CLUSTER_FLAG):
-                entries = flag.removeprefix(INITIAL_CLUSTER_FLAG).split(",")
-                return {entry.partition("=")[0] for entry in entries}
+                return set(flag.removeprefix(INITIAL_CLUSTER_FLAG).split(","))
     return None

@@ -7,7 +7,7 @@ from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd.members import find_by_peer_url, format_peer_url
 from metalk8s_expand.cluster.hosts import unverified_hosts
 from metalk8s_expand.cluster.nodes import health, termination
-from metalk8s_expand.cluster.nodes.cordon import describe_external_cordon
+from metalk8s_expand.cluster.nodes.cordon import describe_external_cordon, is_cordoned_by_deployment
 from metalk8s_expand.operations.expansion.planning.plan import Plan, adds_etcd_member
 from metalk8s_expand.platform.console.names import format_names
 from metalk8s_expand.platform.hints import (
@@ -65,13 +65,14 @@ def _describe_even_member_count(
 def _describe_external_cordons(
     cluster: ClusterContext, settings: Settings, plan: Plan
 ) -> list[Problem]:
-    """Warn about declared nodes that were cordoned outside this tool and will stay cordoned.
+    """Warn about declared nodes that were cordoned outside this tool.
 
     Either an operator cordoned them on purpose, or a deployment that was started by other means
     failed halfway.
     """
     rejected_names = {node_plan.name for node_plan in plan.rejected}
     candidates = settings.nodes.keys() - plan.deploying - rejected_names
+    released = {node_plan.name for node_plan in plan.nodes if node_plan.traits.drains_node}
     warnings: list[Problem] = []
     for node_obj in cluster.kube.cordoned_nodes():
         if termination.is_terminating(node_obj):
@@ -79,6 +80,9 @@ def _describe_external_cordons(
         if get_name(node_obj) in candidates and describe_external_cordon(node_obj):
             for problem in health.find_cordon_problems(node_obj):
                 warnings.append(problem.extend("; expand leaves it cordoned"))
+        if get_name(node_obj) in released and not is_cordoned_by_deployment(node_obj):
+            message = f"its deployment removes the cordon by {describe_external_cordon(node_obj)}"
+            warnings.append(label_with_node("cordon-removed", get_name(node_obj), message))
     return warnings
 
 
@@ -107,7 +111,7 @@ def _describe_disruptions(plan: Plan) -> list[Problem]:
     new_masters = []
     for node_plan in plan.nodes:
         traits = node_plan.traits
-        if traits.drains_node and node_plan.is_deployed and not node_plan.role_change.added:
+        if traits.drains_node and node_plan.is_deployed and not node_plan.role_change.new_roles:
             drained.append(node_plan.name)
         if traits.restarts_proxies and node_plan.is_new_master:
             new_masters.append(node_plan.name)

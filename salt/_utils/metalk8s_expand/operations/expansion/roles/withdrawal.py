@@ -15,6 +15,7 @@ from metalk8s_expand.cluster.etcd.members import format_peer_url
 from metalk8s_expand.cluster.nodes import health, manifest, role_files, roles
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.health import verification
+from metalk8s_expand.deployments.interface.traits import UNLIST_MASTER
 from metalk8s_expand.operations.expansion.deploy.learners import Learner
 from metalk8s_expand.operations.expansion.installers import get_installer
 from metalk8s_expand.operations.expansion.operation import RETRY_HINT, Expansion
@@ -97,8 +98,9 @@ def withdraw_roles(
     yield from retry(
         wait, partial(_restore_node, run, node, node_obj, withdrawn, remaining), run.clock
     )
-    expansion.has_withdrawn_master |= roles.MASTER in withdrawn
-    run.journal.work_deferred(node.name, ())
+    was_due = UNLIST_MASTER in run.journal.record.deferred.get(node.name, ())
+    is_due = was_due or roles.MASTER in withdrawn
+    run.journal.work_deferred(node.name, [UNLIST_MASTER] if is_due else [])
     if withdrawn:
         notes.append(f"its labels and taints for {', '.join(withdrawn)} were taken back")
     if served:
