@@ -8,6 +8,7 @@ from dataclasses import replace
 import mock
 import pytest
 
+from metalk8s_expand.cluster.etcd.members import format_peer_url
 from metalk8s_expand.deployments.metalk8s import releases
 from metalk8s_expand.deployments.metalk8s.adjustments import inspection as adjustments_inspection
 from metalk8s_expand.deployments.metalk8s.adjustments import stale_etcd
@@ -101,6 +102,15 @@ def test_failed_deployment_leaves_no_learner(metalk8s, behavior):
     assert list_changes(metalk8s) == ["add", "remove"]
     assert len(metalk8s.jobs) == 1
     assert any("learner" in change for change in report["nodes"][0]["undone"])
+
+
+def test_learner_that_replaces_an_unrecorded_one_is_promoted(metalk8s):
+    metalk8s.declare("cp-1")
+    metalk8s.etcd.add_learner(format_peer_url(metalk8s.pillar["nodes"]["cp-1"]["address"]))
+
+    assert metalk8s.expand()["retcode"] == 0
+
+    assert list_changes(metalk8s) == ["add", "remove", "add", "promote"]
 
 
 def test_learner_that_never_catches_up_is_removed(metalk8s):

@@ -119,6 +119,9 @@ class Learner:
             )
         run.journal.record_learner(self._name, self._peer_url)
         yield from poll(self._build_add_wait(), self._try_to_add, run.clock)
+        # An earlier learner at this URL may just have been removed.
+        self._is_removed = False
+        self._reasons = ()
         run.progress(self._name, PROGRESS_LABEL, "added as a learner")
 
     def promote_if_ready(self) -> None:
