@@ -44,7 +44,10 @@ def find_nodes(
             scalars.node_name(name)
         except scalars.InvalidValueError:
             continue
-        node_obj = existing.get(name) or load_manifest(cluster.opts, name)
+        node_obj = existing.get(name)
+        # A kubelet that registers its Node again gives it no SSH annotations.
+        if ssh_annotations.HOST not in get_annotations(node_obj or {}):
+            node_obj = load_manifest(cluster.opts, name) or node_obj
         if node_obj and roles.BOOTSTRAP not in roles.parse_roles(get_labels(node_obj)):
             found[name] = _describe_node(node_obj, declared)
     return found

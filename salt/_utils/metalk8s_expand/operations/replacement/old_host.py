@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
+from urllib.parse import urlsplit
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
@@ -14,6 +15,7 @@ from metalk8s_expand.operations.removal import host_reset
 from metalk8s_expand.operations.replacement.rules import Observation
 from metalk8s_expand.platform.errors import SettingsError
 from metalk8s_expand.platform.parsing import scalars
+from metalk8s_expand.platform.parsing.addresses import parse_address
 
 PUBLIC_HOST_KEYS = (
     "/etc/ssh/ssh_host_ed25519_key.pub",
@@ -31,8 +33,10 @@ def find_contact(
     if not observed.keeps_name and observed.name in settings.nodes:
         return settings.nodes[observed.name]
     if observed.keeps_name and observed.node is None:
-        return new
-    old = _read_recorded_contact(cluster, settings, observed.name)
+        # A saved manifest of this name may describe either host.
+        old = _locate_member(observed)
+    else:
+        old = _read_recorded_contact(cluster, settings, observed.name)
     if old is None:
         return None
     has_same_endpoint = (old.ssh.host, old.ssh.port) == (new.ssh.host, new.ssh.port)
@@ -43,6 +47,20 @@ def find_contact(
         # ``register`` has already written the new host into the old Node's annotations.
         old = replace(old, ssh=replace(old.ssh, host=old.address))
     return _add_host_key(cluster, settings, old)
+
+
+def _locate_member(observed: Observation) -> NodeSpec | None:
+    """Return the new node's settings at the old etcd member's address, if there is a member."""
+    new, member = observed.new, observed.member
+    if member is None or not member.peer_urls:
+        return None
+    address = parse_address(urlsplit(member.peer_urls[0]).hostname or "")
+    if address is None:
+        return None
+    if str(address) == new.address:
+        return new
+    ssh = replace(new.ssh, host=str(address), host_key=None)
+    return replace(new, address=str(address), ssh=ssh)
 
 
 def _read_recorded_contact(

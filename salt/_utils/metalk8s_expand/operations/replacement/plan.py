@@ -120,7 +120,7 @@ class ReplacementPlan:
     def old_node(self) -> OldNodeData | None:
         if self.order is Order.ADD_ONLY:
             return None
-        node, member = self.observed.node, self.observed.member
+        node, member = self.observed.node, self.removal.nodes[0].inventory.member
         return {
             "uid": get_uid(node) if node else None,
             "member": f"{member.id:x}" if member else None,
@@ -192,7 +192,11 @@ class ReplacementPlan:
         }
 
     def as_dict(self) -> ReplacementPlanData:
-        next_command = None if self.expansion["refusal"] else self.removal.next_command
+        next_command = self.removal.next_command
+        # An error that no argument overrides has another hint.
+        hint = self.rejection.hint if self.rejection else None
+        if hint is None or next_command not in hint.commands:
+            next_command = None
         return {
             **self.summarize(),
             "removal": self.removal.as_dict(),

@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.cluster.nodes.health import is_deployed
 from metalk8s_expand.cluster.nodes.manifest import NOTHING_OWNED
 from metalk8s_expand.cluster.nodes.node_addresses import collect_node_addresses
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
@@ -20,6 +21,7 @@ from metalk8s_expand.operations.expansion.request import build_single_node_reque
 from metalk8s_expand.operations.registration import node_registration
 from metalk8s_expand.operations.removal import host_reset
 from metalk8s_expand.operations.removal.planning import discovery
+from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
 from metalk8s_expand.operations.removal.request import RemovalRequest, Replacement
 from metalk8s_expand.operations.removal.workflow import preview_removal
 from metalk8s_expand.operations.replacement import old_host
@@ -29,6 +31,7 @@ from metalk8s_expand.operations.replacement.request import ReplacementRequest
 from metalk8s_expand.operations.replacement.rules import Observation, Order, choose_order
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import (
+    ConflictError,
     ExpandError,
     PreflightError,
     SettingsError,
@@ -36,7 +39,13 @@ from metalk8s_expand.platform.errors import (
 )
 from metalk8s_expand.platform.hints import Hint, build_command, join_hints
 from metalk8s_expand.platform.kubernetes.metadata import get_name
-from metalk8s_expand.platform.problems import load_problems, serialize_details, serialize_texts
+from metalk8s_expand.platform.problems import (
+    load_problems,
+    serialize_details,
+    serialize_texts,
+    to_problem,
+)
+from metalk8s_expand.platform.salt.minions import find_unreachable_minions
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.journal.reader import read_journal
 from metalk8s_expand.runs.journal.record import REMOVAL_STARTED
@@ -79,7 +88,8 @@ class Planner:
         arriving = observed.new if order is Order.ADD_FIRST else None
         removal_request = build_removal_request(self.request, order, contact, arriving)
         removal = preview_removal(self.cluster, self.settings, removal_request, self.clock)
-        rejection = _merge_errors(expansion.error, removal.rejection)
+        removal_error = self._check_old_minion(removal.nodes[0].inventory) or removal.rejection
+        rejection = _merge_errors(expansion.error, removal_error)
         return ReplacementPlan(
             self.request,
             observed,
@@ -126,6 +136,23 @@ class Planner:
                 build_command("status"),
                 "; to only add the new node: ",
                 build_command("expand", self.request.new),
+            ),
+        )
+
+    def _check_old_minion(self, old: NodeInventory) -> ConflictError | None:
+        """Return an error if the old node is unreachable, and only its minion shows it alive."""
+        if old.is_host_confirmed or is_deployed(old.node or {}) or not old.key_directory:
+            return None
+        if find_unreachable_minions(self.cluster.minions(), [old.name]):
+            return None
+        return ConflictError(
+            "the old node is alive, but its host cannot be reached, so nothing was changed",
+            code="node-is-alive",
+            node=old.name,
+            problems=[to_problem("its minion responds, and no Node has its address")],
+            hint=(
+                "declare the old host under this name, and wipe it with remove_node first; or"
+                " switch the node's host off, and then use force=True"
             ),
         )
 

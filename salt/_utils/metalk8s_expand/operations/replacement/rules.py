@@ -104,7 +104,8 @@ def has_old_node(observed: Observation) -> bool:
     if not observed.is_installed(observed.name):
         return True
     # A fresh image may come with a minion of the right name, but it has never met a master.
-    if not report.master_key and observed.machine_id not in ("", report.machine_id):
+    is_same_machine = observed.keeps_address and observed.machine_id in ("", report.machine_id)
+    if not report.master_key and not is_same_machine:
         return True
     return observed.keeps_address and bool(observed.lost_roles)
 
@@ -114,6 +115,9 @@ def choose_order(observed: Observation, force: bool) -> tuple[Order, str]:
     if not has_old_node(observed):
         if observed.keeps_name and observed.is_installed(observed.name):
             return Order.ADD_ONLY, f"the declared host already is {observed.name}"
+        if observed.keeps_name and observed.new_host.report is None:
+            failure = observed.new_host.failure
+            return Order.ADD_ONLY, f"the node is healthy, but its host was not checked: {failure}"
         return Order.ADD_ONLY, "no old node is left"
     if reason := _find_reason_to_remove_first(observed, force):
         return Order.REMOVE_FIRST, reason

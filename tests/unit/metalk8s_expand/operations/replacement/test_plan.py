@@ -45,14 +45,6 @@ def test_old_host_is_found_after_its_annotation_was_overwritten(cluster):
     SAME_NAME.check(cluster, old_machine)
 
 
-def test_member_and_key_are_removed_after_the_node_was_deleted_by_hand(cluster):
-    scenario = SCENARIOS["dead master, new address"]
-    command = scenario.prepare(cluster)
-    del cluster.kube.nodes_by_name["cp-1"]
-    assert cluster.run(command)["replaced"] == "cp-1"
-    scenario.check(cluster, None)
-
-
 def test_old_name_that_is_still_declared_gets_a_note(cluster):
     cluster.declare("cp-9")
     report = cluster.replace("cp-1", new="cp-9")

@@ -1,6 +1,7 @@
 """Test what ``replace_node`` refuses, and what it leaves alone."""
 
 import base64
+import copy
 import shutil
 
 import mock
@@ -12,7 +13,7 @@ from tests.fakes.etcd_members import voter
 from tests.fakes.metalk8s_cluster import Host
 from tests.fakes.pods import pod
 from tests.fakes.replacement_cluster import SPARE_ADDRESS
-from tests.unit.metalk8s_expand.operations.replacement.scenarios import SCENARIOS
+from tests.unit.metalk8s_expand.operations.replacement.scenarios import SCENARIOS, Scenario
 
 ADD_FIRST = SCENARIOS["live master, new name and address"]
 REMOVE_FIRST = SCENARIOS["live master, new address"]
@@ -222,6 +223,72 @@ class TestFailureHalfway:
         cluster.minions.keys.known["cp-1"] = ("minions_pre", "old key")
         assert cluster.run(command)["retcode"] == 0
         scenario.check(cluster, None)
+
+
+class TestNodeWasDeletedByHand:
+    """The blank new host says nothing about the old one."""
+
+    def prepare(self, cluster, scenario):
+        command = scenario.prepare(cluster).removesuffix(" force=True")
+        del cluster.kube.nodes_by_name[scenario.old]
+        return command
+
+    @pytest.mark.parametrize("name", ["w-1", "cp-1"])
+    def test_dead_host_needs_force(self, cluster, name):
+        scenario = Scenario(name, name, "off", moves=True)
+        command = self.prepare(cluster, scenario)
+        assert refuse(cluster, command)["retcode"] == 4
+        report = cluster.run(cluster.run(f"{command} dry_run=True")["next_command"])
+        assert (report["replaced"], report["plan"]["given_up"]) == (name, True)
+        scenario.check(cluster, None)
+
+    def test_live_host_is_found_through_its_member(self, cluster):
+        old_machine = cluster.machine("cp-1")
+        assert cluster.run(self.prepare(cluster, REMOVE_FIRST))["retcode"] == 0
+        REMOVE_FIRST.check(cluster, old_machine)
+
+    @pytest.mark.parametrize("option", ["", " force=True"])
+    def test_live_host_without_an_address_is_not_abandoned(self, cluster, option):
+        command = self.prepare(cluster, Scenario("w-1", "w-1", "live", moves=True)) + option
+        assert refuse(cluster, command)["code"] == "node-is-alive"
+        assert cluster.run(f"{command} dry_run=True")["next_command"] is None
+
+
+@pytest.mark.parametrize("is_registered", [False, True])
+def test_key_and_learner_of_a_failed_attempt_on_a_reinstalled_host(cluster, is_registered):
+    scenario = SCENARIOS["dead master, new address"]
+    command = scenario.prepare(cluster)
+    cluster.call("remove_node", "cp-1", force=True)
+    if is_registered:
+        assert "error" not in cluster.call("register", "cp-1")
+    cluster.etcd.add_learner(f"https://{SPARE_ADDRESS}:2380")
+    cluster.minions.keys.known["cp-1"] = ("minions", "key of the attempt")
+    assert cluster.run(command)["retcode"] == 0
+    scenario.check(cluster, None)
+
+
+def test_abandoned_host_is_wiped_when_it_registers_again(cluster):
+    old_machine, node = cluster.machine("w-1"), copy.deepcopy(cluster.node("w-1"))
+    cluster.run(SCENARIOS["dead worker, new name and address"].prepare(cluster))
+    node["metadata"]["annotations"] = {}
+    cluster.kube.nodes_by_name["w-1"] = node
+    old_machine.ssh_failure = None
+    assert cluster.replace("w-1", new="w-9")["retcode"] == 0
+    assert (old_machine.history, cluster.machine("w-9").history) == (["wiped"], ["installed"])
+
+
+def test_template_of_a_dead_node_at_another_address_is_another_machine(cluster):
+    template = {"names": ["w-1"], "machine_id": cluster.machine("w-1").machine_id}
+    cluster.machines[SPARE_ADDRESS].facts.update(template)
+    command = Scenario("w-1", "w-1", "off", moves=True).prepare(cluster)
+    assert cluster.run(command)["replaced"] == "w-1"
+
+
+def test_clone_at_the_declared_address_of_the_old_node_is_not_wiped(cluster):
+    cluster.declare("w-9")
+    cluster.machines[SPARE_ADDRESS].facts = {**cluster.machine("w-1").facts, "master_key": ""}
+    cluster.declare_like("w-1", "w-1", address=SPARE_ADDRESS)
+    assert refuse(cluster, "salt-run metalk8s_expand.replace_node w-1 new=w-9")["retcode"] == 5
 
 
 class TestPodsOfADeadNode:
