@@ -141,7 +141,7 @@ def pods_keep_running():
     """Check that the block neither evicts nor restarts the workers' Pods."""
 
     def list_containers():
-        pods = get("pods", f"--selector={LABEL}")["items"]
+        pods = get("pods", f"--selector={LABEL},{LABEL}!=cp-1")["items"]
         statuses = [status for pod in pods for status in pod["status"]["containerStatuses"]]
         return {status["containerID"] for status in statuses if status["ready"]}
 
@@ -172,8 +172,13 @@ def test_cluster_starts_with_two_members_and_three_workers(imitation):
     run_successfully("expand")
 
     assert_control_plane(imitation, {"cp-1": "cp-1"}, WORKERS)
-    for name in WORKERS:
-        deployment = workload(name, nodeSelector={"kubernetes.io/hostname": name})
+    tolerations = [
+        {"key": f"{ROLE_PREFIX}{role}", "operator": "Exists"} for role in ("master", "etcd")
+    ]
+    for name in ("cp-1", *WORKERS):
+        deployment = workload(
+            name, nodeSelector={"kubernetes.io/hostname": name}, tolerations=tolerations
+        )
         kubectl("apply", "--filename=-", stdin=json.dumps(deployment))
     kubectl("wait", "deployments", "--all", "--for=condition=Available", "--timeout=120s")
 
