@@ -314,9 +314,9 @@ def _describe_stale_etcd_endpoints(
         return []
     names = format_first_names(sorted(listed))
     hint = Hint(
-        f"the API servers of {format_first_names(servers)} still list {names} in --etcd-servers."
-        " They use the other members, and updating the flag restarts them one after another."
-        f" To update it, run: ",
+        f"the API servers of {format_first_names(servers)} still list the former address of"
+        f" {names} in --etcd-servers. They use the other members, and updating the flag restarts"
+        " them one after another. To update it, run: ",
         _build_command(cluster, releases.API_SERVERS, version),
     )
     return [to_problem(hint)]

@@ -141,6 +141,6 @@ def _warn_about_unschedulable_pods(inventory: NodeInventory) -> Iterator[Problem
             yield Problem(
                 "pods-unschedulable",
                 f"no other node can take these Pods, because {explanation}:"
-                f" {format_first_names(pods)}. Add a suitable node or change their workloads, or"
-                " Pods will stay Pending",
+                f" {format_first_names(pods)}. They stay Pending until a suitable node joins, or"
+                " you change their workloads",
             )
