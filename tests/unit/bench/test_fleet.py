@@ -23,7 +23,7 @@ class FakeSimulatedNodes:
     """Fixed measurements in place of ``SimulatedNodes``.
 
     Commands cost the same as kubectl. Each added node costs ``cost_ratio`` times as much in the
-    large cluster as in the small one.
+    large cluster as in the small one, and likewise for the two removals.
     """
 
     def __init__(self, cost_ratio: float) -> None:
@@ -43,6 +43,10 @@ class FakeSimulatedNodes:
 
     def measure_renewal_gap(self) -> float:
         return 27.0
+
+    def measure_removal(self, count: int) -> CommandCosts:
+        cost = round(count * self.cost_ratio) if count == fleet.LARGE_REMOVAL else count
+        return {"cpu_s": cost, "requests": cost, "response_bytes": cost * 1000}
 
     def create_pods(self) -> None:
         pass
@@ -72,13 +76,13 @@ def test_rows_have_the_expected_limits(patches: ExitStack) -> None:
     simulator = FakeSimulatedNodes(1.3)
     rows = measure_rows(patches, simulator)
     assert simulator.expansions == [(400, 500), (4000, 5000)]
-    assert [row.limit for row in rows.values()] == [1.3] * 5 + [1] * 9 + [0.5]
+    assert [row.limit for row in rows.values()] == [1.3] * 5 + [1] * 9 + [0.5] + [1.3] * 3
     assert all(row.ok for row in rows.values())
 
 
 def test_growing_cost_of_each_node_misses_the_limit(patches: ExitStack) -> None:
     rows = measure_rows(patches, FakeSimulatedNodes(1.4))
-    assert sum(not row.ok for row in rows.values()) == 5
+    assert sum(not row.ok for row in rows.values()) == 8
 
 
 @pytest.mark.slow
