@@ -13,7 +13,7 @@ from metalk8s_lab import bootstrap, cli, parallel, settings
 from metalk8s_lab.builders import artifacts, golang, salt_env
 from metalk8s_lab.builders.cache import digest, get_or_build
 from metalk8s_lab.errors import LabError
-from metalk8s_lab.hosts import host, identity, machine
+from metalk8s_lab.hosts import host, identity, machine, network
 from metalk8s_lab.lab import Lab
 from metalk8s_lab.lock import locked
 
@@ -38,6 +38,7 @@ def test_unknown_host_fails_with_a_message(monkeypatch, tmp_path, capsys):
 
 def test_status_as_json_lists_the_hosts(monkeypatch, tmp_path, capsys):
     monkeypatch.setenv("METALK8S_LAB_STATE", str(tmp_path))
+    monkeypatch.setattr(network, "exists", lambda: False)
     with mock.patch.object(host, "find_init_pid", return_value=None):
         (tmp_path / "lab.json").write_text('{"nodes": 1}')
         assert cli.main(["status", "--json"]) == 0
@@ -50,6 +51,7 @@ def test_status_as_json_lists_the_hosts(monkeypatch, tmp_path, capsys):
 
 def test_lab_keeps_the_family_of_its_first_start(monkeypatch, tmp_path, capsys):
     monkeypatch.setenv("METALK8S_LAB_STATE", str(tmp_path))
+    monkeypatch.setattr(network, "exists", lambda: False)
     with mock.patch.object(host, "find_init_pid", return_value=None):
         (tmp_path / "lab.json").write_text('{"nodes": 0, "family": "ipv6"}')
         assert cli.main(["status", "--json"]) == 0
