@@ -308,7 +308,9 @@ def _read_pod_networks(cluster: ClusterContext, settings: Settings) -> list[str]
     if settings.pod_cidr:
         return [settings.pod_cidr]
     try:
-        pod_cidr = read_cluster_configuration(cluster.opts).single(cluster_values.POD)
+        # Reading it again would compile the whole pillar for each host.
+        configuration = settings.cluster or read_cluster_configuration(cluster.opts)
+        pod_cidr = configuration.single(cluster_values.POD)
     except SettingsError as error:
         log.warning("cannot determine the Pod network: %s", error)
         return []
