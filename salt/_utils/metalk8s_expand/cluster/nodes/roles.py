@@ -73,14 +73,6 @@ def parse_roles(labels: Mapping[str, object]) -> tuple[str, ...]:
     return tuple(role for role in KNOWN if format_label_key(role) in labels)
 
 
-def select_core_roles(roles: Iterable[str]) -> frozenset[str]:
-    """Return the roles that only a deployment or a removal changes, from among the given ones.
-
-    These core roles are bootstrap, master, etcd, infra and node.
-    """
-    return frozenset(roles).intersection(CORE)
-
-
 def subtract_core_roles(roles: Collection[str], others: Collection[str]) -> tuple[str, ...]:
     """Return the core roles that are in ``roles`` but not in ``others``, in the order of CORE."""
     return tuple(role for role in CORE if role in roles and role not in others)

@@ -121,7 +121,7 @@ class FactsRequest(TypedDict, total=False):
     # An address to look up in the routing table.
     route: str | None
     listen: ListenRequest
-    # Whether to listen although the node is deployed, because that was without etcd.
+    # Whether a deployed node is gaining the etcd role, so that its etcd ports must be tested.
     adds_etcd: bool
     fsync: FsyncRequest
     workload_paths: WorkloadPathsRequest

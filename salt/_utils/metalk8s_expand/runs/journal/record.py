@@ -118,7 +118,7 @@ class JournalRecord:
     deferred: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     # The final checks that are due and have not passed: "coredns", or a control-plane Pod's name.
     pending_checks: tuple[str, ...] = ()
-    # By node. The labels cannot tell, because a role is labeled before it is deployed.
+    # The roles being added, by node. Labels do not show this: they are set before the deployment.
     role_additions: Mapping[str, RoleAddition] = field(default_factory=dict)
 
     @property
