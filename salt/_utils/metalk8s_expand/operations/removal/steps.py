@@ -198,12 +198,8 @@ def _change_host(removal: Removal, mode: str) -> Task[str]:
         run.lock.epoch,
         report.identity,
     )
-    if removal.request.single:
-        with run.keep_alive():
-            changes, leftovers = apply()
-    else:
-        # A host may hang for minutes, which must not use up the other nodes' timeouts.
-        changes, leftovers = yield from removal.batch.host_calls.call(apply)
+    # A host may hang for minutes, which must not use up the other nodes' timeouts.
+    changes, leftovers = yield from removal.batch.host_calls.call(apply)
     for leftover in leftovers:
         removal.batch.notes.append(
             to_problem(Hint(f"left on the host of {removal.name}: ", leftover))
