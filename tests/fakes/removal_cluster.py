@@ -15,7 +15,7 @@ import mock
 import salt.utils.args
 
 from metalk8s_expand.cluster import context, etcd_snapshot
-from metalk8s_expand.cluster.config import settings
+from metalk8s_expand.cluster.config import cluster_values, settings
 from metalk8s_expand.cluster.nodes import manifest, roles, ssh_annotations
 from metalk8s_expand.commands.context import CommandContext
 from metalk8s_expand.deployments.standalone import sls_names
@@ -297,7 +297,9 @@ class RemovalCluster:
 
     def _settings(self):
         declared = settings.parse(self.pillar)
-        return replace(declared, ca_minion=self.ca_minion, pod_cidr="10.233.0.0/16")
+        # Only the settings have this value, so a step that reads the pillar again misses it.
+        configuration = cluster_values.parse_pillar({"networks": {"pod": "10.233.0.0/16"}}, "boot")
+        return replace(declared, ca_minion=self.ca_minion, cluster=configuration)
 
     def _run_script(self, target, script, argument, timeout):
         host = self.hosts.get(target.host)
