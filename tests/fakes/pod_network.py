@@ -40,7 +40,7 @@ class FakePodNetwork:
         elif method == "DELETE":
             label, _, value = query.get("labelSelector", "").partition("=")
             for name, obj in list(objects.items()):
-                if not label or obj["metadata"]["labels"][label] == value:
+                if not label or obj["metadata"]["labels"].get(label) == value:
                     del objects[name]
         elif "dryRun" not in query:
             objects[body["metadata"]["name"]] = body

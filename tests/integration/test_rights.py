@@ -192,7 +192,7 @@ def events(
     pod_test = PodTest(kube, lambda node: "busybox", clock, deletes_leftovers=True)
     [error] = pod_test.test_nodes(["plan-w"], clock).values()
     assert "no kubelet reports" in str(error)
-    assert pods.PodPair(kube, "plan-w", "boot", 0.0).read_start_failure() is None
+    assert pods.PodPair(kube, "owner", "plan-w", "boot", 0.0).read_start_failure() is None
     assert admin.pods(PROBE) == []
     take_back(master)
     empty(admin, kube)

@@ -169,6 +169,7 @@ def _run_pod_test(ctx: CommandContext, settings: Settings, names: Sequence[str])
     images = PodTestImages(ctx.cluster, settings)
     test = PodTest(ctx.cluster.kube, images.select, ctx.clock, deletes_leftovers=False)
     errors = [error for error in test.test_nodes(names, ctx.clock).values() if error]
+    test.clean_up(ctx.clock)
     errors.sort(key=is_node_at_fault, reverse=True)
     return [error.as_problem for error in errors]
 

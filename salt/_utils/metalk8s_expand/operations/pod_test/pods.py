@@ -25,6 +25,8 @@ NAMESPACE_MANIFEST = {
 PODS_PATH = f"/api/v1/namespaces/{NAMESPACE}/pods"
 SERVICES_PATH = f"/api/v1/namespaces/{NAMESPACE}/services"
 EVENTS_PATH = f"/api/v1/namespaces/{NAMESPACE}/events"
+# Its value is the same for all objects of one command.
+OWNER_LABEL = "owner"
 PORT = 8080
 RESPONSE_BODY = "metalk8s-expand-probe"
 # Longer event messages are cut at the start, because the kubelet puts the cause last.
@@ -82,8 +84,9 @@ class Stage(IntEnum):
 class PodPair:
     """A Pod on a node and one on its peer, each with a Service."""
 
-    def __init__(self, kube: Kube, node: str, peer: str, created_at: float) -> None:
+    def __init__(self, kube: Kube, owner: str, node: str, peer: str, created_at: float) -> None:
         self._kube = kube
+        self._owner = owner
         self.node = node
         self.peer = peer
         self.created_at = created_at
@@ -161,7 +164,7 @@ class PodPair:
         return _format_failure(events[-1])
 
     def _build_metadata(self, name: str) -> JsonObject:
-        return {"name": name, "labels": {"probe": self._id, "pod": name}}
+        return {"name": name, "labels": {OWNER_LABEL: self._owner, "probe": self._id, "pod": name}}
 
     def _create_service(self, name: str) -> str:
         """Create the Service of a Pod, and return its address and port."""

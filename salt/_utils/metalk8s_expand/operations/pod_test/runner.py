@@ -7,10 +7,11 @@ the same check without that node, passes at the same time. Anything else is inco
 from __future__ import annotations
 
 import logging
+import secrets
 from collections import deque
 from collections.abc import Callable, Container, Iterator, Sequence
-from contextlib import contextmanager
-from functools import cached_property
+from contextlib import contextmanager, suppress
+from functools import cached_property, partial
 from itertools import chain, islice
 
 from metalk8s_expand.cluster.nodes import health
@@ -19,9 +20,10 @@ from metalk8s_expand.cluster.nodes.node_addresses import get_internal_ip
 from metalk8s_expand.deployments.health import pod_network
 from metalk8s_expand.operations.pod_test import pods
 from metalk8s_expand.operations.pod_test.pods import PodPair, Stage
-from metalk8s_expand.platform.clock import NEXT_TURN, Clock, Task
+from metalk8s_expand.platform.clock import NEXT_TURN, Clock, Task, Wait, retry_until
 from metalk8s_expand.platform.errors import (
     ConflictError,
+    DeadlineError,
     DeployError,
     ExpandError,
     LockedError,
@@ -50,6 +52,7 @@ EVENT_POLL_INTERVAL_S = 5.0
 GRACE_PERIOD_S = 45.0
 # A new namespace rejects Pods until the controller manager has created its ServiceAccount.
 NAMESPACE_TIMEOUT_S = 5.0
+CLEANUP_TIMEOUT_S = 30.0
 # A test puts up to four Pods on a peer, and a small cluster has only one peer.
 MAX_CONCURRENT_TESTS = 10
 # This many failed controls in a row indicate a cluster-wide obstacle, such as a network policy.
@@ -90,6 +93,7 @@ class PodTest:
         self._select_image = select_image
         self._clock = clock
         self._deletes_leftovers = deletes_leftovers
+        self._id = secrets.token_hex(5)
         self._active_tests = 0
         self._is_admitted = False
         self._namespace_deadline: float | None = None
@@ -142,6 +146,22 @@ class PodTest:
         if result is None and name not in self._peers:
             self._peers.append(name)
         return result
+
+    def clean_up(self, clock: Clock) -> None:
+        """Delete the objects that failed requests have left behind, once all tests have ended.
+
+        While etcd's membership changes, a deletion can fail halfway, and a creation that has timed
+        out can still take effect.
+        """
+        if not self._is_admitted:
+            return
+        query = {"labelSelector": f"{pods.OWNER_LABEL}={self._id}"}
+        wait = Wait("the test Pods to be deleted", CLEANUP_TIMEOUT_S)
+        try:
+            retry_until(wait, partial(pods.delete_objects, self._kube, query), clock)
+        except (UnreachableError, ConflictError, DeadlineError) as error:
+            # The Pods stop by themselves, and a later run deletes them.
+            log.warning("cannot delete the test Pods: %s", error.summary)
 
     @cached_property
     def _peers(self) -> deque[str]:
@@ -221,16 +241,14 @@ class PodTest:
 
     @contextmanager
     def _run_pair(self, node: str, peer: str, external_target: str = "") -> Iterator[PodPair]:
-        pair = PodPair(self._kube, node, peer, self._clock.monotonic())
+        pair = PodPair(self._kube, self._id, node, peer, self._clock.monotonic())
         try:
             pair.create(self._select_image, external_target)
             yield pair
         finally:
-            try:
+            # The result still holds, and ``clean_up`` deletes what remains.
+            with suppress(UnreachableError, ConflictError):
                 pair.delete()
-            except (UnreachableError, ConflictError) as error:
-                # The result still holds. The Pods stop by themselves, and a later run deletes them.
-                log.warning("cannot delete the test Pods of %s: %s", node, error.summary)
 
     def _watch(self, pairs: Sequence[PodPair], timeout: float) -> Task[None]:
         """Poll until a pair passes, none can run, or none makes progress for ``timeout``."""

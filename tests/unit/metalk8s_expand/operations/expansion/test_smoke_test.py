@@ -91,6 +91,27 @@ def test_broken_node_stays_cordoned_until_it_passes(
     assert len(cluster.jobs_of(name)) == 1
 
 
+@pytest.mark.parametrize("path", [PODS_PATH, SERVICES_PATH])
+@pytest.mark.parametrize("function", ["expand", "health"])
+def test_failed_deletion_is_repeated(cluster: MetalK8sCluster, function: str, path: str) -> None:
+    if function == "health":
+        cluster.expand()
+    errors = [UnreachableError("etcdserver: leader changed", code="api-error", retry=True)] * 3
+
+    def fail(request: str) -> None:
+        if request == f"DELETE {path}" and errors:
+            raise errors.pop()
+
+    cluster.kube.fail = fail
+    if function == "health":
+        assert list_health_problems(cluster, "probe-inconclusive", probe=True) == []
+    else:
+        assert list_failures(cluster.expand()) == {}
+
+    network = cluster.kube.pod_network
+    assert (errors, network.pods, network.services) == ([], {}, {})
+
+
 def check_inconclusive(cluster: MetalK8sCluster, code: str = "probe-failed") -> None:
     report = cluster.expand()
     assert (list_failures(report), len(report["untested"])) == ({}, 1)

@@ -39,6 +39,7 @@ def run_final_checks(
         is_due = verification.COREDNS in run.journal.record.pending_checks
         problems = wait_for_addons(run) if is_due else []
         pod_verification.verify_remaining_nodes(expansion, plan, names)
+        expansion.pod_test.clean_up(run.stoppable_clock)
     return problems
 
 
