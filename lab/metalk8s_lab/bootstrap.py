@@ -65,7 +65,8 @@ PROVISIONED_MARKER = "/var/lib/metalk8s-provisioned"
 # The SLS files are then served from the master's site-packages.
 MINION_DIRECTORIES = ("_modules", "_states", "_utils")
 MINIONS_TREE = f"{EXTENSION_DIR}/minions"
-# MetalK8s reads the addresses of nodes from the mine.
+# MetalK8s reads the addresses of nodes from the mine. Only the bootstrap minion has these functions
+# in its configuration. The others get them from the pillar, once they have a Node.
 MINE_CONFIG = """mine_functions:
   control_plane_ip:
     - mine_function: grains.get
@@ -85,6 +86,13 @@ KUBECONFIG_PATCHES = (
     (
         "server: {{ api }}",
         'server: {{ "https://" ~ node.address ~ ":6443" if "admin.conf" in path else api }}',
+    ),
+)
+# MetalK8s installs a minion and packages without any pillar data about the node.
+NODE_PATCHES = (
+    (
+        "set node = pillar.metalk8s.node",
+        'set node = pillar.metalk8s.get("node") or {"name": grains.id, "roles": []}',
     ),
 )
 # This project's SLS for the API server proxy. The imitation has one at another path instead.
@@ -217,13 +225,12 @@ def _overlay_imitation(tree: Path) -> None:
     roles = tree / SERVED_PATHS["roles"]
     shutil.rmtree(tree / SERVED_PATHS["orchestrate"])
     (roles / API_PROXY_SLS).unlink()
+    minion_sls = (roles / "minion.sls").read_text()
     shutil.copytree(IMITATION_TREE, tree, dirs_exist_ok=True)
-
-    minion_template = roles / "node" / "files" / "minion.j2"
-    minion_template.write_text(minion_template.read_text() + MINE_CONFIG)
+    (tree / "metalk8s/salt/minion/installed.sls").write_text(minion_sls)
 
     _patch_role_file(roles, "master/init.sls", MASTER_ROLE_PATCHES)
-    _patch_role_file(roles, "map.jinja", KUBECONFIG_PATCHES)
+    _patch_role_file(roles, "map.jinja", KUBECONFIG_PATCHES + NODE_PATCHES)
 
 
 def _patch_role_file(roles: Path, name: str, patches: tuple[tuple[str, str], ...]) -> None:

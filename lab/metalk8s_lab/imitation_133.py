@@ -24,8 +24,6 @@ _LIBRARY_ARCHIVE = "metalk8s/lab-library.tar"
 _NEW_MODULE_RUN = "use_superseded: [module.run]\n"
 # Further files that MetalK8s writes on the bootstrap host, by path.
 HOST_FILES = {
-    # The extension's installer uses crictl.
-    "/etc/crictl.yaml": "runtime-endpoint: unix:///run/containerd/containerd.sock\n",
     # The master's orchestrations read this directory too.
     "/etc/salt/minion.d/99-metalk8s.conf": _NEW_MODULE_RUN,
 }

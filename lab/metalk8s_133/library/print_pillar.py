@@ -14,17 +14,13 @@ from metalk8s_expand.deployments.standalone import node_pillar, pillar_hosts
 from metalk8s_expand.platform.kubernetes.metadata import get_name
 
 CLUSTER = Path("/etc/metalk8s/cluster.json")
-MASTER_PUBLIC_KEY = Path("/etc/salt/pki/master/master.pub")
 
 
 def build_pillar(minion, nodes):
     """Return the pillar, which is empty if the minion is not a node of the cluster."""
     cluster = json.loads(CLUSTER.read_text())["metalk8s"]["cluster"]
     hosts = pillar_hosts.collect_hosts(cluster, (), nodes)
-    pillar = node_pillar.build_node_pillar(minion, cluster, hosts, map(get_name, nodes))
-    if pillar:
-        pillar["metalk8s"]["master_public_key"] = MASTER_PUBLIC_KEY.read_text()
-    return pillar
+    return node_pillar.build_node_pillar(minion, cluster, hosts, map(get_name, nodes))
 
 
 if __name__ == "__main__":

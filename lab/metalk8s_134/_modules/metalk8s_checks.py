@@ -1,18 +1,28 @@
 """Check a host before it is deployed."""
 
+import salt.utils.yaml
 from salt.exceptions import CheckError
 
+# This is not in defaults.yaml, so it stands for a problem that only MetalK8s's check finds.
+UNLISTED_SERVICE = "postfix"
 
-def node(conflicting_services=(), service_cidr=None, raises=True, **_kwargs):
+
+def node(conflicting_services=None, service_cidr=None, raises=True, saltenv="base", **_kwargs):
     """Check that no conflicting service is running, and that the Service network is routable."""
+    if conflicting_services is None:
+        defaults = __salt__["cp.get_file_str"]("salt://metalk8s/defaults.yaml", saltenv)
+        conflicting_services = salt.utils.yaml.safe_load(defaults)["conflicting_services"]
     problems = [
         f"the service {service} must be disabled"
-        for service in conflicting_services
+        for service in [*conflicting_services, UNLISTED_SERVICE]
         if __salt__["service.status"](service)
     ]
     routes = __salt__["cmd.run_stdout"]("ip -4 route show default")
     if service_cidr and not routes and not __salt__["cmd.run_stdout"]("ip -4 route show"):
         problems.append(f"no route leads to {service_cidr}")
-    if problems and raises:
-        raise CheckError(f"Node {__grains__['id']}: " + "\n".join(problems))
-    return problems or True
+    if not problems:
+        return True
+    message = f"Node {__grains__['id']}: " + "\n".join(problems)
+    if raises:
+        raise CheckError(message)
+    return message

@@ -6,10 +6,14 @@ import os
 log = logging.getLogger(__name__)
 ROLE_PREFIX = "node-role.kubernetes.io/"
 METALK8S_PREFIX = "metalk8s.scality.com/"
+MINE_FUNCTIONS = {
+    name: [{"mine_function": "grains.get"}, f"metalk8s:{name}"]
+    for name in ("control_plane_ip", "workload_plane_ip")
+}
 
 
 def ext_pillar(minion_id, pillar, kubeconfig):
-    """Return ``metalk8s:nodes`` and ``metalk8s:cluster_version``."""
+    """Return ``metalk8s:nodes`` and ``metalk8s:cluster_version``, and a Node's mine functions."""
     if not os.path.exists(kubeconfig):
         return {}
     from kubernetes import client, config
@@ -34,4 +38,7 @@ def ext_pillar(minion_id, pillar, kubeconfig):
         for node in nodes
     }
     version = (namespace.metadata.annotations or {}).get(f"{METALK8S_PREFIX}cluster-version")
-    return {"metalk8s": {"nodes": nodes_by_name, "cluster_version": version}}
+    data = {"metalk8s": {"nodes": nodes_by_name, "cluster_version": version}}
+    if minion_id in nodes_by_name:
+        data["mine_functions"] = MINE_FUNCTIONS
+    return data

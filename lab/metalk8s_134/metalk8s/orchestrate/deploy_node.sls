@@ -45,7 +45,7 @@ Check node:
     - roster: kubernetes
     - tgt: {{ node }}
     - kwarg:
-        conflicting_services: [firewalld, postfix]
+        conflicting_services: [firewalld]
         service_cidr: {{ pillar.networks.service }}
         roles: {{ roles | json }}
     - failhard: True

@@ -1,3 +1,7 @@
+{#- This neither starts nor enables the kubelet. -#}
+include:
+  - metalk8s.container-engine
+
 Install kubelet:
   metalk8s_package_manager.installed:
     - name: kubelet

@@ -1,0 +1,2 @@
+include:
+  - metalk8s.salt.minion.configured
