@@ -24,6 +24,7 @@ ALONE = (
     "test_metalk8s.py",
     "test_metalk8s_133.py",
     "test_metalk8s_protection.py",
+    "test_metalk8s_window.py",
     "test_node_changes.py",
     "test_upgrade.py",
 )

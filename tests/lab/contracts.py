@@ -7,7 +7,7 @@ differ; keys, types and exit codes may not.
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
@@ -83,12 +83,11 @@ def assert_result_keeps_its_keys(released: dict[str, Any], call: list[str]) -> N
         assert exit_code == record.get("exit_code", exit_code), commit
 
 
-def assert_events_keep_their_keys(absent_steps: Collection[str] = ()) -> None:
-    """Compare the lab's recorded events with the last release's, except for those of some steps."""
+def assert_events_keep_their_keys() -> None:
+    """Compare the lab's recorded events with the last release's."""
     released = json.loads((releases.CONTRACTS / releases.RELEASES[-1] / "events.json").read_text())
     current = {get_event_kind(event): event["data"] for event in contract_recorder.read_events()}
 
     for event in released:
         kind = get_event_kind(event)
-        if kind[0] not in absent_steps:
-            assert list(find_missing_keys(event["data"], current[kind])) == []
+        assert list(find_missing_keys(event["data"], current[kind])) == []

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from bundle import build_3002
-from tests.lab import archive
+from tests.lab import archive, disruption, proxies
 from tests.lab.hosts import (
     ENVIRONMENT,
     ETCDCTL,
@@ -169,9 +169,25 @@ def assert_host_is_reset(name: str) -> None:
 
 
 def list_proxied_servers(node: str) -> list[str]:
-    """Return the addresses of the API servers that the API proxy of a node lists."""
-    text = on(node, "cat", "/var/lib/metalk8s/apiserver-proxy.conf").stdout
+    """Return the addresses of the API servers that the container of a node's API proxy sees."""
+    text = on(node, "sh", "-c", proxies.PRINT_MOUNTED_CONFIG).stdout
     return sorted(re.findall(r"server (\S+):6443", text))
+
+
+def read_proxy_pid(node: str) -> int:
+    return int(on(node, "sh", "-c", proxies.PRINT_NGINX_PID).stdout)
+
+
+def wait_for_used_servers(node: str, addresses: list[str]) -> None:
+    """Wait until a node's API proxy connects to exactly these API servers."""
+    command = ("bash", "-c", proxies.PRINT_USED_SERVERS)
+    until(f"{node} to use {addresses}", lambda: on(node, *command).stdout.split() == addresses, 60)
+
+
+def passes_upgrade_check(imitation) -> bool:
+    """Return whether MetalK8s would start an upgrade."""
+    command = ("metalk8s_checks.upgrade", imitation.version, imitation.saltenv)
+    return on("bootstrap", "salt-run", *command, check=False).stdout.strip() == "True"
 
 
 def count_dns_rollouts():
@@ -194,7 +210,11 @@ def expand_and_check_adjustments(imitation, workers=()):
     wait_for_pod_network_check(",".join(added))
     rollouts = count_dns_rollouts()
 
-    report = run_successfully("expand", f"nodes={','.join(added)}", "probe=True")
+    with disruption.observe(["bootstrap", *added]) as observed:
+        report = run_successfully("expand", f"nodes={','.join(added)}", "probe=True")
+
+    disruption.assert_unnoticed(observed)
+    wait_for_used_servers("bootstrap", ["10.200.0.10", "10.200.0.11"])
 
     jobs = json.loads(inside("salt-run", "--out=json", "jobs.list_jobs").stdout)
     functions = {job["Function"] for job in jobs.values()}

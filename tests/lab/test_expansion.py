@@ -15,7 +15,7 @@ import pytest
 import yaml
 from cryptography import x509
 
-from tests.lab import faults, writer
+from tests.lab import disruption, faults, writer
 from tests.lab.hosts import (
     ETCDCTL,
     PILLAR,
@@ -33,6 +33,7 @@ from tests.lab.hosts import (
     until,
 )
 from tests.lab.members import MEMBERS
+from tests.lab.preparation import prepare_and_check
 from tests.timing import does_not_hang
 
 DECLARED = ["cp-1", "cp-2", "infra-1", "worker-1"]
@@ -98,7 +99,7 @@ def test_plan_changes_nothing() -> None:
     assert [node_plan["node"] for node_plan in plan["workers"]] == ["infra-1", "worker-1"]
     steps = [step["name"] for step in plan["workers"][0]["steps"]]
     assert steps == [
-        "check_ssh", "preflight", "register", "prepare", "deploy", "verify", "uncordon",
+        "check_ssh", "preflight", "prepare", "register", "deploy", "verify", "uncordon",
     ]  # fmt: skip
     assert names(get("nodes")) == before[1]
 
@@ -198,13 +199,22 @@ def test_plan_is_rejected_after_the_declaration_changes(pillar: str) -> None:
     nothing_was_done()
 
 
+def test_prepare_does_not_change_the_cluster() -> None:
+    """The other two hosts stay blank, so that the expansion has both kinds of host."""
+    prepare_and_check("cp-1", "infra-1")
+
+
 def test_expand_adds_all_declared_nodes() -> None:
     """One command builds the documented architecture.
 
     Meanwhile a client writes to the API, and a second ``expand`` fails because of the lock.
     """
     digest = runner("plan")[1]["digest"]
-    with writer.writing() as written, ThreadPoolExecutor(1) as pool:
+    with (
+        disruption.observe(["bootstrap", *DECLARED]) as observed,
+        writer.writing() as written,
+        ThreadPoolExecutor(1) as pool,
+    ):
         first_run = pool.submit(runner, "expand", f"plan={digest[:16]}", "probe=True", timeout=1800)
         deadline = time.monotonic() + 300
         while "holderIdentity" not in kubectl(
@@ -238,6 +248,7 @@ def test_expand_adds_all_declared_nodes() -> None:
             f"  {node['name']}: "
             + ", ".join(f"{step['name']} {step['elapsed']:.1f}" for step in node["steps"])
         )
+    disruption.assert_unnoticed(observed)
     assert written.count > 50
     # This checks availability, not speed: while etcd has quorum, a pause lasts about a second.
     assert written.longest_pause < 30

@@ -14,6 +14,7 @@ import pytest
 
 from metalk8s_expand.platform.salt.untitled_jobs import MIN_AGE_S
 from tests.advice import extract_command
+from tests.lab import disruption
 from tests.lab.hosts import (
     get,
     is_true,
@@ -36,10 +37,12 @@ from tests.lab.imitation import (
     list_orchestration_pids,
     list_proxied_servers,
     members,
+    passes_upgrade_check,
     read_ingress_addresses,
     run_successfully,
     signal_orchestrations,
 )
+from tests.lab.preparation import prepare_and_check
 
 PROXY_BEHIND = "metalk8s-expand.scality.com/api-proxy-behind"
 # A service that MetalK8s rejects, and that the preflight checks do not know about.
@@ -49,7 +52,6 @@ ExecStart=/bin/sleep infinity
 # The states of MetalK8s's deployment that affect the cluster, in order.
 STEPS = (
     "Deploy salt-minion on a new node",
-    "Accept key",
     "Refresh the mine",
     "Cordon the node",
     "Drain the node",
@@ -88,6 +90,15 @@ def deploy_through_api(name: str, saltenv: str) -> str:
 def is_marked(name: str) -> bool:
     """Return whether MetalK8s counts the deployment of a node as unfinished."""
     return IN_PROGRESS in get("node", name)["metadata"]["annotations"]
+
+
+def test_prepared_master_is_invisible_to_metalk8s(imitation) -> None:
+    """infra-1 stays blank, so that the expansion has both kinds of host."""
+    prepare_and_check("cp-1")
+
+    assert passes_upgrade_check(imitation)
+    mine = on("bootstrap", "salt-run", "--out=json", "mine.get", "*", "control_plane_ip").stdout
+    assert json.loads(mine) == {"bootstrap": "10.200.0.10"}
 
 
 def test_expand_calls_the_metalk8s_deployment_and_verifies_nodes(imitation) -> None:
@@ -267,7 +278,8 @@ def test_control_plane_node_is_removed() -> None:
     assert read_ingress_addresses() == ["10.200.0.10", "10.200.0.11"]
     on("infra-1", "systemctl", "stop", "salt-minion")
     try:
-        code, report, process = runner("remove_node", "cp-1", timeout=1800)
+        with disruption.observe(["bootstrap", "infra-1"]) as observed:
+            code, report, process = runner("remove_node", "cp-1", timeout=1800)
     finally:
         on("infra-1", "systemctl", "start", "salt-minion")
     assert code == 0, json.dumps(report, indent=1)[-5000:] + process.stderr[-3000:]
@@ -276,6 +288,7 @@ def test_control_plane_node_is_removed() -> None:
     assert list_proxied_servers("bootstrap") == ["10.200.0.10"]
     assert names(get("nodes", f"--selector={PROXY_BEHIND}")["items"]) == ["infra-1"]
     assert_host_is_reset("cp-1")
+    disruption.assert_unnoticed(observed)
     assert read_ingress_addresses() == ["10.200.0.10"]
 
 

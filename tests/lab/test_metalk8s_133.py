@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.lab import archive, contracts, recorder
+from tests.lab import archive, contracts, disruption, recorder
 from tests.lab.hosts import (
     ENVIRONMENT,
     PILLAR,
@@ -34,9 +34,11 @@ from tests.lab.imitation import (
     install_archive_for_salt_3002,
     list_proxied_servers,
     members,
+    passes_upgrade_check,
     read_ingress_addresses,
     run_successfully,
 )
+from tests.lab.preparation import prepare_and_check
 from tests.lab.removals import list_minion_keys
 
 INFRA = "infra-1"
@@ -76,11 +78,17 @@ def test_install_ends_with_status_of_declared_nodes() -> None:
     assert_minion_is_old("bootstrap")
 
 
-def test_control_plane_node_infra_node_and_worker_are_added() -> None:
+def test_control_plane_host_and_worker_are_prepared() -> None:
     entry = f"    {WORKER}: {{profile: worker, address: 10.200.0.15}}\n"
     on("bootstrap", "tee", "--append", PILLAR, stdin=entry)
     recorder.start()
 
+    prepare_and_check("cp-1", WORKER)
+
+    assert passes_upgrade_check(METALK8S_133)
+
+
+def test_control_plane_node_infra_node_and_worker_are_added() -> None:
     report = expand_and_check_adjustments(METALK8S_133, [WORKER])
 
     assert "Install python36" in json.dumps(report)
@@ -113,15 +121,16 @@ def test_result_has_the_keys_of_earlier_releases(call, released) -> None:
 
 @pytest.mark.full
 def test_events_have_the_tags_and_keys_of_earlier_releases() -> None:
-    # Only the standalone deployment has a separate preparation.
-    contracts.assert_events_keep_their_keys(absent_steps={"prepare"})
+    contracts.assert_events_keep_their_keys()
 
 
 def test_two_workers_and_a_master_are_removed_in_one_run() -> None:
     removed = ("cp-1", INFRA, WORKER)
 
-    run_successfully("remove_node", ",".join(removed))
+    with disruption.observe(["bootstrap"]) as observed:
+        run_successfully("remove_node", ",".join(removed))
 
+    disruption.assert_unnoticed(observed)
     assert names(get("nodes")) == list_minion_keys() == ["bootstrap"]
     assert [member["name"] for member in members()] == ["bootstrap"]
     assert list_proxied_servers("bootstrap") == read_ingress_addresses() == ["10.200.0.10"]

@@ -16,7 +16,7 @@ import pytest
 import yaml
 
 from tests import manifests
-from tests.lab import writer
+from tests.lab import disruption, writer
 from tests.lab.hosts import PILLAR, get, is_true, kubectl, lab, names, on, runner, until
 from tests.lab.members import voters
 from tests.lab.removals import is_blank, list_minion_keys, succeeded
@@ -275,7 +275,7 @@ def test_node_created_with_kubectl_is_declared_and_deployed_unchanged() -> None:
         [node_plan] = runner("plan")[1]["workers"]
         steps = [step["name"] for step in node_plan["steps"]]
         assert (node_plan["node"], node_plan["changes"]) == ("worker-1", [])
-        assert steps == ["check_ssh", "preflight", "prepare", "deploy", "verify"]
+        assert steps == ["check_ssh", "preflight", "deploy", "verify"]
         succeeded("expand")
         assert get("node", "worker-1")["metadata"]["labels"]["example.com/disk"] == "010"
     finally:
@@ -314,7 +314,9 @@ def test_control_plane_node_is_removed_and_added_again() -> None:
     failures = [guard["etcd"][phase]["failures"] for phase in ("before", "after")]
     assert failures == [1, 0]
     with writer.writing() as written:
-        report = succeeded("remove_node", "cp-2")
+        with disruption.observe(["bootstrap", "cp-1", "worker-1"]) as observed:
+            report = succeeded("remove_node", "cp-2")
+        disruption.assert_unnoticed(observed)
         steps = [step["name"] for step in report["nodes"][0]["steps"]]
         assert {"api_server", "member", "retire", "key", "node"} <= set(steps), steps
         assert voters() == ["bootstrap", "cp-1"]

@@ -1,0 +1,82 @@
+"""Observe what a run does to the API's clients: failed connections and restarted controllers."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from tests.lab.hosts import ENVIRONMENT, LAB
+
+CLIENT = Path(__file__).with_name("proxy_client.py")
+# The kernel truncates the name of a process to 15 characters.
+LIST_CONTROLLERS = ("pgrep", "--list-name", "--exact", "kube-controller|kube-scheduler")
+TIMEOUT_S = 120
+
+
+@dataclass
+class Disruption:
+    """What the observed hosts have noticed of a run."""
+
+    successful_connections: int = 0
+    # The host, time and error of each.
+    failed_connections: list[str] = field(default_factory=list)
+    # The controller managers and schedulers that ran at the start, and have exited since.
+    restarts: list[str] = field(default_factory=list)
+
+
+@contextmanager
+def observe(
+    hosts: Sequence[str], pause_s: float = 0.2, environment: Mapping[str, str] = ENVIRONMENT
+) -> Iterator[Disruption]:
+    """Connect through the API proxy of each host while the block runs.
+
+    Each host must be a node at the end of the block, and the result is complete only then.
+    """
+    disruption = Disruption()
+    controllers = _list_controllers(hosts, environment)
+    assert controllers, "no controller manager or scheduler is running"
+    with ExitStack() as stack:
+        clients = {
+            host: stack.enter_context(_start_client(host, pause_s, environment)) for host in hosts
+        }
+        for client in clients.values():
+            assert client.stdout
+            assert client.stdout.readline() == "started\n"
+        yield disruption
+        for host, client in clients.items():
+            counts = json.loads(client.communicate(timeout=TIMEOUT_S)[0])
+            assert counts["successes"], f"the API proxy of {host} has never worked"
+            disruption.successful_connections += counts["successes"]
+            disruption.failed_connections += [f"{host}: {error}" for error in counts["failures"]]
+    disruption.restarts = sorted(controllers - _list_controllers(hosts, environment))
+
+
+def assert_unnoticed(disruption: Disruption) -> None:
+    """Check that no connection has failed, and that no controller has restarted."""
+    assert disruption.successful_connections
+    assert not disruption.failed_connections, disruption
+    assert not disruption.restarts, disruption
+
+
+def _start_client(
+    host: str, pause_s: float, environment: Mapping[str, str]
+) -> subprocess.Popen[str]:
+    command = [LAB, "exec", host, "--", "/usr/bin/python3", "-c", CLIENT.read_text(), str(pause_s)]
+    return subprocess.Popen(
+        command, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+    )
+
+
+def _list_controllers(hosts: Sequence[str], environment: Mapping[str, str]) -> set[str]:
+    controllers: set[str] = set()
+    for host in hosts:
+        command = [LAB, "exec", host, "--", *LIST_CONTROLLERS]
+        process = subprocess.run(
+            command, env=environment, capture_output=True, text=True, timeout=TIMEOUT_S, check=False
+        )
+        controllers.update(f"{host}: {line}" for line in process.stdout.splitlines())
+    return controllers
