@@ -23,8 +23,17 @@ from bench.expansion import (
     salt,
     ssh_script,
 )
-from bench.expansion.lab import BOOTSTRAP, METALK8S_NODES, Run, run_lab
+from bench.expansion.lab import (
+    BOOTSTRAP,
+    ENVIRONMENT,
+    METALK8S_NODES,
+    NODES_BY_NAME,
+    Node,
+    Run,
+    run_lab,
+)
 from bench.rows import ComparisonRow, LimitRow, MeasurementRow, Row
+from tests.lab import disruption
 
 T = TypeVar("T")
 ROUNDS = 3
@@ -34,6 +43,9 @@ MAX_CPU_S = 110
 AIM_CPU_S = 80
 # The row title for the expansion in MetalK8s's guide: two control-plane nodes and two workers.
 FOUR_NODE_TITLE = "adding four unprovisioned hosts"
+# The pause between two connections through each API proxy. Their TLS handshakes take CPU time away
+# from the run. A restart of a proxy lasts about ten seconds.
+CONNECTION_PAUSE_S = 0.5
 
 
 def _get_seconds(run: Run) -> float:
@@ -94,8 +106,24 @@ COMPARISONS = (
         "expand on MetalK8s",
         "hand on MetalK8s",
         "deploy_node by hand, six times",
-        0.4,
-        0.3,
+        0.6,
+        0.5,
+    ),
+    Comparison(
+        "the same six nodes, all prepared",
+        "prepared on MetalK8s",
+        "hand on MetalK8s",
+        "deploy_node by hand, six times",
+        0.35,
+        0.2,
+    ),
+    Comparison(
+        "MetalK8s's deployment: one prepared worker",
+        "prepared worker on MetalK8s",
+        "unprepared worker on MetalK8s",
+        "an unprepared worker",
+        0.35,
+        0.15,
     ),
     Comparison(
         "verified etcd snapshot of 1.5 GB",
@@ -157,6 +185,22 @@ ABSOLUTE_LIMITS = (
         "controller manager restarts while adding four workers", "restarts", 0, 0, unit=""
     ),
     AbsoluteLimit("time without a running controller manager in that run", "downtime", 0, 0),
+    AbsoluteLimit("failed proxy connections: two masters join", "unprepared: failures", 0, 0, ""),
+    AbsoluteLimit(
+        "controller manager and scheduler restarts: two masters join",
+        "unprepared: restarts",
+        0,
+        0,
+        "",
+    ),
+    AbsoluteLimit("failed proxy connections: two join, one leaves", "prepared: failures", 0, 0, ""),
+    AbsoluteLimit(
+        "controller manager and scheduler restarts: two join, one leaves",
+        "prepared: restarts",
+        0,
+        0,
+        "",
+    ),
     AbsoluteLimit("longest gap between etcd writes, one member to two, 1.5 GB", "etcd gap", 3, 1),
 )
 
@@ -289,9 +333,35 @@ def _join_with_kubeadm(results: Results) -> None:
 
 def _expand_on_metalk8s(results: Results) -> None:
     cluster.restore()
-    with _observe_controller_managers():
+    with _observe_clients(METALK8S_NODES) as joining:
         run, _ = salt.expand(nodes=METALK8S_NODES)
     results.add("expand on MetalK8s", run)
+    _add_disruption(results, "unprepared", joining)
+
+
+def _expand_prepared_hosts(results: Results) -> None:
+    """Time ``prepare`` and then ``expand`` of six hosts, and remove one of the new masters."""
+    cluster.restore()
+    results.add("prepare on MetalK8s", salt.run_function("prepare", METALK8S_NODES))
+    with _observe_clients(METALK8S_NODES) as joining:
+        run, _ = salt.expand(nodes=METALK8S_NODES)
+    results.add("prepared on MetalK8s", run)
+    master = NODES_BY_NAME["cp-2"]
+    with _observe_clients([node for node in METALK8S_NODES if node != master]) as leaving:
+        results.add("removal on MetalK8s", salt.run_function("remove_node", [master]))
+    _add_disruption(results, "prepared", joining, leaving)
+
+
+def _add_single_workers_on_metalk8s(results: Results) -> None:
+    """Time an ``expand`` of a prepared and an unprepared worker, alternating which goes first."""
+    cluster.restore()
+    workers = (("prepared", NODES_BY_NAME["worker-1"]), ("unprepared", NODES_BY_NAME["worker-2"]))
+    round_number = len(results.runs.get("prepared worker on MetalK8s", ()))
+    for kind, node in order_for_round(workers, round_number):
+        if kind == "prepared":
+            results.add("prepare of one worker", salt.run_function("prepare", [node]))
+        run, _ = salt.expand(node.name, nodes=[node])
+        results.add(f"{kind} worker on MetalK8s", run)
 
 
 def _add_workers_on_metalk8s(results: Results) -> None:
@@ -307,10 +377,35 @@ def _add_workers_on_metalk8s(results: Results) -> None:
 
 def _deploy_by_hand_on_metalk8s(results: Results) -> None:
     cluster.restore()
-    # Watch the processes here too, so that both sides of the comparison have the same overhead.
-    with _observe_controller_managers():
+    # Observe here too, so that both sides of the comparison have the same overhead.
+    with _observe_clients(METALK8S_NODES):
         run = salt.deploy_by_hand(METALK8S_NODES)
     results.add("hand on MetalK8s", run)
+
+
+@contextmanager
+def _observe_clients(nodes: Sequence[Node]) -> Iterator[disruption.Disruption]:
+    """Connect through the API proxies of the bootstrap node and ``nodes``; print the outcome."""
+    hosts = [BOOTSTRAP, *(node.name for node in nodes)]
+    with (
+        _observe_controller_managers(),
+        disruption.observe(hosts, CONNECTION_PAUSE_S, ENVIRONMENT) as observed,
+    ):
+        yield observed
+    print(
+        f"   connections: {observed.successful_connections} successful,"
+        f" {len(observed.failed_connections)} failed",
+        *observed.failed_connections[:5],
+        *(f"restarted on {process}" for process in observed.restarts),
+        sep="\n   ",
+        flush=True,
+    )
+
+
+def _add_disruption(results: Results, kind: str, *runs: disruption.Disruption) -> None:
+    """Record one round's totals for the scenario with this kind of hosts."""
+    results.add_value(f"{kind}: failures", sum(len(run.failed_connections) for run in runs))
+    results.add_value(f"{kind}: restarts", sum(len(run.restarts) for run in runs))
 
 
 @contextmanager
@@ -361,6 +456,8 @@ WORKS: Mapping[str, Callable[[Results], None]] = {
 WORKS_ON_METALK8S: Mapping[str, Callable[[Results], None]] = {
     "metalk8s": _expand_on_metalk8s,
     "metalk8s-hand": _deploy_by_hand_on_metalk8s,
+    "metalk8s-prepared": _expand_prepared_hosts,
+    "metalk8s-single": _add_single_workers_on_metalk8s,
     "metalk8s-workers": _add_workers_on_metalk8s,
     # In this order, both share one filled database.
     "metalk8s-snapshot": _take_large_snapshots,

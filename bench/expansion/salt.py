@@ -51,6 +51,15 @@ def expand(
     return run, report
 
 
+def run_function(function: str, nodes: Sequence[Node]) -> Run:
+    """Measure ``prepare`` or ``remove_node`` for these nodes."""
+    selection = ",".join(node.name for node in nodes)
+    command = _build_runner_command(f"metalk8s_expand.{function}", selection)
+    with measure_run(*_list_hosts(nodes)) as run:
+        run_on(BOOTSTRAP, *command, timeout=TIMEOUT_S)
+    return run
+
+
 def time_runner_functions(*functions: str) -> list[Run]:
     """Return the median elapsed time of ``salt-run FUNCTION`` for each of the functions.
 

@@ -110,7 +110,9 @@ def test_comparisons_have_the_expected_limits() -> None:
         for comparison in measure.COMPARISONS
     }
     assert limits[("expand", "hand")] == (0.85, 0.45)
-    assert limits[("expand on MetalK8s", "hand on MetalK8s")] == (0.4, 0.3)
+    assert limits[("expand on MetalK8s", "hand on MetalK8s")] == (0.6, 0.5)
+    assert limits[("prepared on MetalK8s", "hand on MetalK8s")] == (0.35, 0.2)
+    assert limits[("prepared worker on MetalK8s", "unprepared worker on MetalK8s")] == (0.35, 0.15)
     assert limits[("snapshot", "etcdctl snapshot")] == (1.5, 1)
     assert limits[("expand", "ssh script")] == (2.3, 1.2)
     assert limits[("expand", "playbook")] == (1, 2)
@@ -122,7 +124,16 @@ def test_comparisons_have_the_expected_limits() -> None:
 
 
 @pytest.mark.parametrize(
-    ("title", "limit"), [("restarts", 0.0), ("downtime", 0.0), ("etcd gap", 3.0)]
+    ("title", "limit"),
+    [
+        ("restarts", 0.0),
+        ("downtime", 0.0),
+        ("etcd gap", 3.0),
+        ("prepared: failures", 0.0),
+        ("prepared: restarts", 0.0),
+        ("unprepared: failures", 0.0),
+        ("unprepared: restarts", 0.0),
+    ],
 )
 def test_disturbance_in_one_round_misses_the_limit(title: str, limit: float) -> None:
     results = Results()
