@@ -10,7 +10,7 @@ from metalk8s_expand.cluster.config.settings import (
     Settings,
     with_max_parallel,
 )
-from metalk8s_expand.operations.removal.drain.rules import AllowedLosses
+from metalk8s_expand.cluster.nodes.drain_rules import AllowedLosses
 from metalk8s_expand.platform.errors import SettingsError
 from metalk8s_expand.platform.hints import Command, build_command
 from metalk8s_expand.platform.problems import (

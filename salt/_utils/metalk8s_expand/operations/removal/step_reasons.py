@@ -7,7 +7,7 @@ is not needed.
 from __future__ import annotations
 
 from metalk8s_expand.cluster.nodes import health
-from metalk8s_expand.operations.removal.drain.rules import select_pods_to_evict
+from metalk8s_expand.cluster.nodes.drain_rules import select_pods_to_evict
 from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
 
 # The JSON output keeps this wording, so the renderer corrects it.

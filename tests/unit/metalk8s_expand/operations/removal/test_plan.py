@@ -9,11 +9,11 @@ import pytest
 
 from metalk8s_expand.cluster.etcd.members import Member
 from metalk8s_expand.cluster.nodes import roles
+from metalk8s_expand.cluster.nodes.drain_rules import AllowedLosses
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.cluster_wide.removal import HOST_FILES
 from metalk8s_expand.deployments.interface.departure import AddOnInventory
 from metalk8s_expand.deployments.metalk8s.volumes import describe_volumes
-from metalk8s_expand.operations.removal.drain.rules import AllowedLosses
 from metalk8s_expand.operations.removal.host_reset import parse_host_report
 from metalk8s_expand.operations.removal.options import RemovalOptions
 from metalk8s_expand.operations.removal.planning.blockers import BlockerCode

@@ -8,7 +8,7 @@ from concurrent import futures
 from dataclasses import dataclass
 from typing import cast
 
-from metalk8s_expand.operations.removal.drain.rules import Claim
+from metalk8s_expand.cluster.nodes.drain_rules import Claim
 from metalk8s_expand.operations.removal.drain.volumes import PersistentVolumeObject
 from metalk8s_expand.platform.errors import ConflictError, UnreachableError
 from metalk8s_expand.platform.kubernetes.api import JsonObject

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TypedDict
 
+from metalk8s_expand.cluster.nodes.drain_rules import format_pod_name, has_finished
 from metalk8s_expand.cluster.nodes.termination import CLEAR_FINALIZERS
-from metalk8s_expand.operations.removal.drain.rules import format_pod_name, has_finished
 from metalk8s_expand.platform.enums import StrEnum
 from metalk8s_expand.platform.hints import (
     Command,

@@ -11,9 +11,8 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TypedDict
 
-from metalk8s_expand.cluster.nodes import health, selectors
+from metalk8s_expand.cluster.nodes import drain_rules, health, selectors
 from metalk8s_expand.cluster.nodes.cordon import is_cordoned
-from metalk8s_expand.operations.removal.drain import rules
 from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_metadata, get_name
 from metalk8s_expand.platform.kubernetes.types import Container, NodeObject, PodObject, PodSpec
 
@@ -74,11 +73,11 @@ def find_unschedulable(
         is_repelled = all(read_load(node).repels(pod) for node in nodes)
         return "anti-affinity" if is_repelled else "resources"
 
-    choices = _list_choices(filter(rules.will_be_replaced, pods), other_nodes)
+    choices = _list_choices(filter(drain_rules.will_be_replaced, pods), other_nodes)
     # Pods with few choices go first, so that other Pods do not take their room.
     choices.sort(key=lambda choice: len(choice[1]))
     return tuple(
-        UnschedulablePod(pod=rules.format_pod_name(pod), cause=cause)
+        UnschedulablePod(pod=drain_rules.format_pod_name(pod), cause=cause)
         for pod, nodes in choices
         if (cause := place(pod, nodes))
     )
@@ -102,7 +101,7 @@ def _list_choices(
 
 
 def _admits(node: NodeObject, pod: PodObject) -> bool:
-    if is_cordoned(node) and not rules.tolerates_cordon(pod):
+    if is_cordoned(node) and not drain_rules.tolerates_cordon(pod):
         return False
     spec = pod.get("spec") or {}
     return selectors.selects_node(spec, node) and not selectors.list_blocking_taints(spec, node)
@@ -117,7 +116,7 @@ class _NodeLoad:
         self._is_capacity_known = bool(self._free)
         self._pods: list[PodObject] = []
         for pod in pods:
-            if not rules.has_finished(pod) and not rules.is_terminating(pod):
+            if not drain_rules.has_finished(pod) and not drain_rules.is_terminating(pod):
                 self.add(pod)
 
     def add(self, pod: PodObject) -> None:

@@ -8,14 +8,7 @@ from contextlib import closing
 
 from metalk8s_expand.cluster.nodes import health
 from metalk8s_expand.cluster.nodes.cordon import CORDON_ANNOTATION, is_cordoned
-from metalk8s_expand.operations.removal.drain import api, blocked_pods
-from metalk8s_expand.operations.removal.drain.api import (
-    Evictions,
-    compute_grace_left_s,
-    list_pods,
-)
-from metalk8s_expand.operations.removal.drain.blocked_pods import BlockedPod, Cause
-from metalk8s_expand.operations.removal.drain.rules import (
+from metalk8s_expand.cluster.nodes.drain_rules import (
     describe_owner,
     find_obstacles,
     format_pod_name,
@@ -24,6 +17,13 @@ from metalk8s_expand.operations.removal.drain.rules import (
     select_pods_to_evict,
     tolerates_cordon,
 )
+from metalk8s_expand.operations.removal.drain import api, blocked_pods
+from metalk8s_expand.operations.removal.drain.api import (
+    Evictions,
+    compute_grace_left_s,
+    list_pods,
+)
+from metalk8s_expand.operations.removal.drain.blocked_pods import BlockedPod, Cause
 from metalk8s_expand.operations.removal.kubelet_monitor import KubeletMonitor
 from metalk8s_expand.operations.removal.operation import Removal
 from metalk8s_expand.operations.removal.planning.inventory import NodeInventory

@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 from metalk8s_expand.cluster.etcd import quorum
 from metalk8s_expand.cluster.etcd.members import Member
 from metalk8s_expand.cluster.nodes import roles, ssh_annotations
+from metalk8s_expand.cluster.nodes.drain_rules import AllowedLosses, find_obstacles
 from metalk8s_expand.cluster.nodes.node_addresses import get_internal_ip
-from metalk8s_expand.operations.removal.drain.rules import AllowedLosses, find_obstacles
 from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.enums import StrEnum

@@ -18,6 +18,9 @@ from metalk8s_expand.cluster.etcd.client import Etcd
 from metalk8s_expand.cluster.etcd.snapshots.backup import predict_failure
 from metalk8s_expand.cluster.hosts import undeclared_nodes
 from metalk8s_expand.cluster.nodes import health, roles, termination
+from metalk8s_expand.cluster.nodes.drain_rules import (
+    format_pod_name,
+)
 from metalk8s_expand.cluster.nodes.manifest import infer_spec
 from metalk8s_expand.cluster.nodes.node_addresses import (
     collect_node_addresses,
@@ -33,9 +36,6 @@ from metalk8s_expand.operations.removal.drain.api import (
     list_pods,
 )
 from metalk8s_expand.operations.removal.drain.placement import find_unschedulable
-from metalk8s_expand.operations.removal.drain.rules import (
-    format_pod_name,
-)
 from metalk8s_expand.operations.removal.kubelet_monitor import KubeletMonitor
 from metalk8s_expand.operations.removal.planning import arrival, storage
 from metalk8s_expand.operations.removal.planning.inventory import NodeInventory

@@ -12,11 +12,11 @@ from functools import cached_property
 
 from metalk8s_expand.cluster.etcd.members import Member, find_by_node, find_unclaimed
 from metalk8s_expand.cluster.nodes import roles
+from metalk8s_expand.cluster.nodes.drain_rules import Claim
 from metalk8s_expand.cluster.nodes.node_addresses import list_internal_ips
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.interface.departure import AddOnInventory, DepartingNode, HostFiles
 from metalk8s_expand.operations.removal.drain.placement import UnschedulablePod
-from metalk8s_expand.operations.removal.drain.rules import Claim
 from metalk8s_expand.operations.removal.drain.volumes import PinnedVolume
 from metalk8s_expand.platform.hints import (
     Hint,

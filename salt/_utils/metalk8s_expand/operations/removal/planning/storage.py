@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import replace
 
+from metalk8s_expand.cluster.nodes.drain_rules import Claim, list_claims, select_pods_to_evict
 from metalk8s_expand.operations.removal.drain.api import (
     get_bound_volumes,
     list_persistent_volumes,
 )
-from metalk8s_expand.operations.removal.drain.rules import Claim, list_claims, select_pods_to_evict
 from metalk8s_expand.operations.removal.drain.volumes import (
     PersistentVolumeObject,
     PinnedVolume,

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from metalk8s_expand.operations.removal.drain import rules as drain_rules
-from metalk8s_expand.operations.removal.drain.rules import (
+from metalk8s_expand.cluster.nodes import drain_rules
+from metalk8s_expand.cluster.nodes.drain_rules import (
     AllowedLosses,
     find_obstacles,
     format_pod_name,

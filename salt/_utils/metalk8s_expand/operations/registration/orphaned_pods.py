@@ -7,11 +7,18 @@ could terminate them, or the new kubelet would start them without their local da
 
 from __future__ import annotations
 
-from metalk8s_expand.operations.removal.drain.api import list_pods
-from metalk8s_expand.operations.removal.drain.rules import format_pod_name, select_pods_to_evict
-from metalk8s_expand.platform.clock import Wait, wait_until
+from typing import cast
+
+from metalk8s_expand.cluster.nodes.drain_rules import (
+    format_pod_name,
+    get_pod_identity,
+    select_pods_to_evict,
+)
+from metalk8s_expand.platform.clock import Task, Wait, poll_problems
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.hints import Command, Hint
+from metalk8s_expand.platform.kubernetes.client import Kube
+from metalk8s_expand.platform.kubernetes.types import PodObject
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.output.wait_notice import WaitNotice
@@ -22,13 +29,18 @@ TIMEOUT_S = 300.0
 POLL_INTERVAL_S = 2.0
 
 
-def wait_for_orphaned_pods(run: RunContext, name: str) -> None:
-    """Wait until no workload is bound to this name, unless a Node has it."""
+def wait_for_orphaned_pods(run: RunContext, name: str) -> Task[None]:
+    """Wait until the workloads that are bound to this name are gone. No Node may have the name."""
     kube = run.cluster.kube
+    # A controller may keep binding new Pods to the name. Those never ran on the old node.
+    orphans = {get_pod_identity(pod) for pod in _list_workloads(kube, name)}
+    if not orphans:
+        return
 
     def find_problems() -> list[Problem]:
-        pods = [] if kube.node(name) else select_pods_to_evict(list_pods(kube, name))
-        if not pods:
+        run.ensure_not_stopped()
+        pods = [pod for pod in _list_workloads(kube, name) if get_pod_identity(pod) in orphans]
+        if not pods or kube.node(name):
             return []
         names = format_first_names([format_pod_name(pod) for pod in pods])
         return [to_problem(f"Kubernetes has yet to delete these Pods of the old node: {names}")]
@@ -46,4 +58,10 @@ def wait_for_orphaned_pods(run: RunContext, name: str) -> None:
         ),
     )
     notice = WaitNotice(run.progress, run.clock, name, StepName.REGISTER)
-    wait_until(wait, notice.watch(find_problems), run.stoppable_clock)
+    yield from poll_problems(wait, notice.watch(find_problems), run.clock)
+
+
+def _list_workloads(kube: Kube, name: str) -> list[PodObject]:
+    # The API server's cache is indexed by node. A read from etcd would scan all Pods for each node.
+    query = {"fieldSelector": f"spec.nodeName={name}", "resourceVersion": "0"}
+    return select_pods_to_evict(cast("list[PodObject]", kube.list_all("/api/v1/pods", query)))
