@@ -24,7 +24,8 @@ from metalk8s_expand.cluster.config.sources import (
     read_valid_declaration,
 )
 from metalk8s_expand.cluster.hosts import unverified_hosts
-from metalk8s_expand.cluster.nodes import health, roles, termination
+from metalk8s_expand.cluster.nodes import health, prepared_hosts, roles, termination
+from metalk8s_expand.cluster.nodes.preparation import Preparation
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.commands.report import list_recent_runs
@@ -45,6 +46,7 @@ from metalk8s_expand.operations.status.schema import (
     DeclaredNodeStatusData,
     NodeState,
     NodeStatusData,
+    PreparedHostData,
     StatusData,
 )
 from metalk8s_expand.platform.errors import SettingsError
@@ -120,15 +122,20 @@ def status(ctx: CommandContext, follow: bool = False, with_certificates: bool = 
             certificates = summarize_expiry(by_node, saltenvs)
         inspected_saltenvs = inspector.collect()
 
+    prepared = {
+        name: _describe_preparation(preparation, settings.nodes.get(name))
+        for name, preparation in prepared_hosts.read(ctx.cluster, observed).items()
+    }
     data: StatusResult = {
         "overview": overview.as_dict(outdated_proxies),
-        "nodes": _describe_declared_nodes(settings, observed, current_run, certificates),
+        "nodes": _describe_declared_nodes(settings, observed, current_run, certificates, prepared),
         "certificates": certificates,
         "undeclared": {
             name: _describe_undeclared_node(node_obj)
             for name, node_obj in observed.items()
             if name not in settings.nodes
         },
+        "prepared_hosts": prepared,
         "queue": list_requests(kube),
         # The IDs of earlier runs. "history" has their summaries, and "now" is the active run.
         "runs": list(report_paths)[-MAX_RUN_IDS:],
@@ -186,13 +193,28 @@ def _describe_declared_nodes(
     observed: Mapping[str, NodeObject],
     current_run: CurrentRunData | None,
     certificates: Mapping[str, ExpirySummary],
+    prepared: Mapping[str, PreparedHostData],
 ) -> dict[str, DeclaredNodeStatusData]:
     in_progress = _find_nodes_in_progress(current_run)
     nodes: dict[str, DeclaredNodeStatusData] = {}
     for name, node in settings.nodes.items():
         node_status = _describe_declared_node(node, observed.get(name), name in in_progress)
-        nodes[name] = {**node_status, "certificates": certificates.get(name)}
+        nodes[name] = {
+            **node_status,
+            "certificates": certificates.get(name),
+            "prepared": name in prepared and not prepared[name]["outdated"],
+        }
     return nodes
+
+
+def _describe_preparation(preparation: Preparation, node: NodeSpec | None) -> PreparedHostData:
+    return {
+        "version": preparation.version,
+        "roles": list(preparation.roles),
+        "address": preparation.address,
+        "complete": preparation.is_complete,
+        "outdated": preparation.explain_gap(node) if node else None,
+    }
 
 
 def _find_nodes_in_progress(current_run: CurrentRunData | None) -> set[str]:

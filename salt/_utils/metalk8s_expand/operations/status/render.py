@@ -26,6 +26,7 @@ from metalk8s_expand.operations.status.schema import (
     NodeState,
     NodeStatusData,
     OverviewData,
+    PreparedHostData,
     Section,
     StatusData,
 )
@@ -80,8 +81,8 @@ class _NodeCells(NamedTuple):
 
     roles: str
     state: NodeState
-    # Whether the ``metalk8s_expand`` pillar lists the node.
-    is_declared: bool
+    # What follows the state, such as "not declared".
+    remarks: tuple[str, ...]
 
 
 def render_status(data: StatusData, current_run: MessageList | None) -> list[Block]:
@@ -226,24 +227,34 @@ def _describe_lock(lock: LockSummary) -> Segment:
 
 def _render_nodes(data: StatusData) -> Block:
     """Render the table of nodes. Similar nodes can share a row, and ready nodes come last."""
-    nodes = _list_node_cells(data["nodes"], is_declared=True)
-    nodes += _list_node_cells(data["undeclared"], is_declared=False)
+    nodes = _list_node_cells(data)
     nodes.sort(key=lambda named_cells: named_cells[1].state is NodeState.READY)
     rows: list[Row] = []
     for label, group in group_rows(nodes, lambda cells: cells):
         _, cells = group[0]
-        state = cells.state.value if cells.is_declared else f"{cells.state}, not declared"
+        state = ", ".join([cells.state.value, *cells.remarks])
         rows.append((label, cells.roles, Segment(state, STATE_STYLES.get(cells.state, "warn"))))
     return Block(header=("node", "roles", "state"), rows=tuple(rows), noun="rows")
 
 
-def _list_node_cells(
-    nodes: Mapping[str, NodeStatusData], is_declared: bool
-) -> list[tuple[str, _NodeCells]]:
-    return [
-        (name, _NodeCells(", ".join(node["roles"]), NodeState(node["state"]), is_declared))
-        for name, node in nodes.items()
-    ]
+def _list_node_cells(data: StatusData) -> list[tuple[str, _NodeCells]]:
+    prepared = data["prepared_hosts"]
+    nodes: dict[str, NodeStatusData] = {**data["nodes"], **data["undeclared"]}
+    named_cells = []
+    for name in dict.fromkeys([*nodes, *prepared]):
+        node_roles = nodes[name]["roles"] if name in nodes else prepared[name]["roles"]
+        state = NodeState(nodes[name]["state"]) if name in nodes else NodeState.NOT_REGISTERED
+        remarks = [] if name in data["nodes"] else ["not declared"]
+        if name in prepared and state is not NodeState.IN_PROGRESS:
+            remarks.append(_describe_preparation(prepared[name]))
+        named_cells.append((name, _NodeCells(", ".join(node_roles), state, tuple(remarks))))
+    return named_cells
+
+
+def _describe_preparation(host: PreparedHostData) -> str:
+    if not host["complete"]:
+        return "partly prepared"
+    return f"outdated: {host['outdated']}" if host["outdated"] else "prepared"
 
 
 def _render_certificates(summaries: Mapping[str, ExpirySummary]) -> Block:

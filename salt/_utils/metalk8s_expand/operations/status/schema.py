@@ -146,6 +146,20 @@ class DeclaredNodeStatusData(NodeStatusData):
 
     # None if the node is not deployed, or if certificates were not requested.
     certificates: ExpirySummary | None
+    # Whether the host is prepared for this declaration, and not deployed yet.
+    prepared: bool
+
+
+class PreparedHostData(TypedDict):
+    """What a host was prepared for. The host itself is not contacted."""
+
+    version: str
+    roles: list[str]
+    address: str
+    # False if the preparation did not finish, or if its minion key is no longer accepted.
+    complete: bool
+    # Why a declared host has to be prepared again, if it does.
+    outdated: str | None
 
 
 class FailureFields(TypedDict, total=False):
@@ -166,6 +180,8 @@ class StatusData(FailureFields):
     certificates: dict[str, ExpirySummary]
     # The Nodes that the pillar does not declare, such as the bootstrap node.
     undeclared: dict[str, NodeStatusData]
+    # By node name. It includes partly prepared and undeclared hosts.
+    prepared_hosts: dict[str, PreparedHostData]
     # The nodes that Salt's reactor has asked to add and that are still waiting, oldest first.
     queue: list[RequestData]
     # The IDs of recent runs, oldest first.

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.cluster.nodes import termination
+from metalk8s_expand.cluster.nodes import prepared_hosts, termination
 from metalk8s_expand.operations.expansion.planning.plan import Plan
 from metalk8s_expand.operations.preflight.cluster_checks import (
     MAX_MINIONS_PER_HINT,
@@ -18,6 +18,7 @@ from metalk8s_expand.platform.hints import (
     Command,
     Hint,
     Text,
+    build_command,
     join_hints,
 )
 from metalk8s_expand.platform.kubernetes.metadata import get_name
@@ -70,9 +71,23 @@ def describe_unresponsive_minions(
         # Salt first waits for a response, and then for a sign that the job is still running.
         delay_s = sum(int(cluster.opts.get(key) or 0) for key in ("timeout", "gather_job_timeout"))
         impact += f", but the deployment of each node waits {delay_s} s or more for them"
-    hints = join_hints(_list_hints(settings, unresponsive, node_objects))
+    nodes_by_name = {get_name(node_obj): node_obj for node_obj in node_objects}
+    prepared = prepared_hosts.read(cluster, nodes_by_name, unresponsive)
+    # The usual advice, to run expand, would add a prepared host to the cluster.
+    others = [name for name in unresponsive if name not in prepared]
+    advice = _list_hints(settings, others, node_objects) if others else []
+    if prepared:
+        advice.append(_advise_on_prepared_hosts(list(prepared)[:MAX_MINIONS_PER_HINT]))
+    hints = join_hints(advice)
     names = format_first_names(unresponsive)
     return [to_problem(Hint(f"these minions do not respond, {impact}: {names}; ", hints))]
+
+
+def _advise_on_prepared_hosts(names: Sequence[str]) -> Hint:
+    return Hint(
+        "start the prepared hosts and their minions, or give up those that are off: ",
+        build_command("remove_node", ",".join(names), force=True),
+    )
 
 
 def _list_hints(

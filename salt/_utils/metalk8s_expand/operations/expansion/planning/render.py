@@ -71,7 +71,12 @@ SUMMARY_LABELS = {
 TABLE_HEADER = ("node", "profile", "address", "action", "steps")
 MAX_ADDRESS_COLUMN_WIDTH = 60
 # The other steps only accompany these, or are explained by the differences of the Node.
-STEPS_WITH_OWN_REASON = (StepName.REVERT_ROLES, StepName.RECONNECT, StepName.DEPLOY)
+STEPS_WITH_OWN_REASON = (
+    StepName.REVERT_ROLES,
+    StepName.RECONNECT,
+    StepName.PREPARE,
+    StepName.DEPLOY,
+)
 VERBOSE_NOTE = "For every detail, run plan with verbose=True."
 
 
@@ -81,6 +86,7 @@ class _RowValues(NamedTuple):
     profile: str | None
     action: str
     step_count: int
+    is_prepared: bool
 
 
 class _NodeDetails(NamedTuple):
@@ -176,10 +182,11 @@ def _build_rows(nodes: Sequence[NodePlanData], unchanged: Sequence[str]) -> tupl
     """Return one row per node. In a large plan, similar nodes share a row."""
     rows: list[Row] = []
     for label, group in group_rows(nodes, lambda node: (node["node"], _get_row_values(node))):
-        profile, action, step_count = _get_row_values(group[0])
+        profile, action, step_count, is_prepared = _get_row_values(group[0])
         addresses = [_format_address(node) for node in group]
         address_cell = format_names(addresses, MAX_ADDRESS_COLUMN_WIDTH)
-        action_cell = Segment(f"{SYMBOLS[action]} {action}", STYLES[action])
+        remark = " (prepared)" if is_prepared else ""
+        action_cell = Segment(f"{SYMBOLS[action]} {action}{remark}", STYLES[action])
         rows.append((label, profile or "", address_cell, action_cell, str(step_count)))
     if unchanged:
         label = format_group_label(unchanged, MAX_CELL_LENGTH, "")
@@ -188,7 +195,9 @@ def _build_rows(nodes: Sequence[NodePlanData], unchanged: Sequence[str]) -> tupl
 
 
 def _get_row_values(node: NodePlanData) -> _RowValues:
-    return _RowValues(node["profile"], get_action(node), len(node["steps"]))
+    return _RowValues(
+        node["profile"], get_action(node), len(node["steps"]), bool(node.get("prepared"))
+    )
 
 
 def _format_address(node: NodePlanData) -> str:

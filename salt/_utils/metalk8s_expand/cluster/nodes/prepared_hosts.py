@@ -1,0 +1,122 @@
+"""Record which hosts are prepared, with one file for each in the master's cache.
+
+A prepared host has no Node, may be powered off, and looks like a former node to the master. Its
+record is written before the host is changed, completed last, and deleted when its deployment
+starts. A host whose record is lost is deployed like one whose first deployment failed.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.cluster.hosts import undeclared_nodes
+from metalk8s_expand.cluster.nodes.health import is_deployed
+from metalk8s_expand.cluster.nodes.preparation import Preparation
+from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.platform.errors import DeployError
+from metalk8s_expand.platform.files import replace_file
+from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.salt import cache
+from metalk8s_expand.platform.salt.fingerprint import compute_fingerprint
+
+
+def list_names(cluster: ClusterContext) -> set[str]:
+    """Return the names of the hosts that have a record, whether it is complete or not."""
+    return {path.stem for path in _locate_directory(cluster).glob("*.json")}
+
+
+def read(
+    cluster: ClusterContext,
+    node_objects: Mapping[str, NodeObject],
+    names: Iterable[str] | None = None,
+) -> dict[str, Preparation]:
+    """Return the preparations of the named hosts, or of all. No host is contacted."""
+    recorded = list_names(cluster)
+    if names is not None:
+        recorded.intersection_update(names)
+    deployed = {name for name in recorded if is_deployed(node_objects.get(name) or {})}
+    for name in deployed:
+        # It was deployed by other means, and must not count as prepared if its Node is deleted.
+        with suppress(DeployError):
+            forget(cluster, name)
+    waiting = sorted(recorded - deployed)
+    if not waiting:
+        return {}
+    keys = _read_fingerprints(cluster, waiting)
+    return {
+        name: _parse(cache.load_report(_locate_record(cluster, name)) or {}, keys.get(name))
+        for name in waiting
+    }
+
+
+def mark_started(cluster: ClusterContext, node: NodeSpec) -> None:
+    """Record that a host is about to be changed, and how a removal can reach it."""
+    undeclared_nodes.save_manifest(cluster.opts, node)
+    _write(cluster, node, key=None)
+
+
+def mark_finished(cluster: ClusterContext, node: NodeSpec) -> None:
+    """Record that a host is prepared, for as long as the master accepts its current key."""
+    _write(cluster, node, _read_fingerprints(cluster, [node.name]).get(node.name))
+
+
+def forget(cluster: ClusterContext, name: str, keeps_contact: bool = False) -> None:
+    """Delete the record of a host, if it has one, and the SSH settings that were saved with it."""
+    with _explain_failure(cluster, name), suppress(FileNotFoundError):
+        _locate_record(cluster, name).unlink()
+        if not keeps_contact:
+            undeclared_nodes.delete_manifest(cluster.opts, name)
+
+
+def _read_fingerprints(cluster: ClusterContext, names: Iterable[str]) -> dict[str, str]:
+    """Return the fingerprints of these minions' accepted keys."""
+    accepted = cluster.minions().accepted(names)
+    keys = cluster.keys().public_keys(accepted)
+    return {name: compute_fingerprint(keys.get(name, "")) for name in accepted}
+
+
+def _parse(record: Mapping[str, Any], accepted_key: str | None) -> Preparation:
+    """Return the preparation in a record. A damaged record stands for an unfinished one."""
+    try:
+        is_complete = accepted_key is not None and record["key"] == accepted_key
+        node_roles = tuple(map(str, record["roles"]))
+        return Preparation(str(record["version"]), node_roles, str(record["address"]), is_complete)
+    except (KeyError, TypeError):
+        return Preparation("", (), "", is_complete=False)
+
+
+def _write(cluster: ClusterContext, node: NodeSpec, key: str | None) -> None:
+    record = {"version": node.version, "roles": node.roles, "address": node.address, "key": key}
+    with _explain_failure(cluster, node.name):
+        cache.ensure_directory(cluster.opts)
+        _locate_directory(cluster).mkdir(mode=0o700, exist_ok=True)
+        replace_file(_locate_record(cluster, node.name), json.dumps(record))
+
+
+@contextmanager
+def _explain_failure(cluster: ClusterContext, name: str) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise DeployError(
+            f"cannot update the record of its preparation: {error.strerror}",
+            code="preparation-not-recorded",
+            node=name,
+            hint=(
+                f"make sure that {_locate_directory(cluster)} on the Salt master is writable and"
+                " has free space, then run the same command again"
+            ),
+        ) from error
+
+
+def _locate_directory(cluster: ClusterContext) -> Path:
+    return cache.locate_directory(cluster.opts) / "prepared-hosts"
+
+
+def _locate_record(cluster: ClusterContext, name: str) -> Path:
+    return _locate_directory(cluster) / f"{name}.json"
