@@ -20,7 +20,7 @@ from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.config.sources import read_cluster_configuration
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.hosts import roster
-from metalk8s_expand.cluster.nodes import health, roles, termination
+from metalk8s_expand.cluster.nodes import health, prepared_hosts, roles, termination
 from metalk8s_expand.cluster.nodes.address_conflicts import ConflictingNode
 from metalk8s_expand.cluster.nodes.manifest import VERSION_LABEL
 from metalk8s_expand.deployments.cluster_wide.known_profiles import ALL_PROFILES
@@ -93,6 +93,7 @@ def collect_cluster_facts(
         has_proxy=any(config.items(cluster_values.PROXIES[key]) for key in ("http", "https")),
         added_roles=_find_added_roles(cluster, settings, names, nodes),
         wiped_node=get_name(cluster.wiped_node) if cluster.wiped_node else None,
+        preparations=prepared_hosts.read(cluster, {get_name(node): node for node in nodes}),
     )
     log.debug(
         "cluster facts: version %r, %d Nodes, %d etcd members, %d endpoints",

@@ -121,7 +121,7 @@ class FactsRequest(TypedDict, total=False):
     # An address to look up in the routing table.
     route: str | None
     listen: ListenRequest
-    # Whether a deployed node is gaining the etcd role, so that its etcd ports must be tested.
+    # Whether etcd is new to a host that has its minion, so that its etcd ports must be tested.
     adds_etcd: bool
     fsync: FsyncRequest
     workload_paths: WorkloadPathsRequest
@@ -188,6 +188,8 @@ def build_request(
             *health.list_static_pod_manifests(added_roles),
         ]
         request["adds_etcd"] = roles.ETCD in added_roles
+    if node.name in cluster.preparations:
+        request["adds_etcd"] = node.is_etcd
     if requirements.sysctls:
         request["sysctl_ini"] = True
     if profile.os_repositories:

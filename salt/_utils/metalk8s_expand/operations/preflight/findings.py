@@ -241,6 +241,8 @@ class PreflightResult:
     # The errors of the hosts that could not be checked, by node name.
     unreachable: Mapping[str, ExpandError] = field(default_factory=dict)
     findings: tuple[Finding, ...] = ()
+    # The hosts that have a kubelet from an earlier deployment of their node.
+    former_nodes: frozenset[str] = frozenset()
 
     @property
     def failed(self) -> tuple[str, ...]:

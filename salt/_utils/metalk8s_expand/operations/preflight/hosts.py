@@ -19,6 +19,7 @@ from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.operations.preflight import findings, ssh
 from metalk8s_expand.operations.preflight.checks.context import CheckContext, ClusterFacts
 from metalk8s_expand.operations.preflight.checks.facts import HostFacts
+from metalk8s_expand.operations.preflight.checks.machines import has_kubelet
 from metalk8s_expand.operations.preflight.cluster_facts import collect_cluster_facts
 from metalk8s_expand.operations.preflight.facts_request import (
     FactsRequest,
@@ -199,7 +200,10 @@ def _check_responses(
         len(all_findings),
         len(unreachable),
     )
-    return PreflightResult(all_host_facts, unreachable, tuple(all_findings))
+    former_nodes = {host.name for host in hosts if host.is_already_deployed and has_kubelet(host)}
+    return PreflightResult(
+        all_host_facts, unreachable, tuple(all_findings), frozenset(former_nodes)
+    )
 
 
 def _exclude_new_nodes(cluster_facts: ClusterFacts, nodes: Sequence[NodeSpec]) -> ClusterFacts:

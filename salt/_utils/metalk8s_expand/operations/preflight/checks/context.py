@@ -17,6 +17,7 @@ from typing import TypeVar
 from metalk8s_expand.cluster.config.check_names import CheckName
 from metalk8s_expand.cluster.config.thresholds import Thresholds
 from metalk8s_expand.cluster.nodes.address_conflicts import ConflictingNode
+from metalk8s_expand.cluster.nodes.preparation import Preparation
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.cluster_wide.known_profiles import DEFAULT_PROFILE
 from metalk8s_expand.deployments.interface.host_profile import HostProfile
@@ -220,6 +221,8 @@ class ClusterFacts:
     added_roles: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     # The node that still runs on the host being checked, and is wiped before the deployment.
     wiped_node: str | None = None
+    # All fully or partly prepared hosts, by node name.
+    preparations: Mapping[str, Preparation] = field(default_factory=dict)
 
     def get_profile(self, node: NodeSpec) -> HostProfile:
         return self.profiles.get(node.version, DEFAULT_PROFILE)
@@ -300,18 +303,34 @@ class CheckContext:
         return release["id"] if release else ""
 
     @property
-    def is_already_deployed(self) -> bool:
-        """Whether an earlier run has fully or partly deployed this node here.
-
-        This is assumed if the ID of the host's minion is the node's name, unless the minion is
-        known to trust a different Salt master. The checks then do not mistake the files, packages
-        and ports of that deployment for the remains of another cluster.
-        """
+    def has_own_minion(self) -> bool:
+        """Whether the host's minion has the node's name, and trusts no other Salt master."""
         trusted_key = self.facts.get("master_key")
         expected = self.cluster.master_key
         if trusted_key and expected and compute_fingerprint(str(trusted_key)) != expected:
             return False
         return self.facts.get("minion_id") in self.minion_ids
+
+    @property
+    def preparation(self) -> Preparation | None:
+        """What the host was prepared for. Only that software is excused in the checks."""
+        return self.cluster.preparations.get(self.name) if self.has_own_minion else None
+
+    @property
+    def is_already_deployed(self) -> bool:
+        """Whether an earlier run has fully or partly deployed this node here.
+
+        The checks then do not mistake the files, packages and ports of that deployment for the
+        remains of another cluster.
+        """
+        return self.has_own_minion and self.preparation is None
+
+    @property
+    def has_software(self) -> bool:
+        """Whether the node's software is already installed."""
+        if self.preparation:
+            return self.preparation.explain_gap(self.node) is None
+        return self.keeps_installation
 
     @property
     def keeps_installation(self) -> bool:

@@ -92,7 +92,8 @@ def check_leftovers(host: CheckContext) -> CheckFailure | None:
     ]
     # If this master knows the minion's key, the key is from a failed attempt to add this node.
     minion_key = host.facts.get("minion_key")
-    if minion_key and compute_fingerprint(str(minion_key)) == host.cluster.keys.get(host.name):
+    known_key = host.cluster.keys.get(host.name)
+    if host.preparation or (minion_key and compute_fingerprint(str(minion_key)) == known_key):
         paths = [path for path in paths if path != MINION_KEY]
     if not paths:
         return None
@@ -110,6 +111,13 @@ def check_leftovers(host: CheckContext) -> CheckFailure | None:
             "if the host no longer belongs to any cluster, reinstall it; or disable its kubelet,"
             " reboot it to unmount all volumes, and only then run as root on it: ",
             Command(command),
+        )
+    minion_id = host.facts.get("minion_id") or ""
+    earlier = host.cluster.preparations.get(minion_id)
+    if minion_id != host.name and earlier and earlier.address == host.node.address:
+        hint = Hint(
+            f"the host was prepared as {minion_id}; to use it under this name, first run: ",
+            build_command("remove_node", minion_id),
         )
     return CheckFailure(", ".join(descriptions), "none", hint, code="leftovers-files")
 
@@ -189,7 +197,7 @@ def _is_harmless_option(host: CheckContext, path: str, option: str, value: str) 
     if DEFAULT_OPTIONS.get(option) == value:
         return True
     deployed_file = host.profile.minion_config
-    if path == deployed_file or (path == MAIN_MINION_CONFIG and host.is_already_deployed):
+    if path == deployed_file or (path == MAIN_MINION_CONFIG and host.has_own_minion):
         return True
     # The minion reads its main file, then the others in alphabetical order. The last value wins.
     is_read_earlier = deployed_file != MAIN_MINION_CONFIG and path < deployed_file
@@ -225,9 +233,12 @@ def check_stale_node(host: CheckContext) -> CheckFailure | None:
     if key_conflict := _find_key_conflict(host):
         conflicts.append(key_conflict)
     if conflicts:
+        condition = "that node is still in use"
+        if preparation := host.cluster.preparations.get(host.name):
+            condition = f"the host that was prepared at {preparation.address} is another machine"
         hint = Hint(
-            "if that node is still in use, correct this node's name or address; if its host is"
-            " permanently gone: ",
+            f"if {condition}, correct this node's name or address; if its host is permanently"
+            " gone or was reinstalled: ",
             build_command("remove_node", host.name, force=True),
         )
         return CheckFailure(

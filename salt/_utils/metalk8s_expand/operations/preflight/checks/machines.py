@@ -128,7 +128,7 @@ def find_replaced_node(host: CheckContext) -> ExistingNode | None:
     The host must have no kubelet. The Node must have a different name, be either not Ready or
     terminating, and be neither declared in the pillar nor the bootstrap node.
     """
-    if host.facts.get("leftovers") is None or _has_kubelet(host):
+    if host.facts.get("leftovers") is None or has_kubelet(host):
         return None
     for existing in host.index.nodes_by_address.get(host.node.address, ()):
         if existing.name != host.name and existing.status.may_be_replaced:
@@ -162,16 +162,16 @@ def _has_installation_of(host: CheckContext, existing: ExistingNode) -> bool:
 
     Always False if that Node, or the host's minion, already has the name of the node being added.
     """
-    if existing.name == host.name or host.is_already_deployed:
+    if existing.name == host.name or host.has_own_minion:
         return False
     if host.facts.get("minion_id") == existing.name:
         return True
     # The machine ID alone proves nothing: all VMs created from a template may share it.
     machine_id = str(host.facts.get("machine_id") or "").lower()
-    return bool(machine_id) and machine_id == existing.machine_id.lower() and _has_kubelet(host)
+    return bool(machine_id) and machine_id == existing.machine_id.lower() and has_kubelet(host)
 
 
-def _has_kubelet(host: CheckContext) -> bool:
+def has_kubelet(host: CheckContext) -> bool:
     service = (host.facts.get("services") or {}).get("kubelet")
     has_files = not KUBELET_FILES.isdisjoint(host.facts.get("leftovers") or ())
     return has_files or bool(service and service.get("active"))

@@ -40,8 +40,8 @@ def check_repositories(host: CheckContext) -> CheckFailure | None:
             "use a supported system",
             (CheckName.OS,),
         )
-    # Plugins can add repositories and rewrite their URLs. A deployed node already has its packages.
-    is_conclusive = not dnf["plugins"] and not host.keeps_installation
+    # Plugins can add repositories and rewrite their URLs.
+    is_conclusive = not dnf["plugins"] and not host.has_software
     if not enabled:
         return _report_none_enabled(host, wanted, is_conclusive and not dnf["is_prepared"])
     failed = [repo for repo in enabled if repo["problem"]]

@@ -175,6 +175,9 @@ def _find_conflicting_packages(host: CheckContext) -> CheckFailure | None:
     queried = list_packages_to_query(requirements)
     packages = require_fact(host.facts.get("packages"), "packages")
     installed = [name for name in packages if name in queried]
+    if host.preparation and host.profile.os_repositories and requirements.packages is None:
+        # Unlike a saltenv's list, the default one includes what the preparation has installed.
+        installed = [name for name in installed if name not in (*CONTAINERD_PACKAGES, "kubelet")]
     rejected_versions = requirements.packages or {}
     version_dependent = [name for name in installed if rejected_versions.get(name)]
     conflicting = [name for name in installed if name not in version_dependent]
@@ -252,6 +255,8 @@ def _is_conflicting_service(host: CheckContext, name: str) -> bool:
     if rejected is not None and name in rejected:
         return True
     if name in DEPLOYED_SERVICES and (host.is_already_deployed or rejected is not None):
+        return False
+    if name == "containerd" and host.preparation:
         return False
     installed = host.facts.get("packages") or ()
     return not any(package in installed for package in SERVICES.get(name, ()))

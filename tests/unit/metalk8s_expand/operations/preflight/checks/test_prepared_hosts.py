@@ -1,0 +1,81 @@
+"""A prepared host is checked like a new one, except for what its preparation has installed."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from metalk8s_expand.cluster.config.thresholds import Thresholds
+from metalk8s_expand.cluster.nodes.preparation import Preparation
+from metalk8s_expand.deployments.metalk8s.host_profile import PROFILE
+from metalk8s_expand.operations.preflight.checks.leftovers import MINION_KEY
+from metalk8s_expand.operations.preflight.facts_request import build_request
+from tests.unit.metalk8s_expand.operations.preflight.checks import hosts
+
+PREPARATION = Preparation("2.0", hosts.node().roles, hosts.ADDRESS, is_complete=True)
+RUNNING = {"active": True, "enabled": True}
+INSTALLED = {
+    "system": hosts.ROCKY["system"],
+    "minion_id": hosts.NAME,
+    "leftovers": [MINION_KEY],
+    "services|containerd": RUNNING,
+}
+both_deployments = pytest.mark.parametrize("cluster", [hosts.CLUSTER, hosts.METALK8S])
+
+
+def run_checks(cluster, changes, name=hosts.NAME, **preparation):
+    cluster = replace(cluster, preparations={name: replace(PREPARATION, **preparation)})
+    return hosts.run_checks(hosts.host({**INSTALLED, **changes}, cluster=cluster))
+
+
+@both_deployments
+@pytest.mark.parametrize("is_complete", [True, False])
+def test_preparation_causes_no_finding(cluster, is_complete):
+    used_space = hosts.directory_with(hosts.CONTAINERD, free_mb=3_000)
+    assert run_checks(cluster, used_space, is_complete=is_complete) == []
+
+
+def test_own_packages_pass_without_the_saltenvs_list():
+    cluster = replace(hosts.METALK8S, profiles={"2.0": PROFILE})
+    assert run_checks(cluster, {"packages": ["containerd.io", "kubelet"]}) == []
+
+
+@both_deployments
+@pytest.mark.parametrize(
+    ("check", "fault"),
+    [
+        ("leftovers", {"leftovers": [MINION_KEY, "/var/lib/etcd/member"]}),
+        ("packages", {"packages": ["docker"]}),
+        ("ports", {"ports": [6443], "listeners": [["0.0.0.0", 6443, "haproxy"]]}),
+        ("services", {"services|firewalld": RUNNING}),
+        ("disk", hosts.directory_with(hosts.CONTAINERD, free_mb=2_000)),
+    ],
+)
+def test_later_fault_is_an_error(cluster, check, fault):
+    assert [(each.check, each.severity) for each in run_checks(cluster, fault)] == [
+        (check, hosts.E)
+    ]
+
+
+@pytest.mark.parametrize(("version", "severity"), [("2.0", "warning"), ("1.0", "error")])
+def test_repositories_are_required_to_prepare_it_again(version, severity):
+    fault = {"repositories|enabled": [{**hosts.REPOSITORY, "problem": "HTTP 404"}]}
+    [finding] = run_checks(hosts.METALK8S, fault, version=version)
+    assert finding.severity == severity
+
+
+def test_it_listens_for_the_etcd_members():
+    cluster = replace(hosts.CLUSTER, preparations={hosts.NAME: PREPARATION})
+    assert build_request(hosts.node(), cluster, Thresholds())["adds_etcd"]
+
+
+def test_renamed_host_is_removed_under_its_old_name():
+    [finding] = run_checks(hosts.METALK8S, {"minion_id": "old"}, name="old")
+    assert finding.as_dict()["commands"] == ["salt-run metalk8s_expand.remove_node old"]
+
+
+def test_reinstalled_host_does_not_pass_as_prepared():
+    cluster = replace(hosts.METALK8S, keys={hosts.NAME: "aa:bb"})
+    [finding] = run_checks(cluster, {"minion_id": None, "leftovers": []})
+    assert finding.code == "stale-node-name-taken"
