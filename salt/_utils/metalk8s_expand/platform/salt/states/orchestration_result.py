@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, TypedDict, cast
 
@@ -103,10 +103,16 @@ def parse_state_event(data: object) -> str:
     return sanitize(name) if isinstance(name, str) else ""
 
 
-def parse_states(job_return: object) -> tuple[State, ...]:
-    """Return the states of an orchestration in the order in which they ran."""
+def parse_states(
+    job_return: object, is_node: Callable[[str], bool] = lambda minion: True
+) -> tuple[State, ...]:
+    """Return the states of an orchestration in the order in which they ran.
+
+    A successful state only lists the failures of minions that are nodes. A job for all minions also
+    reaches prepared hosts, which lack the pillar for it.
+    """
     raw_states = _sort_states(_unwrap(job_return))
-    return tuple(_parse_state(key, raw_state) for key, raw_state in raw_states)
+    return tuple(_parse_state(key, raw_state, is_node) for key, raw_state in raw_states)
 
 
 def find_problems(job_return: object) -> list[Problem]:
@@ -295,7 +301,9 @@ def _build_failure(key: str, raw_state: _RawState, text: str, minion: str | None
     )
 
 
-def _parse_state(key: str, raw_state: _RawState) -> State:
+def _parse_state(
+    key: str, raw_state: _RawState, is_node: Callable[[str], bool] = lambda minion: True
+) -> State:
     """Convert Salt's result for one orchestration state into a ``State``.
 
     The state counts as failed if Salt says so, or if the runner that it called returned a failure.
@@ -321,10 +329,11 @@ def _parse_state(key: str, raw_state: _RawState) -> State:
         # A failed runner returns the text of its exception.
         runner_failures = [to_problem(summarize_return(runner_return))]
 
-    failed_minions = []
-    for minion, value in minion_returns.items():
-        if any(find_minion_failures({minion: value})):
-            failed_minions.append(sanitize(minion))
+    failed_returns = {
+        minion: value
+        for minion, value in minion_returns.items()
+        if any(find_minion_failures({minion: value})) and (not ok or is_node(minion))
+    }
     return State(
         name=sanitize(raw_state.get("__id__") or default_name),
         ok=ok,
@@ -332,8 +341,8 @@ def _parse_state(key: str, raw_state: _RawState) -> State:
         comment=comment,
         job=sanitize(raw_state["__jid__"]) if raw_state.get("__jid__") else None,
         ran=not _is_requisite_failure(raw_state),
-        failures=(*runner_failures, *find_minion_failures(minion_returns)),
-        failed_minions=tuple(failed_minions),
+        failures=(*runner_failures, *find_minion_failures(failed_returns)),
+        failed_minions=tuple(map(sanitize, failed_returns)),
         reason="" if ok else _summarize_comment(raw_state),
     )
 
