@@ -286,5 +286,7 @@ def _gather_facts(node, machine):
         "minion_id": name,
         "minion_key": f"key of {machine.machine_id}" if name else None,
         "minion_options": [["/etc/salt/minion.d/id.conf", "id", name]] if name else [],
-        "leftovers": ["/etc/kubernetes/kubelet.conf"] if name else [],
+        "leftovers": ["/etc/kubernetes/kubelet.conf"]
+        if "kubelet" in machine.facts["services"]
+        else [],
     }

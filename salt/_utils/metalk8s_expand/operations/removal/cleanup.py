@@ -19,12 +19,13 @@ from metalk8s_expand.runs.reports.phases import PhaseName
 
 def add_pending_work(cluster: ClusterContext, settings: Settings, plan: RemovalPlan) -> RemovalPlan:
     """Return the plan with its cleanup, including what earlier runs left of it."""
-    if plan.blockers:
+    joined = _select_joined(plan.nodes)
+    if plan.blockers or not joined:
         return plan
     with cluster.cache_reads():
-        leaving = {node.name: node.roles for node in plan.leaving}
+        leaving = {node.name: node.roles for node in joined if node.steps}
         work = plan_list_updates(cluster, settings, leaving)
-        if proxies := _select_proxies(cluster, settings, plan.nodes):
+        if proxies := _select_proxies(cluster, settings, joined):
             work[UPDATE_PROXIES] = proxies
     return replace(plan, pending_work=work)
 
@@ -32,6 +33,7 @@ def add_pending_work(cluster: ClusterContext, settings: Settings, plan: RemovalP
 def clean_up(batch: Batch, removed: Sequence[NodePlan]) -> None:
     """Do the plan's pending work, once for all the nodes that have left."""
     plan = batch.plan
+    removed = _select_joined(removed)
     # Salt forks to start an orchestration, which is unsafe while their threads are running.
     for evictions in batch.unfinished_evictions:
         with batch.run.keep_alive():
@@ -43,11 +45,15 @@ def clean_up(batch: Batch, removed: Sequence[NodePlan]) -> None:
         if not plan.request.reuses_name:
             proxy_update.note_declared_masters(batch, [node.name for node in removed if node.steps])
         outdated = planned = plan.pending_work.get(UPDATE_PROXIES, [])
-        if planned and len(removed) < len(plan.nodes):
+        if planned and len(removed) < len(_select_joined(plan.nodes)):
             # A master that has stayed needs no update. Any node that has stayed has a proxy.
             with batch.run.keep_alive():
                 outdated = _select_proxies(batch.run.cluster, batch.settings, removed)
         proxy_update.update_after_removal(batch, outdated, planned)
+
+
+def _select_joined(nodes: Sequence[NodePlan]) -> list[NodePlan]:
+    return [node for node in nodes if not node.inventory.is_only_prepared]
 
 
 def _describe_departure(batch: Batch, node: NodePlan) -> DepartingNode:

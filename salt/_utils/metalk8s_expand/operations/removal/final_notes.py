@@ -31,6 +31,8 @@ def build_notes(batch: Batch, results: Mapping[str, NodeReport]) -> list[Problem
     for node in plan.leaving:
         if not results[node.name].ok:
             notes.append(_describe_failed_removal(node, results[node.name], node.name in declared))
+        elif node.host_abandoned and node.inventory.is_only_prepared:
+            notes.append(_describe_abandoned_preparation(node.name, plan.request.reuses_name))
         elif node.host_abandoned:
             abandoned_by_roles.setdefault(node.roles, []).append(node.name)
     for node_roles, names in abandoned_by_roles.items():
@@ -45,6 +47,17 @@ def build_notes(batch: Batch, results: Mapping[str, NodeReport]) -> list[Problem
         gone = [node.name for node in plan.nodes if not node.steps]
         notes += [to_problem(f"{name} does not exist: nothing to do") for name in gone]
     return notes
+
+
+def _describe_abandoned_preparation(name: str, is_name_reused: bool) -> Problem:
+    message = (
+        f"the prepared host of {name} was not wiped; it was given no cluster secrets, and the"
+        " master no longer trusts its minion"
+    )
+    note = Problem("host-not-wiped", message)
+    if is_name_reused:
+        return note
+    return note.extend("; if it starts again, wipe it: ", build_command("remove_node", name))
 
 
 def _describe_declared(names: Sequence[str]) -> Problem:
@@ -76,7 +89,8 @@ def _describe_failed_removal(node: NodePlan, result: NodeReport, is_declared: bo
         )
         return Problem("node-partly-removed", hint, name, prefix=f"{name} ")
 
-    if started_steps <= {StepName.GUARD, StepName.DEQUEUE, StepName.LEAVE_REGISTRY}:
+    early_steps = {StepName.GUARD, StepName.DEQUEUE, StepName.LEAVE_REGISTRY}
+    if started_steps <= early_steps or node.inventory.node is None:
         note = "is partly removed; run the same command again to finish"
     else:
         note = "is partly removed and stays cordoned; run the same command again to finish"

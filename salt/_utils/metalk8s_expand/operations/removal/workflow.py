@@ -14,7 +14,7 @@ from typing import Any
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.hosts import undeclared_nodes
-from metalk8s_expand.cluster.nodes import roles
+from metalk8s_expand.cluster.nodes import prepared_hosts, roles
 from metalk8s_expand.deployments.cluster_wide import running_operations
 from metalk8s_expand.operations.removal import cleanup
 from metalk8s_expand.operations.removal.final_notes import build_notes
@@ -133,6 +133,9 @@ def execute_removal(prepared: PreparedRemoval) -> OperationResult:
     if removed:
         cleanup.clean_up(batch, removed)
     for node in removed:
+        if node.inventory.preparation:
+            with batch.require(f"the removal of the record of {node.name}"):
+                prepared_hosts.forget(batch.run.cluster, node.name, keeps_contact=True)
         _forget_node(batch.run, plan.request, node)
 
     details: ReportDetails = {

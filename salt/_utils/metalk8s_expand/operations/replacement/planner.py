@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.cluster.nodes import prepared_hosts
 from metalk8s_expand.cluster.nodes.health import is_deployed
 from metalk8s_expand.cluster.nodes.manifest import NOTHING_OWNED
 from metalk8s_expand.cluster.nodes.node_addresses import collect_node_addresses
@@ -109,6 +110,7 @@ class Planner:
         nodes = {get_name(node): node for node in cluster.kube.nodes()}
         etcd = discovery.connect_to_remaining_members(cluster, [name], list(nodes.values()))
         journal = read_journal(cluster.kube)
+        preparations = prepared_hosts.read(cluster, nodes, [name, new.name])
         return Observation(
             name,
             new,
@@ -117,6 +119,7 @@ class Planner:
             addresses=collect_node_addresses(self.settings.nodes, nodes.values()),
             has_minion_key=cluster.keys().public_key(name) is not None,
             is_partly_removed=bool(journal and journal.unfinished.get(name) == REMOVAL_STARTED),
+            is_new_host_prepared=new.name in preparations,
             # This comes last. A deployment that is still running changes its host before the
             # cluster, so its Node or key is never seen together with a blank host.
             new_host=host_reset.inspect_host(cluster, self.settings, new),

@@ -45,6 +45,8 @@ class Observation:
     addresses: Mapping[str, Sequence[str]] = field(default_factory=dict)
     has_minion_key: bool = False
     is_partly_removed: bool = False
+    # Whether the new node's host is prepared, so that it has a minion but is not a node yet.
+    is_new_host_prepared: bool = False
 
     @property
     def keeps_name(self) -> bool:
@@ -72,7 +74,7 @@ class Observation:
     def member(self) -> Member | None:
         """The etcd member that belongs to the old node's name."""
         addresses = dict(self.addresses)
-        if not self.is_installed(self.new.name):
+        if self.is_new_host_prepared or not self.is_installed(self.new.name):
             # A member at the declared address cannot be that of a node that is not there yet.
             addresses[self.new.name] = ["", *addresses.get(self.new.name, ())[1:]]
         return find_by_node(self.members, self.name, addresses)

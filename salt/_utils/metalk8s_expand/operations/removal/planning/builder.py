@@ -88,6 +88,7 @@ def _collect_warnings(inventory: NodeInventory) -> Iterator[Problem]:
     yield from inventory.warnings
     yield from inventory.add_ons.warnings
     yield from _warn_about_kept_data(inventory)
+    yield from _warn_about_other_prepared_host(inventory)
     if not inventory.exists:
         if inventory.host_mismatch:
             hint = (
@@ -117,6 +118,17 @@ def _collect_warnings(inventory: NodeInventory) -> Iterator[Problem]:
         )
     if inventory.add_ons.volumes.names:
         yield to_problem(inventory.add_ons.volumes.warning)
+
+
+def _warn_about_other_prepared_host(inventory: NodeInventory) -> Iterator[Problem]:
+    prepared_at = inventory.preparation.address if inventory.preparation else ""
+    contact = inventory.contact
+    if contact and prepared_at not in ("", contact.address) and not inventory.is_host_confirmed:
+        yield Problem(
+            "host-not-wiped",
+            f"{inventory.name} was prepared at {prepared_at}, and that host is not wiped. To wipe"
+            " it, declare the node with that address, and remove it",
+        )
 
 
 def _warn_about_kept_data(inventory: NodeInventory) -> Iterator[Problem]:

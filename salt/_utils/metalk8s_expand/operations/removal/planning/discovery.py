@@ -16,8 +16,8 @@ from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd.client import Etcd
 from metalk8s_expand.cluster.etcd.snapshots.backup import predict_failure
-from metalk8s_expand.cluster.hosts import undeclared_nodes
-from metalk8s_expand.cluster.nodes import health, roles, termination
+from metalk8s_expand.cluster.hosts import roster, undeclared_nodes
+from metalk8s_expand.cluster.nodes import health, prepared_hosts, roles, termination
 from metalk8s_expand.cluster.nodes.drain_rules import (
     format_pod_name,
 )
@@ -107,6 +107,7 @@ def _inspect_nodes(
 ) -> list[NodeInventory]:
     """Start each inventory with the node's Node, host, minion key and records."""
     nodes_by_name = {get_name(node): node for node in nodes}
+    preparations = prepared_hosts.read(cluster, nodes_by_name, request.names)
     if request.replacement:
         contacts = dict.fromkeys(request.names, request.replacement.contact)
     else:
@@ -135,6 +136,7 @@ def _inspect_nodes(
             host=hosts[name],
             host_files=HOST_FILES,
             has_ownership_record=has_record(cluster.kube, name),
+            preparation=preparations.get(name),
             is_queued=queue_store.has_request(cluster.kube, name),
             is_salt_master=get_master_node(cluster.opts) == name,
             is_ca=settings.ca_minion == name,
@@ -287,7 +289,7 @@ def find_contact(
     """Return the node's address and SSH settings, or None if they are unknown.
 
     They come from the node's entry in the pillar, else from the Node object, else from the file
-    that an earlier run saved when it deleted the Node without resetting the host.
+    that an earlier run saved when it prepared the host, or deleted the Node without a reset.
     """
     if name in settings.nodes:
         return settings.nodes[name]
@@ -301,6 +303,12 @@ def find_contact(
     for declared in settings.nodes.values():
         if (declared.ssh.host, declared.ssh.port) == (contact.ssh.host, contact.ssh.port):
             return replace(contact, ssh=declared.ssh)
+    if node is None:
+        # The saved file lacks the host key, which has left the pillar with the node's entry.
+        key = roster.recall_host_key(
+            name, contact.ssh, roster.build_settings(cluster.opts, settings)
+        )
+        return replace(contact, ssh=replace(contact.ssh, host_key=key))
     return contact
 
 

@@ -14,6 +14,7 @@ from metalk8s_expand.cluster.etcd.members import Member, find_by_node, find_uncl
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.cluster.nodes.drain_rules import Claim
 from metalk8s_expand.cluster.nodes.node_addresses import list_internal_ips
+from metalk8s_expand.cluster.nodes.preparation import Preparation
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.interface.departure import AddOnInventory, DepartingNode, HostFiles
 from metalk8s_expand.operations.removal.drain.placement import UnschedulablePod
@@ -121,6 +122,7 @@ class NodeInventory:
     # Why the API servers of the remaining Ready masters do not count.
     api_server_problems: tuple[Problem, ...] = ()
     has_ownership_record: bool = False
+    preparation: Preparation | None = None
     # Whether the queue has a request to add the node.
     is_queued: bool = False
     # Whether an earlier run removed a node with this name.
@@ -147,9 +149,14 @@ class NodeInventory:
     @property
     def is_known(self) -> bool:
         """Whether the name belongs to a current or former node, rather than being a typo."""
-        return (
-            self.exists or self.was_removed or self.is_queued or bool(self.declared or self.contact)
-        )
+        is_described = bool(self.declared or self.contact or self.preparation)
+        return self.exists or self.was_removed or self.is_queued or is_described
+
+    @property
+    def is_only_prepared(self) -> bool:
+        """Whether the host was prepared, and nothing in the cluster can refer to it yet."""
+        has_api_server = self.host_report is not None and self.host_report.has_api_server
+        return self.preparation is not None and not (self.node or self.member or has_api_server)
 
     @property
     def roles(self) -> tuple[str, ...]:
