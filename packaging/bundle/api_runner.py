@@ -27,6 +27,7 @@ FUNCTIONS = (
     "manifest",
     "plan",
     "preflight",
+    "prepare",
     "register",
     "remove_node",
     "replace_node",

@@ -64,6 +64,7 @@ else:
     from metalk8s_expand.commands import health as health_command
     from metalk8s_expand.commands import logs as logs_command
     from metalk8s_expand.commands import preflight as preflight_commands
+    from metalk8s_expand.commands import prepare as preparation_command
     from metalk8s_expand.commands import queue as queue_commands
     from metalk8s_expand.commands import register as registration_commands
     from metalk8s_expand.commands import remove_node as removal_command
@@ -329,6 +330,53 @@ def add_node(
         salt-run metalk8s_expand.add_node worker-9 profile=worker address=10.200.0.19
     """
     return expansion_commands.expand(_context(), locals())
+
+
+@runner_boundary(lambda: __context__, lambda: __opts__)
+def prepare(
+    nodes=None,
+    profiles=None,
+    skip_failed=False,
+    max_parallel=None,
+    dry_run=False,
+    confirm=False,
+    plan=None,
+    wait_s=0,
+):
+    """
+    Check new hosts and install their minion, packages and images, so that a later ``expand`` is
+    short. The cluster does not change: a prepared host has no Node, no etcd member, no running
+    kubelet and none of the cluster's secrets. ``remove_node`` undoes it.
+
+    Returns the report. Its ``prepared`` lists the selected hosts that are now prepared. Nodes that
+    are already deployed are left alone.
+
+    nodes
+        Node names or globs, as a list or comma-separated. Defaults to all declared nodes.
+    profiles
+        Select only nodes with these profiles, as a list or comma-separated.
+    skip_failed
+        Skip hosts that are unreachable or do not meet the requirements, and continue with the rest.
+    max_parallel
+        Maximum number of hosts to prepare at a time, from 1 to 100, including control-plane hosts.
+    dry_run
+        Check the hosts and show what would be done, without changing anything, as ``expand`` does.
+    confirm
+        Show the plan on standard error and ask for confirmation first, as ``expand`` does.
+    plan
+        Run only if the plan still has this digest, which a dry run returns.
+    wait_s
+        Seconds to wait if another run holds the lock. With 0, the command exits with 9 at once.
+
+    CLI Example:
+
+    .. code-block:: bash
+
+        salt-run metalk8s_expand.prepare
+        salt-run metalk8s_expand.prepare nodes='cp-1,worker-*' dry_run=True
+        salt-run metalk8s_expand.prepare profiles=worker max_parallel=3
+    """
+    return preparation_command.prepare(_context(), locals())
 
 
 @runner_boundary(lambda: __context__, lambda: __opts__)

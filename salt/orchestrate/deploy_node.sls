@@ -8,10 +8,18 @@
 {%- set job_pillar = {"orchestrate": {"phase": "join"}} %}
 {%- if epoch is not none %}{% do job_pillar.orchestrate.update({"epoch": epoch}) %}{% endif %}
 {%- set facts = salt["metalk8s_expand_cluster.node"](node) %}
-{%- if not pillar.orchestrate.get("prepared") %}
+{% if not pillar.orchestrate.get("prepared") %}
 include:
   - metalk8s.orchestrate.prepare_node
 {% endif %}
+Refresh the signing policies for {{ node }}:
+  salt.function:
+    - name: saltutil.refresh_pillar
+    - tgt: {{ facts.ca_server }}
+    - kwarg:
+        wait: True
+        timeout: 60
+
 Join {{ node }} to the cluster:
   salt.state:
     - tgt: {{ node }}
@@ -19,8 +27,9 @@ Join {{ node }} to the cluster:
     - sls: {{ (["metalk8s.roles.node"] + facts.roles) | json }}
     - saltenv: {{ saltenv }}
     - pillar: {{ job_pillar | json }}
-{%- if not pillar.orchestrate.get("prepared") %}
     - require:
+      - salt: Refresh the signing policies for {{ node }}
+{%- if not pillar.orchestrate.get("prepared") %}
       - salt: Prepare {{ node }}
 {%- endif %}
 {%- if "metalk8s.roles.master" in facts.roles %}

@@ -1,20 +1,10 @@
-{#- Prepare the host of one registered Node: minion, container runtime, images, certificates, configuration. This does not
-    affect the cluster, so all hosts can be prepared in parallel. The pillar is the same as for deploy_node. -#}
+{#- Prepare one host, which needs no Node yet: minion, container runtime and images. This does not affect the cluster, and
+    gives the host none of its secrets. The pillar is the same as for deploy_node. -#}
 {%- set node = pillar.orchestrate.node_name %}
 {%- set epoch = pillar.orchestrate.get("epoch") %}
 {%- set job_pillar = {"orchestrate": {"phase": "prepare"}} %}
 {%- if epoch is not none %}{% do job_pillar.orchestrate.update({"epoch": epoch}) %}{% endif %}
 {%- set facts = salt["metalk8s_expand_cluster.node"](node) %}
-
-{#- This can run in parallel with the next state, because the node's signing policies come from its declaration. #}
-Refresh the signing policies for {{ node }}:
-  salt.function:
-    - name: saltutil.refresh_pillar
-    - tgt: {{ facts.ca_server }}
-    - kwarg:
-        wait: True
-        timeout: 60
-    - parallel: True
 
 Run the minion of {{ node }}:
   metalk8s_expand_minion.running:
@@ -35,4 +25,3 @@ Prepare {{ node }}:
     - pillar: {{ job_pillar | json }}
     - require:
       - metalk8s_expand_minion: Run the minion of {{ node }}
-      - salt: Refresh the signing policies for {{ node }}

@@ -1,8 +1,6 @@
-{#- Everything that a host needs before it joins, without any effect on the cluster. Apply it with the pillar key
-    orchestrate:phase set to "prepare". -#}
-{%- from "metalk8s/roles/map.jinja" import node with context %}
+{#- The software that a host needs before it joins. Apply it with the pillar key orchestrate:phase set to "prepare". -#}
+{%- from "metalk8s/roles/map.jinja" import fence with context %}
 include:
-  - metalk8s.roles.node
-{%- for role in ("etcd", "master") if role in node.roles %}
-  - metalk8s.roles.{{ role }}
-{%- endfor %}
+  - metalk8s.roles.node.runtime
+
+{{ fence("change this host") }}

@@ -42,6 +42,7 @@ PUBLIC = {
     "manifest",
     "plan",
     "preflight",
+    "prepare",
     "register",
     "remove_node",
     "replace_node",

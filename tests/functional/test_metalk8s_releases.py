@@ -6,9 +6,11 @@ import json
 
 import pytest
 
-from metalk8s_expand.platform.salt.saltenv import ORCHESTRATION
+from metalk8s_expand.platform.salt.saltenv import ORCHESTRATION, PREPARATION
+from metalk8s_expand.platform.salt.states import generated_sls
 from metalk8s_expand.platform.salt.states.sls_renderer import open_renderer
-from tests.fakes.metalk8s_cluster import VERSION, MetalK8sCluster, read_deployment
+from tests.fakes.metalk8s_cluster import VERSION, read_deployment
+from tests.fakes.preparing_cluster import PreparingCluster
 from tests.functional.metalk8s_releases import RELEASES, write_tree
 
 KILL = "Kill kube-controller-manager on all master nodes"
@@ -19,7 +21,7 @@ LAST_STATES = [f"Mark node cp-1 as running {VERSION}", "Explain the stale marker
 
 @pytest.fixture
 def cluster(release, tmp_path, patches):
-    cluster = MetalK8sCluster(tmp_path, patches)
+    cluster = PreparingCluster(tmp_path, patches)
     write_tree(release, cluster.tree)
     # The state that installs Python 3.6 reads this URL.
     path = tmp_path / "pillar" / "cluster.sls"
@@ -34,8 +36,10 @@ def test_plan_has_all_adjustments(cluster):
     cluster.declare("cp-1")
     cluster.pillar["nodes"]["cp-1"] = {"roles": ROLES, "address": "192.0.2.2"}
 
-    adjustments = read_deployment(cluster.plan(), "cp-1")["adjustments"]
+    plan = read_deployment(cluster.plan(), "cp-1")
 
+    assert "prepare" in [step["name"] for step in plan["steps"]]
+    adjustments = plan["adjustments"]
     assert adjustments == {"skipped": [KILL], "deferred": [RESTART_DNS], "etcd_join": "learner"}
 
 
@@ -50,3 +54,24 @@ def test_only_newer_releases_require_the_disruptive_states(cluster, expected):
     for requisite in ({"salt": KILL}, {"module": RESTART_DNS}):
         dependents = [name for name in states if json.dumps(requisite) in json.dumps(states[name])]
         assert dependents == expected
+
+
+@pytest.mark.parametrize("release", ["133.0.13"])
+def test_preparation_renders_with_the_images_of_the_release(cluster):
+    images = dict.fromkeys(["pause", "etcd", "coredns"], 1)
+    (cluster.tree / "metalk8s/map.jinja").write_text(f"{{% set repo = {{'images': {images} }} %}}")
+    macro = "{% macro build_image_name(name) %}{{ saltenv }}/{{ name }}{% endmacro %}"
+    (cluster.tree / "metalk8s/repo/macro.sls").write_text(macro)
+    cluster.declare("cp-1")
+    cluster.prepare()
+    saltenv = f"metalk8s-{VERSION}"
+    opts = {**cluster.opts, **generated_sls.build_options(cluster.opts, saltenv)}
+    pillar = {"orchestrate": cluster.options[PREPARATION, "cp-1"]}
+
+    with open_renderer(opts, saltenv, pillar) as renderer:
+        states = renderer.render(PREPARATION, {})
+
+    first, *_, last = states
+    assert first == "Install python36"
+    pulled = [name for name in images if f"{saltenv}/{name}" in json.dumps(states[last])]
+    assert pulled == ["pause", "etcd"]

@@ -341,7 +341,6 @@ class TestDeployNode:
         preparation = [chunk["__id__"] for chunk in low("bootstrap", PREPARE_NODE, BY_HAND)]
         assert all_states == preparation + remaining_states
         assert preparation == [
-            "Refresh the signing policies for cp-1",
             "Run the minion of cp-1",
             "Prepare cp-1",
         ]
@@ -379,6 +378,7 @@ class TestPhases:
             and "/etc/kubernetes/manifests" in chunk["name"]
         ]
         assert started == []
+        assert "/etc/kubernetes" not in json.dumps(chunks)
 
     def test_two_phases_do_all_that_one_job_does(self, low: Low) -> None:
         def done(chunks: list[Chunk]) -> set[str]:

@@ -1,5 +1,5 @@
 {#- An etcd member: add it as a learner, start its Pod, then promote it. Both changes are rejected if they would endanger the quorum. -#}
-{%- from "metalk8s/roles/map.jinja" import static_pod, cluster, epoch, is_joining_control_plane, in_join_phase, node, in_prepare_phase with context %}
+{%- from "metalk8s/roles/map.jinja" import static_pod, cluster, epoch, is_joining_control_plane, node with context %}
 {#- List the CA's node first: after a restore, it is the only etcd member. -#}
 {%- set peers = pillar.metalk8s.etcd_members | rejectattr("name", "equalto", node.name) | list %}
 {%- set ca_peer = peers | selectattr("name", "equalto", pillar.metalk8s.ca_server) | list %}
@@ -10,14 +10,11 @@
 {%- set has_old_probe = salt["file.file_exists"](manifest) and salt["file.read"](manifest).count("/readyz") == 2 %}
 include:
   - metalk8s.roles.node
-{%- if in_prepare_phase %}
 
 Keep etcd's data private:
   file.directory:
     - name: /var/lib/etcd
     - mode: '0700'
-{%- endif %}
-{%- if in_join_phase %}
 
 Add the etcd member as a learner:
   metalk8s_expand_etcd.member_added:
@@ -31,17 +28,13 @@ Add the etcd member as a learner:
 {%- if is_joining_control_plane %}
       - metalk8s_expand_host: Wait for the Node to be Ready
 {%- endif %}
-{%- if in_prepare_phase %}
       - file: Keep etcd's data private
       - metalk8s_expand_certificates: Issue the certificates
       - metalk8s_expand_artifacts: Import the images
-{%- endif %}
-{%- endif %}
 
 {{ static_pod("etcd", "salt://metalk8s/roles/etcd/files/etcd.yaml.j2",
               {"image": cluster.images.etcd, "startup_path": "/readyz" if has_old_probe else "/livez"},
               join_requires=[{"metalk8s_expand_etcd": "Add the etcd member as a learner"}]) }}
-{%- if in_join_phase %}
 
 Promote the etcd member:
   metalk8s_expand_etcd.member_promoted:
@@ -52,4 +45,3 @@ Promote the etcd member:
     - require:
       {#- static_pod() defines this state. #}
       - metalk8s_expand_host: Run etcd
-{%- endif %}

@@ -1,6 +1,6 @@
 {#- The control-plane components. The API server uses the local etcd member; the controller manager and the scheduler use
     the local API proxy. -#}
-{%- from "metalk8s/roles/map.jinja" import copy_of, kubeconfig, static_pod, cluster, is_joining_control_plane, node, pki, in_prepare_phase with context %}
+{%- from "metalk8s/roles/map.jinja" import copy_of, kubeconfig, static_pod, cluster, is_joining_control_plane, node, pki with context %}
 include:
   - metalk8s.roles.etcd
 {%- set prepared = [
@@ -14,7 +14,6 @@ include:
 {%- else %}
 {%- do prepared.extend([{"file": "Share the key of service account tokens"}, {"file": "Share the encryption configuration"}]) %}
 {%- endif %}
-{%- if in_prepare_phase %}
 
 {{ kubeconfig("/etc/kubernetes/controller-manager.conf", "system:kube-controller-manager", "controller-manager") }}
 
@@ -25,7 +24,6 @@ include:
 {{ copy_of("Share the encryption configuration", "/etc/kubernetes/encryption.conf", "secrets", "encryption",
            source=pki ~ "/encryption.conf") }}
 {% endif %}
-{%- endif %}
 {#- The API server requires a voting etcd member. If other nodes already serve the API, the controller manager and the
     scheduler start while the learner is still catching up. #}
 {%- set promoted = [{"metalk8s_expand_etcd": "Promote the etcd member"}] %}

@@ -1,11 +1,9 @@
 {#- The states that every node needs: container runtime, certificates, the local API proxy and the kubelet. -#}
-{%- from "metalk8s/roles/map.jinja" import fence, in_prepare_phase with context %}
+{%- from "metalk8s/roles/map.jinja" import fence with context %}
 include:
-{%- if in_prepare_phase %}
   - metalk8s.roles.node.runtime
   - metalk8s.roles.node.certificates
   - metalk8s.roles.node.apiserver_proxy
-{%- endif %}
   - metalk8s.roles.node.kubelet
 
 {{ fence("change this host") }}

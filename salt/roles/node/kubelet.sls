@@ -1,7 +1,6 @@
-{%- from "metalk8s/roles/map.jinja" import is_joining_control_plane, in_join_phase, kubeconfig, cluster, node, pki, in_prepare_phase with context %}
+{%- from "metalk8s/roles/map.jinja" import is_joining_control_plane, kubeconfig, cluster, node, pki with context %}
 {%- set configuration = ["/etc/kubernetes/kubelet.yaml", "/etc/systemd/system/kubelet.service",
                          "/etc/kubernetes/kubelet.conf", pki ~ "/kubelet-client.crt", pki ~ "/kubelet-server.crt"] %}
-{%- if in_prepare_phase %}
 {{ kubeconfig("/etc/kubernetes/kubelet.conf", "system:node:" ~ node.name, "kubelet-client") }}
 
 Configure the kubelet:
@@ -28,8 +27,6 @@ Create the static Pod directory:
     - name: /etc/kubernetes/manifests
     - mode: '0700'
     - makedirs: True
-{%- endif %}
-{%- if in_join_phase %}
 
 Remove any stale Pod network:
   metalk8s_expand_host.own_pod_network:
@@ -42,7 +39,6 @@ Run the kubelet:
   service.running:
     - name: kubelet
     - enable: True
-{%- if in_prepare_phase %}
     - require:
       - service: Run the container runtime
       - service: Run the API proxy
@@ -50,15 +46,15 @@ Run the kubelet:
       - file: Configure the kubelet
       - file: Install the kubelet's unit
       - file: Write /etc/kubernetes/kubelet.conf
-{%- endif %}
 
-{#- The kubelet reads its files only at startup. `watch` cannot be used, because an earlier job wrote them. #}
+{#- The kubelet reads its files only at startup. `watch` cannot be used, because an earlier job may have written them.
+    systemd rounds the start time down to a second. #}
 Restart the kubelet if its files changed:
   metalk8s_expand_host.command:
     - name: systemctl daemon-reload && systemctl restart kubelet
     - done: >-
         test -z "$(find {{ configuration | join(" ") }}
-        -newermt "$(systemctl show kubelet --property ActiveEnterTimestamp --value)")"
+        -newermt "$(systemctl show kubelet --property ActiveEnterTimestamp --value) 1 second")"
     - require:
       - service: Run the kubelet
 {%- if is_joining_control_plane %}
@@ -69,5 +65,4 @@ Wait for the Node to be Ready:
     - done: test -n "$(ls -A /etc/kubernetes/manifests)"
     - require:
       - metalk8s_expand_host: Restart the kubelet if its files changed
-{%- endif %}
 {%- endif %}

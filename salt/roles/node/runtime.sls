@@ -46,13 +46,13 @@ Install the container runtime's unit:
   file.managed:
     - name: /etc/systemd/system/containerd.service
     - source: salt://metalk8s/roles/node/files/containerd.service
-
+{% if in_join_phase %}
 Configure the Pod network:
   file.managed:
     - name: /etc/cni/net.d/10-flannel.conflist
     - source: salt://metalk8s/roles/node/files/flannel.conflist
     - makedirs: True
-
+{% endif %}
 Run the container runtime:
   service.running:
     - name: containerd

@@ -21,6 +21,8 @@ class ReportDetails(TypedDict, total=False):
     unchanged_nodes: list[str]
     planned_work: dict[str, list[str]]
     changes: Sequence[Mapping[str, object]]
+    # That of a preparation.
+    prepared: list[str]
     # Those of a removal.
     plan: Mapping[str, object]
     blocked_pods: Sequence[Mapping[str, object]]

@@ -20,10 +20,10 @@ class StepName(StrEnum):
     # Adding a node
     CHECK_SSH = "check_ssh"
     PREFLIGHT = "preflight"
+    PREPARE = "prepare"
     REVERT_ROLES = "revert_roles"
     REGISTER = "register"
     RECONNECT = "reconnect"
-    PREPARE = "prepare"
     HEALTH = "health"
     DEPLOY = "deploy"
     VERIFY = "verify"
@@ -73,9 +73,6 @@ class Step:
     # journal marks the node as partly removed, and the ``run`` function must call
     # ``ensure_safe_to_continue`` right before it changes anything.
     disables_node: bool = False
-    # Control-plane nodes join one at a time. This says whether such a node may run the step while
-    # it is still waiting for its turn.
-    can_run_before_join: bool = False
 
 
 class PlannedStepData(TypedDict):

@@ -48,6 +48,7 @@ STRICT_HOST_KEY_CHECKING = {
 class _OptionalEntryFields(TypedDict, total=False):
     ssh_pre_flight: str
     ssh_pre_flight_args: str
+    minion_opts: dict[str, Any]
 
 
 class RosterEntry(_OptionalEntryFields):
@@ -77,6 +78,8 @@ class RosterSettings:
     accepted_keys: str = ""
     # The path of the script that salt-ssh runs first on each host, or "" if there is none.
     pre_flight: str = ""
+    # The ``minion_opts`` of the master's ``roster_defaults``, which MetalK8s's states rely on.
+    minion_options: Mapping[str, Any] = field(default_factory=dict)
     # The nodegroups in the master's configuration.
     nodegroups: Mapping[str, Any] = field(default_factory=dict)
 
@@ -198,6 +201,7 @@ def build_settings(opts: Mapping[str, Any], declared: Settings) -> RosterSetting
         declared_keys=str(cache.locate_directory(opts) / "host_keys"),
         accepted_keys=accepted_keys,
         pre_flight=locate_pre_flight_script(opts),
+        minion_options=(opts.get("roster_defaults") or {}).get("minion_opts") or {},
         nodegroups=nodegroups,
     )
 
@@ -233,6 +237,8 @@ def build_entry(name: str, ssh: SshSpec, shared: RosterSettings) -> RosterEntry:
         "sudo": ssh.sudo,
         "ssh_options": _build_host_key_options(name, ssh, shared),
     }
+    if shared.minion_options:
+        entry["minion_opts"] = dict(shared.minion_options)
     if shared.pre_flight:
         entry["ssh_pre_flight"] = shared.pre_flight
         # The script calls sudo itself if it gets this argument.

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
-from metalk8s_expand.deployments.interface.traits import Adjustments, Traits
+from metalk8s_expand.deployments.interface.traits import Adjustments, PreparationStates, Traits
 from metalk8s_expand.platform.hints import (
     Text,
 )
@@ -39,6 +39,18 @@ class Installer:
     ) -> AdjustmentPlan:
         """Decide which states to skip or postpone for these nodes, and how they join etcd."""
         return AdjustmentPlan()
+
+    def set_up_preparation(
+        self, run: RunContext, node: NodeSpec, states: PreparationStates
+    ) -> Mapping[str, object]:
+        """Provide the SLS that prepares this host, and return its ``orchestrate`` pillar."""
+        return {}
+
+    def check_prepared_hosts(
+        self, cluster: ClusterContext, nodes: Sequence[NodeSpec]
+    ) -> dict[str, str]:
+        """Run the checks that the states skip on a prepared host. Return the failures by name."""
+        return {}
 
     def explain_unfinished(self, node_obj: NodeObject) -> str | None:
         """Return why the states' own marks on a Node show that they have not finished, or None."""

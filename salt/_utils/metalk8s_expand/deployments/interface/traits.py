@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import TypedDict
+from typing import Any, TypedDict
 
 from metalk8s_expand.platform.enums import StrEnum
 from metalk8s_expand.platform.hints import Command
@@ -40,6 +40,19 @@ class AdjustmentsData(TypedDict):
 
 
 @dataclass(frozen=True)
+class PreparationStates:
+    """The part of a deployment that can run before the node has a Node. The keys are state IDs."""
+
+    # The rendered states that install a minion, and those that then run on it. Both are empty if
+    # the saltenv has an SLS for the preparation.
+    over_ssh: Mapping[str, Any] = field(default_factory=dict)
+    on_minion: Mapping[str, Any] = field(default_factory=dict)
+    # The states that the deployment of a prepared host skips, and those that get other arguments.
+    repeated: tuple[str, ...] = ()
+    overrides: Mapping[str, Mapping[str, object]] = field(default_factory=dict)
+
+
+@dataclass(frozen=True)
 class Adjustments:
     """How a run modifies the deployment of one node.
 
@@ -55,6 +68,8 @@ class Adjustments:
     etcd_join: EtcdJoin | None = None
     # IDs of the states that can fail while the node's etcd member is still a learner.
     registration: tuple[str, ...] = ()
+    # None if the host cannot be prepared ahead of its deployment.
+    preparation: PreparationStates | None = None
 
     @property
     def no_ops(self) -> tuple[str, ...]:
@@ -93,8 +108,6 @@ class FailureRule:
 class Traits:
     """How the orchestrations that add a node behave. In a state ID, ``{node}`` is its name."""
 
-    # Whether a host can be prepared before its turn to join.
-    can_prepare: bool = False
     # Whether they cordon and drain the node first, and uncordon it near their end.
     drains_node: bool = False
     # The keys of the ``orchestrate`` pillar that turn that drain off. The node is still cordoned.

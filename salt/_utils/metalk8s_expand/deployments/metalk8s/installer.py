@@ -8,8 +8,8 @@ from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.interface.installer import AdjustmentPlan, Installer
-from metalk8s_expand.deployments.interface.traits import FailureRule, Traits
-from metalk8s_expand.deployments.metalk8s import follow_up
+from metalk8s_expand.deployments.interface.traits import FailureRule, PreparationStates, Traits
+from metalk8s_expand.deployments.metalk8s import follow_up, preparation
 from metalk8s_expand.deployments.metalk8s.adjustments import inspection, stale_etcd
 from metalk8s_expand.deployments.metalk8s.releases import IN_PROGRESS_ANNOTATION, NETWORK_MONITOR
 from metalk8s_expand.platform.hints import Command
@@ -72,6 +72,8 @@ TRAITS = Traits(
         "metalk8s.check_pillar_keys": "waiting for the minion to respond with its pillar",
         "metalk8s_saltutil.accept_minion": "accepting the minion's key",
         "metalk8s_saltutil.wait_minions": "waiting for the minion to respond",
+        preparation.INSTALL_STATE_ID: "installing the container runtime and the kubelet",
+        "state.high": "pulling the images",
         "ps.pkill": "restarting the controller managers",
     },
     failure_rules=_FAILURE_RULES,
@@ -89,6 +91,16 @@ class MetalK8sInstaller(Installer):
         self, cluster: ClusterContext, settings: Settings, nodes: Sequence[NodeSpec]
     ) -> AdjustmentPlan:
         return inspection.plan_adjustments(cluster, settings, nodes)
+
+    def set_up_preparation(
+        self, run: RunContext, node: NodeSpec, states: PreparationStates
+    ) -> Mapping[str, object]:
+        return preparation.set_up(run, node, states)
+
+    def check_prepared_hosts(
+        self, cluster: ClusterContext, nodes: Sequence[NodeSpec]
+    ) -> dict[str, str]:
+        return preparation.check_hosts(cluster, nodes)
 
     def explain_unfinished(self, node_obj: NodeObject) -> str | None:
         version = get_annotations(node_obj).get(IN_PROGRESS_ANNOTATION)

@@ -49,6 +49,26 @@ NETWORK_PEERS = Sls("metalk8s.addons.node-problem-detector.deployed.wp-monitor")
 CHANGE_INGRESS_ADDRESS = Sls("metalk8s.orchestrate.update-control-plane-ingress-ip")
 API_SERVERS = Sls("metalk8s.orchestrate.apiserver")
 
+# deploy_node applies these before the node's roles. They only affect the host.
+GRAINS = Sls("metalk8s.node.grains")
+MINION_ROLE = Sls("metalk8s.roles.minion")
+MINION_CONFIGURATION = Sls("metalk8s.salt.minion.configured")
+# These install software, but neither start the kubelet nor request certificates. The second needs
+# the first. 134 has no M2Crypto.
+KUBELET_PACKAGES = Sls("metalk8s.kubernetes.kubelet.installed")
+SYSTEM_SETTINGS = Sls("metalk8s.internal.preflight")
+M2CRYPTO = Sls("metalk8s.internal.m2crypto")
+KUBECTL = Sls("metalk8s.kubectl.installed")
+# This has the Jinja macro that names an image.
+IMAGE_MACRO = Sls("metalk8s.repo.macro")
+# The images that a node needs in order to become Ready. Those that a release lacks are ignored.
+COMMON_IMAGES = ("pause", "nginx", "kube-proxy", "metalk8s-utils", "calico-cni", "calico-node")
+ROLE_IMAGES = {
+    roles.ETCD: ("etcd",),
+    roles.MASTER: ("kube-apiserver", "kube-controller-manager", "kube-scheduler"),
+    roles.INFRA: ("coredns",),
+}
+
 # State functions that only call another function: on minions, and locally.
 REMOTE_WRAPPERS = ("metalk8s.saltutil_cmd",)
 LOCAL_WRAPPERS = ("metalk8s.module_run",)

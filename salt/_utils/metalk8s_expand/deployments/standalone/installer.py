@@ -5,20 +5,22 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from metalk8s_expand.cluster.config.settings import Settings
+from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.nodes import role_files, roles
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
-from metalk8s_expand.deployments.interface.installer import Installer
-from metalk8s_expand.deployments.interface.traits import Traits
+from metalk8s_expand.deployments.interface.installer import AdjustmentPlan, Installer
+from metalk8s_expand.deployments.interface.traits import Adjustments, PreparationStates, Traits
+from metalk8s_expand.platform.salt.saltenv import PREPARATION, format_saltenv
 from metalk8s_expand.runs.context import RunContext
 
 # The state IDs are those of ``orchestrate/*_node.sls``: change both or neither.
+PREPARE_STATE_ID = "Prepare {node}"
 JOIN_STATE_ID = "Join {node} to the cluster"
 STATE_ACTIVITIES = {
-    "Prepare {node}": "installing the container runtime, images and certificates",
+    PREPARE_STATE_ID: "installing the container runtime and images",
     JOIN_STATE_ID: "starting the kubelet and waiting for the node to join",
 }
 TRAITS = Traits(
-    can_prepare=True,
     manages_etcd_member=True,
     join_state=JOIN_STATE_ID,
     proxy_state="Let every API proxy know {node}",
@@ -29,6 +31,18 @@ TRAITS = Traits(
 class StandaloneInstaller(Installer):
     """Its states manage the etcd member themselves, so only a rollback needs help."""
 
+    def plan_adjustments(
+        self, cluster: ClusterContext, settings: Settings, nodes: Sequence[NodeSpec]
+    ) -> AdjustmentPlan:
+        versions = {node.version for node in nodes}
+        supported = {version for version in versions if _can_prepare(cluster, version)}
+        adjustments = {}
+        for node in nodes:
+            if node.version in supported:
+                states = PreparationStates(repeated=(PREPARE_STATE_ID.format(node=node.name),))
+                adjustments[node.name] = Adjustments(preparation=states)
+        return AdjustmentPlan(adjustments)
+
     def clear_stale_etcd(
         self, run: RunContext, settings: Settings, node: NodeSpec, leftovers: Sequence[str] | None
     ) -> None:
@@ -38,6 +52,14 @@ class StandaloneInstaller(Installer):
             role_files.remove_static_pods(minions, node.name, [roles.ETCD])
             role_files.wait_for_etcd_to_stop(run.cluster.kube, node.name, run.clock)
             role_files.move_etcd_data_aside(minions, node.name, run.clock.now())
+
+
+def _can_prepare(cluster: ClusterContext, version: str) -> bool:
+    saltenv = format_saltenv(version)
+    if not cluster.files.has_sls(PREPARATION, saltenv):
+        return False
+    # The SLS of an earlier release also has the CA issue the node's certificates.
+    return "ca_server" not in cluster.files.read_sls(PREPARATION, saltenv)
 
 
 INSTALLER = StandaloneInstaller(TRAITS)

@@ -79,7 +79,7 @@ class NodeData(TypedDict, total=False):
     etcd_members: list[NodeAddressData]
     # The CA certificates in PEM format.
     authorities: dict[str, str]
-    # The content of SHARED_SECRETS. Only for master nodes other than the bootstrap node.
+    # The content of SHARED_SECRETS. Only for masters with a Node, other than the bootstrap node.
     secrets: dict[str, str]
     master_public_key: str
     # Why the API could not be queried. If set, ``api_servers`` and ``etcd_members`` are absent.
@@ -187,7 +187,8 @@ def build_node_pillar(
     # The name is not enough: the pillar may list another host under the bootstrap node's name.
     if host == pillar_hosts.parse_bootstrap_host(cluster):
         return {"metalk8s": data, "x509_signing_policies": _build_policies(cluster, hosts.values())}
-    if roles.MASTER in host.roles:
+    # A prepared host has a minion long before it joins.
+    if roles.MASTER in host.roles and minion in registered_names:
         data["secrets"] = {
             **secret_files.read_existing(kubernetes_directory, _FALLBACK_SECRETS),
             **secret_files.read_existing(kubernetes_directory, SHARED_SECRETS),

@@ -50,6 +50,8 @@ class Expansion(Operation):
     created: set[str] = field(default_factory=set)
     # Nodes whose prepare step has succeeded in this run.
     prepared: set[str] = field(default_factory=set)
+    # Hosts on which the preflight found a kubelet or credentials of an earlier deployment.
+    former_nodes: set[str] = field(default_factory=set)
     # Nodes whose last step has succeeded.
     finished: set[str] = field(default_factory=set)
     # The plans that have been passed to the scheduler so far.
@@ -98,6 +100,9 @@ class Expansion(Operation):
     @cached_property
     def uses_pod_subnets(self) -> bool:
         return pod_subnets.are_used(self.run.cluster.kube)
+
+    def is_unsuccessful(self, name: str) -> bool:
+        return name in self.errors or name in self.skipped
 
     def build_node_reports(self, plan: Plan) -> list[NodeReport]:
         """Return a report for each node of the plan, and for any other node that has failed.
@@ -159,6 +164,7 @@ class Expansion(Operation):
                 publish(name, StepName.PREFLIGHT, error)
             if node.is_etcd and name in hosts.facts:
                 self.etcd_host_facts[name] = hosts.facts[name]
+        self.former_nodes = set(hosts.former_nodes)
         self.skipped = dict(hosts.reasons)
 
 

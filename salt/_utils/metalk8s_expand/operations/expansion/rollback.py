@@ -50,6 +50,7 @@ from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.locking.rules import LockLostError
 from metalk8s_expand.runs.orphaned_jobs import JobWatch
+from metalk8s_expand.runs.steps import StepName
 
 log = logging.getLogger(__name__)
 
@@ -81,7 +82,9 @@ def clean_up_failed(expansion: Expansion, node: NodeSpec) -> Task[None]:
     run = expansion.run
     error = expansion.errors[node.name]
     notes = expansion.rolled_back.setdefault(node.name, [])
-    added_roles = expansion.plans[node.name].role_change.added
+    node_plan = expansion.plans[node.name]
+    added_roles = node_plan.role_change.added
+    may_have_joined = node.name in expansion.prepared or not node_plan.has_step(StepName.PREPARE)
     job = None
     if isinstance(error, StoppedError):
         run.journal.node_stopped(node.name)
@@ -93,7 +96,7 @@ def clean_up_failed(expansion: Expansion, node: NodeSpec) -> Task[None]:
                 "nothing was rolled back, because a job is still running on its host:"
                 f" {job.description}"
             )
-        elif not isinstance(error, ERRORS_WITHOUT_ROLLBACK):
+        elif may_have_joined and not isinstance(error, ERRORS_WITHOUT_ROLLBACK):
             yield from roll_back(expansion, node, keeps_node=job is not None)
             if job and not added_roles:
                 notes.append(

@@ -6,7 +6,6 @@ needed.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import dataclass
 
 from metalk8s_expand.cluster.nodes import health
@@ -71,9 +70,6 @@ class DeclaredNode:
     change_count: int
     # None if the node was not examined. A deployed node then counts as unhealthy.
     condition: NodeDiagnosis | None
-    # Returns whether the node's deployment has a prepare step. It queries the file server, so it is
-    # only called for nodes that will be deployed.
-    can_prepare: Callable[[], bool]
 
     @property
     def role_change(self) -> RoleChange:
@@ -118,14 +114,6 @@ def reason_to_deploy(node: DeclaredNode) -> Text | None:
 
 def reason_to_check_host(node: DeclaredNode) -> str | None:
     return "the expansion will change the host" if reason_to_deploy(node) else None
-
-
-def reason_to_prepare(node: DeclaredNode) -> Text | None:
-    if node.role_change.added:
-        # The preparation may depend on the role labels, so the deployment includes it.
-        return None
-    reason = reason_to_deploy(node)
-    return reason if reason and node.can_prepare() else None
 
 
 def reason_to_verify(node: DeclaredNode) -> str | None:

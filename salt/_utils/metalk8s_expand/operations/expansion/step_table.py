@@ -19,6 +19,13 @@ HEALTH_STEP = Step(
     run=steps.wait_for_control_plane,
     changes=False,
 )
+# ``planning/host_preparation.py`` plans this step, once the deployment has been inspected. It does
+# not wait for the node's turn to join.
+PREPARE_STEP = Step(
+    name=StepName.PREPARE,
+    purpose="a new host has its minion, packages and images; the cluster is unchanged",
+    run=steps.prepare_host,
+)
 
 EXPANSION_STEPS = (
     Step(
@@ -35,33 +42,24 @@ EXPANSION_STEPS = (
         run=None,
         changes=False,
     ),
+    PREPARE_STEP,
     Step(
         name=StepName.REVERT_ROLES,
         purpose="half-added roles that are no longer declared are taken back",
         reason=step_reasons.reason_to_revert_roles,
         run=revert_roles,
-        can_run_before_join=True,
     ),
     Step(
         name=StepName.REGISTER,
         purpose="the Node matches the declaration; a new one is cordoned",
         reason=step_reasons.reason_to_register,
         run=steps.register_node,
-        can_run_before_join=True,
     ),
     Step(
         name=StepName.RECONNECT,
         purpose="the master can reach the node's minion",
         reason=step_reasons.reason_to_reconnect,
         run=steps.reconnect_minion,
-        can_run_before_join=True,
-    ),
-    Step(
-        name=StepName.PREPARE,
-        purpose="everything that does not affect the cluster is installed; standalone only",
-        reason=step_reasons.reason_to_prepare,
-        run=steps.prepare_host,
-        can_run_before_join=True,
     ),
     HEALTH_STEP,
     Step(

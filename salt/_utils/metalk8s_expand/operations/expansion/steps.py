@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from metalk8s_expand.cluster.etcd import members as etcd_members
 from metalk8s_expand.cluster.hosts import minion_key, roster
+from metalk8s_expand.cluster.nodes import prepared_hosts
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.deployments.interface.traits import EtcdJoin
@@ -24,6 +25,7 @@ from metalk8s_expand.operations.expansion.roles.addition import label_node
 from metalk8s_expand.operations.expansion.verify import pod_verification
 from metalk8s_expand.operations.preflight import cluster_checks
 from metalk8s_expand.operations.registration import node_registration
+from metalk8s_expand.operations.registration.orphaned_pods import wait_for_orphaned_pods
 from metalk8s_expand.platform.clock import Task, Wait, poll_problems
 from metalk8s_expand.platform.errors import QuorumError
 from metalk8s_expand.platform.hints import (
@@ -31,6 +33,7 @@ from metalk8s_expand.platform.hints import (
 )
 from metalk8s_expand.platform.problems import Problem
 from metalk8s_expand.platform.salt.saltenv import ORCHESTRATION, PREPARATION
+from metalk8s_expand.platform.salt.states.no_op_states import OVERRIDES_KEY
 from metalk8s_expand.runs.output.wait_notice import WaitNotice
 from metalk8s_expand.runs.steps import StepName
 
@@ -65,13 +68,14 @@ def wait_for_control_plane(expansion: Expansion, node: NodeSpec) -> Task[None]:
     yield from poll_problems(wait, notice.watch(find_problems), run.clock)
 
 
-def register_node(expansion: Expansion, node: NodeSpec) -> None:
+def register_node(expansion: Expansion, node: NodeSpec) -> Task[None]:
     """Create the Node object, or update it to match the node's entry in the pillar.
 
     A new Node is first recorded as created by this run, so that a rollback may delete it.
     """
     kube = expansion.run.cluster.kube
     if kube.node(node.name) is None:
+        yield from wait_for_orphaned_pods(expansion.run, node.name)
         expansion.run.journal.node_created(node.name)
         expansion.created.add(node.name)
     node_registration.register(kube, node)
@@ -101,7 +105,17 @@ def prepare_host(expansion: Expansion, node: NodeSpec) -> Task[None]:
 
     This does not affect the cluster, so it can run while other nodes are joining.
     """
-    yield from run_orchestration(expansion, node, StepName.PREPARE, PREPARATION, {})
+    run = expansion.run
+    states = expansion.plans[node.name].adjustments.preparation
+    assert states is not None, "the step is only planned if the deployment supports it"
+    options = get_installer(run.cluster, node).set_up_preparation(run, node, states)
+    # A host that has the cluster's secrets never counts as prepared.
+    is_new = node.name not in expansion.former_nodes
+    if is_new:
+        prepared_hosts.mark_started(run.cluster, node)
+    yield from run_orchestration(expansion, node, StepName.PREPARE, PREPARATION, options)
+    if is_new:
+        prepared_hosts.mark_finished(run.cluster, node)
     expansion.prepared.add(node.name)
 
 
@@ -117,6 +131,12 @@ def deploy_node(expansion: Expansion, node: NodeSpec) -> Task[None]:
     options: dict[str, object] = {"prepared": True} if node.name in expansion.prepared else {}
     node_plan = expansion.plans[node.name]
     adjustments = node_plan.adjustments
+    no_ops = adjustments.no_ops
+    is_prepared = node_plan.is_prepared or node.name in expansion.prepared
+    if is_prepared and (preparation := adjustments.preparation):
+        no_ops += preparation.repeated
+        if preparation.overrides:
+            options[OVERRIDES_KEY] = preparation.overrides
     if adjustments.etcd_join:
         yield from _prepare_etcd_member(expansion, node, adjustments.etcd_join)
     if node_plan.role_change.added:
@@ -126,7 +146,9 @@ def deploy_node(expansion: Expansion, node: NodeSpec) -> Task[None]:
     if expansion.options.probe is not False:
         yield from pod_verification.mark_pending(expansion, node.name)
     journal.work_deferred(node.name, adjustments.deferred_work)
-    yield from run_orchestration(expansion, node, StepName.DEPLOY, ORCHESTRATION, options)
+    # From here on, the host may have the cluster's secrets.
+    prepared_hosts.forget(expansion.run.cluster, node.name)
+    yield from run_orchestration(expansion, node, StepName.DEPLOY, ORCHESTRATION, options, no_ops)
     if learner := expansion.learners.get(node.name):
         # The deployment has normally waited for the promotion, so this returns immediately.
         yield from learner.wait_for_promotion()

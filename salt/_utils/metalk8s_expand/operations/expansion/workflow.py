@@ -106,11 +106,7 @@ def prepare_expansion(
         cluster_before = read_cluster_state(run.cluster)
         expansion = Expansion.create(run, settings, options)
         record_plan_notes(expansion, plan, warnings)
-        available = exclude_busy_nodes(expansion, plan)
-        expansion.phases.record(PhaseName.PLANNING, started)
-        hosts = check_hosts(expansion, available)
-        usable = exclude_or_reject_failed_hosts(available, hosts, options.skip_failed)
-        expansion.notes += list_host_warnings(hosts)
+        usable = select_usable_nodes(expansion, plan, options.skip_failed, started)
         ensure_job_cache_has_space(run, usable)
     names = request.selection.resolve(settings)
     return PreparedExpansion(expansion, plan, usable, names, cluster_before)
@@ -187,6 +183,18 @@ def record_plan_notes(expansion: Expansion, plan: Plan, warnings: Sequence[Probl
     expansion.notes += warnings
     for warning in plan.warnings:
         expansion.run.progress("", "warning", warning)
+
+
+def select_usable_nodes(
+    expansion: Expansion, plan: Plan, skip_failed: bool, planning_started: float
+) -> Plan:
+    """Check the hosts, and return the plan without the busy nodes and the hosts that failed."""
+    available = exclude_busy_nodes(expansion, plan)
+    expansion.phases.record(PhaseName.PLANNING, planning_started)
+    hosts = check_hosts(expansion, available)
+    usable = exclude_or_reject_failed_hosts(available, hosts, skip_failed)
+    expansion.notes += list_host_warnings(hosts)
+    return usable
 
 
 def exclude_busy_nodes(expansion: Expansion, plan: Plan) -> Plan:

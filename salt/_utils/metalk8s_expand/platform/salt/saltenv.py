@@ -13,7 +13,7 @@ SlsLookup = Callable[[str, str], bool]
 PREFIX = "metalk8s-"
 # Every deployment has this one.
 ORCHESTRATION = "metalk8s.orchestrate.deploy_node"
-# A deployment has this one if it can prepare a host before its turn to join.
+# This one installs software on a host that has no Node yet. For MetalK8s, a run generates it.
 PREPARATION = "metalk8s.orchestrate.prepare_node"
 
 

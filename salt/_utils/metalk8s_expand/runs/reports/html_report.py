@@ -65,6 +65,7 @@ SYMBOLS = {
     NodeOutcome.FAILED: "✕",
     NodeOutcome.STOPPED: "■",
     NodeOutcome.SKIPPED: "…",
+    NodeOutcome.PREPARED: "○",
     NodeOutcome.ADDED: "+",
     NodeOutcome.CHANGED: "~",
     NodeOutcome.REMOVED: "\N{MINUS SIGN}",
@@ -74,13 +75,14 @@ CSS_CLASSES = {
     NodeOutcome.FAILED: "bad",
     NodeOutcome.STOPPED: "warn",
     NodeOutcome.SKIPPED: "warn",
+    NodeOutcome.PREPARED: "good",
     NodeOutcome.ADDED: "good",
     NodeOutcome.REMOVED: "warn",
 }
 # The limit for a list of node names, in characters.
 MAX_LABEL_LENGTH = 400
 
-_SUCCESSFUL = (NodeOutcome.ADDED, NodeOutcome.CHANGED, NodeOutcome.REMOVED)
+_SUCCESSFUL = (NodeOutcome.PREPARED, NodeOutcome.ADDED, NodeOutcome.CHANGED, NodeOutcome.REMOVED)
 _UNSUCCESSFUL = (NodeOutcome.FAILED, NodeOutcome.STOPPED, NodeOutcome.SKIPPED)
 
 

@@ -21,6 +21,7 @@ class NodeOutcome(StrEnum):
     FAILED = "failed"
     STOPPED = "stopped"
     SKIPPED = "skipped"
+    PREPARED = "prepared"
     ADDED = "added"
     CHANGED = "changed"
     REMOVED = "removed"
@@ -56,6 +57,7 @@ def list_outcomes(report: LoadedReport) -> list[tuple[str, NodeOutcome]]:
     """Return each entry's name and outcome. A node that was removed and added again has two."""
     before = report["cluster"]["before"]
     existing_names = {node["name"] for node in before["nodes"]} if before else set()
+    prepared = set(report["prepared"])
     outcomes = []
     for node in report["nodes"]:
         if failure := classify_failure(node):
@@ -63,6 +65,8 @@ def list_outcomes(report: LoadedReport) -> list[tuple[str, NodeOutcome]]:
         elif is_removal(node, report):
             outcome = NodeOutcome.REMOVED
             existing_names.discard(node["name"])
+        elif node["name"] in prepared:
+            outcome = NodeOutcome.PREPARED
         elif node["name"] in existing_names:
             outcome = NodeOutcome.CHANGED
         else:

@@ -159,7 +159,8 @@ def _render_headline(report: LoadedReport, nodes: Sequence[NodeData]) -> Block:
     if replaced := describe_replacement(report):
         details += f": {replaced}"
     elif nodes:
-        counts = Counter(classify_failure(node) or "done" for node in nodes)
+        success = NodeOutcome.PREPARED if report["prepared"] else "done"
+        counts = Counter(classify_failure(node) or success for node in nodes)
         details += f": {format_count(len(nodes), 'node')}"
         for label, count in counts.items():
             details += f", {count} {label}"

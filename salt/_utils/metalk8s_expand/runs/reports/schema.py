@@ -192,6 +192,8 @@ class LoadedReport(ReportData):
     # When adding nodes: what the final checks of the cluster did not cover.
     untested: list[str]
     untested_details: list[ProblemData]
+    # When preparing hosts: the selected ones that are prepared after the run.
+    prepared: list[str]
     # When removing nodes: the planned steps, as JSON. It is None when adding nodes.
     plan: Mapping[str, Any] | None
     # When removing a node: its name, if it was removed successfully.
@@ -236,6 +238,7 @@ def load_report(stored: Mapping[str, Any]) -> LoadedReport:
         "changes": list(stored.get("changes") or ()),
         "untested": list(stored.get("untested") or ()),
         "untested_details": list(stored.get("untested_details") or ()),
+        "prepared": list(stored.get("prepared") or ()),
         "plan": _load_removal_plan(stored),
         "removed": removed,
         "removed_nodes": [removed] if removed else list(stored.get("removed_nodes") or ()),

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import json
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -17,7 +18,11 @@ from metalk8s_expand.cluster.nodes.roles import PROFILES
 from metalk8s_expand.cluster.nodes.spec import NodeSpec, SshSpec
 from metalk8s_expand.deployments.metalk8s.installer import TRAITS as METALK8S
 from metalk8s_expand.deployments.standalone.installer import TRAITS as STANDALONE
-from metalk8s_expand.operations.expansion.planning.builder import build_node_plan, build_plan
+from metalk8s_expand.operations.expansion.planning.builder import (
+    add_prepare_step,
+    build_node_plan,
+    build_plan,
+)
 from metalk8s_expand.operations.expansion.planning.plan import Plan
 from metalk8s_expand.operations.expansion.planning.render import render_plan
 from metalk8s_expand.operations.expansion.step_reasons import NodeDiagnosis
@@ -374,41 +379,23 @@ class TestPreparation:
     """The step that prepares the host, where the tree of the node's version has it."""
 
     def build(self, prepared: Any = (), **more: Any) -> Plan:
-        return build_plan(
+        plan = build_plan(
             declared(**more),
             {},
             get_traits=lambda node: STANDALONE if node.name in prepared else METALK8S,
         )
+        nodes = [
+            add_prepare_step(each, "new") if each.name in prepared else each for each in plan.nodes
+        ]
+        return replace(plan, nodes=tuple(nodes))
 
-    def test_prepare_precedes_deploy_with_the_same_reason(self) -> None:
-        found = {item.node.name: item for item in self.build({"cp-1", "w-1"}).nodes}
-        for name in ("cp-1", "w-1"):
-            names = [step.name for step in found[name].steps]
-            assert names == [*ALL[:3], "prepare", *ALL[3:]]
-            reasons = {step.name: step.reason for step in found[name].steps}
-            assert reasons["prepare"] == reasons["deploy"] == "it was never deployed"
-        assert [step.name for step in found["w-2"].steps] == ALL
-
-    def test_node_without_deployment_is_not_prepared(self) -> None:
-        conditions = {"w-1": NodeDiagnosis(reconnect_reason="no key")}
-        plan = build_plan(
-            declared(), {"w-1": ready(W)}, ["w-1"], conditions, get_traits=lambda node: STANDALONE
-        )
-        assert [step.name for step in plan.nodes[0].steps] == ["reconnect", "verify"]
-
-    def test_preparation_changes_the_digest(self) -> None:
-        before, now = self.build(), self.build({"w-1"})
-        assert before.digest == build_plan(declared(), {}).digest
-        assert now.digest != before.digest
-        assert now.digest == self.build({"w-1"}).digest
-        [difference] = now.differences(before.as_dict())
-        assert (difference.code, difference.node) == ("node-plan-changed", "w-1")
-        assert "steps" in difference.text
+    def test_preparation_does_not_change_the_digest(self) -> None:
+        assert self.build({"w-1"}).digest == self.build().digest
 
     def test_preparation_is_in_the_dictionary_of_the_plan(self) -> None:
         found = json.loads(json.dumps(self.build({"w-1"}).as_dict()))
         [node_plan] = [item for item in found["workers"] if item["node"] == "w-1"]
-        assert [step["name"] for step in node_plan["steps"]][3:5] == ["prepare", "deploy"]
+        assert [step["name"] for step in node_plan["steps"]] == [*ALL[:2], "prepare", *ALL[2:]]
         assert found["waves"] == self.build().as_dict()["waves"]
 
     @pytest.mark.parametrize(

@@ -455,7 +455,7 @@ def test_plan_prepares_hosts_if_the_tree_has_the_orchestration(
     runner = make_runner()
     for item in (*runner.plan()["control_plane"], *runner.plan()["workers"]):
         names = [step["name"] for step in item["steps"]]
-        assert names.index("prepare") + 1 == names.index("deploy")
+        assert names.index("prepare") + 1 == names.index("register")
 
 
 def test_plan_predicts_missing_space_for_the_snapshot(make_runner, tmp_path):

@@ -6,6 +6,7 @@ import copy
 import itertools
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -19,10 +20,12 @@ from metalk8s_expand.cluster.nodes.cordon import is_cordoned_by_us
 from metalk8s_expand.cluster.nodes.heartbeats import watch_heartbeats
 from metalk8s_expand.cluster.nodes.spec import NodeSpec, SshSpec
 from metalk8s_expand.deployments.health import verification
+from metalk8s_expand.deployments.interface.traits import Adjustments, PreparationStates
 from metalk8s_expand.deployments.metalk8s.installer import TRAITS as METALK8S
+from metalk8s_expand.deployments.standalone.installer import INSTALLER
 from metalk8s_expand.deployments.standalone.installer import TRAITS as STANDALONE
 from metalk8s_expand.operations.expansion.operation import Expansion
-from metalk8s_expand.operations.expansion.planning.builder import build_plan
+from metalk8s_expand.operations.expansion.planning.builder import add_prepare_step, build_plan
 from metalk8s_expand.operations.expansion.scheduling import scheduler
 from metalk8s_expand.operations.expansion.step_reasons import NodeDiagnosis
 from metalk8s_expand.operations.expansion.verify.node_verification import VERIFY_TIMEOUT_S
@@ -125,7 +128,17 @@ class Setting:
             conditions=conditions,
             get_traits=lambda node: STANDALONE if node.name in prepared else METALK8S,
         )
-        scheduler.schedule(self.expansion, plan)
+        adjustments = Adjustments(preparation=PreparationStates())
+        nodes = [
+            add_prepare_step(replace(each, adjustments=adjustments), "new")
+            if each.name in prepared
+            else each
+            for each in plan.nodes
+        ]
+        with mock.patch(
+            "metalk8s_expand.operations.expansion.steps.get_installer", return_value=INSTALLER
+        ):
+            scheduler.schedule(self.expansion, replace(plan, nodes=tuple(nodes)))
 
     def prepare_all(self) -> None:
         """Run the plan with a preparation of each host."""
@@ -519,7 +532,7 @@ def test_requested_stop_takes_effect_between_two_steps(setting: Any) -> None:
     assert scenario.expansion.errors["w-1"].retcode == 10
     assert "verify" in scenario.expansion.errors["w-1"].message
     assert "asked by root on host" in scenario.expansion.skipped["w-2"]
-    assert set(scenario.kube.nodes_by_name) == {"w-1", "cp-1"}, "nothing is taken back"
+    assert set(scenario.kube.nodes_by_name) == {"w-1"}, "nothing is taken back"
     assert str(scenario.expansion.states["w-1"]) == "Ready; still cordoned, so it takes no Pods"
 
 
@@ -722,7 +735,7 @@ class TestRunningJob:
         assert scenario.expansion.errors["cp-1"].retcode == 10
         assert "was stopped" in scenario.expansion.skipped["cp-2"]
         assert "failed" not in scenario.expansion.skipped["cp-2"]
-        assert set(scenario.kube.nodes_by_name) == {"cp-1", "cp-2"}, "the next run continues"
+        assert set(scenario.kube.nodes_by_name) == {"cp-1"}, "the next run continues"
 
 
 def test_result_that_is_no_json_ends_no_schedule(setting: Any) -> None:
@@ -743,7 +756,7 @@ def test_result_that_is_no_json_ends_no_schedule(setting: Any) -> None:
 
 DEPLOYMENT = "metalk8s.orchestrate.deploy_node"
 PREPARED_STEPS = [
-    ("register", True), ("prepare: Install", True), ("prepare", True), ("health", True),
+    ("prepare: Install", True), ("prepare", True), ("health", True), ("register", True),
     ("deploy: Install", True), ("deploy", True), ("verify", True), ("uncordon", True),
 ]  # fmt: skip
 
@@ -875,7 +888,7 @@ class TestPreparation:
         scenario.prepare_all()
         assert all(scenario.expansion.build_node_report(name).ok for name in ("cp-1", "cp-2"))
 
-    def test_failed_preparation_is_rolled_back_and_stops_no_member(self, setting: Any) -> None:
+    def test_failed_preparation_leaves_no_node_and_stops_no_member(self, setting: Any) -> None:
         scenario = setting(member("cp-1"), member("cp-2"), node("w-1"))
         scenario.jobs.prepared_returns = {"cp-1": FAILURE}
         scenario.prepare_all()
@@ -885,9 +898,6 @@ class TestPreparation:
         assert error.job
         assert scenario.steps("cp-1")[-1] == ("prepare", False)
         assert "cp-1" not in scenario.kube.nodes_by_name
-        assert tuple(map(str, scenario.expansion.build_node_report("cp-1").undone)) == (
-            "its Node was deleted: no kubelet has ever reported on it",
-        )
         assert scenario.jobs.names.count("cp-1") == 0
         assert scenario.expansion.build_node_report("cp-2").ok
         assert scenario.expansion.build_node_report("w-1").ok
@@ -896,14 +906,14 @@ class TestPreparation:
         ]
         assert len(finished) == 1
 
-    def test_failed_preparation_of_worker_is_rolled_back(self, setting: Any) -> None:
+    def test_failed_preparation_of_worker_leaves_no_node(self, setting: Any) -> None:
         scenario = setting(node("w-1"), node("w-2"))
         scenario.jobs.prepared_returns = {"w-1": FAILURE}
         scenario.prepare_all()
         assert set(scenario.kube.nodes_by_name) == {"w-2"}
         assert scenario.jobs.names == ["w-2"]
 
-    def test_failed_join_skips_later_members_and_removes_their_nodes(self, setting: Any) -> None:
+    def test_failed_join_skips_later_members_before_they_get_nodes(self, setting: Any) -> None:
         scenario = setting(member("cp-1"), member("cp-2"), member("cp-3"), node("w-1"))
         scenario.jobs.returns = {"cp-1": FAILURE}
         scenario.prepare_all()
@@ -911,10 +921,7 @@ class TestPreparation:
         for name in ("cp-2", "cp-3"):
             report = scenario.expansion.build_node_report(name)
             assert "cp-1 failed before it" in report.skipped
-            assert tuple(map(str, report.undone)) == (
-                "its Node was deleted: no kubelet has ever reported on it",
-            )
-            assert ("forget_created_node", name) in scenario.journal.written
+            assert ("node_created", name) not in scenario.journal.written
             # Otherwise status shows its preparation, and the next run waits for its minion.
             assert ("node_stopped", name) in scenario.journal.written
         assert [name for name in scenario.jobs.names if name.startswith("cp")] == ["cp-1"]
@@ -927,7 +934,7 @@ class TestPreparation:
         scenario.jobs.prepared_returns = {}
         nodes = scenario.nodes
         scenario.execute(prepared=[nodes[1].name])
-        # cp-1 fails while cp-2 is prepared: the preparation ends, and cp-2 does not join.
+        assert not scenario.jobs.preparations
         assert "cp-1 failed before it" in scenario.expansion.skipped["cp-2"]
         assert "cp-2" not in scenario.kube.nodes_by_name
 
@@ -956,7 +963,7 @@ class TestPreparation:
         assert scenario.steps("cp-1")[-1] == ("prepare", True), "what had begun has ended"
         for name in ("cp-1", "cp-2", "w-1"):
             assert "asked by root on host" in scenario.expansion.skipped[name]
-        assert set(scenario.kube.nodes_by_name) == {"cp-1"}, "nothing is rolled back"
+        assert not scenario.kube.nodes_by_name
 
     def test_run_without_the_lock_begins_no_deployment(self, setting: Any) -> None:
         scenario = setting(member("cp-1"), node("w-1"))
@@ -971,7 +978,6 @@ class TestPreparation:
         scenario.jobs.prepared_returns = {"cp-1": NEVER}
         scenario.prepare_all()
         assert isinstance(scenario.expansion.errors["cp-1"], DeadlineError)
-        assert "cp-1" in scenario.kube.nodes_by_name
         assert not any(entry[:2] == ("node_finished", "cp-1") for entry in scenario.journal.written)
         assert scenario.expansion.build_node_report("cp-2").ok
 

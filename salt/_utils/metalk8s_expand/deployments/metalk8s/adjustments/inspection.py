@@ -1,7 +1,7 @@
 """Render MetalK8s's ``deploy_node`` SLS to decide which of its disruptions a run can avoid.
 
 The possible adjustments are to skip the state that kills the controller managers, to postpone the
-restart of CoreDNS, and to add the etcd member as a learner first.
+restart of CoreDNS, to add the etcd member as a learner first, and to prepare the host beforehand.
 """
 
 from __future__ import annotations
@@ -19,8 +19,9 @@ from metalk8s_expand.cluster.etcd.members import Member, find_by_peer_url
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.interface.installer import AdjustmentPlan
-from metalk8s_expand.deployments.interface.traits import Adjustments, EtcdJoin
-from metalk8s_expand.deployments.metalk8s.adjustments import rules, state_calls
+from metalk8s_expand.deployments.interface.traits import Adjustments, EtcdJoin, PreparationStates
+from metalk8s_expand.deployments.metalk8s import releases
+from metalk8s_expand.deployments.metalk8s.adjustments import host_states, rules, state_calls
 from metalk8s_expand.deployments.metalk8s.adjustments.state_calls import Call, States
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.errors import DeployError, UnreachableError
@@ -60,6 +61,8 @@ class Inspection:
     accepts_learner: bool = False
     # The IDs of the states that add and check the etcd member.
     registration: tuple[str, ...] = ()
+    # None if the host cannot be prepared beforehand.
+    preparation: PreparationStates | None = None
     # Whether the deployment may still kill the controller managers, despite the adjustments.
     kills_controller_manager: bool = False
     # Whether the deployment still restarts CoreDNS, despite the adjustments.
@@ -101,6 +104,7 @@ def plan_adjustments(
                 deferred=_insert_name(inspection.deferred, node),
                 etcd_join=etcd_join,
                 registration=_insert_name(inspection.registration, node),
+                preparation=inspection.preparation,
             )
 
     warnings = _build_warnings(inspections, adjustments, len(voters))
@@ -210,10 +214,22 @@ class _Inspector:
             deferred=deferred,
             accepts_learner=accepts_learner,
             registration=registration,
+            preparation=self._find_preparation(*variants),
             kills_controller_manager=bool(kills),
             restarts_dns=bool(restarts),
             reason=self._explain([*kills, *restarts, *unknown_registration]),
         )
+
+    def _find_preparation(self, minion_down: States, minion_up: States) -> PreparationStates | None:
+        has_sls = self._files.has_sls
+        version = self._node.version
+        needed = (releases.KUBELET_PACKAGES, releases.SYSTEM_SETTINGS, releases.IMAGE_MACRO)
+        if not all(sls.exists(has_sls, version) for sls in needed):
+            return None
+        if has_sls(saltenv.PREPARATION, saltenv.format_saltenv(version)):
+            # Salt would run that instead of the generated SLS.
+            return None
+        return host_states.find_host_states(minion_down, minion_up, SAMPLE_NAME)
 
     def _render(self, sls: str, is_minion_up: bool = True) -> States:
         runner_results = {

@@ -22,10 +22,14 @@ _LOCAL_WRAPPERS = ("module.run", "loop.until_no_eval", *releases.LOCAL_WRAPPERS)
 _RUNNER_WRAPPER = "salt.runner"
 _ORCHESTRATE_FUNCTIONS = ("state.orchestrate", "state.orch")
 
-_REQUISITES = ("require", "watch", "prereq", "onchanges", "onfail", "listen")
+REQUISITES = {
+    name + suffix
+    for name in ("require", "watch", "prereq", "onchanges", "onfail", "listen")
+    for suffix in ("", "_in", "_any", "_all")
+}
 # These arguments decide when and how a state runs, but not what it does.
 _SCHEDULING_ARGUMENTS = {
-    *(name + suffix for name in _REQUISITES for suffix in ("", "_in", "_any", "_all")),
+    *REQUISITES,
     *("order", "failhard", "parallel", "fire_event", "onlyif", "unless", "creates"),
     *("retry", "attempts", "sleep_time"),
 }
@@ -43,18 +47,21 @@ class Call:
         """Return the arguments by name, given the names of the function's parameters."""
         return {**dict(zip(parameters, self.positional, strict=False)), **self.keywords}
 
+    def list_applied_sls(self) -> list[str]:
+        """Return the names of the SLS that a call of ``salt.state`` applies."""
+        return _split_names(self.keywords.get("sls"))
+
     def list_nested_sls(self) -> list[str]:
         """Return the names of the SLS that this call orchestrates, if any."""
         if self.function not in _ORCHESTRATE_FUNCTIONS:
             return []
-        mods = _as_list(self.bind("mods").get("mods"))
-        return [name.strip() for entry in mods for name in str(entry).split(",")]
+        return _split_names(self.bind("mods").get("mods"))
 
 
 def list_calls(state_id: str, state: object) -> list[Call]:
     """Return everything that the state declaration with this ID calls."""
     calls: list[Call] = []
-    for function, declared in _list_declarations(state):
+    for function, declared in list_declarations(state):
         arguments = {key: declared[key] for key in declared.keys() - _SCHEDULING_ARGUMENTS}
         # A state may pass on the whole pillar, which has secrets and mentions everything.
         arguments.pop("pillar", None)
@@ -69,20 +76,28 @@ def list_calls(state_id: str, state: object) -> list[Call]:
 def shares_arguments(states: States, state_id: str) -> bool:
     """Return whether another state inherits this state's arguments through ``use``."""
     names = {state_id}
-    for _, arguments in _list_declarations(states.get(state_id)):
+    for _, arguments in list_declarations(states.get(state_id)):
         if "use_in" in arguments:
             return True
         names.add(str(arguments.get("name", state_id)))
     for state in states.values():
-        for _, arguments in _list_declarations(state):
-            for target in _as_list(arguments.get("use")):
-                patterns = target.values() if isinstance(target, Mapping) else [target]
-                if any(fnmatchcase(name, str(pattern)) for name in names for pattern in patterns):
-                    return True
+        for _, arguments in list_declarations(state):
+            patterns = list_targets(arguments.get("use"))
+            if any(fnmatchcase(name, pattern) for name in names for pattern in patterns):
+                return True
     return False
 
 
-def _list_declarations(state: object) -> Iterator[tuple[str, dict[str, Any]]]:
+def list_targets(requisite: object) -> list[str]:
+    """Return the IDs, names or patterns that a requisite refers to."""
+    return [
+        str(name)
+        for target in _as_list(requisite)
+        for name in (target.values() if isinstance(target, Mapping) else [target])
+    ]
+
+
+def list_declarations(state: object) -> Iterator[tuple[str, dict[str, Any]]]:
     """Yield each state function under one ID, with its arguments."""
     for module, items in _as_dict(state).items():
         if not module.startswith("__"):
@@ -124,6 +139,10 @@ def _split_arguments(items: object) -> tuple[tuple[Any, ...], dict[str, Any]]:
         else:
             values.append(item)
     return tuple(values), keywords
+
+
+def _split_names(value: object) -> list[str]:
+    return [name.strip() for entry in _as_list(value) for name in str(entry).split(",")]
 
 
 def _as_list(value: object) -> list[Any]:

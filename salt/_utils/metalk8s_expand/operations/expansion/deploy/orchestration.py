@@ -7,7 +7,7 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from metalk8s_expand.cluster.nodes import termination
+from metalk8s_expand.cluster.nodes import prepared_hosts, termination
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.cluster_wide.stale_proxies import mark_stale
 from metalk8s_expand.operations.expansion.deploy.failure_hints import explain_failure
@@ -64,11 +64,17 @@ class ConflictingJob:
 
 
 def run_orchestration(
-    expansion: Expansion, node: NodeSpec, step: str, sls: str, options: Mapping[str, object]
+    expansion: Expansion,
+    node: NodeSpec,
+    step: str,
+    sls: str,
+    options: Mapping[str, object],
+    no_ops: Sequence[str] = (),
 ) -> Task[None]:
     """Run an orchestration as one of a node's steps. Raise DeployError if a state fails.
 
-    ``options`` are passed to the SLS in the ``orchestrate`` pillar.
+    ``options`` are passed to the SLS in the ``orchestrate`` pillar. ``no_ops`` has the IDs of the
+    states to skip.
 
     A minion applies one state job at a time, and rejects a second one before making any change. If
     that happens, for example because of a scheduled highstate, the step waits for the other job and
@@ -81,7 +87,7 @@ def run_orchestration(
     while True:
         ensure_not_terminating(expansion, node, step)
         started_at = run.clock.now()
-        job = _start_job(expansion, node, step, sls, options)
+        job = _start_job(expansion, node, step, sls, options, no_ops)
         result = yield from _wait_for_result(expansion, node, step, sls, deadline)
         if not has_retried_for_learner and (
             yield from _recover_from_learner_race(expansion, node, result, deadline)
@@ -97,7 +103,7 @@ def run_orchestration(
             break
         yield from _wait_for_conflicting_job(expansion, node, step, conflict, deadline)
 
-    _record_states(expansion, node, step, result, started_at)
+    _record_states(expansion, node, step, result, started_at, no_ops)
     if problems:
         _raise_if_terminating(expansion, node, step, problems, job)
         traits = expansion.plans[node.name].traits
@@ -118,7 +124,12 @@ def run_orchestration(
 
 
 def _start_job(
-    expansion: Expansion, node: NodeSpec, step: str, sls: str, options: Mapping[str, object]
+    expansion: Expansion,
+    node: NodeSpec,
+    step: str,
+    sls: str,
+    options: Mapping[str, object],
+    no_ops: Sequence[str],
 ) -> str:
     """Start the orchestration as a Salt job, and return the job ID.
 
@@ -132,7 +143,6 @@ def _start_job(
     run.journal.job_started(node.name, job)
     expansion.jobs[node.name, step] = job
     pillar = {"orchestrate": {"node_name": node.name, "epoch": run.lock.epoch, **options}}
-    no_ops = expansion.plans[node.name].adjustments.no_ops
     log.debug("node %s: starting %s as job %s, skipping %s", node.name, sls, job, list(no_ops))
     expansion.orchestrations.start(job, sls, format_saltenv(node.version), pillar, no_ops)
     run.progress.step(node.name, step, StepState.STARTED, run.clock.monotonic() - start_time, job)
@@ -279,11 +289,19 @@ def _wait_for_conflicting_job(
 
 
 def _record_states(
-    expansion: Expansion, node: NodeSpec, step: str, result: object, started_at: float
+    expansion: Expansion,
+    node: NodeSpec,
+    step: str,
+    result: object,
+    started_at: float,
+    no_ops: Sequence[str],
 ) -> None:
     """Add the job's states to the report, with notes on how they affected other nodes."""
-    no_ops = expansion.plans[node.name].adjustments.no_ops
-    for state in orchestration_result.parse_states(result):
+    # Jobs for all minions also reach the hosts that are waiting to join.
+    waiting = expansion.prepared.union(prepared_hosts.list_names(expansion.run.cluster))
+    waiting.update(name for name, plan in expansion.plans.items() if plan.is_prepared)
+    waiting -= expansion.finished
+    for state in orchestration_result.parse_states(result, lambda name: name not in waiting):
         if state.ran and state.name not in no_ops:
             label = f"{step}: {state.name}"
             step_result = StepResult(label, started_at, state.elapsed, state.ok, state.job or "")

@@ -17,10 +17,10 @@ from metalk8s_expand.operations.expansion.step_reasons import (
     NodeDiagnosis,
     reason_to_deploy,
 )
-from metalk8s_expand.operations.expansion.step_table import EXPANSION_STEPS
+from metalk8s_expand.operations.expansion.step_table import EXPANSION_STEPS, PREPARE_STEP
 from metalk8s_expand.operations.registration.blockers import find_blocker
 from metalk8s_expand.platform.kubernetes.types import NodeObject
-from metalk8s_expand.runs.steps import select_steps
+from metalk8s_expand.runs.steps import PlannedStep, select_steps
 
 
 def build_plan(
@@ -89,9 +89,7 @@ def build_node_plan(
     if blocker:
         return NodePlan(node, changes=changes, blocker=blocker, role_change=role_change)
 
-    declared_node = DeclaredNode(
-        node_obj, len(changes), condition, lambda: get_traits(node).can_prepare
-    )
+    declared_node = DeclaredNode(node_obj, len(changes), condition)
     return NodePlan(
         node,
         steps=select_steps(EXPANSION_STEPS, declared_node),
@@ -105,3 +103,10 @@ def build_node_plan(
         and not role_change.new_roles,
         role_change=role_change,
     )
+
+
+def add_prepare_step(node_plan: NodePlan, reason: str) -> NodePlan:
+    """Return the plan of a node to deploy, with the step that prepares its host."""
+    steps = [*node_plan.steps, PlannedStep(PREPARE_STEP, reason)]
+    steps.sort(key=lambda planned: EXPANSION_STEPS.index(planned.step))
+    return replace(node_plan, steps=tuple(steps))

@@ -9,6 +9,7 @@ change if the run would do something else, and only then. So it leaves out:
 - How many deployments the Salt master can run at once, which varies. The requested ``max_parallel``
   is used instead.
 - ``api_proxies``, which follows from the nodes' steps and the pending work.
+- Whether a host is prepared, or has a step for that. Its deployment would do the same work.
 """
 
 from __future__ import annotations
@@ -118,7 +119,10 @@ def _is_changed_or_rejected(node_plan: NodePlanData) -> bool:
 def _compute_node_identity(node_plan: NodePlanData) -> NodeIdentity:
     """Return a node's settings, step names and planned changes, without human-readable messages."""
     identity = {key: value for key, value in node_plan.items() if key not in MESSAGE_KEYS}
-    identity["steps"] = [step["name"] for step in node_plan["steps"]]
+    identity["steps"] = [
+        step["name"] for step in node_plan["steps"] if step["name"] != StepName.PREPARE
+    ]
+    identity.pop("prepared", None)
     # The key "ssh" already has the values of these annotations, regardless of their spelling.
     identity["changes"] = [
         change

@@ -67,6 +67,8 @@ class NodePlan:
     problems: tuple[Problem, ...] = ()
     # Whether a kubelet has ever reported the Node's status.
     is_deployed: bool = False
+    # Whether an earlier run has prepared the host for this declaration.
+    is_prepared: bool = False
     # What the operator should do if the problems persist.
     hint: Text | None = None
     # Whether the blocker is a mistake in the declaration, as opposed to the state of the cluster.
@@ -87,9 +89,10 @@ class NodePlan:
         return any(planned.name == name for planned in self.steps)
 
     @property
-    def runnable_steps(self) -> list[Step]:
-        """The node's steps, except the SSH and preflight checks, which run earlier on all hosts."""
-        return [planned.step for planned in self.steps if planned.step.run]
+    def join_steps(self) -> list[Step]:
+        """The steps that wait for the node's turn: all but the host's checks and preparation."""
+        steps = [planned.step for planned in self.steps]
+        return [step for step in steps if step.run and step.name != StepName.PREPARE]
 
     @property
     def is_needed(self) -> bool:
@@ -142,6 +145,7 @@ class NodePlan:
             "roles": list(self.node.roles),
             "added_roles": list(self.role_change.added),
             "version": self.node.version,
+            "prepared": self.is_prepared,
             "ssh": cast(SshData, asdict(self.node.ssh)),
             "skip": list(self.skipped_checks),
             "steps": [{"name": step.name, "reason": str(step.reason)} for step in self.steps],
@@ -166,7 +170,7 @@ class Plan:
     nodes: tuple[NodePlan, ...] = ()
     # The names of the selected nodes that need nothing.
     unchanged: tuple[str, ...] = ()
-    # How many workers are deployed, or control-plane hosts prepared, at a time.
+    # How many workers are deployed, or hosts prepared, at a time.
     max_parallel: int = 1
     # The ``max_parallel`` that the operator requested. It is only set if the Salt master cannot run
     # that many deployments at once, so that the value above was lowered.
@@ -283,7 +287,7 @@ class Plan:
         worker_count = len(_list_changed_nodes(self.workers))
         prepared_count = sum(plan.has_step(StepName.PREPARE) for plan in self.control_plane)
 
-        if self.workers_wait and not prepared_count:
+        if self.workers_wait and not (prepared_count and self.waves_may_overlap):
             # The first control-plane node joins alone. A later one may overlap with the workers.
             concurrency = min(self.max_parallel, worker_count)
             if self.waves_may_overlap and control_plane_count > 1:

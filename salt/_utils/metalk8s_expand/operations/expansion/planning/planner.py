@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 
 from metalk8s_expand.cluster.config.settings import Settings
@@ -18,6 +18,7 @@ from metalk8s_expand.deployments.interface.traits import Adjustments, Traits
 from metalk8s_expand.deployments.resolver import resolve_deployment
 from metalk8s_expand.operations.expansion.installers import get_installer, group_by_installer
 from metalk8s_expand.operations.expansion.planning.builder import build_plan
+from metalk8s_expand.operations.expansion.planning.host_preparation import add_preparations
 from metalk8s_expand.operations.expansion.planning.node_diagnosis import (
     diagnose_nodes,
     find_interrupted_upgrades,
@@ -57,10 +58,12 @@ def compute_plan(
     names: Sequence[str] | None,
     clock: Clock,
     redeploy: bool = False,
+    undeclared: Collection[str] = (),
 ) -> Plan:
     """Return the plan for the named nodes, or for all declared nodes if ``names`` is None.
 
-    With ``redeploy``, nodes that are already deployed are deployed again.
+    With ``redeploy``, nodes that are already deployed are deployed again. ``undeclared`` names the
+    nodes that the command's arguments describe, instead of the pillar.
 
     This blocks for a few seconds if a kubelet has missed a Lease renewal or a minion does not
     respond. It connects to the hosts of unhealthy nodes over SSH to check their deployed files.
@@ -111,9 +114,10 @@ def compute_plan(
     plan = build_plan(settings, observed.nodes, names, conditions, observed.owned, get_traits)
     plan = _reject_unsupported_nodes(cluster, settings, plan)
     plan = _add_adjustments(cluster, settings, plan)
+    plan = add_preparations(cluster, plan, observed.nodes, undeclared)
     plan = _add_pod_network(cluster, settings, plan)
     plan = _add_subnet_warning(cluster, plan)
-    plan = _limit_to_master_capacity(cluster, plan)
+    plan = limit_to_master_capacity(cluster, plan, plan.deploying)
     plan = _add_late_results(last_deployments, plan)
     plan = _add_verified_roles(conditions, plan, redeploy)
     _log_plan(plan)
@@ -220,14 +224,14 @@ def _add_pod_network(cluster: ClusterContext, settings: Settings, plan: Plan) ->
     return plan
 
 
-def _limit_to_master_capacity(cluster: ClusterContext, plan: Plan) -> Plan:
-    """Lower ``max_parallel`` if the master cannot run that many deployments at once."""
-    desired = plan.only(plan.deploying).concurrency
+def limit_to_master_capacity(cluster: ClusterContext, plan: Plan, names: Collection[str]) -> Plan:
+    """Lower ``max_parallel`` if the master cannot work on that many of these nodes at once."""
+    desired = plan.only(names).concurrency
     limit = capacity.find_deployment_limit(cluster.opts, desired)
     if not limit:
         return plan
     plan = plan.limit_concurrency(limit.maximum)
-    actual = plan.only(plan.deploying).concurrency
+    actual = plan.only(names).concurrency
     warning = Hint(
         f"the master deploys {actual} of these nodes at a time, not {desired}: {limit.reason};"
         f" for {desired}, ",

@@ -125,7 +125,10 @@ def plan_and_check(
         cluster_checks.check_cluster(cluster, settings, settings.select_nodes(names), earlier_jobs)
     )
 
-    plan = planner.compute_plan(cluster, settings, names, clock, request.options.redeploy)
+    undeclared = names if names and request.overrides else ()
+    plan = planner.compute_plan(
+        cluster, settings, names, clock, request.options.redeploy, undeclared
+    )
     plan = add_pending_work(cluster, settings, plan)
     handle_check(find_plan_change(plan, options.plan, request.saved))
     if select_plan is not None:

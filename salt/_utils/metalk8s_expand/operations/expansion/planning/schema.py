@@ -55,6 +55,8 @@ class NodePlanData(TypedDict):
     # Those of the roles that a deployed node lacks. Plans of earlier releases do not have this key.
     added_roles: list[str]
     version: str
+    # Whether its host is prepared already. Plans of earlier releases do not have this key.
+    prepared: bool
     ssh: SshData
     # The preflight checks to skip.
     skip: list[str]

@@ -13,8 +13,11 @@ from metalk8s_expand.deployments.health import pod_network
 from metalk8s_expand.operations.expansion.operation import Expansion
 from metalk8s_expand.operations.expansion.planning.plan import Plan
 from metalk8s_expand.operations.expansion.scheduling.failure_streak import FailureStreak
-from metalk8s_expand.operations.expansion.scheduling.peer_limit import PeerLimit
-from metalk8s_expand.operations.expansion.scheduling.scheduler import ControlPlaneProgress, schedule
+from metalk8s_expand.operations.expansion.scheduling.scheduler import (
+    NodeScheduler,
+    open_scheduler,
+    schedule,
+)
 from metalk8s_expand.operations.expansion.verify.node_verification import POD_NETWORK_TIMEOUT_S
 from metalk8s_expand.platform.clock import Pending, Wait, retry_until
 from metalk8s_expand.platform.console.names import format_first_names
@@ -35,16 +38,19 @@ def deploy_nodes(expansion: Expansion, plan: Plan) -> None:
     """Deploy the plan's nodes, starting with a single new node if ``plan.canary`` is set.
 
     That node tests the Pod network. The other new nodes are only deployed once it has joined and
-    every Ready node reports a working Pod network.
+    every Ready node reports a working Pod network. Their hosts are prepared meanwhile.
     """
     if plan.canary is None:
         schedule(expansion, plan)
         return
-    control_plane = ControlPlaneProgress()
-    peers = PeerLimit(expansion, plan)
+    with open_scheduler(expansion, plan) as scheduler:
+        _deploy_with_canary(expansion, plan, scheduler)
+
+
+def _deploy_with_canary(expansion: Expansion, plan: Plan, scheduler: NodeScheduler) -> None:
     # Nodes that have already joined go first. They do not add to the number of nodes that could
     # outnumber the existing ones, and the Pod network may depend on their repair.
-    schedule(expansion, plan.without(plan.new_nodes), control_plane, peers=peers)
+    scheduler.run(plan.without(plan.new_nodes), FailureStreak())
 
     remaining = list(plan.new_nodes)
     streak = FailureStreak()
@@ -53,21 +59,26 @@ def deploy_nodes(expansion: Expansion, plan: Plan) -> None:
         with expansion.phases.measure(PhaseName.CANARY):
             error = _confirm_pod_network(expansion)
         if error is not None:
-            _fail_first_and_skip_rest(expansion, remaining, error)
+            scheduler.finish_preparations()
+            if remaining := _omit_unsuccessful(expansion, remaining):
+                _fail_first_and_skip_rest(expansion, remaining, error)
             return
-        peers.confirm_ready_nodes()
+        scheduler.peers.confirm_ready_nodes()
         if has_canary_joined or expansion.run.stop_requested():
             break
         # If a canary fails before it joins, the network is still untested, so try the next node.
         name = remaining.pop(0)
         log.debug("deploying %s as the canary for %d more nodes", name, len(remaining))
-        schedule(expansion, plan.only([name]), control_plane, streak, peers)
+        scheduler.run(plan.only([name]), streak)
         has_canary_joined = name in expansion.finished
+        remaining = _omit_unsuccessful(expansion, remaining)
     # After a successful canary, count identical failures afresh: the other hosts may still share a
     # fault.
-    schedule(
-        expansion, plan.only(remaining), control_plane, None if has_canary_joined else streak, peers
-    )
+    scheduler.run(plan.only(remaining), FailureStreak() if has_canary_joined else streak)
+
+
+def _omit_unsuccessful(expansion: Expansion, names: list[str]) -> list[str]:
+    return [name for name in names if not expansion.is_unsuccessful(name)]
 
 
 def _confirm_pod_network(expansion: Expansion) -> ExpandError | None:

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable
-from contextlib import closing
-from dataclasses import dataclass, field
+from collections.abc import Iterable, Iterator
+from contextlib import closing, contextmanager
 
 from metalk8s_expand.cluster.nodes import termination
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
@@ -14,7 +13,7 @@ from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan
 from metalk8s_expand.operations.expansion.rollback import clean_up_failed, roll_back
 from metalk8s_expand.operations.expansion.scheduling.failure_streak import FailureStreak
 from metalk8s_expand.operations.expansion.scheduling.peer_limit import PeerLimit
-from metalk8s_expand.operations.expansion.step_table import HEALTH_STEP
+from metalk8s_expand.operations.expansion.step_table import HEALTH_STEP, PREPARE_STEP
 from metalk8s_expand.platform.clock import NEXT_TURN, Task
 from metalk8s_expand.platform.errors import INTERNAL_HINT, ExpandError, StoppedError
 from metalk8s_expand.platform.sanitize import escape_control_chars
@@ -25,69 +24,149 @@ from metalk8s_expand.runs.steps import Step, StepName
 log = logging.getLogger(__name__)
 
 
-@dataclass
-class ControlPlaneProgress:
-    """The progress of a run's control-plane nodes, which join the cluster one at a time."""
-
-    # The nodes whose preparation is over, successfully or not, or that need none.
-    ready: set[str] = field(default_factory=set)
-    # The node that failed to join, after which no other may try.
-    failed_node: str | None = None
-    # Whether any control-plane node has joined during this run.
-    has_joined: bool = False
+def schedule(expansion: Expansion, plan: Plan) -> None:
+    """Run the steps of all nodes in the plan, and record their results in ``expansion``."""
+    with open_scheduler(expansion, plan) as scheduler:
+        scheduler.run(plan, FailureStreak())
 
 
-def schedule(
-    expansion: Expansion,
-    plan: Plan,
-    progress: ControlPlaneProgress | None = None,
-    streak: FailureStreak | None = None,
-    peers: PeerLimit | None = None,
-) -> None:
-    """Run the steps of all nodes in the plan, and record their results in ``expansion``.
-
-    Control-plane nodes join one at a time, each as soon as its host is prepared. At most
-    ``max_parallel`` host preparations and worker deployments run at once, counted together. The
-    preparations start first, because nothing waits for a worker. If ``plan.workers_wait`` is true,
-    no worker starts until the first control-plane node has joined, because only then are two etcd
-    voters running.
-
-    To run one plan in several calls, pass the same ``progress``, ``streak`` and ``peers`` to each.
-    ``streak`` counts identical failures, and stops further workers if there are too many.
-    """
+@contextmanager
+def open_scheduler(expansion: Expansion, plan: Plan) -> Iterator[NodeScheduler]:
+    """Yield a scheduler that can run the plan in several parts."""
     expansion.plans.update({node_plan.name: node_plan for node_plan in plan.nodes})
-    progress = progress or ControlPlaneProgress()
-    streak = streak or FailureStreak()
-    peers = peers or PeerLimit(expansion, plan)
-    # Both lists are in reverse order, because tasks are popped from the end.
-    held_workers = [
-        peers.run(worker.name, run_worker(expansion, worker, streak))
-        for worker in reversed(plan.workers)
-    ]
-    queued: list[Task[None]] = []
-    for node_plan in reversed(plan.control_plane):
-        if node_plan.has_step(StepName.PREPARE):
-            queued.append(prepare_control_plane_node(expansion, node_plan, progress))
-        else:
-            progress.ready.add(node_plan.name)
-    joins = _contain_errors(run_control_plane(expansion, plan, progress, peers))
-    promotions = _promote_learners(expansion)
-    workers_wait = plan.workers_wait and bool(plan.control_plane)
-
     run = expansion.run
-    with run.journal.batch_writes(), closing(Scheduler[None](run.clock)) as scheduler:
-        scheduler.start(joins)
-        scheduler.start(promotions)
-        while queued or held_workers or scheduler.running != {promotions}:
-            may_overlap = progress.has_joined and plan.waves_may_overlap
-            must_hold_workers = joins in scheduler.running and workers_wait and not may_overlap
-            if held_workers and not must_hold_workers:
-                queued = held_workers + queued
-                held_workers = []
-            while queued and len(scheduler.running - {joins, promotions}) < plan.max_parallel:
-                scheduler.start(_contain_errors(queued.pop()))
-            scheduler.advance()
-    _fail_nodes_without_result(expansion, plan)
+    with run.journal.batch_writes(), closing(Scheduler[None](run.clock)) as tasks:
+        scheduler = NodeScheduler(expansion, plan, tasks)
+        yield scheduler
+        scheduler.finish_preparations()
+
+
+class NodeScheduler:
+    """Lets control-plane nodes join one at a time, and deploys workers beside them.
+
+    At most ``max_parallel`` host preparations and worker deployments run at once, counted together.
+    """
+
+    def __init__(self, expansion: Expansion, plan: Plan, tasks: Scheduler[None]) -> None:
+        self.peers = PeerLimit(expansion, plan)
+        self._expansion = expansion
+        self._tasks = tasks
+        # The hosts whose preparation has not started, and those whose preparation has not ended.
+        self._queued_hosts = {
+            each.name: each for each in plan.nodes if each.has_step(StepName.PREPARE)
+        }
+        self._unprepared = set(self._queued_hosts)
+        self._preparation_streak = FailureStreak()
+        # The control-plane node whose turn it is.
+        self._joining = ""
+        # The control-plane node that failed to join, after which no other may try.
+        self._failed_node: str | None = None
+        self._has_joined = False
+        self._promotions = _promote_learners(expansion)
+        tasks.start(self._promotions)
+
+    def run(self, part: Plan, streak: FailureStreak) -> None:
+        """Run the steps of these nodes, and use spare capacity to prepare the hosts of later parts.
+
+        If ``part.workers_wait`` is true, nothing else starts until the first control-plane node has
+        joined, because only then are two etcd voters running. ``streak`` counts identical failures,
+        and stops further workers if there are too many.
+        """
+        if not part.nodes:
+            return
+        tasks = self._tasks
+        workers = {worker.name: worker for worker in part.workers}
+        workers_wait = part.workers_wait
+        joins = _contain_errors(self._run_control_plane(part))
+        tasks.start(joins)
+        unfinished = {joins}
+        while workers or unfinished:
+            may_overlap = self._has_joined and part.waves_may_overlap
+            is_exclusive = joins in unfinished and workers_wait and not may_overlap
+            while len(tasks.running - {joins, self._promotions}) < part.max_parallel:
+                name = self._select_next(workers, is_exclusive)
+                if name is None:
+                    break
+                if name in self._queued_hosts:
+                    task = _contain_errors(self._prepare(self._queued_hosts.pop(name), streak))
+                else:
+                    task = _contain_errors(self._run_worker(workers.pop(name), streak))
+                    unfinished.add(task)
+                tasks.start(task)
+            tasks.advance()
+            unfinished &= tasks.running
+        _fail_nodes_without_result(self._expansion, part)
+
+    def finish_preparations(self) -> None:
+        """Wait for the preparations of hosts whose turn has not come."""
+        while self._tasks.running != {self._promotions}:
+            self._tasks.advance()
+
+    def _select_next(self, workers: Iterable[str], is_exclusive: bool) -> str | None:
+        """Return the host to prepare or the worker to deploy next, if any may start."""
+        if is_exclusive:
+            return self._joining if self._joining in self._queued_hosts else None
+        host = next(iter(self._queued_hosts), None)
+        # These go first, because nothing waits for a worker.
+        if host and self._queued_hosts[host].node.is_control_plane:
+            return host
+        return next((name for name in workers if name not in self._unprepared), host)
+
+    def _prepare(self, node_plan: NodePlan, deployments: FailureStreak) -> Task[None]:
+        node = node_plan.node
+        will_be_skipped = (
+            self._failed_node if node.is_control_plane else deployments.should_skip_remaining
+        )
+        try:
+            if not will_be_skipped:
+                yield from prepare_node(self._expansion, node, self._preparation_streak)
+            if node.name in self._expansion.prepared:
+                # It has no job while it waits for its turn.
+                self._expansion.run.journal.node_stopped(node.name)
+        finally:
+            self._unprepared.discard(node.name)
+
+    def _run_worker(self, node_plan: NodePlan, streak: FailureStreak) -> Task[None]:
+        expansion = self._expansion
+        if expansion.is_unsuccessful(node_plan.name):
+            return
+        task = _finish_node(expansion, node_plan.node, node_plan.join_steps)
+        if node_plan.has_step(StepName.DEPLOY):
+            task = _run_unless_failing(expansion, node_plan.node, task, streak)
+        yield from self.peers.run(node_plan.name, task)
+
+    def _run_control_plane(self, part: Plan) -> Task[None]:
+        """Deploy the control-plane nodes one at a time.
+
+        Once a node has failed to join, the cluster may be unhealthy, so the remaining nodes are
+        skipped. A failed preparation has not changed the cluster, so it only affects its own node.
+        """
+        expansion = self._expansion
+        for node_plan in part.control_plane:
+            name = self._joining = node_plan.name
+            while name in self._unprepared:
+                yield NEXT_TURN
+            if expansion.is_unsuccessful(name):
+                continue
+            if self._failed_node:
+                expansion.skipped[name] = (
+                    f"{self._failed_node} failed before it; fix that node, then run the same"
+                    " command again"
+                )
+                if name in expansion.created:
+                    yield from roll_back(expansion, node_plan.node)
+                continue
+            yield from self.peers.run(name, self._join_control_plane(node_plan))
+
+    def _join_control_plane(self, node_plan: NodePlan) -> Task[None]:
+        expansion = self._expansion
+        yield from _finish_node(expansion, node_plan.node, [HEALTH_STEP, *node_plan.join_steps])
+        error = expansion.errors.get(node_plan.name)
+        # A deleted Node does not mean that etcd is unhealthy, and the next node checks that anyway.
+        if error and not isinstance(error, StoppedError) and not termination.is_cause_of(error):
+            self._failed_node = node_plan.name
+        if node_plan.name in expansion.finished:
+            self._has_joined = True
 
 
 def _fail_nodes_without_result(expansion: Expansion, plan: Plan) -> None:
@@ -119,103 +198,27 @@ def _promote_learners(expansion: Expansion) -> Task[None]:
         yield NEXT_TURN
 
 
-def run_control_plane(
-    expansion: Expansion, plan: Plan, progress: ControlPlaneProgress, peers: PeerLimit
+def prepare_node(expansion: Expansion, node: NodeSpec, streak: FailureStreak) -> Task[None]:
+    """Prepare a host. The node then is in ``expansion.prepared``, has failed or was skipped."""
+    task = _run_node(expansion, node, [PREPARE_STEP])
+    if not node.is_control_plane:
+        task = _run_unless_failing(expansion, node, task, streak)
+    yield from task
+
+
+def _run_unless_failing(
+    expansion: Expansion, node: NodeSpec, task: Task[None], streak: FailureStreak
 ) -> Task[None]:
-    """Deploy the control-plane nodes one at a time.
-
-    Once a node has failed to join, the cluster may be unhealthy, so the remaining nodes are
-    skipped. A failed preparation has not changed the cluster, so it only affects its own node.
-    """
-    for node_plan in plan.control_plane:
-        name = node_plan.name
-        while name not in progress.ready:
-            yield NEXT_TURN
-        if name in expansion.errors or name in expansion.skipped:
-            continue
-        if progress.failed_node:
-            expansion.skipped[name] = (
-                f"{progress.failed_node} failed before it; fix that node, then run the same command"
-                " again"
-            )
-            if name in expansion.created:
-                yield from roll_back(expansion, node_plan.node)
-            if name in expansion.prepared:
-                expansion.run.journal.node_stopped(name)
-            continue
-        yield from peers.run(name, _join_control_plane(expansion, node_plan, progress))
-
-
-def _join_control_plane(
-    expansion: Expansion, node_plan: NodePlan, progress: ControlPlaneProgress
-) -> Task[None]:
-    """Wait for a healthy control plane, then run the remaining steps of one control-plane node.
-
-    Whether the node has joined or failed is recorded in ``progress``.
-    """
-    name = node_plan.name
-    if skip_if_stopped(expansion, name):
-        # Do not roll back the Node. If this run created it, the next run finds it in the journal.
-        if name in expansion.prepared:
-            expansion.run.journal.node_stopped(name)
-        return
-    steps = node_plan.runnable_steps
-    if node_plan.has_step(StepName.PREPARE):
-        # The early steps have already run with the preparation.
-        steps = [step for step in steps if not step.can_run_before_join]
-    yield from run_node(expansion, node_plan.node, [HEALTH_STEP, *steps])
-
-    error = expansion.errors.get(node_plan.name)
-    # A deleted Node does not mean that etcd is unhealthy, and the next node checks that anyway.
-    if error and not isinstance(error, StoppedError) and not termination.is_cause_of(error):
-        progress.failed_node = node_plan.name
-    if node_plan.name in expansion.finished:
-        progress.has_joined = True
-
-
-def prepare_control_plane_node(
-    expansion: Expansion, node_plan: NodePlan, progress: ControlPlaneProgress
-) -> Task[None]:
-    """Run the steps of a control-plane node that need not wait for other nodes to finish joining.
-
-    These steps create the Node, reconnect the minion and install software. Afterwards the node is
-    added to ``progress.ready``, even if a step failed or the node was skipped.
-    """
-    name = node_plan.name
-    if progress.failed_node or skip_if_stopped(expansion, name):
-        progress.ready.add(name)
-        return
-    early_steps = [step for step in node_plan.runnable_steps if step.can_run_before_join]
-    try:
-        yield from run_node(expansion, node_plan.node, early_steps, is_final=False)
-        if name not in expansion.errors:
-            expansion.run.progress.set_detail(
-                name, StepName.PREPARE, "prepared; waiting for its turn to join"
-            )
-    finally:
-        # ``run_control_plane`` waits for this without a timeout.
-        progress.ready.add(name)
-
-
-def run_worker(expansion: Expansion, node_plan: NodePlan, streak: FailureStreak) -> Task[None]:
-    """Run all steps of a worker node, or mark it as skipped.
-
-    It is skipped if the operator has requested a stop, or if it needs a deployment and ``streak``
-    shows that the run's first deployments all failed for the same reason.
-    """
-    name = node_plan.name
-    is_deployment = node_plan.has_step(StepName.DEPLOY)
-    if is_deployment and (reason := (yield from streak.wait_for_turn(name))):
+    """Run a worker's task, or skip it if the first ones all failed for the same reason."""
+    if reason := (yield from streak.wait_for_turn(node.name)):
         if reason not in expansion.skipped.values():
             expansion.run.progress("", StepName.DEPLOY, f"starting no more deployments: {reason}")
-        expansion.skipped[name] = reason
+        expansion.skipped[node.name] = reason
         return
     try:
-        if not skip_if_stopped(expansion, name):
-            yield from run_node(expansion, node_plan.node, node_plan.runnable_steps)
+        yield from task
     finally:
-        if is_deployment:
-            streak.record(node_plan.node, expansion.errors.get(name))
+        streak.record(node, expansion.errors.get(node.name))
 
 
 def skip_if_stopped(expansion: Expansion, name: str) -> bool:
@@ -226,20 +229,22 @@ def skip_if_stopped(expansion: Expansion, name: str) -> bool:
     return bool(requested_by)
 
 
-def run_node(
-    expansion: Expansion, node: NodeSpec, steps: Iterable[Step], is_final: bool = True
-) -> Task[None]:
-    """Run these steps of a node. If one fails, clean up that node and leave the others running.
+def _finish_node(expansion: Expansion, node: NodeSpec, steps: Iterable[Step]) -> Task[None]:
+    """Run the last steps of a node, and mark it as finished if they succeed."""
+    yield from _run_node(expansion, node, steps)
+    if not expansion.is_unsuccessful(node.name):
+        expansion.finished.add(node.name)
+        expansion.announce_success(node.name, "ready")
+        expansion.run.journal.node_finished(node.name)
 
-    If ``is_final`` is true, the node is marked as finished once the steps have succeeded.
-    """
+
+def _run_node(expansion: Expansion, node: NodeSpec, steps: Iterable[Step]) -> Task[None]:
+    """Run these steps of a node. If one fails, clean up that node and leave the others running."""
     name = node.name
+    if skip_if_stopped(expansion, name):
+        return
     yield from expansion.run_steps(name, steps, expansion, node)
     if name not in expansion.errors:
-        if is_final:
-            expansion.finished.add(name)
-            expansion.announce_success(name, "ready")
-            expansion.run.journal.node_finished(name)
         return
     try:
         yield from clean_up_failed(expansion, node)

@@ -24,7 +24,7 @@ from metalk8s_expand.platform.salt import running_jobs
 from metalk8s_expand.platform.salt.event_bus import StateEvents
 from metalk8s_expand.platform.salt.pillar.compilation import PILLAR_KEY
 from metalk8s_expand.platform.salt.pillar.overlay import PillarOverlay
-from metalk8s_expand.platform.salt.states import no_op_states
+from metalk8s_expand.platform.salt.states import generated_sls, no_op_states
 from metalk8s_expand.platform.salt_calls.runners import JobCache, RunnerJob, generate_job_id
 from metalk8s_expand.platform.sanitize import sanitize
 
@@ -129,8 +129,10 @@ class Orchestrations:
         mods: str | list[str] = sls
         if no_ops:
             mods = [sls, no_op_states.SLS]
-            options.update(no_op_states.serve_sls(self._opts, saltenv))
+            generated_sls.store(self._opts, no_op_states.SLS, no_op_states.SOURCE)
             keywords["pillar"][no_op_states.PILLAR_KEY] = list(no_ops)
+        if no_ops or generated_sls.exists(self._opts, sls):
+            options.update(generated_sls.build_options(self._opts, saltenv))
         low = {"arg": [mods], "kwarg": keywords}
         job = RunnerJob(options, jid, "state.orchestrate", low, user=PILLAR_KEY)
         log.debug(

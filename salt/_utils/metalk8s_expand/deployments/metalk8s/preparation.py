@@ -1,0 +1,132 @@
+"""Prepare a host with MetalK8s's own states, before it has a Node."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.cluster.hosts.minion_key import RESPONSE_TIMEOUT_S
+from metalk8s_expand.cluster.nodes import roles
+from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.deployments.interface.traits import PreparationStates
+from metalk8s_expand.deployments.metalk8s import releases
+from metalk8s_expand.deployments.metalk8s.adjustments.host_states import (
+    CHECK_FUNCTION,
+    chain_states,
+)
+from metalk8s_expand.deployments.metalk8s.adjustments.inspection import SAMPLE_NAME
+from metalk8s_expand.platform.salt.minions import BATCH_SIZE, find_unresponsive_minions
+from metalk8s_expand.platform.salt.saltenv import PREPARATION, format_saltenv
+from metalk8s_expand.platform.salt.states import generated_sls
+from metalk8s_expand.platform.salt.states.orchestration_result import summarize_return
+from metalk8s_expand.runs.context import RunContext
+
+INSTALL_STATE_ID = "Install the packages"
+# How long a busy minion may take to confirm that its job is still running.
+JOB_TIMEOUT_S = 300
+CHECK_TIMEOUT_S = 120.0
+
+# Only the release's macro knows the names of the images. One job pulls them all, because each state
+# job makes the master compile a pillar.
+_SOURCE = """#!jinja|yaml
+{%- set options = pillar.orchestrate %}
+{%- from "metalk8s/map.jinja" import repo with context %}
+{%- from options.image_macro import build_image_name with context %}
+{%- set pulls = {} %}
+{%- for name in options.images if name in repo.images %}
+{%- set image = {"name": build_image_name(name) | trim} %}
+{%- do pulls.update({"Pull " ~ name: {"containerd": ["image_managed", image]}}) %}
+{%- endfor %}
+{% for state_id, state in options.states %}
+{{ state_id | json }}: {{ state | json }}
+{% endfor %}
+Pull the images:
+  salt.function:
+    - name: state.high
+    - tgt: {{ options.node_name | json }}
+    - kwarg: {{ {"data": pulls, "saltenv": saltenv} | json }}
+    - timeout: {{ options.job_timeout }}
+    - require:
+      - salt: {{ options.states[-1][0] | json }}
+"""
+
+
+def set_up(run: RunContext, node: NodeSpec, found: PreparationStates) -> Mapping[str, object]:
+    """Store the SLS of the preparation, and return the pillar with this host's states."""
+    cluster = run.cluster
+    generated_sls.store(cluster.opts, PREPARATION, _SOURCE)
+    minions = cluster.minions()
+    with run.keep_alive():
+        has_minion = bool(minions.accepted([node.name])) and minions.ping(node.name)
+
+    # As in MetalK8s's upgrade, a minion that responds takes itself to the new version.
+    states = {} if has_minion else _insert_name(found.over_ssh, node)
+    states["Accept the host's key"] = _declare(
+        "metalk8s_expand_key.accepted", name=node.name, timeout=RESPONSE_TIMEOUT_S
+    )
+    states.update(_insert_name(found.on_minion, node))
+    job = {"tgt": node.name, "timeout": JOB_TIMEOUT_S}
+    states[INSTALL_STATE_ID] = _declare(
+        "salt.state", sls=_list_sls(cluster, node), saltenv=format_saltenv(node.version), **job
+    )
+    if has_minion:
+        # This comes last, because the packages of the previous version may count as conflicts.
+        states["Check the host"] = _declare(
+            "salt.function", name=CHECK_FUNCTION, kwarg=_build_check_arguments(node), **job
+        )
+
+    role_images = [image for role in node.roles for image in releases.ROLE_IMAGES.get(role, ())]
+    macro = releases.IMAGE_MACRO.resolve(cluster.files.has_sls, node.version)
+    return {
+        "states": chain_states(states),
+        "images": [*releases.COMMON_IMAGES, *role_images],
+        "image_macro": f"{macro.replace('.', '/')}.sls",
+        "job_timeout": JOB_TIMEOUT_S,
+    }
+
+
+def check_hosts(cluster: ClusterContext, nodes: Sequence[NodeSpec]) -> dict[str, str]:
+    """Run MetalK8s's checks of a new host on these minions. Return the failures by name.
+
+    A minion that is down is left out, because it is checked when it is prepared again.
+    """
+    groups: dict[object, list[NodeSpec]] = {}
+    for node in nodes:
+        groups.setdefault((node.version, node.roles), []).append(node)
+    minions = cluster.minions()
+    returns = {}
+    for group in groups.values():
+        keywords = {**_build_check_arguments(group[0]), "raises": False, "__kwarg__": True}
+        for start in range(0, len(group), BATCH_SIZE):
+            names = [node.name for node in group[start : start + BATCH_SIZE]]
+            returns.update(minions.run_job(names, CHECK_FUNCTION, [keywords], CHECK_TIMEOUT_S))
+    silent = [node.name for node in nodes if node.name not in returns]
+    for name in set(silent).difference(find_unresponsive_minions(minions, silent)):
+        returns[name] = f"its minion responds, but {CHECK_FUNCTION} did not return"
+    return {name: summarize_return(value) for name, value in returns.items() if value is not True}
+
+
+def _build_check_arguments(node: NodeSpec) -> dict[str, object]:
+    # The defaults come from the Node.
+    return {"saltenv": format_saltenv(node.version), "roles": list(node.roles)}
+
+
+def _list_sls(cluster: ClusterContext, node: NodeSpec) -> list[str]:
+    has_sls = cluster.files.has_sls
+    wanted = [releases.KUBELET_PACKAGES, releases.SYSTEM_SETTINGS, releases.M2CRYPTO]
+    if roles.MASTER in node.roles:
+        wanted.append(releases.KUBECTL)
+    return [
+        sls.resolve(has_sls, node.version) for sls in wanted if sls.exists(has_sls, node.version)
+    ]
+
+
+def _insert_name(states: Mapping[str, Any], node: NodeSpec) -> dict[str, Any]:
+    return dict(json.loads(json.dumps(states).replace(SAMPLE_NAME, node.name)))
+
+
+def _declare(function: str, **arguments: object) -> dict[str, list[object]]:
+    module, _, name = function.partition(".")
+    return {module: [name, *({key: value} for key, value in arguments.items())]}

@@ -1,0 +1,51 @@
+"""Decide which hosts of an expansion are prepared already, and which the run prepares."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import replace
+
+from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.cluster.nodes import prepared_hosts
+from metalk8s_expand.operations.expansion.planning.builder import add_prepare_step
+from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan
+from metalk8s_expand.operations.expansion.step_reasons import NEVER_DEPLOYED
+from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.salt.minions import find_unreachable_minions
+
+
+def add_preparations(
+    cluster: ClusterContext,
+    plan: Plan,
+    node_objects: Mapping[str, NodeObject],
+    undeclared: Collection[str],
+) -> Plan:
+    """Return the plan with the state of each new host.
+
+    ``undeclared`` hosts get no prepare step: without a Node, states only find a host in the pillar.
+    """
+    new = {each.name: each.node for each in plan.only(plan.deploying).nodes if not each.is_deployed}
+    if not new:
+        return plan
+    records = prepared_hosts.read(cluster, node_objects, list(new))
+    gaps = {name: record.explain_gap(new[name]) for name, record in records.items()}
+    minions = cluster.minions()
+    if prepared := [name for name, gap in gaps.items() if gap is None]:
+        gaps.update(find_unreachable_minions(minions, prepared))
+    # With both a Node and a minion, a waiting master would enter the other nodes' API proxies.
+    unrecorded = new.keys() - records.keys() - node_objects.keys()
+    # An accepted minion may be a former or half-deployed node, with a kubelet and certificates.
+    blank = unrecorded - minions.accepted(cluster.keys().public_keys(unrecorded))
+    gaps.update(dict.fromkeys(blank, NEVER_DEPLOYED))
+
+    def update(node_plan: NodePlan) -> NodePlan:
+        if node_plan.name not in gaps:
+            return node_plan
+        gap = gaps[node_plan.name]
+        if gap is None:
+            return replace(node_plan, is_prepared=True)
+        if node_plan.adjustments.preparation is None or node_plan.name in undeclared:
+            return node_plan
+        return add_prepare_step(node_plan, gap)
+
+    return replace(plan, nodes=tuple(map(update, plan.nodes)))

@@ -1,0 +1,1 @@
+"""Run only the ``prepare`` step of an expansion, ahead of time. Start with ``workflow``."""

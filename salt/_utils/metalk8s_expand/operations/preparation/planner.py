@@ -1,0 +1,130 @@
+"""Plan a preparation: the plan of an expansion, up to its ``prepare`` step."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from dataclasses import dataclass, replace
+
+from metalk8s_expand.cluster.config.settings import PILLAR, Settings
+from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.cluster.nodes import health
+from metalk8s_expand.deployments.interface.traits import Adjustments
+from metalk8s_expand.operations.expansion.planning import planner
+from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan
+from metalk8s_expand.operations.expansion.planning.schema import WaveData
+from metalk8s_expand.operations.expansion.request import ExpandRequest
+from metalk8s_expand.operations.preflight import cluster_checks
+from metalk8s_expand.platform.clock import Clock
+from metalk8s_expand.platform.errors import ExpandError
+from metalk8s_expand.platform.hints import Hint, build_command
+from metalk8s_expand.platform.kubernetes.metadata import get_name
+from metalk8s_expand.platform.problems import Problem, label_with_node
+from metalk8s_expand.platform.salt.saltenv import format_saltenv
+from metalk8s_expand.runs.plans import find_plan_change
+from metalk8s_expand.runs.steps import StepName
+
+HOST_WAVE = "hosts"
+STEPS = (StepName.CHECK_SSH, StepName.PREFLIGHT, StepName.PREPARE)
+
+
+@dataclass(frozen=True)
+class PreparationPlan(Plan):
+    """A plan in which all hosts are worked on in parallel, whatever their roles."""
+
+    # The unchanged hosts that are prepared already. The others are deployed.
+    prepared: tuple[str, ...] = ()
+    preview_command = Hint(build_command("prepare", dry_run=True), ", with the same nodes")
+
+    @property
+    def preparing(self) -> list[str]:
+        return [node_plan.name for node_plan in self.nodes if node_plan.steps]
+
+    @property
+    def waves(self) -> list[WaveData]:
+        wave: WaveData = {"title": HOST_WAVE, "at_once": self.max_parallel, "nodes": self.preparing}
+        if self.requested_parallel is not None:
+            wave["wanted"] = self.requested_parallel
+        return [wave] if wave["nodes"] else []
+
+    @property
+    def concurrency(self) -> int:
+        return min(self.max_parallel, len(self.preparing))
+
+
+def plan_and_check(
+    cluster: ClusterContext,
+    settings: Settings,
+    request: ExpandRequest,
+    digest: str | None,
+    clock: Clock,
+    handle_check: Callable[[ExpandError | None], None],
+    earlier_jobs: Collection[str] = (),
+) -> PreparationPlan:
+    """Check the cluster and compute the plan. ``handle_check`` gets each check's error or None."""
+    # No node joins, so etcd need not be able to take another member.
+    handle_check(cluster_checks.check_cluster(cluster, settings, [], earlier_jobs))
+    plan = _compute_plan(cluster, settings, request, clock)
+    handle_check(find_plan_change(plan, digest, request.saved))
+    handle_check(plan.rejection)
+    return plan
+
+
+def reject_former_nodes(plan: Plan, names: Collection[str]) -> Plan:
+    """Return the plan with those hosts rejected on which the preflight has found a node."""
+    return plan.reject_nodes(
+        {name: _describe_used_host(name, "the files of a node") for name in names}
+    )
+
+
+def _compute_plan(
+    cluster: ClusterContext, settings: Settings, request: ExpandRequest, clock: Clock
+) -> PreparationPlan:
+    selected = [node.name for node in settings.select_nodes(request.selection.resolve(settings))]
+    deployed = {get_name(obj) for obj in cluster.kube.nodes() if health.is_deployed(obj)}
+    new = [name for name in selected if name not in deployed]
+    node_plans = planner.compute_plan(cluster, settings, new, clock).nodes if new else ()
+    prepared = tuple(each.name for each in node_plans if each.is_prepared)
+    unchanged = deployed.union(prepared)
+    plan = PreparationPlan(
+        nodes=tuple(_reduce(settings, each) for each in node_plans if not each.is_prepared),
+        unchanged=tuple(name for name in selected if name in unchanged),
+        max_parallel=settings.max_parallel,
+        prepared=prepared,
+    )
+    limited = planner.limit_to_master_capacity(cluster, plan, plan.preparing)
+    return replace(
+        plan,
+        max_parallel=limited.max_parallel,
+        requested_parallel=limited.requested_parallel,
+        warnings=(limited.capacity_warning,) if limited.capacity_warning else (),
+    )
+
+
+def _reduce(settings: Settings, node_plan: NodePlan) -> NodePlan:
+    """Return a node's plan without anything that changes the cluster."""
+    adjustments = Adjustments(preparation=node_plan.adjustments.preparation)
+    reduced = replace(node_plan, steps=(), changes=(), adjustments=adjustments)
+    if not node_plan.has_step(StepName.PREPARE):
+        return replace(reduced, blocker=node_plan.blocker or _explain_blocker(settings, node_plan))
+    return replace(reduced, steps=tuple(step for step in node_plan.steps if step.name in STEPS))
+
+
+def _explain_blocker(settings: Settings, node_plan: NodePlan) -> Problem:
+    node = node_plan.node
+    if node_plan.adjustments.preparation is not None:
+        return _describe_used_host(node.name, "a Node or a minion")
+    cause = f"the states of {format_saltenv(node.version)} are not recognized"
+    if not settings.adjust_deployment:
+        cause = f"{PILLAR}:adjust_deployment is false"
+    message = Hint(f"it cannot be prepared, because {cause}; to add it: ", node.command())
+    return label_with_node("preparation-unsupported", node.name, message)
+
+
+def _describe_used_host(name: str, evidence: str) -> Problem:
+    message = Hint(
+        f"only a new host can be prepared, and it has {evidence}; to add it: ",
+        build_command("expand", name),
+        "; to start over: ",
+        build_command("remove_node", name),
+    )
+    return label_with_node("host-not-new", name, message)

@@ -1,0 +1,82 @@
+"""Prepare hosts within an open run. What earlier runs left unfinished stays for ``expand``."""
+
+from __future__ import annotations
+
+from metalk8s_expand.cluster.config.settings import Settings
+from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.deployments.cluster_wide import running_operations
+from metalk8s_expand.operations.expansion import workflow
+from metalk8s_expand.operations.expansion.operation import Expansion
+from metalk8s_expand.operations.expansion.options import ExpandOptions
+from metalk8s_expand.operations.expansion.planning.plan import Plan
+from metalk8s_expand.operations.expansion.request import ExpandRequest
+from metalk8s_expand.operations.expansion.scheduling.failure_streak import FailureStreak
+from metalk8s_expand.operations.expansion.scheduling.scheduler import prepare_node
+from metalk8s_expand.operations.preparation.options import PrepareOptions
+from metalk8s_expand.operations.preparation.planner import plan_and_check, reject_former_nodes
+from metalk8s_expand.platform.clock import Task
+from metalk8s_expand.platform.errors import raise_if_error
+from metalk8s_expand.platform.salt.states import orchestrations
+from metalk8s_expand.runs.context import RunContext
+from metalk8s_expand.runs.reports.phases import PhaseName
+from metalk8s_expand.runs.reports.storage import read_cluster_state
+from metalk8s_expand.runs.result import OperationResult, ReportDetails
+from metalk8s_expand.runs.scheduler import run_tasks
+
+
+def prepare_hosts(
+    run: RunContext, settings: Settings, request: ExpandRequest, options: PrepareOptions
+) -> OperationResult:
+    """Plan, check the hosts and prepare them. Only an error before the first change is raised."""
+    cluster = run.cluster
+    started = run.clock.now()
+    with run.keep_alive(interruptible=True), cluster.cache_reads():
+        run.progress("", "plan", "checking the cluster")
+        plan = plan_and_check(
+            cluster,
+            settings,
+            request,
+            options.plan,
+            run.base_clock,
+            raise_if_error,
+            run.earlier_jobs,
+        )
+        cluster_before = read_cluster_state(cluster)
+        expansion = Expansion.create(run, settings, ExpandOptions())
+        workflow.record_plan_notes(expansion, plan, plan.warnings)
+        usable = workflow.select_usable_nodes(expansion, plan, options.skip_failed, started)
+
+    usable = reject_former_nodes(usable, expansion.former_nodes)
+    changing = workflow.select_nodes_to_change(expansion, usable)
+    if changing.nodes:
+        _prepare_all(expansion, changing)
+
+    report = expansion.build_report(expansion.build_node_reports(plan), bool(run.stop_requested()))
+    details: ReportDetails = {
+        "unchanged_nodes": list(plan.unchanged),
+        "prepared": sorted(expansion.prepared.union(plan.prepared)),
+    }
+    return OperationResult(
+        report, plan.is_empty, expansion.phases.as_list(), details, cluster_before
+    )
+
+
+def _prepare_all(expansion: Expansion, plan: Plan) -> None:
+    run = expansion.run
+    orchestrations.ensure_job_cache_has_space(run.cluster.opts)
+    # An upgrade may have started while the hosts were checked.
+    running_operations.ensure_none_running(run.cluster, run.earlier_jobs)
+    with expansion.phases.measure(PhaseName.SALT_SSH):
+        workflow.prepare_salt_ssh(run, plan)
+    run.progress.set_node_count(len(plan.nodes))
+    expansion.plans.update({node_plan.name: node_plan for node_plan in plan.nodes})
+    streak = FailureStreak()
+
+    def prepare(node: NodeSpec) -> Task[None]:
+        yield from prepare_node(expansion, node, streak)
+        if node.name in expansion.prepared:
+            run.journal.node_finished(node.name)
+
+    tasks = {node_plan.name: prepare(node_plan.node) for node_plan in plan.nodes}
+    with run.journal.batch_writes():
+        run_tasks(tasks, run.clock, plan.max_parallel)

@@ -1,0 +1,297 @@
+"""Hosts are prepared by ``prepare``, or by ``expand`` while they wait for their turn."""
+
+from __future__ import annotations
+
+import copy
+from dataclasses import replace
+from pathlib import Path
+
+import mock
+import pytest
+
+from metalk8s_expand.cluster.config import settings
+from metalk8s_expand.cluster.hosts.minion_key import ACCEPTED
+from metalk8s_expand.cluster.nodes import manifest
+from metalk8s_expand.commands.context import CommandContext
+from metalk8s_expand.deployments.metalk8s.installer import INSTALLER
+from metalk8s_expand.operations.preflight import hosts
+from metalk8s_expand.platform.salt import capacity
+from metalk8s_expand.platform.salt.saltenv import ORCHESTRATION, PREPARATION
+from metalk8s_expand.platform.salt.states.no_op_states import OVERRIDES_KEY
+from metalk8s_expand.runs.journal.reader import read_journal
+from tests.fakes.metalk8s_cluster import VERSION, read_deployment
+from tests.fakes.preparing_cluster import PreparingCluster
+
+SSH_STATE = "Deploy salt-minion on a new node"
+WORKERS = [f"w-{number}" for number in range(1, 7)]
+
+
+@pytest.fixture
+def site(tmp_path, patches, child_processes):
+    return PreparingCluster(tmp_path, patches)
+
+
+def list_steps(result, name):
+    return [step["name"] for step in read_deployment(result, name)["steps"]]
+
+
+def read_states(site, name):
+    return dict(site.options[PREPARATION, name]["states"])
+
+
+def list_codes(error):
+    return [problem["code"] for problem in error["problem_details"]]
+
+
+def print_dry_run(site, *arguments):
+    with mock.patch.object(CommandContext, "renders_text", True):
+        return str(site.prepare(*arguments, dry_run=True)["text"])
+
+
+def test_all_hosts_are_prepared_at_once_without_changing_the_cluster(site):
+    site.declare("cp-1", "cp-2", "w-1")
+    nodes = copy.deepcopy(site.kube.nodes_by_name)
+
+    report = site.prepare()
+
+    assert (report["retcode"], report["prepared"]) == (0, ["cp-1", "cp-2", "w-1"])
+    assert len({round(job.started) for job in site.preparations}) == 1
+    assert (site.kube.nodes_by_name, len(site.etcd.listed), site.events) == (nodes, 1, [])
+    assert "3 nodes prepared" in Path(report["page"]).read_text()
+    again = site.prepare()
+    assert (again["unchanged"], again["prepared"], len(site.jobs)) == (True, report["prepared"], 3)
+
+
+def test_preparation_has_only_the_states_of_the_host(site):
+    site.declare("w-1")
+    site.prepare()
+
+    states = read_states(site, "w-1")
+
+    arguments = [item for state in states.values() for items in state.values() for item in items]
+    assert {item["tgt"] for item in arguments if "tgt" in item} == {"w-1"}
+    assert {item["roster"] for item in arguments if "roster" in item} == {"metalk8s_expand"}
+    assert {"Check node", SSH_STATE, "Reconfigure salt-minion"} < states.keys()
+    assert not {"Accept key", "Cordon the node", "Run the highstate"} & states.keys()
+
+
+def test_expand_does_not_repeat_the_preparation(site):
+    site.declare("w-1")
+    digest = site.plan()["digest"]
+    site.prepare()
+    assert read_deployment(site.plan(), "w-1")["prepared"]
+
+    assert site.expand(plan=digest)["retcode"] == 0
+
+    _, deployment = site.jobs_of("w-1")
+    assert "Reconfigure salt-minion" in deployment.no_ops
+    assert not {"Set grains", "Check pillar before highstate"} & set(deployment.no_ops)
+    assert list(site.options[ORCHESTRATION, "w-1"][OVERRIDES_KEY]) == ["Sync module on the node"]
+
+
+def test_deployed_node_is_never_prepared(site):
+    site.add("w-1")
+    report = site.prepare()
+    assert (report["unchanged_nodes"], report["prepared"]) == (["w-1"], [])
+    assert "Nothing to do" in print_dry_run(site)
+
+    assert site.expand("w-1", redeploy=True)["retcode"] == 0
+
+    [deployment] = site.jobs.values()
+    assert "Reconfigure salt-minion" not in deployment.no_ops
+
+
+def test_dry_run_gives_a_digest_that_only_prepare_accepts(site):
+    site.declare("w-1", "w-2")
+    plan = site.prepare("w-1", dry_run=True)
+    assert list_steps(plan, "w-1") == ["check_ssh", "preflight", "prepare"]
+    assert plan["digest"][:12] in print_dry_run(site, "w-1")
+    assert site.expand("w-1", plan=plan["digest"])["error"]["code"] == "plan-changed"
+    assert not site.jobs
+
+    assert site.prepare(plan=plan["digest"])["prepared"] == ["w-1"]
+
+
+def test_master_capacity_limits_the_preparations(site):
+    site.declare("cp-1", "cp-2", "w-1")
+    limit = mock.Mock(maximum=2, reason="it has few threads", hint="add some")
+    with mock.patch.object(capacity, "find_deployment_limit", return_value=limit):
+        site.prepare()
+    first, second, third = site.preparations
+    assert second.started < first.ended <= third.started
+
+
+def test_failed_host_affects_no_other_and_is_resumed(site):
+    site.declare("cp-1", "w-1")
+    site.preparation_failures["cp-1"] = "No space left on device"
+    report = site.prepare()
+    assert (report["retcode"], report["prepared"]) == (8, ["w-1"])
+    assert "prepare" in list_steps(site.plan(), "cp-1")
+
+    site.preparation_failures.clear()
+
+    assert site.prepare()["prepared"] == ["cp-1", "w-1"]
+    assert len(site.jobs_of("w-1")) == 1
+
+
+def test_killed_preparation_is_finished_by_the_next_run(site):
+    site.declare("w-1")
+    site.expand_until_killed(lambda: "w-1" in site.minions.keys.known, with_jobs=True)
+    assert site.expand()["retcode"] == 0
+    assert len(site.preparations) == 2
+
+
+def test_upgrade_prepares_the_host_again_through_its_minion(site):
+    site.declare("w-1")
+    site.prepare()
+    site.opts["file_roots"]["metalk8s-134.0.1"] = site.opts["file_roots"][f"metalk8s-{VERSION}"]
+    del vars(site.context)["files"]
+    site.pillar["defaults"]["version"] = "134.0.1"
+    site.node("boot")["metadata"]["labels"][manifest.VERSION_LABEL] = "134.0.1"
+
+    assert site.expand()["retcode"] == 0
+
+    states = read_states(site, "w-1")
+    assert SSH_STATE not in states
+    assert "metalk8s_checks.node" in str(states)
+    assert VERSION not in str(states)
+
+
+def test_host_whose_minion_is_down_is_prepared_again(site):
+    site.declare("w-1")
+    site.prepare()
+    site.silent_minions.add("w-1")
+    assert "prepare" in list_steps(site.plan(), "w-1")
+
+
+def test_skipped_checks_run_with_the_declared_roles(site):
+    site.declare("cp-1", "w-1", "w-2")
+    site.check_failures["w-1"] = "Service firewalld conflicts"
+    site.silent_minions.add("w-2")
+    nodes = settings.parse(site.pillar).nodes
+
+    assert INSTALLER.check_prepared_hosts(site.context, list(nodes.values())) == site.check_failures
+    assert site.checked_roles == {name: list(nodes[name].roles) for name in ("cp-1", "w-1")}
+
+
+def test_unfinished_work_stays_for_the_next_expand(site):
+    site.declare("cp-1", "w-1")
+    site.expand_until_killed(lambda: site.member("cp-1"), with_jobs=True, nodes="cp-1")
+    before = read_journal(site.kube)
+
+    assert site.prepare("w-1")["prepared"] == ["w-1"]
+
+    after = read_journal(site.kube)
+    assert site.member("cp-1").learner
+    for field in ("learners", "unfinished", "deferred", "created", "nodes"):
+        assert getattr(after, field) == getattr(before, field)
+
+
+@pytest.mark.parametrize("evidence", ["Node", "minion", "files", "failed deployment"])
+def test_only_a_new_host_is_prepared(site, patches, evidence):
+    site.declare("w-1", "w-2", fails_in_highstate="broken")
+    if evidence == "Node":
+        site.call("register", "w-1")
+    elif evidence == "minion":
+        site.minions.keys.known["w-1"] = (ACCEPTED, "key")
+    elif evidence == "files":
+        result = replace(hosts.run_host_preflight(site.context, []), former_nodes=["w-1"])
+        patches.enter_context(mock.patch.object(hosts, "run_host_preflight", return_value=result))
+    else:
+        site.expand("w-1")
+
+    assert list_codes(site.prepare("w-1", dry_run=True)["refusal"]) == ["host-not-new"]
+    assert "remove_node w-1" in print_dry_run(site)
+    report = site.prepare()
+    assert (report["retcode"], report["prepared"]) == (5, ["w-2"])
+
+
+def test_deploy_node_does_everything_without_adjustments(site):
+    site.declare("w-1")
+    site.pillar["adjust_deployment"] = False
+    assert list_codes(site.prepare()["error"]) == ["preparation-unsupported"]
+    assert "adjust_deployment" in print_dry_run(site)
+    assert site.expand()["retcode"] == 0
+    assert [job.no_ops for job in site.jobs.values()] == [()]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        ("[metalk8s.roles.minion]", "[metalk8s.roles.minion, metalk8s.secrets]"),
+        ("[metalk8s.roles.minion]", "[metalk8s.roles.minion]\n    - pillar: {key: secret}"),
+        ("[metalk8s.roles.minion]", "[metalk8s.roles.minion]\n    - use_in: [Set grains]"),
+        ("metalk8s.salt.minion.configured", "metalk8s.renamed"),
+    ],
+)
+def test_unrecognized_tree_is_not_prepared(site, old, new):
+    site.declare("w-1")
+    site.edit_sls("deploy_node", old, new)
+    assert list_codes(site.prepare()["error"]) == ["preparation-unsupported"]
+    assert "prepare" not in list_steps(site.plan(), "w-1")
+
+
+def test_undeclared_node_is_deployed_in_one_step(site):
+    plan = site.plan("w-1", profile="worker", address="192.0.2.2")
+    assert "prepare" not in list_steps(plan, "w-1")
+
+
+def test_hosts_behind_the_canary_are_prepared_without_a_node(site):
+    site.declare("cp-1", "cp-2", "w-1")
+    site.monitor_pod_network()
+    registered_at = {}
+
+    def watch():
+        for name in site.kube.nodes_by_name:
+            registered_at.setdefault(name, site.clock.time)
+
+    site.on_tick = watch
+
+    assert site.expand()["retcode"] == 0
+
+    _, canary = site.jobs_of("cp-1")
+    for name in ("cp-2", "w-1"):
+        assert site.jobs_of(name)[0].ended < canary.ended <= registered_at[name]
+
+
+def test_hosts_stay_prepared_if_the_canary_is_cut_off(site):
+    site.declare("w-1", "w-2", "w-3", pod_network="True")
+    site.preparation_failures["w-2"] = "broken"
+    site.monitor_pod_network()
+
+    report = site.expand()
+
+    assert read_deployment(report, "w-2")["error"]["code"] == "orchestration-failed"
+    assert read_deployment(report, "w-3")["error"]["code"] == "pod-network-unconfirmed"
+    assert site.prepare("w-3")["unchanged"]
+
+
+def test_max_parallel_of_one_runs_one_job_at_a_time(site):
+    site.declare("cp-1", "cp-2", "w-1", "w-2")
+    assert site.expand(max_parallel=1)["retcode"] == 0
+    times = [time for job in site.jobs.values() for time in (job.started, job.ended)]
+    assert len(site.jobs) == 8
+    assert times == sorted(times)
+
+
+@pytest.mark.parametrize("function", ["prepare", "expand"])
+def test_identical_failures_stop_further_preparations(site, function):
+    site.declare(*WORKERS)
+    site.preparation_failures = dict.fromkeys(WORKERS, "broken")
+    report = site.call(function, max_parallel=1)
+    assert [node["name"] for node in report["nodes"] if node["skipped"]] == WORKERS[3:]
+
+
+def test_identical_deployment_failures_stop_further_preparations(site):
+    site.declare(*WORKERS, fails_in_highstate="broken")
+    site.expand(max_parallel=1)
+    assert [job.node for job in site.preparations] == WORKERS[:3]
+
+
+def test_stop_lets_the_running_preparation_finish(site):
+    site.declare("w-1", "w-2")
+    site.on_tick = lambda: site.jobs and site.request_stop()
+    report = site.prepare(max_parallel=1)
+    assert (report["retcode"], report["prepared"]) == (10, ["w-1"])
+    assert report["command"] == "salt-run metalk8s_expand.prepare max_parallel=1"
