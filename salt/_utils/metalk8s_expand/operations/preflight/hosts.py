@@ -21,6 +21,7 @@ from metalk8s_expand.operations.preflight.checks.context import CheckContext, Cl
 from metalk8s_expand.operations.preflight.checks.facts import HostFacts
 from metalk8s_expand.operations.preflight.checks.machines import has_kubelet
 from metalk8s_expand.operations.preflight.cluster_facts import collect_cluster_facts
+from metalk8s_expand.operations.preflight.deployment_checks import run_deployment_checks
 from metalk8s_expand.operations.preflight.facts_request import (
     FactsRequest,
     HostReadOverrides,
@@ -84,7 +85,12 @@ def run_host_preflight(
     result = gather_facts_and_check_hosts(
         nodes, settings, cluster_facts, targets, clock, minions, sources
     )
-    return replace(result, findings=(*terminating.values(), *result.findings))
+    # These come last, because they would see the facts script listening on the etcd ports. On a
+    # host that has already failed, they would mostly repeat the findings.
+    failed = set(result.failed)
+    passed = [node for node in nodes if node.name not in failed]
+    rejections = run_deployment_checks(cluster, passed, cluster_facts.preparations)
+    return replace(result, findings=(*terminating.values(), *result.findings, *rejections))
 
 
 def find_missing_files(
