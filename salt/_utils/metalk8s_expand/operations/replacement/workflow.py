@@ -14,14 +14,12 @@ from metalk8s_expand.cluster.nodes import health
 from metalk8s_expand.operations.expansion import workflow as expansion_workflow
 from metalk8s_expand.operations.expansion.options import ExpandOptions
 from metalk8s_expand.operations.expansion.request import build_single_node_request
-from metalk8s_expand.operations.registration.orphaned_pods import wait_for_orphaned_pods
 from metalk8s_expand.operations.removal import workflow as removal_workflow
 from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
 from metalk8s_expand.operations.replacement import planner
 from metalk8s_expand.operations.replacement.plan import ReplacementPlan
 from metalk8s_expand.operations.replacement.request import ReplacementRequest
 from metalk8s_expand.operations.replacement.rules import Observation, Order
-from metalk8s_expand.platform.clock import run_task
 from metalk8s_expand.platform.errors import (
     ConflictError,
     DeployError,
@@ -86,7 +84,6 @@ def execute_replacement(
 def _add(run: RunContext, settings: Settings, plan: ReplacementPlan) -> OperationResult:
     request = plan.request
     run.ensure_can_continue(f"adding {request.new}")
-    run_task(wait_for_orphaned_pods(run, request.new), run.clock)
     options = ExpandOptions(probe=request.options.probe)
     try:
         prepared = expansion_workflow.prepare_expansion(

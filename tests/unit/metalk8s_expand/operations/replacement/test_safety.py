@@ -298,13 +298,20 @@ class TestPodsOfADeadNode:
         assert cluster.replace("w-1", force=True)["retcode"] == 0
         assert cluster.workloads == {}
 
+    def test_expand_after_a_forced_removal_does_not_inherit_them(self, cluster):
+        cluster.kube.put_pod(pod("db", "StatefulSet"), "w-1")
+        cluster.reinstall("w-1", "fresh")
+        assert cluster.call("remove_node", "w-1", force=True)["retcode"] == 0
+        assert cluster.expand("w-1")["retcode"] == 0
+        assert cluster.workloads == {}
+
     def test_name_is_not_reused_until_they_are_gone(self, cluster):
         cluster.kube.put_pod(pod("db", "StatefulSet"), "w-1")
         cluster.workloads["db"]["metadata"]["finalizers"] = ["a.b/hold"]
         cluster.reinstall("w-1", "fresh")
         report = cluster.replace("w-1", force=True)
-        assert (report["retcode"], list_codes(report)[-1]) == (7, "old-pods-remain")
-        assert cluster.run(report["command"])["error"]["code"] == "old-pods-remain"
+        assert (report["retcode"], report["nodes"][-1]["error"]["code"]) == (7, "old-pods-remain")
+        assert cluster.run(report["command"])["nodes"][-1]["error"]["code"] == "old-pods-remain"
         assert "w-1" not in cluster.kube.nodes_by_name
 
         del cluster.workloads["db"]["metadata"]["finalizers"]
