@@ -37,6 +37,7 @@ RUNNER_KILLED, RUN_KILLED, MASTER_KILLED, NEWCOMER_CRASHED = (
     "newcomer-crashed",
 )
 AT_BOUNDARIES = (RUNNER_KILLED, RUN_KILLED, MASTER_KILLED, NEWCOMER_CRASHED)
+WRITER_KILLED = "writer-killed"
 MEMBER_CRASHED, BOOTSTRAP_CRASHED, ONE_WAY, PEERS_ONLY = (
     "member-crashed",
     "bootstrap-crashed",
@@ -70,6 +71,7 @@ NEEDS_MEMBERS = (MEMBER_CRASHED, LEADER_FROZEN)
 NEEDS_THREE = (BLANK_DISK,)
 # The approximate duration of an expansion without faults.
 USUAL_S = 60.0
+RELOAD = "metalk8s_expand_host.reload_nginx_proxy"
 
 
 @dataclass(frozen=True)
@@ -128,10 +130,14 @@ class Case:
     # Whether the run also adds a worker. The runs at boundaries need only the control-plane node.
     worker: bool = True
     replacement: Replacement | None = None
+    # Whether the fault hits ``prepare``. An ``expand`` without faults follows.
+    prepares: bool = False
 
     @property
     def command(self) -> tuple[str, ...]:
         """The runner function that gets the fault, and its arguments."""
+        if self.prepares:
+            return ("prepare",)
         return self.replacement.command if self.replacement else ("expand",)
 
     @property
@@ -214,21 +220,21 @@ def boundaries(node: str) -> dict[str, Trigger]:
     runner = {
         "looking": moments.step(node, "check_ssh", "started"),
         "snapshot": Trigger(moments.RUNNER, r"\] cluster +.*: saving a snapshot of etcd "),
-        "register": moments.step(node, "register", "started"),
-        "registered": moments.step(node, "register", "done"),
         "prepare": moments.step(node, "prepare", "job"),
     }
     preparation = {
         "key-accepted": moments.authenticated(node),
         "minion-started": moments.started(node),
-        "ca-told": published("saltutil.refresh_pillar", "bootstrap"),
         "role-prepared": published("state.sls", node, "metalk8s.roles.prepared"),
         "role-prepared-done": returned("state.sls", node, "metalk8s.roles.prepared"),
         "prepared": moments.step(node, "prepare", "done"),
     }
     deployment = {
         "health": moments.step(node, "health", "started"),
+        "register": moments.step(node, "register", "started"),
+        "registered": moments.step(node, "register", "done"),
         "deploy": moments.step(node, "deploy", "job"),
+        "ca-told": published("saltutil.refresh_pillar", "bootstrap"),
         "role-etcd": published("state.sls", node, "metalk8s.roles.etcd"),
         "learner-added": moments.member(node, "learner"),
         "learner-started": moments.member(node, "started"),
@@ -251,18 +257,32 @@ def boundaries(node: str) -> dict[str, Trigger]:
 def boundaries_of_metalk8s(node: str) -> dict[str, Trigger]:
     """Return the boundaries within and right after MetalK8s's deployment, in chronological order.
 
-    That deployment has no preparation step. The runner adds the learner first, and promotes it
-    while the deployment waits for the member. The highstate follows.
+    The runner adds the learner first, and promotes it while the deployment waits for the member.
+    The highstate follows. At the end, the API proxies are reloaded, the bootstrap node's last.
     """
     standalone = boundaries(node)
     before_highstate = (
-        *("learner-added", "deploy", "key-accepted", "ca-told"),
+        *("key-accepted", "learner-added", "deploy", "ca-told"),
         *("role-etcd", "role-etcd-done", "learner-started", "promoted"),
     )
     return {
         **{name: standalone[name] for name in before_highstate},
         "highstate": moments.published("state.highstate", node),
         "verify": standalone["verify"],
+        "reload": moments.published(RELOAD, BASES[ENUMERATED_BASE][-1]),
+        "last-reload-done": moments.returned(RELOAD, "bootstrap"),
+    }
+
+
+def list_preparation_boundaries(node: str, tree: str) -> dict[str, Trigger]:
+    """Return the boundaries of the command ``prepare``, in chronological order."""
+    standalone = boundaries(node)
+    minion = {"started": standalone["prepare"], "key-accepted": standalone["key-accepted"]}
+    if tree == "own":
+        return minion | {"packages": standalone["role-prepared"]}
+    return minion | {
+        "packages": moments.published("state.sls", node, "metalk8s.kubernetes.kubelet.installed"),
+        "images": moments.published("state.high", node),
     }
 
 
@@ -290,6 +310,47 @@ def enumerated(tree: str = "own") -> list[Case]:
     return cases
 
 
+def list_preparation_cases(tree: str) -> list[Case]:
+    """Return every boundary of ``prepare`` with every fault."""
+    node = NEWCOMER[1]
+    return [
+        Case(
+            f"prepare.{name}+{kind}",
+            kind,
+            1,
+            trigger,
+            target=node if kind == NEWCOMER_CRASHED else "",
+            worker=False,
+            prepares=True,
+        )
+        for kind in AT_BOUNDARIES
+        for name, trigger in list_preparation_boundaries(node, tree).items()
+    ]
+
+
+def list_write_cases(tree: str) -> list[Case]:
+    """Return the cases that kill a reload while it writes the configuration of nginx in place.
+
+    The target is the bootstrap node, whose proxy the next run needs. The standalone deployment
+    replaces its file atomically.
+    """
+    if tree == "own":
+        return []
+    killed = Trigger(moments.FILE, "^killed$")
+    return [
+        Case(
+            f"write-{number}+{WRITER_KILLED}",
+            WRITER_KILLED,
+            1,
+            killed,
+            "bootstrap",
+            options={"writes": number},
+            worker=False,
+        )
+        for number in (1, 2)
+    ]
+
+
 def list_replacement_boundaries(replacement: Replacement, tree: str) -> dict[str, Trigger]:
     """Return the boundaries of a replacement, in chronological order.
 
@@ -306,8 +367,12 @@ def list_replacement_boundaries(replacement: Replacement, tree: str) -> dict[str
     if replacement.is_reinstalled:
         # Without an old host to work on, the steps follow each other too quickly.
         removal = {"member-removed": removal["member-removed"]}
-    deployment = ("prepared", "learner-added") if tree == "own" else ("learner-added", "promoted")
-    addition = {name: boundaries(new)[name] for name in ("registered", *deployment, "verify")}
+    deployment = (
+        ("prepared", "registered", "learner-added")
+        if tree == "own"
+        else ("registered", "learner-added", "promoted")
+    )
+    addition = {name: boundaries(new)[name] for name in (*deployment, "verify")}
     return addition | removal if replacement.adds_first else removal | addition
 
 
@@ -338,8 +403,13 @@ SHORT = (
 
 
 def list_boundary_cases(tree: str = "own") -> list[Case]:
-    """Return the boundary cases of expansions and of replacements."""
-    return [*enumerated(tree), *list_replacement_cases(tree)]
+    """Return the boundary cases of expansions, preparations and replacements."""
+    return [
+        *enumerated(tree),
+        *list_write_cases(tree),
+        *list_preparation_cases(tree),
+        *list_replacement_cases(tree),
+    ]
 
 
 def short(tree: str = "own") -> list[Case]:

@@ -4,6 +4,7 @@ The steps are: restore the snapshot of the base, start the workload, expand, inj
 recover as an operator would, and check the invariants. A run with several cases injects their
 faults one after another into the same expansion. If a fault terminates that expansion, the next
 fault goes into a new one. The cases of a replacement run ``replace_node`` in place of ``expand``.
+Those of a preparation run ``prepare``, and then an ``expand`` without faults.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ import time
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -38,6 +40,7 @@ from tests.chaos.paths import Place, tree
 from tests.chaos.processes import Events, Process, beside
 from tests.chaos.results import BAD, GOOD, MISSED
 from tests.chaos.trigger import EVENT, RUNNER
+from tests.lab import preparation, proxies
 
 TRIGGER_S = 900.0
 RUNNER_S = 1200.0
@@ -131,6 +134,10 @@ def _run(cases: Sequence[Case], scene: Scene, place: Place, result: dict[str, An
                 if scene.main.process.code == 0:
                     break
             _finished(scene)
+            if case.prepares and scene.runners[-1].process.code == 0:
+                _check_preparation(scene, place)
+                scene.case = replace(scene.case, prepares=False)
+                _finished(scene)
             if case.replacement and scene.runners[-1].process.code == 0:
                 # Repeating a replacement that has succeeded must not remove the new node either.
                 _finished(scene)
@@ -218,6 +225,28 @@ def _check_replacement(scene: Scene) -> list[str]:
         *invariants.identity_problems(scene.identities),
         *replacements.check_old_host(scene.case.replacement),
     ]
+
+
+def _check_preparation(scene: Scene, place: Place) -> None:
+    """Record a problem unless the new host is prepared, and the cluster is unchanged."""
+    case = scene.case
+    scene.problems += invariants.node_problems(lab_hosts.get("nodes"), case.members)
+    members = json.loads(_in_network(place, "members", _places(case.members[:1])))
+    if len(members) != len(case.members):
+        scene.problems.append(f"prepare changed the members of etcd: {members}")
+    if output := lab_hosts.shell(case.newcomer, preparation.PRINT_PROBLEMS):
+        scene.problems.append(f"{case.newcomer} after prepare: {output}")
+
+
+def _check_proxies(case: Case) -> list[str]:
+    """Check that the running API proxy of each node that was there before uses every API server."""
+    expected = sorted(case.addresses[name] for name in case.voters)
+    problems = []
+    for name in case.members:
+        process = lab_hosts.on(name, "bash", "-c", proxies.PRINT_USED_SERVERS, check=False)
+        if (used := process.stdout.split()) != expected:
+            problems.append(f"the API proxy of {name} uses {used}, not {expected}")
+    return problems
 
 
 def _check_for_stray_learner(scene: Scene, place: Place) -> None:
@@ -323,7 +352,7 @@ def _figures(operations: list[Operation]) -> dict[str, Any]:
 def _looked(case: Case) -> list[str]:
     """Return the problems of the cluster; give the kubelets up to 90 seconds to report Ready."""
     checker, deadline = invariants.Look(case.declared), time.monotonic() + LOOK_S
-    while (problems := checker.problems()) and time.monotonic() < deadline:
+    while (problems := checker.problems() + _check_proxies(case)) and time.monotonic() < deadline:
         time.sleep(3)
     return problems
 

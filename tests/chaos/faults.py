@@ -16,18 +16,26 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 
 from tests.chaos import cases, https, lab_hosts, network_faults
 from tests.chaos.cases import ADDRESSES, Case
 from tests.chaos.event_log import Board
-from tests.chaos.processes import Runner
-from tests.chaos.trigger import RUNNER, member
+from tests.chaos.processes import Process, Runner
+from tests.chaos.trigger import FILE, RUNNER, Trigger, member
+from tests.lab import proxies
 
 DISK_SIZE = "1G"
 ETCD_DIRECTORY = "/var/lib/etcd"
 # Longer than the Lease duration, and long enough for an expansion that first waits for the Lease.
 TAKE_OVER_S = 600.0
+# Test the file as a restarted container would read it. nginx would accept one without any server.
+CHECK_NGINX_CONFIG = f"""
+grep -q 'listen 127.0.0.1:7443' {proxies.NGINX_CONFIG} &&
+nsenter --target "$({proxies.PRINT_NGINX_PID})" --mount --root /usr/sbin/nginx -t \\
+    -g 'load_module /usr/lib/nginx/modules/ngx_stream_module.so; user nobody nogroup;'
+"""
 
 
 @dataclass
@@ -91,6 +99,34 @@ def runner_killed(scene: Scene) -> Iterator[None]:
 def run_killed(scene: Scene) -> Iterator[None]:
     """Kill the runner and all processes that it forked; jobs on minions continue."""
     scene.main.kill(jobs=True)
+    yield
+
+
+@contextmanager
+def kill_writer(scene: Scene) -> Iterator[None]:
+    """Kill the job that writes the target's nginx configuration, as soon as it has begun to."""
+    script = Path(__file__).with_name("kill_writer.py").read_text()
+    command = ["python3", "-c", script, proxies.NGINX_CONFIG, str(scene.case.options["writes"])]
+    record = partial(scene.board.add, FILE)
+    process = Process(lab_hosts.argv(scene.case.target, command), record, record, stdin=True)
+    try:
+        if not scene.board.wait(Trigger(FILE, "^ready$"), process.started, 60, process.ended):
+            raise lab_hosts.ChaosError(f"cannot watch {proxies.NGINX_CONFIG}")
+        yield
+    finally:
+        if not process.close_input():
+            process.kill()
+
+
+def writer_killed(scene: Scene) -> Iterator[None]:
+    """Kill the run too, so that nothing repairs the file, and check what the writer has left."""
+    scene.main.kill(jobs=True)
+    target = scene.case.target
+    config = lab_hosts.on(target, "cat", proxies.NGINX_CONFIG).stdout
+    scene.note(f"the file has {len(config)} bytes and {config.count(':6443')} API servers")
+    check = lab_hosts.on(target, "sh", "-c", CHECK_NGINX_CONFIG, check=False)
+    if check.returncode:
+        scene.problems.append(f"{target} has a broken proxy file: {check.stderr}\n{config}")
     yield
 
 
@@ -357,6 +393,7 @@ def two_at_once(scene: Scene) -> Iterator[None]:
 FAULTS: dict[str, Fault] = {
     cases.RUNNER_KILLED: runner_killed,
     cases.RUN_KILLED: run_killed,
+    cases.WRITER_KILLED: writer_killed,
     cases.MASTER_KILLED: master_killed,
     cases.NEWCOMER_CRASHED: host_crashed,
     cases.MEMBER_CRASHED: host_crashed,
@@ -372,6 +409,7 @@ FAULTS: dict[str, Fault] = {
     cases.TWO_AT_ONCE: two_at_once,
 }
 PREPARED: dict[str, Callable[[Scene], AbstractContextManager[None]]] = {
+    cases.WRITER_KILLED: kill_writer,
     cases.FULL_DISK: small_disk,
     cases.REPLY_LOST: slow_replies,
 }

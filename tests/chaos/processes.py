@@ -101,7 +101,7 @@ def _read(pipe: Any, heard: Callable[[str], None]) -> None:
 
 
 class Runner:
-    """An ``expand`` or ``replace_node``, started on the master as an operator would start it.
+    """A command such as ``expand``, started on the master as an operator would start it.
 
     Its progress lines go to the event log, labeled with ``source``.
     """

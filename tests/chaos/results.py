@@ -76,14 +76,14 @@ def chains(
         name for name, result in made(cases, known).items() if result["outcome"] != GOOD
     }
     single_runs: list[list[Case]] = []
-    groups: dict[tuple[str, Replacement | None], list[Case]] = {}
+    groups: dict[tuple[str, Replacement | None, bool], list[Case]] = {}
     for case in cases:
         if case.seed is not None or case.name in failed_names:
             single_runs.append([case])
         else:
-            groups.setdefault((case.kind, case.replacement), []).append(case)
+            groups.setdefault((case.kind, case.replacement, case.prepares), []).append(case)
     return [
-        *(chain for (kind, _), group in groups.items() for chain in _spread(group, length(kind))),
+        *(chain for (kind, *_), group in groups.items() for chain in _spread(group, length(kind))),
         *single_runs,
     ]
 

@@ -14,6 +14,8 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 RUNNER, EVENT, MEMBER, CLOCK = "runner", "event", "member", "clock"
+# The output of kill_writer.py.
+FILE = "file"
 # With this in its environment, the runner prints the debug lines that ``step`` matches. ``-l debug``
 # would print them too, but Salt's own debug output would change the timing of the run.
 TRACE = "METALK8S_EXPAND_TRACE=1"

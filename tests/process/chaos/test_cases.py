@@ -22,7 +22,7 @@ def test_seed_gives_the_same_run_in_every_process() -> None:
 
 
 def test_every_kind_has_a_fault_function() -> None:
-    code = "from tests.chaos import cases, faults; print(set(faults.FAULTS) == {*cases.AT_BOUNDARIES, *cases.RANDOM})"
+    code = "from tests.chaos import cases, faults; print(set(faults.FAULTS) == {*cases.AT_BOUNDARIES, *cases.RANDOM, cases.WRITER_KILLED})"
     root = Path(__file__).resolve().parents[3]
     assert (
         subprocess.run(

@@ -86,5 +86,7 @@ def test_imitation_has_its_own_boundaries_and_results(capsys: pytest.CaptureFixt
     listed = capsys.readouterr().out
     assert "highstate+master-killed" in listed
     assert "learner-started+runner-killed" in listed
-    assert "prepared" not in listed
+    assert "prepare.images+run-killed" in listed
+    assert "write-1+writer-killed" in listed
+    assert "role-prepared" not in listed
     assert len(listed.splitlines()) * 3 >= len(schedule.enumerated())
