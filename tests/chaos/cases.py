@@ -255,7 +255,7 @@ def boundaries(node: str) -> dict[str, Trigger]:
 
 
 def boundaries_of_metalk8s(node: str) -> dict[str, Trigger]:
-    """Return the boundaries within and right after MetalK8s's deployment, in chronological order.
+    """Return the boundaries of an expansion with MetalK8s's deployment, in chronological order.
 
     The runner adds the learner first, and promotes it while the deployment waits for the member.
     The highstate follows. At the end, the API proxies are reloaded, the bootstrap node's last.

@@ -128,8 +128,11 @@ def test_failed_deployment_leaves_no_learner_and_restarts_no_proxy():
     on("cp-2", "tee", "/etc/systemd/system/postfix.service", stdin=unit)
     on("cp-2", "systemctl", "start", "postfix")
     proxy = read_proxy_id()
+    # A host with a Node is not prepared, so the check runs after the learner has been added.
+    run_successfully("register", "cp-2")
 
     code, _, process = runner("expand", "cp-2")
+    kubectl("delete", "node", "cp-2", "--ignore-not-found")
 
     assert code == 8
     assert "added as a learner" in process.stderr

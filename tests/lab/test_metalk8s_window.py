@@ -198,8 +198,10 @@ def test_proxy_whose_file_was_renamed_is_restarted_as_planned():
     assert OLD_API_SERVER in list_proxied_servers(NODE)
     assert list_planned_restarts() == [NODE]
 
-    run_successfully("expand", NODE)
+    with disruption.observe(["bootstrap", NODE], pause_s=0.02) as observed:
+        run_successfully("expand", NODE)
 
+    assert {failure.partition(":")[0] for failure in observed.failed_connections} == {NODE}
     assert list_proxied_servers(NODE) == [API_SERVER]
     wait_for_used_servers(NODE, [API_SERVER])
     assert list_planned_restarts() == []
