@@ -13,7 +13,7 @@ from typing import Any
 from metalk8s_expand.cluster.config import arguments, selection
 from metalk8s_expand.cluster.config import settings as config_settings
 from metalk8s_expand.cluster.config.arguments import Names
-from metalk8s_expand.cluster.nodes import termination
+from metalk8s_expand.cluster.nodes import prepared_hosts, termination
 from metalk8s_expand.cluster.nodes.manifest import build_manifest
 from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.operations.expansion.request import build_single_node_request
@@ -29,7 +29,7 @@ from metalk8s_expand.platform.hints import (
     Hint,
     build_command,
 )
-from metalk8s_expand.platform.problems import label_with_node
+from metalk8s_expand.platform.problems import label_with_node, serialize_details, serialize_texts
 from metalk8s_expand.platform.salt.master import get_pillar_id
 from metalk8s_expand.platform.salt.pillar.compilation import PILLAR_KEY, read_declared_pillar
 from metalk8s_expand.runs.plans import EXPANSION_PLAN_COMMAND, build_rejection
@@ -74,6 +74,15 @@ def register(
         raise build_rejection(EXPANSION_PLAN_COMMAND, ConflictError, name, [blocker])
     changes = node_registration.register(kube, node, test=dry_run)
     result: Result = {"node": name, "changes": changes}
+    if node.is_master and prepared_hosts.read(ctx.cluster, observation.nodes, [name]):
+        message = Hint(
+            "with a Node, this prepared host gets the secrets of an API server, and other nodes may"
+            " list it as one; deploy it now: ",
+            node.command(),
+        )
+        warnings = [label_with_node("prepared-master-registered", name, message)]
+        result["warnings"] = serialize_texts(warnings)
+        result["warning_details"] = serialize_details(warnings)
     if dry_run:
         result["dry_run"] = True
     return result

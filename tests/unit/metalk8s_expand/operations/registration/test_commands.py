@@ -11,7 +11,8 @@ import yaml
 from metalk8s_expand.cluster.nodes import ssh_annotations
 from metalk8s_expand.platform.errors import ConflictError, SettingsError
 from tests.fakes.nodes import infra
-from tests.fakes.runner import node
+from tests.fakes.prepared import record_preparation
+from tests.fakes.runner import PILLAR, node
 from tests.fakes.runner_scenarios import (
     MakeRunner,
 )
@@ -105,3 +106,12 @@ def test_register_creates_cordoned_node_once(make_runner: MakeRunner) -> None:
     assert node_obj is not None
     assert node_obj["spec"]["unschedulable"] is True
     assert call.register("w-1") == {"node": "w-1", "changes": []}
+
+
+def test_register_warns_about_a_prepared_master(make_runner):
+    pillar = {**PILLAR, "nodes": {"cp-1": {"profile": "control-plane", "address": "192.0.2.9"}}}
+    runner = make_runner(pillar=pillar)
+    assert "warnings" not in runner.register("cp-1", dry_run=True)
+    record_preparation(runner.cluster, pillar, "cp-1")
+    [warning] = runner.register("cp-1")["warning_details"]
+    assert warning["code"] == "prepared-master-registered"
