@@ -13,7 +13,7 @@ from pathlib import Path
 from bundle.thin_plugins import TREE
 
 MODULE = "metalk8s_expand_host.py"
-REMOTE_MODULES = ("host_facts", "read_certificates", "read_logs", "redact_logs")
+REMOTE_MODULES = ("host_facts", "nginx_proxy", "read_certificates", "read_logs", "redact_logs")
 
 # This runs in a separate process, so that the values come from the tree that is being packaged.
 _PRINT_DEFAULTS = """

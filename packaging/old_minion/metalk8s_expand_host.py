@@ -106,6 +106,48 @@ def certificates():
     return {"public_material": material}
 
 
+def nginx_proxy():
+    """
+    Return the state of MetalK8s's API proxy on this host. Nothing is changed.
+
+    ``servers`` has the API servers in the file that the proxy's container sees, and
+    ``servers_on_disk`` those in the host's file. ``obstacle`` is empty, or says why the proxy
+    cannot be reloaded. ``stale_container`` is the container's ID if it has another file than the
+    host.
+
+    CLI Example:
+
+    .. code-block:: bash
+
+        salt worker-1 metalk8s_expand_host.nginx_proxy
+    """
+    return __utils__["metalk8s_expand_nginx_proxy.inspect_proxy"](__opts__["id"])
+
+
+def reload_nginx_proxy(request):
+    """
+    Render the configuration of MetalK8s's API proxy, validate it, and reload the proxy. If the
+    proxy then does not work, the previous configuration is restored. The runner calls this when
+    the API servers have changed.
+
+    request
+        A mapping with the ``template`` and its ``saltenv``, the ``masters`` in the format of the
+        pillar's ``metalk8s:nodes``, and the API servers that are ``required`` and ``allowed`` in
+        the result, as ``address:port``. If ``allowed`` is null, any server is.
+
+    Returns the ``outcome`` and its ``cause``. The outcome is ``reloaded`` or ``failed``. If the
+    proxy was not touched, it is ``rejected``, ``wrong-servers`` or ``needs-restart``.
+
+    CLI Example:
+
+    .. code-block:: bash
+
+        salt worker-1 metalk8s_expand_host.reload_nginx_proxy "$(cat request.json)"
+    """
+    reload_proxy = __utils__["metalk8s_expand_nginx_proxy.reload_proxy"]
+    return reload_proxy(__opts__["id"], request, __salt__, __pillar__)
+
+
 def _derive_public_key(private_key):
     """Return the public key of a private key, both as PEM. Raise ValueError if that fails."""
     try:

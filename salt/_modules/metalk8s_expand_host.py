@@ -1,6 +1,6 @@
 """
-Inspect a host that has a minion. These functions run the same code that the preflight checks send
-over SSH to hosts that have no minion yet.
+Inspect a host that has a minion, and reload its API proxy. The facts come from the same code that
+the preflight checks send over SSH to hosts that have no minion yet.
 
 The module needs the library on the minion (synced, or installed by pip), so it is not available
 over salt-ssh.
@@ -13,6 +13,7 @@ from metalk8s_expand.operations.preflight.facts_request import DEFAULT_REQUEST
 from metalk8s_expand.operations.status import node_logs
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.remote import host_facts, read_logs
+from metalk8s_expand.platform.remote.nginx_proxy import inspect_proxy, reload_proxy
 
 __virtualname__ = "metalk8s_expand_host"
 
@@ -135,3 +136,44 @@ def apiserver_proxy():
         salt worker-1 metalk8s_expand_host.apiserver_proxy
     """
     return read_servers()
+
+
+def nginx_proxy():
+    """
+    Return the state of MetalK8s's API proxy on this host. Nothing is changed.
+
+    ``servers`` has the API servers in the file that the proxy's container sees, and
+    ``servers_on_disk`` those in the host's file. ``obstacle`` is empty, or says why the proxy
+    cannot be reloaded. ``stale_container`` is the container's ID if it has another file than the
+    host.
+
+    CLI Example:
+
+    .. code-block:: bash
+
+        salt worker-1 metalk8s_expand_host.nginx_proxy
+    """
+    return inspect_proxy(__opts__["id"])
+
+
+def reload_nginx_proxy(request):
+    """
+    Render the configuration of MetalK8s's API proxy, validate it, and reload the proxy. If the
+    proxy then does not work, the previous configuration is restored. The runner calls this when
+    the API servers have changed.
+
+    request
+        A mapping with the ``template`` and its ``saltenv``, the ``masters`` in the format of the
+        pillar's ``metalk8s:nodes``, and the API servers that are ``required`` and ``allowed`` in
+        the result, as ``address:port``. If ``allowed`` is null, any server is.
+
+    Returns the ``outcome`` and its ``cause``. The outcome is ``reloaded`` or ``failed``. If the
+    proxy was not touched, it is ``rejected``, ``wrong-servers`` or ``needs-restart``.
+
+    CLI Example:
+
+    .. code-block:: bash
+
+        salt worker-1 metalk8s_expand_host.reload_nginx_proxy "$(cat request.json)"
+    """
+    return reload_proxy(__opts__["id"], request, __salt__, __pillar__)

@@ -157,6 +157,9 @@ class FakeKube(Kube):
 
     # The API server.
 
+    def close_idle_connections(self) -> None:
+        """There are no connections."""
+
     def get_text(self, path: str) -> tuple[int, str]:
         assert path == "/readyz"
         return self.readyz

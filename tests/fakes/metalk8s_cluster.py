@@ -24,7 +24,7 @@ from metalk8s_expand.cluster.etcd.members import find_by_peer_url
 from metalk8s_expand.cluster.nodes import cordon, manifest, roles
 from metalk8s_expand.commands.context import CommandContext
 from metalk8s_expand.deployments.health import verification
-from metalk8s_expand.deployments.metalk8s import proxies, releases
+from metalk8s_expand.deployments.metalk8s import proxies, proxy_reload, releases
 from metalk8s_expand.deployments.metalk8s.adjustments import inspection as adjustments_inspection
 from metalk8s_expand.deployments.metalk8s.adjustments import stale_etcd
 from metalk8s_expand.operations.expansion import operation
@@ -45,6 +45,7 @@ from tests.fakes.cluster import FakeCluster
 from tests.fakes.etcd_members import FakeEtcd, voter
 from tests.fakes.kube import CONFIG_MAPS, PODS, FakeKube
 from tests.fakes.minions import FakeMinions, certificate
+from tests.fakes.nginx_proxies import NEEDS_RESTART, RELOADED, describe_proxy
 from tests.fakes.removal_cluster import ready_node
 from tests.fakes.runner import Heard, load_runner
 from tests.fakes.scripts import build_script_result
@@ -131,6 +132,8 @@ class MetalK8sCluster:
         self.proxies = {}
         # Called with a node's name. A result other than None replaces the proxy state's success.
         self.on_proxy_restart = lambda name: None
+        self.on_proxy_reload = lambda name: None
+        self.can_reload_proxy = lambda name: True
         self.silent_minions = set()
         # What happened to the cluster, in order: pairs of an event and a node.
         self.events = []
@@ -395,6 +398,16 @@ class MetalK8sCluster:
         self.proxies[name] = [self._addresses[master] for master in masters]
         self.kube.put_static_pods(name, "apiserver-proxy")
 
+    def _reload_proxy(self, name, request):
+        if not self.can_reload_proxy(name):
+            return NEEDS_RESTART
+        self.events.append(("proxy reloaded", name))
+        self._tick()
+        if failure := self.on_proxy_reload(name):
+            return failure
+        self.proxies[name] = [self._addresses[master] for master in request["masters"]]
+        return RELOADED
+
     def _restart_proxy(self, name):
         self.events.append(("proxy restarted", name))
         if failure := self.on_proxy_restart(name):
@@ -430,9 +443,11 @@ class MetalK8sCluster:
         names = [name for name in names if name not in self.silent_minions]
         if function == proxies.READ_FUNCTION:
             return {
-                name: " ".join(f"server {each}:6443;" for each in self.proxies.get(name, ()))
+                name: describe_proxy(self.proxies.get(name, ()), self.can_reload_proxy(name))
                 for name in names
             }
+        if function == proxy_reload.RELOAD_FUNCTION:
+            return {name: self._reload_proxy(name, *arguments) for name in names}
         if function == "state.sls":
             returns = {name: self._restart_proxy(name) for name in names}
             # During a restart, the minion is too busy to confirm that the job is still running.
@@ -478,6 +493,8 @@ class MetalK8sCluster:
 
     def _create_master(self, directory):
         shutil.copytree(IMITATION / "metalk8s" / "orchestrate", self.tree / "metalk8s/orchestrate")
+        (self.tree / proxies.TEMPLATE).parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy(IMITATION / proxies.TEMPLATE, self.tree / proxies.TEMPLATE)
         (directory / "ext" / "modules").mkdir(parents=True)
         shutil.copy(IMITATION / "_modules" / "metalk8s.py", directory / "ext" / "modules")
         pillar = directory / "pillar"

@@ -270,6 +270,9 @@ class RemovalCluster:
     def has_sls(self, sls, env):
         return sls in self.sls
 
+    def has_file(self, path, env):
+        return path.endswith("/apiserver-proxy.conf.j2")
+
     def saltenvs(self):
         return ["metalk8s-2.0"]
 

@@ -3,19 +3,22 @@
 import math
 
 from metalk8s_expand.cluster.nodes import health, manifest, roles
-from metalk8s_expand.deployments.metalk8s import proxies
+from metalk8s_expand.deployments.metalk8s import proxies, proxy_reload
 from metalk8s_expand.platform.salt import saltenv
 from tests.fakes.kube import PODS
+from tests.fakes.nginx_proxies import NEEDS_RESTART, RELOADED, describe_proxy
 
 # The kubelet retries a failed status update after this many seconds.
 REPORT_DELAY_S = 10.0
 
 
 class Proxies:
-    """MetalK8s's API proxies, which list cp-1 until they are restarted."""
+    """MetalK8s's API proxies, which list cp-1 until they are reloaded or restarted."""
 
-    def __init__(self, cluster):
+    def __init__(self, cluster, can_reload=True):
         self.cluster = cluster
+        self.can_reload = can_reload
+        self.reloaded = []
         self.restarted_at = {}
         self.pods = cluster.kube.objects[PODS.format("kube-system")]
         cluster.sls = {saltenv.ORCHESTRATION}
@@ -52,7 +55,12 @@ class Proxies:
     def _run_job(self, name):
         _, function, _ = self.cluster.minions.asked[-1]
         if function == proxies.READ_FUNCTION:
-            numbers = (2, 3) if name in self.restarted_at else (1, 2, 3)
-            return " ".join(f"server 192.0.2.{number}:6443;" for number in numbers)
+            numbers = (2, 3) if name in (*self.restarted_at, *self.reloaded) else (1, 2, 3)
+            return describe_proxy((f"192.0.2.{number}" for number in numbers), self.can_reload)
+        if function == proxy_reload.RELOAD_FUNCTION:
+            if not self.can_reload:
+                return NEEDS_RESTART
+            self.reloaded.append(name)
+            return RELOADED
         self.restarted_at[name] = self.cluster.clock.time
         return {"state": {"result": True}}

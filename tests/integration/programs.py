@@ -18,3 +18,12 @@ def find() -> dict[str, Path]:
     from metalk8s_lab.builders import binaries
 
     return binaries.collect(settings.from_environment())
+
+
+def find_debian_files() -> Path:
+    """Return the directory with the files that the lab takes from Debian, such as nginx."""
+    sys.path.insert(0, str(ROOT / "lab"))
+    from metalk8s_lab import settings
+    from metalk8s_lab.builders import debs
+
+    return debs.build(settings.from_environment())

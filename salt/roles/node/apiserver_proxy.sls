@@ -31,3 +31,11 @@ Run the API proxy:
       - file: Install the API proxy's unit
     - watch:
       - file: Configure the API proxy
+{%- if pillar.get("orchestrate", {}).get("reload_proxy") %}
+
+{#- An interrupted update may have written the file without reloading the proxy. #}
+Request a reload of the API proxy:
+  test.succeed_with_changes:
+    - watch_in:
+      - service: Run the API proxy
+{%- endif %}

@@ -19,8 +19,9 @@ from metalk8s_expand.platform.problems import Problem, to_problem
 EXPANSION_PLAN_COMMAND = Hint(build_command("plan"), ", with the same nodes")
 # How many characters of a digest the terminal shows.
 SHORT_DIGEST_LENGTH = 12
-# A kind of work in the ``pending_work`` of both plans.
+# Kinds of work in the ``pending_work`` of both plans.
 UPDATE_PROXIES = "update-api-proxy"
+RESTART_PROXIES = "restart-api-proxy"
 
 
 class AnyPlan(Protocol):

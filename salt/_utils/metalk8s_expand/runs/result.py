@@ -56,7 +56,7 @@ class OperationResult:
             nodes=self.report.nodes + later.report.nodes,
             ok=self.report.ok and later.report.ok,
             retcode=self.report.retcode or later.report.retcode,
-            notes=self.report.notes + later.report.notes,
+            notes=tuple(dict.fromkeys(self.report.notes + later.report.notes)),
             snapshot=self.report.snapshot or later.report.snapshot,
         )
         return OperationResult(

@@ -24,6 +24,7 @@ from metalk8s_expand.runs.operation import Operation
 __all__ = [
     "Proxies",
     "find_pending",
+    "find_restarts",
     "inspect_proxies",
     "list_proxies",
     "select_for_removal",
@@ -48,6 +49,16 @@ def find_pending(cluster: ClusterContext) -> list[str]:
     return sorted(pending)
 
 
+def find_restarts(
+    cluster: ClusterContext, names: Collection[str], new_versions: Mapping[str, str]
+) -> dict[str, str]:
+    """Return those of these nodes whose proxy an update would restart, with the reasons.
+
+    ``new_versions`` has the version of each node that is about to be deployed.
+    """
+    return metalk8s_proxies.find_obstacles(cluster, names, new_versions) if names else {}
+
+
 def list_proxies(cluster: ClusterContext) -> list[str]:
     """Return the nodes whose proxy is affected when an API server is added or removed."""
     return [
@@ -58,11 +69,15 @@ def list_proxies(cluster: ClusterContext) -> list[str]:
 
 
 def update_proxies(
-    operation: Operation, planned: Collection[str], required: Collection[str] = ()
+    operation: Operation,
+    planned: Collection[str],
+    required: Collection[str] = (),
+    restartable: Collection[str] = (),
 ) -> None:
     """Update those of the ``planned`` nodes' proxies that need it. Errors fail the run.
 
-    The ``required`` nodes were up during planning, so it is a failure if they are down now.
+    The ``required`` nodes were up during planning, so it is a failure if they are down now. The
+    ``restartable`` ones are those for which the plan has announced a restart.
     """
     if not planned:
         return
@@ -71,7 +86,7 @@ def update_proxies(
         run.ensure_can_continue("updating the API proxies")
         with run.keep_alive():
             for deployment in _UPDATE_ORDER:
-                deployment.update_proxies(operation, set(planned), set(required))
+                deployment.update_proxies(operation, set(planned), set(required), set(restartable))
 
 
 def select_for_removal(
@@ -104,14 +119,17 @@ def select_for_removal(
 
 
 def update_after_removal(
-    operation: Operation, outdated: Collection[str], planned: Collection[str]
+    operation: Operation,
+    outdated: Collection[str],
+    planned: Collection[str],
+    restartable: Collection[str],
 ) -> None:
     """Update the ``outdated`` proxies that are ``planned``. A later run finds the others."""
     if not outdated:
         return
     cluster = operation.run.cluster
     mark_stale(cluster.kube, _list_standalone_nodes(cluster).intersection(outdated))
-    update_proxies(operation, set(outdated).intersection(planned))
+    update_proxies(operation, set(outdated).intersection(planned), (), restartable)
 
 
 def note_declared_masters(operation: Operation, removed: Collection[str]) -> None:

@@ -55,5 +55,10 @@ class Deployment(ABC):
         """Return the nodes whose API proxy needs an update now."""
 
     @abstractmethod
-    def update_proxies(self, operation: Operation, planned: set[str], required: set[str]) -> None:
-        """Update the ``planned`` nodes' proxies, and pass the outcome to ``record_update``."""
+    def update_proxies(
+        self, operation: Operation, planned: set[str], required: set[str], restartable: set[str]
+    ) -> None:
+        """Update the ``planned`` nodes' proxies, and pass the outcome to ``record_update``.
+
+        Only the ``restartable`` ones may be restarted, and only if a reload cannot work.
+        """

@@ -119,8 +119,6 @@ class Traits:
     manages_etcd_member: bool = False
     # Whether they rewrite an existing etcd Pod with the current members, which restarts it.
     rewrites_etcd_peers: bool = False
-    # Whether an API proxy has to restart in order to use a new master.
-    restarts_proxies: bool = False
     uses_salt_ssh: bool = False
     # Whether an upgrade runs them too, so that an interrupted one resembles a failed deployment.
     runs_in_upgrades: bool = False

@@ -13,7 +13,7 @@ from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.deployments import detection
 from metalk8s_expand.deployments.interface.deployment import Deployment, PillarReader
 from metalk8s_expand.deployments.interface.host_profile import HostRequirements
-from metalk8s_expand.deployments.metalk8s import proxies, proxy_restart, releases
+from metalk8s_expand.deployments.metalk8s import proxies, proxy_reload, releases
 from metalk8s_expand.deployments.metalk8s.address_families import ensure_families_supported
 from metalk8s_expand.deployments.metalk8s.host_profile import (
     DEFAULTS_FILE,
@@ -67,8 +67,10 @@ class MetalK8s(Deployment):
     def find_pending_proxies(self, cluster: ClusterContext) -> list[str]:
         return proxies.inspect(cluster).pending
 
-    def update_proxies(self, operation: Operation, planned: set[str], required: set[str]) -> None:
-        proxy_restart.update_planned(operation, planned, required)
+    def update_proxies(
+        self, operation: Operation, planned: set[str], required: set[str], restartable: set[str]
+    ) -> None:
+        proxy_reload.update_planned(operation, planned, required, restartable)
 
 
 def _read_proxy_image(cluster: ClusterContext, node: str) -> str | None:

@@ -63,7 +63,6 @@ TRAITS = Traits(
     no_drain_options={"skip_draining": True},
     progress_annotations=(IN_PROGRESS_ANNOTATION,),
     rewrites_etcd_peers=True,
-    restarts_proxies=True,
     uses_salt_ssh=True,
     runs_in_upgrades=True,
     network_monitor=NETWORK_MONITOR,

@@ -2,15 +2,14 @@
 
 MetalK8s lists the API servers only when it deploys a node. Nodes that were deployed before the
 second API server would therefore lose API access when the first one fails. This module compares the
-lists with the existing API servers, and applies MetalK8s's state for the proxy where they differ.
+lists with the existing API servers. ``proxy_reload`` updates those that differ.
 
-That state restarts the proxy, which cuts the node off from the API for a moment.
-``proxy_restart`` decides which proxies to restart, and when to stop.
+Where a reload cannot work, MetalK8s's state restarts the proxy, which cuts the node off from the
+API for a moment. ``proxy_restart`` decides when to stop doing that.
 """
 
 from __future__ import annotations
 
-import re
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
@@ -22,23 +21,35 @@ from metalk8s_expand.cluster.nodes.manifest import (
 )
 from metalk8s_expand.cluster.nodes.node_addresses import get_internal_ip
 from metalk8s_expand.deployments import detection
-from metalk8s_expand.deployments.cluster_wide.stale_proxies import RESPONSE_TIMEOUT_S
+from metalk8s_expand.deployments.cluster_wide.stale_proxies import RESPONSE_TIMEOUT_S, has_succeeded
 from metalk8s_expand.deployments.metalk8s import releases
 from metalk8s_expand.platform.clock import Clock, Wait, wait_until
+from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.hints import Command, Hint, build_command
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.metadata import get_annotations, get_labels, get_name
 from metalk8s_expand.platform.kubernetes.readiness import API_PORT, find_api_problems
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.parsing.addresses import join_host_port
+from metalk8s_expand.platform.parsing.schema import Schema, find_schema_error
 from metalk8s_expand.platform.problems import Problem, label_with_node
+from metalk8s_expand.platform.remote import nginx_proxy
 from metalk8s_expand.platform.salt import saltenv
 from metalk8s_expand.platform.salt.minions import BATCH_SIZE, Minions
 
-CONFIG_PATH = "/var/lib/metalk8s/apiserver-proxy.conf"
-# A built-in Salt function reads the file, because a minion may not have this project's modules.
-READ_FUNCTION = "file.grep"
-_SERVER_PATTERN = re.compile(r"\bserver\s+([^\s;{]+:\d+)")
+TEMPLATE = "metalk8s/kubernetes/apiserver-proxy/files/apiserver-proxy.conf.j2"
+READ_FUNCTION = "metalk8s_expand_host.nginx_proxy"
+READ_SCHEMA: Schema = {
+    "servers": [str],
+    "servers_on_disk": [str],
+    "obstacle": str,
+    "stale_container": str,
+}
+# This is built into Salt, so it also works on a minion that has not been synced.
+READ_FILE_FUNCTION = "file.grep"
+COMMAND_FUNCTION = "cmd.run_all"
+NO_MODULE = "its minion lacks this extension's module, although a sync may fix that"
+UNFINISHED_RESTART = "an earlier run has not finished its restart"
 
 # MetalK8s's state gives the kubelet 10 s to restart the proxy, and the proxy 300 s to be healthy.
 RESTART_TIMEOUT_S = 330.0
@@ -50,29 +61,48 @@ NodesByName = Mapping[str, NodeObject]
 
 
 @dataclass(frozen=True)
+class ProxyState:
+    """What a minion reports about its proxy."""
+
+    # The API servers in the file that the container has.
+    servers: frozenset[str]
+    # Those in the host's file, which the next container will have.
+    servers_on_disk: frozenset[str]
+    # Why a reload cannot work, if there is a reason.
+    obstacle: str = ""
+    # The ID of the container, if the host's file has been replaced since it started.
+    stale_container: str = ""
+    has_module: bool = True
+
+
+@dataclass(frozen=True)
 class Proxies:
     """The state of MetalK8s's API proxies. API servers are given as host:port."""
 
     # The deployed Nodes that are not terminating.
     nodes: NodesByName = field(default_factory=dict)
-    # The API servers in each proxy whose configuration could be read.
-    servers_by_node: Mapping[str, frozenset[str]] = field(default_factory=dict)
+    # Each proxy whose configuration could be read.
+    states: Mapping[str, ProxyState] = field(default_factory=dict)
     ready_servers: frozenset[str] = frozenset()
     # None if the address of a master is not known yet.
     existing_servers: frozenset[str] | None = None
     # Whether no minion responded, which points to the Salt master and not to single nodes.
     is_salt_down: bool = False
+    # The names of all masters, deployed or not.
+    masters: Sequence[str] = ()
 
-    def is_current(self, servers: frozenset[str]) -> bool:
-        """Return whether these are all the ready API servers, and none that was removed."""
-        only_existing = self.existing_servers is None or servers <= self.existing_servers
-        return bool(servers) and self.ready_servers <= servers and only_existing
+    def is_current(self, state: ProxyState) -> bool:
+        """Return whether a proxy has all the ready API servers, and none that was removed."""
+        existing = self.existing_servers
+        return all(
+            servers and self.ready_servers <= servers and (existing is None or servers <= existing)
+            for servers in (state.servers, state.servers_on_disk)
+        )
 
     @property
     def outdated(self) -> set[str]:
         """The nodes whose proxy is known to have the wrong API servers."""
-        listed = self.servers_by_node
-        return {name for name in listed if not self.is_current(listed[name])}
+        return {name for name, state in self.states.items() if not self.is_current(state)}
 
     @property
     def marked(self) -> set[str]:
@@ -91,14 +121,14 @@ class Proxies:
     @property
     def pending(self) -> list[str]:
         """The nodes to update, in order. Those that are down for another reason are left out."""
-        marked = self.marked if self.is_salt_down else self.marked & self.servers_by_node.keys()
+        marked = self.marked if self.is_salt_down else self.marked & self.states.keys()
         return sorted({*self.outdated, *marked, *self.broken}, key=self._rank)
 
     def find_redundancy_problems(self, names: Collection[str]) -> list[Problem]:
         """Report each of these nodes that depends on one API server although more are ready."""
         problems = []
-        for name in sorted(self.servers_by_node.keys() & set(names)):
-            usable = self.servers_by_node[name] & self.ready_servers
+        for name in sorted(self.states.keys() & set(names)):
+            usable = self.states[name].servers & self.ready_servers
             if len(usable) < min(2, len(self.ready_servers)):
                 message = Hint(
                     f"its API proxy lists {len(usable)} of {len(self.ready_servers)} API servers,"
@@ -111,10 +141,10 @@ class Proxies:
     def _rank(self, name: str) -> tuple[bool, bool, int, int, str]:
         # Earlier failures go first, so that a lasting fault does not reach new nodes in every run.
         node_obj = self.nodes[name]
-        servers = self.servers_by_node.get(name, frozenset())
-        usable = len(self.ready_servers & servers)
+        state = self.states.get(name, ProxyState(frozenset(), frozenset()))
+        usable = len(self.ready_servers & state.servers)
         is_untouched = not is_restarting(node_obj)
-        return is_untouched, self.is_current(servers), _rank_by_role(node_obj), usable, name
+        return is_untouched, self.is_current(state), _rank_by_role(node_obj), usable, name
 
 
 def inspect(cluster: ClusterContext, failed: Collection[str] = ()) -> Proxies:
@@ -136,15 +166,45 @@ def inspect(cluster: ClusterContext, failed: Collection[str] = ()) -> Proxies:
         if health.is_deployed(node_obj) and not termination.is_terminating(node_obj)
     }
     ready = [name for name, node_obj in nodes.items() if not health.find_ready_problems(node_obj)]
-    responses = read_servers(cluster.minions(), ready)
+    responses = read_states(cluster.minions(), ready)
     return Proxies(
         nodes,
-        # A response without any server is an error message, which does not justify a restart.
-        {name: servers for name, servers in responses.items() if servers},
+        # A response without any server is an error message, which does not justify an update.
+        {name: state for name, state in responses.items() if state.servers},
         _list_ready_api_servers(cluster, all_nodes, failed),
         existing_servers if all_known else None,
         is_salt_down=not responses,
+        masters=[name for name, obj in all_nodes.items() if _has_role(obj, roles.MASTER)],
     )
+
+
+def find_obstacles(
+    cluster: ClusterContext, names: Collection[str], new_versions: Mapping[str, str]
+) -> dict[str, str]:
+    """Return why a reload cannot work, for those of these nodes to which that applies.
+
+    ``new_versions`` has the version of each node that is about to be deployed.
+    """
+    proxies = inspect(cluster)
+    obstacles = {}
+    for name in proxies.nodes.keys() & set(names):
+        node_obj = proxies.nodes[name]
+        if is_restarting(node_obj):
+            obstacles[name] = UNFINISHED_RESTART
+        elif obstacle := find_saltenv_obstacle(cluster, get_saltenv(node_obj)):
+            obstacles[name] = obstacle
+        elif name in proxies.states:
+            obstacles[name] = proxies.states[name].obstacle
+    for name in (new_versions.keys() & set(names)) - proxies.nodes.keys():
+        version = new_versions[name]
+        if detection.is_metalk8s(cluster, version):
+            obstacles[name] = find_saltenv_obstacle(cluster, saltenv.format_saltenv(version))
+    return {name: obstacle for name, obstacle in sorted(obstacles.items()) if obstacle}
+
+
+def find_saltenv_obstacle(cluster: ClusterContext, env: str) -> str:
+    """Return why no proxy of this saltenv can be reloaded, or an empty string."""
+    return "" if cluster.files.has_file(TEMPLATE, env) else f"{env} does not have {TEMPLATE}"
 
 
 def _list_metalk8s_nodes(cluster: ClusterContext) -> dict[str, NodeObject]:
@@ -185,16 +245,44 @@ def _list_ready_api_servers(
     return servers
 
 
-def read_servers(client: Minions, names: Sequence[str]) -> dict[str, frozenset[str]]:
-    """Return the API servers in the proxy configuration of each node whose minion responds."""
-    servers_by_node = {}
+def read_states(client: Minions, names: Sequence[str]) -> dict[str, ProxyState]:
+    """Return the state of the proxy of each node whose minion responds."""
+    states = {}
     for start in range(0, len(names), BATCH_SIZE):
         batch = names[start : start + BATCH_SIZE]
-        arguments = [CONFIG_PATH, f":{API_PORT}"]
-        returns = client.run_job(batch, READ_FUNCTION, arguments, RESPONSE_TIMEOUT_S)
-        for name, grep_output in returns.items():
-            servers_by_node[name] = frozenset(_SERVER_PATTERN.findall(str(grep_output)))
-    return servers_by_node
+        unsynced = []
+        for name, response in client.run_job(batch, READ_FUNCTION, [], RESPONSE_TIMEOUT_S).items():
+            if response is None or find_schema_error(response, READ_SCHEMA):
+                unsynced.append(name)
+                continue
+            states[name] = ProxyState(
+                frozenset(response["servers"] or ()),
+                frozenset(response["servers_on_disk"] or ()),
+                response["obstacle"] or "",
+                response["stale_container"] or "",
+            )
+        if unsynced:
+            states.update(_read_host_files(client, unsynced))
+    return states
+
+
+def _read_host_files(client: Minions, names: Sequence[str]) -> dict[str, ProxyState]:
+    arguments = [nginx_proxy.CONFIG_PATH, f":{API_PORT}"]
+    returns = client.run_job(names, READ_FILE_FUNCTION, arguments, RESPONSE_TIMEOUT_S)
+    states = {}
+    for name, grep_output in returns.items():
+        servers = frozenset(nginx_proxy.parse_servers(str(grep_output)))
+        states[name] = ProxyState(servers, servers, NO_MODULE, has_module=False)
+    return states
+
+
+def describe_wrong_servers(names: Sequence[str]) -> Problem:
+    message = Hint(
+        f"MetalK8s lists the wrong API servers for the API proxy on {format_first_names(names)}; it"
+        " reads their addresses from the Salt mine, which is probably outdated; refresh it first: ",
+        Command("salt '*' mine.update"),
+    )
+    return Problem("api-proxies-outdated", message)
 
 
 def _rank_by_role(node_obj: NodeObject) -> int:
@@ -218,12 +306,14 @@ def restart(cluster: ClusterContext, node_obj: NodeObject, clock: Clock) -> obje
     """
     name = get_name(node_obj)
     sls = _resolve_sls(cluster, node_obj)
-    arguments = [sls, {"__kwarg__": True, "saltenv": _get_saltenv(node_obj)}]
+    arguments = [sls, {"__kwarg__": True, "saltenv": get_saltenv(node_obj)}]
     # A busy minion can miss Salt's query for the running job, although the state goes on.
     returns = cluster.minions().run_job(
         [name], "state.sls", arguments, RESTART_TIMEOUT_S, waits_if_silent=True
     )
     job_return = returns.get(name)
+    if has_succeeded(job_return):
+        _stop_stale_container(cluster.minions(), name)
     if is_bootstrap(node_obj):
         wait = Wait(
             "the API behind the restarted proxy",
@@ -238,6 +328,18 @@ def restart(cluster: ClusterContext, node_obj: NodeObject, clock: Clock) -> obje
     return job_return
 
 
+def _stop_stale_container(client: Minions, name: str) -> None:
+    """Have the kubelet start a new container, if the proxy's state has left the old one running.
+
+    The state restarts nothing if the file is back to the content with which the Pod was created.
+    """
+    state = read_states(client, [name]).get(name)
+    if state and state.stale_container:
+        command = ["crictl", "stop", state.stale_container]
+        keywords = {"__kwarg__": True, "python_shell": False}
+        client.run_job([name], COMMAND_FUNCTION, [command, keywords], RESPONSE_TIMEOUT_S)
+
+
 def was_rejected(job_return: object) -> bool:
     """Return whether a job failed before its first state, as during a concurrent state run."""
     return job_return is not None and not isinstance(job_return, Mapping)
@@ -248,7 +350,7 @@ def build_repair_hint(cluster: ClusterContext, node_obj: NodeObject) -> Hint:
     sls = _resolve_sls(cluster, node_obj)
     return Hint(
         "fix the cause, and apply the proxy's state again: ",
-        Command(f"salt {get_name(node_obj)} state.sls {sls} saltenv={_get_saltenv(node_obj)}"),
+        Command(f"salt {get_name(node_obj)} state.sls {sls} saltenv={get_saltenv(node_obj)}"),
     )
 
 
@@ -281,7 +383,7 @@ def _resolve_sls(cluster: ClusterContext, node_obj: NodeObject) -> str:
     return releases.API_PROXY.resolve(cluster.files.has_sls, get_labels(node_obj)[VERSION_LABEL])
 
 
-def _get_saltenv(node_obj: NodeObject) -> str:
+def get_saltenv(node_obj: NodeObject) -> str:
     return saltenv.format_saltenv(get_labels(node_obj)[VERSION_LABEL])
 
 

@@ -1,4 +1,4 @@
-"""Decide which of MetalK8s's API proxies to restart, and when to stop."""
+"""Restart those of MetalK8s's API proxies that cannot be reloaded, and decide when to stop."""
 
 from __future__ import annotations
 
@@ -18,9 +18,6 @@ from metalk8s_expand.platform.problems import Problem, label_with_node
 from metalk8s_expand.runs.operation import Operation
 from metalk8s_expand.runs.output.wait_notice import WaitNotice
 
-# The time that one run may spend on restarts. Each takes about 20 s, so this covers about forty
-# nodes regardless of the cluster's size.
-RESTART_BUDGET_S = 900.0
 # Stop restarting proxies after this many failures. Their cause could cut every node off the API.
 MAX_FAILURES = 2
 # A node that is cut off stays Ready for up to a minute, which is fewer restarts than this.
@@ -29,41 +26,7 @@ WATCHED_RESTARTS = 5
 API_TIMEOUT_S = 45.0
 
 
-def update_planned(operation: Operation, planned: set[str], required: set[str]) -> None:
-    """Restart those of the planned proxies that need it, and record the outcome."""
-    cluster = operation.run.cluster
-    proxies = metalk8s_proxies.inspect(cluster, operation.errors)
-    planned = planned.intersection(proxies.nodes)
-    pending = [name for name in proxies.pending if name in planned]
-    unread = planned.difference(proxies.servers_by_node, pending)
-    if not proxies.outdated and not proxies.is_salt_down:
-        # The API servers have not changed, so there is no reason to doubt the other proxies.
-        unread &= proxies.marked | required
-    stale = unread.union(pending)
-    # Label them first, because a restart may cut this process off from the API.
-    stale_proxies.mark_stale(cluster.kube, stale - proxies.marked)
-
-    restarts = _Restarts(operation, proxies)
-    for name in proxies.broken if pending else ():
-        hint = metalk8s_proxies.build_repair_hint(cluster, proxies.nodes[name])
-        message = Hint(
-            "it is not Ready since the restart of its API proxy, so no other proxy is restarted; ",
-            hint,
-            "; if the node is down for another reason, run this on the bootstrap node, then"
-            " the same command again: ",
-            Command(f"kubectl annotate node {name} {metalk8s_proxies.RESTART_ANNOTATION}-"),
-        )
-        operation.problems.append(label_with_node("proxy-restart-unrecovered", name, message))
-    if not proxies.broken:
-        with operation.require("the restart of the API proxies"):
-            restarts.restart([name for name in pending if name in proxies.servers_by_node])
-            restarts.verify()
-    excused = set() if proxies.is_salt_down else unread - required
-    stale.difference_update(restarts.updated)
-    stale_proxies.record_update(operation, restarts.updated, stale, excused, restarts.returns)
-
-
-class _Restarts:
+class Restarts:
     """Restarts MetalK8s's proxies one at a time, and keeps the results if that is interrupted."""
 
     def __init__(self, operation: Operation, proxies: Proxies) -> None:
@@ -74,17 +37,20 @@ class _Restarts:
         self._restarted: dict[str, Collection[str]] = {}
         self.returns: dict[str, object] = {}
         self.updated: list[str] = []
+        self.with_wrong_servers: list[str] = []
 
     def restart(self, names: Sequence[str]) -> None:
-        """Restart these proxies until the time is up, too many fail, or a node goes down."""
+        """Restart these proxies until too many fail, or a node goes down."""
+        if broken := self._proxies.broken:
+            self._operation.problems += map(self._describe_broken, broken)
+            return
         run = self._run
-        deadline = run.clock.monotonic() + RESTART_BUDGET_S
         failures = 0
         for name in names:
             node_obj = self._proxies.nodes[name]
             if failures and metalk8s_proxies.is_bootstrap(node_obj):
                 continue
-            if failures == MAX_FAILURES or run.clock.monotonic() >= deadline:
+            if failures == MAX_FAILURES:
                 return
             unready = retry_on_conflict(
                 partial(self._prepare, name), TimeLimit(API_TIMEOUT_S, run.clock)
@@ -113,25 +79,29 @@ class _Restarts:
         )
         self._operation.problems += unrecovered.values()
         recovered = [name for name in self._restarted if name not in unrecovered]
-        servers_by_node = metalk8s_proxies.read_servers(run.cluster.minions(), recovered)
-        still_outdated = []
+        states = metalk8s_proxies.read_states(run.cluster.minions(), recovered)
         for name in recovered:
             if not stale_proxies.has_succeeded(self.returns[name]):
                 continue
             metalk8s_proxies.unmark_restarting(kube, name)
-            if self._proxies.is_current(servers_by_node.get(name, frozenset())):
+            state = states.get(name)
+            if state is None or state.stale_container:
+                continue
+            if self._proxies.is_current(state):
                 self.updated.append(name)
-            elif servers_by_node.get(name):
-                still_outdated.append(name)
-        if still_outdated:
-            message = Hint(
-                f"MetalK8s wrote the wrong API servers to the API proxy on"
-                f" {format_first_names(still_outdated)}; it reads their addresses from the Salt"
-                " mine, which is probably outdated; refresh it first: ",
-                Command("salt '*' mine.update"),
-            )
-            self._operation.problems.append(Problem("api-proxies-outdated", message))
+            elif state.servers:
+                self.with_wrong_servers.append(name)
         stale_proxies.unmark_stale(kube, self.updated)
+
+    def _describe_broken(self, name: str) -> Problem:
+        message = Hint(
+            "it is not Ready since the restart of its API proxy, so no other proxy is restarted; ",
+            metalk8s_proxies.build_repair_hint(self._run.cluster, self._proxies.nodes[name]),
+            "; if the node is down for another reason, run this on the bootstrap node, then"
+            " the same command again: ",
+            Command(f"kubectl annotate node {name} {metalk8s_proxies.RESTART_ANNOTATION}-"),
+        )
+        return label_with_node("proxy-restart-unrecovered", name, message)
 
     def _prepare(self, name: str) -> Collection[str] | None:
         """Annotate a Node and return its unready Pods. Return None if a restarted node is down."""

@@ -56,7 +56,9 @@ class Standalone(Deployment):
     def find_pending_proxies(self, cluster: ClusterContext) -> list[str]:
         return proxies.select_reachable(cluster, proxies.list_marked(cluster))
 
-    def update_proxies(self, operation: Operation, planned: set[str], required: set[str]) -> None:
+    def update_proxies(
+        self, operation: Operation, planned: set[str], required: set[str], restartable: set[str]
+    ) -> None:
         cluster = operation.run.cluster
         nodes = [obj for obj in proxies.list_marked(cluster) if get_name(obj) in planned]
         if not nodes:
@@ -64,6 +66,7 @@ class Standalone(Deployment):
         operation.run.progress("", "proxies", "updating the API proxies")
         names = {get_name(node_obj) for node_obj in nodes}
         down = names.difference(proxies.select_reachable(cluster, nodes))
-        result = proxies.update(cluster, nodes, down)
+        before_batch = partial(operation.run.ensure_can_continue, "updating more API proxies")
+        result = proxies.update(cluster, nodes, down, before_batch)
         returns = {name: value for name, value in result.job_returns.items() if name not in down}
         record_update(operation, result.updated, set(result.stale), down - required, returns)

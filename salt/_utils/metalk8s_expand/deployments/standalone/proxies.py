@@ -1,13 +1,12 @@
 """Reload the standalone API proxies.
 
-An update takes one Salt job per version even if minions are down. A stale proxy still works: it
-uses the API servers that it knows, and skips any that were removed.
+A stale proxy still works: it uses the API servers that it knows, and skips any that were removed.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Container, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -16,6 +15,7 @@ from metalk8s_expand.cluster.nodes import health, termination
 from metalk8s_expand.cluster.nodes.manifest import STALE_PROXY_LABEL, VERSION_LABEL
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments import detection
+from metalk8s_expand.deployments.cluster_wide.proxy_rollout import Rollout, rank_node
 from metalk8s_expand.deployments.cluster_wide.stale_proxies import (
     RESPONSE_TIMEOUT_S,
     has_succeeded,
@@ -48,9 +48,12 @@ class ProxyUpdate:
 
 
 def update(
-    cluster: ClusterContext, nodes: Sequence[NodeObject], unresponsive: Container[str] = ()
+    cluster: ClusterContext,
+    nodes: Sequence[NodeObject],
+    unresponsive: Container[str] = (),
+    before_batch: Callable[[], None] = lambda: None,
 ) -> ProxyUpdate:
-    """Update the list of API servers in these Nodes' local proxies, with one Salt job per version.
+    """Update the list of API servers in these Nodes' local proxies, in batches.
 
     Nodes that are not Ready or are listed in ``unresponsive`` are not contacted. They count as
     stale, as do Nodes whose update fails. Stale Nodes get a label so that a later command retries
@@ -62,7 +65,7 @@ def update(
     client = cluster.minions()
     names_by_saltenv: dict[str, list[str]] = {}
     stale: list[str] = []
-    for node_obj in nodes:
+    for node_obj in sorted(nodes, key=rank_node):
         name = get_name(node_obj)
         if name in unresponsive or health.find_ready_problems(node_obj):
             stale.append(name)
@@ -72,16 +75,11 @@ def update(
             names_by_saltenv.setdefault(env, []).append(name)
 
     updated: list[str] = []
-    returns: dict[str, object] = {}
+    returns: dict[str, object] = dict.fromkeys(stale)
     for env, names in sorted(names_by_saltenv.items()):
-        # ``__kwarg__`` marks keyword arguments for Salt. ``concurrent`` lets the job run even if
-        # the minion is applying other states.
-        keywords = {"__kwarg__": True, "saltenv": env, "concurrent": True}
-        arguments = [sls_names.APISERVER_PROXY, keywords]
-        job_returns = client.run_job(names, "state.sls", arguments, RESPONSE_TIMEOUT_S)
-        returns.update(job_returns)
+        returns.update(_apply_state(client, names, env, before_batch))
         for name in names:
-            if has_succeeded(job_returns.get(name)):
+            if has_succeeded(returns.get(name)):
                 updated.append(name)
             else:
                 stale.append(name)
@@ -90,8 +88,31 @@ def update(
     mark_stale(cluster.kube, stale)
     marked = [get_name(node_obj) for node_obj in nodes if STALE_PROXY_LABEL in get_labels(node_obj)]
     unmark_stale(cluster.kube, [name for name in marked if name in updated])
-    stale_returns = {name: returns.get(name) for name in stale}
+    stale_returns = {name: returns[name] for name in stale if name in returns}
     return ProxyUpdate(tuple(updated), tuple(stale), stale_returns)
+
+
+def _apply_state(
+    client: minions.Minions, names: Sequence[str], env: str, before_batch: Callable[[], None]
+) -> dict[str, object]:
+    """Return the job return of each node that had its turn, or None if it did not respond."""
+    # ``__kwarg__`` marks keyword arguments for Salt. ``concurrent`` lets the job run even if the
+    # minion is applying other states.
+    pillar = {"orchestrate": {"reload_proxy": True}}
+    keywords = {"__kwarg__": True, "saltenv": env, "concurrent": True, "pillar": pillar}
+    arguments = [sls_names.APISERVER_PROXY, keywords]
+    returns: dict[str, object] = {}
+    rollout = Rollout()
+    for batch in rollout.split(names):
+        before_batch()
+        responses = client.run_job(batch, "state.sls", arguments, RESPONSE_TIMEOUT_S)
+        for name in batch:
+            returns[name] = responses.get(name)
+            if has_succeeded(returns[name]):
+                rollout.successes += 1
+            elif isinstance(returns[name], Mapping):
+                rollout.failures += 1
+    return returns
 
 
 def select_standalone_nodes(

@@ -25,7 +25,7 @@ from metalk8s_expand.platform.clock import run_task
 from metalk8s_expand.platform.errors import DeployError
 from metalk8s_expand.platform.problems import Problem, label_with_node
 from metalk8s_expand.runs.operation import build_node_error
-from metalk8s_expand.runs.plans import UPDATE_PROXIES
+from metalk8s_expand.runs.plans import RESTART_PROXIES, UPDATE_PROXIES
 from metalk8s_expand.runs.reports.phases import PhaseName
 from metalk8s_expand.runs.reports.schema import FollowUpData
 
@@ -63,7 +63,8 @@ def finish_run(
         _unlist_masters(expansion)
     with expansion.phases.measure(PhaseName.PROXIES):
         outdated = plan.deferred_work.get(UPDATE_PROXIES, ())
-        proxy_update.update_proxies(expansion, plan.api_proxies, outdated)
+        restartable = plan.deferred_work.get(RESTART_PROXIES, ())
+        proxy_update.update_proxies(expansion, plan.api_proxies, outdated, restartable)
     with expansion.phases.measure(PhaseName.FINAL_CHECKS):
         with expansion.require("the wait for the nodes to recover", is_check=True):
             try:

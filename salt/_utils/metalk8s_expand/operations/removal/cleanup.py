@@ -13,7 +13,7 @@ from metalk8s_expand.deployments.interface.departure import DepartingNode
 from metalk8s_expand.operations.removal.operation import Batch
 from metalk8s_expand.operations.removal.planning.node_plan import NodePlan
 from metalk8s_expand.operations.removal.planning.plan import RemovalPlan
-from metalk8s_expand.runs.plans import UPDATE_PROXIES
+from metalk8s_expand.runs.plans import RESTART_PROXIES, UPDATE_PROXIES
 from metalk8s_expand.runs.reports.phases import PhaseName
 
 
@@ -27,6 +27,8 @@ def add_pending_work(cluster: ClusterContext, settings: Settings, plan: RemovalP
         work = plan_list_updates(cluster, settings, leaving)
         if proxies := _select_proxies(cluster, settings, joined):
             work[UPDATE_PROXIES] = proxies
+        if restarts := proxy_update.find_restarts(cluster, proxies, {}):
+            work[RESTART_PROXIES] = list(restarts)
     return replace(plan, pending_work=work)
 
 
@@ -49,7 +51,8 @@ def clean_up(batch: Batch, removed: Sequence[NodePlan]) -> None:
             # A master that has stayed needs no update. Any node that has stayed has a proxy.
             with batch.run.keep_alive():
                 outdated = _select_proxies(batch.run.cluster, batch.settings, removed)
-        proxy_update.update_after_removal(batch, outdated, planned)
+        restartable = plan.pending_work.get(RESTART_PROXIES, [])
+        proxy_update.update_after_removal(batch, outdated, planned, restartable)
 
 
 def _select_joined(nodes: Sequence[NodePlan]) -> list[NodePlan]:

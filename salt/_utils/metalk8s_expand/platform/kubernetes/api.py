@@ -192,6 +192,13 @@ class KubeApi:
             log=problem.log,
         )
 
+    def close_idle_connections(self) -> None:
+        """Make the next requests open new connections."""
+        idle = self._pool.pool
+        with idle.mutex:
+            for connection in filter(None, idle.queue):
+                connection.close()
+
     def get_text(self, path: str) -> tuple[int, str]:
         """Return the status and body of a GET request to a health endpoint."""
         response = self._send("GET", path, None, None, "application/json", self._probe_retries)

@@ -1,4 +1,4 @@
-"""Test updating standalone API proxies with one job, and labeling those that stay stale."""
+"""Test updating standalone API proxies in batches, and labeling those that stay stale."""
 
 from __future__ import annotations
 
@@ -62,17 +62,24 @@ def marked(kube: FakeKube) -> list[str]:
     )
 
 
-def test_ready_nodes_are_updated_in_one_job_and_others_are_marked(minions: FakeMinions) -> None:
+def test_ready_nodes_are_updated_in_batches_and_others_are_marked(minions: FakeMinions) -> None:
     kube = FakeKube(node("a"), node("b"), node("c", ready=False), node("d"))
     minions.answers = {"b": NO_ANSWER, "d": {"state": {"result": False}}}
     result = proxies.update(ClusterContext({}, kube), list(kube.nodes()))
     assert result == ProxyUpdate(("a",), ("c", "b", "d"))
-    [(names, function, arguments)] = minions.asked
-    assert (names, function) == (["a", "b", "d"], "state.sls")
+    [(first, _, _), (names, function, arguments)] = minions.asked
+    assert (first, names, function) == (["a"], ["b", "d"], "state.sls")
     assert arguments[0] == sls_names.APISERVER_PROXY
     assert arguments[1]["saltenv"] == OURS
     assert marked(kube) == ["b", "c", "d"]
     assert result.job_returns == {"b": NO_ANSWER, "c": None, "d": {"state": {"result": False}}}
+
+
+def test_failing_state_reaches_only_two_nodes(minions: FakeMinions) -> None:
+    kube = FakeKube(*map(node, "abcd"))
+    minions.every = lambda name: {"state": {"result": False}}
+    proxies.update(ClusterContext({}, kube), list(kube.nodes()))
+    assert ([names for names, *_ in minions.asked], marked(kube)) == ([["a"], ["b"]], list("abcd"))
 
 
 def tell_of_new(kube: FakeKube) -> ProxyUpdate:
@@ -127,7 +134,6 @@ def test_marked_node_is_updated_even_if_its_file_lists_the_server(minions: FakeM
 
 
 def test_proxies_of_metalk8s_are_left_out(minions: FakeMinions) -> None:
-    """MetalK8s's proxies need a restart instead. See test_metalk8s_proxies."""
     kube = FakeKube(node("a", "134.0", behind=True), node("b", behind=True))
     assert proxy_update.find_pending(FakeCluster({}, kube, salt=minions)) == ["b"]
 

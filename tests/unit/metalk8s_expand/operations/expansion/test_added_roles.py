@@ -123,7 +123,7 @@ def test_worker_becomes_a_control_plane_node(cluster):
     node_plan = read_deployment(plan, "w-1")
     assert (node_plan["problems"], node_plan["adjustments"]["etcd_join"]) == ([], "learner")
     assert current_notes.DRAIN_CODE not in list_codes(plan)
-    assert current_notes.PROXY_RESTART_CODE in list_codes(plan)
+    assert current_notes.PROXY_RESTART_CODE not in list_codes(plan)
 
     assert cluster.expand(plan=plan["digest"])["retcode"] == 0
 
@@ -173,7 +173,7 @@ def test_failure_restores_the_worker(cluster, added, behavior):
     assert cluster.node("w-1")["spec"]["taints"] == [foreign_taint]
     assert bool(cluster.nodes_with(API_SERVER_REMOVED)) == ("master" in added)
     assert bool(cluster.nodes_with("etcd cleared")) == ("etcd" in added)
-    assert cluster.nodes_with("proxy restarted") == []
+    assert cluster.nodes_with("proxy reloaded") == []
     declare(cluster, "node", *added)
     assert add_roles(cluster)["retcode"] == 0
 
@@ -275,7 +275,7 @@ def test_killed_run_resumes_without_a_drain(cluster, moment, with_jobs):
     conditions = {
         "labeled": lambda: cluster.jobs,
         "voter": lambda: len(cluster.etcd.changed) == 2,
-        "proxies": lambda: cluster.nodes_with("proxy restarted"),
+        "proxies": lambda: cluster.nodes_with("proxy reloaded"),
     }
     kill_when(cluster, conditions[moment], with_jobs)
 
@@ -348,7 +348,7 @@ def test_other_plans_warn_about_unfinished_roles(cluster):
 
 def test_resuming_does_not_drain_a_node_that_has_become_unhealthy(cluster):
     declare(cluster, *CONTROL_PLANE)
-    kill_when(cluster, lambda: cluster.nodes_with("proxy restarted"))
+    kill_when(cluster, lambda: cluster.nodes_with("proxy reloaded"))
     del cluster.kube.objects[SYSTEM_PODS]["kube-scheduler-w-1"]
 
     assert add_roles(cluster)["retcode"] == 0

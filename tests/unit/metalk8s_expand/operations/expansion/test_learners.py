@@ -38,8 +38,8 @@ def test_members_join_as_learners_after_the_snapshot(metalk8s):
     assert list_changes(metalk8s) == ["add", "promote", "add", "promote"]
     assert metalk8s.events == [
         ("snapshot", "1"),
-        ("proxy restarted", "cp-1"),
-        ("proxy restarted", "boot"),
+        ("proxy reloaded", "cp-1"),
+        ("proxy reloaded", "boot"),
     ]
 
 

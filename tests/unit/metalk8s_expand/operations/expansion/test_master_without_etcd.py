@@ -30,7 +30,7 @@ def test_master_joins_without_changing_etcd(metalk8s):
 
     assert metalk8s.expand()["retcode"] == 0
 
-    assert (metalk8s.etcd.changed, metalk8s.events) == ([], [("proxy restarted", "boot")])
+    assert (metalk8s.etcd.changed, metalk8s.events) == ([], [("proxy reloaded", "boot")])
     assert metalk8s.plan()["unchanged"] == ["cp-1"]
     declared = metalk8s.call("declare", "cp-1")["declaration"]["metalk8s_expand"]
     assert declared["nodes"]["cp-1"]["roles"] == ["master"]

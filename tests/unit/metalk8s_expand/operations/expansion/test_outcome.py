@@ -72,7 +72,7 @@ def test_run_changes_only_what_its_plan_lists(
     changed = {name for name in {*before, *after} if before.get(name) != after.get(name)}
     assert changed <= changing.union(plan["api_proxies"])
     assert {cluster.jobs[job].node for job in cluster.jobs.keys() - jobs} <= changing
-    assert set(cluster.nodes_with("proxy restarted")) <= set(plan["api_proxies"])
+    assert set(cluster.nodes_with("proxy reloaded")) <= set(plan["api_proxies"])
     if cluster.etcd.changed:
         assert "cp-1" in changing or "promote-or-remove-learner" in work
     if cluster.dns_restarts:

@@ -315,17 +315,6 @@ class TestSavedPlan:
         assert found["problems"] == ["node i-1: was not in the plan, and now needs steps"]
 
 
-def test_plan_of_api_server_warns_of_restarts_of_proxies(make_runner: MakeRunner) -> None:
-    """MetalK8s's proxies learn a new API server by a restart on each other node."""
-    members = {"cp-1": {"profile": "control-plane", "address": "192.0.2.1"}}
-    runner = make_runner(*everyone(), pillar={**PILLAR, "nodes": {**PILLAR["nodes"], **members}})
-    [warning] = [text for text in runner.plan("cp-1")["warnings"] if "API proxy" in text]
-    assert "to add cp-1, the API proxy of each other node restarts" in warning
-    assert not [
-        text for text in runner.plan("w-1", redeploy=True)["warnings"] if "API proxy" in text
-    ]
-
-
 class TestSelection:
     """The selection of nodes is the same for all functions that take several nodes."""
 

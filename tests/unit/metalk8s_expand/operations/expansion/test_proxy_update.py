@@ -1,4 +1,4 @@
-"""MetalK8s's API proxies are updated as planned, and a run fails if that is not done."""
+"""MetalK8s's API proxies that cannot be reloaded are restarted as planned, or the run fails."""
 
 import pytest
 
@@ -9,9 +9,14 @@ from metalk8s_expand.platform.kubernetes.client import NODES_PATH
 from tests.fakes.removal_cluster import ready_node
 
 BOOT = "192.0.2.1"
-WORK = "update-api-proxy"
+WORK = ["update-api-proxy", "restart-api-proxy"]
 BUSY = ['The function "state.highstate" is running as PID 7']
 FAILED = {"http_|-a_|-a_|-x": {"__id__": "Check it", "result": False, "comment": "no healthz"}}
+
+
+@pytest.fixture(autouse=True)
+def _forbid_reloads(metalk8s):
+    metalk8s.can_reload_proxy = lambda name: False
 
 
 @pytest.fixture
@@ -29,6 +34,10 @@ def add_outdated_workers(cluster, count):
         cluster.kube.put(NODES_PATH, node)
         cluster.proxies[name] = [BOOT]
     return names
+
+
+def plan_restarts(names):
+    return dict.fromkeys(WORK, names)
 
 
 def list_restarts(cluster):
@@ -50,7 +59,7 @@ def test_outdated_proxy_is_in_status_health_plan_and_digest(cluster):
     assert cluster.call("status")["overview"]["proxies_behind"] == ["boot"]
     assert cluster.expand(plan=digest)["error"]["code"] == "plan-changed"
     plan = cluster.plan()
-    assert (plan["pending_work"], list_restarts(cluster)) == ({WORK: ["boot"]}, [])
+    assert (plan["pending_work"], list_restarts(cluster)) == (plan_restarts(["boot"]), [])
 
     report = cluster.expand(plan=plan["digest"])
 
@@ -75,22 +84,18 @@ def test_no_proxy_restarts_for_a_master_that_failed(metalk8s):
 def test_no_update_is_planned_for_an_unfinished_master(cluster):
     cluster.proxies["boot"] = [BOOT]
     cluster.node("cp-1")["metadata"]["annotations"][releases.IN_PROGRESS_ANNOTATION] = "134.0.0"
-    assert cluster.plan()["pending_work"] == {}
+    assert "update-api-proxy" not in cluster.plan()["pending_work"]
 
 
 def test_proxy_may_list_a_master_whose_address_is_unknown(cluster):
     cluster.node("cp-1")["status"] = {}
-    assert cluster.plan()["pending_work"] == {}
+    assert "update-api-proxy" not in cluster.plan()["pending_work"]
 
 
-def test_proxies_beyond_the_time_budget_fail_the_run_and_stay_planned(cluster):
+def test_one_run_restarts_all_proxies_however_long_that_takes(cluster):
     names = add_outdated_workers(cluster, 50)
     cluster.on_proxy_restart = lambda name: cluster.clock.sleep(20)
 
-    report = cluster.expand()
-
-    assert (report["retcode"], "api-proxies-outdated" in list_codes(report)) == (8, True)
-    assert cluster.plan()["pending_work"] == {WORK: names[45:]}
     assert (cluster.expand()["retcode"], list_restarts(cluster)) == (0, names)
 
 
@@ -106,7 +111,7 @@ def test_no_proxy_restarts_while_a_restarted_node_is_down(cluster, result):
 
     assert [cluster.expand()["retcode"] for _ in range(3)] == [8, 8, 8]
     assert list_restarts(cluster) == ["w-00"]
-    assert cluster.plan()["pending_work"] == {WORK: names}
+    assert cluster.plan()["pending_work"] == plan_restarts(names)
     cluster.set_ready("w-00", True)
     cluster.on_proxy_restart = lambda name: None
     assert (cluster.expand()["retcode"], cluster.plan()["pending_work"]) == (0, {})
@@ -126,7 +131,7 @@ def test_busy_minions_do_not_hold_up_the_others(cluster):
     cluster.on_proxy_restart = {"w-00": BUSY, "w-01": BUSY}.get
 
     assert cluster.expand()["retcode"] == 8
-    assert cluster.plan()["pending_work"] == {WORK: ["w-00", "w-01"]}
+    assert cluster.plan()["pending_work"] == plan_restarts(["w-00", "w-01"])
 
 
 def test_stop_request_ends_the_restarts(cluster):
@@ -153,14 +158,14 @@ def test_nodes_that_were_down_are_updated_after_their_return(metalk8s):
     assert metalk8s.plan()["pending_work"] == {}
     metalk8s.set_ready("w-00", True)
     metalk8s.silent_minions.clear()
-    assert metalk8s.plan()["pending_work"] == {WORK: ["w-00", "w-01"]}
+    assert metalk8s.plan()["pending_work"] == plan_restarts(["w-00", "w-01"])
 
 
 @pytest.mark.parametrize("dry_run", [True, False])
 def test_state_lists_the_update_as_a_change(cluster, dry_run):
     cluster.proxies["boot"] = [BOOT]
     state = build_state_result("nodes", cluster.expand(dry_run=dry_run))
-    assert (state["result"], state["changes"]) == (None if dry_run else True, {"boot": [WORK]})
+    assert (state["result"], state["changes"]) == (None if dry_run else True, {"boot": WORK})
 
 
 def test_saved_plan_still_runs_if_its_work_has_shrunk(cluster):

@@ -9,7 +9,6 @@ from metalk8s_expand.cluster import etcd_snapshot
 from metalk8s_expand.deployments import detection
 from metalk8s_expand.deployments.cluster_wide import proxy_update
 from metalk8s_expand.deployments.metalk8s import follow_up
-from metalk8s_expand.deployments.metalk8s.proxy_recovery import STATUS_DELAY_S
 from metalk8s_expand.operations.expansion.planning import planner
 from metalk8s_expand.operations.preflight import hosts
 from metalk8s_expand.platform.console.text import render_text
@@ -70,10 +69,11 @@ def test_phases_are_recorded_in_order(metalk8s, slow_down):
 
     seconds = {phase["name"]: phase["elapsed"] for phase in report["phases"]}
     assert list(seconds) == ["planning", "snapshot", "coredns", "proxies", "final_checks"]
-    assert (seconds["snapshot"], seconds["proxies"]) == (5, 9 + STATUS_DELAY_S)
+    assert (seconds["snapshot"], seconds["proxies"]) == (5, 9)
 
 
 def test_proxies_phase_lasts_until_a_restarted_proxy_is_back(metalk8s):
+    metalk8s.can_reload_proxy = lambda name: False
     metalk8s.declare("cp-1")
 
     def cut_off(name):
@@ -96,6 +96,7 @@ def test_canary_check_is_a_phase_before_and_after_the_first_node(metalk8s):
 
 
 def test_predictions_stay_in_the_json_and_are_not_rendered(metalk8s):
+    metalk8s.can_reload_proxy = lambda name: False
     metalk8s.declare("cp-1")
 
     report = metalk8s.expand()

@@ -56,7 +56,7 @@ def read_state(cluster):
         pods = cluster.kube.objects[PODS.format("ns")].values()
         state["drain", name] = [pod for pod in pods if pod["spec"]["nodeName"] == name]
         state["update-api-proxy", name] = sum(
-            name in names and function.startswith("state.")
+            name in names and function.startswith(("state.", "metalk8s_expand_host.reload"))
             for names, function, _ in cluster.minions.asked
         )
     return copy.deepcopy(state)

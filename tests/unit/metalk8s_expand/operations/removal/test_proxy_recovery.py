@@ -14,7 +14,7 @@ UNRECOVERED = "proxy-restart-unrecovered"
 
 @pytest.fixture
 def proxies(cluster):
-    return Proxies(cluster)
+    return Proxies(cluster, can_reload=False)
 
 
 def list_unrecovered(report):
@@ -90,7 +90,8 @@ def test_plan_lists_the_restarts(cluster, proxies, is_declared):
 
     assert cluster.remove("cp-1")["retcode"] == 0
     assert list(proxies.restarted_at) == ["cp-2", "boot", "w-1"]
-    assert plan["pending_work"] == {"update-api-proxy": ["boot", "cp-2", "w-1"]}
+    names = ["boot", "cp-2", "w-1"]
+    assert plan["pending_work"] == {"update-api-proxy": names, "restart-api-proxy": names}
 
 
 def test_api_that_never_returns_fails_the_removal(cluster, proxies):

@@ -385,14 +385,13 @@ class TestFailure:
         assert all(cluster.is_removed(node) and cluster.host(node).is_wiped for node in ALL)
 
 
-def test_each_remaining_proxy_restarts_once(cluster):
+def test_each_remaining_proxy_is_reloaded_once(cluster):
     cluster.add_node("cp-3", "master", "etcd")
-    Proxies(cluster)
+    proxies = Proxies(cluster)
 
     assert cluster.remove("cp-1,cp-3,w-2,w-3")["retcode"] == 0
 
-    jobs = [names for names, function, _ in cluster.minions.asked if function.startswith("state.")]
-    assert sorted(name for names in jobs for name in names) == ["boot", "cp-2", "w-1"]
+    assert (proxies.reloaded, proxies.restarted_at) == (["w-1", "cp-2", "boot"], {})
 
 
 def test_more_nodes_list_the_cluster_no_more_often(cluster):

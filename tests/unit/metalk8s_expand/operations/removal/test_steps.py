@@ -507,7 +507,7 @@ class TestApiProxies:
 
         assert report["retcode"] == 8
         minions, _, arguments = cluster.minions.asked[-1]
-        assert minions == ["boot", "cp-2", "w-1"]
+        assert minions == ["cp-2", "boot"]
         assert arguments[0] == "metalk8s.roles.node.apiserver_proxy"
         assert "api-proxies-outdated" in [note["code"] for note in report["note_details"]]
         assert manifest.STALE_PROXY_LABEL in cluster.node("cp-2")["metadata"]["labels"]

@@ -183,7 +183,7 @@ class TestFailureHalfway:
     def test_failed_cleanup_does_not_keep_the_replacement_out(self, cluster):
         old_machine = cluster.machine("cp-1")
         failure = {"state": {"result": False}}
-        cluster.on_proxy_restart = lambda name: None if cluster.jobs else failure
+        cluster.on_proxy_reload = lambda name: None if cluster.jobs else failure
         report = cluster.run(REMOVE_FIRST.prepare(cluster))
         assert report["retcode"] == 8
         REMOVE_FIRST.check(cluster, old_machine)
@@ -212,6 +212,8 @@ class TestFailureHalfway:
         assert cluster.machine("w-1").requests == []
 
     def test_stop_request_ends_the_run_between_the_halves(self, cluster):
+        # The run sees the request when it next renews its lock.
+        cluster.on_proxy_reload = lambda name: cluster.clock.sleep(10)
         cluster.on_tick = lambda: "cp-1" in cluster.kube.nodes_by_name or cluster.request_stop()
         assert cluster.run(REMOVE_FIRST.prepare(cluster))["retcode"] == 10
         assert cluster.jobs == {}

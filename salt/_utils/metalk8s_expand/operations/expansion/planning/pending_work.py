@@ -11,8 +11,8 @@ from metalk8s_expand.deployments.cluster_wide import proxy_update
 from metalk8s_expand.deployments.interface.traits import UNLIST_MASTER
 from metalk8s_expand.operations.expansion.deferred.work import find_deferred_work
 from metalk8s_expand.operations.expansion.deploy import learners
-from metalk8s_expand.operations.expansion.installers import get_installer
 from metalk8s_expand.operations.expansion.planning.plan import Plan
+from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.hints import (
     Hint,
@@ -22,7 +22,7 @@ from metalk8s_expand.platform.kubernetes.metadata import get_name
 from metalk8s_expand.platform.problems import Problem, label_with_node
 from metalk8s_expand.runs.journal.reader import read_journal
 from metalk8s_expand.runs.journal.record import JournalRecord
-from metalk8s_expand.runs.plans import UPDATE_PROXIES
+from metalk8s_expand.runs.plans import RESTART_PROXIES, UPDATE_PROXIES
 from metalk8s_expand.runs.reports.current_notes import PROXY_RESTART_CODE
 from metalk8s_expand.runs.steps import StepName
 
@@ -31,7 +31,8 @@ def add_pending_work(cluster: ClusterContext, settings: Settings, plan: Plan) ->
     """Return the plan with what earlier runs left undone, and with the API proxies to update."""
     plan = _add_recorded_work(cluster, settings, plan)
     plan = _add_outdated_proxies(cluster, plan)
-    return _add_affected_proxies(cluster, plan)
+    plan = _add_affected_proxies(cluster, plan)
+    return _add_proxy_restarts(cluster, plan)
 
 
 def _add_recorded_work(cluster: ClusterContext, settings: Settings, plan: Plan) -> Plan:
@@ -105,9 +106,28 @@ def _add_affected_proxies(cluster: ClusterContext, plan: Plan) -> Plan:
         affected = plan.deploying.union(proxy_update.list_proxies(cluster))
     else:
         affected = changing.intersection(map(get_name, cluster.kube.nodes(STALE_PROXY_LABEL)))
-    # A new master has a warning of its own.
-    is_repair = bool(masters) and not any(master.is_new_master for master in masters)
-    if is_repair and get_installer(cluster, masters[0].node).traits.restarts_proxies:
-        message = "each API proxy that does not list all API servers restarts at the end"
-        plan = plan.add_warnings(Problem(PROXY_RESTART_CODE, message))
     return replace(plan, api_proxies=tuple(sorted(affected.union(plan.api_proxies))))
+
+
+def _add_proxy_restarts(cluster: ClusterContext, plan: Plan) -> Plan:
+    """Announce the proxies that cannot be reloaded. The run restarts no others."""
+    deploying = plan.deploying
+    versions = {each.name: each.node.version for each in plan.nodes if each.name in deploying}
+    try:
+        reasons = proxy_update.find_restarts(cluster, plan.api_proxies, versions)
+    except UnreachableError:
+        # ``_add_outdated_proxies`` has the warning for this.
+        return plan
+    if not reasons:
+        return plan
+    names_by_reason: dict[str, list[str]] = {}
+    for name, reason in reasons.items():
+        names_by_reason.setdefault(reason, []).append(name)
+    for reason, names in names_by_reason.items():
+        message = (
+            f"the API proxy on {format_first_names(names)} cannot be reloaded: {reason}. It"
+            " restarts instead, so its node briefly loses API access, and controllers may elect a"
+            " new leader"
+        )
+        plan = plan.add_warnings(Problem(PROXY_RESTART_CODE, message))
+    return replace(plan, deferred_work={**plan.deferred_work, RESTART_PROXIES: list(reasons)})

@@ -114,10 +114,6 @@ class NodePlan:
         return self.node.is_etcd and self.has_step(StepName.DEPLOY)
 
     @property
-    def is_new_master(self) -> bool:
-        return self.node.is_master and (not self.is_deployed or MASTER in self.role_change.added)
-
-    @property
     def reverts_master(self) -> bool:
         return self.has_step(StepName.REVERT_ROLES) and MASTER in self.role_change.reverted
 

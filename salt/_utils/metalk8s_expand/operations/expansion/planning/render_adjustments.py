@@ -17,13 +17,13 @@ from metalk8s_expand.deployments.interface.traits import (
 from metalk8s_expand.operations.expansion.planning.schema import NodePlanData
 from metalk8s_expand.platform.console.names import format_names
 from metalk8s_expand.platform.console.text import MAX_CELL_LENGTH, Block, Segment, build_paragraph
-from metalk8s_expand.runs.plans import UPDATE_PROXIES
+from metalk8s_expand.runs.plans import RESTART_PROXIES, UPDATE_PROXIES
 
 DEFERRED_WORK_DESCRIPTIONS = {
     CLEAN_UP_LEARNER: "promote the etcd learner if it is declared and caught up, or else remove it",
     VERIFY_DAEMON_SETS: "verify the DaemonSet Pods, and restart the controller managers if needed",
     RECHECK_DAEMON_SETS: "verify the DaemonSet Pods again",
-    UPDATE_PROXIES: "update the API proxy (on MetalK8s, this restarts it)",
+    UPDATE_PROXIES: "update the API proxy",
     RESTART_COREDNS: "restart CoreDNS once",
     UNLIST_MASTER: "take the node out of the add-ons' lists of masters",
 }
@@ -46,6 +46,8 @@ def render_adjustments(
     nodes_by_work = {
         DEFERRED_WORK_DESCRIPTIONS.get(kind, kind): list(names)
         for kind, names in deferred_work.items()
+        # A warning announces these restarts, with their reasons.
+        if kind != RESTART_PROXIES
     }
     blocks = []
     if nodes_by_adjustment:

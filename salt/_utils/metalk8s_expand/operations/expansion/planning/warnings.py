@@ -108,22 +108,13 @@ def _describe_late_failures(settings: Settings, plan: Plan) -> list[Problem]:
 def _describe_disruptions(plan: Plan) -> list[Problem]:
     """Warn about the ways in which the deployment disrupts running workloads."""
     drained = []
-    new_masters = []
     for node_plan in plan.nodes:
         traits = node_plan.traits
         if traits.drains_node and node_plan.is_deployed and not node_plan.role_change.new_roles:
             drained.append(node_plan.name)
-        if traits.restarts_proxies and node_plan.is_new_master:
-            new_masters.append(node_plan.name)
 
     warnings: list[Problem] = []
     if drained:
         message = f"the deployment drains these nodes, which run Pods now: {format_names(drained)}"
         warnings.append(Problem(current_notes.DRAIN_CODE, message))
-    if new_masters:
-        message = (
-            f"to add {format_names(new_masters)}, the API proxy of each other node restarts at the"
-            " end. Each briefly loses API access, so controllers may elect a new leader"
-        )
-        warnings.append(Problem(current_notes.PROXY_RESTART_CODE, message))
     return warnings

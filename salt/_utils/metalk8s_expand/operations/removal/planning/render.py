@@ -29,7 +29,7 @@ from metalk8s_expand.platform.hints import (
     load_hint,
 )
 from metalk8s_expand.platform.problems import load_problems
-from metalk8s_expand.runs.plans import UPDATE_PROXIES
+from metalk8s_expand.runs.plans import RESTART_PROXIES, UPDATE_PROXIES
 from metalk8s_expand.runs.reports.cluster_state import format_tolerance
 from metalk8s_expand.runs.steps import StepName
 
@@ -48,7 +48,11 @@ STEP_ACTIONS: dict[str, str] = {
     StepName.NODE: "delete its Node and this extension's records of it",
 }
 PENDING_ACTIONS = {
-    UPDATE_PROXIES: "update the API proxy on {names}; on MetalK8s, each restarts in about 20 s",
+    UPDATE_PROXIES: "update the API proxy on {names}",
+    RESTART_PROXIES: (
+        "restart the API proxy on {names}, where it cannot be reloaded; each of these nodes"
+        " briefly loses API access"
+    ),
     "update-ingress": "take {names} out of the control-plane ingress",
     "update-problem-detector": "take {names} out of node-problem-detector's peers",
 }
