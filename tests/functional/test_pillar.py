@@ -162,7 +162,8 @@ class TestPillarsOfMinions:
             assert pillar["metalk8s"]["node"]["roles"] == ["node"]
             assert "secrets" not in pillar["metalk8s"]
             assert "x509_signing_policies" not in pillar
-        assert set(ask("cp-1")["metalk8s"]["secrets"]) == {"sa_key", "encryption"}
+        master = ask("cp-1", observed("cp-1", "192.0.2.2"))
+        assert set(master["metalk8s"]["secrets"]) == {"sa_key", "encryption"}
 
     def test_certificates_survive_a_clock_that_is_set_back(self, ask: Callable[..., Any]) -> None:
         policies = ask("boot")["x509_signing_policies"].values()

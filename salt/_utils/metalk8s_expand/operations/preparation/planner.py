@@ -18,7 +18,7 @@ from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import ExpandError
 from metalk8s_expand.platform.hints import Hint, build_command
 from metalk8s_expand.platform.kubernetes.metadata import get_name
-from metalk8s_expand.platform.problems import Problem, label_with_node
+from metalk8s_expand.platform.problems import Problem
 from metalk8s_expand.platform.salt.saltenv import format_saltenv
 from metalk8s_expand.runs.plans import find_plan_change
 from metalk8s_expand.runs.steps import StepName
@@ -116,15 +116,15 @@ def _explain_blocker(settings: Settings, node_plan: NodePlan) -> Problem:
     cause = f"the states of {format_saltenv(node.version)} are not recognized"
     if not settings.adjust_deployment:
         cause = f"{PILLAR}:adjust_deployment is false"
-    message = Hint(f"it cannot be prepared, because {cause}; to add it: ", node.command())
-    return label_with_node("preparation-unsupported", node.name, message)
+    message = Hint(f"cannot be prepared, because {cause}; to add it: ", node.command())
+    return Problem("preparation-unsupported", message, node.name, f"{node.name} ")
 
 
 def _describe_used_host(name: str, evidence: str) -> Problem:
     message = Hint(
-        f"only a new host can be prepared, and it has {evidence}; to add it: ",
+        f"cannot be prepared, because it already has {evidence}; to add it: ",
         build_command("expand", name),
         "; to start over: ",
         build_command("remove_node", name),
     )
-    return label_with_node("host-not-new", name, message)
+    return Problem("host-not-new", message, name, f"{name} ")

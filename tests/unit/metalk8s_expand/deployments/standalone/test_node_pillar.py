@@ -233,10 +233,14 @@ class TestPillar:
 
     @pytest.mark.parametrize("minion", ["cp-1", "m-9"])
     def test_secrets_go_to_masters(self, minion: str, directory: Path) -> None:
-        data = pillar(minion, directory, observed("m-9", "192.0.2.9", roles.MASTER))
+        undeclared = observed("m-9", "192.0.2.9", roles.MASTER)
+        data = pillar(minion, directory, undeclared, registered=[minion])
         assert data["metalk8s"]["secrets"] == {"sa_key": SECRET, "encryption": SECRET}
         assert json.dumps(data).count(SECRET) == 2, "and the key of no authority"
         assert "x509_signing_policies" not in data
+
+    def test_master_without_a_node_gets_no_secret(self, directory: Path) -> None:
+        assert SECRET not in json.dumps(pillar("cp-1", directory, registered=["boot"]))
 
     def test_lost_secret_replaces_no_good_copy(self, directory: Path) -> None:
         for path in directory.rglob("sa.key"):
