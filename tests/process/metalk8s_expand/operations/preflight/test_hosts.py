@@ -507,3 +507,9 @@ def test_progress_shows_many_hosts_in_one_line(count: int, lines: int) -> None:
     assert len(progress) == lines
     if count == 300:
         assert progress == [("", "preflight", "checking 300 hosts over SSH: w-[0-299]")]
+
+
+def test_only_a_host_with_a_kubelet_is_a_former_node(sshd: Sshd) -> None:
+    former = hosts.other(1, {"minion_id": "host-1", "leftovers": ["/etc/kubernetes/kubelet.conf"]})
+    respond_with(sshd, former, hosts.other(2, {"minion_id": "host-2"}))
+    assert run_preflight(sshd, [good_node(1), good_node(2)]).former_nodes == {"host-1"}

@@ -398,3 +398,10 @@ def test_failed_state_keeps_the_commands_that_its_hint_contains(commands, expect
 
     assert problem.as_dict()["commands"] == expected
     assert orchestration_result.find_first_failure(job_return).hint.commands == problem.commands
+
+
+@pytest.mark.parametrize(("result", "failed"), [(True, ("w-1",)), (False, ("w-1", "prepared"))])
+def test_host_without_a_node_only_counts_if_the_state_failed(result, failed):
+    mine = state(0, "Refresh the mine", result, changes={"ret": {"w-1": False, "prepared": False}})
+    [found] = orchestration_result.parse_states(orchestrated(mine), lambda name: name == "w-1")
+    assert (found.failed_minions, len(found.failures)) == (failed, len(failed))
