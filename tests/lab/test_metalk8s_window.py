@@ -149,6 +149,8 @@ def test_powered_off_host_stays_prepared_until_it_is_removed_by_force(imitation)
 
 def test_host_is_prepared_again_after_an_upgrade(imitation):
     version = f"{imitation.tree}.0.1"
+    # Older releases install this package, which newer ones list as a conflict.
+    on("bootstrap", "salt", NODE, "state.single", "metalk8s_package_manager.installed", "runc")
     upgrade_cluster(imitation, version)
     assert read_prepared_hosts()[NODE]["outdated"]
 
