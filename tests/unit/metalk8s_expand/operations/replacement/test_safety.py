@@ -359,3 +359,11 @@ class TestPinnedHostKeys:
         self.clear_cache(cluster)
         cluster.silent_minions.add("w-1")
         assert refuse(cluster, "salt-run metalk8s_expand.replace_node w-1")["retcode"] == 4
+
+
+@pytest.mark.parametrize("approved", [(), ("boot",)])
+def test_approved_removal_does_not_cover_a_later_proxy_restart(cluster, approved):
+    cluster.can_reload_proxy = lambda name: name not in approved
+    digest = cluster.call("remove_node", "cp-1", dry_run=True)["digest"]
+    cluster.can_reload_proxy = lambda name: name not in (*approved, "w-1")
+    assert cluster.call("remove_node", "cp-1", plan=digest)["error"]["code"] == "plan-changed"

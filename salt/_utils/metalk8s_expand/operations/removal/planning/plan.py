@@ -26,7 +26,7 @@ from metalk8s_expand.platform.problems import (
     Problem,
     to_problem,
 )
-from metalk8s_expand.runs.plans import build_rejection, compute_digest
+from metalk8s_expand.runs.plans import RESTART_PROXIES, build_rejection, compute_digest
 
 
 @dataclass(frozen=True)
@@ -133,6 +133,9 @@ class RemovalPlan:
                 messages.append(f"{node.name} was not in the plan")
         approved = before.get("pending_work", self.pending_work)
         messages += [f"{kind} is now needed" for kind in self.pending_work if kind not in approved]
+        restarts = self.pending_work.get(RESTART_PROXIES, [])
+        if added := sorted(set(restarts).difference(approved.get(RESTART_PROXIES, restarts))):
+            messages.append(f"{RESTART_PROXIES} is now also needed for {format_names(added)}")
         return [*changes, *map(to_problem, messages)]
 
     @property
@@ -147,6 +150,9 @@ class RemovalPlan:
         if self.pending_work and not all(node.steps for node in self.nodes):
             # Otherwise, this work follows from the nodes' roles.
             content["pending_work"] = sorted(self.pending_work)
+        if restarts := self.pending_work.get(RESTART_PROXIES):
+            # Unlike a reload, a restart cuts its node off from the API.
+            content[RESTART_PROXIES] = sorted(restarts)
         return compute_digest(content)
 
     def as_dict(self) -> RemovalPlanData:
