@@ -51,8 +51,8 @@ def build_notes(batch: Batch, results: Mapping[str, NodeReport]) -> list[Problem
 
 def _describe_abandoned_preparation(name: str, is_name_reused: bool) -> Problem:
     message = (
-        f"the prepared host of {name} was not wiped; it was given no cluster secrets, and the"
-        " master no longer trusts its minion"
+        f"the prepared host of {name} was not wiped; the master no longer trusts its minion,"
+        " and it has no cluster secrets unless a Node was created for it"
     )
     note = Problem("host-not-wiped", message)
     if is_name_reused:
