@@ -87,7 +87,6 @@ def check_disk(host: CheckContext) -> CheckFailure | None:
     unmeasured = []
     hints = []
     severity = Severity.WARNING
-    is_installed = host.keeps_installation or host.preparation is not None
     for mount, paths in paths_by_mount.items():
         required = _compute_required_space(host, paths)
         shortage = _find_shortage({path: directories[path] for path in paths}, required)
@@ -97,7 +96,7 @@ def check_disk(host: CheckContext) -> CheckFailure | None:
             hints.append(_format_shortage_hint(directories[paths[0]], paths, required))
             # If an earlier run has installed the software, that may be what used up the
             # space, so a shortage outside the data directories is only a warning.
-            if any(path in DATA_DIRECTORIES for path in paths) or not is_installed:
+            if any(path in DATA_DIRECTORIES for path in paths) or not host.has_software:
                 severity = Severity.ERROR
         elif any(directories[path].get("free_mb") is None for path in paths):
             unmeasured.append(mount)
@@ -160,7 +159,7 @@ def _compute_required_space(host: CheckContext, paths: Sequence[str]) -> DiskUsa
             megabytes = inodes = 0
         megabytes = max(megabytes, get_largest(host.thresholds.disk_mb, host.node.roles))
         inodes = max(inodes, host.thresholds.disk_inodes)
-        if host.preparation:
+        if host.preparation and host.has_software:
             # The host had the full amount before its packages and images took their share.
             return DiskUsage(megabytes // 2, inodes // 2)
     return DiskUsage(megabytes, inodes)

@@ -43,6 +43,8 @@ CONTAINERD_PACKAGES = ("containerd", "containerd.io")
 KUBELET_PACKAGES = ("kubelet", "kubeadm")
 CRIO_PACKAGES = ("cri-o", "crio")
 PACKAGES = (*DOCKER_PACKAGES, *CONTAINERD_PACKAGES, *KUBELET_PACKAGES, *CRIO_PACKAGES)
+# What the preparation installs in one release or another.
+PREPARED_PACKAGES = (*CONTAINERD_PACKAGES, "runc", "kubelet")
 # Conflicting services, and the packages that install them. If such a package is installed, only
 # the ``packages`` check reports the conflict.
 SERVICES: Mapping[str, Sequence[str]] = {
@@ -175,9 +177,10 @@ def _find_conflicting_packages(host: CheckContext) -> CheckFailure | None:
     queried = list_packages_to_query(requirements)
     packages = require_fact(host.facts.get("packages"), "packages")
     installed = [name for name in packages if name in queried]
-    if host.preparation and host.profile.os_repositories and requirements.packages is None:
-        # Unlike a saltenv's list, the default one includes what the preparation has installed.
-        installed = [name for name in installed if name not in (*CONTAINERD_PACKAGES, "kubelet")]
+    if host.preparation and host.profile.os_repositories:
+        # A release may list the packages of an earlier one, which preparing the host again
+        # replaces. The deployment's own checks judge the result.
+        installed = [name for name in installed if name not in PREPARED_PACKAGES]
     rejected_versions = requirements.packages or {}
     version_dependent = [name for name in installed if rejected_versions.get(name)]
     conflicting = [name for name in installed if name not in version_dependent]

@@ -32,8 +32,20 @@ def run_checks(cluster, changes, name=hosts.NAME, **preparation):
 @both_deployments
 @pytest.mark.parametrize("is_complete", [True, False])
 def test_preparation_causes_no_finding(cluster, is_complete):
-    used_space = hosts.directory_with(hosts.CONTAINERD, free_mb=3_000)
-    assert run_checks(cluster, used_space, is_complete=is_complete) == []
+    assert run_checks(cluster, {}, is_complete=is_complete) == []
+
+
+@pytest.mark.parametrize(("version", "checks"), [("2.0", []), ("1.0", ["disk"])])
+def test_space_for_images_is_only_required_until_they_are_pulled(version, checks):
+    space = hosts.directory_with(hosts.CONTAINERD, free_mb=3_000)
+    assert [each.check for each in run_checks(hosts.METALK8S, space, version=version)] == checks
+
+
+@pytest.mark.parametrize("gap", [{"version": "1.0"}, {"is_complete": False}])
+def test_packages_of_an_earlier_release_are_no_conflict(gap):
+    requirements = replace(hosts.LISTS, packages={"containerd": (), "runc": ()})
+    cluster = replace(hosts.METALK8S, profiles={"2.0": replace(PROFILE, requirements=requirements)})
+    assert run_checks(cluster, {"packages": ["containerd", "runc"]}, **gap) == []
 
 
 def test_own_packages_pass_without_the_saltenvs_list():
