@@ -32,6 +32,8 @@ from bench.planning import FakeMinionsContext
 from metalk8s_expand.cluster.context import ClusterContext, build_etcd_client
 from metalk8s_expand.cluster.etcd.client import Credentials, Etcd
 from metalk8s_expand.cluster.nodes import roles
+from metalk8s_expand.deployments.metalk8s.proxies import READ_FUNCTION
+from metalk8s_expand.deployments.metalk8s.proxy_reload import RELOAD_FUNCTION
 from metalk8s_expand.operations.expansion import operation
 from metalk8s_expand.operations.expansion.planning import node_diagnosis, planner
 from metalk8s_expand.operations.preflight import hosts
@@ -52,6 +54,7 @@ from metalk8s_expand.platform.ssh.scripts import ScriptResult
 from metalk8s_expand.platform.ssh.target import Target
 from tests.fakes.inventories import LIVES
 from tests.fakes.minions import live_minions
+from tests.fakes.nginx_proxies import RELOADED, describe_proxy
 from tests.fakes.orchestrations import SUCCESS
 from tests.fakes.pod_network import FakePodNetwork
 from tests.fakes.runner import RunnerCalls
@@ -65,6 +68,8 @@ REMOVE = "remove_node"
 ORCHESTRATE = "orchestrate"
 # A special scenario: the planning phase of ``expand``, with one unresponsive minion.
 SLOW_PLANNING = "slow-planning"
+# A special scenario: ``expand`` while every API proxy lists a master that has been removed.
+STALE_PROXIES = "stale-proxies"
 
 
 class CommandCosts(TypedDict, total=False):
@@ -92,6 +97,9 @@ class CommandCosts(TypedDict, total=False):
     max_renewal_gap_s: float
     # The nodes that the planner would have inspected over SSH.
     inspected_nodes: list[str]
+    # The number of API proxies that were reloaded, and of the Salt jobs that it took.
+    reloaded_proxies: int
+    reload_jobs: int
 
 
 class BenchmarkContext(FakeMinionsContext):
@@ -204,7 +212,7 @@ class ApiCallRecorder:
 
 
 def main(directory: str, function: str, *arguments: str) -> None:
-    """Run a runner function or one of the two special scenarios, and print its costs as JSON."""
+    """Run a runner function or one of the special scenarios, and print its costs as JSON."""
     opts = salt.config.master_config(str(Path(directory) / "salt" / "master"))
     opts["grains"] = {}
     if function == ORCHESTRATE:
@@ -214,6 +222,9 @@ def main(directory: str, function: str, *arguments: str) -> None:
     calls = RunnerCalls.on(opts, clock, BenchmarkContext.from_opts)
     if function == SLOW_PLANNING:
         print(json.dumps(_measure_slow_planning(calls)), flush=True)
+        return
+    if function == STALE_PROXIES:
+        print(json.dumps(_measure_proxy_update(calls)), flush=True)
         return
     with _fake_hosts():
         if function == EXPAND:
@@ -277,6 +288,30 @@ def _measure_slow_planning(calls: RunnerCalls) -> CommandCosts:
     ):
         calls.expand()
     return {"max_renewal_gap_s": recorder.max_renewal_gap_s, "inspected_nodes": inspected_nodes}
+
+
+def _measure_proxy_update(calls: RunnerCalls) -> CommandCosts:
+    """Run ``expand`` once with fake minions whose proxies are outdated, and count the reloads."""
+    minions = live_minions()
+    reloaded: set[str] = set()
+
+    def respond(name: str) -> object:
+        _, function, _ = minions.asked[-1]
+        if function == READ_FUNCTION:
+            return describe_proxy(["192.0.2.254"])
+        if function == RELOAD_FUNCTION:
+            reloaded.add(name)
+            return RELOADED
+        return True
+
+    minions.every = respond
+    with _fake_hosts(), mock.patch.object(BenchmarkContext, "minions", return_value=minions):
+        result = calls.expand()
+    return {
+        "reloaded_proxies": len(reloaded),
+        "reload_jobs": sum(function == RELOAD_FUNCTION for _, function, _ in minions.asked),
+        "problem": result.get("error") or _describe_failure(result),
+    }
 
 
 def _measure_empty_orchestration(opts: Mapping[str, Any]) -> float:

@@ -37,6 +37,7 @@ SMALL_REMOVAL = 10
 LARGE_REMOVAL = 100
 # Far less than one list of all Nodes.
 MAX_READ_PER_REMOVED_NODE_KB = 300
+MAX_PROXY_COUNT = 1000
 
 
 def run_benchmarks(count: int = 0) -> Iterator[Row]:
@@ -94,6 +95,17 @@ def run_benchmarks(count: int = 0) -> Iterator[Row]:
         yield from _measure_commands(simulator, count)
         yield from _measure_idle_expansion(simulator, count)
         yield from _measure_removals(simulator)
+    yield from _measure_proxy_update(min(count, MAX_PROXY_COUNT))
+
+
+def _measure_proxy_update(count: int) -> Iterator[Row]:
+    """Count the API proxies that one run leaves stale, in a separate cluster of MetalK8s nodes."""
+    with run_api_server() as cluster, simulate_nodes(cluster, count) as simulator:
+        cpu_s, costs = simulator.measure_proxy_update(count)
+    stale = count - costs["reloaded_proxies"]
+    yield LimitRow(f"API proxies left stale among {count} nodes", stale, 0, "")
+    yield MeasurementRow(f"update of {count} API proxies: Salt jobs", costs["reload_jobs"], "")
+    yield MeasurementRow(f"update of {count} API proxies: CPU", cpu_s)
 
 
 def _measure_commands(simulator: SimulatedNodes, count: int) -> Iterator[Row]:

@@ -23,7 +23,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from bench.cluster import Cluster
-from bench.command import ORCHESTRATE, REMOVE, SLOW_PLANNING, CommandCosts
+from bench.command import ORCHESTRATE, REMOVE, SLOW_PLANNING, STALE_PROXIES, CommandCosts
 from bench.master import SaltMasterFiles
 from bench.nodes import (
     CLOSED_PORT,
@@ -41,6 +41,7 @@ from bench.raw_http import RawHttpClient, Request
 from metalk8s_expand.cluster.config import settings
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.cluster.nodes.spec import NodeSpec, SshSpec
+from metalk8s_expand.deployments.metalk8s.proxies import TEMPLATE
 from metalk8s_expand.platform.kubernetes.api import MERGE_PATCH
 from metalk8s_expand.platform.kubernetes.readiness import KUBELET_PORT
 from tests.integration.apiserver import ADVERTISED
@@ -189,6 +190,19 @@ class SimulatedNodes:
         if len(inspected_nodes) != 2:
             raise RuntimeError(f"expected the planner to inspect two nodes, not {inspected_nodes}")
         return costs["max_renewal_gap_s"]
+
+    def measure_proxy_update(self, count: int) -> tuple[float, CommandCosts]:
+        """Measure ``expand`` on a new MetalK8s cluster of ``count`` nodes with stale proxies."""
+        tree = self._master.base / "tree"
+        # Without this SLS, the saltenv counts as MetalK8s's.
+        (tree / "metalk8s" / "orchestrate" / "renew_certificates.sls").unlink()
+        (tree / TEMPLATE).parent.mkdir(parents=True)
+        (tree / TEMPLATE).touch()
+        workers = count - len(self._existing)
+        self._create_ready_nodes(self._nodes[:workers])
+        self._declare_nodes(workers)
+        self.create_pods()
+        return self.measure_command(STALE_PROXIES)
 
     def create_pods(self) -> None:
         """Create Ready Pod objects for MetalK8s's agents and for the bootstrap control plane."""

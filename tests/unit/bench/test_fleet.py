@@ -48,6 +48,9 @@ class FakeSimulatedNodes:
         cost = round(count * self.cost_ratio) if count == fleet.LARGE_REMOVAL else count
         return {"cpu_s": cost, "requests": cost, "response_bytes": cost * 1000}
 
+    def measure_proxy_update(self, count: int) -> tuple[float, CommandCosts]:
+        return 1.0, {"reloaded_proxies": count, "reload_jobs": 21}
+
     def create_pods(self) -> None:
         pass
 
