@@ -201,7 +201,7 @@ def test_full_disk_leaves_the_file_as_it_was(proxy):
         return write(descriptor, data, offset)
 
     with mock.patch.object(os, "pwrite", write_without_growing):
-        assert proxy.reload(FIRST, SECOND) == "failed"
+        assert proxy.reload(FIRST, SECOND) == "rejected"
 
     assert (proxy.path.read_bytes(), proxy.connect()) == (before, FIRST)
 
@@ -242,3 +242,8 @@ def test_stopped_proxy_needs_a_restart(proxy):
 
     assert (state["servers"], bool(state["obstacle"])) == (proxy.format_servers(FIRST), True)
     assert proxy.reload(SECOND) == "needs-restart"
+
+
+def test_busy_runtime_is_no_reason_for_a_restart(proxy):
+    with mock.patch.object(subprocess, "run", side_effect=subprocess.TimeoutExpired("crictl", 1)):
+        assert (proxy.module.nginx_proxy()["obstacle"], proxy.reload(SECOND)) == ("", "rejected")

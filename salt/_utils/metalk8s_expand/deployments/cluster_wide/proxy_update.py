@@ -11,6 +11,7 @@ from collections.abc import Collection, Mapping
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.nodes import health, roles, termination
+from metalk8s_expand.deployments import detection
 from metalk8s_expand.deployments.cluster_wide.stale_proxies import mark_stale
 from metalk8s_expand.deployments.metalk8s import proxies as metalk8s_proxies
 from metalk8s_expand.deployments.metalk8s.proxies import Proxies
@@ -27,6 +28,7 @@ __all__ = [
     "find_restarts",
     "inspect_proxies",
     "list_proxies",
+    "may_restart_in_deployment",
     "select_for_removal",
     "update_after_removal",
     "update_proxies",
@@ -57,6 +59,14 @@ def find_restarts(
     ``new_versions`` has the version of each node that is about to be deployed.
     """
     return metalk8s_proxies.find_obstacles(cluster, names, new_versions) if names else {}
+
+
+def may_restart_in_deployment(cluster: ClusterContext, version: str) -> bool:
+    """Return whether deploying a node again may restart its own proxy.
+
+    MetalK8s's Pod has a digest of the configuration, which a reload does not update.
+    """
+    return detection.is_metalk8s(cluster, version)
 
 
 def list_proxies(cluster: ClusterContext) -> list[str]:

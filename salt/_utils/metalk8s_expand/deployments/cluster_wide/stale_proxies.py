@@ -76,6 +76,8 @@ def record_update(
         if failures := list(orchestration_result.find_minion_failures(returns)):
             shown = orchestration_result.truncate_failures(failures)
             text = Hint(text, ": it failed ", join_hints(shown))
+            if untried := [name for name in remaining if name not in returns]:
+                text = Hint(text, f"; it was not attempted on {format_first_names(untried)}")
         text = Hint(text, "; run the same command again while these nodes and their minions are up")
         operation.problems.append(Problem("api-proxies-outdated", text))
 

@@ -10,7 +10,7 @@ API for a moment. ``proxy_restart`` decides when to stop doing that.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Container, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from metalk8s_expand.cluster.context import ClusterContext
@@ -147,11 +147,13 @@ class Proxies:
         return is_untouched, self.is_current(state), _rank_by_role(node_obj), usable, name
 
 
-def inspect(cluster: ClusterContext, failed: Collection[str] = ()) -> Proxies:
+def inspect(
+    cluster: ClusterContext, failed: Collection[str] = (), only: Container[str] | None = None
+) -> Proxies:
     """Read the proxies' configurations, and compare them with the API servers.
 
     ``failed`` names the nodes whose deployment has failed. A proxy may list an API server that is
-    on such a node or is not ready, but does not need to.
+    on such a node or is not ready, but does not need to. ``only`` limits the proxies to read.
 
     Raises UnreachableError if the Salt master or the API is unavailable.
     """
@@ -166,7 +168,8 @@ def inspect(cluster: ClusterContext, failed: Collection[str] = ()) -> Proxies:
         if health.is_deployed(node_obj) and not termination.is_terminating(node_obj)
     }
     ready = [name for name, node_obj in nodes.items() if not health.find_ready_problems(node_obj)]
-    responses = read_states(cluster.minions(), ready)
+    selected = [name for name in ready if only is None or name in only]
+    responses = read_states(cluster.minions(), selected)
     return Proxies(
         nodes,
         # A response without any server is an error message, which does not justify an update.
@@ -185,7 +188,7 @@ def find_obstacles(
 
     ``new_versions`` has the version of each node that is about to be deployed.
     """
-    proxies = inspect(cluster)
+    proxies = inspect(cluster, only=set(names))
     obstacles = {}
     for name in proxies.nodes.keys() & set(names):
         node_obj = proxies.nodes[name]

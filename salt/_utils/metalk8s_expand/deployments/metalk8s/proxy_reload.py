@@ -100,11 +100,9 @@ class _Reloads:
         run.ensure_can_continue(action)
         run.progress("", "proxies", action)
         run.clock.tick()
-        minions = run.cluster.minions()
-        if unsynced := [name for name in names if not self._proxies.states[name].has_module]:
-            minions.run_job(unsynced, SYNC_FUNCTION, [{"__kwarg__": True, "saltenv": saltenv}])
+        synced = self._sync_modules(names, saltenv)
         request = self._build_request(saltenv)
-        returns = minions.run_job(
+        returns = run.cluster.minions().run_job(
             names, RELOAD_FUNCTION, [request], RELOAD_TIMEOUT_S, waits_if_silent=True
         )
         if any(metalk8s_proxies.is_bootstrap(self._proxies.nodes[name]) for name in names):
@@ -112,11 +110,22 @@ class _Reloads:
             # connections, even in the middle of a request.
             run.cluster.kube.close_idle_connections()
 
-        outcomes = {name: self._record(name, returns.get(name)) for name in names}
+        outcomes = {name: self._record(name, returns.get(name), name in synced) for name in names}
         reloaded = [name for name in names if outcomes[name] == nginx_proxy.RELOADED]
         stale_proxies.unmark_stale(run.cluster.kube, reloaded)
         self.updated += reloaded
         return list(outcomes.values())
+
+    def _sync_modules(self, names: Sequence[str], saltenv: str) -> set[str]:
+        """Sync those of these minions that lack the module. Return the ones that have done so."""
+        unsynced = [name for name in names if not self._proxies.states[name].has_module]
+        if not unsynced:
+            return set()
+        arguments = [{"__kwarg__": True, "saltenv": saltenv}]
+        returns = self._run.cluster.minions().run_job(
+            unsynced, SYNC_FUNCTION, arguments, RELOAD_TIMEOUT_S, waits_if_silent=True
+        )
+        return {name for name, result in returns.items() if isinstance(result, Mapping)}
 
     def _build_request(self, saltenv: str) -> dict[str, Any]:
         existing = self._proxies.existing_servers
@@ -128,12 +137,12 @@ class _Reloads:
             "allowed": None if existing is None else sorted(existing),
         }
 
-    def _record(self, name: str, job_return: object) -> str:
+    def _record(self, name: str, job_return: object, was_synced: bool) -> str:
         """Keep the cause of a reload that did not succeed. Return the outcome."""
         cause: object
         if isinstance(job_return, Mapping):
             outcome, cause = str(job_return.get("outcome")), str(job_return.get("cause"))
-        elif job_return is not None and not self._proxies.states[name].has_module:
+        elif job_return is not None and was_synced:
             outcome, cause = nginx_proxy.NEEDS_RESTART, job_return
         else:
             outcome, cause = nginx_proxy.REJECTED, job_return

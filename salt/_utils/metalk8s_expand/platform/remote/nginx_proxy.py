@@ -83,7 +83,10 @@ def inspect_proxy(node: str) -> Dict[str, Any]:
         state["servers"] = parse_servers(_read_text(container.resolve(MOUNTED_PATH))) or on_disk
         if not container.has_host_file():
             state.update(obstacle=FILE_REPLACED, stale_container=container.id)
-    except (ReloadError, OSError) as error:
+    except ReloadError as error:
+        if error.outcome == NEEDS_RESTART:
+            state["obstacle"] = str(error)
+    except OSError as error:
         state["obstacle"] = str(error)
     return state
 
@@ -92,7 +95,7 @@ def reload_proxy(
     node: str,
     request: Mapping[str, Any],
     functions: Mapping[str, Callable[..., Any]],
-    pillar: Mapping[str, Any],
+    pillar: Dict[str, Any],
 ) -> Dict[str, str]:
     """Do the work of ``metalk8s_expand_host.reload_nginx_proxy``, and return its result."""
     try:
@@ -109,7 +112,7 @@ def reload_proxy(
 def _render(
     request: Mapping[str, Any],
     functions: Mapping[str, Callable[..., Any]],
-    pillar: Mapping[str, Any],
+    pillar: Dict[str, Any],
 ) -> str:
     """Render the template with the request's masters in place of the pillar's nodes.
 
@@ -117,7 +120,7 @@ def _render(
     master list all Nodes once for each node.
     """
     source, saltenv = request["template"], request["saltenv"]
-    cluster = pillar.get("metalk8s", {})
+    cluster = pillar.setdefault("metalk8s", {})
     cached_nodes = cluster.get("nodes", {})
     cluster["nodes"] = request["masters"]
     try:
@@ -174,6 +177,7 @@ def _install(container: Container, config: bytes) -> None:
         if not container.has_host_file():
             raise ReloadError(NEEDS_RESTART, FILE_REPLACED)
         previous = mounted.read(MAX_FILE_SIZE)
+        _reserve_space(len(config))
         # Load even unchanged content: a killed job may have written it without signaling nginx.
         problem = _load(container, config)
         if not problem:
@@ -231,27 +235,31 @@ def _load(container: Container, config: bytes) -> str:
     return _wait_for(find_problem)
 
 
+def _reserve_space(size: int) -> None:
+    """Pad the file with newlines, so that a full or read-only disk fails before any real change."""
+    with open(CONFIG_PATH, "r+b", buffering=0) as stream:
+        end = stream.seek(0, os.SEEK_END)
+        if end < size:
+            _write(stream.fileno(), b"\n" * (size - end), end)
+
+
 def _write_in_place(config: bytes) -> None:
     """Change the file so that it is a valid configuration after every system call.
 
-    It grows and shrinks only by trailing newlines, so a full disk does no harm. One write replaces
-    the content, and no signal interrupts a write within a page.
+    It grows and shrinks only by trailing newlines. One write replaces the content, and no signal
+    interrupts a write within a page.
     """
-    descriptor = os.open(CONFIG_PATH, os.O_WRONLY)
-    try:
-        size = os.fstat(descriptor).st_size
-        if size < len(config):
-            _write(descriptor, b"\n" * (len(config) - size), size)
-        _write(descriptor, config.ljust(size, b"\n"), 0)
-        os.ftruncate(descriptor, len(config))
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
+    _reserve_space(len(config))
+    with open(CONFIG_PATH, "r+b", buffering=0) as stream:
+        size = stream.seek(0, os.SEEK_END)
+        _write(stream.fileno(), config.ljust(size, b"\n"), 0)
+        os.ftruncate(stream.fileno(), len(config))
+        os.fsync(stream.fileno())
 
 
 def _write(descriptor: int, data: bytes, offset: int) -> None:
     if os.pwrite(descriptor, data, offset) != len(data):
-        raise OSError("the write was incomplete")
+        raise OSError(f"a write to {CONFIG_PATH} was incomplete")
     os.fsync(descriptor)
 
 
@@ -331,7 +339,8 @@ def _run_crictl(*arguments: str) -> str:
             check=False,
         )
     except subprocess.TimeoutExpired:
-        raise TimeoutError(f"crictl {arguments[0]} timed out") from None
+        # A busy host is no reason for a restart.
+        raise ReloadError(REJECTED, f"crictl {arguments[0]} timed out") from None
     if process.returncode:
         raise OSError(" ".join(process.stderr.split()) or f"crictl {arguments[0]} failed")
     return process.stdout

@@ -123,7 +123,7 @@ def test_worker_becomes_a_control_plane_node(cluster):
     node_plan = read_deployment(plan, "w-1")
     assert (node_plan["problems"], node_plan["adjustments"]["etcd_join"]) == ([], "learner")
     assert current_notes.DRAIN_CODE not in list_codes(plan)
-    assert current_notes.PROXY_RESTART_CODE not in list_codes(plan)
+    assert current_notes.PROXY_RESTART_CODE in list_codes(plan)
 
     assert cluster.expand(plan=plan["digest"])["retcode"] == 0
 

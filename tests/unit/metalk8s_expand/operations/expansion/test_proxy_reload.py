@@ -144,17 +144,20 @@ def test_container_that_keeps_a_replaced_file_is_stopped(cluster, stop_works):
     assert cluster.expand()["retcode"] == (0 if stop_works else 8)
 
 
-@pytest.mark.parametrize("sync_helps", [True, False])
-def test_minion_without_the_module_is_synced_first(cluster, sync_helps):
+@pytest.mark.parametrize(
+    ("sync", "events"),
+    [("helps", ["proxy reloaded"]), ("does not help", ["proxy restarted"]), ("fails", [])],
+)
+def test_minion_without_the_module_is_synced_first(cluster, sync, events):
     add_outdated_workers(cluster, 1)
     responses = {
         proxies.READ_FUNCTION: lambda: "not available",
         proxy_reload.RELOAD_FUNCTION: lambda: "not available",
         "file.grep": lambda: [f"server {each}:6443;" for each in cluster.proxies["w-00"]],
     }
-    if sync_helps:
-        responses["saltutil.sync_all"] = responses.clear
+    syncs = {"helps": responses.clear, "does not help": dict, "fails": lambda: "timed out"}
+    responses["saltutil.sync_all"] = syncs[sync]
     intercept(cluster, responses)
 
-    assert cluster.expand()["retcode"] == 0
-    assert cluster.events == [("proxy reloaded" if sync_helps else "proxy restarted", "w-00")]
+    assert cluster.expand()["retcode"] == (0 if events else 8)
+    assert [event for event, _ in cluster.events] == events

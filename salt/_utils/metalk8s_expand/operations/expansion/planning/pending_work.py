@@ -32,6 +32,7 @@ def add_pending_work(cluster: ClusterContext, settings: Settings, plan: Plan) ->
     plan = _add_recorded_work(cluster, settings, plan)
     plan = _add_outdated_proxies(cluster, plan)
     plan = _add_affected_proxies(cluster, plan)
+    plan = _warn_about_redeployed_proxies(cluster, plan)
     return _add_proxy_restarts(cluster, plan)
 
 
@@ -107,6 +108,24 @@ def _add_affected_proxies(cluster: ClusterContext, plan: Plan) -> Plan:
     else:
         affected = changing.intersection(map(get_name, cluster.kube.nodes(STALE_PROXY_LABEL)))
     return replace(plan, api_proxies=tuple(sorted(affected.union(plan.api_proxies))))
+
+
+def _warn_about_redeployed_proxies(cluster: ClusterContext, plan: Plan) -> Plan:
+    names = [
+        each.name
+        for each in plan.nodes
+        if each.is_deployed
+        and each.has_step(StepName.DEPLOY)
+        and proxy_update.may_restart_in_deployment(cluster, each.node.version)
+    ]
+    if not names:
+        return plan
+    message = (
+        f"the deployment restarts the API proxy on {format_first_names(names)} if the list of"
+        " masters differs from that of the node's last deployment. The node then briefly loses API"
+        " access"
+    )
+    return plan.add_warnings(Problem(PROXY_RESTART_CODE, message))
 
 
 def _add_proxy_restarts(cluster: ClusterContext, plan: Plan) -> Plan:
