@@ -25,6 +25,7 @@ FORWARDED_PLUGINS = (
 # The files of salt/ that work on Salt 3002 as they are, and the path at which each is served.
 COPIED_FILES = {
     "_output/metalk8s_expand.py": "_output/metalk8s_expand.py",
+    "_roster/metalk8s_expand_preparing.py": "_roster/metalk8s_expand_preparing.py",
     "metalk8s_expand/expand.sls": "metalk8s_expand/expand.sls",
     "reactor/metalk8s_expand_add.sls": "metalk8s/reactor/metalk8s_expand_add.sls",
 }

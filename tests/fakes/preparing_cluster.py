@@ -6,6 +6,7 @@ from metalk8s_expand.cluster.hosts.minion_key import ACCEPTED
 from metalk8s_expand.deployments.metalk8s import releases
 from metalk8s_expand.platform.salt.saltenv import PREPARATION
 from tests.fakes.metalk8s_cluster import MetalK8sCluster
+from tests.fakes.minions import FakeMinions
 
 PREPARATION_S = 20
 
@@ -20,6 +21,7 @@ class PreparingCluster(MetalK8sCluster):
         self.preparation_failures = {}
         self.check_failures = {}
         self.checked_roles = {}
+        self.minions.accepted = self._list_accepted
         for sls in (releases.KUBELET_PACKAGES, releases.SYSTEM_SETTINGS, releases.IMAGE_MACRO):
             path = self.tree / f"{sls.names[0].replace('.', '/')}.sls"
             path.parent.mkdir(parents=True, exist_ok=True)
@@ -34,6 +36,10 @@ class PreparingCluster(MetalK8sCluster):
         self.options[sls, job.node] = pillar["orchestrate"]
         if sls == PREPARATION:
             self.preparations.append(job)
+
+    def _list_accepted(self, names=None):
+        accepted = FakeMinions.accepted(self.minions, names)
+        return accepted & {*self.minions.keys.known, *self.kube.nodes_by_name}
 
     def _run_states(self, job):
         if job not in self.preparations:

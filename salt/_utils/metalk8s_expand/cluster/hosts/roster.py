@@ -8,6 +8,7 @@ salt-ssh would connect to any host of that name with default credentials.
 from __future__ import annotations
 
 import hashlib
+import json
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -244,6 +245,21 @@ def build_entry(name: str, ssh: SshSpec, shared: RosterSettings) -> RosterEntry:
         # The script calls sudo itself if it gets this argument.
         entry["ssh_pre_flight_args"] = "sudo" if ssh.sudo else ""
     return entry
+
+
+def store_entry(opts: Mapping[str, Any], declared: Settings, node: NodeSpec) -> None:
+    """Add a host to the roster ``metalk8s_expand_preparing``."""
+    entry = build_entry(node.name, node.ssh, build_settings(opts, declared))
+    path = _locate_entry(opts, node.name)
+    cache.store_file(str(path.parent), path.name, json.dumps(entry))
+
+
+def delete_entry(opts: Mapping[str, Any], name: str) -> None:
+    _locate_entry(opts, name).unlink(missing_ok=True)
+
+
+def _locate_entry(opts: Mapping[str, Any], name: str) -> Path:
+    return cache.locate_directory(opts) / "roster" / f"{name}.json"
 
 
 def _build_host_key_options(name: str, ssh: SshSpec, shared: RosterSettings) -> list[str]:

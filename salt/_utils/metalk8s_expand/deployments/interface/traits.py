@@ -70,6 +70,8 @@ class Adjustments:
     registration: tuple[str, ...] = ()
     # None if the host cannot be prepared ahead of its deployment.
     preparation: PreparationStates | None = None
+    # The fault on the master that kept the run from inspecting the deployment, if any.
+    inspection_error: str = ""
 
     @property
     def no_ops(self) -> tuple[str, ...]:

@@ -15,9 +15,10 @@ from metalk8s_expand.deployments.metalk8s import releases
 from metalk8s_expand.deployments.metalk8s.adjustments.host_states import (
     CHECK_FUNCTION,
     chain_states,
+    omit_host_check,
 )
 from metalk8s_expand.deployments.metalk8s.adjustments.inspection import SAMPLE_NAME
-from metalk8s_expand.platform.salt.minions import BATCH_SIZE, find_unresponsive_minions
+from metalk8s_expand.platform.salt.minions import BATCH_SIZE, PING, find_unresponsive_minions
 from metalk8s_expand.platform.salt.saltenv import PREPARATION, format_saltenv
 from metalk8s_expand.platform.salt.states import generated_sls
 from metalk8s_expand.platform.salt.states.orchestration_result import summarize_return
@@ -58,11 +59,14 @@ def set_up(run: RunContext, node: NodeSpec, found: PreparationStates) -> Mapping
     cluster = run.cluster
     generated_sls.store(cluster.opts, PREPARATION, _SOURCE)
     minions = cluster.minions()
+    has_minion = bool(minions.accepted([node.name]))
     with run.keep_alive():
-        has_minion = bool(minions.accepted([node.name])) and minions.ping(node.name)
+        responds = has_minion and minions.run_job([node.name], PING, []).get(node.name) is True
 
     # As in MetalK8s's upgrade, a minion that responds takes itself to the new version.
-    states = {} if has_minion else _insert_name(found.over_ssh, node)
+    states = {} if responds else _insert_name(found.over_ssh, node)
+    if has_minion:
+        states = omit_host_check(states)
     states["Accept the host's key"] = _declare(
         "metalk8s_expand_key.accepted", name=node.name, timeout=RESPONSE_TIMEOUT_S
     )

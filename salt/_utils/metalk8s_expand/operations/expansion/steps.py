@@ -113,7 +113,11 @@ def prepare_host(expansion: Expansion, node: NodeSpec) -> Task[None]:
     is_new = node.name not in expansion.former_nodes
     if is_new:
         prepared_hosts.mark_started(run.cluster, node)
+    if expansion.plans[node.name].traits.uses_salt_ssh:
+        roster.store_entry(run.cluster.opts, expansion.settings, node)
     yield from run_orchestration(expansion, node, StepName.PREPARE, PREPARATION, options)
+    # After a failure, the job may still be running and need the entry.
+    roster.delete_entry(run.cluster.opts, node.name)
     if is_new:
         prepared_hosts.mark_finished(run.cluster, node)
     expansion.prepared.add(node.name)

@@ -292,7 +292,9 @@ def select_nodes_to_change(expansion: Expansion, plan: Plan) -> Plan:
         error = ConflictError(
             Hint(node_plan.blocker or ""),
             code="node-rejected",
-            hint=Hint("fix this, then check the plan: ", build_command("plan", node_plan.name)),
+            hint=Hint(
+                "fix this, then check the plan: ", plan.build_preview_command(node_plan.name)
+            ),
         )
         expansion.errors[node_plan.name] = build_node_error(node_plan.name, error)
     return plan.only([node_plan.name for node_plan in plan.nodes if node_plan.changes_node])

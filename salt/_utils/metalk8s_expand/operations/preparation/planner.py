@@ -16,7 +16,7 @@ from metalk8s_expand.operations.expansion.request import ExpandRequest
 from metalk8s_expand.operations.preflight import cluster_checks
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import ExpandError
-from metalk8s_expand.platform.hints import Hint, build_command
+from metalk8s_expand.platform.hints import Command, Hint, build_command
 from metalk8s_expand.platform.kubernetes.metadata import get_name
 from metalk8s_expand.platform.problems import Problem
 from metalk8s_expand.platform.salt.saltenv import format_saltenv
@@ -34,6 +34,9 @@ class PreparationPlan(Plan):
     # The unchanged hosts that are prepared already. The others are deployed.
     prepared: tuple[str, ...] = ()
     preview_command = Hint(build_command("prepare", dry_run=True), ", with the same nodes")
+
+    def build_preview_command(self, name: str) -> Command:
+        return build_command("prepare", name, dry_run=True)
 
     @property
     def preparing(self) -> list[str]:
@@ -113,6 +116,9 @@ def _explain_blocker(settings: Settings, node_plan: NodePlan) -> Problem:
     node = node_plan.node
     if node_plan.adjustments.preparation is not None:
         return _describe_used_host(node.name, "a Node or a minion")
+    if error := node_plan.adjustments.inspection_error:
+        message = Hint(f"cannot be prepared now: {error}; try again")
+        return Problem("inspection-failed", message, node.name, f"{node.name} ")
     cause = f"the states of {format_saltenv(node.version)} are not recognized"
     if not settings.adjust_deployment:
         cause = f"{PILLAR}:adjust_deployment is false"

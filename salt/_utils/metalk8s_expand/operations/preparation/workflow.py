@@ -22,6 +22,7 @@ from metalk8s_expand.runs.reports.phases import PhaseName
 from metalk8s_expand.runs.reports.storage import read_cluster_state
 from metalk8s_expand.runs.result import OperationResult, ReportDetails
 from metalk8s_expand.runs.scheduler import run_tasks
+from metalk8s_expand.runs.steps import StepName
 
 
 def prepare_hosts(
@@ -70,7 +71,7 @@ def _prepare_all(expansion: Expansion, plan: Plan) -> None:
         workflow.prepare_salt_ssh(run, plan)
     run.progress.set_node_count(len(plan.nodes))
     expansion.plans.update({node_plan.name: node_plan for node_plan in plan.nodes})
-    streak = FailureStreak()
+    streak = FailureStreak(StepName.PREPARE)
 
     def prepare(node: NodeSpec) -> Task[None]:
         yield from prepare_node(expansion, node, streak)

@@ -3,22 +3,27 @@
 from __future__ import annotations
 
 import copy
+import runpy
 from dataclasses import replace
 from pathlib import Path
 
 import mock
 import pytest
+from salt.exceptions import SaltClientError
 
 from metalk8s_expand.cluster.config import settings
 from metalk8s_expand.cluster.hosts.minion_key import ACCEPTED
 from metalk8s_expand.cluster.nodes import manifest
 from metalk8s_expand.commands.context import CommandContext
+from metalk8s_expand.deployments.metalk8s.adjustments import inspection
 from metalk8s_expand.deployments.metalk8s.installer import INSTALLER
 from metalk8s_expand.operations.preflight import hosts
+from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.salt import capacity
 from metalk8s_expand.platform.salt.saltenv import ORCHESTRATION, PREPARATION
 from metalk8s_expand.platform.salt.states.no_op_states import OVERRIDES_KEY
 from metalk8s_expand.runs.journal.reader import read_journal
+from tests.extension import ROOT
 from tests.fakes.metalk8s_cluster import VERSION, read_deployment
 from tests.fakes.preparing_cluster import PreparingCluster
 
@@ -70,7 +75,9 @@ def test_preparation_has_only_the_states_of_the_host(site):
 
     arguments = [item for state in states.values() for items in state.values() for item in items]
     assert {item["tgt"] for item in arguments if "tgt" in item} == {"w-1"}
-    assert {item["roster"] for item in arguments if "roster" in item} == {"metalk8s_expand"}
+    assert {item["roster"] for item in arguments if "roster" in item} == {
+        "metalk8s_expand_preparing"
+    }
     assert {"Check node", SSH_STATE, "Reconfigure salt-minion"} < states.keys()
     assert not {"Accept key", "Cordon the node", "Run the highstate"} & states.keys()
 
@@ -161,7 +168,13 @@ def test_host_whose_minion_is_down_is_prepared_again(site):
     site.declare("w-1")
     site.prepare()
     site.silent_minions.add("w-1")
-    assert "prepare" in list_steps(site.plan(), "w-1")
+    site.prepare()
+    states = list(read_states(site, "w-1"))
+    assert (SSH_STATE in states, "Check node" in states, states[-1]) == (
+        True,
+        False,
+        "Check the host",
+    )
 
 
 def test_skipped_checks_run_with_the_declared_roles(site):
@@ -295,3 +308,41 @@ def test_stop_lets_the_running_preparation_finish(site):
     report = site.prepare(max_parallel=1)
     assert (report["retcode"], report["prepared"]) == (10, ["w-1"])
     assert report["command"] == "salt-run metalk8s_expand.prepare max_parallel=1"
+
+
+def test_roster_has_a_host_only_while_it_is_being_prepared(site):
+    site.declare("w-1")
+    site.opts["roster_defaults"] = {"minion_opts": {"use_superseded": ["module.run"]}}
+    path = ROOT / "salt/_roster/metalk8s_expand_preparing.py"
+    targets = runpy.run_path(str(path), {"__opts__": site.opts})["targets"]
+    entries = {}
+    site.on_tick = lambda: site.jobs and entries.update(targets("w-1"))
+
+    site.prepare()
+
+    assert entries["w-1"]["host"] == "192.0.2.2"
+    assert entries["w-1"]["minion_opts"] == {"use_superseded": ["module.run"]}
+    with pytest.raises(SaltClientError):
+        targets("w-1")
+
+
+def test_master_without_etcd_holds_up_no_preparation(site):
+    site.declare("cp-1", "w-1")
+    site.pillar["nodes"]["cp-1"] = {"roles": ["master"], "address": "192.0.2.2"}
+    assert site.expand()["retcode"] == 0
+    first, second = site.preparations
+    assert second.started < first.ended
+
+
+def test_plan_warns_if_a_preparation_cannot_be_finished(site):
+    site.declare("w-1")
+    site.preparation_failures["w-1"] = "broken"
+    site.prepare()
+    site.pillar["adjust_deployment"] = False
+    assert "preparation-outdated" in [each["code"] for each in site.plan()["warning_details"]]
+
+
+def test_fault_on_the_master_is_not_blamed_on_the_tree(site):
+    site.declare("w-1")
+    with mock.patch.object(inspection, "open_renderer", side_effect=UnreachableError("no pillar")):
+        assert list_codes(site.prepare()["error"]) == ["inspection-failed"]

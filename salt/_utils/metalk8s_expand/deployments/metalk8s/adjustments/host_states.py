@@ -25,7 +25,7 @@ WAIT_FUNCTION = "metalk8s_saltutil.wait_minions"
 # Stands for the shell command with which older releases install Python.
 RAW_SHELL = "raw_shell"
 # MetalK8s's roster only has hosts with a Node.
-ROSTER = "metalk8s_expand"
+ROSTER = "metalk8s_expand_preparing"
 
 # An action is a function that a state calls, or an SLS that it applies.
 _SSH_ACTIONS = {
@@ -90,6 +90,12 @@ def find_host_states(minion_down: States, minion_up: States, node: str) -> Prepa
         repeated=tuple(key for key in deployed if actions[key] <= _REPEATED_ACTIONS),
         overrides={key: _PILLAR_REFRESH for key in deployed if actions[key] == {SYNC_FUNCTION}},
     )
+
+
+def omit_host_check(states: States) -> dict[str, Any]:
+    return {
+        key: state for key, state in states.items() if _list_actions(key, state) != {CHECK_FUNCTION}
+    }
 
 
 def chain_states(states: States) -> list[list[Any]]:

@@ -105,6 +105,7 @@ def plan_adjustments(
                 etcd_join=etcd_join,
                 registration=_insert_name(inspection.registration, node),
                 preparation=inspection.preparation,
+                inspection_error=inspection.reason if inspection.has_failed else "",
             )
 
     warnings = _build_warnings(inspections, adjustments, len(voters))

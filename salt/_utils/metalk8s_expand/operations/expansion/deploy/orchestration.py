@@ -6,6 +6,7 @@ import logging
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import cache
 
 from metalk8s_expand.cluster.nodes import prepared_hosts, termination
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
@@ -39,6 +40,7 @@ from metalk8s_expand.runs.orphaned_jobs import JobWatch
 from metalk8s_expand.runs.output.events import StepState
 from metalk8s_expand.runs.output.wait_notice import WaitNotice
 from metalk8s_expand.runs.reports.report import StepResult
+from metalk8s_expand.runs.steps import StepName
 
 log = logging.getLogger(__name__)
 
@@ -297,11 +299,16 @@ def _record_states(
     no_ops: Sequence[str],
 ) -> None:
     """Add the job's states to the report, with notes on how they affected other nodes."""
-    # Jobs for all minions also reach the hosts that are waiting to join.
-    waiting = expansion.prepared.union(prepared_hosts.list_names(expansion.run.cluster))
-    waiting.update(name for name, plan in expansion.plans.items() if plan.is_prepared)
-    waiting -= expansion.finished
-    for state in orchestration_result.parse_states(result, lambda name: name not in waiting):
+    list_prepared = cache(lambda: prepared_hosts.list_names(expansion.run.cluster))
+
+    def is_node(name: str) -> bool:
+        # Jobs for all minions also reach the hosts that were waiting to join at that time.
+        if node_plan := expansion.plans.get(name):
+            has_waited = node_plan.is_prepared or node_plan.has_step(StepName.PREPARE)
+            return not (has_waited and node_plan.traits.waits_for_all_minions)
+        return name not in list_prepared()
+
+    for state in orchestration_result.parse_states(result, is_node):
         if state.ran and state.name not in no_ops:
             label = f"{step}: {state.name}"
             step_result = StepResult(label, started_at, state.elapsed, state.ok, state.job or "")

@@ -10,8 +10,11 @@ from metalk8s_expand.cluster.nodes import prepared_hosts
 from metalk8s_expand.operations.expansion.planning.builder import add_prepare_step
 from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan
 from metalk8s_expand.operations.expansion.step_reasons import NEVER_DEPLOYED
+from metalk8s_expand.platform.hints import Hint, build_command
 from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.problems import Problem, label_with_node
 from metalk8s_expand.platform.salt.minions import find_unreachable_minions
+from metalk8s_expand.runs.steps import StepName
 
 
 def add_preparations(
@@ -48,4 +51,21 @@ def add_preparations(
             return node_plan
         return add_prepare_step(node_plan, gap)
 
-    return replace(plan, nodes=tuple(map(update, plan.nodes)))
+    plan = replace(plan, nodes=tuple(map(update, plan.nodes)))
+    unchecked = [
+        each.name
+        for each in plan.only(records).nodes
+        if each.traits.uses_salt_ssh
+        and not each.is_prepared
+        and not each.has_step(StepName.PREPARE)
+    ]
+    return plan.add_warnings(*map(_describe_unchecked_host, unchecked))
+
+
+def _describe_unchecked_host(name: str) -> Problem:
+    message = Hint(
+        "this run cannot prepare it again, and deploy_node skips its own checks of a host that has"
+        " a minion; to get those checks, first run: ",
+        build_command("remove_node", name),
+    )
+    return label_with_node("preparation-outdated", name, message)

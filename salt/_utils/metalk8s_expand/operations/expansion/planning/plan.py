@@ -40,6 +40,7 @@ from metalk8s_expand.operations.expansion.step_reasons import RoleChange
 from metalk8s_expand.operations.registration.blockers import REDEPLOY_REQUIRED_CODE
 from metalk8s_expand.platform.errors import ConflictError, ExpandError, SettingsError
 from metalk8s_expand.platform.hints import (
+    Command,
     Hint,
     Text,
     build_command,
@@ -353,6 +354,9 @@ class Plan:
         ``identity.py`` explains what the hash covers.
         """
         return compute_digest(compute_identity(self._serialize_content()))
+
+    def build_preview_command(self, name: str) -> Command:
+        return build_command("plan", name)
 
     def differences(self, before: Mapping[str, object]) -> list[Problem]:
         """Describe how this plan differs from a saved one, which ``as_dict`` returned earlier."""

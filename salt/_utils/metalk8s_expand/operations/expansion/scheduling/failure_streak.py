@@ -13,6 +13,7 @@ from metalk8s_expand.platform.clock import NEXT_TURN, Task
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.errors import ExpandError, StoppedError
 from metalk8s_expand.runs.locking.rules import LockLostError
+from metalk8s_expand.runs.steps import StepName
 
 # Two identical failures could still be two hosts that happen to have the same fault.
 MAX_FAILURES = 3
@@ -24,10 +25,13 @@ class FailureStreak:
     """Detects that the first worker deployments of a run all fail for the same reason.
 
     After ``MAX_FAILURES`` such failures, the remaining workers are skipped. The detection is turned
-    off for good once a deployment succeeds or fails for a different reason.
+    off for good once a deployment succeeds or fails for a different reason. Preparations have a
+    streak of their own.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, step: StepName = StepName.DEPLOY) -> None:
+        self.step = step
+        self.noun = "preparations" if step == StepName.PREPARE else "deployments"
         self._running: set[str] = set()
         self._failed: list[str] = []
         self._cause: str | None = None
@@ -52,7 +56,7 @@ class FailureStreak:
             yield NEXT_TURN
         if self.should_skip_remaining:
             return (
-                f"the first {len(self._failed)} deployments ({format_first_names(self._failed)})"
+                f"the first {len(self._failed)} {self.noun} ({format_first_names(self._failed)})"
                 " all failed for the same reason; fix it, or leave those nodes out, and run the"
                 " command again"
             )

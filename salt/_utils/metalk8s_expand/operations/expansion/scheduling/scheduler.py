@@ -8,6 +8,7 @@ from contextlib import closing, contextmanager
 
 from metalk8s_expand.cluster.nodes import termination
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.deployments.interface.traits import EtcdJoin
 from metalk8s_expand.operations.expansion.operation import Expansion
 from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan
 from metalk8s_expand.operations.expansion.rollback import clean_up_failed, roll_back
@@ -56,7 +57,7 @@ class NodeScheduler:
             each.name: each for each in plan.nodes if each.has_step(StepName.PREPARE)
         }
         self._unprepared = set(self._queued_hosts)
-        self._preparation_streak = FailureStreak()
+        self._preparation_streak = FailureStreak(StepName.PREPARE)
         # The control-plane node whose turn it is.
         self._joining = ""
         # The control-plane node that failed to join, after which no other may try.
@@ -68,7 +69,7 @@ class NodeScheduler:
     def run(self, part: Plan, streak: FailureStreak) -> None:
         """Run the steps of these nodes, and use spare capacity to prepare the hosts of later parts.
 
-        If ``part.workers_wait`` is true, nothing else starts until the first control-plane node has
+        If ``part.workers_wait`` is true, no worker starts until the first control-plane node has
         joined, because only then are two etcd voters running. ``streak`` counts identical failures,
         and stops further workers if there are too many.
         """
@@ -77,14 +78,17 @@ class NodeScheduler:
         tasks = self._tasks
         workers = {worker.name: worker for worker in part.workers}
         workers_wait = part.workers_wait
+        # A new voter can take the API down, and with it the pillar that a preparation needs.
+        adds_voter = any(each.adjustments.etcd_join == EtcdJoin.VOTER for each in part.nodes)
+        hosts_wait = adds_voter or not part.waves_may_overlap
         joins = _contain_errors(self._run_control_plane(part))
         tasks.start(joins)
         unfinished = {joins}
         while workers or unfinished:
             may_overlap = self._has_joined and part.waves_may_overlap
-            is_exclusive = joins in unfinished and workers_wait and not may_overlap
+            must_wait = joins in unfinished and workers_wait and not may_overlap
             while len(tasks.running - {joins, self._promotions}) < part.max_parallel:
-                name = self._select_next(workers, is_exclusive)
+                name = self._select_next(() if must_wait else workers, must_wait and hosts_wait)
                 if name is None:
                     break
                 if name in self._queued_hosts:
@@ -212,7 +216,7 @@ def _run_unless_failing(
     """Run a worker's task, or skip it if the first ones all failed for the same reason."""
     if reason := (yield from streak.wait_for_turn(node.name)):
         if reason not in expansion.skipped.values():
-            expansion.run.progress("", StepName.DEPLOY, f"starting no more deployments: {reason}")
+            expansion.run.progress("", streak.step, f"starting no more {streak.noun}: {reason}")
         expansion.skipped[node.name] = reason
         return
     try:
