@@ -46,6 +46,8 @@ FOUR_NODE_TITLE = "adding four unprovisioned hosts"
 # The pause between two connections through each API proxy. Their TLS handshakes take CPU time away
 # from the run. A restart of a proxy lasts about ten seconds.
 CONNECTION_PAUSE_S = 0.5
+# The time of a removal is in no ratio, so it can be observed more closely.
+REMOVAL_PAUSE_S = 0.1
 
 
 def _get_seconds(run: Run) -> float:
@@ -347,7 +349,8 @@ def _expand_prepared_hosts(results: Results) -> None:
         run, _ = salt.expand(nodes=METALK8S_NODES)
     results.add("prepared on MetalK8s", run)
     master = NODES_BY_NAME["cp-2"]
-    with _observe_clients([node for node in METALK8S_NODES if node != master]) as leaving:
+    remaining = [node for node in METALK8S_NODES if node != master]
+    with _observe_clients(remaining, REMOVAL_PAUSE_S) as leaving:
         results.add("removal on MetalK8s", salt.run_function("remove_node", [master]))
     _add_disruption(results, "prepared", joining, leaving)
 
@@ -384,12 +387,14 @@ def _deploy_by_hand_on_metalk8s(results: Results) -> None:
 
 
 @contextmanager
-def _observe_clients(nodes: Sequence[Node]) -> Iterator[disruption.Disruption]:
+def _observe_clients(
+    nodes: Sequence[Node], pause_s: float = CONNECTION_PAUSE_S
+) -> Iterator[disruption.Disruption]:
     """Connect through the API proxies of the bootstrap node and ``nodes``; print the outcome."""
     hosts = [BOOTSTRAP, *(node.name for node in nodes)]
     with (
         _observe_controller_managers(),
-        disruption.observe(hosts, CONNECTION_PAUSE_S, ENVIRONMENT) as observed,
+        disruption.observe(hosts, pause_s, ENVIRONMENT) as observed,
     ):
         yield observed
     print(
@@ -404,6 +409,7 @@ def _observe_clients(nodes: Sequence[Node]) -> Iterator[disruption.Disruption]:
 
 def _add_disruption(results: Results, kind: str, *runs: disruption.Disruption) -> None:
     """Record one round's totals for the scenario with this kind of hosts."""
+    results.add_value(f"{kind}: successes", sum(run.successful_connections for run in runs))
     results.add_value(f"{kind}: failures", sum(len(run.failed_connections) for run in runs))
     results.add_value(f"{kind}: restarts", sum(len(run.restarts) for run in runs))
 
@@ -501,6 +507,9 @@ def build_rows(results: Results) -> Iterator[Row]:
     for metric in ABSOLUTE_LIMITS:
         if values := results.values.get(metric.key):
             yield LimitRow(metric.title, max(values), metric.limit, metric.unit, metric.aim)
+    for kind in ("unprepared", "prepared"):
+        if values := results.values.get(f"{kind}: successes"):
+            yield MeasurementRow(f"successful proxy connections, {kind} hosts", sum(values), "")
     yield from _build_cpu_rows(results)
 
 

@@ -12,8 +12,6 @@ from pathlib import Path
 from tests.lab.hosts import ENVIRONMENT, LAB
 
 CLIENT = Path(__file__).with_name("proxy_client.py")
-# The kernel truncates the name of a process to 15 characters.
-LIST_CONTROLLERS = ("pgrep", "--list-name", "--exact", "kube-controller|kube-scheduler")
 TIMEOUT_S = 120
 
 
@@ -24,7 +22,7 @@ class Disruption:
     successful_connections: int = 0
     # The host, time and error of each.
     failed_connections: list[str] = field(default_factory=list)
-    # The controller managers and schedulers that ran at the start, and have exited since.
+    # The controller managers and schedulers that have exited, also on masters that joined meanwhile.
     restarts: list[str] = field(default_factory=list)
 
 
@@ -37,8 +35,7 @@ def observe(
     Each host must be a node at the end of the block, and the result is complete only then.
     """
     disruption = Disruption()
-    controllers = _list_controllers(hosts, environment)
-    assert controllers, "no controller manager or scheduler is running"
+    controllers = 0
     with ExitStack() as stack:
         clients = {
             host: stack.enter_context(_start_client(host, pause_s, environment)) for host in hosts
@@ -52,7 +49,9 @@ def observe(
             assert counts["successes"], f"the API proxy of {host} has never worked"
             disruption.successful_connections += counts["successes"]
             disruption.failed_connections += [f"{host}: {error}" for error in counts["failures"]]
-    disruption.restarts = sorted(controllers - _list_controllers(hosts, environment))
+            disruption.restarts += [f"{host}: {process}" for process in counts["exits"]]
+            controllers += counts["running"] + len(counts["exits"])
+    assert controllers, "no controller manager or scheduler was found"
 
 
 def assert_unnoticed(disruption: Disruption) -> None:
@@ -69,14 +68,3 @@ def _start_client(
     return subprocess.Popen(
         command, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     )
-
-
-def _list_controllers(hosts: Sequence[str], environment: Mapping[str, str]) -> set[str]:
-    controllers: set[str] = set()
-    for host in hosts:
-        command = [LAB, "exec", host, "--", *LIST_CONTROLLERS]
-        process = subprocess.run(
-            command, env=environment, capture_output=True, text=True, timeout=TIMEOUT_S, check=False
-        )
-        controllers.update(f"{host}: {line}" for line in process.stdout.splitlines())
-    return controllers

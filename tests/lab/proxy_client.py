@@ -2,7 +2,8 @@
 
 This script runs on a lab host. Its argument is the pause between connections, in seconds. It prints
 one line after the first attempt, and the counts as JSON at the end. Failures before the first
-success do not count, because a new node has no proxy yet.
+success do not count, because a new node has no proxy yet. It also reports each exit of the host's
+controller manager or scheduler.
 """
 
 import http.client
@@ -11,9 +12,44 @@ import select
 import ssl
 import sys
 import time
+from contextlib import suppress
+from pathlib import Path
 
 # A busy machine is slow, which is not a failure of the proxy.
 TIMEOUT_S = 30
+# The kernel truncates the name of a process to 15 characters.
+CONTROLLERS = ("kube-controller", "kube-scheduler")
+SCAN_INTERVAL_S = 2
+# A new master's controllers may exit while its API server starts. Later exits count.
+STARTUP_S = 20
+
+
+class ControllerWatch:
+    """Records the exits of this host's controller manager and scheduler."""
+
+    def __init__(self):
+        self.exits = []
+        self.scanned = time.monotonic()
+        # For each running process, the time from which its exit counts.
+        self.running = dict.fromkeys(list_controllers(), self.scanned)
+
+    def scan(self):
+        self.scanned = now = time.monotonic()
+        current = {key: self.running.get(key, now + STARTUP_S) for key in list_controllers()}
+        for process, since in self.running.items():
+            if process not in current and now >= since:
+                self.exits.append(f"{time.strftime('%T')} {process}")
+        self.running = current
+
+
+def list_controllers():
+    controllers = []
+    for directory in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):
+            name = (directory / "comm").read_text().strip()
+            if name in CONTROLLERS:
+                controllers.append(f"{name}[{directory.name}]")
+    return controllers
 
 
 def connect(context):
@@ -36,6 +72,7 @@ def main(pause_s):
     context.verify_mode = ssl.CERT_NONE
     successes = int(connect(context) is None)
     failures = []
+    watch = ControllerWatch()
     print("started", flush=True)
     while not select.select([sys.stdin], [], [], pause_s)[0]:
         error = connect(context)
@@ -43,7 +80,11 @@ def main(pause_s):
             successes += 1
         elif successes:
             failures.append(error)
-    print(json.dumps({"successes": successes, "failures": failures}))
+        if time.monotonic() > watch.scanned + SCAN_INTERVAL_S:
+            watch.scan()
+    watch.scan()
+    controllers = {"running": len(watch.running), "exits": watch.exits}
+    print(json.dumps({"successes": successes, "failures": failures, **controllers}))
 
 
 if __name__ == "__main__":
