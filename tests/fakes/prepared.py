@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from metalk8s_expand.cluster.config import settings
-from metalk8s_expand.cluster.nodes import prepared_hosts
+from metalk8s_expand.cluster.hosts import prepared_hosts
 
 
 def record_preparation(context, pillar, name, key="key"):

@@ -13,7 +13,8 @@ from typing import Any
 from metalk8s_expand.cluster.config import arguments, selection
 from metalk8s_expand.cluster.config import settings as config_settings
 from metalk8s_expand.cluster.config.arguments import Names
-from metalk8s_expand.cluster.nodes import prepared_hosts, termination
+from metalk8s_expand.cluster.hosts import prepared_hosts
+from metalk8s_expand.cluster.nodes import termination
 from metalk8s_expand.cluster.nodes.manifest import build_manifest
 from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.operations.expansion.request import build_single_node_request

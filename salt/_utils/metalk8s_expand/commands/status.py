@@ -23,8 +23,8 @@ from metalk8s_expand.cluster.config.sources import (
     read_cluster_configuration,
     read_valid_declaration,
 )
-from metalk8s_expand.cluster.hosts import unverified_hosts
-from metalk8s_expand.cluster.nodes import health, prepared_hosts, roles, termination
+from metalk8s_expand.cluster.hosts import prepared_hosts, unverified_hosts
+from metalk8s_expand.cluster.nodes import health, roles, termination
 from metalk8s_expand.cluster.nodes.preparation import Preparation
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.commands.context import CommandContext, Result

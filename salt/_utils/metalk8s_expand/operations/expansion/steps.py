@@ -7,8 +7,7 @@ results so far.
 from __future__ import annotations
 
 from metalk8s_expand.cluster.etcd import members as etcd_members
-from metalk8s_expand.cluster.hosts import minion_key, roster
-from metalk8s_expand.cluster.nodes import prepared_hosts
+from metalk8s_expand.cluster.hosts import minion_key, prepared_hosts, roster
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.deployments.interface.traits import EtcdJoin

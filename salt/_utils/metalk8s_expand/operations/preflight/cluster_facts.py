@@ -19,8 +19,8 @@ from metalk8s_expand.cluster.config.cluster_values import ClusterConfiguration
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.config.sources import read_cluster_configuration
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.cluster.hosts import roster
-from metalk8s_expand.cluster.nodes import health, prepared_hosts, roles, termination
+from metalk8s_expand.cluster.hosts import prepared_hosts, roster
+from metalk8s_expand.cluster.nodes import health, roles, termination
 from metalk8s_expand.cluster.nodes.address_conflicts import ConflictingNode
 from metalk8s_expand.cluster.nodes.manifest import VERSION_LABEL
 from metalk8s_expand.deployments.cluster_wide.known_profiles import ALL_PROFILES

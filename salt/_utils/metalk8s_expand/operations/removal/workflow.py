@@ -13,8 +13,8 @@ from typing import Any
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.cluster.hosts import undeclared_nodes
-from metalk8s_expand.cluster.nodes import prepared_hosts, roles
+from metalk8s_expand.cluster.hosts import prepared_hosts, undeclared_nodes
+from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.deployments.cluster_wide import running_operations
 from metalk8s_expand.operations.removal import cleanup
 from metalk8s_expand.operations.removal.final_notes import build_notes

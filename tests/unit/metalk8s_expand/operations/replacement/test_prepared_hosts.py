@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from metalk8s_expand.cluster.nodes import prepared_hosts
+from metalk8s_expand.cluster.hosts import prepared_hosts
 from tests.fakes.prepared import record_preparation
 from tests.fakes.removal_cluster import FakeHost, step_names
 from tests.fakes.replacement_cluster import SPARE_ADDRESS

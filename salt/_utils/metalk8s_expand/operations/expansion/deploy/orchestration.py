@@ -8,7 +8,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache
 
-from metalk8s_expand.cluster.nodes import prepared_hosts, termination
+from metalk8s_expand.cluster.hosts import prepared_hosts
+from metalk8s_expand.cluster.nodes import termination
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.cluster_wide.stale_proxies import mark_stale
 from metalk8s_expand.operations.expansion.deploy.failure_hints import explain_failure

@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import replace
 
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.cluster.nodes import prepared_hosts
+from metalk8s_expand.cluster.hosts import prepared_hosts
 from metalk8s_expand.operations.expansion.planning.builder import add_prepare_step
 from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan
 from metalk8s_expand.operations.expansion.step_reasons import NEVER_DEPLOYED

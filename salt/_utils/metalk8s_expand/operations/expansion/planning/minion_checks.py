@@ -6,7 +6,8 @@ from collections.abc import Iterable, Sequence
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.cluster.nodes import prepared_hosts, termination
+from metalk8s_expand.cluster.hosts import prepared_hosts
+from metalk8s_expand.cluster.nodes import termination
 from metalk8s_expand.operations.expansion.planning.plan import Plan
 from metalk8s_expand.operations.preflight.cluster_checks import (
     MAX_MINIONS_PER_HINT,

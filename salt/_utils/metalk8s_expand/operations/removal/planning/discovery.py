@@ -16,8 +16,8 @@ from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd.client import Etcd
 from metalk8s_expand.cluster.etcd.snapshots.backup import predict_failure
-from metalk8s_expand.cluster.hosts import roster, undeclared_nodes
-from metalk8s_expand.cluster.nodes import health, prepared_hosts, roles, termination
+from metalk8s_expand.cluster.hosts import prepared_hosts, roster, undeclared_nodes
+from metalk8s_expand.cluster.nodes import health, roles, termination
 from metalk8s_expand.cluster.nodes.drain_rules import (
     format_pod_name,
 )
