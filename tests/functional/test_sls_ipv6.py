@@ -105,6 +105,15 @@ def test_api_proxy_lists_every_server_by_address_and_port(rendered: Rendered) ->
         assert f"    server {name} {family.shown.format(address)}:6443\n" in text + "\n"
 
 
+def test_update_of_api_proxy_validates_and_always_reloads(rendered: Rendered) -> None:
+    chunks = rendered.modules.state.show_low_sls(
+        "metalk8s.roles.node.apiserver_proxy", pillar={"orchestrate": {"reload_proxy": True}}
+    )
+    by_id = {chunk["__id__"]: chunk for chunk in chunks}
+    assert "haproxy -c" in by_id["Configure the API proxy"]["check_cmd"]
+    assert {"test": "Request a reload of the API proxy"} in by_id["Run the API proxy"]["watch"]
+
+
 def test_minion_finds_master_of_its_family(rendered: Rendered) -> None:
     config = yaml.safe_load(rendered.text("cp-1", "Configure the minion"))
     assert config["master"] == rendered.family.bootstrap
