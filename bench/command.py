@@ -97,7 +97,7 @@ class CommandCosts(TypedDict, total=False):
     max_renewal_gap_s: float
     # The nodes that the planner would have inspected over SSH.
     inspected_nodes: list[str]
-    # The number of API proxies that were reloaded, and of the Salt jobs that it took.
+    # The number of API proxies that ``status`` finds updated, and of the Salt jobs that it took.
     reloaded_proxies: int
     reload_jobs: int
 
@@ -293,22 +293,23 @@ def _measure_slow_planning(calls: RunnerCalls) -> CommandCosts:
 def _measure_proxy_update(calls: RunnerCalls) -> CommandCosts:
     """Run ``expand`` once with fake minions whose proxies are outdated, and count the reloads."""
     minions = live_minions()
-    reloaded: set[str] = set()
+    servers: dict[str, list[str]] = {}
 
     def respond(name: str) -> object:
-        _, function, _ = minions.asked[-1]
+        _, function, arguments = minions.asked[-1]
         if function == READ_FUNCTION:
-            return describe_proxy(["192.0.2.254"])
+            return describe_proxy(servers.get(name, ["192.0.2.254"]))
         if function == RELOAD_FUNCTION:
-            reloaded.add(name)
+            servers[name] = [server.rpartition(":")[0] for server in arguments[0]["allowed"]]
             return RELOADED
         return True
 
     minions.every = respond
     with _fake_hosts(), mock.patch.object(BenchmarkContext, "minions", return_value=minions):
         result = calls.expand()
+        stale = calls.status()["overview"]["proxies_behind"]
     return {
-        "reloaded_proxies": len(reloaded),
+        "reloaded_proxies": len(servers.keys() - set(stale)),
         "reload_jobs": sum(function == RELOAD_FUNCTION for _, function, _ in minions.asked),
         "problem": result.get("error") or _describe_failure(result),
     }

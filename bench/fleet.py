@@ -105,7 +105,7 @@ def _measure_proxy_update(count: int) -> Iterator[Row]:
     stale = count - costs["reloaded_proxies"]
     yield LimitRow(f"API proxies left stale among {count} nodes", stale, 0, "")
     yield MeasurementRow(f"update of {count} API proxies: Salt jobs", costs["reload_jobs"], "")
-    yield MeasurementRow(f"update of {count} API proxies: CPU", cpu_s)
+    yield MeasurementRow(f"update of {count} API proxies, and status: CPU", cpu_s)
 
 
 def _measure_commands(simulator: SimulatedNodes, count: int) -> Iterator[Row]:
