@@ -148,16 +148,22 @@ class Proxies:
 
 
 def inspect(
-    cluster: ClusterContext, failed: Collection[str] = (), only: Container[str] | None = None
+    cluster: ClusterContext,
+    failed: Collection[str] = (),
+    only: Container[str] | None = None,
+    leaving: Container[str] = (),
 ) -> Proxies:
     """Read the proxies' configurations, and compare them with the API servers.
 
     ``failed`` names the nodes whose deployment has failed. A proxy may list an API server that is
     on such a node or is not ready, but does not need to. ``only`` limits the proxies to read.
+    The ``leaving`` nodes count as removed.
 
     Raises UnreachableError if the Salt master or the API is unavailable.
     """
-    all_nodes = _list_metalk8s_nodes(cluster)
+    all_nodes = {
+        name: obj for name, obj in _list_metalk8s_nodes(cluster).items() if name not in leaving
+    }
     existing_servers, all_known = _list_api_servers(all_nodes)
     if not existing_servers:
         return Proxies()

@@ -57,6 +57,25 @@ def update_planned(
     stale_proxies.record_update(operation, updated, stale.difference(updated), excused, returns)
 
 
+def withdraw_masters(operation: Operation, leaving: Collection[str], planned: set[str]) -> None:
+    """Reload the planned proxies without the leaving masters, whose API servers still run.
+
+    ``update_planned`` later retries, restarts or reports the proxies for which this fails.
+    """
+    cluster = operation.run.cluster
+    proxies = metalk8s_proxies.inspect(cluster, leaving=leaving)
+    outdated = proxies.outdated & planned
+    if not outdated or not proxies.ready_servers:
+        return
+    unread = planned.intersection(proxies.nodes).difference(proxies.states)
+    stale_proxies.mark_stale(cluster.kube, (outdated | unread) - proxies.marked)
+    reloads = _Reloads(operation, proxies)
+    try:
+        reloads.reload(sorted(outdated))
+    finally:
+        stale_proxies.record_update(operation, reloads.updated, set(), set(), {})
+
+
 class _Reloads:
     """Reloads proxies in batches, and keeps the results if that is interrupted."""
 

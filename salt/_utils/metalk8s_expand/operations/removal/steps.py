@@ -11,6 +11,7 @@ from functools import partial
 
 from metalk8s_expand.cluster.hosts import undeclared_nodes
 from metalk8s_expand.cluster.nodes import roles, termination
+from metalk8s_expand.deployments.cluster_wide import proxy_update
 from metalk8s_expand.deployments.cluster_wide import removal as add_ons
 from metalk8s_expand.operations.queue import store as queue_store
 from metalk8s_expand.operations.registration.ownership_store import delete_record
@@ -35,6 +36,7 @@ from metalk8s_expand.platform.hints import (
 from metalk8s_expand.platform.kubernetes.metadata import get_uid
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.runs.output.step_messages import NOTHING_TO_DO
+from metalk8s_expand.runs.plans import UPDATE_PROXIES
 from metalk8s_expand.runs.steps import StepName
 
 log = logging.getLogger(__name__)
@@ -66,6 +68,10 @@ def stop_api_server(removal: Removal) -> Task[str]:
     """
     if removal.plan.has_step(StepName.MEMBER):
         etcd_steps.save_snapshot(removal)
+    if proxies := removal.batch.plan.pending_work.get(UPDATE_PROXIES):
+        yield from ensure_cluster_works_without_node(removal)
+        ensure_safe_to_continue(removal)
+        proxy_update.withdraw_masters(removal.batch, removal.request.names, proxies)
     yield from ensure_cluster_works_without_node(removal)
     ensure_safe_to_continue(removal)
     return (yield from _change_host(removal, host_reset.STOP_API_SERVER))

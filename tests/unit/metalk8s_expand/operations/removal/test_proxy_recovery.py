@@ -157,3 +157,20 @@ def test_hint_unblocks_the_update_if_a_restarted_node_is_dead(cluster, proxies):
     del cluster.node("w-1")["metadata"]["annotations"][annotation]
 
     assert (cluster.remove("cp-1")["retcode"], list(proxies.restarted_at)) == (0, ["cp-2", "boot"])
+
+
+def test_proxies_are_reloaded_before_the_api_server_stops(cluster, proxies):
+    proxies.can_reload = True
+    cluster.power_off("w-1")
+    reloaded_in_time = set()
+
+    def observe(request):
+        if not cluster.host("cp-1").modes:
+            reloaded_in_time.update(proxies.reloaded)
+
+    cluster.kube.fail = observe
+
+    report = cluster.remove("cp-1")
+
+    assert (report["retcode"], reloaded_in_time) == (0, {"cp-2", "boot"})
+    assert "api-proxies-skipped" in [note["code"] for note in report["note_details"]]

@@ -212,8 +212,8 @@ class TestFailureHalfway:
         assert cluster.machine("w-1").requests == []
 
     def test_stop_request_ends_the_run_between_the_halves(self, cluster):
-        # The run sees the request when it next renews its lock.
-        cluster.on_proxy_reload = lambda name: cluster.clock.sleep(10)
+        # The run sees the request when it next renews its lock, so the cleanup has to take time.
+        cluster.can_reload_proxy = lambda name: False
         cluster.on_tick = lambda: "cp-1" in cluster.kube.nodes_by_name or cluster.request_stop()
         assert cluster.run(REMOVE_FIRST.prepare(cluster))["retcode"] == 10
         assert cluster.jobs == {}
