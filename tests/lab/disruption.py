@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
@@ -13,6 +14,8 @@ from tests.lab.hosts import ENVIRONMENT, LAB
 
 CLIENT = Path(__file__).with_name("proxy_client.py")
 TIMEOUT_S = 120
+# Above this load average, a process may get no CPU for longer than a probe or a lease allows.
+STARVING_LOAD = 5 * len(os.sched_getaffinity(0))
 
 
 @dataclass
@@ -24,6 +27,9 @@ class Disruption:
     failed_connections: list[str] = field(default_factory=list)
     # The controller managers and schedulers that have exited, also on masters that joined meanwhile.
     restarts: list[str] = field(default_factory=list)
+    peak_load: float = 0.0
+    # The hosts whose HAProxy closed connections because a health check timed out.
+    slow_health_checks: set[str] = field(default_factory=set)
 
 
 @contextmanager
@@ -50,15 +56,29 @@ def observe(
             disruption.successful_connections += counts["successes"]
             disruption.failed_connections += [f"{host}: {error}" for error in counts["failures"]]
             disruption.restarts += [f"{host}: {process}" for process in counts["exits"]]
+            disruption.peak_load = max(disruption.peak_load, counts["peak_load"])
+            if counts["slow_health_check"]:
+                disruption.slow_health_checks.add(host)
             controllers += counts["running"] + len(counts["exits"])
     assert controllers, "no controller manager or scheduler was found"
 
 
 def assert_unnoticed(disruption: Disruption) -> None:
-    """Check that no connection has failed, and that no controller has restarted."""
+    """Check that no connection has failed, and that no controller has restarted.
+
+    On a starved machine, requests time out and leaders lose their leases without any run, so those
+    are only printed. A proxy that restarts refuses connections, which always fails this check.
+    ``make bench`` makes no exceptions.
+    """
+    print(f"\n{disruption}")
     assert disruption.successful_connections
-    assert not disruption.failed_connections, disruption
-    assert not disruption.restarts, disruption
+    if disruption.peak_load < STARVING_LOAD:
+        assert not disruption.failed_connections, disruption
+        assert not disruption.restarts, disruption
+    for failure in disruption.failed_connections:
+        host = failure.partition(":")[0]
+        assert "ConnectionRefusedError" not in failure, disruption
+        assert "TimeoutError" in failure or host in disruption.slow_health_checks, disruption
 
 
 def _start_client(

@@ -8,8 +8,10 @@ controller manager or scheduler.
 
 import http.client
 import json
+import os
 import select
 import ssl
+import subprocess
 import sys
 import time
 from contextlib import suppress
@@ -25,16 +27,18 @@ STARTUP_S = 20
 
 
 class ControllerWatch:
-    """Records the exits of this host's controller manager and scheduler."""
+    """Records the exits of this host's controller manager and scheduler, and the machine's load."""
 
     def __init__(self):
         self.exits = []
+        self.peak_load = 0.0
         self.scanned = time.monotonic()
         # For each running process, the time from which its exit counts.
         self.running = dict.fromkeys(list_controllers(), self.scanned)
 
     def scan(self):
         self.scanned = now = time.monotonic()
+        self.peak_load = max(self.peak_load, os.getloadavg()[0])
         current = {key: self.running.get(key, now + STARTUP_S) for key in list_controllers()}
         for process, since in self.running.items():
             if process not in current and now >= since:
@@ -65,6 +69,17 @@ def connect(context):
     return None
 
 
+def has_slow_health_check(since):
+    """Return whether HAProxy has given up on an API server that accepted a connection."""
+    command = [
+        "journalctl",
+        "--unit=apiserver-proxy",
+        f"--since=@{since:.0f}",
+        "--grep=Layer[67] timeout",
+    ]
+    return subprocess.run(command, capture_output=True, timeout=60, check=False).returncode == 0
+
+
 def main(pause_s):
     # A blank host does not have the CA, and the request has no credentials.
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -72,6 +87,7 @@ def main(pause_s):
     context.verify_mode = ssl.CERT_NONE
     successes = int(connect(context) is None)
     failures = []
+    started = time.time()
     watch = ControllerWatch()
     print("started", flush=True)
     while not select.select([sys.stdin], [], [], pause_s)[0]:
@@ -83,8 +99,15 @@ def main(pause_s):
         if time.monotonic() > watch.scanned + SCAN_INTERVAL_S:
             watch.scan()
     watch.scan()
-    controllers = {"running": len(watch.running), "exits": watch.exits}
-    print(json.dumps({"successes": successes, "failures": failures, **controllers}))
+    counts = {
+        "successes": successes,
+        "failures": failures,
+        "running": len(watch.running),
+        "exits": watch.exits,
+        "peak_load": watch.peak_load,
+        "slow_health_check": bool(failures) and has_slow_health_check(started),
+    }
+    print(json.dumps(counts))
 
 
 if __name__ == "__main__":

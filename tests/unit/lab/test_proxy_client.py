@@ -1,11 +1,12 @@
 """Test what the lab's client of the API proxy counts as a disruption."""
 
 import json
+from contextlib import nullcontext
 
 import mock
 import pytest
 
-from tests.lab import proxy_client
+from tests.lab import disruption, proxy_client
 
 
 @pytest.fixture
@@ -26,6 +27,7 @@ def run_client(capsys):
             proxy_client,
             select=mock.Mock(select=wait),
             time=mock.Mock(monotonic=lambda: 10 * position),
+            has_slow_health_check=lambda _: False,
             connect=lambda _: steps[position][0],
             list_controllers=lambda: steps[position][1],
         ):
@@ -54,3 +56,22 @@ def test_exits_of_established_controllers_count(run_client, processes, exits):
     counts = run_client(*((None, names.split()) for names in processes))
 
     assert len(counts["exits"]) == exits
+
+
+@pytest.mark.parametrize("is_starved", [False, True])
+@pytest.mark.parametrize(
+    ("failures", "restarts", "may_be_starvation"),
+    [
+        ([f"a: {TimeoutError()!r}"], [], True),
+        ([f"a: {ConnectionResetError()!r}"], [], False),
+        ([f"slow: {ConnectionResetError()!r}"], [], True),
+        ([f"slow: {ConnectionRefusedError()!r}"], [], False),
+        ([], ["a: kube-scheduler[1]"], True),
+    ],
+)
+def test_only_effects_of_starvation_are_excused(is_starved, failures, restarts, may_be_starvation):
+    load = disruption.STARVING_LOAD if is_starved else 0
+    observed = disruption.Disruption(1, failures, restarts, load, {"slow"})
+
+    with nullcontext() if is_starved and may_be_starvation else pytest.raises(AssertionError):
+        disruption.assert_unnoticed(observed)
