@@ -326,8 +326,8 @@ def take_snapshot_if_needed(expansion: Expansion, plan: Plan) -> None:
 def prepare_salt_ssh(run: RunContext, plan: Plan) -> None:
     """Create salt-ssh's shared files up front, so that concurrent deployments do not race for them.
 
-    Only MetalK8s's deployment uses salt-ssh.
+    Only MetalK8s's deployment uses salt-ssh, and not for a prepared host.
     """
-    if any(node_plan.traits.uses_salt_ssh for node_plan in plan.nodes):
+    if any(each.traits.uses_salt_ssh and not each.is_prepared for each in plan.nodes):
         with run.keep_alive():
             salt_ssh.prepare_salt_ssh(run.cluster.opts)

@@ -19,7 +19,7 @@ from metalk8s_expand.deployments.metalk8s.adjustments import inspection
 from metalk8s_expand.deployments.metalk8s.installer import INSTALLER
 from metalk8s_expand.operations.preflight import hosts
 from metalk8s_expand.platform.errors import UnreachableError
-from metalk8s_expand.platform.salt import capacity
+from metalk8s_expand.platform.salt import capacity, salt_ssh
 from metalk8s_expand.platform.salt.saltenv import ORCHESTRATION, PREPARATION
 from metalk8s_expand.platform.salt.states.no_op_states import OVERRIDES_KEY
 from metalk8s_expand.runs.journal.reader import read_journal
@@ -88,7 +88,8 @@ def test_expand_does_not_repeat_the_preparation(site):
     site.prepare()
     assert read_deployment(site.plan(), "w-1")["prepared"]
 
-    assert site.expand(plan=digest)["retcode"] == 0
+    with mock.patch.object(salt_ssh, "prepare_salt_ssh", side_effect=AssertionError):
+        assert site.expand(plan=digest)["retcode"] == 0
 
     _, deployment = site.jobs_of("w-1")
     assert "Reconfigure salt-minion" in deployment.no_ops
