@@ -225,9 +225,7 @@ def _overlay_imitation(tree: Path) -> None:
     roles = tree / SERVED_PATHS["roles"]
     shutil.rmtree(tree / SERVED_PATHS["orchestrate"])
     (roles / API_PROXY_SLS).unlink()
-    minion_sls = (roles / "minion.sls").read_text()
     shutil.copytree(IMITATION_TREE, tree, dirs_exist_ok=True)
-    (tree / "metalk8s/salt/minion/installed.sls").write_text(minion_sls)
 
     _patch_role_file(roles, "master/init.sls", MASTER_ROLE_PATCHES)
     _patch_role_file(roles, "map.jinja", KUBECONFIG_PATCHES + NODE_PATCHES)

@@ -1,6 +1,5 @@
-{#- The lab serves this project's roles/minion.sls as metalk8s.salt.minion.installed. -#}
 include:
-  - metalk8s.salt.minion.installed
+  - metalk8s.roles.minion
 
 Configure salt minion:
   file.managed:
@@ -14,5 +13,3 @@ Restart salt-minion:
   cmd.run:
     - name: systemd-run --on-active=3 --timer-property=AccuracySec=100ms systemctl restart salt-minion
     - onchanges: [{file: Configure salt minion}]
-    - onlyif: systemctl is-active --quiet salt-minion
-    - require_in: [{service: Run the minion}]

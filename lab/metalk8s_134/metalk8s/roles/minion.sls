@@ -1,2 +1,0 @@
-include:
-  - metalk8s.salt.minion.configured
