@@ -11,6 +11,8 @@ from metalk8s_expand.platform.salt_calls.dispatch import runs_in_salt
 # commands. Requests are retried whenever a run restarts the API proxy. A request that still fails
 # is reported as an error.
 ROUTINE_MESSAGES = (
+    # Salt also raises this, and the caller decides whether it matters.
+    ("salt.client", "Message timed out"),
     ("salt.client.mixins", "Runner completed: %s"),
     ("salt.crypt", "Rotating AES key"),
     ("salt.crypt", "AES key rotation already requested"),
@@ -60,7 +62,7 @@ def hide_routine_logs() -> None:
 
 
 def _reject_routine(record: logging.LogRecord) -> bool:
-    return (record.name, record.msg) not in ROUTINE_MESSAGES
+    return (record.name, str(record.msg)) not in ROUTINE_MESSAGES
 
 
 def _reject_all(record: logging.LogRecord) -> bool:

@@ -66,8 +66,10 @@ def test_routine_messages_of_salt_need_the_debug_level(
     caplog.set_level(logging.INFO)
     with terminal_without_routine_logs(level) as terminal:
         logging.getLogger("salt.client.mixins").info("Runner completed: %s", 42)
+        logging.getLogger("salt.client").error(TimeoutError("Message timed out"))
         logging.getLogger("salt.crypt").info("another line")
     assert ("Runner completed" not in terminal.getvalue()) is hidden
+    assert ("timed out" not in terminal.getvalue()) is hidden
     assert "another line" in terminal.getvalue()
     assert "Runner completed: 42" in caplog.messages, "the log file keeps it"
 
