@@ -186,7 +186,7 @@ def test_next_run_reloads_the_proxy_with_the_content_that_metalk8s_renders():
     with disruption.observe(["bootstrap", NODE], pause_s=0.02) as observed:
         run_successfully("expand", NODE)
 
-    disruption.assert_unnoticed(observed)
+    assert (observed.failed_connections, observed.restarts) == ([], [])
     assert list_proxied_servers(NODE) == [API_SERVER]
     assert apply_proxy_state() == []
     assert read_proxy_pid(NODE) == pid
