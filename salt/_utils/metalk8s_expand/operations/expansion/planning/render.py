@@ -13,7 +13,10 @@ from typing import NamedTuple
 
 from metalk8s_expand.cluster.nodes.spec import SshSpec
 from metalk8s_expand.operations.expansion.options import ExpandOptions, build_apply_command
-from metalk8s_expand.operations.expansion.planning.render_adjustments import render_adjustments
+from metalk8s_expand.operations.expansion.planning.render_adjustments import (
+    render_adjustments,
+    render_proxy_reloads,
+)
 from metalk8s_expand.operations.expansion.planning.schema import (
     CONTROL_PLANE_WAVE,
     DELAYED_WORKER_WAVE,
@@ -140,6 +143,7 @@ def render_confirmation(plan: PreviewData, verbose: bool = False) -> list[Block]
         blocks += _render_section("Why:", nodes, _render_causes)
         blocks += _render_order(plan)
         blocks += _render_step_names(nodes)
+    blocks += render_proxy_reloads(plan)
     blocks += render_adjustments(nodes, plan.get("pending_work") or {}, verbose)
     if checks := plan.get("pending_checks"):
         title = Segment("To check again: ", "title")

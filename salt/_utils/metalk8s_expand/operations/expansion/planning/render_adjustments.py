@@ -14,7 +14,8 @@ from metalk8s_expand.deployments.interface.traits import (
     AdjustmentsData,
     EtcdJoin,
 )
-from metalk8s_expand.operations.expansion.planning.schema import NodePlanData
+from metalk8s_expand.operations.expansion.planning.schema import NodePlanData, PlanData
+from metalk8s_expand.platform.console.formatting import format_count
 from metalk8s_expand.platform.console.names import format_names
 from metalk8s_expand.platform.console.text import MAX_CELL_LENGTH, Block, Segment, build_paragraph
 from metalk8s_expand.runs.plans import RESTART_PROXIES, UPDATE_PROXIES
@@ -56,6 +57,17 @@ def render_adjustments(
     if nodes_by_work:
         blocks.append(_render_section("Left over from an earlier run:", nodes_by_work))
     return blocks
+
+
+def render_proxy_reloads(plan: PlanData) -> list[Block]:
+    """Announce the reloads that the nodes' steps cause. Pending work is shown elsewhere."""
+    work = plan.get("pending_work") or {}
+    names = set(plan.get("api_proxies") or ())
+    names.difference_update(work.get(UPDATE_PROXIES, ()), work.get(RESTART_PROXIES, ()))
+    if not names:
+        return []
+    text = f"Outdated API proxies are then reloaded, on up to {format_count(len(names), 'node')}."
+    return [Block(build_paragraph(text), joined=True)]
 
 
 def _render_section(title: str, nodes_by_description: Mapping[str, list[str]]) -> Block:
