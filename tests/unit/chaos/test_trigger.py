@@ -43,19 +43,19 @@ def sls(what: str, *mods: str, node: str = "cp-2") -> str | None:
 LINES = {
     "looking": "step node=cp-2 name=check_ssh event=started",
     "snapshot": "[00:02] cluster  snapshot: saving a snapshot of etcd member bootstrap",
-    "register": "step node=cp-2 name=register event=started",
-    "registered": "step node=cp-2 name=register event=done seconds=0.5",
     "prepare": "step node=cp-2 name=prepare event=job job=20261123010203",
     "key-accepted": event("salt/auth", act="accept", id="cp-2", result=True),
     "minion-started": event("salt/minion/cp-2/start", id="cp-2", data="Minion cp-2 started"),
-    "ca-told": event(
-        "salt/job/2026/new", fun="saltutil.refresh_pillar", minions=["bootstrap"], arg=[]
-    ),
     "role-prepared": sls("new", PREPARED),
     "role-prepared-done": sls("ret", PREPARED),
     "prepared": "step node=cp-2 name=prepare event=done seconds=20.0",
     "health": "step node=cp-2 name=health event=started",
+    "register": "step node=cp-2 name=register event=started",
+    "registered": "step node=cp-2 name=register event=done seconds=0.5",
     "deploy": "step node=cp-2 name=deploy event=job job=20261123010203",
+    "ca-told": event(
+        "salt/job/2026/new", fun="saltutil.refresh_pillar", minions=["bootstrap"], arg=[]
+    ),
     "role-etcd": sls("new", NODE, ETCD, "metalk8s.roles.master"),
     "learner-added": "cp-2 learner",
     "learner-started": "cp-2 started",
