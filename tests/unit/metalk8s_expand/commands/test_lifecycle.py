@@ -24,7 +24,7 @@ from metalk8s_expand.runs.reports.current_notes import LAST_REGISTRY_CODE, list_
 from metalk8s_expand.runs.reports.html_report import render_html
 from metalk8s_expand.runs.reports.node_outcomes import list_outcomes
 from metalk8s_expand.runs.reports.schema import load_report
-from tests.fakes.metalk8s_cluster import MetalK8sCluster
+from tests.fakes.metalk8s_cluster import SYSTEM_PODS, MetalK8sCluster
 
 REMOVE = RemoveNode(RemovalRequest(("w-1",), RemovalOptions(force=True)))
 
@@ -60,12 +60,16 @@ def cluster(tmp_path, patches):
     cluster.kube.put_lease("w-1", "1970-01-01T00:00:00.000000Z")
     cluster.kube.dead_kubelets.add("w-1")
 
-    def power_on_new_host():
+    def collect_pods_and_power_on_new_host():
+        pods = cluster.kube.objects[SYSTEM_PODS]
+        for name, pod in list(pods.items()):
+            if pod["spec"]["nodeName"] not in cluster.kube.nodes_by_name:
+                del pods[name]
         if cluster.jobs_of("w-1"):
             cluster.silent_minions.clear()
             cluster.kube.dead_kubelets.clear()
 
-    cluster.on_tick = power_on_new_host
+    cluster.on_tick = collect_pods_and_power_on_new_host
     no_route = UnreachableError("SSH failed", cause="no-route")
     patches.enter_context(mock.patch.object(host_reset, "run_script", side_effect=no_route))
     patches.enter_context(
