@@ -7,7 +7,6 @@ file must be written in place. Once a rename has replaced it, the container keep
 import contextlib
 import fcntl
 import glob
-import http.client
 import json
 import os
 import re
@@ -265,6 +264,9 @@ def _write(descriptor: int, data: bytes, offset: int) -> None:
 
 def _probe() -> str:
     """Return why the proxy would fail its liveness probe or its clients, or "" if it works."""
+    # Imported late, because every job of the execution module loads this file.
+    import http.client
+
     health = http.client.HTTPConnection(ADDRESS, HEALTH_PORT, timeout=CONNECT_TIMEOUT_S)
     try:
         with contextlib.closing(health):
