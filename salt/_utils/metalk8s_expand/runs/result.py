@@ -21,9 +21,9 @@ class ReportDetails(TypedDict, total=False):
     unchanged_nodes: list[str]
     planned_work: dict[str, list[str]]
     changes: Sequence[Mapping[str, object]]
-    # That of a preparation.
+    # The key of a preparation.
     prepared: list[str]
-    # Those of a removal.
+    # The keys of a removal.
     plan: Mapping[str, object]
     blocked_pods: Sequence[Mapping[str, object]]
     removed: str

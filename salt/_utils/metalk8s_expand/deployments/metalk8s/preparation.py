@@ -113,7 +113,7 @@ def check_hosts(cluster: ClusterContext, nodes: Sequence[NodeSpec]) -> dict[str,
 
 
 def _build_check_arguments(node: NodeSpec) -> dict[str, object]:
-    # The defaults come from the Node.
+    # By default, MetalK8s reads both from the Node, which does not exist yet.
     return {"saltenv": format_saltenv(node.version), "roles": list(node.roles)}
 
 

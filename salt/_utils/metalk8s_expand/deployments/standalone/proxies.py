@@ -96,9 +96,9 @@ def _apply_state(
     client: minions.Minions, names: Sequence[str], env: str, before_batch: Callable[[], None]
 ) -> dict[str, object]:
     """Return the job return of each node that had its turn, or None if it did not respond."""
+    pillar = {"orchestrate": {"reload_proxy": True}}
     # ``__kwarg__`` marks keyword arguments for Salt. ``concurrent`` lets the job run even if the
     # minion is applying other states.
-    pillar = {"orchestrate": {"reload_proxy": True}}
     keywords = {"__kwarg__": True, "saltenv": env, "concurrent": True, "pillar": pillar}
     arguments = [sls_names.APISERVER_PROXY, keywords]
     returns: dict[str, object] = {}

@@ -89,7 +89,9 @@ def _compute_plan(
     prepared = tuple(each.name for each in node_plans if each.is_prepared)
     unchanged = deployed.union(prepared)
     plan = PreparationPlan(
-        nodes=tuple(_reduce(settings, each) for each in node_plans if not each.is_prepared),
+        nodes=tuple(
+            _limit_to_preparation(settings, each) for each in node_plans if not each.is_prepared
+        ),
         unchanged=tuple(name for name in selected if name in unchanged),
         max_parallel=settings.max_parallel,
         prepared=prepared,
@@ -103,7 +105,7 @@ def _compute_plan(
     )
 
 
-def _reduce(settings: Settings, node_plan: NodePlan) -> NodePlan:
+def _limit_to_preparation(settings: Settings, node_plan: NodePlan) -> NodePlan:
     """Return a node's plan without anything that changes the cluster."""
     adjustments = Adjustments(preparation=node_plan.adjustments.preparation)
     reduced = replace(node_plan, steps=(), changes=(), adjustments=adjustments)

@@ -58,7 +58,7 @@ def find_host_states(minion_down: States, minion_up: States, node: str) -> Prepa
     for state_id, state in minion_down.items():
         own = actions[state_id]
         if own == {ACCEPT_FUNCTION}:
-            # It would accept any key of that name.
+            # MetalK8s accepts any key with the node's name. A preparation verifies the key first.
             continue
         is_for_host = bool(own) and _has_only_target(state, node)
         if is_for_host and own <= _SSH_ACTIONS and state_id not in minion_up:

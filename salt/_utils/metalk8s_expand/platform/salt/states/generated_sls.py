@@ -1,4 +1,4 @@
-"""Give an orchestration SLS that its saltenv does not have.
+"""Store generated SLS files, and make them available to orchestrations.
 
 They are written to the master's cache, because a wheel can be used without any ``file_roots``.
 """
