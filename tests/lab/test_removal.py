@@ -275,7 +275,7 @@ def test_node_created_with_kubectl_is_declared_and_deployed_unchanged() -> None:
         [node_plan] = runner("plan")[1]["workers"]
         steps = [step["name"] for step in node_plan["steps"]]
         assert (node_plan["node"], node_plan["changes"]) == ("worker-1", [])
-        assert steps == ["check_ssh", "preflight", "deploy", "verify"]
+        assert steps == ["check_ssh", "preflight", "prepare", "deploy", "verify"]
         succeeded("expand")
         assert get("node", "worker-1")["metadata"]["labels"]["example.com/disk"] == "010"
     finally:

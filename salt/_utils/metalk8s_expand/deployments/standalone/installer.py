@@ -34,13 +34,18 @@ class StandaloneInstaller(Installer):
     def plan_adjustments(
         self, cluster: ClusterContext, settings: Settings, nodes: Sequence[NodeSpec]
     ) -> AdjustmentPlan:
-        versions = {node.version for node in nodes}
-        supported = {version for version in versions if _can_prepare(cluster, version)}
+        saltenvs = {format_saltenv(node.version) for node in nodes}
+        sources = {
+            saltenv: cluster.files.read_sls(PREPARATION, saltenv)
+            for saltenv in saltenvs
+            if cluster.files.has_sls(PREPARATION, saltenv)
+        }
         adjustments = {}
         for node in nodes:
-            if node.version in supported:
-                states = PreparationStates(repeated=(PREPARE_STATE_ID.format(node=node.name),))
-                adjustments[node.name] = Adjustments(preparation=states)
+            source = sources.get(format_saltenv(node.version))
+            if source is not None:
+                states = _find_early_states(source, node)
+                adjustments[node.name] = Adjustments(preparation=states, has_preparation_sls=True)
         return AdjustmentPlan(adjustments)
 
     def clear_stale_etcd(
@@ -54,12 +59,11 @@ class StandaloneInstaller(Installer):
             role_files.move_etcd_data_aside(minions, node.name, run.clock.now())
 
 
-def _can_prepare(cluster: ClusterContext, version: str) -> bool:
-    saltenv = format_saltenv(version)
-    if not cluster.files.has_sls(PREPARATION, saltenv):
-        return False
-    # The SLS of an earlier release also has the CA issue the node's certificates.
-    return "ca_server" not in cluster.files.read_sls(PREPARATION, saltenv)
+def _find_early_states(source: str, node: NodeSpec) -> PreparationStates | None:
+    # The SLS of an earlier release also has the CA issue certificates, which needs the Node.
+    if "ca_server" in source:
+        return None
+    return PreparationStates(repeated=(PREPARE_STATE_ID.format(node=node.name),))
 
 
 INSTALLER = StandaloneInstaller(TRAITS)

@@ -50,7 +50,6 @@ from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.locking.rules import LockLostError
 from metalk8s_expand.runs.orphaned_jobs import JobWatch
-from metalk8s_expand.runs.steps import StepName
 
 log = logging.getLogger(__name__)
 
@@ -84,7 +83,7 @@ def clean_up_failed(expansion: Expansion, node: NodeSpec) -> Task[None]:
     notes = expansion.rolled_back.setdefault(node.name, [])
     node_plan = expansion.plans[node.name]
     added_roles = node_plan.role_change.added
-    may_have_joined = node.name in expansion.prepared or not node_plan.has_step(StepName.PREPARE)
+    may_have_joined = node.name in expansion.prepared or not node_plan.prepares_ahead
     job = None
     if isinstance(error, StoppedError):
         run.journal.node_stopped(node.name)

@@ -19,8 +19,7 @@ HEALTH_STEP = Step(
     run=steps.wait_for_control_plane,
     changes=False,
 )
-# ``planning/host_preparation.py`` plans this step, once the deployment has been inspected. It does
-# not wait for the node's turn to join.
+# ``planning/host_preparation.py`` plans this step, once the deployment has been inspected.
 PREPARE_STEP = Step(
     name=StepName.PREPARE,
     purpose="a new host has its minion, packages and images; the cluster is unchanged",

@@ -100,10 +100,16 @@ def reconnect_minion(expansion: Expansion, node: NodeSpec) -> Task[None]:
 
 
 def prepare_host(expansion: Expansion, node: NodeSpec) -> Task[None]:
-    """Run the orchestration that installs software on the host without joining it to the cluster.
+    """Install software on the host, without joining it to the cluster."""
+    if expansion.plans[node.name].prepares_ahead:
+        yield from _prepare_ahead(expansion, node)
+    else:
+        yield from run_orchestration(expansion, node, StepName.PREPARE, PREPARATION, {})
+    expansion.prepared.add(node.name)
 
-    This does not affect the cluster, so it can run while other nodes are joining.
-    """
+
+def _prepare_ahead(expansion: Expansion, node: NodeSpec) -> Task[None]:
+    """Prepare a host that may have no Node, and record that for later runs."""
     run = expansion.run
     states = expansion.plans[node.name].adjustments.preparation
     assert states is not None, "the step is only planned if the deployment supports it"
@@ -119,7 +125,6 @@ def prepare_host(expansion: Expansion, node: NodeSpec) -> Task[None]:
     roster.delete_entry(run.cluster.opts, node.name)
     if is_new:
         prepared_hosts.mark_finished(run.cluster, node)
-    expansion.prepared.add(node.name)
 
 
 def deploy_node(expansion: Expansion, node: NodeSpec) -> Task[None]:

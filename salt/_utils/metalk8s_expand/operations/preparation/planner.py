@@ -109,7 +109,7 @@ def _limit_to_preparation(settings: Settings, node_plan: NodePlan) -> NodePlan:
     """Return a node's plan without anything that changes the cluster."""
     adjustments = Adjustments(preparation=node_plan.adjustments.preparation)
     reduced = replace(node_plan, steps=(), changes=(), adjustments=adjustments)
-    if not node_plan.has_step(StepName.PREPARE):
+    if not node_plan.prepares_ahead:
         return replace(reduced, blocker=node_plan.blocker or _explain_blocker(settings, node_plan))
     return replace(reduced, steps=tuple(step for step in node_plan.steps if step.name in STEPS))
 

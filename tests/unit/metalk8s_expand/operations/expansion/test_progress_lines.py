@@ -57,6 +57,29 @@ def read_messages(capsys, node):
     return re.findall(rf"^\[\d\d:\d\d\] {node} +(.*)$", capsys.readouterr().err, re.MULTILINE)
 
 
+@pytest.mark.parametrize("kind", ["undeclared", "registered", "redeployed"])
+def test_every_standalone_deployment_has_a_prepare_step(standalone, capsys, kind):
+    runner, jobs = standalone()
+    name = "w-9" if kind == "undeclared" else "w-1"
+    if kind == "undeclared":
+        report = runner.add_node(name, address="192.0.2.99", roles=["node"])
+    elif kind == "registered":
+        runner.register(name)
+        report = runner.expand(name)
+    else:
+        runner.expand(name)
+        capsys.readouterr()
+        report = runner.expand(name, redeploy=True)
+
+    assert report["retcode"] == 0
+    steps = [line.partition(":")[0] for line in read_messages(capsys, name)]
+    assert [step for step in steps if step in ("prepare", "deploy")] == [
+        *["prepare"] * 2,
+        *["deploy"] * 2,
+    ]
+    assert jobs.pillars["metalk8s.orchestrate.deploy_node", name]["prepared"] is True
+
+
 def test_four_nodes_need_one_line_per_event(standalone, capsys):
     runner, _ = standalone()
     assert runner.expand(None)["retcode"] == 0

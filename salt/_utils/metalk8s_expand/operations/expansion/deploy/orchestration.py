@@ -41,7 +41,6 @@ from metalk8s_expand.runs.orphaned_jobs import JobWatch
 from metalk8s_expand.runs.output.events import StepState
 from metalk8s_expand.runs.output.wait_notice import WaitNotice
 from metalk8s_expand.runs.reports.report import StepResult
-from metalk8s_expand.runs.steps import StepName
 
 log = logging.getLogger(__name__)
 
@@ -305,7 +304,7 @@ def _record_states(
     def is_node(name: str) -> bool:
         # Jobs for all minions also reach the hosts that were waiting to join at that time.
         if node_plan := expansion.plans.get(name):
-            has_waited = node_plan.is_prepared or node_plan.has_step(StepName.PREPARE)
+            has_waited = node_plan.is_prepared or node_plan.prepares_ahead
             return not (has_waited and node_plan.traits.waits_for_all_minions)
         return name not in list_prepared()
 

@@ -106,7 +106,7 @@ def build_node_plan(
 
 
 def add_prepare_step(node_plan: NodePlan, reason: str) -> NodePlan:
-    """Return the plan of a node to deploy, with the step that prepares its host."""
+    """Return the plan of a node to deploy, with its host prepared ahead of its turn."""
     steps = [*node_plan.steps, PlannedStep(PREPARE_STEP, reason)]
     steps.sort(key=lambda planned: EXPANSION_STEPS.index(planned.step))
-    return replace(node_plan, steps=tuple(steps))
+    return replace(node_plan, steps=tuple(steps), prepares_ahead=True)

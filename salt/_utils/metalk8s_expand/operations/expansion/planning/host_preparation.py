@@ -10,11 +10,12 @@ from metalk8s_expand.cluster.hosts import prepared_hosts
 from metalk8s_expand.operations.expansion.planning.builder import add_prepare_step
 from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan
 from metalk8s_expand.operations.expansion.step_reasons import NEVER_DEPLOYED
+from metalk8s_expand.operations.expansion.step_table import PREPARE_STEP
 from metalk8s_expand.platform.hints import Hint, build_command
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import Problem, label_with_node
 from metalk8s_expand.platform.salt.minions import find_unreachable_minions
-from metalk8s_expand.runs.steps import StepName
+from metalk8s_expand.runs.steps import PlannedStep, StepName
 
 
 def add_preparations(
@@ -23,10 +24,17 @@ def add_preparations(
     node_objects: Mapping[str, NodeObject],
     undeclared: Collection[str],
 ) -> Plan:
-    """Return the plan with the state of each new host.
+    """Return the plan with its prepare steps, and with the hosts that are prepared already."""
+    plan = _plan_new_hosts(cluster, plan, node_objects, undeclared)
+    return replace(plan, nodes=tuple(map(_prepare_in_turn, plan.nodes)))
 
-    ``undeclared`` hosts get no prepare step: without a Node, states only find a host in the pillar.
-    """
+
+def _plan_new_hosts(
+    cluster: ClusterContext,
+    plan: Plan,
+    node_objects: Mapping[str, NodeObject],
+    undeclared: Collection[str],
+) -> Plan:
     new = {each.name: each.node for each in plan.only(plan.deploying).nodes if not each.is_deployed}
     if not new:
         return plan
@@ -47,6 +55,7 @@ def add_preparations(
         gap = gaps[node_plan.name]
         if gap is None:
             return replace(node_plan, is_prepared=True)
+        # Without a Node, states only find a host in the pillar.
         if node_plan.adjustments.preparation is None or node_plan.name in undeclared:
             return node_plan
         return add_prepare_step(node_plan, gap)
@@ -55,11 +64,27 @@ def add_preparations(
     unchecked = [
         each.name
         for each in plan.only(records).nodes
-        if each.traits.uses_salt_ssh
-        and not each.is_prepared
-        and not each.has_step(StepName.PREPARE)
+        if each.traits.uses_salt_ssh and not each.is_prepared and not each.prepares_ahead
     ]
     return plan.add_warnings(*map(_describe_unchecked_host, unchecked))
+
+
+def _prepare_in_turn(node_plan: NodePlan) -> NodePlan:
+    """Put the prepare step right before the deployment, if it cannot run ahead.
+
+    The deployment could do the same work, but programs rely on the step and its events.
+    """
+    if node_plan.is_prepared or node_plan.prepares_ahead:
+        return node_plan
+    # The software depends on the roles, and only the deploy step labels the Node with new ones.
+    if not node_plan.adjustments.has_preparation_sls or node_plan.role_change.added:
+        return node_plan
+    steps = []
+    for planned in node_plan.steps:
+        if planned.name == StepName.DEPLOY:
+            steps.append(PlannedStep(PREPARE_STEP, planned.reason))
+        steps.append(planned)
+    return replace(node_plan, steps=tuple(steps))
 
 
 def _describe_unchecked_host(name: str) -> Problem:

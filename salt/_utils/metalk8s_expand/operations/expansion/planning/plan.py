@@ -70,6 +70,8 @@ class NodePlan:
     is_deployed: bool = False
     # Whether an earlier run has prepared the host for this declaration.
     is_prepared: bool = False
+    # Whether this run prepares the host without waiting for the node's turn to join.
+    prepares_ahead: bool = False
     # What the operator should do if the problems persist.
     hint: Text | None = None
     # Whether the blocker is a mistake in the declaration, as opposed to the state of the cluster.
@@ -91,9 +93,11 @@ class NodePlan:
 
     @property
     def join_steps(self) -> list[Step]:
-        """The steps that wait for the node's turn: all but the host's checks and preparation."""
-        steps = [planned.step for planned in self.steps]
-        return [step for step in steps if step.run and step.name != StepName.PREPARE]
+        """The steps that wait for the node's turn."""
+        steps = [planned.step for planned in self.steps if planned.step.run]
+        if self.prepares_ahead:
+            return [step for step in steps if step.name != StepName.PREPARE]
+        return steps
 
     @property
     def is_needed(self) -> bool:
@@ -282,7 +286,7 @@ class Plan:
         """The maximum number of nodes that the run works on at the same time."""
         control_plane_count = len(_list_changed_nodes(self.control_plane))
         worker_count = len(_list_changed_nodes(self.workers))
-        prepared_count = sum(plan.has_step(StepName.PREPARE) for plan in self.control_plane)
+        prepared_count = sum(plan.prepares_ahead for plan in self.control_plane)
 
         if self.workers_wait and not (prepared_count and self.waves_may_overlap):
             # The first control-plane node joins alone. A later one may overlap with the workers.

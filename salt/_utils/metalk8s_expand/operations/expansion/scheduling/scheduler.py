@@ -53,9 +53,7 @@ class NodeScheduler:
         self._expansion = expansion
         self._tasks = tasks
         # The hosts whose preparation has not started, and those whose preparation has not ended.
-        self._queued_hosts = {
-            each.name: each for each in plan.nodes if each.has_step(StepName.PREPARE)
-        }
+        self._queued_hosts = {each.name: each for each in plan.nodes if each.prepares_ahead}
         self._unprepared = set(self._queued_hosts)
         self._preparation_streak = FailureStreak(StepName.PREPARE)
         # The control-plane node whose turn it is.
