@@ -197,21 +197,25 @@ def find_obstacles(
     proxies = inspect(cluster, only=set(names))
     obstacles = {}
     for name in proxies.nodes.keys() & set(names):
-        node_obj = proxies.nodes[name]
-        if is_restarting(node_obj):
-            obstacles[name] = UNFINISHED_RESTART
-        elif obstacle := find_saltenv_obstacle(cluster, get_saltenv(node_obj)):
+        if obstacle := find_node_obstacle(cluster, proxies.nodes[name]):
             obstacles[name] = obstacle
         elif name in proxies.states:
             obstacles[name] = proxies.states[name].obstacle
     for name in (new_versions.keys() & set(names)) - proxies.nodes.keys():
         version = new_versions[name]
         if detection.is_metalk8s(cluster, version):
-            obstacles[name] = find_saltenv_obstacle(cluster, saltenv.format_saltenv(version))
+            obstacles[name] = _find_saltenv_obstacle(cluster, saltenv.format_saltenv(version))
     return {name: obstacle for name, obstacle in sorted(obstacles.items()) if obstacle}
 
 
-def find_saltenv_obstacle(cluster: ClusterContext, env: str) -> str:
+def find_node_obstacle(cluster: ClusterContext, node_obj: NodeObject) -> str:
+    """Return what rules out a reload whatever the node's minion reports, or an empty string."""
+    if is_restarting(node_obj):
+        return UNFINISHED_RESTART
+    return _find_saltenv_obstacle(cluster, get_saltenv(node_obj))
+
+
+def _find_saltenv_obstacle(cluster: ClusterContext, env: str) -> str:
     """Return why no proxy of this saltenv can be reloaded, or an empty string."""
     return "" if cluster.files.has_file(TEMPLATE, env) else f"{env} does not have {TEMPLATE}"
 

@@ -95,16 +95,13 @@ class _Reloads:
         nodes = self._proxies.nodes
         names_by_saltenv: dict[str, list[str]] = {}
         for name in sorted(names, key=lambda name: rank_node(nodes[name])):
-            if metalk8s_proxies.is_restarting(nodes[name]):
-                self.obstacles[name] = metalk8s_proxies.UNFINISHED_RESTART
+            if obstacle := metalk8s_proxies.find_node_obstacle(self._run.cluster, nodes[name]):
+                self.obstacles[name] = obstacle
             else:
                 saltenv = metalk8s_proxies.get_saltenv(nodes[name])
                 names_by_saltenv.setdefault(saltenv, []).append(name)
 
         for saltenv, group in names_by_saltenv.items():
-            if obstacle := metalk8s_proxies.find_saltenv_obstacle(self._run.cluster, saltenv):
-                self.obstacles.update(dict.fromkeys(group, obstacle))
-                continue
             rollout = Rollout()
             for batch in rollout.split(group):
                 outcomes = self._reload_batch(batch, saltenv)
