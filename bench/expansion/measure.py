@@ -371,7 +371,7 @@ def _add_workers_on_metalk8s(results: Results) -> None:
     """Count controller manager restarts and downtime while ``expand`` adds four workers."""
     cluster.restore()
     workers = [node for node in METALK8S_NODES if not node.name.startswith("cp-")]
-    with _observe_controller_managers() as observation:
+    with _observe_controller_managers(workers) as observation:
         run, _ = salt.expand(*(node.name for node in workers), nodes=workers)
     results.add("workers on MetalK8s", run)
     results.add_value("restarts", observation.count_restarts())
@@ -393,7 +393,7 @@ def _observe_clients(
     """Connect through the API proxies of the bootstrap node and ``nodes``; print the outcome."""
     hosts = [BOOTSTRAP, *(node.name for node in nodes)]
     with (
-        _observe_controller_managers(),
+        _observe_controller_managers(nodes),
         disruption.observe(hosts, pause_s, ENVIRONMENT) as observed,
     ):
         yield observed
@@ -415,9 +415,11 @@ def _add_disruption(results: Results, kind: str, *runs: disruption.Disruption) -
 
 
 @contextmanager
-def _observe_controller_managers() -> Iterator[controller_managers.Observation]:
+def _observe_controller_managers(
+    nodes: Sequence[Node],
+) -> Iterator[controller_managers.Observation]:
     """Watch the controller managers during the block, then print their restarts and downtime."""
-    hosts = [BOOTSTRAP, *(node.name for node in METALK8S_NODES)]
+    hosts = [BOOTSTRAP, *(node.name for node in nodes)]
     find = partial(controller_managers.find_processes, hosts)
     with controller_managers.observe(find) as observation:
         yield observation
