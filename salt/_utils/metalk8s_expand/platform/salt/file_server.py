@@ -28,21 +28,20 @@ class FileServer:
 
     def __init__(self, opts: Mapping[str, Any]) -> None:
         self._opts = opts
-        self._has_sls_cache: dict[tuple[str, str], bool] = {}
+        self._has_file_cache: dict[tuple[str, str], bool] = {}
 
     def has_sls(self, sls: str, saltenv: str) -> bool:
         """Return whether a saltenv has this SLS, given by its dotted name."""
-        if (sls, saltenv) not in self._has_sls_cache:
-            path = sls.replace(".", "/")
-            self._has_sls_cache[sls, saltenv] = any(
-                self.has_file(name, saltenv) for name in (f"{path}.sls", f"{path}/init.sls")
-            )
-        return self._has_sls_cache[sls, saltenv]
+        path = sls.replace(".", "/")
+        return any(self.has_file(name, saltenv) for name in (f"{path}.sls", f"{path}/init.sls"))
 
     def has_file(self, path: str, saltenv: str) -> bool:
         """Return whether a saltenv has a file at this path."""
-        with _translate_errors():
-            return bool(self._server.find_file(path, saltenv).get("path"))
+        if (path, saltenv) not in self._has_file_cache:
+            with _translate_errors():
+                found = self._server.find_file(path, saltenv)
+            self._has_file_cache[path, saltenv] = bool(found.get("path"))
+        return self._has_file_cache[path, saltenv]
 
     def read_yaml(self, path: str, saltenv: str) -> Any:
         """Parse a YAML file of a saltenv, or return None if the file is missing.
