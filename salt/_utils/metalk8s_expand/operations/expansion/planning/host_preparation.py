@@ -55,7 +55,7 @@ def _plan_new_hosts(
         gap = gaps[node_plan.name]
         if gap is None:
             return replace(node_plan, is_prepared=True)
-        # Without a Node, states only find a host in the pillar.
+        # Until it has a Node, the states cannot find a host that is not in the pillar.
         if node_plan.adjustments.preparation is None or node_plan.name in undeclared:
             return node_plan
         return add_prepare_step(node_plan, gap)

@@ -403,6 +403,7 @@ class Plan:
             return replace(
                 plan,
                 steps=(),
+                prepares_ahead=False,
                 traits=Traits(),
                 blocker=to_problem(blocker),
                 is_misdeclared=is_misdeclared,
