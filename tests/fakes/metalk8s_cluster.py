@@ -135,6 +135,8 @@ class MetalK8sCluster:
         self.on_proxy_reload = lambda name: None
         self.can_reload_proxy = lambda name: True
         self.silent_minions = set()
+        # The minions that read their API proxy only after Salt's usual timeout.
+        self.busy_minions = set()
         # What happened to the cluster, in order: pairs of an event and a node.
         self.events = []
         self.monitors_pod_network = False
@@ -445,6 +447,7 @@ class MetalK8sCluster:
             return {
                 name: describe_proxy(self.proxies.get(name, ()), self.can_reload_proxy(name))
                 for name in names
+                if waits_if_silent or name not in self.busy_minions
             }
         if function == proxy_reload.RELOAD_FUNCTION:
             return {name: self._reload_proxy(name, *arguments) for name in names}

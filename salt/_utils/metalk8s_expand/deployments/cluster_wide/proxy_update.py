@@ -13,6 +13,7 @@ from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.nodes import health, roles, termination
 from metalk8s_expand.deployments import detection
 from metalk8s_expand.deployments.cluster_wide.stale_proxies import mark_stale
+from metalk8s_expand.deployments.interface.deployment import ProxyScope
 from metalk8s_expand.deployments.metalk8s import proxies as metalk8s_proxies
 from metalk8s_expand.deployments.metalk8s import proxy_reload
 from metalk8s_expand.deployments.metalk8s.proxies import Proxies
@@ -80,25 +81,16 @@ def list_proxies(cluster: ClusterContext) -> list[str]:
     ]
 
 
-def update_proxies(
-    operation: Operation,
-    planned: Collection[str],
-    required: Collection[str] = (),
-    restartable: Collection[str] = (),
-) -> None:
-    """Update those of the ``planned`` nodes' proxies that need it. Errors fail the run.
-
-    The ``required`` nodes were up during planning, so it is a failure if they are down now. The
-    ``restartable`` ones are those for which the plan has announced a restart.
-    """
-    if not planned:
+def update_proxies(operation: Operation, scope: ProxyScope) -> None:
+    """Update those of the planned nodes' proxies that need it. Errors fail the run."""
+    if not scope.planned:
         return
     run = operation.run
     with operation.require("the update of the API proxies"):
         run.ensure_can_continue("updating the API proxies")
         with run.keep_alive():
             for deployment in _UPDATE_ORDER:
-                deployment.update_proxies(operation, set(planned), set(required), set(restartable))
+                deployment.update_proxies(operation, scope)
 
 
 def select_for_removal(
@@ -153,7 +145,8 @@ def update_after_removal(
         return
     cluster = operation.run.cluster
     mark_stale(cluster.kube, _list_standalone_nodes(cluster).intersection(outdated))
-    update_proxies(operation, set(outdated).intersection(planned), (), restartable)
+    names = frozenset(outdated).intersection(planned)
+    update_proxies(operation, ProxyScope(names, restartable=frozenset(restartable)))
 
 
 def note_declared_masters(operation: Operation, removed: Collection[str]) -> None:

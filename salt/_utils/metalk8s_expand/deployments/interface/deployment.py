@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from typing import Any
 
 from metalk8s_expand.cluster.certificates.expiry import Renewal
@@ -15,6 +16,20 @@ from metalk8s_expand.runs.operation import Operation
 
 # Returns the master's pillar. Compiling it is slow, so it is deferred and the caller caches it.
 PillarReader = Callable[[], Mapping[str, Any]]
+
+
+@dataclass(frozen=True)
+class ProxyScope:
+    """The nodes that an update of the API proxies concerns."""
+
+    # No other node's proxy is touched.
+    planned: frozenset[str]
+    # These were up during planning, so it is a failure if they are down now.
+    required: frozenset[str] = frozenset()
+    # The plan has announced a restart for these, in case a reload cannot work.
+    restartable: frozenset[str] = frozenset()
+    # The masters that this run has added and verified. Every proxy must list them.
+    new_masters: frozenset[str] = frozenset()
 
 
 class Deployment(ABC):
@@ -55,10 +70,5 @@ class Deployment(ABC):
         """Return the nodes whose API proxy needs an update now."""
 
     @abstractmethod
-    def update_proxies(
-        self, operation: Operation, planned: set[str], required: set[str], restartable: set[str]
-    ) -> None:
-        """Update the ``planned`` nodes' proxies, and pass the outcome to ``record_update``.
-
-        Only the ``restartable`` ones may be restarted, and only if a reload cannot work.
-        """
+    def update_proxies(self, operation: Operation, scope: ProxyScope) -> None:
+        """Update the API proxies that need it, and pass the outcome to ``record_update``."""

@@ -11,7 +11,7 @@ from metalk8s_expand.cluster.certificates.files import METALK8S_KUBECONFIGS
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.deployments import detection
-from metalk8s_expand.deployments.interface.deployment import Deployment, PillarReader
+from metalk8s_expand.deployments.interface.deployment import Deployment, PillarReader, ProxyScope
 from metalk8s_expand.deployments.interface.host_profile import HostRequirements
 from metalk8s_expand.deployments.metalk8s import proxies, proxy_reload, releases
 from metalk8s_expand.deployments.metalk8s.address_families import ensure_families_supported
@@ -67,10 +67,8 @@ class MetalK8s(Deployment):
     def find_pending_proxies(self, cluster: ClusterContext) -> list[str]:
         return proxies.inspect(cluster).pending
 
-    def update_proxies(
-        self, operation: Operation, planned: set[str], required: set[str], restartable: set[str]
-    ) -> None:
-        proxy_reload.update_planned(operation, planned, required, restartable)
+    def update_proxies(self, operation: Operation, scope: ProxyScope) -> None:
+        proxy_reload.update_planned(operation, scope)
 
 
 def _read_proxy_image(cluster: ClusterContext, node: str) -> str | None:

@@ -152,12 +152,13 @@ def inspect(
     failed: Collection[str] = (),
     only: Container[str] | None = None,
     leaving: Container[str] = (),
+    new_masters: Collection[str] = (),
 ) -> Proxies:
     """Read the proxies' configurations, and compare them with the API servers.
 
     ``failed`` names the nodes whose deployment has failed. A proxy may list an API server that is
     on such a node or is not ready, but does not need to. ``only`` limits the proxies to read.
-    The ``leaving`` nodes count as removed.
+    The ``leaving`` nodes count as removed, and the API servers of ``new_masters`` as ready.
 
     Raises UnreachableError if the Salt master or the API is unavailable.
     """
@@ -175,12 +176,13 @@ def inspect(
     }
     ready = [name for name, node_obj in nodes.items() if not health.find_ready_problems(node_obj)]
     selected = [name for name in ready if only is None or name in only]
-    responses = read_states(cluster.minions(), selected)
+    # Right after a deployment, a minion may be too busy to respond within Salt's usual timeout.
+    responses = read_states(cluster.minions(), selected, waits_if_silent=bool(new_masters))
     return Proxies(
         nodes,
         # A response without any server is an error message, which does not justify an update.
         {name: state for name, state in responses.items() if state.servers},
-        _list_ready_api_servers(cluster, all_nodes, failed),
+        _list_ready_api_servers(cluster, all_nodes, failed, new_masters),
         existing_servers if all_known else None,
         is_salt_down=not responses,
         masters=[name for name, obj in all_nodes.items() if _has_role(obj, roles.MASTER)],
@@ -242,9 +244,12 @@ def _list_api_servers(nodes: NodesByName) -> tuple[frozenset[str], bool]:
 
 
 def _list_ready_api_servers(
-    cluster: ClusterContext, nodes: NodesByName, failed: Collection[str]
+    cluster: ClusterContext, nodes: NodesByName, failed: Collection[str], verified: Collection[str]
 ) -> frozenset[str]:
-    """Return the host:port of each ready API server on a fully deployed node."""
+    """Return the host:port of each ready API server on a fully deployed node.
+
+    The ``verified`` nodes need no endpoint: a busy API server loses it if its lease expires.
+    """
     endpoint_slices = cluster.kube.kubernetes_endpoints()
     ready_addresses = set(health.list_ready_addresses({"items": endpoint_slices}))
     usable = {
@@ -252,19 +257,24 @@ def _list_ready_api_servers(
         for name, node_obj in nodes.items()
         if name not in failed
         and releases.IN_PROGRESS_ANNOTATION not in get_annotations(node_obj)
-        and get_internal_ip(node_obj) in ready_addresses
+        and (name in verified or get_internal_ip(node_obj) in ready_addresses)
     }
     servers, _ = _list_api_servers(usable)
     return servers
 
 
-def read_states(client: Minions, names: Sequence[str]) -> dict[str, ProxyState]:
+def read_states(
+    client: Minions, names: Sequence[str], waits_if_silent: bool = False
+) -> dict[str, ProxyState]:
     """Return the state of the proxy of each node whose minion responds."""
     states = {}
     for start in range(0, len(names), BATCH_SIZE):
         batch = names[start : start + BATCH_SIZE]
         unsynced = []
-        for name, response in client.run_job(batch, READ_FUNCTION, [], RESPONSE_TIMEOUT_S).items():
+        responses = client.run_job(
+            batch, READ_FUNCTION, [], RESPONSE_TIMEOUT_S, waits_if_silent=waits_if_silent
+        )
+        for name, response in responses.items():
             if response is None or find_schema_error(response, READ_SCHEMA):
                 unsynced.append(name)
                 continue

@@ -7,6 +7,7 @@ from typing import Any
 
 from metalk8s_expand.deployments.cluster_wide import stale_proxies
 from metalk8s_expand.deployments.cluster_wide.proxy_rollout import Rollout, rank_node
+from metalk8s_expand.deployments.interface.deployment import ProxyScope
 from metalk8s_expand.deployments.metalk8s import proxies as metalk8s_proxies
 from metalk8s_expand.deployments.metalk8s.proxies import Proxies
 from metalk8s_expand.deployments.metalk8s.proxy_restart import Restarts
@@ -20,18 +21,16 @@ SYNC_FUNCTION = "saltutil.sync_all"
 RELOAD_TIMEOUT_S = 90.0
 
 
-def update_planned(
-    operation: Operation, planned: set[str], required: set[str], restartable: Collection[str]
-) -> None:
+def update_planned(operation: Operation, scope: ProxyScope) -> None:
     """Update those of the planned proxies that need it, and record the outcome."""
     cluster = operation.run.cluster
-    proxies = metalk8s_proxies.inspect(cluster, operation.errors)
-    planned = planned.intersection(proxies.nodes)
+    proxies = metalk8s_proxies.inspect(cluster, operation.errors, new_masters=scope.new_masters)
+    planned = proxies.nodes.keys() & scope.planned
     pending = [name for name in proxies.pending if name in planned]
     unread = planned.difference(proxies.states, pending)
-    if not proxies.outdated and not proxies.is_salt_down:
+    if not (scope.new_masters or proxies.outdated or proxies.is_salt_down):
         # The API servers have not changed, so there is no reason to doubt the other proxies.
-        unread &= proxies.marked | required
+        unread &= proxies.marked | scope.required
     stale = unread.union(pending)
     # If the update is interrupted, only the label tells that nginx may not have loaded its file.
     stale_proxies.mark_stale(cluster.kube, stale - proxies.marked)
@@ -42,17 +41,17 @@ def update_planned(
         reloads.reload([name for name in pending if name in proxies.states])
         needed = [name for name in pending if name in reloads.obstacles]
         for name in needed:
-            if name not in restartable:
+            if name not in scope.restartable:
                 cause = f"it needs a restart, which was not planned: {reloads.obstacles[name]}"
                 reloads.causes[name] = cause
         if pending and not reloads.is_halted:
-            restarts.restart([name for name in needed if name in restartable])
+            restarts.restart([name for name in needed if name in scope.restartable])
             restarts.verify()
 
     if wrong := reloads.with_wrong_servers + restarts.with_wrong_servers:
         operation.problems.append(metalk8s_proxies.describe_wrong_servers(wrong))
     updated = reloads.updated + restarts.updated
-    excused = set() if proxies.is_salt_down else unread - required
+    excused = set() if proxies.is_salt_down else unread - scope.required
     returns = {**reloads.causes, **restarts.returns}
     stale_proxies.record_update(operation, updated, stale.difference(updated), excused, returns)
 
@@ -65,7 +64,7 @@ def withdraw_masters(operation: Operation, leaving: Collection[str], planned: se
     cluster = operation.run.cluster
     proxies = metalk8s_proxies.inspect(cluster, leaving=leaving)
     outdated = proxies.outdated & planned
-    if not outdated or not proxies.ready_servers:
+    if not proxies.ready_servers:
         return
     unread = planned.intersection(proxies.nodes).difference(proxies.states)
     stale_proxies.mark_stale(cluster.kube, (outdated | unread) - proxies.marked)

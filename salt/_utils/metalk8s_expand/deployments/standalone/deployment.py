@@ -9,7 +9,7 @@ from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.deployments import detection
 from metalk8s_expand.deployments.cluster_wide.stale_proxies import record_update
-from metalk8s_expand.deployments.interface.deployment import Deployment, PillarReader
+from metalk8s_expand.deployments.interface.deployment import Deployment, PillarReader, ProxyScope
 from metalk8s_expand.deployments.interface.host_profile import HostRequirements
 from metalk8s_expand.deployments.standalone import proxies
 from metalk8s_expand.deployments.standalone.host_profile import PROFILE
@@ -56,11 +56,9 @@ class Standalone(Deployment):
     def find_pending_proxies(self, cluster: ClusterContext) -> list[str]:
         return proxies.select_reachable(cluster, proxies.list_marked(cluster))
 
-    def update_proxies(
-        self, operation: Operation, planned: set[str], required: set[str], restartable: set[str]
-    ) -> None:
+    def update_proxies(self, operation: Operation, scope: ProxyScope) -> None:
         cluster = operation.run.cluster
-        nodes = [obj for obj in proxies.list_marked(cluster) if get_name(obj) in planned]
+        nodes = [obj for obj in proxies.list_marked(cluster) if get_name(obj) in scope.planned]
         if not nodes:
             return
         operation.run.progress("", "proxies", "updating the API proxies")
@@ -69,4 +67,4 @@ class Standalone(Deployment):
         before_batch = partial(operation.run.ensure_can_continue, "updating more API proxies")
         result = proxies.update(cluster, nodes, down, before_batch)
         returns = {name: value for name, value in result.job_returns.items() if name not in down}
-        record_update(operation, result.updated, set(result.stale), down - required, returns)
+        record_update(operation, result.updated, set(result.stale), down - scope.required, returns)

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
 
+from metalk8s_expand.cluster.nodes.roles import MASTER
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.cluster_wide import proxy_update
 from metalk8s_expand.deployments.cluster_wide.removal import plan_list_updates, update_node_lists
 from metalk8s_expand.deployments.health import verification
+from metalk8s_expand.deployments.interface.deployment import ProxyScope
 from metalk8s_expand.deployments.interface.traits import (
     RECHECK_DAEMON_SETS,
     RESTART_COREDNS,
@@ -62,9 +64,7 @@ def finish_run(
     with expansion.require("the update of the lists of masters"):
         _unlist_masters(expansion)
     with expansion.phases.measure(PhaseName.PROXIES):
-        outdated = plan.deferred_work.get(UPDATE_PROXIES, ())
-        restartable = plan.deferred_work.get(RESTART_PROXIES, ())
-        proxy_update.update_proxies(expansion, plan.api_proxies, outdated, restartable)
+        proxy_update.update_proxies(expansion, _build_proxy_scope(expansion, plan))
     with expansion.phases.measure(PhaseName.FINAL_CHECKS):
         with expansion.require("the wait for the nodes to recover", is_check=True):
             try:
@@ -76,6 +76,16 @@ def finish_run(
             expansion.problems += check_cluster()
         with expansion.require("the check for deleted Nodes", is_check=True):
             expansion.fail_deleted_nodes(plan)
+
+
+def _build_proxy_scope(expansion: Expansion, plan: Plan) -> ProxyScope:
+    new_roles = _find_new_roles(expansion, plan)
+    return ProxyScope(
+        planned=frozenset(plan.api_proxies),
+        required=frozenset(plan.deferred_work.get(UPDATE_PROXIES, ())),
+        restartable=frozenset(plan.deferred_work.get(RESTART_PROXIES, ())),
+        new_masters=frozenset(name for name, roles in new_roles.items() if MASTER in roles),
+    )
 
 
 def _fail_unverified_nodes(expansion: Expansion, plan: Plan) -> None:

@@ -1,7 +1,11 @@
 """MetalK8s's API proxies are reloaded, and restarted only where the plan says so."""
 
+from copy import deepcopy
+
+import mock
 import pytest
 
+from metalk8s_expand.cluster.nodes.manifest import STALE_PROXY_LABEL
 from metalk8s_expand.deployments.metalk8s import proxies, proxy_reload
 from metalk8s_expand.operations.expansion.planning.render import render_plan
 from metalk8s_expand.platform.console.text import render_text
@@ -55,6 +59,45 @@ def test_one_worker_goes_first_and_all_others_follow_in_batches(cluster):
     assert (report["retcode"], "api-proxies-restart" in list_codes(report)) == (0, False)
     assert list_batches(jobs) == [names[:1], names[1:51], [*names[51:], "cp-1", "boot"]]
     assert (list_restarts(cluster), cluster.plan()["pending_work"]) == ([], {})
+
+
+def test_new_master_is_listed_although_its_endpoint_has_expired(metalk8s):
+    metalk8s.declare("cp-1")
+    old_endpoints = deepcopy(metalk8s.kube.kubernetes_endpoints())
+    update = proxy_reload.update_planned
+
+    def update_without_endpoint(*arguments):
+        with mock.patch.object(metalk8s.kube, "kubernetes_endpoints", lambda: old_endpoints):
+            update(*arguments)
+
+    with mock.patch.object(proxy_reload, "update_planned", update_without_endpoint):
+        report = metalk8s.expand()
+
+    assert (report["retcode"], metalk8s.nodes_with("proxy reloaded")) == (0, ["boot"])
+
+
+def test_proxy_of_a_busy_minion_gets_the_new_master(metalk8s):
+    metalk8s.declare("cp-1")
+    metalk8s.busy_minions.add("boot")
+
+    assert (metalk8s.expand()["retcode"], metalk8s.nodes_with("proxy reloaded")) == (0, ["boot"])
+
+
+def test_unread_proxy_is_reported_even_if_all_others_have_the_new_master(metalk8s):
+    add_outdated_workers(metalk8s, 1)
+    metalk8s.silent_minions.add("w-00")
+    metalk8s.declare("cp-1")
+    update = proxy_reload.update_planned
+
+    def update_after_manual_change(*arguments):
+        metalk8s.proxies["boot"] = metalk8s.proxies["cp-1"]
+        update(*arguments)
+
+    with mock.patch.object(proxy_reload, "update_planned", update_after_manual_change):
+        report = metalk8s.expand()
+
+    assert "api-proxies-skipped" in list_codes(report)
+    assert STALE_PROXY_LABEL in metalk8s.node("w-00")["metadata"]["labels"]
 
 
 @pytest.mark.parametrize("result", [FAILED, REJECTED, NEEDS_RESTART, "Traceback", {"a": 1}])

@@ -174,3 +174,13 @@ def test_proxies_are_reloaded_before_the_api_server_stops(cluster, proxies):
 
     assert (report["retcode"], reloaded_in_time) == (0, {"cp-2", "boot"})
     assert "api-proxies-skipped" in [note["code"] for note in report["note_details"]]
+
+
+def test_unread_proxy_is_reported_even_if_no_other_lists_the_master(cluster, proxies):
+    proxies.can_reload = True
+    proxies.reloaded += ["boot", "cp-2"]
+    cluster.power_off("w-1")
+
+    report = cluster.remove("cp-1")
+
+    assert "api-proxies-skipped" in [note["code"] for note in report["note_details"]]
