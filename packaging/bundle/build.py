@@ -23,7 +23,7 @@ NAME = "metalk8s-expand"
 
 # Files that are copied one by one: the path in the archive, and the path in the repository.
 SINGLE_FILES = {
-    "install": "packaging/bundle/launcher.py",
+    "install": "packaging/bundle/install_script.py",
     "api/metalk8s_expand.py": "packaging/bundle/api_runner.py",
     "LICENSE": "LICENSE",
     "expand-rbac.yaml.j2": "salt/roles/addons/files/expand-rbac.yaml.j2",

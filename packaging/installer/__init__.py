@@ -1,6 +1,6 @@
 """Install metalk8s-expand into the Salt master of a MetalK8s bootstrap host.
 
-The archive ships this package next to its ``install`` command (``bundle/launcher.py``). It must
+The archive ships this package with its ``install`` command (``bundle/install_script.py``). It must
 work on Python 3.6 with only the standard library, because a bootstrap host has nothing else. Like
 MetalK8s's own scripts, it queries and restarts the Salt master through ``crictl``.
 
