@@ -67,10 +67,10 @@ help:
 demo: ## Start a one-node cluster on this machine and expand it to five nodes (root)
 	$(INSTALL_PYTHON)
 	./lab/lab up
-	./lab/lab exec bootstrap -- salt-run metalk8s_expand.plan
-	./lab/lab exec bootstrap -- salt-run metalk8s_expand.expand probe=True
+	./lab/lab exec bootstrap -- metalk8s-expand plan
+	./lab/lab exec bootstrap -- metalk8s-expand expand probe=True
 	./lab/lab exec bootstrap -- kubectl get nodes --output=wide
-	./lab/lab exec bootstrap -- salt-run metalk8s_expand.health
+	./lab/lab exec bootstrap -- metalk8s-expand health
 	@cat lab/demo-next-steps.txt
 
 # To stay fast, this target leaves coverage, tests/process, the slow tests and most examples of the property tests to
@@ -210,7 +210,7 @@ samples: $(VENV)/.done chromium lab-build ## Record the README's output samples 
 
 # This needs no virtual environment, so that it works on an operator's machine.
 bundle: ## Build the archive that installs the extension on MetalK8s
-	@python3 packaging/bundle/build.py
+	@PYTHONPATH=packaging python3 -B -m bundle.build
 
 bundle-3002: $(VENV_RELEASE)/.done ## Build the archive for MetalK8s 128 to 133, which includes a Python interpreter
 	@PYTHONPATH=packaging $(VENV_RELEASE)/bin/python -m bundle.build_3002

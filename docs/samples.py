@@ -45,7 +45,7 @@ def replace_samples(page: str, samples: Mapping[str, str]) -> str:
 
 def record_sample(function: str) -> str:
     """Call a runner function in the lab, and return the command line with all that it printed."""
-    command = f"salt-run metalk8s_expand.{function}"
+    command = f"metalk8s-expand {function}"
     output = on("bootstrap", "sh", "-c", f"{command} 2>&1", timeout=COMMAND_TIMEOUT_S).stdout
     lines = [f"# {command}", *output.rstrip().splitlines()]
     return "".join(f"{line.rstrip()}\n" for line in lines)

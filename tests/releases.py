@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -25,6 +26,7 @@ def lay_out(directory: Path, commit: str) -> Path:
     subprocess.run(["tar", "x", "-C", str(directory)], input=source.stdout, check=True)
     [program] = [*directory.glob("bundle/build.py"), *directory.glob("packaging/bundle/build.py")]
     build = [sys.executable, str(program), str(directory / "dist")]
-    subprocess.run(build, cwd=directory, check=True)
+    environment = {**os.environ, "PYTHONPATH": str(program.parents[1])}
+    subprocess.run(build, cwd=directory, env=environment, check=True)
     [archive] = (directory / "dist").glob("*.tar.gz")
     return archive

@@ -37,6 +37,7 @@ ROSTER_MODULE = "_roster/kubernetes_nodes.py"
 # Where an operator installs the extension. Nothing else that the container mounts survives an
 # upgrade of MetalK8s.
 EXTENSION_DIR = "/etc/salt/metalk8s-expand"
+LAUNCHER = "/usr/bin/metalk8s-expand"
 # The Salt commands that run in the master's container.
 SALT_COMMANDS = ("salt", "salt-cp", "salt-key", "salt-run", "salt-ssh")
 CONTAINER_SCRIPT = "/usr/local/sbin/salt-master-container"
@@ -152,7 +153,8 @@ def compute_fingerprint(lab: Lab) -> str:
     digest.update(lab.settings.family.encode())
     digest.update(render_known_hosts(lab).encode())
     imitations = (IMITATION_TREE, imitation_133.SOURCES)
-    for directory in (REPOSITORY / "salt", FILES, *imitations, Path(__file__).parent):
+    extension = (REPOSITORY / "salt", REPOSITORY / "packaging/bundle")
+    for directory in (*extension, FILES, *imitations, Path(__file__).parent):
         for path in sorted(directory.rglob("*")):
             if path.is_file() and "__pycache__" not in path.parts:
                 digest.update(f"{path.relative_to(REPOSITORY)}\0".encode() + path.read_bytes())
@@ -178,6 +180,7 @@ def install_trees(lab: Lab) -> None:
     served when the master has the extension as a wheel.
 
     With the imitation of MetalK8s 133, a private copy of the library replaces the last two.
+    The other labs also get the ``metalk8s-expand`` command.
     """
     salt = REPOSITORY / "salt"
     with tempfile.TemporaryDirectory() as scratch:
@@ -192,14 +195,15 @@ def install_trees(lab: Lab) -> None:
         (extension_tree / ROSTER_MODULE).rename(metalk8s_tree / ROSTER_MODULE)
         if lab.settings.tree != "own":
             _overlay_imitation(metalk8s_tree)
-        if lab.settings.tree == "134":
-            _overlay_archive(extension_tree, Path(scratch) / "dist")
         if lab.settings.tree == "133":
             library = Path(scratch) / "library"
             imitation_133.write_library(salt, library)
             imitation_133.overlay(metalk8s_tree, library)
             lab.copy_tree(BOOTSTRAP, library, imitation_133.LIBRARY)
         else:
+            # The upgrade tests start a lab from the sources of releases without a launcher.
+            if (REPOSITORY / "packaging/bundle/launcher_files.py").exists():
+                _install_from_archive(lab, extension_tree, Path(scratch) / "dist")
             for name in MINION_DIRECTORIES:
                 shutil.copytree(salt / name, minions_tree / name)
             lab.copy_tree(BOOTSTRAP, extension_tree, f"{EXTENSION_DIR}/salt")
@@ -207,13 +211,17 @@ def install_trees(lab: Lab) -> None:
         lab.copy_tree(BOOTSTRAP, metalk8s_tree, f"{lab.settings.archive}/salt")
 
 
-def _overlay_archive(tree: Path, build_directory: Path) -> None:
-    """Give ``tree`` the archive's plugins and packed library, which MetalK8s's minions sync."""
-    run([sys.executable, REPOSITORY / "packaging/bundle/build.py", build_directory])
+def _install_from_archive(lab: Lab, tree: Path, build_directory: Path) -> None:
+    """Install the archive's launcher. For MetalK8s, also put its packed library in ``tree``."""
+    python = ["env", f"PYTHONPATH={REPOSITORY / 'packaging'}", sys.executable, "-B"]
+    run([*python, "-m", "bundle.build", build_directory])
     [archive] = build_directory.glob("*.tar.gz")
     run(["tar", "-xf", archive, "-C", build_directory, "--strip-components=1"])
-    shutil.rmtree(tree / "_utils")
-    shutil.copytree(build_directory / "salt", tree, dirs_exist_ok=True)
+    launcher = (build_directory / "command/metalk8s-expand").read_text()
+    lab.write_file(BOOTSTRAP, LAUNCHER, launcher, 0o755)
+    if lab.settings.tree == "134":
+        shutil.rmtree(tree / "_utils")
+        shutil.copytree(build_directory / "salt", tree, dirs_exist_ok=True)
 
 
 def _overlay_imitation(tree: Path) -> None:

@@ -1,6 +1,6 @@
 """Build the archive that installs the extension on a MetalK8s bootstrap host, and its checksum.
 
-``make bundle`` runs this script, which needs only the standard library. The build is reproducible:
+``make bundle`` runs this module, which needs only the standard library. The build is reproducible:
 file names are sorted, and timestamps, owners and modes are fixed.
 """
 
@@ -17,6 +17,8 @@ import sys
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+
+from bundle import launcher_files
 
 ROOT = Path(__file__).resolve().parents[2]
 NAME = "metalk8s-expand"
@@ -90,6 +92,7 @@ def collect_files(root: Path) -> dict[str, bytes]:
     files = {"VERSION": f"{read_version(root)}\n".encode()}
     for name, source in SINGLE_FILES.items():
         files[name] = (root / source).read_bytes()
+    files.update(launcher_files.collect_files(root, read_version(root)))
     for path in sorted((root / "packaging/installer").glob("*.py")):
         files[f"installer/{path.name}"] = path.read_bytes()
     salt_files = {name: path.read_bytes() for name, path in _find_salt_files(root / "salt")}
@@ -239,7 +242,7 @@ def print_archive(path: Path) -> None:
 
 def main(argv: Sequence[str]) -> int:
     """Build the archive, and print its path and its checksum."""
-    parser = argparse.ArgumentParser(prog="packaging/bundle/build.py", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m bundle.build", description=__doc__)
     parser.add_argument("directory", nargs="?", type=Path, default=ROOT / "dist")
     arguments = parser.parse_args(argv)
     print_archive(write_archive(ROOT, collect_files(ROOT), arguments.directory))

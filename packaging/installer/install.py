@@ -1,6 +1,6 @@
 """Install or upgrade the extension, or complete an interrupted installation."""
 
-from . import config_file, paths, pillar, requirements, restart, sync, tree
+from . import command, config_file, paths, pillar, requirements, restart, sync, tree
 from .activity import check_master_idle
 from .archive import Archive, read_archive
 from .backups import back_up_file
@@ -99,6 +99,7 @@ def _write_files(
         tree.copy_tree(host, archive)
     if has_salt_3002(master.metalk8s_version):
         requirements.check_interpreter_starts(host, archive)
+    command.write_files(host, archive, plan.command_files)
     if plan.needs_config_write:
         record = restart.record_pending_restart(host, record)
         # Save the operator's settings before replacing the file that they come from.

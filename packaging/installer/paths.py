@@ -37,6 +37,10 @@ PILLAR_LINK_TARGET = "../../metalk8s/metalk8s-expand"
 DATA_DIR = "/var/cache/salt/metalk8s-expand"
 LOCK_FILE = "/run/metalk8s-expand-install.lock"
 
+# On Rocky Linux and RHEL, sudo does not search /usr/local.
+LAUNCHER_FILE = "/usr/bin/metalk8s-expand"
+COMPLETION_FILE = "/usr/share/bash-completion/completions/metalk8s-expand"
+
 # Files that MetalK8s writes.
 BOOTSTRAP_CONFIG = "/etc/metalk8s/bootstrap.yaml"
 MASTER_MANIFEST = "/etc/kubernetes/manifests/salt-master.yaml"
@@ -48,6 +52,9 @@ KUBECONFIG = "/etc/kubernetes/admin.conf"
 PILLAR_GUARD = "salt/_utils/metalk8s_expand/pillar_guard"
 # Relative to the archive: the placeholders through which salt-api finds the runner's functions.
 API_RUNNERS = "api"
+# Relative to the archive: the sources of LAUNCHER_FILE and COMPLETION_FILE.
+LAUNCHER = "command/metalk8s-expand"
+COMPLETION = "command/completion.bash"
 # Relative to the archive: the directory that is added to a saltenv's file_roots.
 SALT_TREE = "salt"
 # Only in the archive for Salt 3002: the directory that replaces SALT_TREE in saltenvs older than

@@ -3,7 +3,7 @@
 import hashlib
 from typing import Dict, List, NamedTuple
 
-from . import paths
+from . import command, paths
 from .archive import Archive
 from .backups import check_overwrite_allowed
 from .config_file import render_config
@@ -34,6 +34,8 @@ class Plan(NamedTuple):
     other_versions_files: List[str]
     # Those of them that exist unmodified, which are removed.
     obsolete_files: List[str]
+    # The files of the metalk8s-expand command that have to be written.
+    command_files: List[str]
     needs_tree_copy: bool
     needs_config_write: bool
     needs_master_restart: bool
@@ -87,6 +89,7 @@ def build_plan(
         pillar_changes=plan_pillar(host, master),
         other_versions_files=other_versions_files,
         obsolete_files=select_unmodified(host, record, other_versions_files),
+        command_files=command.list_outdated_files(host, archive),
         needs_tree_copy=bool(list_files_to_copy(host, archive)),
         needs_config_write=is_config_outdated,
         needs_master_restart=is_config_outdated or record.stale_container_id == container_id,
@@ -102,7 +105,7 @@ def _collect_desired_digests(archive: Archive, config: bytes) -> Dict[str, str]:
         for name, digest in archive.digests.items()
     }
     digests[paths.CONFIG_FILE] = hashlib.sha256(config).hexdigest()
-    return digests
+    return {**digests, **command.collect_digests(archive)}
 
 
 def describe_changes(plan: Plan, archive: Archive) -> List[str]:
@@ -129,6 +132,7 @@ def _describe_file_changes(plan: Plan, archive: Archive) -> List[str]:
         lines.append(f"would replace {path}, and keep a copy in {paths.BACKUP_DIR}")
     if plan.needs_tree_copy:
         lines.append(f"would write {paths.get_tree_path(archive.tree_name)}")
+    lines += [f"would write {path}" for path in plan.command_files]
     if plan.operator_settings:
         lines.append(
             f"would write {paths.OPERATOR_SETTINGS_FILE}, with your settings from the replaced file"

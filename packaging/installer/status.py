@@ -12,18 +12,20 @@ from .pillar import TOP_FILE, render_top_entry
 from .runners import try_runner
 
 STATUS_TIMEOUT_S = 300
+# This makes the extension suggest commands that work on the host.
+AS_LAUNCHER = ("env", "METALK8S_EXPAND_LAUNCHER=1")
 
 
 def report_status(host: Host, master: Master) -> ExitCode:
     """Check a finished installation, print the results, and return the installer's exit code.
 
-    Return FAILED if ``salt-run metalk8s_expand.status`` fails, or if the master's pillar lacks the
+    Return FAILED if ``metalk8s-expand status`` fails, or if the master's pillar lacks the
     ``metalk8s_expand`` key.
     """
-    command = ["salt-run", "--log-level=quiet", "metalk8s_expand.status"]
+    command = [*AS_LAUNCHER, "salt-run", "--log-level=quiet", "metalk8s_expand.status"]
     result = run_in_master(host, command, STATUS_TIMEOUT_S)
     output = result.stdout or result.stderr
-    print_info("\n$ salt-run metalk8s_expand.status\n" + output.rstrip())
+    print_info("\n$ metalk8s-expand status\n" + output.rstrip())
     if result.exit_code != 0:
         print_error(f"the extension is installed, but status exited with {result.exit_code}")
 
@@ -52,7 +54,7 @@ def _find_pillar_problem(host: Host, master: Master) -> Optional[str]:
     return (
         f"the pillar of {master.id} has no metalk8s_expand key: Salt reads only one top file for "
         f"saltenv base, {_find_effective_top_file(host)}: add these lines to it under base, then "
-        f"run salt-run metalk8s_expand.status:\n{render_top_entry(master)}"
+        f"run metalk8s-expand status:\n{render_top_entry(master)}"
     )
 
 

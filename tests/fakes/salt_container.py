@@ -150,7 +150,7 @@ class FakeSaltContainer:
         if self.exit_during_command == 0:
             self.restart()
             return 1, "", "command terminated with exit code 137"
-        program, *rest = argv[3:]
+        program, *rest = argv[5:] if argv[3] == "env" else argv[3:]
         words = [word for word in rest if word not in ("--log-level=quiet", "--out=json")]
         return self._salt_run(words) if program == "salt-run" else self._salt(words)
 

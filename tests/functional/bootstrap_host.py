@@ -293,7 +293,8 @@ def _crictl(argv: list[str]) -> int:
     container = STATE / "container"
     running_id = container.read_text() if container.exists() else ""
     if argv[0] in ("ps", "inspect"):
-        process = {"info": {"pid": int((STATE / "pid").read_text())}}
+        spec = {"process": {"env": [f"{name}={value}" for name, value in _environment().items()]}}
+        process = {"info": {"pid": int((STATE / "pid").read_text()), "runtimeSpec": spec}}
         if running_id:
             print(running_id if argv[0] == "ps" else json.dumps(process))
         return 0
@@ -302,7 +303,7 @@ def _crictl(argv: list[str]) -> int:
             print(f"crictl: container {argv[1]} is not running", file=sys.stderr)
             return 1
         (STATE / f"exec-{os.getpid()}").touch()
-        os.execve(_programs() / argv[2], argv[2:], _environment())
+        os.execvpe(argv[2], argv[2:], _environment())
     if argv[0] == "stop":
         if argv[-1] != running_id:
             return 1

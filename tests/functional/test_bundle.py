@@ -79,6 +79,11 @@ def test_install_gives_runner_to_master_and_modules_to_minion(host: BootstrapHos
     assert host.path(MINION).exists()
 
 
+def test_launcher_runs_without_the_api_and_keeps_the_exit_code(host: BootstrapHost) -> None:
+    result = host.run("metalk8s-expand", "status", "--out=json")
+    assert result.returncode == json.loads(result.stdout)["retcode"] == 4
+
+
 def test_second_run_changes_nothing(host: BootstrapHost) -> None:
     before = host.run("crictl", "ps").stdout
     out = install(host)
@@ -205,6 +210,7 @@ def test_uninstall_leaves_modules_of_metalk8s_alone(host: BootstrapHost) -> None
     assert not host.path(CONFIGURATION).exists()
     assert not host.path(RUNNER).exists()
     assert not host.path(MINION).exists()
+    assert not host.path("/usr/bin/metalk8s-expand").exists()
     assert json.loads(host.salt_run("--out=json", "metalk8s_saltutil.whose").stdout) == "theirs"
     assert roots(host)[f"metalk8s-{VERSION}"] == [f"/srv/scality/metalk8s-{VERSION}/salt"]
     assert "nothing to do" in install(host, "--uninstall")

@@ -13,6 +13,7 @@ INSTALL = f"/root/metalk8s-expand-{VERSION}/install"
 THEIRS = f"/srv/scality/{SALTENV}/salt"
 BASE = "/etc/salt/metalk8s-expand"
 CONFIGURATION = "/etc/salt/master.d/zz-metalk8s-expand.conf"
+LAUNCHER = "/usr/bin/metalk8s-expand"
 ASIDE = "/root/aside"
 SYNC = ("saltutil.sync_all", f"saltenv={SALTENV}")
 # The lab's files that ./install would replace. The declaration stays: it belongs to the operator.
@@ -34,6 +35,7 @@ def put_installation_aside() -> None:
         rm -rf {ASIDE}; mkdir -p {ASIDE}/pillar; cp -a {BASE}/salt/_pillar {THEIRS}/
         for name in {LAB_FILES}; do test ! -e {BASE}/$name || mv {BASE}/$name {ASIDE}/$name; done
         mv {CONFIGURATION} {ASIDE}/
+        test ! -e {LAUNCHER} || mv {LAUNCHER} {ASIDE}/
         echo 'runtime-endpoint: unix:///run/containerd/containerd.sock' > /etc/crictl.yaml
     """
     on("bootstrap", "sh", "-ec", script)

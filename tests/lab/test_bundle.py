@@ -21,6 +21,7 @@ from tests.lab.archive import (
     CONFIGURATION,
     INSTALL,
     LAB_FILES,
+    LAUNCHER,
     THEIRS,
     VERSION,
     built,
@@ -59,6 +60,7 @@ def _bare(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
                 test ! -e {ASIDE}/$name || {{ rm -rf {BASE}/$name; mv {ASIDE}/$name {BASE}/$name; }}
             done
             mv {ASIDE}/{Path(CONFIGURATION).name} {CONFIGURATION}; rm -rf {THEIRS}/_pillar
+            mv {ASIDE}/{Path(LAUNCHER).name} {LAUNCHER}
         """
         on("bootstrap", "sh", "-ec", script)
         restart_and_sync()
@@ -91,7 +93,7 @@ def test_check_changes_nothing() -> None:
 def test_install_ends_with_status_of_declared_nodes() -> None:
     output = install()
     assert "restarting the Salt master" in output
-    status = output.partition("$ salt-run metalk8s_expand.status\n")[2]
+    status = output.partition("$ metalk8s-expand status\n")[2]
     # The declaration was there before, and the top file of ./install assigns it to the master.
     assert "bootstrap" in status
     assert "worker-1" in status

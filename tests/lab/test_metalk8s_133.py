@@ -72,7 +72,7 @@ def test_master_runs_salt_3002_without_the_extension() -> None:
 
 
 def test_install_ends_with_status_of_declared_nodes() -> None:
-    status = install_archive_for_salt_3002().partition("$ salt-run metalk8s_expand.status\n")[2]
+    status = install_archive_for_salt_3002().partition("$ metalk8s-expand status\n")[2]
 
     assert INFRA in status
     assert_minion_is_old("bootstrap")

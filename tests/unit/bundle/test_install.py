@@ -26,9 +26,13 @@ CONFIGURATION = "/etc/salt/master.d/zz-metalk8s-expand.conf"
 SETTINGS = "/etc/salt/master.d/zz-metalk8s-expand-settings.conf"
 PILLAR = "/etc/metalk8s/metalk8s-expand"
 DECLARATION = f"{PILLAR}/metalk8s_expand.sls"
+LAUNCHER = "/usr/bin/metalk8s-expand"
+COMPLETION = "/usr/share/bash-completion/completions/metalk8s-expand"
 TOP = 'base:\n  "boot_master":\n    - metalk8s_expand\n'
 FILES = {
     "VERSION": "0.1.0\n",
+    "command/completion.bash": "complete\n",
+    "command/metalk8s-expand": "launcher 1\n",
     "install": "#!/bin/sh\n",
     "pillar/metalk8s_expand.sls": "metalk8s_expand: {}\n",
     "salt/_runners/metalk8s_expand.py": "runner = 1\n",
@@ -103,6 +107,7 @@ def newer(tmp_path: Path) -> Path:
     files = {
         **FILES,
         "VERSION": "0.2.0\n",
+        "command/metalk8s-expand": "launcher 2\n",
         "salt/_utils/metalk8s_expand/errors.py": "newer = 1\n",
     }
     return write_archive(tmp_path / "newer", files)
@@ -121,7 +126,7 @@ def snapshot(host: FakeSaltContainer) -> dict[str, str]:
     Temporary files of a killed run are also left out: nothing reads them, and the next change to
     the real file removes them.
     """
-    files = host.files("/etc/salt", "/etc/metalk8s", "/var/cache/salt")
+    files = host.files("/etc/salt", "/etc/metalk8s", "/usr", "/var/cache/salt")
     files.pop(f"{BASE}/installed.json", None)
     return {path: text for path, text in files.items() if not path.endswith(".unfinished")}
 
@@ -145,6 +150,31 @@ def test_install_adds_tree_after_metalk8s_tree(host: FakeSaltContainer, archive:
     }
     sync = f"saltenv=metalk8s-{VERSION}"
     assert host.calls == ["stop", f"sync {sync}", f"minions boot {sync}", "status"]
+
+
+def test_command_is_installed_upgraded_and_uninstalled(host, archive, newer):
+    assert (run(archive, host, "--check"), host.files("/usr")) == (0, {})
+    assert run(archive, host) == 0
+    assert host.files("/usr") == {LAUNCHER: "launcher 1\n", COMPLETION: "complete\n"}
+    assert (run(newer, host), host.path(LAUNCHER).read_text()) == (0, "launcher 2\n")
+    assert (run(newer, host, "--uninstall"), host.files("/usr")) == (0, {})
+
+
+@pytest.mark.parametrize("damage", [Path.unlink, lambda path: path.chmod(0o644)])
+def test_command_is_repaired_without_a_restart(host, archive, damage):
+    run(archive, host)
+    damage(host.path(LAUNCHER))
+
+    assert (run(archive, host), host.calls) == (0, ["status"])
+    assert host.path(LAUNCHER).stat().st_mode & 0o777 == 0o755
+
+
+def test_operators_own_command_is_replaced_only_on_request(host, archive):
+    host.write(LAUNCHER, "mine\n")
+
+    assert (run(archive, host), host.files("/usr")) == (5, {LAUNCHER: "mine\n"})
+    assert run(archive, host, "--overwrite") == 0
+    assert list(host.files(f"{BASE}/saved").values()) == ["mine\n"]
 
 
 def test_install_assigns_declaration_to_master_alone(
@@ -290,7 +320,7 @@ def test_check_of_uninstall_changes_nothing(
     assert run(archive, host, "--uninstall", "--check") == 0
     assert snapshot(host) == before
     assert host.calls == []
-    assert capsys.readouterr().out.count("would remove") == 3
+    assert capsys.readouterr().out.count("would remove") == 5
 
 
 def test_check_of_uninstall_announces_removal_of_modified_configuration(

@@ -1,0 +1,270 @@
+#!/bin/sh
+""":"
+# A minimal Rocky 8 only has platform-python. MetalK8s adds the Python that comes with Salt.
+for python in /usr/libexec/platform-python python3 /opt/saltstack/salt/bin/python3; do
+    command -v "$python" >/dev/null 2>&1 && exec "$python" -I -S "$0" "$@"
+done
+echo "metalk8s-expand: this host has no Python: dnf install python3" >&2
+exit 1
+"""
+
+# This is the `metalk8s-expand` command, which runs salt-run in the Salt master's container. It is
+# installed as a single file, and must work on Python 3.6 with only the standard library.
+#
+# It enters the container itself, so that salt-run inherits the operator's streams. `kubectl exec`
+# needs the API, and `crictl exec` loses the exit code. Both merge stderr into stdout if they
+# allocate a terminal, and do not pass signals on if they do not.
+
+import contextlib
+import ctypes
+import difflib
+import json
+import os
+import resource
+import signal
+import subprocess
+import sys
+from typing import Dict, List, NamedTuple, NoReturn, Optional, Sequence
+
+# The build fills these in: see launcher_files.py.
+VERSION = ""
+OVERVIEW = ""
+FUNCTION_HELP: Dict[str, str] = {}
+
+NAME = "metalk8s-expand"
+RUNNER = "metalk8s_expand"
+SALT_PROGRAMS = ("salt", "salt-key", "salt-run", "salt-ssh")
+HELP_OPTIONS = ("-h", "--help")
+# This tells the library to suggest commands in this launcher's form.
+LAUNCHER_VARIABLE = "METALK8S_EXPAND_LAUNCHER"
+PASSED_VARIABLES = ("TERM", "NO_COLOR", "METALK8S_EXPAND_TRACE")
+FORWARDED_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
+CGROUP_ROOT = "/sys/fs/cgroup"
+CRICTL_TIMEOUT_S = 30
+
+# These have the same meaning as the runner's exit codes.
+EXIT_FAILED = 1
+EXIT_INVALID = 2
+EXIT_UNREACHABLE = 4
+
+
+class LaunchError(Exception):
+    """The command could not start, or was killed."""
+
+    def __init__(self, exit_code: int, message: str, hint: str) -> None:
+        super().__init__(f"{NAME}: {message}\n  do next: {hint}")
+        self.exit_code = exit_code
+
+
+class Container(NamedTuple):
+    """The Salt master's container."""
+
+    pid: int
+    environment: Dict[str, str]
+
+
+def main(arguments: Sequence[str]) -> int:
+    """Print help, or run the command that the arguments stand for. Return the exit code."""
+    if arguments and arguments[0] in SALT_PROGRAMS:
+        return run_in_master(arguments)
+    if arguments and arguments[0] == "help":
+        arguments = [*arguments[1:], "--help"]
+    if "--version" in arguments:
+        print(NAME, VERSION)
+        return 0
+
+    position = find_function(arguments)
+    if any(option in arguments for option in HELP_OPTIONS):
+        print(OVERVIEW if position is None else FUNCTION_HELP[arguments[position]])
+        return 0
+    if position is None:
+        print(OVERVIEW, file=sys.stderr)
+        return EXIT_INVALID
+    words = list(arguments)
+    words[position] = f"{RUNNER}.{words[position]}"
+    return run_in_master(["salt-run", *words])
+
+
+def find_function(arguments: Sequence[str]) -> Optional[int]:
+    """Return the position of the function, which may follow options such as ``-l debug``.
+
+    An unknown function is rejected here, because salt-run would exit with 0.
+    """
+    may_be_value = False
+    for position, word in enumerate(arguments):
+        if word in FUNCTION_HELP:
+            return position
+        is_option = word.startswith("-")
+        if not is_option and not may_be_value:
+            similar = difflib.get_close_matches(word.lower().rpartition(".")[2], FUNCTION_HELP, 1)
+            suggestion = f"; did you mean {similar[0]}?" if similar else ""
+            message = f"unknown function {word!r}{suggestion}"
+            raise LaunchError(EXIT_INVALID, message, f"list the functions: {NAME} --help")
+        may_be_value = is_option and "=" not in word
+    return None
+
+
+def find_master() -> Container:
+    """Ask the container runtime, which needs neither the Kubernetes API nor the node's name."""
+    container_ids = run_crictl(
+        "ps",
+        "--quiet",
+        "--state=Running",
+        "--label=io.kubernetes.pod.namespace=kube-system",
+        "--label=io.kubernetes.container.name=salt-master",
+    ).split()
+    if len(container_ids) == 1:
+        # A container that has just exited has no process.
+        with contextlib.suppress(ValueError, LookupError, TypeError):
+            info = json.loads(run_crictl("inspect", container_ids[0]))["info"]
+            variables = info["runtimeSpec"]["process"]["env"]
+            if info["pid"]:
+                return Container(info["pid"], dict(entry.split("=", 1) for entry in variables))
+    raise LaunchError(
+        EXIT_UNREACHABLE,
+        "the Salt master is not running on this host, so nothing was started",
+        "if it is restarting, try again in a minute; otherwise find out why:\n"
+        "    systemctl status kubelet\n"
+        "    crictl logs --tail=20 $(crictl ps --all --quiet --latest --name '^salt-master$')",
+    )
+
+
+def run_crictl(*arguments: str) -> str:
+    try:
+        process = subprocess.run(
+            ["crictl", *arguments],
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            encoding="utf-8",
+            errors="replace",
+            timeout=CRICTL_TIMEOUT_S,
+            check=False,
+        )
+    except (OSError, subprocess.TimeoutExpired) as error:
+        cause = str(error)
+    else:
+        if process.returncode == 0:
+            return process.stdout
+        cause = process.stderr.strip().rpartition("\n")[2]
+    raise LaunchError(
+        EXIT_UNREACHABLE,
+        f"cannot look for the Salt master's container: {cause}",
+        "on the bootstrap node, check the container runtime: systemctl status containerd",
+    )
+
+
+def run_in_master(command: Sequence[str]) -> int:
+    """Run a command in the master's container, pass signals on to it, and return its exit code."""
+    if os.geteuid() != 0:
+        raise LaunchError(EXIT_FAILED, "root is required", "run the same command with sudo")
+    container = find_master()
+
+    # A signal that comes before the handlers must wait for them.
+    signal.pthread_sigmask(signal.SIG_BLOCK, FORWARDED_SIGNALS)
+    try:
+        # This takes effect for children only.
+        enter_namespace(container, "pid")
+        child = os.fork()
+    except OSError as error:
+        raise describe_failed_start(command, error) from error
+    if child == 0:
+        execute(container, command)
+
+    def forward(number: int, frame: object) -> None:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(child, number)
+
+    for number in FORWARDED_SIGNALS:
+        signal.signal(number, forward)
+    # Ctrl-Z would only appear to suspend the command.
+    signal.signal(signal.SIGTSTP, signal.SIG_IGN)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, FORWARDED_SIGNALS)
+
+    _, status = os.waitpid(child, 0)
+    if os.WIFEXITED(status):
+        return os.WEXITSTATUS(status)
+    if os.WTERMSIG(status) == signal.SIGKILL:
+        raise LaunchError(
+            128 + signal.SIGKILL,
+            f"{command[0]} was killed, as happens when the Salt master's container stops",
+            f"see whether a run has to be resumed: {NAME} status",
+        )
+    return 128 + os.WTERMSIG(status)
+
+
+def execute(container: Container, command: Sequence[str]) -> NoReturn:
+    """Move this forked process into the container, and replace it with the command."""
+    passed = {name: os.environ[name] for name in PASSED_VARIABLES if name in os.environ}
+    environment = {"HOME": "/root", **container.environment, **passed, LAUNCHER_VARIABLE: "1"}
+    try:
+        # Otherwise Ctrl-C would come from both the terminal and the parent, which aborts a run.
+        os.setsid()
+        enter_container(container)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, FORWARDED_SIGNALS)
+        os.execvpe(command[0], list(command), environment)
+    except OSError as error:
+        print(describe_failed_start(command, error), file=sys.stderr, flush=True)
+    finally:
+        os._exit(EXIT_UNREACHABLE)
+
+
+def enter_container(container: Container) -> None:
+    # In its cgroups, the command stops with the container, and outlives the operator's login.
+    for directory in set(list_cgroups(str(container.pid))) - set(list_cgroups("self")):
+        # The host does not have to mount every hierarchy.
+        if os.path.exists(f"{directory}/cgroup.procs"):
+            with open(f"{directory}/cgroup.procs", "w") as processes:
+                # 0 stands for the process that writes it.
+                processes.write("0")
+    # A login shell's limit on open files is too low for many parallel SSH connections.
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
+    os.umask(0o022)
+
+    root = os.open(f"/proc/{container.pid}/root", os.O_RDONLY)
+    # The mount namespace comes last, because it has another /proc.
+    for kind in ("ipc", "uts", "net", "mnt"):
+        enter_namespace(container, kind)
+    os.fchdir(root)
+    os.chroot(".")
+
+
+def enter_namespace(container: Container, kind: str) -> None:
+    with open(f"/proc/{container.pid}/ns/{kind}", "rb") as namespace:
+        # os.setns needs Python 3.12.
+        if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), 0):
+            code = ctypes.get_errno()
+            raise OSError(code, os.strerror(code), namespace.name)
+
+
+def list_cgroups(pid: str) -> List[str]:
+    """Return the directories of a process's cgroups, with cgroup v1, v2 or both."""
+    unified = "unified" if os.path.isdir(f"{CGROUP_ROOT}/unified") else "."
+    directories = []
+    with open(f"/proc/{pid}/cgroup") as memberships:
+        for line in memberships.read().splitlines():
+            _, controllers, path = line.split(":", 2)
+            hierarchy = controllers.replace("name=", "") or unified
+            directories.append(f"{CGROUP_ROOT}/{hierarchy}{path}")
+    return directories
+
+
+def describe_failed_start(command: Sequence[str], error: OSError) -> LaunchError:
+    return LaunchError(
+        EXIT_UNREACHABLE,
+        f"cannot start {command[0]} in the Salt master's container: {error}",
+        "check that the container is running, and try again: crictl ps --name '^salt-master$'",
+    )
+
+
+if __name__ == "__main__":
+    # Without these, Ctrl-C and `--help | head` would print a traceback.
+    if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
+        signal.signal(signal.SIGINT, signal.SIG_DFL)
+    signal.signal(signal.SIGPIPE, signal.SIG_DFL)
+    try:
+        sys.exit(main(sys.argv[1:]))
+    except LaunchError as failure:
+        print(failure, file=sys.stderr)
+        sys.exit(failure.exit_code)

@@ -1,0 +1,192 @@
+"""Test the ``metalk8s-expand`` command against a container whose ``salt-run`` is a script."""
+
+import json
+import os
+import pty
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import psutil
+import pytest
+
+from bundle import api_runner, build, launcher_files
+from installer import paths
+from tests import old_python
+from tests.timing import GENEROUS_S
+
+PYTHON = old_python.python_3_6() or Path(sys.executable)
+FILES = launcher_files.collect_files(build.ROOT, "1.2.3")
+PRINT_ARGUMENTS = 'printf "%s\\n" "$@"'
+
+requires_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root, for namespaces")
+
+
+class Bootstrap:
+    """A host with the command on it, and with no other program than those that a test adds."""
+
+    def __init__(self, directory):
+        self.directory = directory
+        (directory / "launcher").write_bytes(FILES[paths.LAUNCHER])
+
+    def add_program(self, name, script):
+        (self.directory / name).write_text(f"#!/bin/sh\n{script}\n")
+        (self.directory / name).chmod(0o755)
+
+    def start(self, *arguments, prefix=(), **streams):
+        return subprocess.Popen(
+            [*prefix, PYTHON, "-I", "-S", self.directory / "launcher", *arguments],
+            env={"PATH": str(self.directory), "LC_ALL": "C", "TERM": "vt100", "https_proxy": "x"},
+            text=True,
+            **{"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, **streams},
+        )
+
+    def run(self, *arguments):
+        with self.start(*arguments) as process:
+            stdout, stderr = process.communicate(timeout=GENEROUS_S)
+        return process.returncode, stdout, stderr
+
+
+@pytest.fixture
+def host(tmp_path):
+    return Bootstrap(tmp_path)
+
+
+@pytest.fixture
+def master(host):
+    """Start the container, and yield its first process."""
+    unshare = ["unshare", "--pid", "--mount", "--uts", "--ipc", "--net", "--fork", "--mount-proc"]
+    command = [*unshare, "sh", "-c", "echo ready; exec cat"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as container:
+        container.stdout.readline()
+        [process] = psutil.Process(container.pid).children()
+        spec = {"process": {"env": [f"PATH={host.directory}:/usr/bin:/bin", "IMAGE=a=b"]}}
+        info = json.dumps({"info": {"pid": process.pid, "runtimeSpec": spec}})
+        host.add_program("crictl", f"if [ $1 = ps ]; then echo c1; else echo '{info}'; fi")
+        yield process
+
+
+def test_version_and_overview_need_no_master(host):
+    assert host.run("--version") == (0, "metalk8s-expand 1.2.3\n", "")
+    code, overview, _ = host.run("--help")
+    assert code == 0
+    assert [name for name in api_runner.FUNCTIONS if f"\n  {name}  " not in overview] == []
+    assert host.run() == (2, "", overview)
+
+
+@pytest.mark.parametrize("words", ["remove_node --help", "remove_node w-1 -h", "help remove_node"])
+def test_help_of_a_function_has_its_arguments_and_examples(host, words):
+    code, text, _ = host.run(*words.split())
+
+    assert code == 0
+    assert "\ndrain_timeout_s\n" in text
+    assert "metalk8s-expand remove_node worker-1 dry_run=True" in text
+    assert "salt-run" not in text
+
+
+@pytest.mark.parametrize("word", ["remove-node", "Remove_Node", "metalk8s_expand.remove_node"])
+def test_unknown_function_is_rejected_with_a_suggestion(host, word):
+    code, stdout, stderr = host.run(word, "plan")
+
+    assert (code, stdout, " remove_node?" in stderr) == (2, "", True)
+
+
+@requires_root
+@pytest.mark.parametrize(
+    ("crictl", "command"),
+    [("true", "systemctl status kubelet"), ("exit 1", "systemctl status containerd")],
+)
+def test_missing_master_is_reported_with_a_next_command(host, crictl, command):
+    host.add_program("crictl", crictl)
+
+    code, stdout, stderr = host.run("plan")
+
+    assert (code, stdout, command in stderr) == (4, "", True)
+
+
+@requires_root
+@pytest.mark.usefixtures("master")
+class TestInTheContainer:
+    @pytest.mark.parametrize(
+        ("typed", "passed"),
+        [
+            (
+                ["plan", "w-*", "ssh={a: 'é'}", ""],
+                ["metalk8s_expand.plan", "w-*", "ssh={a: 'é'}", ""],
+            ),
+            (["-l", "debug", "logs", "plan"], ["-l", "debug", "metalk8s_expand.logs", "plan"]),
+            (["salt-run", "jobs.active", "--help"], ["jobs.active", "--help"]),
+        ],
+    )
+    def test_arguments_arrive_unchanged(self, host, typed, passed):
+        host.add_program("salt-run", PRINT_ARGUMENTS)
+        assert host.run(*typed)[1].splitlines() == passed
+
+    @pytest.mark.parametrize("code", [0, 8, 10])
+    def test_streams_and_exit_code_pass_through(self, host, code):
+        host.add_program("salt-run", f"echo result; echo progress >&2; exit {code}")
+        assert host.run("expand") == (code, "result\n", "progress\n")
+
+    def test_command_has_the_namespaces_of_the_container(self, host, master):
+        kinds = ["pid", "mnt", "uts", "ipc", "net"]
+        host.add_program("salt-run", f"cd /proc/self/ns; readlink {' '.join(kinds)}")
+
+        expected = [os.readlink(f"/proc/{master.pid}/ns/{kind}") for kind in kinds]
+        assert host.run("plan")[1].split() == expected
+
+    def test_command_has_the_environment_of_the_container(self, host):
+        host.add_program(
+            "salt-run", "echo $IMAGE $TERM $HOME $METALK8S_EXPAND_LAUNCHER $https_proxy"
+        )
+        assert host.run("plan")[1].split() == ["a=b", "vt100", "/root", "1"]
+
+    def test_missing_program_is_reported(self, host):
+        code, _, stderr = host.run("salt-ssh")
+        assert (code, "Traceback" in stderr) == (4, False)
+
+    def test_prompt_and_one_ctrl_c_arrive_while_stdout_is_redirected(self, host):
+        script = """
+            trap 'echo interrupted; stop=1' INT
+            test -t 0 && test -t 2 && read answer; echo $answer
+            until [ "$stop" ]; do sleep 0.1; done
+            sleep 0.5; exit 10
+        """
+        host.add_program("salt-run", script)
+        keyboard, terminal = pty.openpty()
+        prefix = ("/usr/bin/setsid", "--ctty")
+        with host.start("expand", prefix=prefix, stdin=terminal, stderr=terminal) as process:
+            os.write(keyboard, b"yes\n")
+            answer = process.stdout.readline()
+            os.write(keyboard, b"\x03")
+            output, _ = process.communicate(timeout=GENEROUS_S)
+        os.close(keyboard)
+        os.close(terminal)
+
+        assert (answer, output, process.returncode) == ("yes\n", "interrupted\n", 10)
+
+    @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])
+    def test_signal_and_death_of_the_container_give_the_usual_exit_code(self, host, master, number):
+        host.add_program("salt-run", "echo started; exec sleep 600")
+        with host.start("expand") as process:
+            process.stdout.readline()
+            (master if number == signal.SIGKILL else process).send_signal(number)
+            assert process.wait(GENEROUS_S) == 128 + number
+
+
+@pytest.mark.parametrize(
+    ("line", "expected"),
+    [
+        ("rep", ["replace_node", "report"]),
+        ("expand w-1 con", ["confirm=True"]),
+        ("expand confirm=", ["True"]),
+        ("--out=json remove_node force=True dr", ["drain_timeout_s=", "dry_run=True"]),
+        ("add_node w-1 add", ["address="]),
+        ("salt-key rep", []),
+    ],
+)
+def test_bash_completes_functions_and_arguments(line, expected):
+    call = 'COMP_LINE=$0; COMP_POINT=${#0}; _metalk8s_expand; echo "${COMPREPLY[@]}"'
+    command = ["bash", "-c", FILES[paths.COMPLETION].decode() + call, f"metalk8s-expand {line}"]
+
+    assert sorted(subprocess.check_output(command, text=True).split()) == expected
