@@ -257,6 +257,11 @@ def test_runner_is_documented(master: OldMaster) -> None:
     assert "metalk8s_expand.remove_node:" in text
 
 
+def test_launcher_suggests_commands_in_its_own_form(master: OldMaster) -> None:
+    result = master.host.run("metalk8s-expand", "plan")
+    assert (result.returncode, "metalk8s-expand expand plan=" in result.stdout) == (0, True), result
+
+
 def test_expand_deploys_a_worker_once(master: OldMaster) -> None:
     master.declare("w-1")
     code, report = master.run("metalk8s_expand.expand")

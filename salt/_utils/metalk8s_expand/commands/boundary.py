@@ -20,6 +20,7 @@ from typing import Any, ParamSpec, TypedDict, TypeVar
 from salt.exceptions import CommandExecutionError, SaltClientError, SaltException
 
 from metalk8s_expand.platform.console.error_text import render_error
+from metalk8s_expand.platform.console.launcher_form import adapt_result
 from metalk8s_expand.platform.console.salt_output import (
     build_printable_result,
     hide_resource_warnings,
@@ -96,6 +97,8 @@ def runner_boundary(
             ):
                 document = render_error(result["error"])
                 return {**result, **build_printable_result(opts, "error", document)}
+            if is_called_by_operator(opts) and not uses_default_outputter(opts):
+                result = adapt_result(result)
             return result
 
         wrapper.__signature__ = _build_open_signature(function)  # type: ignore[attr-defined]

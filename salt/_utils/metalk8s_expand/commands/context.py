@@ -107,7 +107,7 @@ class CommandContext:
                 f"confirm=True asks on the terminal, and {obstacle}, so nothing was changed",
                 code="no-terminal",
                 hint=Hint(
-                    hint, "; or give the command a terminal, with kubectl exec --stdin --tty"
+                    hint, "; or give the command a terminal, as with ssh -t or kubectl exec -it"
                 ),
             )
 

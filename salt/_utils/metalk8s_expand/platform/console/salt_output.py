@@ -6,6 +6,7 @@ import logging
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from metalk8s_expand.platform.console.launcher_form import adapt_document, adapt_text
 from metalk8s_expand.platform.console.terminal import get_width
 from metalk8s_expand.platform.console.text import Block, lay_out, locate_styles, strip_styles
 from metalk8s_expand.platform.salt_calls.master import has_outputter, run_outputter
@@ -59,9 +60,11 @@ def build_printable_result(
     # An upgrade may have synced the runner and the library, but not yet the outputter.
     is_installed = has_outputter(opts, OUTPUTTER)
     if isinstance(content, str):
+        content = adapt_text(content)
         if is_installed:
             return {key: content, "outputter": OUTPUTTER}
         return {key: content}
+    content = adapt_document(content)
     if not is_installed:
         lines = lay_out(content, get_width() - DEFAULT_OUTPUTTER_INDENT)
         return {key: strip_styles(lines)}
@@ -75,7 +78,7 @@ def render_with_colors(opts: Mapping[str, Any], content: Sequence[Block], width:
     The colors come from this extension's Salt outputter, as they do for the runner's final result.
     The text is plain if colors are disabled or the outputter cannot be loaded.
     """
-    lines = lay_out(content, width)
+    lines = lay_out(adapt_document(content), width)
     # Salt sets ``color`` only after the runner has returned, and looks only at standard output.
     colored_opts = {**opts, "color": not opts.get("no_color")}
     text = strip_styles(lines)

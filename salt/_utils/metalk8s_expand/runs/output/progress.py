@@ -25,6 +25,7 @@ from typing import Any
 
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.console.formatting import format_duration
+from metalk8s_expand.platform.console.launcher_form import adapt_text
 from metalk8s_expand.platform.hints import (
     Message,
 )
@@ -214,7 +215,7 @@ class Progress:
             self._display.set_detail(update.node, update.detail)
             self.tick()
         elif line.text:
-            self._print(line.text)
+            self._print(adapt_text(line.text))
 
     def _log_step(self, node: str, step: str, event: str) -> None:
         text = escape_control_chars(f"step node={node} name={step} event={event}")
