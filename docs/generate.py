@@ -45,13 +45,17 @@ WIDTH = 120
 HEAD = """\
 # Reference
 
-This page is generated from the code by `python3 docs/generate.py`.
-
+Generated from the code:
 [Functions](#functions) · [Pillar](#pillar) · [Profiles](#profiles) ·
 [Preflight checks](#preflight-checks) · [SSH failures](#ssh-failures) · [Errors](#errors) ·
 [States](#states) · [Execution module](#execution-module) · [Steps](#steps) · [Events](#events) ·
 [Paths that a removal wipes](#paths-that-a-removal-wipes)
+
+Rules, limits and edge cases:
+[Installation](#installation) · [Runs](#runs) · [Adding nodes](#adding-nodes) ·
+[Removing and replacing nodes](#removing-and-replacing-nodes)
 """
+MARKER = "<!-- docs/generate.py writes everything above this line, and keeps the rest. -->"
 Schema = Mapping[str, Any]
 
 
@@ -118,12 +122,17 @@ def reference() -> str:
     """Return the whole page."""
     parts = (HEAD, _functions(), _pillar(), _profiles(), _checks(), _ssh(), _errors(), _states(),
              _execution_module(), _steps(), _events(), _paths())  # fmt: skip
-    return "\n".join(parts)
+    page = PAGE.read_text(encoding="utf-8")
+    return "\n".join([*parts, page[page.index(MARKER) :]])
 
 
 def _functions() -> str:
     lines = ["## Functions", ""]
-    lines += ["Call these with `salt-run metalk8s_expand.NAME`.", ""]
+    lines += [
+        "Call these with `metalk8s-expand NAME` on the bootstrap node, or with",
+        "`salt-run metalk8s_expand.NAME` in the Salt master's container.",
+        "",
+    ]
     for function in _public(SALT / "_runners" / "metalk8s_expand.py"):
         if function.name != "runner_boundary":
             lines += [

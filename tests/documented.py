@@ -35,7 +35,7 @@ _MARK = re.compile(r" *<!-- (run|tested|not tested): (.+) -->")
 _EXIT_CODE = re.compile(r"(.+), exit code ([0-9]+)")
 _FENCE = re.compile(r" *```([a-z]*)")
 _PROMPT = re.compile(r"(?:root@([a-z0-9-]+) )?[$#] (.+)")
-_FUNCTION = re.compile(r"\bmetalk8s_expand\.([a-z_]+)")
+_FUNCTION = re.compile(r"(?:\bmetalk8s_expand\.|[$#] metalk8s-expand )([a-z_]+)")
 _OPTION = re.compile(r" ([a-z_]+)=")
 
 

@@ -31,7 +31,7 @@ FIRST_PAGE = "add-nodes.md"
 PATIENCE_S = 300
 _END = "END-OF-THE-COMMAND"
 # A block of such calls always has the same effect, so it runs only once per situation.
-_PLAIN_CALL = re.compile(r"salt-run [^>|$;&]+")
+_PLAIN_CALL = re.compile(r"(metalk8s-expand|salt-run) [^>|$;&]+")
 
 
 @dataclass(frozen=True)

@@ -121,15 +121,11 @@ def test_invalid_declaration_does_not_break_the_pillar_of_existing_nodes(
     assert not entry or "future" in status["error"]["text"]
 
 
-def test_commands_of_readme_run_in_the_container() -> None:
-    """README says how to enter the master's container, and what to run there."""
-    section = README.read_text().partition("## Use it on MetalK8s")[2].partition("\n## ")[0]
-    [exec_command] = re.findall(r"`(crictl exec -it .* sh)`", section)
-    commands = re.findall(r"^ +(salt-run metalk8s_expand\.\w+)", section, re.MULTILINE)
-    assert [line.rpartition(".")[2] for line in commands] == ["host_keys", "plan", "expand"]
-    script = "; ".join([*commands[:-1], "salt-run metalk8s_expand.status"])
-    process = on(
-        "bootstrap", "bash", "-c", f"{exec_command.replace(' -it', '')} -c '{script}'", timeout=300
-    )
+def test_first_commands_of_readme_run_on_the_bootstrap_node() -> None:
+    introduction = README.read_text().partition("\n## ")[0]
+    commands = re.findall(r"^ +(metalk8s-expand \w+)", introduction, re.MULTILINE)
+    assert [command.split()[1] for command in commands] == ["plan", "prepare", "expand"]
+    previews = [f"{command} test=True" for command in commands]
+    process = on("bootstrap", "bash", "-ec", "; ".join([*previews, "metalk8s-expand status"]))
     assert "Plan: " in process.stdout, process.stdout + process.stderr
     assert f"networks.pod: 10.233.0.0/16, from {FILE}" in process.stdout

@@ -74,7 +74,7 @@ def test_archive_has_the_files_that_docs_and_messages_mention(archive: bytes) ->
     assert content["expand-rbac.yaml.j2"].startswith(b"#")
     texts = [data.decode() for name, data in content.items() if name.endswith((".py", "install"))]
     mentioned = {page for text in texts for page in re.findall(r"docs/[a-z0-9-]+\.md", text)}
-    assert "docs/troubleshooting.md" in mentioned
+    assert "docs/etcd.md" in mentioned
     assert sorted(mentioned - content.keys()) == []
 
 

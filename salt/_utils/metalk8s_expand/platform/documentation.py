@@ -12,7 +12,7 @@ ARCHIVE_DIRECTORY = "/etc/salt/metalk8s-expand"
 def locate_document(name: str) -> str:
     """Return the path of a documentation file on this master, for use in error messages.
 
-    ``name`` is the file's path in the source repository, such as "docs/troubleshooting.md". Only
+    ``name`` is the file's path in the source repository, such as "docs/etcd.md". Only
     installations from a release archive include the documentation; on other masters, ``name`` is
     returned unchanged. During an upgrade of this extension two archives are present. The newer one
     is used, because it documents the command that the operator will run next.
