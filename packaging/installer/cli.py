@@ -27,9 +27,9 @@ exit codes:
   1  a step failed; run the same command again
   2  invalid arguments
   3  the host, MetalK8s or the archive does not meet the requirements; nothing was changed
-  5  a file was modified outside the installer; nothing was changed
+  5  a file was modified outside the installer, or conflicts with it; nothing was changed
   7  timed out
-  9  a restart would interrupt running work; nothing was changed
+  9  a restart would interrupt running work, or another installer is running; nothing was changed
 """
 
 
