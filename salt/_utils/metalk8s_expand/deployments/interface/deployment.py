@@ -28,7 +28,7 @@ class ProxyScope:
     required: frozenset[str] = frozenset()
     # The plan has announced a restart for these, in case a reload cannot work.
     restartable: frozenset[str] = frozenset()
-    # The masters that this run has added and verified. Every proxy must list them.
+    # The masters that this run has added and verified. A proxy without them is outdated.
     new_masters: frozenset[str] = frozenset()
 
 

@@ -285,13 +285,17 @@ def read_states(
                 response["stale_container"] or "",
             )
         if unsynced:
-            states.update(_read_host_files(client, unsynced))
+            states.update(_read_host_files(client, unsynced, waits_if_silent))
     return states
 
 
-def _read_host_files(client: Minions, names: Sequence[str]) -> dict[str, ProxyState]:
+def _read_host_files(
+    client: Minions, names: Sequence[str], waits_if_silent: bool
+) -> dict[str, ProxyState]:
     arguments = [nginx_proxy.CONFIG_PATH, f":{API_PORT}"]
-    returns = client.run_job(names, READ_FILE_FUNCTION, arguments, RESPONSE_TIMEOUT_S)
+    returns = client.run_job(
+        names, READ_FILE_FUNCTION, arguments, RESPONSE_TIMEOUT_S, waits_if_silent=waits_if_silent
+    )
     states = {}
     for name, grep_output in returns.items():
         servers = frozenset(nginx_proxy.parse_servers(str(grep_output)))
