@@ -41,6 +41,7 @@ PASSED_VARIABLES = ("TERM", "NO_COLOR", "METALK8S_EXPAND_TRACE")
 FORWARDED_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
 CGROUP_ROOT = "/sys/fs/cgroup"
 CRICTL_TIMEOUT_S = 30
+PR_CAPBSET_DROP = 24
 
 # These have the same meaning as the runner's exit codes.
 EXIT_FAILED = 1
@@ -159,6 +160,10 @@ def run_in_master(command: Sequence[str]) -> int:
     if os.geteuid() != 0:
         raise LaunchError(EXIT_FAILED, "root is required", "run the same command with sudo")
     container = find_master()
+    with contextlib.suppress(OSError):
+        # The command has no job control, so in the background it would read the shell's input.
+        if os.tcgetpgrp(0) != os.getpgrp():
+            os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
 
     # A signal that comes before the handlers must wait for them.
     signal.pthread_sigmask(signal.SIG_BLOCK, FORWARDED_SIGNALS)
@@ -170,10 +175,19 @@ def run_in_master(command: Sequence[str]) -> int:
         raise describe_failed_start(command, error) from error
     if child == 0:
         execute(container, command)
+    return wait_for(child, command[0])
+
+
+def wait_for(child: int, program: str) -> int:
+    interruptions: List[int] = []
 
     def forward(number: int, frame: object) -> None:
+        if number != signal.SIGHUP:
+            interruptions.append(number)
         with contextlib.suppress(ProcessLookupError):
-            os.kill(child, number)
+            # A terminal sends its signals to the whole process group.
+            reaches_group = number != signal.SIGTERM and os.getpgid(child) == child
+            os.kill(-child if reaches_group else child, number)
 
     for number in FORWARDED_SIGNALS:
         signal.signal(number, forward)
@@ -182,12 +196,15 @@ def run_in_master(command: Sequence[str]) -> int:
     signal.pthread_sigmask(signal.SIG_UNBLOCK, FORWARDED_SIGNALS)
 
     _, status = os.waitpid(child, 0)
+    if status == 0 and interruptions:
+        # Salt's own handler exits with 0, which a script would take for success.
+        return 128 + interruptions[0]
     if os.WIFEXITED(status):
         return os.WEXITSTATUS(status)
     if os.WTERMSIG(status) == signal.SIGKILL:
         raise LaunchError(
             128 + signal.SIGKILL,
-            f"{command[0]} was killed, as happens when the Salt master's container stops",
+            f"{program} was killed, as happens when the Salt master's container stops",
             f"see whether a run has to be resumed: {NAME} status",
         )
     return 128 + os.WTERMSIG(status)
@@ -221,6 +238,7 @@ def enter_container(container: Container) -> None:
     _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
     os.umask(0o022)
+    limit_capabilities(container)
 
     root = os.open(f"/proc/{container.pid}/root", os.O_RDONLY)
     # The mount namespace comes last, because it has another /proc.
@@ -233,9 +251,30 @@ def enter_container(container: Container) -> None:
 def enter_namespace(container: Container, kind: str) -> None:
     with open(f"/proc/{container.pid}/ns/{kind}", "rb") as namespace:
         # os.setns needs Python 3.12.
-        if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), 0):
-            code = ctypes.get_errno()
-            raise OSError(code, os.strerror(code), namespace.name)
+        call_libc("setns", namespace.fileno(), 0)
+
+
+def limit_capabilities(container: Container) -> None:
+    """Give the command only the container's capabilities. This process keeps its own until then.
+
+    With more, its jobs would be hidden from a run that salt-api or a reactor starts: a process may
+    not read the namespaces of a more privileged one.
+    """
+    excess = read_bounding_set("self") & ~read_bounding_set(str(container.pid))
+    for capability in range(excess.bit_length()):
+        if excess & (1 << capability):
+            call_libc("prctl", PR_CAPBSET_DROP, capability)
+
+
+def read_bounding_set(pid: str) -> int:
+    with open(f"/proc/{pid}/status", "rb") as status:
+        return next(int(line.split()[1], 16) for line in status if line.startswith(b"CapBnd:"))
+
+
+def call_libc(function: str, *arguments: int) -> None:
+    if ctypes.CDLL(None, use_errno=True)[function](*map(ctypes.c_long, arguments)):
+        code = ctypes.get_errno()
+        raise OSError(code, os.strerror(code), function)
 
 
 def list_cgroups(pid: str) -> List[str]:

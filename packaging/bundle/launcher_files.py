@@ -16,6 +16,7 @@ from bundle.launcher import NAME, RUNNER, SALT_PROGRAMS
 from installer import paths
 
 WIDTH = 80
+HELP_VARIABLE = "FUNCTION_HELP: Dict[str, str]"
 # What a function with **kwargs needs to know about an undeclared node.
 NODE_ARGUMENTS = ("profile=", "address=")
 OVERVIEW = """\
@@ -50,7 +51,9 @@ def collect_files(root: Path, version: str) -> dict[str, bytes]:
     )
 
     launcher = (root / "packaging/bundle/launcher.py").read_text(encoding="utf-8")
-    launcher = launcher.replace(" = {}\n", f" = {{\n{help_entries}}}\n", 1)
+    launcher = launcher.replace(
+        f"{HELP_VARIABLE} = {{}}", f"{HELP_VARIABLE} = {{\n{help_entries}}}"
+    )
     for name, value in (("VERSION", version), ("OVERVIEW", _format_overview(functions, version))):
         launcher = launcher.replace(f'{name} = ""', f"{name} = {value!r}", 1)
     completion = (root / "packaging/bundle/completion.bash").read_text(encoding="utf-8")

@@ -1,5 +1,6 @@
 """Put the ``metalk8s-expand`` command and its bash completion on the host."""
 
+import os
 from typing import Dict, List, NamedTuple, Sequence
 
 from . import paths
@@ -38,5 +39,15 @@ def write_files(host: Host, archive: Archive, outdated_files: Sequence[str]) -> 
     for path in outdated_files:
         source = _SOURCES[path]
         print_info(f"writing {path}")
+        _create_public_directory(host.resolve(os.path.dirname(path)))
         mode = 0o755 if source.is_executable else 0o644
         host.write_file(path, archive.read_file(source.name), mode)
+
+
+def _create_public_directory(path: str) -> None:
+    # Other packages share these directories, so the installer's strict umask must not apply.
+    previous_umask = os.umask(0o022)
+    try:
+        os.makedirs(path, exist_ok=True)
+    finally:
+        os.umask(previous_umask)

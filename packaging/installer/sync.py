@@ -137,7 +137,8 @@ def _sync_saltenv_minions(host: Host, master: Master, saltenv: str, minions: Lis
             return
     print_info(
         f"note: could not sync {format_list(remaining)}; MetalK8s syncs them with its next state, "
-        f"or run: salt --list {','.join(remaining)} saltutil.sync_all saltenv={saltenv}"
+        "or run in the master's container: "
+        f"salt --list {','.join(remaining)} saltutil.sync_all saltenv={saltenv}"
     )
 
 

@@ -203,7 +203,7 @@ def declare(nodes=None):
 
     .. code-block:: bash
 
-        salt-run metalk8s_expand.declare > /srv/pillar/metalk8s_expand.sls
+        salt-run metalk8s_expand.declare > declared.sls
         salt-run metalk8s_expand.declare 'worker-*' --out=json
     """
     return registration_commands.declare(_context(), nodes)

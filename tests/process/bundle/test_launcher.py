@@ -57,7 +57,14 @@ def host(tmp_path):
 def master(host):
     """Start the container, and yield its first process."""
     unshare = ["unshare", "--pid", "--mount", "--uts", "--ipc", "--net", "--fork", "--mount-proc"]
-    command = [*unshare, "sh", "-c", "echo ready; exec cat"]
+    command = [
+        *unshare,
+        "setpriv",
+        "--bounding-set=-sys_admin,-sys_ptrace",
+        "sh",
+        "-c",
+        "echo ready; exec cat",
+    ]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as container:
         container.stdout.readline()
         [process] = psutil.Process(container.pid).children()
@@ -134,6 +141,32 @@ class TestInTheContainer:
 
         expected = [os.readlink(f"/proc/{master.pid}/ns/{kind}") for kind in kinds]
         assert host.run("plan")[1].split() == expected
+
+    def test_command_has_the_capabilities_of_the_container(self, host, master):
+        host.add_program("salt-run", "grep ^Cap /proc/self/status")
+
+        code, capabilities, _ = host.run("plan")
+
+        assert code == 0
+        assert capabilities in Path(f"/proc/{master.pid}/status").read_text()
+
+    def test_interrupted_command_does_not_exit_with_0(self, host):
+        host.add_program("salt-run", "trap 'exit 0' INT; (echo started; exec sleep 600)")
+        with host.start("preflight") as process:
+            process.stdout.readline()
+            process.send_signal(signal.SIGINT)
+            assert process.wait(GENEROUS_S) == 130
+
+    def test_background_job_cannot_read_the_terminal(self, host):
+        host.add_program("salt-run", "readlink /proc/self/fd/0")
+        keyboard, terminal = pty.openpty()
+        shell = ("/usr/bin/setsid", "--ctty", "/bin/bash", "-mc", '"$@" & wait', "bash")
+        with host.start("expand", prefix=shell, stdin=terminal, stderr=terminal) as process:
+            output, _ = process.communicate(timeout=GENEROUS_S)
+        os.close(keyboard)
+        os.close(terminal)
+
+        assert output == "/dev/null\n"
 
     def test_command_has_the_environment_of_the_container(self, host):
         host.add_program(

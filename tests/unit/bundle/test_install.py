@@ -156,6 +156,7 @@ def test_command_is_installed_upgraded_and_uninstalled(host, archive, newer):
     assert (run(archive, host, "--check"), host.files("/usr")) == (0, {})
     assert run(archive, host) == 0
     assert host.files("/usr") == {LAUNCHER: "launcher 1\n", COMPLETION: "complete\n"}
+    assert host.path(COMPLETION).parent.stat().st_mode & 0o777 == 0o755
     assert (run(newer, host), host.path(LAUNCHER).read_text()) == (0, "launcher 2\n")
     assert (run(newer, host, "--uninstall"), host.files("/usr")) == (0, {})
 

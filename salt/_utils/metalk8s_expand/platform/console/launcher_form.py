@@ -1,8 +1,8 @@
 """Show commands in the form of the ``metalk8s-expand`` launcher, if it started this process.
 
 Its operator is on the bootstrap host, which has none of the master's Salt programs. Only the output
-is adapted. Events, stored reports and plans keep the ``salt-run`` form, because anyone may read
-them.
+is adapted. A run's events, reports and saved plans keep the ``salt-run`` form, because anyone may
+read them.
 """
 
 from __future__ import annotations
