@@ -81,6 +81,7 @@ def main(arguments: Sequence[str]) -> int:
     if position is None:
         print(OVERVIEW, file=sys.stderr)
         return EXIT_INVALID
+    reject_arguments_as_options(arguments[position], arguments)
     words = list(arguments)
     words[position] = f"{RUNNER}.{words[position]}"
     return run_in_master(["salt-run", *words])
@@ -103,6 +104,19 @@ def find_function(arguments: Sequence[str]) -> Optional[int]:
             raise LaunchError(EXIT_INVALID, message, f"list the functions: {NAME} --help")
         may_be_value = is_option and "=" not in word
     return None
+
+
+def reject_arguments_as_options(function: str, arguments: Sequence[str]) -> None:
+    """Reject ``--force`` and the like, which salt-run would take for its own ``--force-color``."""
+    for word in arguments:
+        name = word[2:].partition("=")[0].replace("-", "_")
+        # The help has the name of each argument on a line of its own.
+        if word.startswith("--") and name and name in FUNCTION_HELP[function].splitlines():
+            raise LaunchError(
+                EXIT_INVALID,
+                f"{function}: write {name}=VALUE instead of {word}; for a flag, the value is True",
+                f"show its arguments: {NAME} {function} --help",
+            )
 
 
 def find_master() -> Container:

@@ -32,7 +32,7 @@ def stopped(pod):
 def test_error_keeps_its_exit_code_and_suggests_a_command_that_works():
     result = launch("plan", "verbos=True", "--out=json")
 
-    assert result.returncode == 2
+    assert (result.returncode, "Runner completed" in result.stderr) == (2, False)
     [command] = json.loads(result.stdout)["error"]["commands"]
     assert command.startswith("metalk8s-expand ")
     assert "verbose" in on("bootstrap", "sh", "-c", command).stdout

@@ -99,6 +99,13 @@ def test_unknown_function_is_rejected_with_a_suggestion(host, word):
     assert (code, stdout, " remove_node?" in stderr) == (2, "", True)
 
 
+@pytest.mark.parametrize(("option", "argument"), [("--force", "force="), ("--wait-s=5", "wait_s=")])
+def test_argument_written_as_an_option_is_rejected(host, option, argument):
+    code, _, stderr = host.run("remove_node", "w-1", option)
+
+    assert (code, argument in stderr) == (2, True)
+
+
 @requires_root
 @pytest.mark.parametrize(
     ("crictl", "command"),

@@ -35,7 +35,11 @@ from metalk8s_expand.platform.errors import (
 )
 from metalk8s_expand.platform.salt_calls.master import parse_command_line
 from metalk8s_expand.platform.salt_calls.streams import discard_unread_output
-from metalk8s_expand.platform.salt_calls.terminal_logs import hide_logs_from_terminal, is_salt_run
+from metalk8s_expand.platform.salt_calls.terminal_logs import (
+    hide_logs_from_terminal,
+    hide_routine_logs,
+    is_salt_run,
+)
 
 log = logging.getLogger(__name__)
 
@@ -86,6 +90,8 @@ def runner_boundary(
             if is_salt_run(opts):
                 hide_resource_warnings()
                 discard_unread_output()
+            if is_called_by_operator(opts):
+                hide_routine_logs()
             caller_kwargs = drop_salt_kwargs(kwargs)
             result = _call_runner_function(opts, function, read_only, *args, **caller_kwargs)
             retcode = result.get("retcode") if isinstance(result, Mapping) else None

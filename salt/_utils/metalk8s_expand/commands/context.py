@@ -20,7 +20,6 @@ from metalk8s_expand.platform.console.text import Block
 from metalk8s_expand.platform.errors import SettingsError, StoppedError
 from metalk8s_expand.platform.hints import Hint, Text
 from metalk8s_expand.platform.salt.event_bus import EventBus
-from metalk8s_expand.platform.salt_calls.terminal_logs import hide_routine_logs
 from metalk8s_expand.platform.sanitize import escape_lines
 from metalk8s_expand.runs.output.progress import Progress
 
@@ -48,8 +47,6 @@ class CommandContext:
 
     @classmethod
     def from_opts(cls, opts: Mapping[str, Any]) -> CommandContext:
-        if is_called_by_operator(opts):
-            hide_routine_logs()
         progress = Progress(opts, Clock())
         return cls(
             opts,

@@ -179,6 +179,8 @@ def _render_table(plan: PlanData, nodes: Sequence[NodePlanData]) -> Block:
         return Block(header=TABLE_HEADER, rows=_build_rows(nodes, plan["unchanged"]), noun="rows")
     if plan.get("pending_work") or plan.get("pending_checks"):
         return build_text_block("Every declared node matches its declaration.")
+    if not plan["unchanged"]:
+        return build_text_block("Nothing to do: no nodes are declared.")
     return build_text_block("Nothing to do: every declared node matches its declaration.")
 
 
