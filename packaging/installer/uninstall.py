@@ -107,7 +107,7 @@ def _remove_files(host: Host, record: Record) -> None:
         print_info(f"kept: {path} was modified outside the installer")
     if host.has_file(paths.OPERATOR_SETTINGS_FILE):
         print_info(f"kept: {paths.OPERATOR_SETTINGS_FILE} contains your settings")
-    for directory in (paths.INSTALL_DIR, paths.DATA_DIR):
-        entries = set(host.list_directory(directory))
-        if entries - {os.path.basename(paths.PILLAR_LINK)}:
-            print_info(f"kept: {directory} contains files that the installer did not write")
+    if set(host.list_directory(paths.INSTALL_DIR)) - {os.path.basename(paths.PILLAR_LINK)}:
+        print_info(f"kept: {paths.INSTALL_DIR} contains files that the installer did not write")
+    if host.list_directory(paths.DATA_DIR):
+        print_info(f"kept: {paths.DATA_DIR}, whose etcd snapshots contain the cluster's Secrets")

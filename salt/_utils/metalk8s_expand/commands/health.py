@@ -332,6 +332,8 @@ def _build_hint(
     # An unregistered node causes no other problem.
     if problem_count - len(unregistered) > 1:
         hints.append("start with the first problem, which often causes the others")
+    if unregistered:
+        hints.append("if you have removed a node, delete it from the declaration too")
     if len(unregistered) > MAX_FIRST_NAMES:
         hints.append(Hint("add all unregistered nodes: ", build_command("expand")))
     elif unregistered:

@@ -10,6 +10,7 @@ from metalk8s_expand.cluster.etcd.members import Member, find_by_peer_url
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.platform.hints import (
     Hint,
+    build_command,
 )
 from metalk8s_expand.platform.kubernetes.metadata import get_name
 from metalk8s_expand.platform.kubernetes.types import ContainerStatus, PodObject
@@ -21,14 +22,16 @@ PANIC_EXIT_CODE = 2
 
 def describe_address_change(member: Member, node: NodeSpec) -> Problem:
     """Explain that a node's etcd member is not at the node's address in the pillar, and the fix."""
-    return to_problem(
-        Hint(
-            f"the etcd member of {node.name}, {member.display_name}, is not at {node.address},"
-            " the declared address: if the host has moved to that address, replace the"
-            " member: ",
-            node.replace_commands(),
-        )
+    message = Hint(
+        f"the etcd member of {node.name}, {member.display_name}, is not at {node.address},"
+        " the declared address: if the host has moved to that address, replace the member: ",
+        node.replace_commands(),
     )
+    # ``replace_node`` takes no node settings as arguments.
+    if not node.arguments:
+        preview = build_command("replace_node", node.name, dry_run=True)
+        message = Hint(message, "; if that is a new host, plan the replacement: ", preview)
+    return to_problem(message)
 
 
 def describe_data_mismatch(member: Member, node: NodeSpec) -> Problem:

@@ -253,7 +253,7 @@ def format_minion_hints(declared: Collection[str], unresponsive: Sequence[str]) 
     hints: list[Text] = []
     if declared_names:
         command = build_command("expand", ",".join(declared_names))
-        hints.append(Hint("reconnect the nodes in the pillar, on the master: ", command))
+        hints.append(Hint("use replace_node for a dead host, and reconnect the others: ", command))
     if other_names:
         hints.append(f"start salt-minion on the hosts of {', '.join(other_names)}")
     return hints

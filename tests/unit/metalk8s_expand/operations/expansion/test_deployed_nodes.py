@@ -172,6 +172,7 @@ class TestRecovery:
         for each in (voter(1, name="boot"), voter(2, name="cp-1"), voter(8, None, name="e-1")):
             runner.cluster.etcd.put(each)
         [problem] = runner.plan("e-1")["refusal"]["problems"]
+        assert "replace_node e-1 dry_run=True" in problem
         assert "remove_node e-1 && salt-run metalk8s_expand.expand e-1" in problem
 
     @pytest.mark.parametrize("is_removal_safe", [True, False])
