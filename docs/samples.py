@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from tests.browser import chromium
-from tests.lab.hosts import ENVIRONMENT, lab, on, runner
+from tests.lab.hosts import ENVIRONMENT, PILLAR, lab, on, runner
 
 DOCS = Path(__file__).resolve().parent
 README = DOCS.parent / "README.md"
@@ -68,6 +68,8 @@ def main() -> None:
     lab("destroy")
     try:
         lab("up", timeout=LAB_START_TIMEOUT_S)
+        # The lab is isolated, so this check would only note that it has no upstream name server.
+        on("bootstrap", "sed", "-i", r"s/^  preflight:$/&\n    skip: [dns]/", PILLAR)
         samples = {function: record_sample(function) for function in SAMPLES}
         save_screenshot()
     finally:
