@@ -70,7 +70,8 @@ class KubeWithKubelets(FakeKube):
     def _delete(self, path, options):
         collection, _, name = path.rpartition("/")
         stored = self.objects[collection].get(name)
-        if stored is not None and collection == PODS.format(NAMESPACE):
+        is_graceful = (options or {}).get("gracePeriodSeconds") != 0
+        if stored is not None and collection == PODS.format(NAMESPACE) and is_graceful:
             self.terminate(stored)
             self._finish_terminations()
             return stored

@@ -129,8 +129,10 @@ def test_two_workers_and_a_master_are_removed_in_one_run() -> None:
 
     with disruption.observe(["bootstrap"]) as observed:
         run_successfully("remove_node", ",".join(removed))
+        daemons = get("pods", "--all-namespaces", "--selector=pod-template-generation")["items"]
 
     disruption.assert_unnoticed(observed)
+    assert {pod["spec"].get("nodeName") for pod in daemons} - {None} == {"bootstrap"}
     assert names(get("nodes")) == list_minion_keys() == ["bootstrap"]
     assert [member["name"] for member in members()] == ["bootstrap"]
     assert list_proxied_servers("bootstrap") == read_ingress_addresses() == ["10.200.0.10"]

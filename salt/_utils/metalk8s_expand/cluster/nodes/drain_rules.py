@@ -60,6 +60,11 @@ def select_pods_to_evict(pods: Iterable[PodObject]) -> list[PodObject]:
     return [pod for pod in pods if _must_be_evicted(pod)]
 
 
+def select_daemon_set_pods(pods: Iterable[PodObject]) -> list[PodObject]:
+    """Return the DaemonSet Pods that a drain leaves running."""
+    return [pod for pod in pods if _is_active_daemon(pod)]
+
+
 def will_be_replaced(pod: PodObject) -> bool:
     """Return whether a controller creates a new Pod for another node once this one is gone."""
     is_active = not has_finished(pod) and not is_terminating(pod)
@@ -70,7 +75,11 @@ def _must_be_evicted(pod: PodObject) -> bool:
     annotations = get_annotations(pod)
     if MIRROR_ANNOTATION in annotations:
         return False
-    return has_finished(pod) or _get_controller_kind(pod) != "DaemonSet"
+    return not _is_active_daemon(pod)
+
+
+def _is_active_daemon(pod: PodObject) -> bool:
+    return _get_controller_kind(pod) == "DaemonSet" and not has_finished(pod)
 
 
 def find_obstacles(

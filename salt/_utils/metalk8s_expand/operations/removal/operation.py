@@ -35,7 +35,7 @@ class Batch(Operation):
 
     plan: RemovalPlan = field(kw_only=True)
     host_calls: BackgroundCalls = field(default_factory=BackgroundCalls)
-    # The requests that were still pending when their drain ended.
+    # The requests that may still have been pending when their step ended.
     unfinished_evictions: list[Evictions] = field(default_factory=list)
     # Whether the step ``guard`` has passed for any node.
     has_passed_guard: bool = False

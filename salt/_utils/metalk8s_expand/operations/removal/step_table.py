@@ -85,7 +85,7 @@ REMOVAL_STEPS = (
     ),
     Step(
         name=StepName.NODE,
-        purpose="its Node and its ownership record are deleted",
+        purpose="its Node, ownership record and DaemonSet Pods are deleted",
         reason=step_reasons.reason_to_delete_node,
         is_needed_now=steps.has_node,
         run=steps.delete_node,

@@ -16,7 +16,11 @@ from metalk8s_expand.deployments.cluster_wide import removal as add_ons
 from metalk8s_expand.operations.queue import store as queue_store
 from metalk8s_expand.operations.registration.ownership_store import delete_record
 from metalk8s_expand.operations.removal import etcd_steps, host_reset
-from metalk8s_expand.operations.removal.drain.steps import cordon_node, drain_node
+from metalk8s_expand.operations.removal.drain.steps import (
+    cordon_node,
+    drain_node,
+    evict_daemon_set_pods,
+)
 from metalk8s_expand.operations.removal.operation import Removal
 from metalk8s_expand.operations.removal.safety_checks import (
     ensure_cluster_works_without_node,
@@ -133,7 +137,7 @@ def has_node(removal: Removal) -> bool:
 
 
 def delete_node(removal: Removal) -> Task[str]:
-    """Delete the Node object and its ownership record, and wait until the Node is gone.
+    """Delete the ownership record and the Node, and then the DaemonSet Pods that it leaves.
 
     The record is deleted first, because no later run would look for it without the Node.
     If the host is permanently off, its address is saved on the Salt master for a later reset.
@@ -156,6 +160,7 @@ def delete_node(removal: Removal) -> Task[str]:
     removal.run.lock.check()
     kube.delete_node(name, uid)
     yield from _wait_for_deletion(removal, uid)
+    yield from evict_daemon_set_pods(removal)
     return "deleted"
 
 

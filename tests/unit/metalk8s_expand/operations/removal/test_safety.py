@@ -309,7 +309,7 @@ class TestChangeDuringTheRun:
         cluster.before_step("cordon", lambda: cluster.kube.put_pod(pod("late"), "w-1"))
 
         assert cluster.remove("w-1")["retcode"] == 0
-        assert cluster.kube.evicted == ["late"]
+        assert cluster.kube.evicted == ["ds", "late"]
 
     def test_pod_is_bound_to_an_empty_node_just_after_the_cordon(self, cluster):
         del cluster.kube.pods_by_name["web"]
@@ -332,7 +332,7 @@ class TestChangeDuringTheRun:
         cluster.before_step("retire", uncordon)
 
         assert cluster.remove("w-1")["retcode"] == 0
-        assert cluster.kube.evicted == ["late", "web"]
+        assert cluster.kube.evicted == ["ds", "late", "web"]
 
     @pytest.mark.parametrize("step", DESTRUCTIVE_STEPS)
     def test_destructive_step_marks_the_node_as_partly_removed(self, cluster, step):

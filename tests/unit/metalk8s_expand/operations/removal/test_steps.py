@@ -72,7 +72,7 @@ def test_worker_is_drained_before_its_removal(cluster):
     report = cluster.remove("w-1")
 
     assert (report["retcode"], report["unchanged"], report["removed"]) == (0, False, "w-1")
-    assert cluster.changes == ["metadata", "evict web", "delete w-1", "retire", "w-1"]
+    assert cluster.changes == ["metadata", "evict web", "delete w-1", "evict ds", "retire", "w-1"]
     assert list(cluster.kube.lines) == ["w-2"]
     assert cluster.snapshots == []
     assert [step["name"] for step in report["plan"]["steps"]] == step_names(report)
@@ -164,7 +164,7 @@ def test_killed_run_is_resumed_by_the_next(cluster, step, name, when):
     assert cluster.is_removed(name)
     assert cluster.host(name).is_wiped
     assert cluster.etcd.changed.count("remove 1") == (name == "cp-1")
-    assert cluster.kube.evicted == (["web"] if name == "w-1" else [])
+    assert cluster.kube.evicted == (["ds", "web"] if name == "w-1" else [])
 
 
 class TestFailure:

@@ -437,7 +437,7 @@ def test_live_node_is_removed_once_its_address_is_corrected(cluster):
     cluster.pillar["nodes"]["w-1"]["address"] = address
 
     assert cluster.remove("w-1")["retcode"] == 0
-    assert cluster.kube.evicted == ["web"]
+    assert cluster.kube.evicted == ["ds", "web"]
 
 
 @pytest.mark.parametrize("has_key", [True, False])

@@ -40,6 +40,11 @@ class EvictionResult:
     def accepted(self) -> bool:
         return self.status is not None and self.status < 300
 
+    @property
+    def failed(self) -> bool:
+        # 404 means that the Pod has disappeared since it was listed.
+        return not self.accepted and self.status != 404
+
 
 # The result of an eviction that is still pending, or has not been sent.
 UNFINISHED = EvictionResult(None, "the drain timed out before its eviction got a response")
@@ -51,16 +56,21 @@ def list_pods(kube: Kube, node: str) -> list[PodObject]:
     return cast("list[PodObject]", pods)
 
 
-def evict(kube: Kube, pod: PodObject, dry_run: bool = False) -> EvictionResult:
+def evict(
+    kube: Kube, pod: PodObject, dry_run: bool = False, grace_s: int | None = None
+) -> EvictionResult:
     """Request the eviction of a Pod, and return the API server's response instead of raising.
 
     The request only applies to the Pod with this UID, not to a replacement with the same name. A
-    dry run consults disruption budgets and admission webhooks, but changes nothing.
+    dry run consults disruption budgets and admission webhooks, but changes nothing. ``grace_s``
+    overrides the Pod's grace period.
     """
     metadata = pod["metadata"]
     name = metadata["name"]
     namespace = metadata["namespace"]
     options: JsonObject = {"preconditions": {"uid": metadata["uid"]}}
+    if grace_s is not None:
+        options["gracePeriodSeconds"] = grace_s
     query = {}
     if dry_run:
         # The deletion reads the option in the body, and admission webhooks the one in the query.
@@ -86,11 +96,17 @@ class Evictions:
     They are sent in parallel, so that a slow webhook for one Pod does not delay the rest.
     """
 
-    def __init__(self, kube: Kube, pods: Sequence[PodObject], dry_run: bool = False) -> None:
+    def __init__(
+        self,
+        kube: Kube,
+        pods: Sequence[PodObject],
+        dry_run: bool = False,
+        grace_s: int | None = None,
+    ) -> None:
         log.debug("requesting %d evictions (dry run: %s)", len(pods), dry_run)
         self._pods = pods
         self._pool = futures.ThreadPoolExecutor(MAX_PARALLEL_EVICTIONS, thread_name_prefix="evict")
-        self._requests = [self._pool.submit(evict, kube, pod, dry_run) for pod in pods]
+        self._requests = [self._pool.submit(evict, kube, pod, dry_run, grace_s) for pod in pods]
 
     def wait(self, may_wait: Callable[[], bool] = lambda: True) -> bool:
         """Block for as long as ``may_wait`` allows. Return whether all requests have completed."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Sequence
 from contextlib import closing
+from functools import partial
 
 from metalk8s_expand.cluster.nodes import health
 from metalk8s_expand.cluster.nodes.cordon import CORDON_ANNOTATION, is_cordoned
@@ -14,6 +15,7 @@ from metalk8s_expand.cluster.nodes.drain_rules import (
     format_pod_name,
     get_pod_identity,
     is_terminating,
+    select_daemon_set_pods,
     select_pods_to_evict,
     tolerates_cordon,
 )
@@ -64,6 +66,8 @@ TERMINATION_MARGIN_S = 30.0
 # A controller detaches a volume within seconds after its Pod has exited. A volume of a DaemonSet
 # stays attached as long as its Node exists.
 DETACH_TIMEOUT_S = 90.0
+# Garbage collection would soon do the same, so a slow webhook is not worth waiting for.
+DAEMON_EVICTION_TIMEOUT_S = 10.0
 RETRY_HINT = "resolve what blocks the Pods and run the same command again; the node stays cordoned"
 
 
@@ -122,6 +126,34 @@ def drain_node(removal: Removal) -> Task[str]:
     return f"{format_count(evicted_count, 'Pod')} evicted"
 
 
+def evict_daemon_set_pods(removal: Removal) -> Task[None]:
+    """Evict the DaemonSet Pods of a deleted Node, without a grace period.
+
+    They would stay Ready, and so in their Services, until garbage collection a minute later.
+    node-problem-detector would count them as unreachable peers for long enough to taint healthy
+    nodes. A failure only adds a note, because garbage collection finishes the work.
+    """
+    run = removal.run
+    batch = removal.batch
+    with batch.attempt(f"the eviction of the DaemonSet Pods of {removal.name}"):
+        pods = select_daemon_set_pods(list_pods(run.cluster.kube, removal.name))
+        if not pods:
+            return
+        run.lock.check()
+        deadline = run.clock.monotonic() + DAEMON_EVICTION_TIMEOUT_S
+        with closing(Evictions(run.cluster.kube, pods, grace_s=0)) as evictions:
+            batch.unfinished_evictions.append(evictions)
+            wait = partial(evictions.wait, lambda: run.clock.monotonic() < deadline)
+            yield from batch.host_calls.call(wait)
+            remaining = [format_pod_name(pod) for pod, result in evictions.results if result.failed]
+        if remaining:
+            message = (
+                "these DaemonSet Pods could not be evicted, so they stay until Kubernetes deletes"
+                f" them in about a minute: {format_first_names(remaining)}"
+            )
+            batch.notes.append(to_problem(f"{removal.name}: {message}"))
+
+
 def predict_blocked_pods(
     kube: Kube, inventory: NodeInventory, timeout_s: float, clock: Clock
 ) -> Task[list[BlockedPod]]:
@@ -132,8 +164,7 @@ def predict_blocked_pods(
         evictions.wait()
     rejected = []
     for pod, result in evictions.results:
-        # 404 means that the Pod has disappeared since it was listed.
-        if not result.accepted and result.status != 404:
+        if result.failed:
             rejected.append(blocked_pods.explain_rejection(pod, result.status, result.message))
 
     rejected_names = {blocked.pod for blocked in rejected}

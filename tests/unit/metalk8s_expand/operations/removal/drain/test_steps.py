@@ -64,10 +64,31 @@ def test_every_pod_is_evicted_once_and_awaited(cluster):
 
     report = cluster.remove("w-1")
 
-    assert sorted(cluster.kube.eviction_requests) == ["done", "web"]
+    assert sorted(cluster.kube.eviction_requests) == ["done", "ds", "web"]
     assert (drain_step(report)["elapsed"], drain_step(report)["detail"]) == (12, "2 Pods evicted")
     assert report["blocked_pods"] == []
     assert len(report["notes"]) == 1, "only that the node is still declared"
+
+
+def test_daemon_set_pods_go_right_after_their_node(cluster):
+    cluster.kube.shutdown_s["ds"] = 3600
+    cluster.before_step("retire", lambda: add_pod(cluster, "late", "DaemonSet"))
+    had_node = {}
+    cluster.kube.on_eviction = lambda name: had_node.update({name: bool(cluster.kube.node("w-1"))})
+
+    assert cluster.remove("w-1")["retcode"] == 0
+
+    assert had_node == {"web": True, "ds": False, "late": False}
+    assert "ds" not in cluster.kube.pods_by_name
+
+
+def test_protected_daemon_set_pod_is_left_to_garbage_collection(cluster):
+    cluster.kube.rejections["ds"] = BUDGET
+
+    report = cluster.remove("w-1")
+
+    assert (report["retcode"], cluster.kube.eviction_requests.count("ds")) == (0, 1)
+    assert any("ns/ds" in note for note in report["notes"])
 
 
 @pytest.mark.parametrize(("rejection", "cause"), REJECTIONS)
@@ -281,7 +302,7 @@ def test_replacement_is_not_evicted_if_it_tolerates_the_cordon(
     report = cluster.remove("w-1")
 
     assert report["retcode"] == 0
-    assert cluster.kube.evicted == (["web"] if tolerates_cordon else ["web", "web+"])
+    assert cluster.kube.evicted == (["ds", "web"] if tolerates_cordon else ["ds", "web", "web+"])
     assert any("ReplicaSet ns/o" in note for note in report["notes"])
 
 
@@ -293,7 +314,7 @@ def test_pod_that_was_bound_during_the_cordon_is_evicted_too(cluster):
 
     report = cluster.remove("w-1")
 
-    assert (report["retcode"], cluster.kube.evicted) == (0, ["web", "web+"])
+    assert (report["retcode"], cluster.kube.evicted) == (0, ["ds", "web", "web+"])
     assert drain_step(report)["elapsed"] == 2
 
 
@@ -309,7 +330,7 @@ class TestBrokenNode:
         assert drain_step(report)["detail"] == "0 Pods evicted"
         assert any("ns/web" in note for note in report["notes"])
         assert not any("ReplicaSet" in note for note in report["notes"]), "no Pod came back"
-        assert cluster.kube.evicted == ["web"]
+        assert cluster.kube.evicted == ["ds", "web"]
         assert cluster.host("w-1").is_wiped
 
     def test_budget_still_protects_the_pods_of_a_dead_kubelet(self, cluster):
@@ -388,7 +409,7 @@ class TestDataGuard:
         report = cluster.remove("w-1")
 
         assert (report["retcode"], drain_step(report)["elapsed"]) == (0, 5)
-        assert cluster.kube.evicted == ["web"]
+        assert cluster.kube.evicted == ["ds", "web"]
 
 
 def attach_volume(cluster):
