@@ -30,6 +30,7 @@ from metalk8s_expand.runs.operation import build_node_error
 from metalk8s_expand.runs.plans import RESTART_PROXIES, UPDATE_PROXIES
 from metalk8s_expand.runs.reports.phases import PhaseName
 from metalk8s_expand.runs.reports.schema import FollowUpData
+from metalk8s_expand.runs.steps import StepName
 
 
 def finish_run(
@@ -202,5 +203,9 @@ def _find_new_roles(expansion: Expansion, plan: Plan) -> dict[str, Sequence[str]
         new_roles[name] = new_roles.get(name) or expansion.settings.nodes[name].roles
     for name, verified in plan.verified_roles.items():
         new_roles[name] = new_roles.get(name) or verified
+    # An earlier run deployed these nodes, but did not put them into service.
+    for node_plan in plan.without(plan.deploying).nodes:
+        if node_plan.has_step(StepName.UNCORDON):
+            new_roles[node_plan.name] = new_roles[node_plan.name] or node_plan.node.roles
     unsuccessful = expansion.errors.keys() | expansion.skipped.keys()
     return {name: roles for name, roles in new_roles.items() if roles and name not in unsuccessful}

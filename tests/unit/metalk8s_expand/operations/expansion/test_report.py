@@ -144,6 +144,15 @@ class TestFollowUp:
 
         assert list_follow_up(metalk8s.expand()) == {"monitoring-volumes": ["infra-1"]}
 
+    def test_master_whose_run_was_stopped_before_verify_is_listed(self, metalk8s):
+        metalk8s.declare("cp-1")
+        metalk8s.on_tick = lambda: metalk8s.jobs and metalk8s.request_stop()
+        stopped = metalk8s.expand()
+        assert (stopped["nodes"][0]["steps"][-1]["name"], stopped["follow_up"]) == ("deploy", [])
+
+        metalk8s.on_tick = lambda: None
+        assert list_follow_up(metalk8s.expand()) == {"bootstrap-backup": ["cp-1"]}
+
     def test_node_that_has_volumes_needs_none(self, metalk8s):
         metalk8s.declare("infra-1", "infra-2")
         volume = {"metadata": {"name": "prometheus"}, "spec": {"nodeName": "infra-1"}}
