@@ -30,6 +30,7 @@ from typing import Dict, List, NamedTuple, NoReturn, Optional, Sequence
 VERSION = ""
 OVERVIEW = ""
 FUNCTION_HELP: Dict[str, str] = {}
+FUNCTION_ARGUMENTS: Dict[str, List[str]] = {}
 
 NAME = "metalk8s-expand"
 RUNNER = "metalk8s_expand"
@@ -110,8 +111,7 @@ def reject_arguments_as_options(function: str, arguments: Sequence[str]) -> None
     """Reject ``--force`` and the like, which salt-run would take for its own ``--force-color``."""
     for word in arguments:
         name = word[2:].partition("=")[0].replace("-", "_")
-        # The help has the name of each argument on a line of its own.
-        if word.startswith("--") and name and name in FUNCTION_HELP[function].splitlines():
+        if word.startswith("--") and name in FUNCTION_ARGUMENTS[function]:
             raise LaunchError(
                 EXIT_INVALID,
                 f"{function}: write {name}=VALUE instead of {word}; for a flag, the value is True",
@@ -128,13 +128,15 @@ def find_master() -> Container:
         "--label=io.kubernetes.pod.namespace=kube-system",
         "--label=io.kubernetes.container.name=salt-master",
     ).split()
-    if len(container_ids) == 1:
-        # A container that has just exited has no process.
-        with contextlib.suppress(ValueError, LookupError, TypeError):
-            info = json.loads(run_crictl("inspect", container_ids[0]))["info"]
-            variables = info["runtimeSpec"]["process"]["env"]
-            if info["pid"]:
-                return Container(info["pid"], dict(entry.split("=", 1) for entry in variables))
+    containers = list(filter(None, map(inspect_container, container_ids)))
+    if len(containers) == 1:
+        return containers[0]
+    if containers:
+        raise LaunchError(
+            EXIT_UNREACHABLE,
+            f"{len(containers)} Salt master containers are running, so nothing was started",
+            "try again when only one is left: crictl ps --name '^salt-master$'",
+        )
     raise LaunchError(
         EXIT_UNREACHABLE,
         "the Salt master is not running on this host, so nothing was started",
@@ -142,6 +144,22 @@ def find_master() -> Container:
         "    systemctl status kubelet\n"
         "    crictl logs --tail=20 $(crictl ps --all --quiet --latest --name '^salt-master$')",
     )
+
+
+def inspect_container(container_id: str) -> Optional[Container]:
+    """Return a container's process and environment, or None if it has just exited."""
+    try:
+        info = json.loads(run_crictl("inspect", container_id))["info"]
+        if not info["pid"]:
+            return None
+        variables = info["runtimeSpec"]["process"]["env"]
+        return Container(info["pid"], dict(entry.split("=", 1) for entry in variables))
+    except (ValueError, LookupError, TypeError) as error:
+        raise LaunchError(
+            EXIT_UNREACHABLE,
+            f"cannot parse crictl's description of the Salt master's container: {error!r}",
+            f"run salt-run {RUNNER}.FUNCTION in the container: crictl exec -it {container_id} bash",
+        ) from error
 
 
 def run_crictl(*arguments: str) -> str:
@@ -269,7 +287,7 @@ def enter_namespace(container: Container, kind: str) -> None:
 
 
 def limit_capabilities(container: Container) -> None:
-    """Give the command only the container's capabilities. This process keeps its own until then.
+    """Give the command only the container's capabilities. This process keeps its own until exec.
 
     With more, its jobs would be hidden from a run that salt-api or a reactor starts: a process may
     not read the namespaces of a more privileged one.

@@ -16,7 +16,6 @@ from bundle.launcher import NAME, RUNNER, SALT_PROGRAMS
 from installer import paths
 
 WIDTH = 80
-HELP_VARIABLE = "FUNCTION_HELP: Dict[str, str]"
 # What a function with **kwargs needs to know about an undeclared node.
 NODE_ARGUMENTS = ("profile=", "address=")
 OVERVIEW = """\
@@ -45,15 +44,20 @@ def collect_files(root: Path, version: str) -> dict[str, bytes]:
         if isinstance(node, ast.FunctionDef) and not node.name.startswith("_")
     ]
     functions.sort(key=lambda function: function.name)
-    help_entries = "".join(f"    {each.name!r}: {_format_help(each)!r},\n" for each in functions)
+    tables: dict[str, dict[str, object]] = {
+        "FUNCTION_HELP: Dict[str, str]": {each.name: _format_help(each) for each in functions},
+        "FUNCTION_ARGUMENTS: Dict[str, List[str]]": {
+            each.name: _list_arguments(each) for each in functions
+        },
+    }
     completions = "".join(
         f"        [{each.name}]='{' '.join(_list_completions(each))}'\n" for each in functions
     )
 
     launcher = (root / "packaging/bundle/launcher.py").read_text(encoding="utf-8")
-    launcher = launcher.replace(
-        f"{HELP_VARIABLE} = {{}}", f"{HELP_VARIABLE} = {{\n{help_entries}}}"
-    )
+    for variable, table in tables.items():
+        entries = "".join(f"    {name!r}: {value!r},\n" for name, value in table.items())
+        launcher = launcher.replace(f"{variable} = {{}}", f"{variable} = {{\n{entries}}}")
     for name, value in (("VERSION", version), ("OVERVIEW", _format_overview(functions, version))):
         launcher = launcher.replace(f'{name} = ""', f"{name} = {value!r}", 1)
     completion = (root / "packaging/bundle/completion.bash").read_text(encoding="utf-8")
@@ -92,6 +96,11 @@ def _format_help(function: ast.FunctionDef) -> str:
         lines.append("")
     lines += ["Examples:", *filter(_is_indented, examples.splitlines())]
     return "\n".join(lines)
+
+
+def _list_arguments(function: ast.FunctionDef) -> list[str]:
+    required = [argument.arg for argument in _list_required(function)]
+    return required + [word.partition("=")[0] for word in _list_completions(function)]
 
 
 def _list_completions(function: ast.FunctionDef) -> list[str]:

@@ -48,6 +48,12 @@ class Bootstrap:
         return process.returncode, stdout, stderr
 
 
+def format_crictl(container_ids, pid, variables=()):
+    """Return a script that lists these containers, and describes each in the same way."""
+    info = json.dumps({"info": {"pid": pid, "runtimeSpec": {"process": {"env": variables}}}})
+    return f"if [ $1 = ps ]; then echo {container_ids}; else echo '{info}'; fi"
+
+
 @pytest.fixture
 def host(tmp_path):
     return Bootstrap(tmp_path)
@@ -68,9 +74,8 @@ def master(host):
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as container:
         container.stdout.readline()
         [process] = psutil.Process(container.pid).children()
-        spec = {"process": {"env": [f"PATH={host.directory}:/usr/bin:/bin", "IMAGE=a=b"]}}
-        info = json.dumps({"info": {"pid": process.pid, "runtimeSpec": spec}})
-        host.add_program("crictl", f"if [ $1 = ps ]; then echo c1; else echo '{info}'; fi")
+        variables = [f"PATH={host.directory}:/usr/bin:/bin", "IMAGE=a=b"]
+        host.add_program("crictl", format_crictl("c1", process.pid, variables))
         yield process
 
 
@@ -109,7 +114,13 @@ def test_argument_written_as_an_option_is_rejected(host, option, argument):
 @requires_root
 @pytest.mark.parametrize(
     ("crictl", "command"),
-    [("true", "systemctl status kubelet"), ("exit 1", "systemctl status containerd")],
+    [
+        ("true", "systemctl status kubelet"),
+        ("exit 1", "systemctl status containerd"),
+        (format_crictl("c1", pid=0), "systemctl status kubelet"),
+        (format_crictl("c1 c2", pid=1), "crictl ps --name"),
+        ("echo c1", "crictl exec -it c1"),
+    ],
 )
 def test_missing_master_is_reported_with_a_next_command(host, crictl, command):
     host.add_program("crictl", crictl)
