@@ -47,6 +47,7 @@ def read_archive(directory: str) -> Archive:
         digest, _, name = line.partition("  ")
         digests[name] = digest
     damaged = [name for name in sorted(digests) if files.hash_file("/" + name) != digests[name]]
+    damaged += [name for name in (paths.LAUNCHER, paths.COMPLETION) if name not in digests]
     if damaged:
         raise InstallError(
             ExitCode.REQUIREMENTS_NOT_MET,

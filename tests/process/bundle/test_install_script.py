@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from bundle import build
+from installer import paths
 from tests import old_python
 from tests.fakes.salt_container import FakeSaltContainer
 
@@ -31,9 +32,10 @@ requires_root = pytest.mark.skipif(os.geteuid() != 0, reason="the installer requ
 
 @pytest.fixture
 def archive(tmp_path: Path) -> Path:
-    """Return the directory of an extracted archive that contains only the installer."""
+    """Return the directory of an extracted archive that contains no Salt tree."""
     directory = tmp_path / "archive"
-    for name, data in build.add_checksums({**SOURCES, "VERSION": b"0.1.0\n"}).items():
+    files = {**SOURCES, "VERSION": b"0.1.0\n", paths.LAUNCHER: b"", paths.COMPLETION: b""}
+    for name, data in build.add_checksums(files).items():
         path = directory / name
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_bytes(data)
@@ -102,6 +104,14 @@ def test_missing_installer_file_is_reported(archive: Path, name: str) -> None:
 @pytest.mark.parametrize("name", ["SHA256SUMS", "installer/cli.py"])
 def test_damaged_installer_file_is_reported(archive: Path, name: str, content: bytes) -> None:
     (archive / name).write_bytes(content)
+    assert_rejected(run_installer(archive), f"incomplete or damaged: {name}")
+
+
+@requires_root
+@pytest.mark.parametrize("name", [paths.LAUNCHER, paths.COMPLETION])
+def test_command_without_a_checksum_is_reported(archive: Path, name: str) -> None:
+    checksums = archive / "SHA256SUMS"
+    checksums.write_text(re.sub(rf".*  {name}\n", "", checksums.read_text()))
     assert_rejected(run_installer(archive), f"incomplete or damaged: {name}")
 
 
