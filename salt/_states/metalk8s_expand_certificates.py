@@ -45,11 +45,16 @@ def signed(name, certificates, contents, ca_server=None, days_remaining=30):
 
     signer = ca_server or __opts__["id"]
 
+    def publish(public_keys):
+        return __salt__["publish.publish"](
+            signer, signing.SIGN_FUNCTION, arg=[dict(public_keys)], timeout=60
+        )
+
     def sign(public_keys):
         if ca_server:
-            responses = __salt__["publish.publish"](
-                signer, signing.SIGN_FUNCTION, arg=[dict(public_keys)], timeout=60
-            )
+            # Salt can lose a request. For example, if a master gets its first two at once, they
+            # race to create its publish_auth directory, and one fails.
+            responses = publish(public_keys) or publish(public_keys)
         else:
             responses = {signer: __salt__[signing.SIGN_FUNCTION](public_keys, __pub_id=signer)}
         return signing.extract_signed_certificates(signer, responses, __opts__.get("saltenv"))

@@ -83,7 +83,7 @@ class Salt:
         self.paths = {purpose: str(directory / purpose) for purpose in CONTENTS}
         self.published: list[Any] = []
         self.signed: list[Any] = []
-        self.silent = False
+        self.lost_requests = 0
         self.states = extension.load("states", "metalk8s_expand_certificates")
         self.states.__opts__ = {"test": test, "id": "w-1"}
         self.ca = extension.load("modules", "metalk8s_expand_ca")
@@ -99,7 +99,7 @@ class Salt:
 
     def publish(self, target: str, function: str, arg: list[Any], timeout: int) -> Any:
         self.published.append((target, function, timeout))
-        if self.silent:
+        if len(self.published) <= self.lost_requests:
             return {}
         sign = lambda policy, public_key: self.sign(policy, {"public_key": public_key})  # noqa: E731
         return {target: signing.sign_all("w-1", *arg, sign)}
@@ -155,10 +155,17 @@ def test_signed_under_test_reports_reasons_and_writes_nothing(
 
 def test_signed_fails_if_the_ca_does_not_respond(tmp_path: Path) -> None:
     salt = Salt(tmp_path)
-    salt.silent = True
+    salt.lost_requests = 100
     result = salt.apply("boot")
     assert (result["result"], result["changes"], salt.files()) == (False, {}, set())
     assert "the CA minion boot did not respond to" in result["comment"]
+
+
+def test_signed_repeats_a_lost_request(tmp_path: Path) -> None:
+    salt = Salt(tmp_path)
+    salt.lost_requests = 1
+    result = salt.apply("boot")
+    assert (result["result"], result["changes"], len(salt.published)) == (True, ABSENT, 2)
 
 
 def test_signed_replaces_certificates_before_they_expire(tmp_path: Path) -> None:
