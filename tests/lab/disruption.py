@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
@@ -16,6 +17,9 @@ CLIENT = Path(__file__).with_name("proxy_client.py")
 TIMEOUT_S = 120
 # Above this load average, a process may get no CPU for longer than a probe or a lease allows.
 STARVING_LOAD = 5 * len(os.sched_getaffinity(0))
+# HAProxy closes its connections to an API server that fails three health checks. A starved server
+# times out, or takes seconds to report that etcd did. One that is stopping fails the check at once.
+STALLED_SERVER = re.compile(r"is DOWN, reason: (Layer\d timeout|.*check duration: \d{4,}ms)")
 
 
 @dataclass
@@ -28,8 +32,8 @@ class Disruption:
     # The controller managers and schedulers that have exited, also on masters that joined meanwhile.
     restarts: list[str] = field(default_factory=list)
     peak_load: float = 0.0
-    # The hosts whose HAProxy closed connections because a health check timed out.
-    slow_health_checks: set[str] = field(default_factory=set)
+    # The log of the proxy, for each host on which a connection failed.
+    proxy_logs: dict[str, list[str]] = field(default_factory=dict, repr=False)
 
 
 @contextmanager
@@ -57,8 +61,8 @@ def observe(
             disruption.failed_connections += [f"{host}: {error}" for error in counts["failures"]]
             disruption.restarts += [f"{host}: {process}" for process in counts["exits"]]
             disruption.peak_load = max(disruption.peak_load, counts["peak_load"])
-            if counts["slow_health_check"]:
-                disruption.slow_health_checks.add(host)
+            if counts["proxy_log"]:
+                disruption.proxy_logs[host] = counts["proxy_log"]
             controllers += counts["running"] + len(counts["exits"])
     assert controllers, "no controller manager or scheduler was found"
 
@@ -71,6 +75,8 @@ def assert_unnoticed(disruption: Disruption) -> None:
     ``make bench`` makes no exceptions.
     """
     print(f"\n{disruption}")
+    for log in disruption.proxy_logs.values():
+        print(*log, sep="\n")
     assert disruption.successful_connections
     if disruption.peak_load < STARVING_LOAD:
         assert not disruption.failed_connections, disruption
@@ -78,7 +84,8 @@ def assert_unnoticed(disruption: Disruption) -> None:
     for failure in disruption.failed_connections:
         host = failure.partition(":")[0]
         assert "ConnectionRefusedError" not in failure, disruption
-        assert "TimeoutError" in failure or host in disruption.slow_health_checks, disruption
+        has_stalled = any(map(STALLED_SERVER.search, disruption.proxy_logs.get(host, ())))
+        assert "TimeoutError" in failure or has_stalled, disruption
 
 
 def _start_client(

@@ -69,15 +69,11 @@ def connect(context):
     return None
 
 
-def has_slow_health_check(since):
-    """Return whether HAProxy has given up on an API server that accepted a connection."""
-    command = [
-        "journalctl",
-        "--unit=apiserver-proxy",
-        f"--since=@{since:.0f}",
-        "--grep=Layer[67] timeout",
-    ]
-    return subprocess.run(command, capture_output=True, timeout=60, check=False).returncode == 0
+def read_proxy_log(since):
+    """Return HAProxy's messages about reloads and health checks. MetalK8s's nginx has none."""
+    command = ["journalctl", "--quiet", "--unit=apiserver-proxy", f"--since=@{since:.0f}"]
+    process = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    return process.stdout.splitlines()
 
 
 def main(pause_s):
@@ -105,7 +101,7 @@ def main(pause_s):
         "running": len(watch.running),
         "exits": watch.exits,
         "peak_load": watch.peak_load,
-        "slow_health_check": bool(failures) and has_slow_health_check(started),
+        "proxy_log": read_proxy_log(started) if failures else [],
     }
     print(json.dumps(counts))
 

@@ -27,7 +27,7 @@ def run_client(capsys):
             proxy_client,
             select=mock.Mock(select=wait),
             time=mock.Mock(monotonic=lambda: 10 * position),
-            has_slow_health_check=lambda _: False,
+            read_proxy_log=lambda _: [],
             connect=lambda _: steps[position][0],
             list_controllers=lambda: steps[position][1],
         ):
@@ -66,12 +66,20 @@ def test_exits_of_established_controllers_count(run_client, processes, exits):
         ([f"a: {ConnectionResetError()!r}"], [], False),
         ([f"slow: {ConnectionResetError()!r}"], [], True),
         ([f"slow: {ConnectionRefusedError()!r}"], [], False),
+        ([f"slow-etcd: {ConnectionResetError()!r}"], [], True),
+        ([f"stopping: {ConnectionResetError()!r}"], [], False),
         ([], ["a: kube-scheduler[1]"], True),
     ],
 )
 def test_only_effects_of_starvation_are_excused(is_starved, failures, restarts, may_be_starvation):
     load = disruption.STARVING_LOAD if is_starved else 0
-    observed = disruption.Disruption(1, failures, restarts, load, {"slow"})
+    reasons = {
+        "slow": "Layer7 timeout",
+        "slow-etcd": "Layer7 wrong status, code: 500, check duration: 2006ms",
+        "stopping": "Layer7 wrong status, code: 500, check duration: 8ms",
+    }
+    logs = {host: [f"Server apiserver/a is DOWN, reason: {text}"] for host, text in reasons.items()}
+    observed = disruption.Disruption(1, failures, restarts, load, logs)
 
     with nullcontext() if is_starved and may_be_starvation else pytest.raises(AssertionError):
         disruption.assert_unnoticed(observed)
