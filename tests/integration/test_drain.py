@@ -133,7 +133,7 @@ def test_parallel_drains_share_a_budget(cluster, kube):
 def test_blocking_budget_is_named(cluster, kube):
     create_pod(kube, "web")
     create_pod(kube, "other")
-    create_pod(kube, "agent", "DaemonSet")
+    create_pod(kube, "agent", "DaemonSet", grace_s=30)
     create_budget(kube, "strict", "web", 0)
 
     plan = cluster.remove("w-1", dry_run=True)
@@ -147,7 +147,7 @@ def test_blocking_budget_is_named(cluster, kube):
 
     allow_disruptions(kube, "strict", 1)
     assert cluster.remove("w-1")["retcode"] == 0
-    assert (kube.node("w-1"), pod_names(kube)) == (None, ["agent"])
+    assert (kube.node("w-1"), pod_names(kube)) == (None, [])
 
 
 def test_overlapping_budgets_are_named(cluster, kube):
