@@ -129,6 +129,7 @@ def test_two_workers_and_a_master_are_removed_in_one_run() -> None:
 
     with disruption.observe(["bootstrap"]) as observed:
         run_successfully("remove_node", ",".join(removed))
+        # Only DaemonSet Pods have this label. List them before garbage collection can hide any.
         daemons = get("pods", "--all-namespaces", "--selector=pod-template-generation")["items"]
 
     disruption.assert_unnoticed(observed)
