@@ -44,17 +44,23 @@ def fail_step(run_step, removal):
     raise UnreachableError("connection refused")
 
 
+def is_daemon_set_pod(pod):
+    return any(owner["kind"] == "DaemonSet" for owner in pod["metadata"]["ownerReferences"])
+
+
 def read_state(cluster):
     """Return the cluster's state, keyed by the work that may change it and the affected node."""
     state = {("key", name): key for name, key in cluster.keys.known.items()}
     state.update({("member", each.name): each.id for each in cluster.etcd.listed.values()})
-    for name, node in cluster.kube.nodes_by_name.items():
-        state["node", name] = node["spec"]
     for name in ADDRESSES:
         for mode, step in HOST_STEPS.items():
             state[step, name] = cluster.host(name).modes.count(mode)
-        pods = cluster.kube.objects[PODS.format("ns")].values()
-        state["drain", name] = [pod for pod in pods if pod["spec"]["nodeName"] == name]
+        all_pods = cluster.kube.objects[PODS.format("ns")].values()
+        pods = [pod for pod in all_pods if pod["spec"]["nodeName"] == name]
+        daemon_set_pods = [pod for pod in pods if is_daemon_set_pod(pod)]
+        state["drain", name] = [pod for pod in pods if not is_daemon_set_pod(pod)]
+        node = cluster.kube.nodes_by_name.get(name, {})
+        state["node", name] = (node.get("spec"), daemon_set_pods)
         state["update-api-proxy", name] = sum(
             name in names and function.startswith(("state.", "metalk8s_expand_host.reload"))
             for names, function, _ in cluster.minions.asked
@@ -95,6 +101,7 @@ def check_run_against_plan(cluster, name, force):
     force=st.booleans(),
 )
 @example(is_standalone=True, name="cp-2", failed_step=None, faults=[("cp-2", "off")], force=True)
+@example(is_standalone=True, name="w-1", failed_step=None, faults=[("w-1", "off")], force=True)
 def test_run_changes_only_what_its_plan_lists(
     tmp_path_factory, is_standalone, name, failed_step, faults, force
 ):
