@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import select
 import shutil
 import signal
 import sys
@@ -24,6 +25,7 @@ CLEAR_BELOW = "\x1b[J"
 FALLBACK_SIZE = os.terminal_size((80, 24))
 # Longer lines are hard to read, however wide the terminal is.
 MAX_WIDTH = 120
+SIGNAL_CHECK_INTERVAL_S = 0.2
 
 
 def can_rewrite(stream: TextIO, environment: Mapping[str, str]) -> bool:
@@ -137,11 +139,22 @@ class OperatorTerminal:
             with suppress(termios.error):
                 termios.tcflush(sys.stdin, termios.TCIFLUSH)
             print(question, end="", file=sys.stderr, flush=True)
+            _wait_for_input()
             reply = sys.stdin.readline()
         if not reply.endswith("\n"):
             with suppress(OSError, ValueError):
                 print(file=sys.stderr, flush=True)
         return reply.strip()
+
+
+def _wait_for_input() -> None:
+    """Wait until the operator has typed a line.
+
+    A signal that arrives just before a blocking call does not interrupt it. Python then runs the
+    handler only when the call returns, so a single long wait could miss Ctrl-C.
+    """
+    while not select.select([sys.stdin], [], [], SIGNAL_CHECK_INTERVAL_S)[0]:
+        pass
 
 
 def _is_terminal(stream: TextIO | None) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import _thread
 import io
 import os
 import pty
@@ -9,6 +10,7 @@ import select
 import signal
 import sys
 import threading
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 
@@ -16,7 +18,7 @@ import mock
 import pytest
 
 from metalk8s_expand.platform.console.terminal import OperatorTerminal
-from tests.timing import GENEROUS_S
+from tests.timing import GENEROUS_S, does_not_hang
 
 QUESTION = "Really? "
 
@@ -106,6 +108,24 @@ def test_ctrl_c_gives_an_empty_reply_and_restores_the_handler(terminal: type[Ope
             assert signal.getsignal(signal.SIGINT) is not signal.default_int_handler
         finally:
             signal.signal(signal.SIGINT, before)
+
+
+def test_ctrl_c_that_does_not_interrupt_the_read_ends_the_prompt(terminal) -> None:
+    """That happens if the signal arrives just before the system call."""
+    operator = terminal(b"")
+    has_returned = threading.Event()
+
+    def interrupt():
+        operator.thread.join(GENEROUS_S)
+        time.sleep(0.1)
+        _thread.interrupt_main()
+        if not has_returned.wait(GENEROUS_S):
+            os.write(operator.end, b"\n")
+
+    threading.Thread(target=interrupt).start()
+    with does_not_hang():
+        assert OperatorTerminal().ask("the plan", QUESTION) == ""
+    has_returned.set()
 
 
 @pytest.mark.parametrize(
