@@ -53,6 +53,7 @@ def build_parser() -> argparse.ArgumentParser:
     commands.add_parser(
         "destroy", help="stop all hosts and delete the disks, snapshots and keys, but not the cache"
     )
+    commands.add_parser("check", help="report what this machine lacks to run the lab")
     commands.add_parser("build", help="fill the cache without starting any host")
 
     status = commands.add_parser("status", help="list the hosts and whether they are running")
@@ -111,6 +112,9 @@ def _run(arguments: argparse.Namespace) -> int:
         return _exec(lab, arguments.node, arguments.argv)
     if arguments.command == "status":
         return _print_status(lab, arguments.json)
+    if arguments.command == "check":
+        machine.check(lab.settings)
+        return 0
     if arguments.command in ("up", "build"):
         settings.check_combination(lab.settings)
         machine.check(lab.settings)

@@ -28,6 +28,12 @@ def is_unified() -> bool:
     return (_ROOT / "cgroup.controllers").exists()
 
 
+def is_writable() -> bool:
+    """Return whether this process can create the cgroups of a host."""
+    parents = _list_parent_groups()
+    return bool(parents) and all(os.access(parent, os.W_OK) for parent in parents)
+
+
 def _list_parent_groups() -> list[Path]:
     """Return this process's cgroup in every hierarchy, as parents for the cgroups of hosts.
 

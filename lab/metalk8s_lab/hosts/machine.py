@@ -57,6 +57,8 @@ class Facts:
     # The operating system, such as "Linux".
     system: str
     is_root: bool
+    # Whether this process can create namespaces, mounts and cgroups.
+    can_start_containers: bool
     has_apt: bool
     free_memory_bytes: int
     # The free space for the state or for the cache, whichever is less.
@@ -77,6 +79,11 @@ def find_problems(facts: Facts) -> list[str]:
     problems = []
     if not facts.is_root:
         problems.append(_ROOT_REQUIRED)
+    elif not facts.can_start_containers:
+        problems.append(
+            "root cannot create namespaces, mounts or cgroups here, as in an unprivileged"
+            " container: use a physical machine or a VM"
+        )
     if not facts.has_apt:
         problems.append(
             "apt-get is missing, but the lab is built from Debian packages: use Debian 12 or newer"
@@ -186,6 +193,7 @@ def _collect_facts(settings: Settings) -> Facts:
     return Facts(
         system=platform.system(),
         is_root=os.geteuid() == 0,
+        can_start_containers=is_linux and _can_start_containers(),
         has_apt=shutil.which("apt-get", path=_get_search_path()) is not None,
         free_memory_bytes=_read_available_memory() if is_linux else 0,
         free_disk_bytes=min(_read_free_space(settings.state), _read_free_space(settings.cache)),
@@ -193,6 +201,11 @@ def _collect_facts(settings: Settings) -> Facts:
         is_lab_running=is_linux and bool(cgroups.list_host_names()),
         missing_kernel_features=tuple(missing_features),
     )
+
+
+def _can_start_containers() -> bool:
+    probe = ["unshare", "--net", "--pid", "--fork", "--mount-proc", "true"]
+    return succeeds(probe) and cgroups.is_writable()
 
 
 def _read_free_space(path: Path) -> int:

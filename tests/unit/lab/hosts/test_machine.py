@@ -9,6 +9,7 @@ GIB = 1024**3
 GOOD = Facts(
     system="Linux",
     is_root=True,
+    can_start_containers=True,
     has_apt=True,
     free_memory_bytes=16 * GIB,
     free_disk_bytes=60 * GIB,
@@ -27,6 +28,7 @@ def test_good_machine_has_no_problems():
     [
         ({"system": "Darwin"}, "needs Linux, this is Darwin"),
         ({"is_root": False}, "sudo"),
+        ({"can_start_containers": False}, "namespaces"),
         ({"has_apt": False}, "apt-get"),
         ({"free_memory_bytes": 4 * GIB}, "4.0 GiB of memory are free, 8 are needed"),
         ({"free_disk_bytes": 12 * GIB}, "12.0 GiB of disk are free, 25 are needed"),
