@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import os
+import signal
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -15,9 +16,11 @@ import pytest
 from saltfactories.plugins.event_listener import EventListener
 
 from tests import extension
+from tests.fakes import salt_loaders
+from tests.guard.signals import forbid_foreign_signals
 
 sys.path.insert(0, str(extension.LIBRARY))
-# There is no deadline, because lab hosts may be starting while the tests run. The examples are the
+# There is no deadline, because other tests run in parallel. The examples are the
 # same on every run, so a change fails only for its own bugs; ``make properties`` draws new ones.
 USUAL = hypothesis.settings(
     deadline=None,
@@ -34,6 +37,21 @@ hypothesis.settings.load_profile("usual")
 def pytest_configure(config: pytest.Config) -> None:
     # The environments of the other Salt versions do not have pytest-cov, which declares it.
     config.addinivalue_line("markers", "no_cover: runs without measuring coverage")
+    _reset_inherited_signals()
+    os.umask(0o022)
+
+
+def _reset_inherited_signals() -> None:
+    """Let signals reach the processes that tests start, however pytest itself was started.
+
+    A script starts background commands with SIGINT and SIGQUIT ignored, and nohup ignores SIGHUP.
+    A program inherits an ignored or blocked signal, but not a handler.
+    """
+    signal.pthread_sigmask(signal.SIG_SETMASK, ())
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    for number in (signal.SIGHUP, signal.SIGQUIT, signal.SIGTERM, signal.SIGTSTP):
+        if signal.getsignal(number) is signal.SIG_IGN:
+            signal.signal(number, lambda *_: None)
 
 
 @pytest.hookimpl(wrapper=True)
@@ -44,6 +62,7 @@ def pytest_collection() -> Iterator[None]:
         return (yield)
     finally:
         gc.freeze()
+        gc.set_threshold(50_000)
         gc.enable()
 
 
@@ -89,6 +108,18 @@ def patches() -> Iterator[ExitStack]:
     """Return an ExitStack for the patches of helper functions, which are undone after the test."""
     with ExitStack() as stack:
         yield stack
+
+
+@pytest.fixture(autouse=True, scope="session")
+def _no_foreign_signals() -> Iterator[None]:
+    with forbid_foreign_signals():
+        yield
+
+
+@pytest.fixture(autouse=True, scope="session")
+def _fast_loaders() -> Iterator[None]:
+    with salt_loaders.cache_module_searches():
+        yield
 
 
 @pytest.fixture(autouse=True, scope="session")

@@ -492,6 +492,9 @@ class MetalK8sCluster:
         running = [jid for jid in self.jobs if self.is_running(jid)]
         return [running_jobs.RunnerProcess(("fun=state.orchestrate",), 7, jid) for jid in running]
 
+    def _kill_job(self, runner):
+        self.jobs[runner.job].ended = self.clock.time
+
     # The master.
 
     def _create_master(self, directory):
@@ -556,6 +559,7 @@ class MetalK8sCluster:
             (capacity, "find_deployment_limit", lambda opts, wanted: None),
             (salt_ssh, "prepare_salt_ssh", lambda opts: None),
             (running_jobs, "list_runners", self._list_running_jobs),
+            (running_jobs, "kill", self._kill_job),
             (hosts, "run_host_preflight", self._check_hosts),
             (stale_etcd, "run_script", self._clear_etcd),
             (etcd_snapshot, "take_etcd_snapshot", self._take_snapshot),

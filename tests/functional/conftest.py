@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests import extension
+from tests.once import once
 
 
 @pytest.fixture(scope="session")
@@ -14,4 +15,4 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Install the wheel with pip into a separate directory, and return the directory."""
     if extension.INSTALLED:
         return extension.LIBRARY
-    return extension.install(tmp_path_factory.mktemp("installed"))
+    return once(tmp_path_factory, "installed-wheel", extension.install) / "site-packages"

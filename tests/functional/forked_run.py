@@ -19,6 +19,7 @@ from pytestshellutils.utils.processes import ProcessResult
 from saltfactories.daemons.master import SaltMaster
 
 from tests import masters
+from tests.fakes import salt_loaders
 
 _SERVER = multiprocessing.get_context("forkserver")
 _SERVER.set_forkserver_preload(
@@ -64,4 +65,5 @@ def _main(argv: list[str], outputs: list[Path], prepare: Callable[[], None] | No
     sys.argv = argv
     if prepare:
         prepare()
-    salt.scripts.salt_run()
+    with salt_loaders.cache_module_searches():
+        salt.scripts.salt_run()

@@ -1,3 +1,3 @@
 """Tests that start processes. They mirror tests/unit, and share its network guard and fixtures."""
 
-from tests.unit.conftest import _fast_loaders, _usual_umask, pytest_collection_modifyitems  # noqa: F401
+from tests.unit.conftest import _usual_umask, pytest_collection_modifyitems  # noqa: F401

@@ -38,12 +38,6 @@ def _no_processes() -> Iterator[None]:
         yield
 
 
-@pytest.fixture(autouse=True, scope="package")
-def _fast_loaders() -> Iterator[None]:
-    with salt_loaders.cache_module_searches():
-        yield
-
-
 @pytest.fixture(autouse=True)
 def _usual_umask() -> None:
     """Reset the umask, which Salt changes, so that file modes do not depend on earlier tests."""

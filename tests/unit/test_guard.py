@@ -1,4 +1,4 @@
-"""Unit tests start no processes, and send nothing to other machines.
+"""Unit tests start and signal no processes, and send nothing to other machines.
 
 Local servers play the part of the other machine, so no test here connects to a real one.
 """
@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import signal
 import socket
 import ssl
 import subprocess
@@ -14,6 +15,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 import mock
+import psutil
 import pytest
 
 from tests.guard import sitecustomize
@@ -110,3 +112,18 @@ def test_host_outside_loopback_is_not_local(host: str) -> None:
 def test_unit_test_cannot_start_a_process(module: object, function: str) -> None:
     with pytest.raises(pytest.fail.Exception, match="tests/process"):
         getattr(module, function)("true")
+
+
+@pytest.mark.parametrize(
+    "send",
+    [
+        lambda pid: os.kill(pid, signal.SIGCONT),
+        lambda pid: os.killpg(pid, signal.SIGCONT),
+        lambda pid: psutil.Process(pid).resume(),
+    ],
+    ids=["kill", "killpg", "psutil"],
+)
+def test_signal_to_a_process_that_no_test_started_is_refused(send) -> None:
+    # If the guard is broken, this signal has no effect on a process that is running.
+    with pytest.raises(pytest.fail.Exception):
+        send(os.getppid())
