@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
-import re
 import subprocess
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
@@ -15,11 +13,6 @@ from tests.lab.hosts import ENVIRONMENT, LAB
 
 CLIENT = Path(__file__).with_name("proxy_client.py")
 TIMEOUT_S = 120
-# Above this load average, a process may get no CPU for longer than a probe or a lease allows.
-STARVING_LOAD = 5 * len(os.sched_getaffinity(0))
-# HAProxy closes its connections to an API server that fails three health checks. A starved server
-# times out, or takes seconds to report that etcd did. One that is stopping fails the check at once.
-STALLED_SERVER = re.compile(r"is DOWN, reason: (Layer\d timeout|.*check duration: \d{4,}ms)")
 
 
 @dataclass
@@ -31,7 +24,6 @@ class Disruption:
     failed_connections: list[str] = field(default_factory=list)
     # The controller managers and schedulers that have exited, also on masters that joined meanwhile.
     restarts: list[str] = field(default_factory=list)
-    peak_load: float = 0.0
     # The log of the proxy, for each host on which a connection failed.
     proxy_logs: dict[str, list[str]] = field(default_factory=dict, repr=False)
 
@@ -60,7 +52,6 @@ def observe(
             disruption.successful_connections += counts["successes"]
             disruption.failed_connections += [f"{host}: {error}" for error in counts["failures"]]
             disruption.restarts += [f"{host}: {process}" for process in counts["exits"]]
-            disruption.peak_load = max(disruption.peak_load, counts["peak_load"])
             if counts["proxy_log"]:
                 disruption.proxy_logs[host] = counts["proxy_log"]
             controllers += counts["running"] + len(counts["exits"])
@@ -68,24 +59,13 @@ def observe(
 
 
 def assert_unnoticed(disruption: Disruption) -> None:
-    """Check that no connection has failed, and that no controller has restarted.
-
-    On a starved machine, requests time out and leaders lose their leases without any run, so those
-    are only printed. A proxy that restarts refuses connections, which always fails this check.
-    ``make bench`` makes no exceptions.
-    """
+    """Check that no connection has failed, and that no controller has restarted."""
     print(f"\n{disruption}")
     for log in disruption.proxy_logs.values():
         print(*log, sep="\n")
     assert disruption.successful_connections
-    if disruption.peak_load < STARVING_LOAD:
-        assert not disruption.failed_connections, disruption
-        assert not disruption.restarts, disruption
-    for failure in disruption.failed_connections:
-        host = failure.partition(":")[0]
-        assert "ConnectionRefusedError" not in failure, disruption
-        has_stalled = any(map(STALLED_SERVER.search, disruption.proxy_logs.get(host, ())))
-        assert "TimeoutError" in failure or has_stalled, disruption
+    assert not disruption.failed_connections, disruption
+    assert not disruption.restarts, disruption
 
 
 def _start_client(

@@ -8,7 +8,6 @@ controller manager or scheduler.
 
 import http.client
 import json
-import os
 import select
 import ssl
 import subprocess
@@ -27,18 +26,16 @@ STARTUP_S = 20
 
 
 class ControllerWatch:
-    """Records the exits of this host's controller manager and scheduler, and the machine's load."""
+    """Records the exits of this host's controller manager and scheduler."""
 
     def __init__(self):
         self.exits = []
-        self.peak_load = 0.0
         self.scanned = time.monotonic()
         # For each running process, the time from which its exit counts.
         self.running = dict.fromkeys(list_controllers(), self.scanned)
 
     def scan(self):
         self.scanned = now = time.monotonic()
-        self.peak_load = max(self.peak_load, os.getloadavg()[0])
         current = {key: self.running.get(key, now + STARTUP_S) for key in list_controllers()}
         for process, since in self.running.items():
             if process not in current and now >= since:
@@ -100,7 +97,6 @@ def main(pause_s):
         "failures": failures,
         "running": len(watch.running),
         "exits": watch.exits,
-        "peak_load": watch.peak_load,
         "proxy_log": read_proxy_log(started) if failures else [],
     }
     print(json.dumps(counts))

@@ -1,7 +1,6 @@
 """Test what the lab's client of the API proxy counts as a disruption."""
 
 import json
-from contextlib import nullcontext
 
 import mock
 import pytest
@@ -58,28 +57,15 @@ def test_exits_of_established_controllers_count(run_client, processes, exits):
     assert len(counts["exits"]) == exits
 
 
-@pytest.mark.parametrize("is_starved", [False, True])
 @pytest.mark.parametrize(
-    ("failures", "restarts", "may_be_starvation"),
+    ("successes", "failures", "restarts"),
     [
-        ([f"a: {TimeoutError()!r}"], [], True),
-        ([f"a: {ConnectionResetError()!r}"], [], False),
-        ([f"slow: {ConnectionResetError()!r}"], [], True),
-        ([f"slow: {ConnectionRefusedError()!r}"], [], False),
-        ([f"slow-etcd: {ConnectionResetError()!r}"], [], True),
-        ([f"stopping: {ConnectionResetError()!r}"], [], False),
-        ([], ["a: kube-scheduler[1]"], True),
+        (1, [f"a: {TimeoutError()!r}"], []),
+        (1, [f"a: {ConnectionResetError()!r}"], []),
+        (1, [], ["a: kube-scheduler[1]"]),
+        (0, [], []),
     ],
 )
-def test_only_effects_of_starvation_are_excused(is_starved, failures, restarts, may_be_starvation):
-    load = disruption.STARVING_LOAD if is_starved else 0
-    reasons = {
-        "slow": "Layer7 timeout",
-        "slow-etcd": "Layer7 wrong status, code: 500, check duration: 2006ms",
-        "stopping": "Layer7 wrong status, code: 500, check duration: 8ms",
-    }
-    logs = {host: [f"Server apiserver/a is DOWN, reason: {text}"] for host, text in reasons.items()}
-    observed = disruption.Disruption(1, failures, restarts, load, logs)
-
-    with nullcontext() if is_starved and may_be_starvation else pytest.raises(AssertionError):
-        disruption.assert_unnoticed(observed)
+def test_no_disruption_is_excused(successes, failures, restarts):
+    with pytest.raises(AssertionError):
+        disruption.assert_unnoticed(disruption.Disruption(successes, failures, restarts))
