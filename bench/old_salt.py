@@ -6,12 +6,14 @@ Each has a bootstrap node and one added node. ``LAB_AS_IT_IS=1`` uses labs that 
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
 from unittest import mock
 
 from bench.rows import LimitRow, MeasurementRow, Row, time_alternately
 from tests.lab.hosts import ENVIRONMENT, on
-from tests.lab.imitation import METALK8S_133, METALK8S_134, Imitation, imitation_lab
+from tests.lab.imitation import METALK8S_133, METALK8S_134, Imitation
 
 NODE = "infra-1"
 ROUNDS = 9
@@ -27,12 +29,30 @@ COMMANDS = {
 
 def run_benchmarks() -> Iterator[Row]:
     """Create both labs, and time each command on them alternately."""
-    # The outer lab must not see the Salt version of the inner one.
-    with imitation_lab(METALK8S_134, nodes=3), imitation_lab(METALK8S_133, nodes=3):
+    with _create_lab(METALK8S_134), _create_lab(METALK8S_133):
         for imitation in (METALK8S_134, METALK8S_133):
             _bind_call(imitation, ("metalk8s_expand.expand", NODE))()
         for title, command in COMMANDS.items():
             yield from _compare(title, command)
+
+
+def _select_lab(imitation: Imitation) -> AbstractContextManager[object]:
+    return mock.patch.dict(
+        ENVIRONMENT, imitation.settings, METALK8S_LAB_NAME=f"metalk8s-{imitation.name}"
+    )
+
+
+@contextmanager
+def _create_lab(imitation: Imitation) -> Iterator[None]:
+    is_new = not os.environ.get("LAB_AS_IT_IS")
+    if is_new:
+        with _select_lab(imitation):
+            imitation.create()
+            imitation.install_archive()
+    yield
+    if is_new and not os.environ.get("KEEP_LAB"):
+        with _select_lab(imitation):
+            imitation.destroy()
 
 
 def _compare(title: str, command: tuple[str, ...]) -> Iterator[Row]:
@@ -55,7 +75,7 @@ def _bind_call(imitation: Imitation, command: tuple[str, ...]) -> Callable[[], N
     """Return a function that runs ``salt-run`` with these arguments in the imitation's lab."""
 
     def call() -> None:
-        with mock.patch.dict(ENVIRONMENT, imitation.settings):
+        with _select_lab(imitation):
             on("bootstrap", "salt-run", *command, timeout=DEPLOYMENT_TIMEOUT_S)
 
     return call

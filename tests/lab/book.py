@@ -1,8 +1,7 @@
 """Run the manual's command blocks verbatim in shells on the lab's hosts.
 
-All blocks of a page whose prompts name the same host run in one shell, so that variables and
-functions carry over from one block to the next. The shell starts in an empty directory, which is
-deleted at the end.
+The commands of a block whose prompts name the same host run in one shell, so that variables and
+functions carry over. The shell starts in an empty directory, which is deleted at the end.
 """
 
 from __future__ import annotations
@@ -13,14 +12,14 @@ import selectors
 import subprocess
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
 from typing import Any
 
 import pytest
 
-from tests.documented import Block, Command, blocks
+from tests.documented import Block, blocks
 from tests.lab.hosts import ENVIRONMENT, LAB, REPOSITORY
 from tests.recorded import problems
 
@@ -30,8 +29,6 @@ PLACES = {"": "bootstrap", "master": "bootstrap", "bootstrap": "bootstrap", "hos
 FIRST_PAGE = "add-nodes.md"
 PATIENCE_S = 300
 _END = "END-OF-THE-COMMAND"
-# A block of such calls always has the same effect, so it runs only once per situation.
-_PLAIN_CALL = re.compile(r"(metalk8s-expand|salt-run) [^>|$;&]+")
 
 
 @dataclass(frozen=True)
@@ -92,48 +89,36 @@ class Shell:
 
 
 class Reader:
-    """A reader of the manual, who types the commands of a page into the shells of that page."""
+    """A reader of the manual, who types its commands into one shell on each host."""
 
     def __init__(self, shells: ExitStack) -> None:
         self._stack = shells
-        self._shells: dict[tuple[str, str], Shell] = {}
-        self._done: dict[tuple[str, str], Done] = {}
+        self._shells: dict[str, Shell] = {}
 
     def follow(self, block: Block) -> None:
         """Type the commands of a block; compare the exit codes and the outputs."""
         assert block.commands
         for number, command in enumerate(block.commands, 1):
             expected_code = block.mark.code if number == len(block.commands) else 0
-            result = self._type(block, command)
+            result = self._shell(command.where).type(command.text)
             assert result.code == expected_code, (
                 f"{block}: {command.text} ended with {result.code}\n{result.stdout}\n{result.stderr}"
             )
         differences = problems(block.shown, result.stdout)
         assert not differences, "\n".join([f"{block}:", *differences])
 
-    def _type(self, block: Block, command: Command) -> Done:
-        """Run the command, or reuse the result of the same plain call in the same situation."""
-        cache_key = (block.mark.situation, command.text)
-        is_plain = all(
-            _PLAIN_CALL.fullmatch(block_command.text) for block_command in block.commands
-        )
-        if cache_key not in self._done or not is_plain:
-            self._done[cache_key] = self._shell(block, command.where).type(command.text)
-        return self._done[cache_key]
-
-    def _shell(self, block: Block, where: str) -> Shell:
+    def _shell(self, where: str) -> Shell:
         host = PLACES.get(where, where)
-        key = (block.page, host)
-        if key not in self._shells:
-            shell = self._shells[key] = Shell([LAB, "exec", host, "--"])
+        if host not in self._shells:
+            shell = self._shells[host] = Shell([LAB, "exec", host, "--"])
             self._stack.callback(shell.close)
             mktemp_result = shell.type('made=$(mktemp -d) && cd "$made" && echo "$made"')
             assert mktemp_result.code == 0, mktemp_result
             self._stack.callback(shell.type, f"cd / && rm -rf {mktemp_result.stdout.strip()}")
-        return self._shells[key]
+        return self._shells[host]
 
 
-def cases(situation: str) -> Any:
+def cases(situation: str, select: Callable[[Block], bool] = lambda _: True) -> Any:
     """Return the blocks of a situation as parameters; the ID is the page and the first command."""
     parameters = [
         pytest.param(
@@ -142,7 +127,7 @@ def cases(situation: str) -> Any:
             id=f"{block.page.removesuffix('.md')}: {block.commands[0].text[:70]}",
         )
         for block in blocks()
-        if block.mark.situation == situation
+        if block.mark.situation == situation and select(block)
     ]
     return pytest.mark.parametrize("block", parameters)
 

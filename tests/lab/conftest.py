@@ -1,88 +1,74 @@
-"""Create the lab of the tests, and destroy it at the end.
-
-KEEP_LAB=1 keeps the lab, so that a failure can be examined. LAB_AS_IT_IS=1 uses the lab that was
-kept, to run some of the tests on it.
-"""
+"""Run each lab test on its cluster and from its snapshot. docs/lab.md explains the marks."""
 
 from __future__ import annotations
 
 import os
-import signal
 from collections.abc import Iterator
 from pathlib import Path
 
+import mock
 import pytest
 
-from tests.lab import recorder
-from tests.lab.hosts import lab
+from tests.lab.clusters import STANDALONE, Cluster
+from tests.lab.hosts import ENVIRONMENT
+from tests.lab.imitation import METALK8S_134, Imitation
+from tests.lab.snapshots import SharedLab, Usage
 
 HERE = Path(__file__).parent
-# These tests create a lab of their own and destroy it before the common lab is created.
-ALONE = (
-    "test_advice.py",
-    "test_versions.py",
-    "test_metalk8s.py",
-    "test_metalk8s_133.py",
-    "test_metalk8s_protection.py",
-    "test_metalk8s_window.py",
-    "test_node_changes.py",
-    "test_upgrade.py",
-)
-# These tests need blank hosts; the tests after them turn the hosts into nodes.
-FIRST = "test_preflight.py"
-# These tests need the nodes as the tests of the other file leave them.
-AFTER = {
-    "test_book.py": "test_expansion.py",
-    "test_contract.py": "test_expansion.py",
-    "test_drain.py": "test_removal.py",
-}
-# These tests need the nodes, and leave them with new certificates.
-LAST = "test_certificates.py"
+SHARED_LAB = SharedLab(is_kept=bool(os.environ.get("KEEP_LAB")))
 
 
+def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
+    if mark := metafunc.definition.get_closest_marker("clusters"):
+        metafunc.parametrize("cluster", mark.args, indirect=True, ids=lambda cluster: cluster.name)
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Leave every cluster but one out of ``make test``."""
+    if _get_usage(item).cluster is not METALK8S_134:
+        item.add_marker(pytest.mark.slow)
+
+
+@pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Order this directory's files by rank, then by name, each after the file that it depends on.
-
-    Tests of other directories keep their positions.
-    """
-    positions = [position for position, item in enumerate(items) if item.path.parent == HERE]
-    ordered = sorted((items[position] for position in positions), key=_place)
-    for position, item in zip(positions, ordered, strict=True):
-        items[position] = item
+    """Run the lab tests last, so that no other test runs beside their cluster."""
+    items.sort(key=lambda item: _get_usage(item).sort_key if item.path.parent == HERE else ())
 
 
-def _place(item: pytest.Item) -> tuple[int, str, bool]:
-    name = item.path.name
-    rank = {**dict.fromkeys(ALONE, 0), FIRST: 1, LAST: 3}
-    return rank.get(name, 2), AFTER.get(name, name), name in AFTER
+def pytest_runtest_logreport(report: pytest.TestReport) -> None:
+    if report.failed:
+        SHARED_LAB.record_failure()
 
 
-@pytest.fixture(scope="module", autouse=True)
-def _whose_lab(request: pytest.FixtureRequest) -> None:
-    """Create the common lab for the first file that uses it."""
-    if request.path.name not in ALONE:
-        request.getfixturevalue("cluster")
+def _get_usage(item: pytest.Item) -> Usage:
+    mark = item.get_closest_marker("snapshot")
+    if mark is None:
+        raise pytest.UsageError(f"{item.nodeid} must name its snapshot with keeps or changes")
+    parameters = item.callspec.params if hasattr(item, "callspec") else {}
+    return Usage(parameters.get("cluster", STANDALONE), **mark.kwargs)
 
 
 @pytest.fixture(scope="session", autouse=True)
-def _sigint_is_received() -> None:
-    """Let SIGINT reach the processes that the tests start.
-
-    A shell without job control starts background commands, such as ``nohup make test``, with
-    SIGINT ignored. Children inherit that, unless their parent handles the signal.
-    """
-    signal.signal(signal.SIGINT, signal.default_int_handler)
-
-
-@pytest.fixture(scope="session")
-def cluster() -> Iterator[None]:
-    """Create a freshly installed bootstrap node and seven blank hosts."""
-    if os.environ.get("LAB_AS_IT_IS"):
-        yield
-        return
-    lab("destroy")
-    lab("up", "--nodes", "7", timeout=3600)
-    recorder.start()
+def _closed_lab() -> Iterator[None]:
     yield
-    if not os.environ.get("KEEP_LAB"):
-        lab("destroy")
+    SHARED_LAB.close()
+
+
+@pytest.fixture(autouse=True)
+def cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
+    """Bring the lab to the test's snapshot.
+
+    Fixtures with a wider scope run before this one, so they must not use the lab.
+    """
+    usage = _get_usage(request.node)
+    items = request.session.items
+    later = [_get_usage(item) for item in items[items.index(request.node) + 1 :]]
+    with mock.patch.dict(ENVIRONMENT, usage.cluster.settings):
+        SHARED_LAB.prepare(usage, later)
+        yield usage.cluster
+
+
+@pytest.fixture
+def imitation(cluster: Cluster) -> Imitation | None:
+    """Return the cluster if it imitates MetalK8s, or None for the standalone deployment."""
+    return cluster if isinstance(cluster, Imitation) else None

@@ -83,23 +83,32 @@ def get(*words: str) -> Any:
     return json.loads(kubectl("get", *words, "--output=json"))
 
 
-def runner(function: str, *arguments: str, timeout: float = 900) -> tuple[int, Any, Done]:
-    """Call a runner function; return its exit code, its JSON document and the process result."""
-    process = on(
-        "bootstrap",
-        "salt-run",
-        "--out=json",
-        f"metalk8s_expand.{function}",
-        *arguments,
-        timeout=timeout,
-        check=False,
+def runner(
+    function: str, *arguments: str, timeout: float = 900, launcher: bool = False
+) -> tuple[int, Any, Done]:
+    """Call a runner function; return its exit code, its JSON document and the process result.
+
+    With ``launcher``, use the ``metalk8s-expand`` command instead of ``salt-run``.
+    """
+    command = (
+        ("metalk8s-expand", "--out=json", function)
+        if launcher
+        else ("salt-run", "--out=json", f"metalk8s_expand.{function}")
     )
+    process = on("bootstrap", *command, *arguments, timeout=timeout, check=False)
     if process.returncode:
         # pytest shortens a result in an assertion message, but shows the log of a failed test.
         stdout = process.stdout[:MAX_LOGGED_CHARACTERS]
         stderr = process.stderr[-MAX_LOGGED_CHARACTERS:]
         log.warning("%s exited with %d:\n%s\n%s", function, process.returncode, stdout, stderr)
     return process.returncode, json.loads(process.stdout), process
+
+
+def run_successfully(function: str, *arguments: str, launcher: bool = False) -> Any:
+    """Call a runner function, require exit code 0, and return its result."""
+    code, result, process = runner(function, *arguments, timeout=1800, launcher=launcher)
+    assert code == 0, json.dumps(result, indent=1)[-5000:] + process.stderr[-3000:]
+    return result
 
 
 def running() -> dict[str, Any] | None:

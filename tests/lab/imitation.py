@@ -3,33 +3,30 @@
 from __future__ import annotations
 
 import json
-import os
 import re
 import tempfile
-from contextlib import contextmanager
-from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
 
 from bundle import build_3002
 from tests.lab import archive, disruption, proxies
+from tests.lab.clusters import Cluster
 from tests.lab.hosts import (
-    ENVIRONMENT,
     ETCDCTL,
     get,
     inside,
     is_true,
-    lab,
     names,
     on,
+    run_successfully,
     runner,
     until,
 )
+from tests.lab.snapshots import new_cluster, snapshot
 
 IN_PROGRESS = "metalk8s.scality.com/version-in-progress"
 APPLIED = "metalk8s.scality.com/version-applied"
-ADDED = ["cp-1", "infra-1"]
 INGRESS = ("service", "ingress-nginx-control-plane-controller", "--namespace=metalk8s-ingress")
 MANIFESTS = "/etc/kubernetes/manifests"
 BACKUPS = "/var/lib/metalk8s/backups"
@@ -44,17 +41,12 @@ WIPED = (
 )
 
 
-@dataclass(frozen=True)
-class Imitation:
-    """A version of MetalK8s that the lab imitates."""
-
-    tree: str
-    # The version of Salt, if it is not the lab's default.
-    salt_version: str | None = None
+class Imitation(Cluster):
+    """A cluster that imitates the MetalK8s release of its name. It starts without the extension."""
 
     @property
     def version(self):
-        return f"{self.tree}.0.0"
+        return f"{self.name}.0.0"
 
     @property
     def saltenv(self):
@@ -63,61 +55,42 @@ class Imitation:
     @property
     def is_134(self):
         """Whether it has Salt 3006 and the image cache."""
-        return self.tree == "134"
+        return self.name == "134"
 
-    @property
-    def settings(self):
-        """The environment variables that select its lab."""
-        settings = {"METALK8S_LAB_NAME": f"metalk8s-{self.tree}", "LAB_TREE": self.tree}
-        if self.salt_version:
-            settings.update(SALT_VERSION=self.salt_version, LAB_INSTALL="synced")
-        return settings
+    def create(self):
+        super().create()
+        if self.is_134:
+            archive.put_installation_aside()
+            # The synced library stays until the installer replaces it: the imitation imports it.
+            runners = "/var/cache/salt/master/extmods/runners"
+            on("bootstrap", "find", runners, "-name", "metalk8s_expand.*", "-delete")
+
+    def install_archive(self):
+        """Build the archive from this working tree and install it. Return the installer's output."""
+        build = archive.built if self.is_134 else build_3002.build
+        with tempfile.TemporaryDirectory() as directory:
+            archive.put(build(Path(directory)))
+        return archive.install()
 
 
-METALK8S_133 = Imitation("133", salt_version="3002.9")
-METALK8S_134 = Imitation("134")
-# The parameters of a fixture that runs its tests on both versions. `make test` takes only 134.
-BOTH_VERSIONS = (
-    pytest.param(METALK8S_134, id="134"),
-    pytest.param(METALK8S_133, id="133", marks=pytest.mark.full),
+METALK8S_133 = Imitation(
+    "133", 5, {"LAB_TREE": "133", "LAB_INSTALL": "synced", "SALT_VERSION": "3002.9"}
 )
+METALK8S_134 = Imitation("134", 5, {"LAB_TREE": "134", "LAB_INSTALL": "synced"})
+# Only `make test-full` repeats a test on 133.
+BOTH_VERSIONS = (METALK8S_134, pytest.param(METALK8S_133, marks=pytest.mark.full))
 
 
-@contextmanager
-def separate_lab(settings, nodes):
-    """Create a lab with a bootstrap node and this many blank hosts, and destroy it afterwards.
-
-    ``settings`` are the environment variables that select it. Yield whether the lab is new.
-    """
-    with pytest.MonkeyPatch.context() as patch:
-        for name, value in settings.items():
-            patch.setitem(ENVIRONMENT, name, value)
-        is_new = not os.environ.get("LAB_AS_IT_IS")
-        if is_new:
-            lab("destroy")
-            lab("up", "--nodes", str(nodes), timeout=3600)
-        yield is_new
-        if is_new and not os.environ.get("KEEP_LAB"):
-            lab("destroy")
+@snapshot(new_cluster)
+def installed(cluster):
+    """The master has the extension. The lab of a standalone cluster has it from the start."""
+    if isinstance(cluster, Imitation):
+        cluster.install_archive()
 
 
-@contextmanager
-def imitation_lab(imitation, nodes, *, install=True):
-    """Create a separate lab with this imitation.
-
-    The lab of 133 starts without the extension. With ``install``, its archive is installed.
-    """
-    with separate_lab(imitation.settings, nodes) as is_new:
-        if is_new and install and imitation is METALK8S_133:
-            install_archive_for_salt_3002()
-        yield imitation
-
-
-def install_archive_for_salt_3002():
-    """Build that archive from this working tree and install it. Return the installer's output."""
-    with tempfile.TemporaryDirectory() as directory:
-        archive.put(build_3002.build(Path(directory)))
-    return archive.install()
+@snapshot(installed)
+def infra_added(cluster):
+    run_successfully("expand", "infra-1")
 
 
 def wait_for_pod_network_check(nodes):
@@ -194,24 +167,17 @@ def count_dns_rollouts():
     return get("deployment", "coredns", "--namespace=kube-system")["metadata"]["generation"]
 
 
-def run_successfully(function, *arguments):
-    """Call a runner function, require exit code 0, and return its result."""
-    code, result, process = runner(function, *arguments, timeout=1800)
-    assert code == 0, json.dumps(result, indent=1)[-5000:] + process.stderr[-3000:]
-    return result
-
-
-def expand_and_check_adjustments(imitation, workers=()):
-    """Add a control-plane node, an infra node and ``workers`` to a new cluster; return the report.
+def expand_and_check_adjustments(imitation, workers):
+    """Add cp-1 and ``workers`` to a new cluster; return the report.
 
     The evidence for each adjustment comes from Salt, etcd and Kubernetes, not from the report.
     """
-    added = [*ADDED, *workers]
+    added = ["cp-1", *workers]
     wait_for_pod_network_check(",".join(added))
     rollouts = count_dns_rollouts()
 
     with disruption.observe(["bootstrap", *added]) as observed:
-        report = run_successfully("expand", f"nodes={','.join(added)}", "probe=True")
+        report = run_successfully("expand", f"nodes={','.join(added)}", "probe=True", launcher=True)
 
     disruption.assert_unnoticed(observed)
     codes = [note["code"] for note in report["note_details"]]
@@ -222,7 +188,7 @@ def expand_and_check_adjustments(imitation, workers=()):
     functions = {job["Function"] for job in jobs.values()}
     assert "state.highstate" in functions
     assert "ps.pkill" not in functions
-    assert count_dns_rollouts() == rollouts + 1
+    assert count_dns_rollouts() == rollouts + ("infra-1" in added)
 
     metrics = on("bootstrap", "curl", "--fail", "--silent", "http://127.0.0.1:2381/metrics").stdout
     assert "etcd_server_learner_promote_successes 1" in metrics.splitlines()

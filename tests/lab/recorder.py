@@ -31,3 +31,9 @@ def start() -> None:
     on("bootstrap", "tee", SCRIPT, stdin=PROGRAM)
     run = f"systemd-run --quiet --collect --unit={UNIT} --property=Restart=always /opt/salt/bin/python3 {SCRIPT}"
     on("bootstrap", "sh", "-ec", f"systemctl is-active --quiet {UNIT} || {run}")
+
+
+def resume() -> None:
+    """Start the recorder after a reboot, if it ran before."""
+    if on("bootstrap", "test", "-e", SCRIPT, check=False).returncode == 0:
+        start()

@@ -6,7 +6,6 @@ limit or active swap.
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 from typing import Any
 
@@ -14,9 +13,11 @@ import pytest
 
 from tests.advice import extract_command
 from tests.lab import faults
-from tests.lab.hosts import ENVIRONMENT, lab, on, runner
+from tests.lab.clusters import Cluster, runs_on
+from tests.lab.hosts import lab, on, runner
+from tests.lab.snapshots import changes, keeps, new_cluster, snapshot
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.full, runs_on(Cluster("one-host", blank_hosts=1)), changes(new_cluster)]
 
 HOST = "cp-1"
 BOOTSTRAP = "10.200.0.10"
@@ -52,23 +53,10 @@ FAULT_BY_CODE = {
 }
 
 
-@pytest.fixture(scope="module", autouse=True)
-def _own_lab() -> Iterator[None]:
-    """Create a lab with one blank host, which the last test turns into a node."""
-    declaration = faults.declared({"preflight": {"thresholds": THRESHOLDS}})
-    if os.environ.get("LAB_AS_IT_IS"):
-        with declaration():
-            yield
-        return
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setitem(ENVIRONMENT, "METALK8S_LAB_NAME", "metalk8s-advice")
-        lab("destroy")
-        try:
-            lab("up", "--nodes", "1", timeout=3600)
-            with declaration():
-                yield
-        finally:
-            lab("destroy")
+@pytest.fixture(autouse=True)
+def _thresholds() -> Iterator[None]:
+    with faults.declared({"preflight": {"thresholds": THRESHOLDS}})():
+        yield
 
 
 def follow(advice: str) -> str:
@@ -89,6 +77,7 @@ def reboot() -> None:
     lab("start", HOST)
 
 
+@keeps(new_cluster)
 def test_remedies_fix_the_host_and_survive_a_reboot() -> None:
     # The lab's kubelets accept swap.
     rejects_swap = faults.changed_file(
@@ -123,6 +112,7 @@ def test_clone_gets_a_new_machine_id_despite_the_copy_of_dbus() -> None:
     assert find_remedies() == {}
 
 
+@keeps(new_cluster)
 def test_commands_show_the_listener_and_the_rule_that_are_in_the_way() -> None:
     rule = "tcp dport 10250 drop"
     with faults.all_of(faults.listening(HOST, 6443, 10250), faults.firewall(HOST, "input", rule))():
@@ -191,6 +181,14 @@ def test_full_disk_during_the_image_import_is_named() -> None:
     assert "free space in /var/lib/containerd on " in error["hint"]
 
 
+@snapshot(new_cluster)
+def failed_deployment(cluster):
+    """The host has a kubelet, but has not joined."""
+    with reject(6443)():
+        fail_to_expand()
+
+
+@changes(new_cluster, into=failed_deployment)
 def test_kubelet_that_cannot_reach_the_api_is_not_blamed() -> None:
     with reject(6443)():
         error = fail_to_expand()
@@ -198,6 +196,7 @@ def test_kubelet_that_cannot_reach_the_api_is_not_blamed() -> None:
         assert BOOTSTRAP in follow(error["hint"]) or "haproxy" in follow(error["hint"])
 
 
+@keeps(failed_deployment)
 def test_kubelet_that_does_not_start_is_explained_by_its_journal() -> None:
     override = "[Service]\nExecStart=\nExecStart=/bin/sh -c 'echo broken on purpose; exit 1'\n"
     reloaded = faults.shell(HOST, ":", "systemctl daemon-reload; systemctl reset-failed")
@@ -210,6 +209,7 @@ def test_kubelet_that_does_not_start_is_explained_by_its_journal() -> None:
         assert "broken on purpose" in follow(error["hint"])
 
 
+@changes(failed_deployment)
 def test_node_joins_once_the_faults_are_gone() -> None:
     code, result, _ = runner("expand", HOST)
     assert code == 0, result

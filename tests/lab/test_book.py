@@ -1,8 +1,4 @@
-"""Type the marked blocks of the manual on the cluster that ``test_expansion`` has expanded.
-
-``tests/documented.py`` explains the marks. The tests leave the cluster and the declaration
-as they were.
-"""
+"""Type the marked blocks of the manual on a cluster. ``tests/documented.py`` explains the marks."""
 
 from __future__ import annotations
 
@@ -14,20 +10,18 @@ import pytest
 
 from tests.documented import Block
 from tests.lab import book, faults
-from tests.lab.hosts import PILLAR, get, kubectl, on, runner, until
+from tests.lab.hosts import get, kubectl, runner, until
+from tests.lab.snapshots import changes, keeps, new_cluster
+from tests.lab.standalone import (
+    expanded,
+)
 
 LEASE = ("--namespace=kube-system", "get", "lease", "metalk8s-expand", "--ignore-not-found")
 
-read = pytest.fixture(scope="module", name="reader")(book.reader)
+read = pytest.fixture(name="reader")(book.reader)
 
 
-@pytest.fixture(scope="module")
-def declared() -> str:
-    """Return the text of the declaration before the first block."""
-    return on("bootstrap", "cat", PILLAR).stdout
-
-
-@pytest.fixture(scope="module", autouse=True)
+@pytest.fixture
 def nodes_stay() -> Iterator[None]:
     """Check that the Nodes are as they were, and that nothing is left to do."""
     before = nodes()
@@ -37,22 +31,14 @@ def nodes_stay() -> Iterator[None]:
     assert (code, report["unchanged"]) == (0, True), report
 
 
-@pytest.fixture(autouse=True)
-def declaration_stays(block: Block, declared: str) -> Iterator[None]:
-    """Restore the declaration after a block that writes it."""
-    yield
-    if any(PILLAR in command.text for command in block.commands):
-        on("bootstrap", "tee", PILLAR, stdin=declared)
-
-
-@pytest.fixture(scope="class")
+@pytest.fixture
 def broken() -> Iterator[None]:
     """Leave no room on worker-1 for the first file that a deployment writes."""
     with faults.mounted("worker-1", "/etc/sysctl.d", "nr_inodes=1")():
         yield
 
 
-@pytest.fixture(scope="class")
+@pytest.fixture
 def active() -> Iterator[None]:
     """Hold the lock with another run, which redeploys two nodes one after the other."""
     arguments = ("expand", "infra-1,worker-1", "redeploy=True", "max_parallel=1")
@@ -76,20 +62,38 @@ def nodes() -> dict[str, Any]:
     }
 
 
-@book.cases("on the expanded cluster")
+def adds_a_node(block: Block) -> bool:
+    return any("deploy_node" in command.text for command in block.commands)
+
+
+@book.cases("on blank hosts")
+@keeps(new_cluster)
+def test_block_runs_on_blank_hosts(block: Block, reader: book.Reader) -> None:
+    reader.follow(block)
+
+
+@book.cases("on the expanded cluster", lambda block: not adds_a_node(block))
+@pytest.mark.usefixtures("nodes_stay")
+@keeps(expanded)
 def test_block_runs_on_expanded_cluster(block: Block, reader: book.Reader) -> None:
     reader.follow(block)
 
 
+@book.cases("on the expanded cluster", adds_a_node)
+@changes(expanded)
+def test_block_adds_a_node_by_hand(block: Block, reader: book.Reader) -> None:
+    reader.follow(block)
+
+
+@book.cases("with a full disk on worker-1")
 @pytest.mark.usefixtures("broken")
-class TestWithFullDisk:
-    @book.cases("with a full disk on worker-1")
-    def test_block_fails_with_full_disk(self, block: Block, reader: book.Reader) -> None:
-        reader.follow(block)
+@changes(expanded)
+def test_block_fails_with_full_disk(block: Block, reader: book.Reader) -> None:
+    reader.follow(block)
 
 
-@pytest.mark.usefixtures("active")
-class TestDuringRun:
-    @book.cases("during a run")
-    def test_block_runs_during_run(self, block: Block, reader: book.Reader) -> None:
-        reader.follow(block)
+@book.cases("during a run")
+@pytest.mark.usefixtures("nodes_stay", "active")
+@keeps(expanded)
+def test_block_runs_during_run(block: Block, reader: book.Reader) -> None:
+    reader.follow(block)

@@ -1,27 +1,20 @@
-"""Install the archive that ``make bundle`` builds on a master without this extension.
-
-The lab's own installation is moved away and restored at the end. The tests need a bootstrap node.
-They change no other host.
-"""
+"""Install the archive that ``make bundle`` builds on a master without this extension."""
 
 from __future__ import annotations
 
 import json
 import os
 import re
-from collections.abc import Iterator
+import tempfile
 from pathlib import Path
 
 import pytest
 
 from bundle import build
 from tests.lab.archive import (
-    ASIDE,
     BASE,
     CONFIGURATION,
     INSTALL,
-    LAB_FILES,
-    LAUNCHER,
     THEIRS,
     VERSION,
     built,
@@ -30,7 +23,17 @@ from tests.lab.archive import (
     put_installation_aside,
     restart_and_sync,
 )
-from tests.lab.hosts import REPOSITORY, SALTENV, get, inside, kubectl, on, runner, until
+from tests.lab.hosts import (
+    REPOSITORY,
+    SALTENV,
+    get,
+    inside,
+    kubectl,
+    on,
+    runner,
+    until,
+)
+from tests.lab.snapshots import changes, keeps, new_cluster, snapshot
 
 PILLAR = "/etc/metalk8s/metalk8s-expand"
 SETTINGS = "/etc/salt/master.d/zz-metalk8s-expand-settings.conf"
@@ -44,26 +47,23 @@ pytestmark = [
 ]
 
 
-@pytest.fixture(scope="module", autouse=True)
-def _bare(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
-    """Move the lab's installation away, leaving only the MetalK8s stand-in on the master."""
+@snapshot(new_cluster)
+def bare(cluster):
+    """The master has only the MetalK8s stand-in, and the archive is extracted."""
     put_installation_aside()
-    put(built(tmp_path_factory.mktemp("dist")))
-    try:
-        restart_and_sync()
-        yield
-    finally:
-        on("bootstrap", INSTALL, "--uninstall", "--overwrite", timeout=900, check=False)
-        script = f"""
-            if test -L {BASE}/pillar; then rm {BASE}/pillar; mv {PILLAR} {BASE}/pillar; fi
-            for name in {LAB_FILES}; do
-                test ! -e {ASIDE}/$name || {{ rm -rf {BASE}/$name; mv {ASIDE}/$name {BASE}/$name; }}
-            done
-            mv {ASIDE}/{Path(CONFIGURATION).name} {CONFIGURATION}; rm -rf {THEIRS}/_pillar
-            mv {ASIDE}/{Path(LAUNCHER).name} {LAUNCHER}
-        """
-        on("bootstrap", "sh", "-ec", script)
-        restart_and_sync()
+    with tempfile.TemporaryDirectory() as directory:
+        put(built(Path(directory)))
+    restart_and_sync()
+
+
+@snapshot(bare)
+def installed(cluster):
+    install()
+
+
+@snapshot(installed)
+def uninstalled(cluster):
+    install("--uninstall")
 
 
 def container() -> str:
@@ -77,11 +77,13 @@ def container() -> str:
     return str(container_id)
 
 
+@keeps(bare)
 def test_bare_master_has_no_runner() -> None:
     result = inside("salt-run", "metalk8s_expand.status", check=False)
     assert "is not available" in result.stdout + result.stderr
 
 
+@keeps(bare)
 def test_check_changes_nothing() -> None:
     before = container()
     output = install("--check")
@@ -90,6 +92,7 @@ def test_check_changes_nothing() -> None:
     assert on("bootstrap", "test", "-e", CONFIGURATION, check=False).returncode != 0
 
 
+@changes(bare, into=installed)
 def test_install_ends_with_status_of_declared_nodes() -> None:
     output = install()
     assert "restarting the Salt master" in output
@@ -104,6 +107,7 @@ def test_install_ends_with_status_of_declared_nodes() -> None:
     assert json.loads(probe.stdout)["bootstrap"]["hostname"]
 
 
+@keeps(installed)
 def test_second_install_changes_nothing() -> None:
     before = container()
     output = install()
@@ -112,12 +116,14 @@ def test_second_install_changes_nothing() -> None:
     assert container() == before
 
 
+@keeps(installed)
 def test_every_command_of_the_installation_works() -> None:
     plan = json.loads(inside("salt-run", "--out=json", "metalk8s_expand.plan").stdout)
     assert plan["digest"]
     assert json.loads(inside("salt-run", "--out=json", "metalk8s_expand.trees").stdout)["served"]
 
 
+@keeps(installed)
 def test_typo_in_the_declaration_leaves_the_pillar_of_the_master_usable() -> None:
     def read_pillar() -> dict[str, object]:
         result = inside("salt-run", "--out=json", "pillar.show_pillar", "bootstrap_master")
@@ -134,6 +140,7 @@ def test_typo_in_the_declaration_leaves_the_pillar_of_the_master_usable() -> Non
         on("bootstrap", "tee", path, stdin=valid)
 
 
+@keeps(installed)
 def test_overwrite_keeps_the_reactor_of_an_operator_and_it_stores_requests() -> None:
     tag = "metalk8s/expand/add"
     reaction = f"salt://metalk8s/reactor/metalk8s_expand_add.sls?saltenv={SALTENV}"
@@ -162,6 +169,7 @@ def test_overwrite_keeps_the_reactor_of_an_operator_and_it_stores_requests() -> 
         kubectl("delete", *stored, "--ignore-not-found")
 
 
+@changes(installed)
 def test_installer_killed_after_restart_is_completed(tmp_path: Path) -> None:
     """Upgrade to a different build, and kill the installer as soon as its file is in place."""
     changed = build.collect_files(REPOSITORY)
@@ -194,6 +202,7 @@ def test_installer_killed_after_restart_is_completed(tmp_path: Path) -> None:
     on("bootstrap", "test", "-e", f"{trees[0]}/salt/metalk8s_expand/upgrade.sls")
 
 
+@changes(installed, into=uninstalled)
 def test_uninstall_leaves_declaration_and_nothing_else() -> None:
     output = install("--uninstall")
     assert "metalk8s-expand is uninstalled" in output
@@ -206,6 +215,7 @@ def test_uninstall_leaves_declaration_and_nothing_else() -> None:
     assert "nothing to do" in install("--uninstall")
 
 
+@changes(uninstalled)
 def test_declaration_of_backup_is_assigned_to_new_master() -> None:
     """MetalK8s's restore brings back /etc/metalk8s, and nothing below /etc/salt."""
     script = f"""

@@ -1,15 +1,10 @@
-"""Renew certificates that are valid for ten minutes, in time.
-
-The cluster works after the first certificates have expired. Each test continues from the state that
-the test before it leaves, on the nodes that the expansion added.
-"""
+"""Renew certificates in time, so that the cluster works after the first ones have expired."""
 
 from __future__ import annotations
 
 import datetime
 import json
 import time
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
@@ -17,8 +12,12 @@ import pytest
 
 from tests.lab.hosts import ETCDCTL, SALTENV, get, kubectl, names, on, runner
 from tests.lab.members import MEMBERS
+from tests.lab.snapshots import changes, keeps
+from tests.lab.standalone import (
+    expanded,
+)
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.full, changes(expanded)]
 
 CLUSTER = "/etc/metalk8s/cluster.json"
 MINUTES = 10
@@ -31,27 +30,6 @@ CLOSED = "use of closed network connection"
 REFUSED = ("certificate has expired", "Unauthorized")
 
 Told = dict[str, dict[str, dict[str, Any]]]
-
-
-class Story:
-    """State that is passed from one test to the next."""
-
-    first: Told
-    containers: dict[str, str]
-
-
-@pytest.fixture(scope="module")
-def story() -> Iterator[Story]:
-    """Yield the common state of the tests.
-
-    At the end, restore the description of the cluster and renew all short-lived certificates.
-    """
-    before = on("bootstrap", "cat", CLUSTER).stdout
-    shared_state = Story()
-    shared_state.containers = containers()
-    yield shared_state
-    on("bootstrap", "tee", CLUSTER, stdin=before)
-    renew()
 
 
 def describe(**changes: Any) -> None:
@@ -200,7 +178,8 @@ def everything_works(servers: tuple[str, ...], pod: str) -> None:
     assert [endpoint["health"] for endpoint in health] == [True] * 3
 
 
-def test_renewal_leaves_long_lived_certificates_unchanged(story: Story) -> None:
+@keeps(expanded)
+def test_renewal_leaves_long_lived_certificates_unchanged() -> None:
     """One-year certificates are not due for renewal, and ``status`` reports when they expire."""
     before = told()
     assert served_problems(before) == []
@@ -215,7 +194,7 @@ def test_renewal_leaves_long_lived_certificates_unchanged(story: Story) -> None:
     assert status["nodes"]["cp-1"]["certificates"] == status["certificates"]["cp-1"]
 
 
-def test_health_reports_certificates_that_expire_in_ten_minutes(story: Story) -> None:
+def issue_short_lived_certificates() -> Told:
     """Renew every certificate for ten minutes.
 
     ``status`` reports the remaining days, and ``health`` fails for this reason alone.
@@ -223,8 +202,8 @@ def test_health_reports_certificates_that_expire_in_ten_minutes(story: Story) ->
     before = told()
     describe(certificate_days=MINUTES / 1440, certificate_renew_days=400)
     assert len(renew()) > 0
-    story.first = told()
-    expiry_times = moments(story.first, "not_after")
+    first = told()
+    expiry_times = moments(first, "not_after")
     assert all(0 < expiry - time.time() <= MINUTES * 60 for expiry in expiry_times.values())
     assert set(expiry_times) == set(moments(before, "not_after"))
     serials = {
@@ -233,10 +212,9 @@ def test_health_reports_certificates_that_expire_in_ten_minutes(story: Story) ->
         for purpose, entry in node_certificates.items()
     }
     assert all(
-        story.first[node][purpose]["serial"] != serial
-        for (node, purpose), serial in serials.items()
+        first[node][purpose]["serial"] != serial for (node, purpose), serial in serials.items()
     )
-    assert served_problems(story.first) == []
+    assert served_problems(first) == []
     _, status, _ = runner("status")
     assert all(
         row["days_left"] <= round(MINUTES / 1440, 2) for row in status["certificates"].values()
@@ -247,15 +225,16 @@ def test_health_reports_certificates_that_expire_in_ten_minutes(story: Story) ->
     assert all(" expires on " in problem for problem in result["error"]["problems"]), result[
         "error"
     ]["text"]
+    return first
 
 
-def test_certificates_with_minutes_left_are_renewed(story: Story) -> None:
+def assert_due_certificates_are_renewed(first: Told) -> None:
     """Renew with the default of a year: certificates with minutes left are due."""
     describe(certificate_days=None, certificate_renew_days=None)
     assert len(renew()) > 0
     renewed = told()
     assert served_problems(renewed) == []
-    old, new = moments(story.first, "not_before"), moments(renewed, "not_before")
+    old, new = moments(first, "not_before"), moments(renewed, "not_before")
     max_interval_s = max(new[key] - old[key] for key in old)
     print(f"at most {max_interval_s:.0f} s between both signatures")
     assert 0 < max_interval_s < MINUTES * 60 - NOTICED_S, "the clients would notice too late"
@@ -265,9 +244,9 @@ def test_certificates_with_minutes_left_are_renewed(story: Story) -> None:
     everything_works(SERVERS[:1], "renewed-in-time")
 
 
-def test_cluster_works_after_first_certificates_expired(story: Story) -> None:
-    """No process uses an expired certificate, and no control-plane Pod was restarted for that."""
-    last_expiry = max(moments(story.first, "not_after").values())
+def assert_cluster_works_after_expiry(first: Told) -> None:
+    """No process uses an expired certificate."""
+    last_expiry = max(moments(first, "not_after").values())
     while time.time() < last_expiry + 10:
         assert kubectl("get", "--raw", "/readyz") == "ok"
         time.sleep(min(15, max(1, last_expiry + 10 - time.time())))
@@ -275,13 +254,12 @@ def test_cluster_works_after_first_certificates_expired(story: Story) -> None:
     assert served_problems(told()) == []
     code, result, _ = runner("health")
     assert (code, result.get("warnings")) == (0, []), result
-    assert containers() == story.containers
 
 
-def test_control_plane_logs_show_no_authentication_error_after_expiry(story: Story) -> None:
+def assert_logs_show_no_authentication_error(first: Told) -> None:
     """Search the logs of all static Pods since the first certificates expired."""
-    since = int(time.time() - max(moments(story.first, "not_after").values()))
-    for pod in story.containers:
+    since = int(time.time() - max(moments(first, "not_after").values()))
+    for pod in containers():
         lines = kubectl(
             "--namespace=kube-system", "logs", pod, f"--since={max(1, since)}s"
         ).splitlines()
@@ -289,12 +267,20 @@ def test_control_plane_logs_show_no_authentication_error_after_expiry(story: Sto
         assert error_lines == [], f"{pod}: {error_lines[:5]}"
 
 
-def test_second_renewal_changes_nothing(story: Story) -> None:
-    """No certificate is due after the renewal."""
+def test_certificates_with_minutes_left_are_renewed_without_a_restart() -> None:
+    """These steps are one test, because the certificates would expire in a snapshot."""
+    containers_before = containers()
+    first = issue_short_lived_certificates()
+
+    assert_due_certificates_are_renewed(first)
+
+    assert_cluster_works_after_expiry(first)
+    assert containers() == containers_before
+    assert_logs_show_no_authentication_error(first)
     assert renew() == []
 
 
-def test_renewal_of_single_node_leaves_other_nodes_unchanged(story: Story) -> None:
+def test_renewal_of_single_node_leaves_other_nodes_unchanged() -> None:
     """The renewal of worker-1 changes no certificate of another node."""
     describe(certificate_renew_days=400)
     before = moments(told(), "not_before")

@@ -14,6 +14,9 @@ import pytest
 import yaml
 
 from tests.lab.hosts import EXEC, PILLAR, on, runner
+from tests.lab.snapshots import keeps, new_cluster
+
+pytestmark = keeps(new_cluster)
 
 FILE = "/etc/metalk8s/bootstrap.yaml"
 README = Path(__file__).resolve().parents[2] / "README.md"

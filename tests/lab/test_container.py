@@ -1,8 +1,6 @@
 """Run Salt's master as MetalK8s does: in a static Pod with a read-only root.
 
 Operators enter it with ``kubectl exec``.
-
-The tests need a bootstrap node. They change no other host.
 """
 
 from __future__ import annotations
@@ -32,6 +30,9 @@ from tests.lab.hosts import (
     runner,
     until,
 )
+from tests.lab.snapshots import changes, keeps, new_cluster
+
+pytestmark = keeps(new_cluster)
 
 POD = ("--namespace=kube-system", "pod", "salt-master-bootstrap")
 EXTMODS = "/var/cache/salt/master/extmods"
@@ -213,6 +214,7 @@ def found(mark: str) -> list[str]:
 
 @pytest.mark.full
 @pytest.mark.parametrize("how", ["killed", "ended"])
+@changes(new_cluster)
 def test_restart_keeps_files_and_keys(how: str) -> None:
     before, first_start = state(), started()
     if how == "killed":
@@ -245,7 +247,7 @@ file_roots: {{base: [{CONFIGURATION}], {SALTENV}: [{CONFIGURATION}]}}
 """
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def wheel(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
     """Unpack the wheel where the container can read it, and remove it at the end."""
     wheel_path = extension.wheel(tmp_path_factory.mktemp("wheel"))

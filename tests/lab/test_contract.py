@@ -5,6 +5,12 @@ from __future__ import annotations
 import pytest
 
 from tests.lab import contracts
+from tests.lab.snapshots import keeps
+from tests.lab.standalone import (
+    expanded,
+)
+
+pytestmark = keeps(expanded)
 
 
 @pytest.mark.parametrize(("call", "released"), contracts.load_calls())

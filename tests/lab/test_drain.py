@@ -8,8 +8,12 @@ from tests.lab import drain_workloads as workloads
 from tests.lab.drain_workloads import NODE
 from tests.lab.hosts import get, lab, names, on, runner
 from tests.lab.removals import is_blank, succeeded
+from tests.lab.snapshots import changes
+from tests.lab.standalone import (
+    expanded,
+)
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.full, changes(expanded)]
 
 # The options with which both accept the same losses.
 KUBECTL_OPTIONS = ("--ignore-daemonsets", "--delete-emptydir-data", "--force")
@@ -25,19 +29,11 @@ CAUSES = {
 }
 
 
-@pytest.fixture(scope="module", autouse=True)
+@pytest.fixture(autouse=True)
 def _webhook_server():
     unit = "eviction-webhook"
     command = ("systemd-run", "--collect", f"--unit={unit}", "python3", "-c")
     on("bootstrap", *command, workloads.WEBHOOK_SERVER)
-    yield
-    on("bootstrap", "systemctl", "stop", unit)
-    succeeded("add_node", NODE)
-
-
-@pytest.fixture(autouse=True)
-def _deployed_node():
-    succeeded("add_node", NODE)
 
 
 def kubectl_finishes(timeout_s):

@@ -1,7 +1,4 @@
-"""Expand a cluster from blank hosts, in the order of the tests.
-
-Each test continues from the state that the test before it leaves.
-"""
+"""Expand a standalone cluster from blank hosts, and inspect and disturb the result."""
 
 from __future__ import annotations
 
@@ -28,12 +25,21 @@ from tests.lab.hosts import (
     names,
     on,
     restart_master,
+    run_successfully,
     runner,
     running,
     until,
 )
 from tests.lab.members import MEMBERS
 from tests.lab.preparation import prepare_and_check
+from tests.lab.snapshots import changes, keeps, new_cluster, snapshot
+from tests.lab.standalone import (
+    PREPARED_HOSTS,
+    SECOND_WORKER,
+    expanded,
+    prepared,
+    two_workers,
+)
 from tests.timing import does_not_hang
 
 DECLARED = ["cp-1", "cp-2", "infra-1", "worker-1"]
@@ -54,6 +60,7 @@ TAINTS = {
     "infra-1": {"infra"},
     "worker-1": set(),
 }
+ETCD_NODE = ("worker-3", "roles=[etcd]", "taints=[etcd]", "address=10.200.0.16")
 PREFIX = "node-role.kubernetes.io/"
 
 
@@ -78,6 +85,7 @@ def nothing_was_done() -> None:
     assert keys["minions_pre"] == []
 
 
+@keeps(new_cluster)
 def test_hosts_are_blank() -> None:
     """A host has no Kubernetes, containerd or Salt before the expansion."""
     process = on(
@@ -90,6 +98,7 @@ def test_hosts_are_blank() -> None:
     assert process.stdout.split() in ([], ["/opt:"])
 
 
+@keeps(new_cluster)
 def test_plan_changes_nothing() -> None:
     """The plan names every step of every node, and the cluster does not change."""
     before = get("nodes")["metadata"]["resourceVersion"], names(get("nodes"))
@@ -105,6 +114,7 @@ def test_plan_changes_nothing() -> None:
 
 
 @pytest.mark.parametrize("name", DECLARED)
+@keeps(new_cluster)
 def test_manifest_is_accepted_by_the_api(name: str) -> None:
     """The API accepts the output of ``manifest`` unchanged."""
     text = on("bootstrap", "salt-run", "metalk8s_expand.manifest", name).stdout
@@ -136,6 +146,7 @@ def test_manifest_is_accepted_by_the_api(name: str) -> None:
     ],
     ids=["unknown profile", "dead host", "refused key", "bad name", "unknown key"],
 )
+@keeps(new_cluster)
 def test_bad_input_changes_nothing(
     pillar: str, old: str, new: str, code: int, words: list[str]
 ) -> None:
@@ -152,6 +163,7 @@ def test_bad_input_changes_nothing(
 
 
 @pytest.mark.full
+@keeps(new_cluster)
 def test_declared_host_key_replaces_known_hosts(pillar: str) -> None:
     """With an empty known_hosts, the host is reachable only if its real key is declared."""
     right, wrong = (
@@ -180,6 +192,7 @@ def test_declared_host_key_replaces_known_hosts(pillar: str) -> None:
         on("bootstrap", "tee", "/etc/metalk8s/pki/known_hosts", stdin=known_hosts)
 
 
+@keeps(new_cluster)
 def test_unknown_node_changes_nothing() -> None:
     """A name that the pillar does not declare is rejected."""
     code, result, _ = runner("add_node", "worker-11")
@@ -189,6 +202,7 @@ def test_unknown_node_changes_nothing() -> None:
     nothing_was_done()
 
 
+@keeps(new_cluster)
 def test_plan_is_rejected_after_the_declaration_changes(pillar: str) -> None:
     """``expand plan=`` fails if the declaration has changed since the plan."""
     digest = runner("plan")[1]["digest"]
@@ -199,11 +213,12 @@ def test_plan_is_rejected_after_the_declaration_changes(pillar: str) -> None:
     nothing_was_done()
 
 
+@changes(new_cluster, into=prepared)
 def test_prepare_does_not_change_the_cluster() -> None:
-    """The other two hosts stay blank, so that the expansion has both kinds of host."""
-    prepare_and_check("cp-1", "infra-1")
+    prepare_and_check(*PREPARED_HOSTS)
 
 
+@changes(prepared, into=expanded)
 def test_expand_adds_all_declared_nodes() -> None:
     """One command builds the documented architecture.
 
@@ -255,6 +270,7 @@ def test_expand_adds_all_declared_nodes() -> None:
 
 
 @pytest.mark.parametrize("name", DECLARED)
+@keeps(expanded)
 def test_node_is_as_declared(name: str) -> None:
     """The Node is Ready and schedulable, with the declared roles and taints."""
     node = get("node", name)
@@ -269,12 +285,14 @@ def test_node_is_as_declared(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", MEMBERS)
+@keeps(expanded)
 def test_control_plane_pods_run(name: str) -> None:
     """The static Pods of a control-plane node are Ready on it."""
     for component in ("etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler"):
         assert is_true(get("--namespace=kube-system", "pod", f"{component}-{name}"), "Ready")
 
 
+@keeps(expanded)
 def test_etcd_has_three_voters_of_one_cluster() -> None:
     """All three members are voters and agree on cluster and leader."""
     member_list = json.loads(
@@ -308,6 +326,7 @@ def test_etcd_has_three_voters_of_one_cluster() -> None:
     assert len({status["Status"]["leader"] for status in statuses}) == 1
 
 
+@keeps(expanded)
 def test_every_api_server_is_an_endpoint() -> None:
     """The ``kubernetes`` Service has all three API servers as endpoints."""
     slices = get("endpointslices", "--selector=kubernetes.io/service-name=kubernetes")["items"]
@@ -320,6 +339,7 @@ def test_every_api_server_is_an_endpoint() -> None:
     assert addresses == ["10.200.0.10", "10.200.0.11", "10.200.0.12"]
 
 
+@keeps(expanded)
 def test_dns_runs_on_two_nodes() -> None:
     """CoreDNS survives the loss of either infra node."""
     pods = get("--namespace=kube-system", "pods", "--selector=k8s-app=kube-dns")["items"]
@@ -329,6 +349,7 @@ def test_dns_runs_on_two_nodes() -> None:
     ]
 
 
+@keeps(expanded)
 def test_infra_node_runs_no_ordinary_pod() -> None:
     """The dedicated infra node runs DaemonSets and CoreDNS only."""
     kubectl(
@@ -349,6 +370,7 @@ def test_infra_node_runs_no_ordinary_pod() -> None:
         kubectl("delete", "deployment", "ordinary", "--wait=false")
 
 
+@keeps(expanded)
 def test_probe_leaves_nothing_behind() -> None:
     """The Pods and Services of the probe are deleted."""
     deadline = time.monotonic() + 300
@@ -357,6 +379,7 @@ def test_probe_leaves_nothing_behind() -> None:
         time.sleep(1)
 
 
+@keeps(expanded)
 def test_second_expand_changes_nothing() -> None:
     """The second run reports no change and writes no Node."""
     versions = [
@@ -377,6 +400,7 @@ def test_second_expand_changes_nothing() -> None:
     assert after == versions
 
 
+@keeps(expanded)
 def test_health_and_status_report_ready_cluster() -> None:
     """``health`` finds no problem, and ``status`` reports every declared node as ready."""
     code, result, _ = runner("health")
@@ -385,6 +409,7 @@ def test_health_and_status_report_ready_cluster() -> None:
     assert {name: node["state"] for name, node in result["nodes"].items()} == dict.fromkeys(
         DECLARED, "ready"
     )
+    run_successfully("expand")
     code, result, _ = runner("report")
     assert result["unchanged"]
 
@@ -405,6 +430,7 @@ def sign(minion: str, policy: str, *arguments: str) -> subprocess.CompletedProce
 
 
 @pytest.mark.full
+@keeps(expanded)
 def test_generated_declaration_of_existing_nodes_plans_no_change(pillar: str) -> None:
     """Take all nodes out of the declaration: ``declare`` prints them again as they are."""
     declare("metalk8s_expand: {nodes: {}}\n")
@@ -431,6 +457,7 @@ def test_generated_declaration_of_existing_nodes_plans_no_change(pillar: str) ->
         "cp-1/etcd-peer",
     ],
 )
+@keeps(expanded)
 def test_worker_gets_no_certificate_of_other_node(policy: str) -> None:
     """The CA's minion decides which minion may use which signing policy."""
     process = sign("worker-1", policy)
@@ -438,6 +465,7 @@ def test_worker_gets_no_certificate_of_other_node(policy: str) -> None:
     assert "BEGIN CERTIFICATE" not in process.stdout
 
 
+@keeps(expanded)
 def test_worker_cannot_choose_certificate_subject() -> None:
     """A worker gets the ordinary certificate of its node.
 
@@ -465,6 +493,7 @@ def test_worker_cannot_choose_certificate_subject() -> None:
     assert on("bootstrap", "sh", "-c", "ls /root/*.crt 2>/dev/null", check=False).stdout == ""
 
 
+@keeps(expanded)
 def test_secrets_are_on_their_nodes_only() -> None:
     """Only bootstrap has the CA keys, and only nodes with an API server have the shared keys.
 
@@ -505,6 +534,7 @@ def test_secrets_are_on_their_nodes_only() -> None:
 
 
 @pytest.mark.full
+@changes(expanded)
 def test_documented_commands_add_node_by_hand() -> None:
     """Add a fifth blank host with the documented commands only."""
     text = on(
@@ -554,7 +584,13 @@ def test_documented_commands_add_node_by_hand() -> None:
     assert (health.stdout + health.stderr).count("is healthy") == 3
 
 
+@snapshot(expanded)
+def four_members(cluster):
+    run_successfully("add_node", *ETCD_NODE)
+
+
 @pytest.mark.full
+@changes(expanded, into=four_members)
 def test_add_node_takes_declaration_as_arguments() -> None:
     """``add_node`` takes the keys of a declaration as arguments and reports the same errors.
 
@@ -563,9 +599,7 @@ def test_add_node_takes_declaration_as_arguments() -> None:
     code, result, _ = runner("add_node", "worker-3", "profile=wroker", "address=10.200.0.16")
     assert code == 2
     assert "wroker" in result["error"]["text"]
-    code, report, process = runner(
-        "add_node", "worker-3", "roles=[etcd]", "taints=[etcd]", "address=10.200.0.16"
-    )
+    code, report, process = runner("add_node", *ETCD_NODE)
     assert code == 0, json.dumps(report, indent=1)[-4000:] + process.stderr[-2000:]
     assert is_true(get("node", "worker-3"), "Ready")
     assert not get("node", "worker-3")["spec"].get("unschedulable")
@@ -582,6 +616,7 @@ def test_add_node_takes_declaration_as_arguments() -> None:
 
 
 @pytest.mark.full
+@changes(four_members)
 def test_removed_node_is_added_again_as_worker() -> None:
     """Remove a node and add its host at once under the same name, now as a worker."""
     code, report, process = runner("remove_node", "worker-3", timeout=900)
@@ -607,6 +642,7 @@ def test_removed_node_is_added_again_as_worker() -> None:
 
 
 @pytest.mark.full
+@keeps(expanded)
 def test_second_deployment_changes_nothing() -> None:
     """Deploy a deployed control-plane node again with the documented command.
 
@@ -643,6 +679,7 @@ def test_second_deployment_changes_nothing() -> None:
 
 
 @pytest.mark.full
+@keeps(expanded)
 def test_unreachable_host_stops_expand_or_is_skipped(pillar: str) -> None:
     """One unreachable host stops the run before the first change.
 
@@ -659,12 +696,18 @@ def test_unreachable_host_stops_expand_or_is_skipped(pillar: str) -> None:
     assert "worker-9" not in names(get("nodes"))
 
 
+@changes(expanded, into=two_workers)
 def test_killed_run_is_resumed_by_next_call() -> None:
     """Kill the runner and the Salt master with SIGKILL during a deployment; call it again."""
-    node = ("worker-4", "profile=worker", "address=10.200.0.17")
     with ThreadPoolExecutor(1) as pool:
         first_run = pool.submit(
-            on, "bootstrap", "salt-run", "metalk8s_expand.add_node", *node, timeout=600, check=False
+            on,
+            "bootstrap",
+            "salt-run",
+            "metalk8s_expand.add_node",
+            *SECOND_WORKER,
+            timeout=600,
+            check=False,
         )
         until(
             "the deployment to begin",
@@ -679,7 +722,7 @@ def test_killed_run_is_resumed_by_next_call() -> None:
         lambda: on("bootstrap", "salt-run", "test.arg", check=False).returncode == 0,
     )
     assert (running() or {})["nodes"], "what was cut off is told"
-    code, report, process = runner("add_node", *node, "wait_s=120", timeout=900)
+    code, report, process = runner("add_node", *SECOND_WORKER, "wait_s=120", timeout=900)
     assert code == 0, json.dumps(report, indent=1)[-4000:] + process.stderr[-2000:]
     node_object = get("node", "worker-4")
     assert is_true(node_object, "Ready")
@@ -692,13 +735,13 @@ def test_killed_run_is_resumed_by_next_call() -> None:
 
 
 @pytest.mark.full
+@changes(two_workers)
 def test_stop_ends_run_between_two_steps() -> None:
     """Call ``stop`` and ``status follow=True`` meanwhile; then the same command resumes the run."""
     kubectl("cordon", "worker-4")
     kubectl("annotate", "node", "worker-4", "metalk8s-expand.scality.com/cordoned=true")
-    node = ("worker-4", "profile=worker", "address=10.200.0.17")
     with ThreadPoolExecutor(2) as pool:
-        first_run = pool.submit(runner, "add_node", *node, "redeploy=True", timeout=900)
+        first_run = pool.submit(runner, "add_node", *SECOND_WORKER, "redeploy=True", timeout=900)
         until(
             "the deployment to begin",
             lambda: bool((running() or {}).get("nodes", {}).get("worker-4", {}).get("job")),
@@ -713,13 +756,12 @@ def test_stop_ends_run_between_two_steps() -> None:
         assert "worker-4" in follower.result().stderr
     message = report["nodes"][0]["error"]["message"]
     assert "the step deploy" in message or "the step verify" in message
-    assert runner("add_node", *node)[0] == 0
+    assert runner("add_node", *SECOND_WORKER)[0] == 0
     assert is_true(get("node", "worker-4"), "Ready")
-    # If the deployment has not begun, nothing undoes a cordon that kubectl has set.
-    kubectl("uncordon", "worker-4")
 
 
 @pytest.mark.full
+@keeps(expanded)
 def test_expand_waits_for_a_state_job_started_outside_the_tool() -> None:
     """A minion runs one state job at a time. The run names the active job and waits for it."""
     with ThreadPoolExecutor(1) as pool:
@@ -736,6 +778,7 @@ def test_expand_waits_for_a_state_job_started_outside_the_tool() -> None:
     assert is_true(get("node", "worker-1"), "Ready")
 
 
+@keeps(expanded)
 def test_signal_is_acknowledged_and_ends_the_run_after_its_step() -> None:
     """SIGINT during a deployment is logged at once and gives exit code 10; a rerun resumes."""
     command = ("salt-run", "metalk8s_expand.expand", "worker-1", "redeploy=True")
@@ -758,6 +801,7 @@ def test_signal_is_acknowledged_and_ends_the_run_after_its_step() -> None:
 
 
 @pytest.mark.full
+@changes(expanded)
 def test_signal_interrupts_the_final_wait_of_a_run() -> None:
     """No CoreDNS Pod can start, so the run would wait for minutes after its last step."""
     image = (
@@ -790,6 +834,7 @@ def test_signal_interrupts_the_final_wait_of_a_run() -> None:
 
 
 @pytest.mark.full
+@keeps(expanded)
 def test_job_outlives_its_orchestration_and_is_not_rolled_back() -> None:
     """Kill only the orchestration: the minion's job continues, and the next run waits for it."""
     command = ("expand", "worker-1", "redeploy=True")
@@ -817,6 +862,7 @@ def test_job_outlives_its_orchestration_and_is_not_rolled_back() -> None:
 @pytest.mark.parametrize(
     "option", ["job_cache: false", "ext_job_cache: local_cache"], ids=["none", "external"]
 )
+@changes(expanded)
 def test_master_without_job_cache_deploys(option: str) -> None:
     with faults.new_file("bootstrap", faults.CONFIGURATION, f"{option}\n")():
         restart_master("bootstrap", "worker-1")
@@ -827,6 +873,7 @@ def test_master_without_job_cache_deploys(option: str) -> None:
 
 
 @pytest.mark.full
+@keeps(expanded)
 def test_empty_service_account_key_does_not_overwrite_a_good_copy() -> None:
     key = "/etc/kubernetes/pki/sa.key"
     before = on("cp-1", "sha256sum", key).stdout
@@ -839,16 +886,16 @@ def test_empty_service_account_key_does_not_overwrite_a_good_copy() -> None:
 
 
 @pytest.mark.full
+@changes(expanded)
 def test_cluster_works_without_bootstrap_node() -> None:
     """No kubelet, kube-proxy or controller needs the bootstrap node.
 
     The other Nodes stay Ready, and a new Pod runs and finds a Service by name.
     """
     admin = writer.credentials()
-    others = ["cp-1", "cp-2", "infra-1", "worker-1", "worker-2", "worker-3", "worker-4"]
     lab("stop", "bootstrap")
     try:
-        admin.until_not_ready("bootstrap", others, timeout=180)
+        admin.until_not_ready("bootstrap", DECLARED, timeout=180)
         admin.run_pod(
             "lookup",
             "for i in $(seq 60); do wget -q -T 3 -O /dev/null http://lives.default.svc.cluster.local:8080/ && exit 0; sleep 1; done; exit 1",
@@ -859,4 +906,4 @@ def test_cluster_works_without_bootstrap_node() -> None:
     while runner("health")[0]:
         assert time.monotonic() < deadline, runner("health")[1]
         time.sleep(3)
-    assert names(get("nodes")) == sorted([*others, "bootstrap"])
+    assert names(get("nodes")) == sorted([*DECLARED, "bootstrap"])

@@ -16,15 +16,19 @@ import yaml
 
 from tests.lab import faults
 from tests.lab.hosts import get, kubectl, on, runner
+from tests.lab.snapshots import keeps
+from tests.lab.standalone import (
+    expanded,
+)
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.full, keeps(expanded)]
 
 NODE = "worker-1"
 ADDRESSES = {"bootstrap": "fd00:200::10", NODE: "fd00:200::14"}
 SSH_HOST = "metalk8s.scality.com/ssh-host"
 
 
-@pytest.fixture(autouse=True, scope="module")
+@pytest.fixture(autouse=True)
 def _second_addresses() -> Iterator[None]:
     with ExitStack() as stack:
         for host, address in ADDRESSES.items():

@@ -7,6 +7,9 @@ from contextlib import contextmanager
 import pytest
 
 from tests.lab.hosts import kill_master, on, restart_master, until
+from tests.lab.snapshots import changes, keeps, new_cluster
+
+pytestmark = keeps(new_cluster)
 
 MANIFESTS = "/etc/kubernetes/manifests"
 
@@ -45,6 +48,7 @@ def test_hostname_does_not_matter():
 
 
 @pytest.mark.full
+@changes(new_cluster)
 def test_runner_is_reached_without_the_api_server():
     with stopped("kube-apiserver"):
         result = launch("trees", "--out=json")
@@ -55,6 +59,7 @@ def test_runner_is_reached_without_the_api_server():
 
 
 @pytest.mark.full
+@changes(new_cluster)
 def test_command_stops_with_the_container():
     with ThreadPoolExecutor(1) as pool:
         running = pool.submit(launch, "salt-run", "test.sleep", "200")
@@ -67,6 +72,7 @@ def test_command_stops_with_the_container():
 
 
 @pytest.mark.full
+@changes(new_cluster)
 def test_stopped_master_is_reported():
     with stopped("salt-master"):
         result = launch("status")

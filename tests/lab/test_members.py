@@ -1,6 +1,6 @@
 """Replace the etcd member of cp-2 with the two commands that the errors suggest, on real nodes.
 
-Each test breaks the member in a different way, and leaves the cluster as it was.
+Each test breaks the member in a different way.
 """
 
 from __future__ import annotations
@@ -14,23 +14,20 @@ from contextlib import contextmanager
 
 import pytest
 
-from tests.lab.hosts import PILLAR, get, is_true, kubectl, lab, on, runner, until
+from tests.lab.hosts import PILLAR, get, is_true, kubectl, lab, on, run_successfully, runner, until
 from tests.lab.members import MEMBERS, voters
+from tests.lab.snapshots import changes
+from tests.lab.standalone import (
+    expanded,
+)
 
 # A run waits for minutes before it considers a member broken.
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.full, changes(expanded)]
 
 NODE, ADDRESS, OTHER_ADDRESS = "cp-2", "10.200.0.12", "10.200.0.112"
 MANIFEST, NETWORK = "/etc/kubernetes/manifests/etcd.yaml", "/etc/systemd/network/10-host0.network"
 FUNCTION = "metalk8s_expand"
 COMMANDS = re.compile(r"salt-run metalk8s_expand\.(remove_node cp-2|expand cp-2)")
-
-
-@pytest.fixture(scope="module", autouse=True)
-def _expanded() -> None:
-    if voters() != MEMBERS:
-        code, report, process = runner("expand", "cp-1,cp-2", timeout=1200)
-        assert code == 0, json.dumps(report, indent=1)[-4000:] + process.stderr[-2000:]
 
 
 @contextmanager
@@ -98,6 +95,11 @@ def test_member_whose_disk_is_not_mounted_is_replaced_on_request() -> None:
     assert any("/var/lib/etcd is not mounted" in note for note in replaced(error_output))
 
 
+def replace_member() -> None:
+    run_successfully("remove_node", NODE)
+    run_successfully("expand", NODE)
+
+
 def readdress(old: str, new: str) -> None:
     """Give the host and its declaration another address."""
     swap = ("sed", "--in-place", f"s/{re.escape(old)}\\b/{new}/")
@@ -108,7 +110,10 @@ def readdress(old: str, new: str) -> None:
 
 
 def test_data_on_old_disk_is_rejected_and_readdressed_host_gets_a_new_member() -> None:
-    """Restarting the host remounts the disk that the previous test unmounted."""
+    """Restarting the host remounts a disk with the data of its previous member."""
+    with without_etcd():
+        on(NODE, "umount", "/var/lib/etcd")
+    replace_member()
     lab("stop", NODE)
     lab("start", NODE)
     until("the kubelet runs", lambda: on(NODE, "pgrep", "kubelet", check=False).returncode == 0)
@@ -119,6 +124,8 @@ def test_data_on_old_disk_is_rejected_and_readdressed_host_gets_a_new_member() -
 
 def test_interrupted_removal_is_undone_by_expand() -> None:
     """The host gets its first address again, while its old member is being removed."""
+    readdress(ADDRESS, OTHER_ADDRESS)
+    replace_member()
     readdress(OTHER_ADDRESS, ADDRESS)
     # A host reset stops the kubelet first. Once the reset finishes, the Node is deleted within a
     # second.

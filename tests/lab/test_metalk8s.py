@@ -1,4 +1,4 @@
-"""Expand a cluster with MetalK8s's deployment, in a separate lab.
+"""Expand a cluster with MetalK8s's deployment. ``make test`` runs this on 134.
 
 The Salt tree imitates MetalK8s 134 or 133: its ``deploy_node`` cordons, drains, registers an etcd member
 through an inner orchestration, applies the highstate, uncordons, and kills every controller manager
@@ -9,41 +9,49 @@ from __future__ import annotations
 
 import json
 import time
+from contextlib import contextmanager
 
 import pytest
 
 from metalk8s_expand.platform.salt.untitled_jobs import MIN_AGE_S
 from tests.advice import extract_command
 from tests.lab import disruption
+from tests.lab.clusters import runs_on
 from tests.lab.hosts import (
     get,
+    inside,
     is_true,
     kubectl,
     names,
     on,
+    run_successfully,
     runner,
     until,
 )
 from tests.lab.imitation import (
-    ADDED,
     BACKUPS,
     BOTH_VERSIONS,
     IN_PROGRESS,
     INGRESS,
     MANIFESTS,
+    METALK8S_134,
     assert_host_is_reset,
+    count_dns_rollouts,
     expand_and_check_adjustments,
-    imitation_lab,
+    installed,
     list_orchestration_pids,
     list_proxied_servers,
     members,
     passes_upgrade_check,
     read_ingress_addresses,
-    run_successfully,
     signal_orchestrations,
 )
 from tests.lab.preparation import prepare_and_check
+from tests.lab.snapshots import changes, keeps, new_cluster, snapshot
 
+pytestmark = runs_on(*BOTH_VERSIONS)
+
+ADDED = ["cp-1", "infra-1", "worker-1"]
 PROXY_BEHIND = "metalk8s-expand.scality.com/api-proxy-behind"
 # A service that MetalK8s rejects, and that the preflight checks do not know about.
 CONFLICT = """[Service]
@@ -63,11 +71,38 @@ STEPS = (
 )
 
 
-@pytest.fixture(scope="module", autouse=True, params=BOTH_VERSIONS)
-def imitation(request):
-    """Create a lab with the MetalK8s imitation: a bootstrap node and three declared hosts."""
-    with imitation_lab(request.param, nodes=3):
-        yield request.param
+@snapshot(installed)
+def prepared(cluster):
+    run_successfully("prepare", ",".join(ADDED))
+
+
+@snapshot(prepared)
+def expanded(cluster):
+    run_successfully("expand", "cp-1,worker-1")
+
+
+@snapshot(expanded)
+def four_nodes(cluster):
+    run_successfully("add_node", "infra-1")
+
+
+@snapshot(four_nodes)
+def master_removed(cluster):
+    """The API proxy of infra-1 has missed the removal of cp-1."""
+    with stopped_minion("infra-1"):
+        run_successfully("remove_node", "cp-1")
+
+
+@contextmanager
+def stopped_minion(name):
+    on(name, "systemctl", "stop", "salt-minion")
+    yield
+    on(name, "systemctl", "start", "salt-minion")
+
+
+def wait_for_minion(name):
+    ping = ("salt", "--timeout=2", name, "test.ping")
+    until("the minion to respond", lambda: on("bootstrap", *ping, check=False).returncode == 0)
 
 
 def deploy_through_api(name: str, saltenv: str) -> str:
@@ -92,17 +127,30 @@ def is_marked(name: str) -> bool:
     return IN_PROGRESS in get("node", name)["metadata"]["annotations"]
 
 
+@runs_on(METALK8S_134)
+@changes(new_cluster, into=installed)
+def test_install_ends_with_status_of_declared_nodes(imitation) -> None:
+    result = inside("salt-run", "metalk8s_expand.status", check=False)
+    assert "is not available" in result.stdout + result.stderr
+
+    status = imitation.install_archive().partition("$ metalk8s-expand status\n")[2]
+
+    assert all(name in status for name in ADDED)
+
+
+@changes(installed, into=prepared)
 def test_prepared_master_is_invisible_to_metalk8s(imitation) -> None:
-    """infra-1 stays blank, so that the expansion has both kinds of host."""
-    prepare_and_check("cp-1")
+    """Preparing all hosts at once is fastest. ``test_metalk8s_133.py`` also expands a blank one."""
+    prepare_and_check(*ADDED)
 
     assert passes_upgrade_check(imitation)
     mine = on("bootstrap", "salt-run", "--out=json", "mine.get", "*", "control_plane_ip").stdout
     assert json.loads(mine) == {"bootstrap": "10.200.0.10"}
 
 
+@changes(prepared, into=expanded)
 def test_expand_calls_the_metalk8s_deployment_and_verifies_nodes(imitation) -> None:
-    report = expand_and_check_adjustments(imitation)
+    report = expand_and_check_adjustments(imitation, ["worker-1"])
 
     assert "Kill kube-controller-manager" not in json.dumps(report["nodes"])
     text = json.dumps(report)
@@ -110,6 +158,22 @@ def test_expand_calls_the_metalk8s_deployment_and_verifies_nodes(imitation) -> N
     assert -1 not in positions, dict(zip(STEPS, positions, strict=True))
 
 
+@changes(expanded, into=four_nodes)
+def test_add_node_in_the_container_adds_an_infra_node(imitation) -> None:
+    rollouts = count_dns_rollouts()
+
+    with disruption.observe(["bootstrap", "cp-1"]) as observed:
+        inside("salt-run", "metalk8s_expand.add_node", "infra-1")
+
+    disruption.assert_unnoticed(observed)
+    node = get("node", "infra-1")
+    assert is_true(node, "Ready")
+    assert not node["spec"].get("unschedulable")
+    assert not is_marked("infra-1")
+    assert count_dns_rollouts() == rollouts + 1
+
+
+@keeps(expanded)
 def test_member_is_configured_by_flags_of_its_pod() -> None:
     flags = on("cp-1", "grep", "initial-cluster", "/etc/kubernetes/manifests/etcd.yaml").stdout
     assert (
@@ -119,29 +183,34 @@ def test_member_is_configured_by_flags_of_its_pod() -> None:
     assert on("cp-1", "test", "-e", "/etc/kubernetes/etcd/etcd.yaml", check=False).returncode != 0
 
 
+@keeps(expanded)
 def test_etcd_pod_has_the_resource_requests_of_metalk8s() -> None:
     """Without a request, etcd gets the least CPU time of all on a busy host."""
     [etcd] = get("pod", "etcd-cp-1", "--namespace=kube-system")["spec"]["containers"]
     assert etcd["resources"] == {"requests": {"cpu": "100m", "memory": "100Mi"}}
 
 
+@keeps(four_nodes)
 def test_every_api_proxy_lists_new_api_server() -> None:
     """MetalK8s's deployment updates only the proxy of the node that it deploys."""
     for name in ["bootstrap", *ADDED]:
         assert list_proxied_servers(name) == ["10.200.0.10", "10.200.0.11"], name
 
 
+@keeps(expanded)
 def test_admin_kubeconfig_bypasses_the_api_proxy() -> None:
     """Otherwise the restart of the proxy would end an operator's ``kubectl exec``."""
     server = on("bootstrap", "grep", "server:", "/etc/kubernetes/admin.conf").stdout
     assert "https://10.200.0.10:6443" in server
 
 
+@keeps(four_nodes)
 def test_health_of_healthy_cluster_exits_with_0() -> None:
     code, health, _ = runner("health", f"nodes={','.join(ADDED)}")
     assert code == 0, json.dumps(health["error"]["problems"])
 
 
+@keeps(expanded)
 def test_voter_that_the_quorum_needs_is_not_redeployed() -> None:
     code, result, _ = runner("expand", "cp-1", "redeploy=True")
     assert (code, result["error"]["type"]) == (6, "QuorumError")
@@ -156,6 +225,7 @@ def planned(name: str) -> list[str]:
 
 
 @pytest.mark.full
+@changes(four_nodes)
 def test_restarting_controller_drains_no_node() -> None:
     """A manual deployment kills the controller managers; the kubelets restart them later."""
     pod = ("pod", "kube-controller-manager-cp-1", "--namespace=kube-system")
@@ -179,6 +249,7 @@ def test_restarting_controller_drains_no_node() -> None:
 
 
 @pytest.mark.full
+@keeps(four_nodes)
 def test_kubelet_behind_a_firewall_is_not_healthy() -> None:
     """The Node stays Ready, because its kubelet connects to the API server, not the reverse."""
     chain = "chain i { type filter hook input priority 0; tcp dport 10250 drop; };"
@@ -196,6 +267,7 @@ def test_kubelet_behind_a_firewall_is_not_healthy() -> None:
 
 
 @pytest.mark.full
+@changes(four_nodes)
 def test_killed_deployment_is_finished_by_the_next_run() -> None:
     """The killed deployment leaves the node cordoned and with MetalK8s's in-progress annotation."""
     command = "salt-run metalk8s_expand.expand nodes=infra-1 redeploy=True >/dev/null 2>&1 &"
@@ -214,20 +286,19 @@ def test_killed_deployment_is_finished_by_the_next_run() -> None:
 
 
 @pytest.mark.full
+@changes(four_nodes)
 def test_plan_warns_about_a_minion_that_is_down() -> None:
     """MetalK8s's deployment updates the mine of every minion, and waits for one that is down."""
-    on("infra-1", "systemctl", "stop", "salt-minion")
-    try:
+    with stopped_minion("infra-1"):
         code, plan, _ = runner("plan", "nodes=cp-2", timeout=900)
         assert (code, plan["refusal"]) == (0, None), plan
         assert any(
             "do not respond" in warning and "infra-1" in warning for warning in plan["warnings"]
         )
-    finally:
-        on("infra-1", "systemctl", "start", "salt-minion")
 
 
 @pytest.mark.full
+@changes(four_nodes)
 def test_failed_metalk8s_host_check_reports_its_reason() -> None:
     """MetalK8s's host check returns its reason in the changes of the state."""
     on("cp-2", "tee", "/etc/systemd/system/postfix.service", stdin=CONFLICT)
@@ -240,6 +311,7 @@ def test_failed_metalk8s_host_check_reports_its_reason() -> None:
 
 
 @pytest.mark.full
+@changes(four_nodes)
 def test_deployment_started_from_the_ui_is_reported_and_then_finished(imitation) -> None:
     """Interrupt a deployment that salt-api has started, and finish it."""
     job = deploy_through_api("infra-1", imitation.saltenv)
@@ -265,6 +337,7 @@ def test_deployment_started_from_the_ui_is_reported_and_then_finished(imitation)
 
 
 @pytest.mark.full
+@changes(four_nodes)
 def test_healthy_nodes_are_not_deployed_again() -> None:
     """The kubelets wait longer each time before they start a killed controller manager again."""
     on("bootstrap", "salt", "--list", "bootstrap,cp-1", "ps.pkill", "kube-controller-manager")
@@ -272,20 +345,20 @@ def test_healthy_nodes_are_not_deployed_again() -> None:
     assert (code, report["unchanged"]) == (0, True), report
 
 
+@changes(four_nodes, into=master_removed)
 def test_control_plane_node_is_removed() -> None:
     """Remove a member that MetalK8s's deployment added, while another node's minion is down."""
     assert on("cp-1", "ls", BACKUPS).stdout
     assert read_ingress_addresses() == ["10.200.0.10", "10.200.0.11"]
-    on("infra-1", "systemctl", "stop", "salt-minion")
-    try:
-        with disruption.observe(["bootstrap", "infra-1"]) as observed:
-            code, report, process = runner("remove_node", "cp-1", timeout=1800)
-    finally:
-        on("infra-1", "systemctl", "start", "salt-minion")
+    with (
+        stopped_minion("infra-1"),
+        disruption.observe(["bootstrap", "infra-1", "worker-1"]) as observed,
+    ):
+        code, report, process = runner("remove_node", "cp-1", timeout=1800, launcher=True)
     assert code == 0, json.dumps(report, indent=1)[-5000:] + process.stderr[-3000:]
-    assert names(get("nodes")) == ["bootstrap", "infra-1"]
+    assert names(get("nodes")) == ["bootstrap", "infra-1", "worker-1"]
     assert [member["name"] for member in members()] == ["bootstrap"]
-    assert list_proxied_servers("bootstrap") == ["10.200.0.10"]
+    assert list_proxied_servers("bootstrap") == list_proxied_servers("worker-1") == ["10.200.0.10"]
     assert names(get("nodes", f"--selector={PROXY_BEHIND}")["items"]) == ["infra-1"]
     assert_host_is_reset("cp-1")
     disruption.assert_unnoticed(observed)
@@ -293,9 +366,9 @@ def test_control_plane_node_is_removed() -> None:
 
 
 @pytest.mark.full
+@changes(master_removed)
 def test_next_expand_updates_stale_proxy() -> None:
-    ping = ("salt", "--timeout=2", "infra-1", "test.ping")
-    until("the minion answers", lambda: on("bootstrap", *ping, check=False).returncode == 0)
+    wait_for_minion("infra-1")
     code, report, _ = runner("expand", "nodes=infra-1")
     assert (code, report["unchanged"]) == (0, False), report
     assert list_proxied_servers("infra-1") == ["10.200.0.10"]
@@ -303,8 +376,10 @@ def test_next_expand_updates_stale_proxy() -> None:
 
 
 @pytest.mark.full
+@changes(master_removed)
 def test_repeated_removal_cleans_up_after_a_node_that_is_already_gone() -> None:
     """A removal that is killed right after it deletes the Node leaves its address in the Service."""
+    wait_for_minion("infra-1")
     service = {"spec": {"externalIPs": ["10.200.0.10", "10.200.0.11"]}}
     kubectl("patch", *INGRESS, f"--patch={json.dumps(service)}")
 
@@ -314,6 +389,7 @@ def test_repeated_removal_cleans_up_after_a_node_that_is_already_gone() -> None:
 
 
 @pytest.mark.full
+@keeps(master_removed)
 def test_preflight_reports_the_directory_that_an_earlier_reset_deleted() -> None:
     on("cp-1", "rm", "--dir", MANIFESTS, "/etc/kubernetes")
     try:
@@ -329,7 +405,9 @@ def test_preflight_reports_the_directory_that_an_earlier_reset_deleted() -> None
 
 
 @pytest.mark.full
+@changes(master_removed)
 def test_removed_control_plane_node_is_added_again() -> None:
+    wait_for_minion("infra-1")
     run_successfully("expand", "nodes=cp-1")
 
     assert is_true(get("node", "cp-1"), "Ready")
@@ -338,6 +416,7 @@ def test_removed_control_plane_node_is_added_again() -> None:
 
 
 @pytest.mark.full
+@keeps(four_nodes)
 def test_dry_run_warns_about_the_node_with_the_ingress_address() -> None:
     def find_warnings(addresses: list[str]) -> list[str]:
         kubectl("patch", *INGRESS, f"--patch={json.dumps({'spec': {'externalIPs': addresses}})}")
@@ -349,6 +428,7 @@ def test_dry_run_warns_about_the_node_with_the_ingress_address() -> None:
 
 
 @pytest.mark.full
+@changes(four_nodes)
 def test_worker_is_removed_and_added_again(imitation) -> None:
     run_successfully("remove_node", "infra-1")
 

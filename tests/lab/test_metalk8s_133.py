@@ -1,8 +1,7 @@
 """Install the archive for Salt 3002 on an imitation of MetalK8s 133, use it, and upgrade to 134.
 
-The master and the minions of this separate lab run Salt 3002.9 on Python 3.6. The tests run in
-order, and each continues where the one before it has ended. ``test_metalk8s.py`` and
-``test_metalk8s_protection.py`` also run on this imitation.
+The master and the minions run Salt 3002.9 on Python 3.6. In ``make test-full``, the tests of the
+imitation of 134 also run on this one.
 """
 
 from __future__ import annotations
@@ -11,8 +10,10 @@ import json
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+import yaml
 
 from tests.lab import archive, contracts, disruption, recorder
+from tests.lab.clusters import runs_on
 from tests.lab.hosts import (
     ENVIRONMENT,
     PILLAR,
@@ -23,6 +24,7 @@ from tests.lab.hosts import (
     lab,
     names,
     on,
+    run_successfully,
     running,
     until,
 )
@@ -30,28 +32,59 @@ from tests.lab.imitation import (
     METALK8S_133,
     assert_host_is_reset,
     expand_and_check_adjustments,
-    imitation_lab,
-    install_archive_for_salt_3002,
+    installed,
     list_proxied_servers,
     members,
     passes_upgrade_check,
     read_ingress_addresses,
-    run_successfully,
 )
+from tests.lab.members import voters
 from tests.lab.preparation import prepare_and_check
 from tests.lab.removals import list_minion_keys
+from tests.lab.snapshots import changes, keeps, new_cluster, snapshot
+
+pytestmark = runs_on(METALK8S_133)
 
 INFRA = "infra-1"
 # worker-1 stays blank until the upgrade.
 WORKER = "worker-2"
+REPLACEMENT = ("replace_node", "cp-1", "new=cp-2")
+REMOVED = ("cp-2", INFRA, WORKER)
 VERSION_LABEL = "metalk8s.scality.com/version"
 
 
-@pytest.fixture(scope="module", autouse=True)
-def _old_lab():
-    """Create a bootstrap node without the extension and five blank hosts, and destroy them."""
-    with imitation_lab(METALK8S_133, nodes=5, install=False):
-        yield
+@snapshot(installed)
+def prepared(cluster):
+    declare_worker_and_record_events()
+    run_successfully("prepare", f"cp-1,{WORKER}")
+
+
+@snapshot(prepared)
+def expanded(cluster):
+    run_successfully("expand", f"cp-1,{INFRA},{WORKER}", "probe=True")
+
+
+@snapshot(expanded)
+def replaced(cluster):
+    undeclare_old_master()
+    run_successfully(*REPLACEMENT)
+
+
+@snapshot(replaced)
+def emptied(cluster):
+    run_successfully("remove_node", ",".join(REMOVED))
+
+
+def declare_worker_and_record_events() -> None:
+    entry = f"    {WORKER}: {{profile: worker, address: 10.200.0.15}}\n"
+    on("bootstrap", "tee", "--append", PILLAR, stdin=entry)
+    recorder.start()
+
+
+def undeclare_old_master() -> None:
+    pillar = yaml.safe_load(on("bootstrap", "cat", PILLAR).stdout)
+    del pillar["metalk8s_expand"]["nodes"]["cp-1"]
+    on("bootstrap", "tee", PILLAR, stdin=yaml.safe_dump(pillar))
 
 
 def assert_minion_is_old(name: str) -> None:
@@ -63,6 +96,7 @@ def assert_minion_is_old(name: str) -> None:
     assert "Failed to import" not in log
 
 
+@keeps(new_cluster)
 def test_master_runs_salt_3002_without_the_extension() -> None:
     report = " ".join(inside("salt-run", "--versions-report").stdout.split())
     assert "Salt: 3002.9" in report
@@ -71,25 +105,26 @@ def test_master_runs_salt_3002_without_the_extension() -> None:
     assert "is not available" in result.stdout + result.stderr
 
 
+@changes(new_cluster, into=installed)
 def test_install_ends_with_status_of_declared_nodes() -> None:
-    status = install_archive_for_salt_3002().partition("$ metalk8s-expand status\n")[2]
+    status = METALK8S_133.install_archive().partition("$ metalk8s-expand status\n")[2]
 
     assert INFRA in status
     assert_minion_is_old("bootstrap")
 
 
+@changes(installed, into=prepared)
 def test_control_plane_host_and_worker_are_prepared() -> None:
-    entry = f"    {WORKER}: {{profile: worker, address: 10.200.0.15}}\n"
-    on("bootstrap", "tee", "--append", PILLAR, stdin=entry)
-    recorder.start()
+    declare_worker_and_record_events()
 
     prepare_and_check("cp-1", WORKER)
 
     assert passes_upgrade_check(METALK8S_133)
 
 
+@changes(prepared, into=expanded)
 def test_control_plane_node_infra_node_and_worker_are_added() -> None:
-    report = expand_and_check_adjustments(METALK8S_133, [WORKER])
+    report = expand_and_check_adjustments(METALK8S_133, [INFRA, WORKER])
 
     assert "Install python36" in json.dumps(report)
     assert get("node", INFRA)["metadata"]["labels"][VERSION_LABEL] == METALK8S_133.version
@@ -97,12 +132,14 @@ def test_control_plane_node_infra_node_and_worker_are_added() -> None:
     assert_minion_is_old(INFRA)
 
 
+@keeps(expanded)
 def test_added_node_is_healthy_and_not_deployed_again() -> None:
     run_successfully("health", f"nodes={INFRA}")
 
     assert run_successfully("add_node", INFRA)["unchanged"] is True
 
 
+@keeps(expanded)
 def test_logs_are_read_through_the_minion() -> None:
     logs = run_successfully("logs", INFRA, "lines=5")
 
@@ -113,6 +150,7 @@ def test_logs_are_read_through_the_minion() -> None:
 
 @pytest.mark.full
 @pytest.mark.parametrize(("call", "released"), contracts.load_calls())
+@keeps(expanded)
 def test_result_has_the_keys_of_earlier_releases(call, released) -> None:
     call = [argument.replace("worker-1", INFRA) for argument in call]
 
@@ -120,15 +158,33 @@ def test_result_has_the_keys_of_earlier_releases(call, released) -> None:
 
 
 @pytest.mark.full
+@keeps(expanded)
 def test_events_have_the_tags_and_keys_of_earlier_releases() -> None:
     contracts.assert_events_keep_their_keys()
 
 
-def test_two_workers_and_a_master_are_removed_in_one_run() -> None:
-    removed = ("cp-1", INFRA, WORKER)
+@changes(expanded, into=replaced)
+def test_master_is_replaced_under_a_new_name() -> None:
+    undeclare_old_master()
 
+    with disruption.observe(["bootstrap", WORKER]) as observed:
+        run_successfully(*REPLACEMENT)
+
+    disruption.assert_unnoticed(observed)
+    nodes = ["bootstrap", "cp-2", INFRA, WORKER]
+    assert names(get("nodes")) == list_minion_keys() == nodes
+    assert is_true(get("node", "cp-2"), "Ready")
+    assert voters() == ["bootstrap", "cp-2"]
+    for name in nodes:
+        assert list_proxied_servers(name) == ["10.200.0.10", "10.200.0.12"], name
+    assert_host_is_reset("cp-1")
+    assert run_successfully(*REPLACEMENT)["unchanged"] is True
+
+
+@changes(replaced, into=emptied)
+def test_two_workers_and_a_master_are_removed_in_one_run() -> None:
     with disruption.observe(["bootstrap"]) as observed:
-        run_successfully("remove_node", ",".join(removed))
+        run_successfully("remove_node", ",".join(REMOVED))
         # Only DaemonSet Pods have this label. List them before garbage collection can hide any.
         daemons = get("pods", "--all-namespaces", "--selector=pod-template-generation")["items"]
 
@@ -137,7 +193,7 @@ def test_two_workers_and_a_master_are_removed_in_one_run() -> None:
     assert names(get("nodes")) == list_minion_keys() == ["bootstrap"]
     assert [member["name"] for member in members()] == ["bootstrap"]
     assert list_proxied_servers("bootstrap") == read_ingress_addresses() == ["10.200.0.10"]
-    for name in removed:
+    for name in REMOVED:
         assert_host_is_reset(name)
         assert on(name, "systemctl", "is-active", "kubelet", "salt-minion", check=False).returncode
 
@@ -178,6 +234,7 @@ def upgrade_metalk8s_to_134() -> None:
 
 
 @pytest.mark.full
+@changes(emptied)
 def test_upgrade_to_134_keeps_declaration_reports_and_interrupted_run(tmp_path) -> None:
     # The lab can upgrade only the bootstrap node.
     assert names(get("nodes")) == ["bootstrap"]

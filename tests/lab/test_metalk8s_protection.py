@@ -1,7 +1,4 @@
-"""Failures of new nodes do not disturb the running cluster, on the imitation of MetalK8s.
-
-The tests share one lab and run in this order. It starts with the bootstrap node alone.
-"""
+"""Failures of new nodes do not disturb the running cluster, on the imitation of MetalK8s."""
 
 from __future__ import annotations
 
@@ -10,20 +7,33 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.lab.hosts import ETCDCTL, PILLAR, get, kubectl, names, on, runner, until
+from tests.lab.clusters import runs_on
+from tests.lab.hosts import (
+    ETCDCTL,
+    PILLAR,
+    get,
+    kubectl,
+    names,
+    on,
+    run_successfully,
+    runner,
+    until,
+)
 from tests.lab.imitation import (
     BOTH_VERSIONS,
-    imitation_lab,
+    infra_added,
+    installed,
     list_orchestration_pids,
     members,
-    run_successfully,
     signal_orchestrations,
     wait_for_pod_network_check,
 )
+from tests.lab.snapshots import changes
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.full, runs_on(*BOTH_VERSIONS)]
 
 ETCD_MANIFEST = "/etc/kubernetes/manifests/etcd.yaml"
+CONTROLLER_MANAGER = "kube-controller-manager-bootstrap"
 TAINT = "node.scality.com/workload-plane-unreachable"
 # Only the processes in the master's container: stopping the lab's wrapper would also stop its
 # parent outside the host, which no signal from inside continues.
@@ -67,12 +77,6 @@ spec:
 """
 
 
-@pytest.fixture(scope="module", autouse=True, params=BOTH_VERSIONS)
-def imitation(request):
-    with imitation_lab(request.param, nodes=4):
-        yield request.param
-
-
 def send_signal(name, pattern):
     on("bootstrap", "pkill", f"-{name}", "--full", pattern, check=False)
 
@@ -90,7 +94,9 @@ def list_learners():
     return [member for member in members() if member.get("isLearner")]
 
 
+@changes(installed, into=infra_added)
 def test_isolated_canary_keeps_the_rest_of_the_batch_out():
+    restarts = count_restarts(CONTROLLER_MANAGER)
     wait_for_pod_network_check("infra-1,worker-1")
     on("bootstrap", "nft", "-f", "-", stdin=ISOLATION)
     try:
@@ -103,25 +109,27 @@ def test_isolated_canary_keeps_the_rest_of_the_batch_out():
     finally:
         on("bootstrap", "nft", "delete", "table", "inet", "isolation")
     run_successfully("expand", "infra-1")
-    assert count_restarts("kube-controller-manager-bootstrap") == 0
+    assert count_restarts(CONTROLLER_MANAGER) == restarts
 
 
+@changes(infra_added)
 def test_missing_daemon_set_pod_restarts_the_controller_manager_once():
+    restarts = count_restarts(CONTROLLER_MANAGER)
     kubectl("apply", "--filename=-", stdin=f"{BLOCKED_DAEMON_SET}---{DAEMON_SET}")
     with ThreadPoolExecutor(1) as pool:
         expansion = pool.submit(run_successfully, "expand", "worker-1")
         until(
             "the restart of the controller manager",
-            lambda: expansion.done() or count_restarts("kube-controller-manager-bootstrap"),
+            lambda: expansion.done() or count_restarts(CONTROLLER_MANAGER) > restarts,
             timeout=900,
         )
         kubectl("delete", "--filename=-", stdin=BLOCKED_DAEMON_SET)
         expansion.result()
 
-    assert count_restarts("kube-controller-manager-bootstrap") == 1
-    kubectl("delete", "--filename=-", stdin=DAEMON_SET)
+    assert count_restarts(CONTROLLER_MANAGER) == restarts + 1
 
 
+@changes(infra_added)
 def test_failed_deployment_leaves_no_learner_and_restarts_no_proxy():
     """MetalK8s's host check rejects a host that runs postfix."""
     unit = "[Service]\nExecStart=/bin/sleep infinity\n"
@@ -140,6 +148,7 @@ def test_failed_deployment_leaves_no_learner_and_restarts_no_proxy():
     assert read_proxy_id() == proxy
 
 
+@changes(infra_added)
 def test_retry_clears_the_stale_pod_and_survives_the_race_with_the_learner(imitation):
     def has_manifest():
         return on("cp-1", "test", "-e", ETCD_MANIFEST, check=False).returncode == 0

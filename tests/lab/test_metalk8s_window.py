@@ -1,7 +1,4 @@
-"""Prepared hosts and reloaded API proxies in unusual situations, on the imitation of MetalK8s.
-
-The tests share one lab and run in this order. They prepare three hosts, and deploy one of them.
-"""
+"""Prepared hosts and reloaded API proxies in unusual situations, on the imitation of MetalK8s."""
 
 from __future__ import annotations
 
@@ -10,22 +7,34 @@ import json
 import pytest
 
 from tests.lab import disruption
-from tests.lab.hosts import get, is_true, kubectl, lab, names, on, restart_master, runner
+from tests.lab.clusters import runs_on
+from tests.lab.hosts import (
+    get,
+    is_true,
+    kubectl,
+    lab,
+    names,
+    on,
+    restart_master,
+    run_successfully,
+    runner,
+)
 from tests.lab.imitation import (
     BOTH_VERSIONS,
     assert_host_is_reset,
-    imitation_lab,
+    infra_added,
+    installed,
     list_proxied_servers,
     passes_upgrade_check,
     read_proxy_pid,
-    run_successfully,
     wait_for_used_servers,
 )
 from tests.lab.preparation import assert_host_only_waits, prepare_and_check
 from tests.lab.proxies import NGINX_CONFIG
 from tests.lab.removals import list_minion_keys
+from tests.lab.snapshots import changes, keeps, snapshot
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.full, runs_on(*BOTH_VERSIONS)]
 
 NODE = "infra-1"
 API_SERVER = "10.200.0.10"
@@ -34,10 +43,9 @@ OLD_API_SERVER = "10.200.0.11"
 TEMPLATE = "salt/metalk8s/kubernetes/apiserver-proxy/files/apiserver-proxy.conf.j2"
 
 
-@pytest.fixture(scope="module", autouse=True, params=BOTH_VERSIONS)
-def imitation(request):
-    with imitation_lab(request.param, nodes=3):
-        yield request.param
+@snapshot(installed)
+def prepared(cluster):
+    run_successfully("prepare", f"cp-1,cp-2,{NODE}")
 
 
 def read_prepared_hosts():
@@ -56,10 +64,11 @@ def upgrade_cluster(imitation, version):
     annotation = f"metalk8s.scality.com/cluster-version={version}"
     kubectl("annotate", "--overwrite", "namespace", "kube-system", annotation)
     kubectl("label", "--overwrite", "node", "bootstrap", f"metalk8s.scality.com/version={version}")
-    restart_master("bootstrap", NODE)
+    restart_master(*list_minion_keys())
 
 
-def make_proxy_stale():
+@snapshot(infra_added)
+def stale_proxy(cluster):
     """Leave the proxy as if it had been reloaded for a new master, and had missed its removal."""
     config = on(NODE, "cat", NGINX_CONFIG).stdout
     stale = config.replace(
@@ -77,6 +86,7 @@ def apply_proxy_state():
     return [key.split("_|-")[1] for key, state in states.items() if state["changes"]]
 
 
+@keeps(installed)
 def test_dry_run_installs_nothing():
     run_successfully("prepare", NODE, "dry_run=True")
 
@@ -84,12 +94,14 @@ def test_dry_run_installs_nothing():
     on(NODE, "test", "!", "-e", "/etc/salt")
 
 
+@changes(installed, into=prepared)
 def test_second_prepare_changes_nothing():
     prepare_and_check("cp-1", "cp-2", NODE)
 
     assert run_successfully("prepare", f"cp-1,cp-2,{NODE}")["unchanged"] is True
 
 
+@keeps(prepared)
 def test_early_node_would_block_an_upgrade(imitation):
     kubectl("create", "--filename=-", stdin="apiVersion: v1\nkind: Node\nmetadata: {name: cp-2}")
     try:
@@ -107,6 +119,7 @@ def test_early_node_would_block_an_upgrade(imitation):
         ),
     ],
 )
+@keeps(prepared)
 def test_prepared_host_is_checked_again(unit, command, cause):
     on("cp-1", "systemd-run", "--collect", f"--unit={unit}", *command.split())
     try:
@@ -119,6 +132,7 @@ def test_prepared_host_is_checked_again(unit, command, cause):
     assert names(get("nodes")) == ["bootstrap"]
 
 
+@changes(prepared)
 def test_reboot_does_not_start_the_kubelet():
     lab("stop", "cp-1")
     lab("start", "cp-1")
@@ -127,6 +141,7 @@ def test_reboot_does_not_start_the_kubelet():
     assert_host_only_waits("cp-1")
 
 
+@changes(prepared)
 def test_remove_node_undoes_the_preparation():
     run_successfully("remove_node", "cp-1")
 
@@ -135,6 +150,7 @@ def test_remove_node_undoes_the_preparation():
     assert "cp-1" not in read_prepared_hosts()
 
 
+@changes(prepared)
 def test_powered_off_host_stays_prepared_until_it_is_removed_by_force(imitation):
     lab("stop", "cp-2")
 
@@ -143,12 +159,13 @@ def test_powered_off_host_stays_prepared_until_it_is_removed_by_force(imitation)
 
     run_successfully("remove_node", "cp-2", "force=True")
 
-    assert list_minion_keys() == ["bootstrap", NODE]
-    assert list(read_prepared_hosts()) == [NODE]
+    assert list_minion_keys() == ["bootstrap", "cp-1", NODE]
+    assert sorted(read_prepared_hosts()) == ["cp-1", NODE]
 
 
+@changes(prepared)
 def test_host_is_prepared_again_after_an_upgrade(imitation):
-    version = f"{imitation.tree}.0.1"
+    version = f"{imitation.name}.0.1"
     # Older releases install this package, which newer ones list as a conflict.
     on("bootstrap", "salt", NODE, "state.single", "metalk8s_package_manager.installed", "runc")
     upgrade_cluster(imitation, version)
@@ -160,11 +177,11 @@ def test_host_is_prepared_again_after_an_upgrade(imitation):
     assert is_true(get("node", NODE), "Ready")
     saltenv = on("bootstrap", "salt", "--out=json", NODE, "config.get", "saltenv").stdout
     assert json.loads(saltenv) == {NODE: f"metalk8s-{version}"}
-    assert read_prepared_hosts() == {}
+    assert sorted(read_prepared_hosts()) == ["cp-1", "cp-2"]
 
 
+@keeps(stale_proxy)
 def test_invalid_configuration_never_reaches_the_proxy(imitation):
-    make_proxy_stale()
     before = on(NODE, "cat", NGINX_CONFIG).stdout, read_proxy_pid(NODE)
     path = f"/srv/scality/{imitation.saltenv}/{TEMPLATE}"
     template = on("bootstrap", "cat", path).stdout
@@ -179,6 +196,7 @@ def test_invalid_configuration_never_reaches_the_proxy(imitation):
     assert (on(NODE, "cat", NGINX_CONFIG).stdout, read_proxy_pid(NODE)) == before
 
 
+@changes(stale_proxy)
 def test_next_run_reloads_the_proxy_with_the_content_that_metalk8s_renders():
     pid = read_proxy_pid(NODE)
     assert list_planned_restarts() == []
@@ -192,9 +210,9 @@ def test_next_run_reloads_the_proxy_with_the_content_that_metalk8s_renders():
     assert read_proxy_pid(NODE) == pid
 
 
+@changes(stale_proxy)
 def test_proxy_whose_file_was_renamed_is_restarted_as_planned():
     """The list returns to the one in the Pod's digest, so MetalK8s's state restarts nothing."""
-    make_proxy_stale()
     assert apply_proxy_state() == ["Configure apiserver-proxy"]
     assert OLD_API_SERVER not in on(NODE, "cat", NGINX_CONFIG).stdout
     assert OLD_API_SERVER in list_proxied_servers(NODE)

@@ -1,7 +1,6 @@
-"""Add roles to nodes, replace nodes and remove several at once, in a separate lab.
+"""Add roles to nodes, replace nodes and remove several at once.
 
-The tests run in order, and each continues where the one before it has ended. Their evidence comes
-from etcd, Kubernetes and the hosts, not from the reports.
+The evidence comes from etcd, Kubernetes and the hosts, not from the reports.
 """
 
 from __future__ import annotations
@@ -13,23 +12,23 @@ from contextlib import contextmanager
 import pytest
 
 from tests.lab import writer
+from tests.lab.clusters import STANDALONE, runs_on
 from tests.lab.drain_workloads import LABEL, workload
-from tests.lab.hosts import PILLAR, get, is_true, kubectl, lab, names, on, runner
+from tests.lab.hosts import PILLAR, get, is_true, kubectl, lab, names, on, run_successfully, runner
 from tests.lab.imitation import (
     BOTH_VERSIONS,
     IN_PROGRESS,
     MANIFESTS,
     assert_host_is_reset,
-    imitation_lab,
+    installed,
     list_proxied_servers,
     members,
     read_ingress_addresses,
-    run_successfully,
-    separate_lab,
 )
 from tests.lab.removals import is_blank, list_minion_keys
+from tests.lab.snapshots import changes, keeps, snapshot
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.full, runs_on(*BOTH_VERSIONS, STANDALONE)]
 
 # The host that takes over the name cp-1.
 SPARE = "worker-2"
@@ -43,17 +42,6 @@ Fail on purpose:
     - order: 1
     - failhard: True
 """
-
-
-@pytest.fixture(
-    scope="module", autouse=True, params=[*BOTH_VERSIONS, pytest.param(None, id="standalone")]
-)
-def imitation(request):
-    """Create the lab. Return its imitation of MetalK8s, or None for the standalone deployment."""
-    nodes = len(HOSTS) - 1
-    standalone = {"METALK8S_LAB_NAME": "metalk8s-own", "LAB_TREE": "own"}
-    with imitation_lab(request.param, nodes) if request.param else separate_lab(standalone, nodes):
-        yield request.param
 
 
 def write_declaration(nodes):
@@ -163,7 +151,9 @@ def failing_etcd_role():
         on("bootstrap", "tee", path, stdin=original)
 
 
-def test_cluster_starts_with_two_members_and_three_workers(imitation):
+@snapshot(installed)
+def two_members(cluster):
+    """cp-1 and three workers each run a Pod."""
     write_declaration({})
     declare("cp-1", profile="control-plane")
     for name in WORKERS:
@@ -171,7 +161,6 @@ def test_cluster_starts_with_two_members_and_three_workers(imitation):
 
     run_successfully("expand")
 
-    assert_control_plane(imitation, {"cp-1": "cp-1"}, WORKERS)
     tolerations = [
         {"key": f"{ROLE_PREFIX}{role}", "operator": "Exists"} for role in ("master", "etcd")
     ]
@@ -183,6 +172,38 @@ def test_cluster_starts_with_two_members_and_three_workers(imitation):
     kubectl("wait", "deployments", "--all", "--for=condition=Available", "--timeout=120s")
 
 
+@snapshot(two_members)
+def three_members(cluster):
+    declare("cp-2", profile="control-plane-worker")
+    run_successfully("expand", "cp-2", "redeploy=True")
+
+
+@snapshot(three_members)
+def replaced(cluster):
+    """The spare host is cp-1. The old host is blank, because a restore starts every host."""
+    crash_master_and_declare_spare()
+    run_successfully("replace_node", "cp-1", "force=True")
+    lab("reset", "cp-1")
+
+
+@snapshot(replaced)
+def workers_removed(cluster):
+    undeclare(*WORKERS)
+    run_successfully("remove_node", ",".join(WORKERS))
+
+
+def crash_master_and_declare_spare():
+    lab("kill", "cp-1")
+    declare("cp-1", SPARE, profile="control-plane")
+    kubectl("wait", "node/cp-1", "--for=condition=Ready=Unknown", "--timeout=240s")
+
+
+@keeps(two_members)
+def test_cluster_starts_with_two_members_and_three_workers(imitation):
+    assert_control_plane(imitation, {"cp-1": "cp-1"}, WORKERS)
+
+
+@changes(two_members)
 def test_worker_gains_the_infra_role_only_with_redeploy():
     declare("infra-1", roles=["node", "infra"])
     before = read_identities()
@@ -200,6 +221,7 @@ def test_worker_gains_the_infra_role_only_with_redeploy():
     assert read_identities() == before
 
 
+@keeps(two_members)
 def test_failed_deployment_leaves_no_control_plane_role():
     declare("cp-2", profile="control-plane-worker")
     before = read_identities()
@@ -212,9 +234,12 @@ def test_failed_deployment_leaves_no_control_plane_role():
     assert_node_works("cp-2", {"node"})
     assert read_identities() == before
     assert set(on("cp-2", "ls", MANIFESTS).stdout.split()) <= {"apiserver-proxy.yaml"}
+    declare("cp-2", profile="worker")
 
 
+@changes(two_members, into=three_members)
 def test_worker_gains_the_control_plane_roles(imitation):
+    declare("cp-2", profile="control-plane-worker")
     before = read_identities()
 
     with pods_keep_running():
@@ -226,14 +251,13 @@ def test_worker_gains_the_control_plane_roles(imitation):
     assert_repetition_changes_nothing("expand", "cp-2")
 
 
+@changes(three_members)
 def test_new_host_that_fails_its_checks_changes_nothing():
     before = read_identities()
-    lab("kill", "cp-1")
-    declare("cp-1", SPARE, profile="control-plane")
+    crash_master_and_declare_spare()
     listener = ("python3", "-m", "http.server", "--directory=/nonexistent", "2380")
     on(SPARE, "systemd-run", "--collect", "--unit=listener", *listener)
     try:
-        kubectl("wait", "node/cp-1", "--for=condition=Ready=Unknown", "--timeout=240s")
         code, result, _ = runner("replace_node", "cp-1", "force=True")
     finally:
         on(SPARE, "systemctl", "stop", "listener")
@@ -243,8 +267,10 @@ def test_new_host_that_fails_its_checks_changes_nothing():
     assert read_identities() == before
 
 
+@changes(three_members, into=replaced)
 def test_dead_control_plane_host_is_replaced_under_the_same_name(imitation):
     command = ("replace_node", "cp-1", "force=True")
+    crash_master_and_declare_spare()
     kubectl("label", "--overwrite", "node", "cp-1", "example.com/rack=7")
     before = read_identities()
 
@@ -263,8 +289,10 @@ def test_dead_control_plane_host_is_replaced_under_the_same_name(imitation):
     assert_node_works("cp-1", {"master", "etcd"})
     assert_control_plane(imitation, {"cp-1": SPARE, "cp-2": "cp-2"}, WORKERS)
     assert_repetition_changes_nothing(*command)
+    lab("reset", "cp-1")
 
 
+@changes(replaced, into=workers_removed)
 def test_two_workers_and_a_master_are_removed_in_one_run(imitation):
     command = ("remove_node", ",".join(WORKERS))
     undeclare(*WORKERS)
@@ -278,6 +306,7 @@ def test_two_workers_and_a_master_are_removed_in_one_run(imitation):
     assert_repetition_changes_nothing(*command)
 
 
+@changes(workers_removed)
 def test_live_control_plane_node_is_replaced_under_a_new_name(imitation):
     command = ("replace_node", "cp-1", "new=cp-3")
     undeclare("cp-1")

@@ -3,8 +3,12 @@
 import pytest
 
 from tests.lab.hosts import get, is_true, kubectl, lab, runner, until
+from tests.lab.snapshots import changes
+from tests.lab.standalone import (
+    expanded,
+)
 
-pytestmark = [pytest.mark.full, pytest.mark.usefixtures("cluster")]
+pytestmark = [pytest.mark.full, changes(expanded)]
 
 
 def is_infra_ready():

@@ -11,8 +11,12 @@ from tests.lab import faults
 from tests.lab.hosts import get, is_true, kubectl, names, on, runner
 from tests.lab.members import voters
 from tests.lab.removals import succeeded
+from tests.lab.snapshots import changes, keeps
+from tests.lab.standalone import (
+    expanded,
+)
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.full, keeps(expanded)]
 
 BLANK = "worker-2"
 ADDRESS = "10.200.0.15"
@@ -66,6 +70,7 @@ def test_run_outlives_the_reader_of_its_output(output: str) -> None:
     assert is_true(get("node", "worker-1"), "Ready")
 
 
+@changes(expanded)
 def test_learner_joins_over_a_slow_link() -> None:
     members = voters()
     throttle = (

@@ -9,10 +9,14 @@ from ipaddress import ip_network
 
 import pytest
 
-from tests.lab.hosts import get, kubectl, lab, on, runner
+from tests.lab.hosts import get, kubectl, lab, on, run_successfully, runner
 from tests.lab.removals import succeeded
+from tests.lab.snapshots import changes, keeps
+from tests.lab.standalone import (
+    expanded,
+)
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.full, keeps(expanded)]
 
 POD_NETWORK = ip_network("10.233.0.0/16")
 # Not ip_forward, which the CNI bridge plugin turns on again whenever a Pod starts.
@@ -21,6 +25,8 @@ BRIDGE_FORWARDING = "/proc/sys/net/ipv4/conf/cni0/forwarding"
 
 @contextmanager
 def disable_forwarding(host: str) -> Iterator[None]:
+    # The first Pod after a boot creates the bridge.
+    run_successfully("health", host, "probe=True")
     on(host, "tee", BRIDGE_FORWARDING, stdin="0")
     try:
         yield
@@ -61,6 +67,7 @@ def test_deployed_node_stays_cordoned_until_its_pods_work() -> None:
     assert not get("node", "worker-1")["spec"].get("unschedulable")
 
 
+@changes(expanded)
 def test_full_pod_network_is_predicted_and_fails_the_node() -> None:
     # A few Nodes with large subnets fill the network, without the Pods of hundreds of Nodes.
     free = [POD_NETWORK]

@@ -12,8 +12,12 @@ import yaml
 from tests.lab import writer
 from tests.lab.hosts import PILLAR, get, kubectl, lab, names, on, runner, until
 from tests.lab.removals import succeeded
+from tests.lab.snapshots import changes, keeps
+from tests.lab.standalone import (
+    expanded,
+)
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.full, keeps(expanded)]
 
 SPARE = "worker-4"
 MASTER_KEY = "/etc/salt/pki/minion/minion_master.pub"
@@ -127,6 +131,7 @@ def test_plan_names_pods_that_only_this_node_can_run() -> None:
         kubectl("delete", "replicaset", "pinned")
 
 
+@changes(expanded)
 def test_only_working_api_server_is_not_removed() -> None:
     with stopped_api_server("cp-2"), stopped_api_server("bootstrap"):
         code, plan, _ = runner("remove_node", "cp-1", "dry_run=True")

@@ -18,6 +18,9 @@ from metalk8s_expand.cluster.config.check_names import CheckName
 from tests.lab import faults, inventory
 from tests.lab.faults import Fault
 from tests.lab.hosts import get, lab, names, on, runner
+from tests.lab.snapshots import keeps, new_cluster
+
+pytestmark = keeps(new_cluster)
 
 HOSTS = ("cp-1", "cp-2", "infra-1", "worker-1")
 # The hosts share a disk that is too slow for etcd, and processors that may be busy.
@@ -231,20 +234,11 @@ FAULTS = [
 ]  # fmt: skip
 
 
-@pytest.fixture(scope="module", autouse=True)
+@pytest.fixture(autouse=True)
 def declaration() -> Iterator[None]:
     """Use the declaration of the lab, with thresholds for its slow disk."""
-    assert names(get("nodes")) == ["bootstrap"], (
-        "these hosts are not blank: ./lab/lab destroy; ./lab/lab up"
-    )
     with faults.declared(DECLARED)():
         yield
-
-
-@pytest.fixture(scope="module")
-def untouched() -> dict[str, Any]:
-    """Return the inventory of the hosts before the first fault."""
-    return inventory.of(HOSTS, contents=True)
 
 
 def lists_of_metalk8s(lists: dict[str, Any]) -> faults.Make:
@@ -326,11 +320,12 @@ def get_findings(result: dict[str, Any]) -> list[dict[str, str]]:
     ]
 
 
-def test_blank_hosts_have_no_findings_and_stay_unchanged(untouched: dict[str, Any]) -> None:
+def test_blank_hosts_have_no_findings_and_stay_unchanged() -> None:
     """Run both commands on all declared hosts.
 
     They report no finding, and no file, time stamp, service or process changes.
     """
+    untouched = inventory.of(HOSTS, contents=True)
     code, result, _ = runner("check_ssh")
     assert (code, sorted(result["reached"]), result["unreachable"]) == (0, list(HOSTS), {})
     assert result["warnings"] == []
@@ -483,8 +478,12 @@ def test_bridge_of_an_earlier_cluster_is_a_leftover_on_metalk8s() -> None:
 
 
 @pytest.mark.full
-def test_hosts_are_unchanged_after_all_faults_are_reverted(untouched: dict[str, Any]) -> None:
+def test_hosts_are_unchanged_after_all_faults_are_reverted() -> None:
     """All faults are reverted; only times and sizes differ."""
+    untouched = inventory.of(HOSTS, contents=True)
+    for fault in FAULTS:
+        with fault.make():
+            pass
     assert (
         inventory.differences(
             inventory.without_times(untouched), inventory.without_times(inventory.of(HOSTS, True))
@@ -494,7 +493,7 @@ def test_hosts_are_unchanged_after_all_faults_are_reverted(untouched: dict[str, 
     assert names(get("nodes")) == ["bootstrap"]
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def crashed() -> Iterator[str]:
     """Yield a host that has just crashed."""
     with faults.declared({"ssh_timeout": 15})():

@@ -1,16 +1,10 @@
-"""Add nodes on events of a minion, and follow the run on the master's event bus.
-
-The tests need the cluster of ``test_expansion``. They reset ``worker-4``, declare it, and deploy it
-again by events alone. They remove the reactor and the schedule at the end, because a queue worker
-in the background would acquire the lock that other tests need.
-"""
+"""Add nodes on events of a minion, and follow the run on the master's event bus."""
 
 from __future__ import annotations
 
 import json
 import shlex
 import time
-from collections.abc import Iterator
 from typing import Any
 
 import pytest
@@ -23,16 +17,16 @@ from tests.lab.hosts import (
     get,
     is_true,
     kill_master,
-    kubectl,
-    lab,
     names,
     on,
     restart_master,
     runner,
     until,
 )
-
-pytestmark = pytest.mark.full
+from tests.lab.snapshots import changes, keeps, snapshot
+from tests.lab.standalone import (
+    expanded,
+)
 
 NODE, ADDRESS, SENDER = "worker-4", "10.200.0.17", "worker-1"
 # The node name in the events that test whether the reactor is running.
@@ -67,30 +61,13 @@ HOSTILE: list[Any] = [
 ]  # fmt: skip
 
 
-@pytest.fixture(scope="module", autouse=True)
-def reacting() -> Iterator[None]:
-    """Apply the documented configuration and declare one more blank host."""
-    recorder.start()
-    before = on("bootstrap", "cat", PILLAR).stdout
-    lab("reset", NODE)
-    kubectl("delete", "node", NODE, "--ignore-not-found")
-    on("bootstrap", "salt-key", "--yes", f"--delete={NODE}", check=False)
-    on(
-        "bootstrap",
-        "tee",
-        PILLAR,
-        stdin=before + f"    {NODE}:\n      profile: worker\n      address: {ADDRESS}\n",
-    )
-    on("bootstrap", "mkdir", "-p", "/etc/salt/master.d")
+@snapshot(expanded)
+def reacting(cluster):
+    """The master has the documented configuration, and one more blank host is declared."""
+    entry = f"    {NODE}:\n      profile: worker\n      address: {ADDRESS}\n"
+    on("bootstrap", "tee", "--append", PILLAR, stdin=entry)
     on("bootstrap", "tee", SNIPPET, stdin=CONFIGURATION)
-    try:
-        restart_master(SENDER)
-        wait_for_reactor()
-        yield
-    finally:
-        on("bootstrap", "rm", "-f", SNIPPET)
-        on("bootstrap", "tee", PILLAR, stdin=before)
-        restart_master(SENDER)
+    restart_master(*names(get("nodes")))
 
 
 def send(events: list[Any]) -> None:
@@ -99,6 +76,7 @@ def send(events: list[Any]) -> None:
     on(SENDER, "/opt/salt/bin/python3", "/root/send.py", stdin=json.dumps(events), timeout=300)
 
 
+@pytest.fixture(autouse=True)
 def wait_for_reactor() -> None:
     """Wait until the restarted master reacts to events.
 
@@ -141,6 +119,8 @@ def refusals(*pattern: str) -> int:
     return int(on("bootstrap", *EXEC, "sh", "-c", f"{lines} | {matching} || true").stdout)
 
 
+@pytest.mark.full
+@keeps(reacting)
 def test_hostile_events_are_rejected_and_logged() -> None:
     before, nodes = refusals(), names(get("nodes"))
     send(HOSTILE)
@@ -151,15 +131,29 @@ def test_hostile_events_are_rejected_and_logged() -> None:
     assert on(SENDER, "test", "-e", "/tmp/pwned", check=False).returncode != 0
 
 
+@pytest.mark.full
+@changes(reacting)
 def test_hundred_events_add_node_once_although_master_is_killed() -> None:
     before = reports()
     send([{"node": NODE}] * 100)
     until("the request to be there", lambda: [row["node"] for row in requests()] == [NODE], 120)
     kill_master()
-    until("the queue to be empty", lambda: not requests(), 1500)
+    assert_one_run_adds_the_node(before)
+
+
+@changes(reacting)
+def test_event_adds_the_declared_node() -> None:
+    before = reports()
+    send([{"node": NODE}])
+    until("the request to be there", lambda: [row["node"] for row in requests()] == [NODE], 120)
+    assert_one_run_adds_the_node(before)
+
+
+def assert_one_run_adds_the_node(earlier_reports: set[str]) -> None:
+    until("the queue to be empty", lambda: not requests(), 1500, pause=5)
     assert is_true(get("node", NODE), "Ready")
     assert not get("node", NODE)["spec"].get("unschedulable")
-    [report_file] = reports() - before
+    [report_file] = reports() - earlier_reports
     follow(report_file.removeprefix("report-").removesuffix(".json"))
 
 
@@ -183,8 +177,10 @@ def follow(run: str) -> None:
     assert runner("report", run)[1]["id"] == run
 
 
+@pytest.mark.full
+@keeps(reacting)
 def test_events_for_existing_node_start_no_expansion() -> None:
     before = reports()
-    send([{"node": NODE}] * 10)
+    send([{"node": SENDER}] * 10)
     until("the request to be worked off", lambda: not requests(), 300)
     assert reports() == before

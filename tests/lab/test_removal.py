@@ -1,7 +1,4 @@
-"""Remove nodes and add them again, on the cluster that the expansion built.
-
-Each test continues from the state that the test before it leaves.
-"""
+"""Remove nodes from a standalone cluster, and add them again."""
 
 from __future__ import annotations
 
@@ -17,18 +14,32 @@ import yaml
 
 from tests import manifests
 from tests.lab import disruption, writer
-from tests.lab.hosts import PILLAR, get, is_true, kubectl, lab, names, on, runner, until
+from tests.lab.hosts import (
+    PILLAR,
+    get,
+    is_true,
+    kubectl,
+    lab,
+    names,
+    on,
+    runner,
+    until,
+)
 from tests.lab.members import voters
 from tests.lab.removals import is_blank, list_minion_keys, succeeded
+from tests.lab.snapshots import changes, keeps, snapshot
+from tests.lab.standalone import (
+    expanded,
+    two_workers,
+    web,
+    worker_added_again,
+    worker_removed,
+)
 
+# The number of workers in the snapshot ``two_workers``.
+WORKERS = 2
 SSH = "metalk8s.scality.com/ssh-"
 PROXY_BEHIND = "metalk8s-expand.scality.com/api-proxy-behind"
-
-
-@pytest.fixture(scope="module")
-def workers() -> int:
-    """Return how many workers there are: the tests of ``make test-full`` have added more."""
-    return len(get("nodes", "--selector=node-role.kubernetes.io/node")["items"])
 
 
 def budget(workers: int) -> dict[str, Any]:
@@ -37,28 +48,6 @@ def budget(workers: int) -> dict[str, Any]:
     return {
         "apiVersion": "policy/v1", "kind": "PodDisruptionBudget", "metadata": {"name": "web"},
         "spec": {"minAvailable": workers, "selector": selector},
-    }  # fmt: skip
-
-
-def web(workers: int) -> dict[str, Any]:
-    """Return a Deployment of one Pod on each worker, with local data that may be lost."""
-    anti_affinity = {
-        "labelSelector": {"matchLabels": {"app": "web"}},
-        "topologyKey": "kubernetes.io/hostname",
-    }
-    container = {
-        "name": "web", "image": writer.IMAGE, "command": ["sleep", "3600"], "imagePullPolicy": "IfNotPresent",
-        "volumeMounts": [{"name": "scratch", "mountPath": "/scratch"}],
-    }  # fmt: skip
-    spec = {
-        "affinity": {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [anti_affinity]}},
-        "terminationGracePeriodSeconds": 0, "containers": [container], "volumes": [{"name": "scratch", "emptyDir": {}}],
-    }  # fmt: skip
-    template = {"metadata": {"labels": {"app": "web"}}, "spec": spec}
-    selector = {"matchLabels": {"app": "web"}}
-    return {
-        "apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "web"},
-        "spec": {"replicas": workers, "selector": selector, "template": template},
     }  # fmt: skip
 
 
@@ -90,10 +79,9 @@ def until_healthy() -> None:
     until("the cluster is healthy", lambda: runner("health")[0] == 0, 180)
 
 
+@keeps(expanded)
 def test_removal_of_bootstrap_and_unknown_node_is_rejected() -> None:
     """The bootstrap node cannot be removed, even with ``force``; an unknown name is an error."""
-    # An earlier test left these Pods; no controller would start them again elsewhere.
-    kubectl("delete", "pods", "lives", "lookup", "--ignore-not-found", "--wait=false")
     before = names(get("nodes")), list_minion_keys()
     for name, options, code in (
         ("bootstrap", [], 5),
@@ -105,6 +93,7 @@ def test_removal_of_bootstrap_and_unknown_node_is_rejected() -> None:
     assert (names(get("nodes")), list_minion_keys()) == before
 
 
+@keeps(expanded)
 def test_force_is_rejected_for_reachable_host() -> None:
     """The host responds over SSH, which contradicts the operator's claim that it is gone."""
     code, result, _ = runner("remove_node", "worker-1", "force=True")
@@ -113,6 +102,7 @@ def test_force_is_rejected_for_reachable_host() -> None:
 
 
 @pytest.mark.full
+@keeps(expanded)
 def test_removal_of_worker_with_volumes_is_rejected_and_names_them() -> None:
     """The master's own rights suffice to list the Volumes of MetalK8s's storage operator."""
     code, plan, _ = runner("remove_node", "worker-1", "dry_run=True")
@@ -142,17 +132,18 @@ def test_removal_of_worker_with_volumes_is_rejected_and_names_them() -> None:
         kubectl("delete", "crd", definition, "--ignore-not-found")
 
 
-def test_worker_removal_waits_for_disruption_budget(workers: int) -> None:
+@changes(two_workers, into=worker_removed)
+def test_worker_removal_waits_for_disruption_budget() -> None:
     """``remove_node`` reports obstacles before the first change and waits for the budget.
 
     The host is blank at the end.
     """
-    kubectl("apply", "--filename=-", stdin=json.dumps(web(workers)))
-    kubectl("apply", "--filename=-", stdin=json.dumps(budget(workers)))
+    kubectl("apply", "--filename=-", stdin=json.dumps(web(WORKERS)))
+    kubectl("apply", "--filename=-", stdin=json.dumps(budget(WORKERS)))
     kubectl("wait", "deployment/web", "--for=condition=Available", "--timeout=120s")
     until(
         "a Pod on each",
-        lambda: get("deployment", "web")["status"].get("availableReplicas") == workers,
+        lambda: get("deployment", "web")["status"].get("availableReplicas") == WORKERS,
     )
     code, result, _ = runner("remove_node", "worker-1")
     assert code == 5, result
@@ -183,7 +174,7 @@ def test_worker_removal_waits_for_disruption_budget(workers: int) -> None:
             "web",
             "--type=merge",
             "--patch",
-            json.dumps({"spec": {"minAvailable": workers - 1}}),
+            json.dumps({"spec": {"minAvailable": WORKERS - 1}}),
         )
         code, report, process = removal.result()
     assert code == 0, json.dumps(report, indent=1)[-5000:] + process.stderr[-3000:]
@@ -213,16 +204,17 @@ iptables -t nat -A OUTPUT -j KUBE-SERVICES
 """
 
 
-def test_removed_worker_is_added_again(workers: int) -> None:
+@changes(worker_removed, into=worker_added_again)
+def test_removed_worker_is_added_again() -> None:
     """Add the same host under the same name, with a new key; the pending Pod starts on it."""
     on("worker-1", "sh", "-ec", EARLIER)
     succeeded("add_node", "worker-1")
     is_back("worker-1", {"node"})
     until(
         "a Pod on each again",
-        lambda: get("deployment", "web")["status"].get("availableReplicas") == workers,
+        lambda: get("deployment", "web")["status"].get("availableReplicas") == WORKERS,
     )
-    kubectl("delete", "deployment/web", "poddisruptionbudget/web", "--wait=false")
+    kubectl("delete", "deployment/web", "poddisruptionbudget/web", "--ignore-not-found")
 
 
 # Network configuration that belongs to Podman, to the host's own BIRD, and to the operator.
@@ -247,6 +239,7 @@ nsenter --net={NAMESPACE} ip -brief link
 
 
 @pytest.mark.full
+@changes(expanded)
 def test_network_of_other_programs_stays_on_removed_host() -> None:
     on("worker-1", "sh", "-ec", OTHERS)
     before = on("worker-1", "sh", "-ec", SHOW_OTHERS).stdout
@@ -259,6 +252,7 @@ def test_network_of_other_programs_stays_on_removed_host() -> None:
 
 
 @pytest.mark.full
+@changes(expanded)
 def test_node_created_with_kubectl_is_declared_and_deployed_unchanged() -> None:
     """Register the Node as MetalK8s's UI does: ``declare`` describes it, ``expand`` deploys it."""
     before = on("bootstrap", "cat", PILLAR).stdout
@@ -285,6 +279,7 @@ def test_node_created_with_kubectl_is_declared_and_deployed_unchanged() -> None:
 
 
 @pytest.mark.full
+@changes(expanded)
 def test_hanging_deployment_of_a_killed_run_is_stopped() -> None:
     command = "salt-run metalk8s_expand.add_node worker-1 redeploy=True >/dev/null 2>&1 &"
     on("bootstrap", "sh", "-c", command)
@@ -306,7 +301,17 @@ def test_hanging_deployment_of_a_killed_run_is_stopped() -> None:
     succeeded("add_node", "worker-1")
 
 
+@snapshot(expanded)
+def stale_proxies(cluster):
+    """Two API proxies have missed the addition of cp-2."""
+    for name in ("infra-1", "worker-1"):
+        drop_server_from_proxy(name)
+        on(name, "systemctl", "reload", "apiserver-proxy")
+        kubectl("label", "node", name, f"{PROXY_BEHIND}=true")
+
+
 @pytest.mark.full
+@changes(expanded, into=stale_proxies)
 def test_control_plane_node_is_removed_and_added_again() -> None:
     """Three voters become two and then three again, while a client writes to the API."""
     guard = runner("remove_node", "cp-2", "dry_run=True")[1]["guard"]
@@ -348,8 +353,8 @@ def test_control_plane_node_is_removed_and_added_again() -> None:
 
 
 @pytest.mark.full
+@changes(stale_proxies)
 def test_stale_api_proxy_is_updated_by_next_expand() -> None:
-    """The previous test left two API proxies stale. Their minions now work again."""
     ping = ("salt", "--timeout=2", "worker-1", "test.ping")
     until(
         "the minion of worker-1 answers",
@@ -376,12 +381,16 @@ def hanging(host: str) -> Iterator[None]:
     on(host, "tee", wrapper, stdin=script)
     on(host, "chmod", "755", wrapper)
     # The proxy lists every declared server, and is left alone as long as it does.
-    on(host, "sed", "--in-place", "/ server cp-2 /d", "/etc/metalk8s/apiserver-proxy.cfg")
+    drop_server_from_proxy(host)
     try:
         yield
     finally:
         on(host, "rm", wrapper)
         on(host, "pkill", "--full", "sleep 1801", check=False)
+
+
+def drop_server_from_proxy(host: str) -> None:
+    on(host, "sed", "--in-place", "/ server cp-2 /d", "/etc/metalk8s/apiserver-proxy.cfg")
 
 
 def behind() -> list[str]:
@@ -406,6 +415,7 @@ def given_up(name: str) -> None:
 
 
 @pytest.mark.full
+@changes(expanded)
 def test_dead_control_plane_node_is_replaced() -> None:
     """Remove the node with ``force``, reset its host, and add the node again."""
     until_healthy()
@@ -417,6 +427,7 @@ def test_dead_control_plane_node_is_replaced() -> None:
 
 
 @pytest.mark.full
+@changes(expanded)
 def test_host_that_returns_after_forced_removal_is_wiped() -> None:
     """Start a host again after its node was removed by force.
 

@@ -1,7 +1,4 @@
-"""Repair a deployed node: a lost minion key, a dead minion, a host that was reset.
-
-Each test continues from the state that the test before it leaves.
-"""
+"""Repair a deployed node: a lost minion key, a dead minion, a host that was reset."""
 
 from __future__ import annotations
 
@@ -12,6 +9,13 @@ from typing import Any
 import pytest
 
 from tests.lab.hosts import get, is_true, kubectl, lab, on, runner, until
+from tests.lab.snapshots import changes, keeps
+from tests.lab.standalone import (
+    expanded,
+    two_workers,
+)
+
+pytestmark = changes(expanded)
 
 NODE = "worker-1"
 
@@ -57,6 +61,7 @@ def stop_minion() -> None:
     on(NODE, "systemctl", "stop", "salt-minion")
 
 
+@keeps(expanded)
 def test_node_is_deployed() -> None:
     added()
     assert planned() == []
@@ -69,6 +74,7 @@ def test_node_is_deployed() -> None:
         pytest.param(stop_minion, "its minion does not answer the master", marks=pytest.mark.full),
     ],
 )
+@keeps(two_workers)
 def test_minion_is_reconnected_without_a_deployment(break_it: Any, reason: str) -> None:
     break_it()
     assert planned() == [("reconnect", reason), ("verify", "every change is verified")]
@@ -94,6 +100,7 @@ def test_node_with_a_stopped_kubelet_is_not_deployed_again() -> None:
 
 
 @pytest.mark.full
+@keeps(expanded)
 def test_healthy_node_is_deployed_again_on_request() -> None:
     steps = added("redeploy=True")
     assert steps[-2:] == ["deploy", "verify"]
@@ -126,6 +133,8 @@ def test_deleted_node_gets_the_pod_network_of_its_new_node() -> None:
 
 @pytest.mark.full
 def test_probe_fails_on_its_node_with_the_reason_of_the_sandbox() -> None:
+    # The first Pod creates the bridge.
+    assert probed()[0] == 0
     on(NODE, "sh", "-ec", "ip address flush dev cni0; ip address add 192.0.2.1/24 dev cni0")
     try:
         code, report = probed()

@@ -1,8 +1,4 @@
-"""Lose the whole control plane and restore it with the commands of docs/etcd.md on real nodes.
-
-The test uses the cluster of the expansion, or expands the cluster itself. It leaves the cluster as
-it was.
-"""
+"""Lose the whole control plane and restore it with the commands of docs/etcd.md on real nodes."""
 
 from __future__ import annotations
 
@@ -15,8 +11,12 @@ import pytest
 
 from tests.documented import steps
 from tests.lab.hosts import get, is_true, kubectl, on, runner
+from tests.lab.snapshots import changes
+from tests.lab.standalone import (
+    expanded,
+)
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.full, changes(expanded)]
 
 MEMBERS = ("bootstrap", "cp-1", "cp-2")
 # The test repeats these commands until they succeed, as an operator would.
@@ -84,12 +84,8 @@ def has(name: str) -> bool:
 
 def test_control_plane_is_restored_on_empty_disks() -> None:
     """Restore all objects of the snapshot and none that is newer; all nodes are Ready."""
-    code, report, process = runner("expand", timeout=1800)
-    assert code == 0, json.dumps(report, indent=1)[-4000:] + process.stderr[-2000:]
     settled("before")
     nodes = [node["metadata"]["name"] for node in get("nodes")["items"]]
-    kubectl("delete", "configmap", "before", "after", "--ignore-not-found")
-    kubectl("delete", "secret", "before", "--ignore-not-found")
     put("before")
     kubectl("create", "secret", "generic", "before", "--from-literal=secret=kept")
 
@@ -161,9 +157,4 @@ def test_control_plane_is_restored_on_empty_disks() -> None:
         "sleep",
         "600",
     )
-    try:
-        kubectl("wait", "deployment/restored", "--for=condition=Available", "--timeout=120s")
-    finally:
-        kubectl("delete", "deployment", "restored", "--wait=false")
-        for host in MEMBERS:
-            on(host, "rm", "-rf", "/etc/kubernetes/stopped", "/var/lib/etcd/before-restore")
+    kubectl("wait", "deployment/restored", "--for=condition=Available", "--timeout=120s")

@@ -2,16 +2,13 @@
 
 The tests cover logs and caches, an impostor, a kubelet, and the kubeconfig of the master.
 
-The tests need the cluster of ``test_expansion``: all six hosts are nodes, and the recorder has
-recorded the event bus. ``worker-2``, an ordinary worker that the pillar does not declare, is reset
-here and deployed again.
+Their snapshot comes after an expansion and a removal, so that the search for secrets covers both.
 """
 
 from __future__ import annotations
 
 import hashlib
 import json
-import os
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
@@ -19,7 +16,14 @@ from typing import Any
 import pytest
 
 from tests.lab import leaks, recorder
-from tests.lab.hosts import get, is_true, kubectl, lab, names, on, runner
+from tests.lab.hosts import get, is_true, names, on, runner
+from tests.lab.snapshots import changes, keeps
+from tests.lab.standalone import (
+    expanded,
+    worker_added_again,
+)
+
+pytestmark = keeps(worker_added_again)
 
 VICTIM, ADDRESS = "worker-2", "10.200.0.15"
 KEYS = "/etc/salt/pki/master"
@@ -30,37 +34,13 @@ WORKER = "worker-1"
 PREFIX = "metalk8s.scality.com/"
 
 
-@pytest.fixture(scope="module", autouse=True)
-def recorded() -> None:
-    """Start the recorder, because the bootstrap host may have been restarted."""
-    recorder.start()
-
-
-@pytest.fixture(scope="module")
+@pytest.fixture
 def hosts() -> list[str]:
     """Return the names of all Nodes."""
     return names(get("nodes"))
 
 
 # An impostor
-
-
-@pytest.fixture(scope="module")
-def blank() -> None:
-    """Reset ``worker-2``, then delete its Node and its key.
-
-    The minion must be gone before its key is deleted; otherwise it presents the key again.
-    """
-    lab("reset", VICTIM)
-    kubectl("delete", "node", VICTIM, "--ignore-not-found")
-    on("bootstrap", "salt-key", "--yes", f"--delete={VICTIM}", check=False)
-
-
-@pytest.fixture
-def no_impostor_stays() -> Iterator[None]:
-    """Delete the key of the impostor even if the test fails."""
-    yield
-    on("bootstrap", "sh", "-c", f"rm -f {KEYS}/minions_pre/{VICTIM} {KEYS}/minions_denied/{VICTIM}")
 
 
 def add() -> tuple[int, Any]:
@@ -73,7 +53,7 @@ def is_accepted() -> bool:
 
 
 @pytest.mark.full
-@pytest.mark.usefixtures("blank", "no_impostor_stays")
+@changes(expanded)
 def test_impostor_with_pending_key_is_found_before_first_change() -> None:
     """The minion of another host has presented its key under the name of the node."""
     on("bootstrap", "cp", f"{KEYS}/minions/{WORKER}", f"{KEYS}/minions_pre/{VICTIM}")
@@ -85,8 +65,8 @@ def test_impostor_with_pending_key_is_found_before_first_change() -> None:
 
 
 @pytest.mark.full
-@pytest.mark.usefixtures("blank", "no_impostor_stays")
-def test_impostor_with_earlier_key_is_rejected() -> None:
+@changes(expanded)
+def test_impostor_with_earlier_key_is_rejected_until_its_key_is_deleted() -> None:
     """The impostor presents its key during the deployment, before the host does.
 
     The error shows both fingerprints, and the master accepts neither key.
@@ -108,6 +88,12 @@ def test_impostor_with_earlier_key_is_rejected() -> None:
         assert fingerprint(on(host, "cat", "/etc/salt/pki/minion/minion.pub").stdout) in text, host
     assert not is_accepted()
 
+    on("bootstrap", "rm", "-f", f"{KEYS}/minions_pre/{VICTIM}", f"{KEYS}/minions_denied/{VICTIM}")
+    code, result = add()
+    assert code == 0, json.dumps(result, indent=1)[-4000:]
+    assert is_accepted()
+    assert is_true(get("node", VICTIM), "Ready")
+
 
 def fingerprint(public_key: str) -> str:
     """Return the fingerprint of a public key in the format of the messages and of ``salt-key``.
@@ -116,15 +102,6 @@ def fingerprint(public_key: str) -> str:
     """
     digest = hashlib.sha256("".join(public_key.split("-----")[2].split()).encode()).hexdigest()
     return ":".join(digest[offset : offset + 2] for offset in range(0, len(digest), 2))
-
-
-@pytest.mark.full
-def test_host_is_accepted_after_impostor_key_is_deleted() -> None:
-    """After the impostor's key is deleted, the same command adds the node."""
-    code, result = add()
-    assert code == 0, json.dumps(result, indent=1)[-4000:]
-    assert is_accepted()
-    assert is_true(get("node", VICTIM), "Ready")
 
 
 # Secrets
@@ -165,8 +142,7 @@ def test_events_were_recorded() -> None:
     script = f"grep -c 'salt/job/' {recorder.EVENTS}; grep -c 'Share the key of service account tokens' {recorder.EVENTS}"
     jobs, shared = map(int, on("bootstrap", "sh", "-c", f"{script}; true").stdout.split())
     assert jobs > 10
-    if not os.environ.get("LAB_AS_IT_IS"):
-        assert shared >= 2, "the returns of both control-plane nodes"
+    assert shared >= 2, "the returns of both control-plane nodes"
 
 
 MODES = r"""
@@ -344,11 +320,9 @@ def least_rights() -> Iterator[None]:
 
 @pytest.mark.full
 @pytest.mark.usefixtures("least_rights")
+@changes(expanded)
 def test_scoped_kubeconfig_suffices_for_expansion() -> None:
-    """Reset a worker and deploy it again without the rights of an administrator."""
-    lab("reset", VICTIM)
-    kubectl("delete", "node", VICTIM, "--ignore-not-found")
-    on("bootstrap", "salt-key", "--yes", f"--delete={VICTIM}", check=False)
+    """Deploy a worker without the rights of an administrator."""
     code, result = add()
     assert code == 0, json.dumps(result, indent=1)[-4000:]
     for function in ("plan", "health", "status", "preflight"):

@@ -1,4 +1,4 @@
-"""Test the newest supported Salt end to end, in a separate lab.
+"""Test the newest supported Salt end to end.
 
 The other tests run on the default Salt version of the lab. These tests use every part of Salt that
 the extension uses: salt-ssh, keys, orchestration, states, x509, pillar, runners, events.
@@ -7,18 +7,24 @@ the extension uses: salt-ssh, keys, orchestration, states, x509, pillar, runners
 from __future__ import annotations
 
 import json
-import os
 import re
-from collections.abc import Iterator
 
 import pytest
 
 from tests.lab import faults
-from tests.lab.hosts import ENVIRONMENT, REPOSITORY, get, is_true, lab, names, on, runner
+from tests.lab.clusters import Cluster, runs_on
+from tests.lab.hosts import (
+    REPOSITORY,
+    get,
+    is_true,
+    names,
+    on,
+    run_successfully,
+    runner,
+)
+from tests.lab.snapshots import changes, keeps, new_cluster, snapshot
 
-NAME = "metalk8s-versions"
 ADDED = ["cp-1", "worker-1"]
-pytestmark = pytest.mark.full
 
 
 def newest() -> str:
@@ -30,18 +36,13 @@ def newest() -> str:
     return max(pinned, key=lambda version: tuple(map(int, version.split("."))))
 
 
-@pytest.fixture(scope="module", autouse=True)
-def newer() -> Iterator[str]:
-    """Create a lab with the newest Salt: a bootstrap node and the four declared hosts."""
-    version = newest()
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setitem(ENVIRONMENT, "METALK8S_LAB_NAME", NAME)
-        patch.setitem(ENVIRONMENT, "SALT_VERSION", version)
-        lab("destroy")
-        lab("up", "--nodes", "4", timeout=3600)
-        yield version
-        if not os.environ.get("KEEP_LAB"):
-            lab("destroy")
+NEWEST_SALT = Cluster("newest-salt", 4, {"LAB_TREE": "own", "SALT_VERSION": newest()})
+pytestmark = [pytest.mark.full, runs_on(NEWEST_SALT)]
+
+
+@snapshot(new_cluster)
+def expanded(cluster):
+    run_successfully("expand", ",".join(ADDED))
 
 
 def ready() -> list[str]:
@@ -62,12 +63,14 @@ def saltversion(where: str) -> str:
     )
 
 
-def test_master_and_minion_run_newest_version(newer: str) -> None:
+@keeps(new_cluster)
+def test_master_and_minion_run_newest_version() -> None:
     output = on("bootstrap", "salt-run", "--version").stdout
-    assert re.search(r"\b" + re.escape(newer) + r"\b", output), output
-    assert saltversion("bootstrap") == newer
+    assert re.search(r"\b" + re.escape(newest()) + r"\b", output), output
+    assert saltversion("bootstrap") == newest()
 
 
+@keeps(new_cluster)
 def test_plan_and_checks_print_one_document() -> None:
     code, plan, _ = runner("plan", f"nodes={','.join(ADDED)}")
     assert (code, [node_plan["node"] for node_plan in plan["control_plane"]]) == (0, ["cp-1"]), plan
@@ -77,12 +80,13 @@ def test_plan_and_checks_print_one_document() -> None:
     assert names(get("nodes")) == ["bootstrap"]
 
 
-def test_expand_adds_nodes_and_second_run_changes_nothing(newer: str) -> None:
+@changes(new_cluster, into=expanded)
+def test_expand_adds_nodes_and_second_run_changes_nothing() -> None:
     """Add a control-plane node and a worker."""
     code, report, process = runner("expand", f"nodes={','.join(ADDED)}", timeout=1800)
     assert code == 0, json.dumps(report, indent=1)[-5000:] + process.stderr[-3000:]
     assert sorted(ready()) == ["bootstrap", *ADDED]
-    assert [saltversion(name) for name in ADDED] == [newer, newer]
+    assert [saltversion(name) for name in ADDED] == [newest(), newest()]
     code, report, _ = runner("expand", f"nodes={','.join(ADDED)}")
     assert (code, report["unchanged"]) == (0, True), report
 
@@ -93,6 +97,7 @@ def healthy(*nodes: str) -> None:
     assert code == 0, json.dumps(health, indent=1)[-3000:]
 
 
+@keeps(expanded)
 def test_health_status_and_report_succeed() -> None:
     healthy(*ADDED)
     code, status, _ = runner("status")
@@ -100,6 +105,7 @@ def test_health_status_and_report_succeed() -> None:
     assert runner("report")[0] == 0
 
 
+@keeps(expanded)
 def test_roster_reaches_worker() -> None:
     """Use the roster name that operators pass to salt-ssh."""
     process = on(
@@ -115,6 +121,7 @@ def test_roster_reaches_worker() -> None:
     assert json.loads(process.stdout) == {"worker-1": True}
 
 
+@keeps(expanded)
 def test_salt_ssh_runs_pre_flight_script_of_master() -> None:
     """MetalK8s's master has such a script, which installs a Python on bare hosts."""
     mark = "/tmp/fault-pre-flight"
@@ -131,6 +138,7 @@ def test_salt_ssh_runs_pre_flight_script_of_master() -> None:
         on("worker-1", "rm", "-f", mark)
 
 
+@changes(expanded)
 def test_removal_deletes_worker_and_second_run_changes_nothing() -> None:
     """Remove a worker, then remove it again."""
     code, report, process = runner("remove_node", "worker-1", timeout=1800)

@@ -1,38 +1,45 @@
 """Test the installation from the wheel end to end.
 
-The master's image has the wheel, and only minions get files by a sync. The tests need the cluster
-of ``test_expansion``. They reset ``worker-4``, deploy it again, and restore the master at the end.
+The master's image has the wheel, and only minions get files by a sync.
 """
 
 from __future__ import annotations
 
 import json
 import subprocess
-from collections.abc import Iterator
 
 import pytest
 
-from tests.lab.hosts import ENVIRONMENT, EXEC, LAB, SALTENV, get, is_true, kubectl, lab, on, runner
+from tests.lab.hosts import (
+    ENVIRONMENT,
+    EXEC,
+    LAB,
+    SALTENV,
+    get,
+    is_true,
+    on,
+    runner,
+    until,
+)
+from tests.lab.snapshots import changes, keeps, snapshot
+from tests.lab.standalone import (
+    expanded,
+)
 
 NODE, ADDRESS = "worker-4", "10.200.0.17"
 pytestmark = pytest.mark.full
 
 
-@pytest.fixture(scope="module", autouse=True)
-def installed() -> Iterator[None]:
-    """Install the wheel on the master, and reset a host."""
-    lab("reset", NODE)
-    kubectl("delete", "node", NODE, "--ignore-not-found")
-    on("bootstrap", "salt-key", "--yes", f"--delete={NODE}", check=False)
-    try:
-        subprocess.run(
-            [LAB, "up"], env={**ENVIRONMENT, "LAB_INSTALL": "wheel"}, check=True, timeout=1800
-        )
-        yield
-    finally:
-        lab("up", timeout=1800)
+@snapshot(expanded)
+def installed(cluster):
+    subprocess.run(
+        [LAB, "up"], env={**ENVIRONMENT, "LAB_INSTALL": "wheel"}, check=True, timeout=1800
+    )
+    ping = ("salt", "--timeout=5", "*", "test.ping")
+    until("the minions to be back", lambda: not on("bootstrap", *ping, check=False).returncode)
 
 
+@keeps(installed)
 def test_sync_of_base_copies_no_plugin_to_master() -> None:
     """``salt-run saltutil.sync_all`` without arguments syncs ``base`` alone."""
     on("bootstrap", *EXEC, "salt-run", "saltutil.sync_all", timeout=300)
@@ -51,6 +58,7 @@ def test_sync_of_base_copies_no_plugin_to_master() -> None:
     assert "/opt/salt/lib/" in trees
 
 
+@changes(installed)
 def test_add_node_with_wheel_deploys_ready_node() -> None:
     code, report, process = runner(
         "add_node", NODE, "profile=worker", f"address={ADDRESS}", timeout=900
@@ -60,6 +68,7 @@ def test_add_node_with_wheel_deploys_ready_node() -> None:
     assert runner("health")[0] == 0
 
 
+@changes(installed)
 def test_wheel_with_plugins_synced_to_master_is_rejected() -> None:
     """A sync of the saltenv, which minions need, installs the plugins twice on this master.
 

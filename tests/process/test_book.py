@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import ExitStack
-from pathlib import Path
 
 import mock
 import pytest
@@ -57,12 +56,3 @@ def test_reader_compares_exit_code_of_last_command(reader: Reader) -> None:
         reader.follow(block("false", "true"))
     with pytest.raises(AssertionError, match="true ended with 0"):
         reader.follow(block("true", code=3))
-
-
-def test_reader_types_a_plain_call_once(reader: Reader, tmp_path: Path) -> None:
-    called = tmp_path / "called"
-    reader.follow(block(f"salt-run() {{ echo $1 >> {called}; }}"))
-    for _ in range(2):
-        reader.follow(block("salt-run a"))
-        reader.follow(block("salt-run b", "true"))
-    assert called.read_text() == "a\nb\nb\n"
