@@ -19,42 +19,44 @@ VENV_DOCS := $(call venv,docs/requirements.txt)
 VENV_RELEASE := $(call venv,packaging/release/requirements.txt)
 BIN := $(VENV)/bin
 # The timeout in seconds for one test and its fixtures, or 0 for none. A timeout prints the stack of each thread.
-TEST_S := 1200
+TEST_S ?= 300
 LIMIT = -o faulthandler_timeout=$(TEST_S) -o faulthandler_exit_on_timeout=true
 PYTEST = $(BIN)/python -m pytest $(LIMIT)
-# Run tests in a loopback-only network namespace, so that their subprocesses cannot reach other machines. If the kernel
-# does not allow that, as for unprivileged users, only the Python network guard applies.
-ALONE := $(if $(shell unshare --net ip link set lo up 2>&1 || echo no),,unshare --net sh -c 'ip link set lo up && exec "$$@"' alone)
 INSTALL_PYTHON := @command -v python3 >/dev/null || { apt-get update -qq && apt-get install -y -qq python3; }
-# Many process tests wait for a subprocess, so it pays to have more workers than cores.
-PARALLEL := --numprocesses 4 --dist worksteal
+# Run tests in $(1) processes. Each has its own sandbox, because the extension would take the
+# Salt jobs of another test for a concurrent operation.
+parallel = $(PYTEST) --tx '$(1)*popen//python=tests/sandbox $(BIN)/python'
+# Many tests wait for a subprocess, so it pays to have more processes than cores.
+RUN_BY_TEST = $(call parallel,3) --dist worksteal
+# The tests of a file share a master or an API server.
+RUN_BY_FILE = $(call parallel,4) --dist loadfile
+IN_TEST := not slow and not full
+IN_TEST_SLOW := slow and not full
 UNIT_TESTS := --ignore=tests/process/release tests/process tests/unit
 # These plugins do work for every test, and no unit test uses them.
 UNUSED_PLUGINS := skip-markers salt-factories salt-factories-loader-mock salt-factories-markers
 COVERAGE := --cov=metalk8s_expand --cov-branch --cov-report=
 # With this seed, the bootstrap node (Salt master, runner and only etcd member) loses power during a deployment.
-CI_SEED := 70
-LAB_TESTS := tests/lab
-IMITATION := tests/lab/test_metalk8s.py
+CHAOS_SEED := 70
 OLD_IMITATION := tests/lab/test_metalk8s_133.py
-# The tests to run for each Salt version. `make test` also runs a subset on MetalK8s's version: the loader, exit codes
-# and the archive, which the functional suite therefore skips. The lab's nodes run that version too, and cover the rest.
+# The tests to run for each Salt version. `make test-slow` runs a subset on MetalK8s's version: the loader, exit codes
+# and the archive, which the services suite therefore skips. The lab's nodes run that version too, and cover the rest.
 TESTS := tests/functional tests/process/metalk8s_expand tests/unit/metalk8s_expand
 ARCHIVE := tests/functional/test_bundle.py
+SERVICE_TESTS := --ignore=$(ARCHIVE) tests/integration tests/functional
 # The archive's tests never use the wheel, so they would only repeat the synced run. A file named in TESTS still runs.
 WHEEL_TESTS = --ignore=$(ARCHIVE) $(TESTS)
 OTHER_SALT_TESTS := -m 'not full' $(ARCHIVE) tests/functional/test_boundary.py tests/functional/test_loader.py \
 	tests/process/metalk8s_expand/platform/salt tests/unit/metalk8s_expand/platform/salt
 
 SALT_TARGETS := $(foreach series,3006 3007 3008,salt-$(series)-synced salt-$(series)-installed)
-# The suites of `make test`. The two lanes run in parallel, because both spend much of their time waiting. Within a
-# lane, suites must not overlap: process tests would see the orchestrations of functional tests as other operations.
-# Which lane is longer depends on the machine, so the one that finishes first runs chaos-one.
-LAB_LANE := lab-build nodes imitation old-imitation chaos-one
-LOCAL_LANE := lint unit release-tests docs other-salt functional integration chaos-one
+LINTERS := lint-types lint-style lint-imports
+TEST_SUITES := setup static unit services imitation
+# A chaos case that fails leaves its lab running, so it comes last.
+SLOW_SUITES := setup nodes old-imitation coverage slow-services other-salt release-tests chaos-one
 
-.PHONY: help demo check test test-full pytest properties versions lint lint-style lint-types lint-imports \
-	$(LAB_LANE) $(LOCAL_LANE) lab browser chromium \
+.PHONY: help demo check test test-slow test-full pytest properties versions lint $(LINTERS) \
+	$(TEST_SUITES) $(SLOW_SUITES) lab-check lab-build docs compile-tests browser chromium \
 	$(SALT_TARGETS) bench chaos samples bundle bundle-3002 runtime old-salt release clean
 
 help:
@@ -73,28 +75,32 @@ demo: ## Start a one-node cluster on this machine and expand it to five nodes (r
 	./lab/lab exec bootstrap -- metalk8s-expand health
 	@cat lab/demo-next-steps.txt
 
-# To stay fast, this target leaves coverage, tests/process, the slow tests and most examples of the property tests to
-# make test. Each worker collects all tests, so more workers than cores would only add work.
+# To stay fast, this target leaves tests/process, the heavy tests and most examples of the property tests to make test.
+# Each worker collects all tests, so more workers than cores would only add work.
 check: lint ## Run the linters, the type checker and the fast unit tests
-	$(ALONE) $(PYTEST) -m "not full and not slow" --hypothesis-profile=quick $(UNUSED_PLUGINS:%=-p no:%) \
+	tests/sandbox $(PYTEST) -m "$(IN_TEST) and not heavy" --hypothesis-profile=quick $(UNUSED_PLUGINS:%=-p no:%) \
 		--numprocesses logical --maxprocesses 4 --dist worksteal tests/unit
 
-# Tests marked "full" are left to test-full. tests/machine runs before the lanes start, because lab-build
-# also runs apt, and two runs cannot overlap.
-test: ## Run every test suite, including tests on real nodes, as CI does (root)
-	@test "$$(id -u)" = 0 || { echo 'make test needs root: run sudo make test, or make check without root' >&2; exit 1; }
-	$(INSTALL_PYTHON)
-	./tests/machine
-	@python3 -m tests.suites --logs build/test-logs "$(LAB_LANE)" "$(LOCAL_LANE)"
+test: lab-check ## Run the tests that every change must pass, with one cluster, as CI does (root)
+	@exec python3 -m tests.suites --logs build/test-logs $(TEST_SUITES)
 
-test-full: lint unit release-tests versions chromium lab-build runtime old-salt ## Run all tests and the short chaos runs; takes hours (root)
+test-slow: lab-check ## Run the other clusters, a chaos case, the release tests and the coverage limits (root)
+	@exec python3 -m tests.suites --logs build/test-logs $(SLOW_SUITES)
+
+lab-check:
+	$(INSTALL_PYTHON)
+	@./lab/lab check || { echo 'make check needs neither root nor containers, so it works here.' >&2; exit 1; }
+
+setup: $(VENV)/.done lab-build runtime old-salt
 	./tests/machine
+
+test-full: lab-check setup lint coverage release-tests versions chromium ## Run all tests and the short chaos runs; takes hours (root)
 	$(MAKE) --no-print-directory pytest ARGS=tests
 	$(BIN)/python -m tests.chaos --short
 
 # The steps are independent, and each uses one core.
 lint: $(VENV)/.done ## Run ruff, mypy and import-linter
-	$(MAKE) --no-print-directory --jobs=2 --keep-going --output-sync=target lint-types lint-style lint-imports
+	$(MAKE) --no-print-directory --jobs=2 --keep-going --output-sync=target $(LINTERS)
 
 lint-style:
 	! git grep --line-number -E '^(<<<<<<<|>>>>>>>) '
@@ -112,16 +118,26 @@ pytest: TEST_S := 7200
 pytest: $(VENV)/.done ## Run selected tests: make pytest ARGS="-k swap tests/unit"
 	$(PYTEST) $(ARGS)
 
-# The first command caches the compiled tests, so that the workers do not all compile them. The second reports errors.
-unit: $(VENV)/.done
+# Each of these uses one core.
+static: $(VENV)/.done
+	$(MAKE) --no-print-directory --jobs=3 --keep-going --output-sync=target $(LINTERS) docs compile-tests
+
+# Cache the compiled tests, so that the workers do not all compile them. The unit suite reports any errors.
+compile-tests: $(VENV)/.done
 	-$(PYTEST) --collect-only $(UNIT_TESTS) >/dev/null
-	$(ALONE) $(PYTEST) -m "not full" $(PARALLEL) $(COVERAGE) $(UNIT_TESTS)
+
+unit: $(VENV)/.done
+	$(RUN_BY_TEST) -m "$(IN_TEST)" $(UNIT_TESTS)
+
+# This also runs the slow unit tests. It does not repeat those of make test that add no coverage.
+coverage: $(VENV)/.done
+	$(RUN_BY_TEST) -m "not full and (slow or not (hypothesis or no_cover))" $(COVERAGE) $(UNIT_TESTS)
 	$(BIN)/coverage report --format=total --fail-under=90
 	$(BIN)/coverage report --format=total --fail-under=98 --include="$$($(BIN)/python -m tests.rule_modules)"
 
 # These tests run `make release`, which reads the package registry.
 release-tests: $(VENV)/.done $(VENV_RELEASE)/.done runtime
-	$(PYTEST) $(PARALLEL) tests/process/release
+	$(PYTEST) --numprocesses 4 --dist worksteal tests/process/release
 
 # Each test runs until it finds a counterexample, so exit code 124 (timeout) means that it passed.
 properties: TEST_S := 0
@@ -132,13 +148,12 @@ properties: $(VENV)/.done ## Run each property test with new examples for 30 min
 		test $$code = 124 || { echo "$$said"; exit 1; }; \
 	done
 
-functional: $(VENV)/.done
-	./tests/machine
-	$(ALONE) $(PYTEST) -m "not full" --ignore=$(ARCHIVE) tests/functional
+# The functional and integration tests run together, because the former need CPU time and the latter often wait.
+services: setup
+	$(RUN_BY_FILE) -m "$(IN_TEST)" $(SERVICE_TESTS)
 
-integration: $(VENV)/.done lab-build runtime old-salt
-	./tests/machine
-	$(ALONE) $(PYTEST) -m "not full" tests/integration
+slow-services: setup
+	$(RUN_BY_FILE) -m "$(IN_TEST_SLOW)" $(SERVICE_TESTS)
 
 other-salt:
 	$(MAKE) --no-print-directory salt-3006-installed TESTS="$(OTHER_SALT_TESTS)"
@@ -149,21 +164,19 @@ lab-build:
 	./lab/lab build
 
 chaos-one: $(VENV)/.done lab-build
-	$(BIN)/python -m tests.chaos --seed $(CI_SEED) --runs 1 --again
+	$(BIN)/python -m tests.chaos --seed $(CHAOS_SEED) --runs 1 --again
 
-# The first test of a lab also starts it, and may expand it: ten minutes are normal on a busy machine.
-lab: TEST_S := 2400
-lab: $(VENV)/.done lab-build
-	$(PYTEST) -m "not full" $(LAB_TESTS)
+# A lab test may have to build its snapshot first.
+imitation nodes old-imitation: TEST_S := 2400
 
-nodes:
-	$(MAKE) --no-print-directory lab LAB_TESTS="--ignore=$(IMITATION) --ignore=$(OLD_IMITATION) tests/lab"
+imitation: $(VENV)/.done lab-build
+	$(PYTEST) --verbose --durations=10 -m "$(IN_TEST)" tests/lab
 
-imitation:
-	$(MAKE) --no-print-directory lab LAB_TESTS=$(IMITATION)
+nodes: $(VENV)/.done lab-build
+	$(PYTEST) --verbose --durations=10 -m "$(IN_TEST_SLOW)" --ignore=$(OLD_IMITATION) tests/lab
 
-old-imitation: runtime
-	$(MAKE) --no-print-directory lab LAB_TESTS=$(OLD_IMITATION)
+old-imitation: $(VENV)/.done lab-build runtime
+	$(PYTEST) --verbose --durations=10 -m "$(IN_TEST_SLOW)" $(OLD_IMITATION)
 
 browser: $(VENV)/.done chromium ## Test the HTML report in Chromium
 	$(PYTEST) tests/browser
@@ -176,22 +189,22 @@ versions: $(SALT_TARGETS) ## Run the unit, process and functional tests on every
 	@echo "== unit, process and functional tests passed: $^"
 
 salt-3006-synced: $(VENV_3006)/.done
-	$(ALONE) $(VENV_3006)/bin/python -m pytest $(LIMIT) $(TESTS)
+	tests/sandbox $(VENV_3006)/bin/python -m pytest $(LIMIT) $(TESTS)
 
 salt-3006-installed: $(VENV_3006)/.done
-	INSTALLED=installed $(ALONE) $(VENV_3006)/bin/python -m pytest $(LIMIT) $(WHEEL_TESTS)
+	INSTALLED=installed tests/sandbox $(VENV_3006)/bin/python -m pytest $(LIMIT) $(WHEEL_TESTS)
 
 salt-3007-synced: $(VENV_3007)/.done
-	$(ALONE) $(VENV_3007)/bin/python -m pytest $(LIMIT) $(TESTS)
+	tests/sandbox $(VENV_3007)/bin/python -m pytest $(LIMIT) $(TESTS)
 
 salt-3007-installed: $(VENV_3007)/.done
-	INSTALLED=installed $(ALONE) $(VENV_3007)/bin/python -m pytest $(LIMIT) $(WHEEL_TESTS)
+	INSTALLED=installed tests/sandbox $(VENV_3007)/bin/python -m pytest $(LIMIT) $(WHEEL_TESTS)
 
 salt-3008-synced: $(VENV)/.done
-	$(ALONE) $(VENV)/bin/python -m pytest $(LIMIT) $(TESTS)
+	tests/sandbox $(VENV)/bin/python -m pytest $(LIMIT) $(TESTS)
 
 salt-3008-installed: $(VENV)/.done
-	INSTALLED=installed $(ALONE) $(VENV)/bin/python -m pytest $(LIMIT) $(WHEEL_TESTS)
+	INSTALLED=installed tests/sandbox $(VENV)/bin/python -m pytest $(LIMIT) $(WHEEL_TESTS)
 
 bench: $(VENV)/.done lab-build ## Run the benchmarks and check their limits; select some with PARTS=api (root)
 	$(BIN)/python -m bench $(PARTS)

@@ -52,7 +52,6 @@ def test_salt_cmd_reports_an_undeclared_node(master: ExpandingMaster) -> None:
     assert "CommandExecutionError: node w-9: the pillar does not declare" in result.stdout
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("test", "version"), [(False, "2.0"), (True, None)])
 def test_jinja_gets_data(master: ExpandingMaster, test: bool, version: str | None) -> None:
     result = master.run("state.orchestrate", "example", test=test)

@@ -97,12 +97,15 @@ def installed(
     return Installation(salt_factories, tmp_path_factory.mktemp("installed"), False, wheel)
 
 
-@pytest.fixture(scope="module", params=["synced", "installed"])
+@pytest.fixture(
+    scope="module", params=["synced", pytest.param("installed", marks=pytest.mark.slow)]
+)
 def mode(request: pytest.FixtureRequest) -> Installation:
     installation: Installation = request.getfixturevalue(request.param)
     return installation
 
 
+@pytest.mark.slow
 def test_modules_and_states_load(mode: Installation, tmp_path: Path) -> None:
     # One call for both lists, because each of them loads all of Salt's modules.
     template = tmp_path / "functions.sls"
@@ -131,6 +134,7 @@ def test_runner_reports_missing_pillar(mode: Installation) -> None:
     assert "the pillar of lab_master has no key metalk8s_expand" in error["message"]
 
 
+@pytest.mark.slow
 def test_library_and_trees_are_those_of_the_installation(
     synced: Installation, installed: Installation, wheel: Path
 ) -> None:
@@ -185,6 +189,7 @@ sys.exit(salt_run())
         ("3004", "new-python", "Salt 3004"),
     ],
 )
+@pytest.mark.slow
 def test_old_master_prints_reason_once(
     synced: Installation, salt: str, python: str, found: str
 ) -> None:

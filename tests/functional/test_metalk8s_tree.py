@@ -204,12 +204,14 @@ def everything(found: Any) -> None:
     assert found["states"]["metalk8s_expand_node"] == "ours"
 
 
+@pytest.mark.slow
 def test_synced_extension_shadows_nothing(load: Any, theirs: Path, ours: Path) -> None:
     owners = load(THEIRS, metalk8s_2v0=[theirs, ours])
     everything(owners)
     assert owners["kubernetes"] == "theirs"
 
 
+@pytest.mark.slow
 def test_installed_extension_shadows_nothing(load: Any, theirs: Path, wheel: Path) -> None:
     owners = load(THEIRS, site=wheel, metalk8s_2v0=[theirs])
     everything(owners)
@@ -351,7 +353,6 @@ def chained(theirs: Path, tmp_path_factory: pytest.TempPathFactory) -> Any:
     )
 
 
-@pytest.mark.slow
 class TestChain:
     @pytest.mark.parametrize("name", VERDICTS)
     def test_report_names_cause_of_failed_deployment(self, chained: Any, name: str) -> None:

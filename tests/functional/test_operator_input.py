@@ -64,6 +64,7 @@ def list_paths(result: Any) -> list[str]:
         ("add_node w-9 plan=null profile=null", {"plan", "profile"}),
     ],
 )
+@pytest.mark.slow
 def test_null_on_the_command_line_is_rejected(
     master: SaltMaster, words: str, rejected: set[str]
 ) -> None:

@@ -77,7 +77,6 @@ def outcomes(
     return ran
 
 
-@pytest.mark.slow
 class TestOurs:
     @pytest.mark.parametrize("title", ["seen", pytest.param("dry", marks=pytest.mark.full)])
     def test_dry_run_reports_changes(self, outcomes: Any, title: str) -> None:
@@ -124,7 +123,6 @@ class TestOurs:
         assert "checking the cluster" in outcomes("done")[0].stderr
 
 
-@pytest.mark.slow
 class TestDocumented:
     """An SLS of an operator, with other states before and after."""
 

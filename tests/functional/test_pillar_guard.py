@@ -247,6 +247,7 @@ def test_lines_around_a_mistake_are_not_logged(
     assert "hunter2" not in caplog.text + str(error.value)
 
 
+@pytest.mark.slow
 def test_orchestration_runs_while_our_command_fails(site: Site) -> None:
     site.write({DECLARATION: VALID + NODE})
 

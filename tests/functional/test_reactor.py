@@ -204,6 +204,7 @@ TREES = st.recursive(
         st.sampled_from(["node", "data", "id", "tag", "user"]) | st.text(), TREES, max_size=4
     )
 )
+@pytest.mark.slow
 def test_only_short_text_of_random_event_reaches_runner(
     reactor: Any, payload: dict[str, Any]
 ) -> None:

@@ -522,7 +522,6 @@ def without_api(site: Site) -> dict[str, list[Any]]:
         site.minion.cache_clear()
 
 
-@pytest.mark.slow
 class TestUnavailableApi:
     """The API is unavailable.
 
@@ -594,6 +593,7 @@ class TestApplied:
         )
 
 
+@pytest.mark.slow
 def test_ca_is_created_once_and_renewed_only_on_request(site: Site) -> None:
     """Apply the CA role in a temporary directory, with certificates that expire in 30 days."""
     pki, source = site.base / "pki", extension.served("roles") / "ca" / "init.sls"

@@ -104,6 +104,7 @@ def lose_disk_after_a_write(trio: list[Host]) -> tuple[Host, Host, Host]:
     return a, b, c
 
 
+@pytest.mark.slow
 def test_wiped_member_does_not_vote_and_is_repaired_by_steps(trio: list[Host]) -> None:
     a, b, c = lose_disk_after_a_write(trio)
     b.power_on()

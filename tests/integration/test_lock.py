@@ -153,6 +153,7 @@ def gather(process: subprocess.Popen[bytes]) -> list[dict[str, Any]]:
     return [json.loads(line) for line in output.decode().splitlines()]
 
 
+@pytest.mark.slow
 def test_twenty_concurrent_processes_yield_single_holder(
     server: ApiServer, kube: Kube, log: Path
 ) -> None:

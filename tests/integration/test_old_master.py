@@ -34,7 +34,10 @@ VERSION_LABEL = "metalk8s.scality.com/version"
 # No test adds this worker or creates its Node.
 NEVER_ADDED = "w-9"
 
-pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root, for namespaces")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(os.geteuid() != 0, reason="needs root, for namespaces"),
+]
 
 
 @pytest.fixture(scope="module")

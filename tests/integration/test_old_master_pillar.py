@@ -7,9 +7,13 @@ import subprocess
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from tests import masters, old_salt
 from tests.functional import pillar_compiler
 from tests.functional.pillar_trees import assert_guard_is_transparent
+
+pytestmark = pytest.mark.slow
 
 
 def compile_with_salt_3002(*arguments: Any) -> Any:

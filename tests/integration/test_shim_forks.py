@@ -7,6 +7,8 @@ import shutil
 import subprocess
 import sys
 
+import pytest
+
 from tests import old_salt
 from tests.extension import ROOT
 from tests.timing import GENEROUS_S
@@ -66,10 +68,12 @@ print(json.dumps(call_plugin(os.getcwd(), "plugin.py", sys.argv[1], (), {}, dund
 """
 
 
+@pytest.mark.slow
 def test_hanging_call_blocks_no_other_and_ends_when_it_is_canceled(tmp_path):
     assert call_plugin(tmp_path, "run") == ["Works"]
 
 
+@pytest.mark.slow
 def test_hanging_call_blocks_neither_logging_nor_a_signal(tmp_path):
     assert call_plugin(tmp_path, "interrupt") == ["Works"]
     assert {"renewal 0", "renewal 999", "SIGTERM"} <= set(

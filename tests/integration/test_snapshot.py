@@ -440,6 +440,7 @@ def test_snapshot_skips_voter_that_is_down_and_fails_without_majority(
 # Restore
 
 
+@pytest.mark.slow
 def test_cluster_is_restored_on_empty_disks(trio: list[Host], settings: SnapshotSettings) -> None:
     a, b, c = members = trio[:3]
     fill(a, 500)

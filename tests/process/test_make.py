@@ -21,10 +21,14 @@ bad:
 \t@false
 later:
 \t@touch later-ran
-writer:
-\t@timeout {HANG_S} sh -c 'echo hello > pipe'
-reader:
-\t@timeout {HANG_S} cat pipe
+first:
+\t@sleep 0.3; touch first-ended
+second:
+\t@test -e first-ended
+settings:
+\t@echo "$$(umask) [$$LAB_TREE]"
+silent:
+\t@echo waiting; timeout {HANG_S} cat pipe
 endless:
 \t@exec 3> pipe; exec sleep {HANG_S}
 """
@@ -34,21 +38,31 @@ endless:
 def start_suites(tmp_path):
     (tmp_path / "Makefile").write_text(SUITES)
     os.mkfifo(tmp_path / "pipe")
+    program = "from tests import suites; suites.PROGRESS_INTERVAL_S = 0.1; exit(suites.main())"
 
-    def start(*lanes):
+    def start(suites, setup=":"):
         return subprocess.Popen(
-            [sys.executable, ROOT / "tests" / "suites.py", "--logs", "logs", *lanes],
+            [
+                *build_prefix(setup),
+                sys.executable,
+                "-c",
+                program,
+                "--logs",
+                "logs",
+                *suites.split(),
+            ],
             cwd=tmp_path,
-            env=ENVIRONMENT,
+            env={**ENVIRONMENT, "PYTHONPATH": str(ROOT)},
             stdout=subprocess.PIPE,
             text=True,
-            start_new_session=True,
         )
 
-    # A shell starts background commands with SIGINT ignored, and children inherit that.
-    previous = signal.signal(signal.SIGINT, signal.default_int_handler)
-    yield start
-    signal.signal(signal.SIGINT, previous)
+    return start
+
+
+def build_prefix(setup):
+    """Return the start of a command line that runs a shell command before the rest."""
+    return ["sh", "-c", f'{setup}; exec "$@"', "sh"]
 
 
 def read_summary(process):
@@ -69,21 +83,42 @@ def test_bare_make_only_prints_help():
     assert targets >= {"demo", "check", "test"}
 
 
-def test_suite_of_two_lanes_runs_once_in_the_lane_that_is_free(start_suites):
-    # The first lane cannot continue before the second one has run the writer.
-    process = start_suites("reader writer", "writer")
+def test_suites_do_not_overlap(start_suites):
+    process = start_suites("first second")
 
-    summary = read_summary(process)
+    read_summary(process)
 
     assert process.returncode == 0
-    assert [line.split()[:2] for line in summary[:-1]] == [
-        ["reader", "passed"],
-        ["writer", "passed"],
-    ]
+
+
+@pytest.mark.parametrize("target", ["test", "test-slow"])
+def test_machine_without_containers_is_rejected_before_any_suite(target, tmp_path):
+    # Without tests/, a regression cannot start the suites.
+    for name in ("Makefile", "lab"):
+        (tmp_path / name).symlink_to(ROOT / name)
+    unprivileged = (
+        ["setpriv", "--bounding-set=-sys_admin", "--inh-caps=-sys_admin"]
+        if os.geteuid() == 0
+        else []
+    )
+
+    result = subprocess.run(
+        [*unprivileged, "make", target],
+        cwd=tmp_path,
+        env=ENVIRONMENT,
+        capture_output=True,
+        text=True,
+        timeout=GENEROUS_S,
+        check=False,
+    )
+
+    assert (result.returncode, result.stdout) == (2, "")
+    assert "namespaces" in result.stderr
+    assert "make check" in result.stderr
 
 
 def test_failed_suite_does_not_stop_the_later_ones(start_suites, tmp_path):
-    process = start_suites("bad later", "good")
+    process = start_suites("bad later good")
 
     summary = read_summary(process)
 
@@ -100,21 +135,40 @@ def test_failed_suite_does_not_stop_the_later_ones(start_suites, tmp_path):
     assert summary[-1].startswith("2 of 3 ")
 
 
-def test_lanes_run_in_parallel(start_suites, tmp_path):
-    # Each end of the pipe blocks until the other one is open.
-    process = start_suites("writer", "reader")
+def test_silent_suite_is_reported_while_it_runs(start_suites, tmp_path):
+    process = start_suites("silent")
 
+    assert any(line.endswith(": waiting\n") for line in process.stdout)
+
+    (tmp_path / "pipe").write_text("")
     read_summary(process)
-
     assert process.returncode == 0
-    assert (tmp_path / "logs" / "reader.log").read_text() == "hello\n"
 
 
-def test_interrupt_starts_no_further_suite(start_suites, tmp_path):
+def test_suite_does_not_inherit_the_settings_of_the_shell(start_suites, tmp_path):
+    read_summary(start_suites("settings", "umask 077; export LAB_TREE=133 MAKEFLAGS=n"))
+
+    assert (tmp_path / "logs" / "settings.log").read_text() == "0022 []\n"
+
+
+def test_signals_reach_the_processes_of_a_test():
+    for number in (signal.SIGINT, signal.SIGHUP):
+        assert subprocess.call(["sh", "-c", f"kill -{number:d} $$"]) == -number
+
+
+def test_signals_also_reach_them_if_pytest_runs_in_the_background():
+    test = f"{__file__}::{test_signals_reach_the_processes_of_a_test.__name__}"
+    command = [*build_prefix("trap '' INT QUIT HUP"), sys.executable, "-m", "pytest", test]
+
+    subprocess.run(command, cwd=ROOT, timeout=GENEROUS_S, check=True)
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
+def test_interrupt_starts_no_further_suite(start_suites, tmp_path, number):
     process = start_suites("endless later")
 
     with (tmp_path / "pipe").open():
-        os.killpg(process.pid, signal.SIGINT)
+        process.send_signal(number)
         summary = read_summary(process)
 
     assert process.returncode == 130

@@ -20,7 +20,7 @@ def generated() -> dict[Path, str]:
     return generate.written()
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_generated_files_are_up_to_date(generated: dict[Path, str]) -> None:
     for path, text in generated.items():
         if os.environ.get("UPDATE_GOLDEN"):
@@ -119,7 +119,7 @@ def test_shown_output_is_compared_in_its_order(
     assert (problems(shown, printed) == []) is is_same
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("key", "kind"),
     [
@@ -133,7 +133,7 @@ def test_reference_gives_the_type_of_a_pillar_key(reference: str, key: str, kind
     assert f"| `{key}` | {kind} |" in reference
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_reference_shows_the_example_of_a_state_as_yaml(reference: str) -> None:
     assert (
         "```yaml\nAdd worker-1:\n  metalk8s_expand.added:\n    - name: worker-1\n```" in reference

@@ -14,6 +14,8 @@ import pytest
 
 from tests.extension import ROOT
 
+pytestmark = pytest.mark.heavy
+
 LIBRARY = ROOT / "salt" / "_utils" / "metalk8s_expand"
 PROGRAMS = (
     r"salt(-(run|call|key|ssh))?|ssh(-[a-z-]+)?|[a-z]+ctl|sudo|dnf|rpm|firewall-cmd|iptables|nft|ip"

@@ -14,6 +14,8 @@ import pytest
 from tests.documented import ROOT
 from tests.fakes.runner import load_runner
 
+pytestmark = pytest.mark.heavy
+
 RUNNER = load_runner({}, None)
 # The keys of a node's entry in the pillar, which the functions with **kwargs accept.
 NODE_KEYS = {"address", "labels", "preflight", "profile", "roles", "ssh", "taints", "version"}

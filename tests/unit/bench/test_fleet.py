@@ -88,7 +88,7 @@ def test_growing_cost_of_each_node_misses_the_limit(patches: ExitStack) -> None:
     assert sum(not row.ok for row in rows.values()) == 8
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_every_connection_to_node_stays_on_loopback() -> None:
     for node in settings.parse(build_pillar(5000)).nodes.values():
         request = json.loads(build_status_report(node).body or b"")

@@ -34,6 +34,7 @@ def read_members(archive: bytes) -> dict[str, bytes]:
         return content
 
 
+@pytest.mark.heavy
 def test_archive_is_reproducible(archive: bytes) -> None:
     assert build.pack_archive(ROOT, build.collect_files(ROOT)) == archive
 
@@ -95,6 +96,7 @@ def test_placeholder_fails_like_the_library() -> None:
     assert error == ExpandError(error["message"], code=error["code"], hint=hint).as_dict()
 
 
+@pytest.mark.heavy
 def test_command_writes_archive_and_checksum(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], archive: bytes
 ) -> None:

@@ -21,6 +21,8 @@ from installer.output import decode_printable
 from tests import runner_processes
 from tests.fakes.salt_container import PLUGINS, VERSION, FakeSaltContainer
 
+pytestmark = pytest.mark.heavy
+
 BASE = "/etc/salt/metalk8s-expand"
 CONFIGURATION = "/etc/salt/master.d/zz-metalk8s-expand.conf"
 SETTINGS = "/etc/salt/master.d/zz-metalk8s-expand-settings.conf"

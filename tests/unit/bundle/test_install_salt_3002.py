@@ -28,6 +28,8 @@ from tests.unit.bundle.test_install import (
     write_archive,
 )
 
+pytestmark = pytest.mark.heavy
+
 OLD = "133.0.2"
 INTERPRETER = "python/bin/python3"
 FILES_3002 = {

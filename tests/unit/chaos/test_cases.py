@@ -18,7 +18,7 @@ def test_thirty_seeds_cover_every_kind() -> None:
     assert {case.kind for case in schedule.drawn(1, 30)} == set(schedule.RANDOM)
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize("seed", range(300))
 def test_random_run_allows_recovery(seed: int) -> None:
     case = schedule.random_case(seed)

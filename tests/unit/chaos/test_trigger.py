@@ -106,6 +106,7 @@ def test_irrelevant_event_is_omitted(text: str) -> None:
     assert trigger.event_line(text) is None
 
 
+@pytest.mark.heavy
 def test_board_waits_for_the_line_and_its_delay() -> None:
     board, since = Board(), time.monotonic()
     threading.Timer(0.2, board.add, ("member", "cp-2 voter")).start()

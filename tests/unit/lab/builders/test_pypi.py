@@ -3,11 +3,13 @@
 import threading
 
 import mock
+import pytest
 from metalk8s_lab import settings
 from metalk8s_lab.builders import pypi
 from metalk8s_lab.parallel import run_all
 
 
+@pytest.mark.heavy
 def test_parallel_installations_on_a_machine_without_pip_do_not_overlap_in_apt(
     tmp_path, monkeypatch
 ):

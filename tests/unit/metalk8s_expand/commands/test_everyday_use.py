@@ -32,6 +32,8 @@ from tests.fakes.scripts import build_script_result
 from tests.timing import assert_scales_linearly
 from tests.unit.metalk8s_expand.operations.preflight.checks import hosts
 
+pytestmark = pytest.mark.heavy
+
 Make = Callable[..., RunnerCalls]
 TEXT = """\
 metalk8s_expand:

@@ -26,6 +26,8 @@ from metalk8s_expand.runs.reports.node_outcomes import list_outcomes
 from metalk8s_expand.runs.reports.schema import load_report
 from tests.fakes.metalk8s_cluster import SYSTEM_PODS, MetalK8sCluster
 
+pytestmark = pytest.mark.heavy
+
 REMOVE = RemoveNode(RemovalRequest(("w-1",), RemovalOptions(force=True)))
 
 

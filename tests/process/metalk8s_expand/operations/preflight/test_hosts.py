@@ -269,7 +269,6 @@ class TestProbeOutput:
         assert "exited with 3: broken" in error.message
         assert (error.code, error.node) == ("host-inspection-failed", "w-1")
 
-    @pytest.mark.slow
     def test_unresponsive_host_does_not_block_the_others(
         self, sshd: Sshd, silent_port: int
     ) -> None:

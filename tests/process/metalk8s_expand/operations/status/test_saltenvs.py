@@ -53,7 +53,6 @@ def read_saltenvs(metalk8s, **arguments):
     return result["saltenvs"]
 
 
-@pytest.mark.slow
 def test_broken_saltenv_does_not_affect_the_others(metalk8s):
     deployment = add_saltenv(metalk8s, "metalk8s-133.0.1") / "deploy_node.sls"
     deployment.write_text(deployment.read_text() + "{% endif %}")
@@ -71,7 +70,6 @@ def test_broken_saltenv_does_not_affect_the_others(metalk8s):
     assert metalk8s.kube.writes == []
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("error", "expected"),
     [

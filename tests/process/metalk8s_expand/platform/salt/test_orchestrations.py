@@ -41,6 +41,7 @@ def test_result_arrives_whatever_the_master_caches(tmp_path: Path, options: dict
     assert [state["result"] for state in _orchestrate(tmp_path, options)] == [True]
 
 
+@pytest.mark.slow
 def test_first_orchestration_of_a_master_creates_no_directory_that_others_need(
     tmp_path: Path,
 ) -> None:
@@ -213,7 +214,6 @@ print(json.dumps({"data": {"master": {"state": {"dead": dead}}}}))
 
 
 @pytest.mark.parametrize(("command", "dead"), [("kill -9 $PPID", True), ("sleep 1", False)])
-@pytest.mark.slow
 def test_unseen_job_is_dead_only_if_killed(tmp_path: Path, command: str, dead: bool) -> None:
     state = {"cmd.run": [{"name": command}, {"shell": "/bin/sh"}]}
     (tmp_path / "site.sls").write_text(json.dumps({"Work": state}))

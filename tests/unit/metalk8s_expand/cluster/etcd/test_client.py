@@ -27,6 +27,8 @@ from tests.fakes.certificates import certificate_builder, distinguished_name, wr
 from tests.ports import free_port
 from tests.timing import GENEROUS_S
 
+pytestmark = pytest.mark.heavy
+
 Responder = Callable[[str, dict[str, Any]], tuple[int, Any]]
 
 

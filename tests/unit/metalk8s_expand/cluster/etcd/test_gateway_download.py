@@ -94,7 +94,7 @@ def test_chunks_arrive_in_order_however_they_are_split(received: Callable[..., b
     assert received(answer) == b"firstsecondthird"
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_a_large_store_is_never_in_memory(received: Callable[..., int]) -> None:
     piece = line(bytes(32 * 1024), 1)
 
@@ -182,6 +182,7 @@ def test_endless_line_is_not_buffered(received: Callable[..., bytes]) -> None:
             received(answer)
 
 
+@pytest.mark.heavy
 def test_member_that_stops_sending_is_unreachable(received: Callable[..., bytes]) -> None:
     released = threading.Event()
 

@@ -142,7 +142,7 @@ def test_settings_and_pings_are_acknowledged(server: Server) -> None:
     assert b"response" not in server.received
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize("length", range(len(BODY)))
 def test_truncated_body_is_rejected(server: Server, length: int) -> None:
     with pytest.raises(UnreachableError):
@@ -168,6 +168,7 @@ def test_truncated_body_is_rejected(server: Server, length: int) -> None:
         pytest.param(frame(DATA, message(b"\x1d\0\0\0\0")), id="other wire type"),
     ],
 )
+@pytest.mark.heavy
 def test_unexpected_data_is_rejected(server: Server, data: bytes) -> None:
     with does_not_hang(), pytest.raises(UnreachableError):
         server.download(START, data, frame(DATA, BODY), TRAILERS, timeout=HANG_S)
@@ -206,6 +207,7 @@ def test_certificate_of_another_address_is_rejected(server: Server) -> None:
     assert isinstance(caught.value.__cause__, ssl.SSLCertVerificationError)
 
 
+@pytest.mark.heavy
 def test_unresponsive_member_times_out(server: Server) -> None:
     with (
         mock.patch.object(gateway_download, "READ_TIMEOUT_S", 1.0),

@@ -667,7 +667,7 @@ class TestFence:
             before[number] == "asked" for number, event in enumerate(run.events) if event != "asked"
         ), run.events
 
-    @pytest.mark.slow
+    @pytest.mark.heavy
     def test_run_with_old_epoch_makes_no_further_change(
         self, tmp_path: Path, clock: Clock, found: Callable[[Scenario], None]
     ) -> None:

@@ -17,7 +17,7 @@ from metalk8s_expand.runs.reports import current_notes
 from tests.fakes.metalk8s_cluster import SYSTEM_PODS, Host, read_deployment
 from tests.fakes.orchestrations import SUCCESS
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.heavy
 
 CONTROL_PLANE = ("master", "etcd", "node")
 COMMAND = "salt-run metalk8s_expand.expand w-1 redeploy=True"

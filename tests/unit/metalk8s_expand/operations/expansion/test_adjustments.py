@@ -15,7 +15,7 @@ from tests.fakes.metalk8s_cluster import (
     read_deployment,
 )
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.heavy
 
 KILLED = "controller managers killed"
 STOPPED, BACK = "controller manager stopped", "controller manager back"

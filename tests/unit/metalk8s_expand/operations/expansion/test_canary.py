@@ -7,7 +7,7 @@ import pytest
 from metalk8s_expand.deployments.metalk8s import releases
 from tests.fakes.metalk8s_cluster import VERSION, read_deployment
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.heavy
 
 WORKERS = [f"w-{number}" for number in range(1, 9)]
 

@@ -38,6 +38,8 @@ from tests.fakes.runner_scenarios import (
     steps_of,
 )
 
+pytestmark = pytest.mark.heavy
+
 DEPLOYED_AGAIN = ["check_ssh", "preflight", "deploy", "verify"]
 
 

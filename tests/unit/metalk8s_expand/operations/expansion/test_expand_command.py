@@ -51,6 +51,8 @@ from tests.fakes.runner_scenarios import (
 )
 from tests.ports import free_port
 
+pytestmark = pytest.mark.heavy
+
 
 class TestExpand:
     def test_expand_with_nothing_to_do_succeeds_and_reports_it(

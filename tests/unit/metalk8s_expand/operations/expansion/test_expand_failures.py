@@ -34,6 +34,8 @@ from tests.fakes.runner_scenarios import (
     interrupt_at,
 )
 
+pytestmark = pytest.mark.heavy
+
 
 class TestErrorAfterTheChanges:
     """A run that has changed something returns its report."""

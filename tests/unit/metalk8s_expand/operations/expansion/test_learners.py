@@ -17,7 +17,7 @@ from metalk8s_expand.platform.remote import clear_etcd
 from tests.fakes.metalk8s_cluster import VERSION, read_deployment
 from tests.fakes.scripts import build_script_result
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.heavy
 
 
 def list_changes(metalk8s):

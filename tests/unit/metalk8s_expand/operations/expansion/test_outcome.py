@@ -4,12 +4,15 @@ import copy
 from contextlib import ExitStack
 
 import mock
+import pytest
 from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 
 from metalk8s_expand.cluster.nodes.manifest import STALE_PROXY_LABEL
 from metalk8s_expand.deployments.health import verification
 from tests.fakes.metalk8s_cluster import MetalK8sCluster
+
+pytestmark = pytest.mark.heavy
 
 NODES = ("cp-1", "infra-1")
 FAULTS = ("outdated", "labeled", "down", "silent", "cordoned", "undeclared")

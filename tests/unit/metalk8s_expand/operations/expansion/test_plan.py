@@ -329,7 +329,7 @@ def test_plan_text_has_digest_refusals_and_changes() -> None:
         assert expected in text
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_text_of_plan_for_5000_nodes_fits_on_one_screen() -> None:
     nodes = {
         f"w-{number}": {"profile": "worker", "address": f"2001:db8::{number}"}

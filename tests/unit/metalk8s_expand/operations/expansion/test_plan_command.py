@@ -42,6 +42,8 @@ from tests.fakes.runner_scenarios import (
     with_one_more,
 )
 
+pytestmark = pytest.mark.heavy
+
 
 class TestPlan:
     def test_plan_of_empty_cluster_has_all_nodes(self, make_runner: MakeRunner) -> None:

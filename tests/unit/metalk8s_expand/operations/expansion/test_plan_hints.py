@@ -21,6 +21,7 @@ def warns_of_even_members(plan):
         ("cp-1 cp-2 cp-3", "cp-1,cp-2", False),
     ],
 )
+@pytest.mark.heavy
 def test_even_member_count_concerns_the_selected_nodes(metalk8s, declared, selected, warns):
     metalk8s.declare(*declared.split())
 

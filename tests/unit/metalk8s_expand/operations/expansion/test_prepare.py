@@ -27,6 +27,8 @@ from tests.extension import ROOT
 from tests.fakes.metalk8s_cluster import VERSION, read_deployment
 from tests.fakes.preparing_cluster import PreparingCluster
 
+pytestmark = pytest.mark.heavy
+
 SSH_STATE = "Deploy salt-minion on a new node"
 WORKERS = [f"w-{number}" for number in range(1, 7)]
 
@@ -229,7 +231,6 @@ def test_deploy_node_does_everything_without_adjustments(site):
     assert [job.no_ops for job in site.jobs.values()] == [()]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("old", "new"),
     [

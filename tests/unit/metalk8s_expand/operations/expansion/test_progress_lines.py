@@ -21,6 +21,8 @@ from tests.fakes.leases import who
 from tests.fakes.orchestrations import FAILURE
 from tests.fakes.runner import PILLAR
 
+pytestmark = pytest.mark.heavy
+
 SALT_RUN = {"__cli": "salt-run", "output": "json"}
 FOUR_NODES = {
     **PILLAR,

@@ -18,6 +18,8 @@ from tests.unit.metalk8s_expand.operations.expansion.test_proxy_update import (
     plan_restarts,
 )
 
+pytestmark = pytest.mark.heavy
+
 UPDATE = "update-api-proxy"
 FAILED = {"outcome": "failed", "cause": "no API server responds"}
 REJECTED = {"outcome": "rejected", "cause": "unknown directive"}

@@ -8,6 +8,8 @@ from metalk8s_expand.deployments.metalk8s import releases
 from metalk8s_expand.platform.kubernetes.client import NODES_PATH
 from tests.fakes.removal_cluster import ready_node
 
+pytestmark = pytest.mark.heavy
+
 BOOT = "192.0.2.1"
 WORK = ["update-api-proxy", "restart-api-proxy"]
 BUSY = ['The function "state.highstate" is running as PID 7']

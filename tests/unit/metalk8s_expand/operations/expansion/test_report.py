@@ -15,6 +15,8 @@ from metalk8s_expand.platform.console.text import render_text
 from metalk8s_expand.runs.reports.render import render_report
 from tests.fakes.metalk8s_cluster import VERSION, read_deployment
 
+pytestmark = pytest.mark.heavy
+
 
 @pytest.fixture
 def slow_down(metalk8s):

@@ -15,7 +15,7 @@ from tests.fakes.metalk8s_cluster import MetalK8sCluster, read_deployment
 from tests.fakes.nodes import READY
 from tests.fakes.pod_network import SANDBOX_ERROR
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.heavy
 
 
 @pytest.fixture

@@ -4,6 +4,7 @@ import copy
 from contextlib import ExitStack
 
 import mock
+import pytest
 from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 
@@ -19,6 +20,8 @@ from tests.fakes.clock import FakeClock
 from tests.fakes.expansion import FakeSite
 from tests.fakes.orchestrations import FAILURE
 from tests.fakes.runner import load_runner
+
+pytestmark = pytest.mark.heavy
 
 NODES = {
     "infra-1": {"profile": "infra", "address": "192.0.2.2"},

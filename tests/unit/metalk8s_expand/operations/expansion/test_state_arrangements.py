@@ -6,7 +6,7 @@ import pytest
 
 from tests.fakes.metalk8s_cluster import read_deployment
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.heavy
 
 HEADER = """
 {% set node = pillar.orchestrate.node_name %}

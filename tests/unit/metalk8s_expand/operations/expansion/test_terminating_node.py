@@ -27,7 +27,7 @@ from tests.fakes.orchestrations import FAILURE
 from tests.fakes.runner import PILLAR, drifted, node
 from tests.fakes.runner_fixtures import pass_host_checks
 
-pytestmark = pytest.mark.usefixtures("rendered_pillars", "child_processes")
+pytestmark = [pytest.mark.heavy, pytest.mark.usefixtures("rendered_pillars", "child_processes")]
 
 FINALIZER = "example.com/hold"
 CAUSE = "node-terminating"

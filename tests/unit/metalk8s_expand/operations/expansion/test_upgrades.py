@@ -10,6 +10,8 @@ from metalk8s_expand.deployments.metalk8s import releases
 from metalk8s_expand.platform.errors import ConflictError
 from tests.fakes.metalk8s_cluster import VERSION, read_deployment
 
+pytestmark = pytest.mark.heavy
+
 OLD = "133.0.12"
 UPGRADE = f"/srv/scality/metalk8s-{VERSION}/upgrade.sh"
 

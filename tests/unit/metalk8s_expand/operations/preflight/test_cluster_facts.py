@@ -57,7 +57,7 @@ def node(
 
 BOOT = node("boot", "192.0.2.1", "bootstrap", "master", "etcd", machineID="m", systemUUID="u")
 ContextFactory = Callable[..., ClusterContext]
-pytestmark = pytest.mark.usefixtures("rendered_pillars")
+pytestmark = [pytest.mark.heavy, pytest.mark.usefixtures("rendered_pillars")]
 
 
 @pytest.fixture

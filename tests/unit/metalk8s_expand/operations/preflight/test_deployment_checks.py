@@ -28,6 +28,7 @@ def cluster(tmp_path, patches):
     return cluster
 
 
+@pytest.mark.heavy
 def test_failure_stops_the_run_before_any_change(cluster):
     result = cluster.expand()
     assert result["retcode"] == PreflightError.retcode

@@ -30,6 +30,8 @@ from tests.fakes.runner_scenarios import (
 )
 from tests.ports import free_port
 
+pytestmark = pytest.mark.heavy
+
 
 class Killed(BaseException):
     """The end of a process that does nothing afterwards."""

@@ -3,7 +3,7 @@
 import pytest
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("broken", "healthy"), [(["w-1", "w-2", "w-3"], ["w-4", "w-5"]), (["cp-1"], ["cp-2"])]
 )

@@ -174,6 +174,7 @@ def clusters(draw: st.DrawFn) -> tuple[list[dict[str, Any]], dict[str, OwnedFiel
 
 
 @given(clusters(), st.sampled_from(["", "134.0.0"]))
+@pytest.mark.heavy
 def test_plan_of_described_nodes_has_no_difference(
     cluster: tuple[list[dict[str, Any]], dict[str, OwnedFields]], version: str
 ) -> None:

@@ -4,6 +4,8 @@ import pytest
 
 from tests.fakes.removal_cluster import ADDRESSES, MASTER_KEY, FakeHost, step_names
 
+pytestmark = pytest.mark.heavy
+
 SALT_SSH = ["/var/tmp/.root_1a2b3c_salt"]
 REPOSITORY = "/etc/yum.repos.d/metalk8s-a.repo"
 OURS = [ADDRESSES["boot"]]

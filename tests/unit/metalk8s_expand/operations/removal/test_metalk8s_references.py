@@ -25,6 +25,8 @@ from tests.fakes.kube import CONFIG_MAPS
 from tests.fakes.orchestrations import FAILURE, SUCCESS
 from tests.fakes.removal_cluster import ADDRESSES, RemovalCluster, ready_node
 
+pytestmark = pytest.mark.heavy
+
 SALTENV = "metalk8s-2.0"
 INGRESS = releases.CONTROL_PLANE_INGRESS.names[0]
 PEERS = releases.NETWORK_PEERS.names[0]

@@ -9,6 +9,8 @@ from metalk8s_expand.deployments.metalk8s import proxies as metalk8s_proxies
 from metalk8s_expand.platform.errors import UnreachableError
 from tests.fakes.removal_proxies import Proxies
 
+pytestmark = pytest.mark.heavy
+
 UNRECOVERED = "proxy-restart-unrecovered"
 
 

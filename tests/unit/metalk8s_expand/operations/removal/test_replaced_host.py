@@ -11,6 +11,7 @@ def cluster(tmp_path, patches):
     return create_cluster(tmp_path, patches)
 
 
+@pytest.mark.heavy
 def test_clone_at_the_declared_address_is_not_wiped(cluster):
     cluster.declare("w-9")
     cluster.machines[SPARE_ADDRESS].facts = {**cluster.machine("w-1").facts, "master_key": ""}

@@ -22,6 +22,8 @@ from tests.fakes.removal_cluster import wrap_step
 from tests.fakes.removal_proxies import Proxies
 from tests.timing import GENEROUS_S
 
+pytestmark = pytest.mark.heavy
+
 WORKERS = ["w-1", "w-2", "w-3"]
 ALL = ["cp-1", "cp-2", *WORKERS]
 BUDGET = (429, "Cannot evict pod as it would violate the pod's disruption budget.")
@@ -361,7 +363,6 @@ class TestFailure:
         assert marks == [REMOVAL_STARTED] * 3
         assert read_journal(cluster.kube).unfinished == {}
 
-    @pytest.mark.slow
     @pytest.mark.parametrize("name", ["w-2", "cp-2", "cp-1"])
     @pytest.mark.parametrize("step", ["cordon", "drain", "retire", "node"])
     def test_killed_run_is_resumed(self, cluster, step, name):

@@ -29,6 +29,8 @@ from tests.fakes.removal_cluster import (
     wrap_step,
 )
 
+pytestmark = pytest.mark.heavy
+
 ALL_STEPS = [
     step.name
     for step in REMOVAL_STEPS
@@ -138,7 +140,6 @@ class Killed(BaseException):
     """An exception that no error handler catches."""
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("when", ["before", "after"])
 @pytest.mark.parametrize("name", ["cp-1", "w-1"])
 @pytest.mark.parametrize("step", ALL_STEPS)

@@ -11,6 +11,8 @@ from tests.fakes.pods import pod
 from tests.fakes.replacement_cluster import SPARE_ADDRESS, Machine
 from tests.unit.metalk8s_expand.operations.replacement.scenarios import SCENARIOS
 
+pytestmark = pytest.mark.heavy
+
 NEW_NAME = SCENARIOS["live master, new name and address"]
 SAME_NAME = SCENARIOS["live master, new address"]
 

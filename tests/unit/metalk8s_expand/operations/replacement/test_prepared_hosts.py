@@ -10,6 +10,8 @@ from tests.fakes.removal_cluster import FakeHost, step_names
 from tests.fakes.replacement_cluster import SPARE_ADDRESS
 from tests.unit.metalk8s_expand.operations.replacement.test_safety import build_host_key, list_codes
 
+pytestmark = pytest.mark.heavy
+
 
 def prepare(cluster, name):
     cluster.declare(name)

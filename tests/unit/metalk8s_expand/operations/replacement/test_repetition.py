@@ -7,6 +7,8 @@ import pytest
 
 from tests.unit.metalk8s_expand.operations.replacement.scenarios import SCENARIOS, create_cluster
 
+pytestmark = pytest.mark.heavy
+
 # In these, the old and the new node are hardest to tell apart.
 ALWAYS_KILLED = ("reimaged master", "live master, new name")
 

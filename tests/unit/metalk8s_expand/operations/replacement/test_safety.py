@@ -15,6 +15,8 @@ from tests.fakes.pods import pod
 from tests.fakes.replacement_cluster import SPARE_ADDRESS
 from tests.unit.metalk8s_expand.operations.replacement.scenarios import SCENARIOS, Scenario
 
+pytestmark = pytest.mark.heavy
+
 ADD_FIRST = SCENARIOS["live master, new name and address"]
 REMOVE_FIRST = SCENARIOS["live master, new address"]
 both_orders = pytest.mark.parametrize(

@@ -192,6 +192,7 @@ class TestHealth:
         [problem] = make_runner(invalid, infra("other")).health("w-1")["error"]["problems"]
         assert "does not reach the kubelet of w-1 at a..b: not an IP address" in problem
 
+    @pytest.mark.heavy
     def test_kubelet_is_reached_although_first_packet_is_lost(self) -> None:
         assert readiness.KUBELET_TIMEOUT_S > 1, "Linux repeats a lost first packet after one second"
         with socket.socket() as kubelet, socket.socket() as other:

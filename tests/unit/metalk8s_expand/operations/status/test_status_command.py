@@ -36,6 +36,8 @@ from tests.fakes.runner_scenarios import (
     with_one_more,
 )
 
+pytestmark = pytest.mark.heavy
+
 
 class TestStatus:
     def test_status_shows_every_node_state(self, make_runner: MakeRunner) -> None:

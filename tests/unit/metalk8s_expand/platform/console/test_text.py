@@ -61,7 +61,7 @@ class Source:
         return [self.block() for _ in range(self.random.randrange(5))]
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @SEEDS
 def test_lines_are_at_most_as_wide_as_terminal(seed: int) -> None:
     blocks = Source(seed).document()
@@ -70,7 +70,7 @@ def test_lines_are_at_most_as_wide_as_terminal(seed: int) -> None:
         assert max(map(len, lines)) <= max(width, MIN_WIDTH)
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @SEEDS
 def test_document_is_at_most_as_high_as_its_limit(seed: int) -> None:
     blocks = Source(seed).document()
@@ -80,7 +80,7 @@ def test_document_is_at_most_as_high_as_its_limit(seed: int) -> None:
     assert len(lay_out(blocks)) <= max(MAX_HEIGHT, least)
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @SEEDS
 def test_style_ranges_match_the_text(seed: int) -> None:
     lines = lay_out(Source(seed).document())

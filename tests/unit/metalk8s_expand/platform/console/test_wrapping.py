@@ -74,6 +74,7 @@ def wrap_everywhere(text: Hint) -> Iterator[list[str]]:
 
 @pytest.mark.parametrize("copied", [*PATHS, *map(Command, COMMANDS)], ids=str)
 @pytest.mark.parametrize("ending", ["", "; then run the same command again"])
+@pytest.mark.heavy
 def test_path_or_command_stays_on_one_line(copied: str | Command, ending: str) -> None:
     for lines in wrap_everywhere(
         Hint("the host's state is unknown, so use this: ", copied, ending)

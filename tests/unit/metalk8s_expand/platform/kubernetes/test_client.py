@@ -28,6 +28,8 @@ from tests.fakes.clock import FakeClock
 from tests.ports import free_port
 from tests.timing import GENEROUS_S, does_not_hang
 
+pytestmark = pytest.mark.heavy
+
 
 @dataclass
 class Request:

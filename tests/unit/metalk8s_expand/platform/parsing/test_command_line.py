@@ -71,7 +71,7 @@ def sources() -> Iterator[tuple[str, str]]:
         yield path.name, path.read_text(encoding="utf-8")
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_suggested_commands_exist_with_their_arguments() -> None:
     """An operator types them as a message shows them."""
     wrong = []

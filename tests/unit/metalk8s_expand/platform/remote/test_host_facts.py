@@ -350,6 +350,7 @@ def full_port() -> Iterator[int]:
             client.close()
 
 
+@pytest.mark.heavy
 def test_connections(silent_port: int, full_port: int) -> None:
     closed = free_port()
     host = host_facts.InspectedHost(

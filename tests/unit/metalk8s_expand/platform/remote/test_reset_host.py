@@ -280,6 +280,7 @@ def test_network_objects_of_the_cluster_are_removed_and_others_stay(node: HostFi
 
 
 @pytest.mark.parametrize("exit_code", [0, 1])
+@pytest.mark.heavy
 def test_host_port_table_is_reported_as_removed_only_if_it_was(
     node: HostFiles, exit_code: int
 ) -> None:
@@ -627,6 +628,7 @@ def test_api_server_stop_waits_until_the_port_is_closed(node: HostFiles) -> None
     assert node.run_script(mode="withdraw")["changes"] == []
 
 
+@pytest.mark.heavy
 def test_api_server_container_is_stopped_without_kubelet(node: HostFiles) -> None:
     node.write({"/proc/net/tcp": listening(6443)})
     host = node.host({"ctr --namespace k8s.io containers list": (0, "a")}, mode="withdraw")

@@ -59,6 +59,7 @@ def test_adding_key_keeps_existing_keys(opts: dict[str, Any]) -> None:
     assert "MIIC" in (keys.public_key("w-10") or ("", ""))[1]
 
 
+@pytest.mark.heavy
 def test_added_key_can_be_deleted(opts: dict[str, Any]) -> None:
     keys = Keys(opts)
     keys.add("w-1", PEM)

@@ -71,6 +71,7 @@ class TestKeys:
         put(opts, "minions_pre", "a-new-one")
         assert sorted(Keys(opts).public_keys(names)) == sorted(names)
 
+    @pytest.mark.heavy
     def test_every_key_of_one_exact_name_is_deleted(self, opts: Options) -> None:
         Path(opts["cachedir"]).mkdir()
         for directory in ("minions", "minions_pre", "minions_rejected"):

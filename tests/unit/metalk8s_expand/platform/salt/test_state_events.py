@@ -116,6 +116,7 @@ def empty_directory(tmp_path: Path) -> Iterator[str]:
     assert os.listdir(tmp_path) == []
 
 
+@pytest.mark.heavy
 def test_master_without_a_bus_has_no_events(empty_directory: str) -> None:
     import salt.config
 

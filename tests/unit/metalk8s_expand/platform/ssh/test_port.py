@@ -54,6 +54,7 @@ def test_a_banner(speaking: Listener, words: bytes) -> None:
         (b"HTTP", 1, "banner-time-out"),
     ],
 )
+@pytest.mark.heavy
 def test_no_banner(speaking: Listener, words: bytes, timeout: float, cause: str) -> None:
     with does_not_hang():
         failure = port_probe.probe_port("127.0.0.1", speaking(words), "any", timeout)
@@ -70,6 +71,7 @@ def test_every_address_of_a_name_is_tried(speaking: Listener) -> None:
         assert port_probe.probe_port("two", port, "any", GENEROUS_S) is None
 
 
+@pytest.mark.heavy
 def test_failure_that_got_farthest_is_reported(silent_port: int) -> None:
     found = [("127.0.0.1", silent_port), ("127.0.0.1", free_port())]
     with mock.patch.object(

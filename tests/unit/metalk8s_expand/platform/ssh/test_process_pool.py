@@ -7,6 +7,7 @@ import time
 from dataclasses import dataclass
 
 import mock
+import pytest
 
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.ssh import process
@@ -25,6 +26,7 @@ def hosts(count: int) -> list[Host]:
     return [Host(f"w-{number}") for number in range(count)]
 
 
+@pytest.mark.heavy
 def test_results_are_in_the_order_of_the_hosts() -> None:
     found = run_on_all(hosts(20), lambda host: host.name)
     assert list(found.items()) == [(host.name, host.name) for host in hosts(20)]

@@ -121,6 +121,7 @@ def test_html_report_refers_to_no_other_file_and_has_no_script() -> None:
     assert "default-src 'none'" in text
 
 
+@pytest.mark.heavy
 def test_html_report_of_a_fleet_is_small_and_groups_similar_failures() -> None:
     report = run_reports.fleet(1000)
     text = render_html(report)
@@ -158,6 +159,7 @@ HOSTILE = st.text(alphabet=st.sampled_from("<>&\"'/=;{}\\\x1b\n\u202eaé-1 "), m
 
 @settings(max_examples=20)
 @given(HOSTILE, HOSTILE, HOSTILE)
+@pytest.mark.heavy
 def test_no_value_adds_an_element(name: str, reason: str, path: str) -> None:
     report = run_reports.failed()
     expected = Page(render_html(report))

@@ -481,7 +481,7 @@ def test_exception_in_check_does_not_stop_other_checks() -> None:
     assert "add swap to preflight:skip" in faults[1].hint.text
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize("nonsense", ["a text", 5, [1], {"x": {}}, {}])
 @pytest.mark.parametrize("fact", sorted(hosts.FACTS))
 def test_malformed_fact_raises_no_exception(fact: str, nonsense: Any) -> None:

@@ -151,7 +151,7 @@ def test_typed_dict_has_the_keys_of_the_schema() -> None:
     assert set(HostFacts.__annotations__) == set(host_facts.FACTS_SCHEMA)
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @given(
     st.dictionaries(
         st.sampled_from(sorted(host_facts.FACTS_SCHEMA)), ANY_JSON, min_size=1, max_size=4

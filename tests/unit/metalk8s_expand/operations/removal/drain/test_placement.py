@@ -54,6 +54,7 @@ def _only_cp_2_has_room(cluster):
         ({"initContainers": [{**container(cpu="500m"), "restartPolicy": "Always"}] * 2}, ["resources"]),
     ],
 )  # fmt: skip
+@pytest.mark.heavy
 def test_plan_and_report_name_the_pods(cluster, spec, causes):
     for name in ("a-1", "a-2"):
         put(cluster, name, "w-1", spec)

@@ -17,6 +17,8 @@ from tests.fakes.pods import EMPTY, pod
 from tests.fakes.removal_cluster import error_of
 from tests.timing import GENEROUS_S
 
+pytestmark = pytest.mark.heavy
+
 BUDGET = (
     429,
     "Cannot evict pod as it would violate the pod's disruption budget."
