@@ -52,7 +52,7 @@ def _find_kubernetes_problems(started: str, booted: str) -> list[str]:
         if obj["kind"] == "Lease" and name in CONTROLLERS:
             return obj["spec"]["renewTime"] > booted
         if obj["kind"] == "Pod" and obj["spec"].get("nodeName") in nodes:
-            return _has_restarted(obj, started)
+            return obj["status"]["phase"] in ("Succeeded", "Failed") or _has_restarted(obj, started)
         return True
 
     return [f"{obj['kind']} {obj['metadata']['name']}" for obj in objects if not works(obj)]

@@ -12,9 +12,7 @@ from tests.documented import Block
 from tests.lab import book, faults
 from tests.lab.hosts import get, kubectl, runner, until
 from tests.lab.snapshots import changes, keeps, new_cluster
-from tests.lab.standalone import (
-    expanded,
-)
+from tests.lab.standalone import expanded
 
 LEASE = ("--namespace=kube-system", "get", "lease", "metalk8s-expand", "--ignore-not-found")
 

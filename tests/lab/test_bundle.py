@@ -23,16 +23,7 @@ from tests.lab.archive import (
     put_installation_aside,
     restart_and_sync,
 )
-from tests.lab.hosts import (
-    REPOSITORY,
-    SALTENV,
-    get,
-    inside,
-    kubectl,
-    on,
-    runner,
-    until,
-)
+from tests.lab.hosts import REPOSITORY, SALTENV, get, inside, kubectl, on, runner, until
 from tests.lab.snapshots import changes, keeps, new_cluster, snapshot
 
 PILLAR = "/etc/metalk8s/metalk8s-expand"

@@ -13,9 +13,7 @@ import pytest
 from tests.lab.hosts import ETCDCTL, SALTENV, get, kubectl, names, on, runner
 from tests.lab.members import MEMBERS
 from tests.lab.snapshots import changes, keeps
-from tests.lab.standalone import (
-    expanded,
-)
+from tests.lab.standalone import expanded
 
 pytestmark = [pytest.mark.full, changes(expanded)]
 

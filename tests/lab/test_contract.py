@@ -6,9 +6,7 @@ import pytest
 
 from tests.lab import contracts
 from tests.lab.snapshots import keeps
-from tests.lab.standalone import (
-    expanded,
-)
+from tests.lab.standalone import expanded
 
 pytestmark = keeps(expanded)
 

@@ -9,9 +9,7 @@ from tests.lab.drain_workloads import NODE
 from tests.lab.hosts import get, lab, names, on, runner
 from tests.lab.removals import is_blank, succeeded
 from tests.lab.snapshots import changes
-from tests.lab.standalone import (
-    expanded,
-)
+from tests.lab.standalone import expanded
 
 pytestmark = [pytest.mark.full, changes(expanded)]
 

@@ -33,13 +33,7 @@ from tests.lab.hosts import (
 from tests.lab.members import MEMBERS
 from tests.lab.preparation import prepare_and_check
 from tests.lab.snapshots import changes, keeps, new_cluster, snapshot
-from tests.lab.standalone import (
-    PREPARED_HOSTS,
-    SECOND_WORKER,
-    expanded,
-    prepared,
-    two_workers,
-)
+from tests.lab.standalone import PREPARED_HOSTS, SECOND_WORKER, expanded, prepared, two_workers
 from tests.timing import does_not_hang
 
 DECLARED = ["cp-1", "cp-2", "infra-1", "worker-1"]
@@ -367,7 +361,8 @@ def test_infra_node_runs_no_ordinary_pod() -> None:
         pods = get("pods", "--selector=app=ordinary")["items"]
         assert {pod["spec"]["nodeName"] for pod in pods} == {"worker-1"}
     finally:
-        kubectl("delete", "deployment", "ordinary", "--wait=false")
+        kubectl("delete", "deployment", "ordinary")
+        kubectl("delete", "pods", "--selector=app=ordinary", "--now", "--ignore-not-found")
 
 
 @keeps(expanded)

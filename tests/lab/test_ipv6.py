@@ -17,9 +17,7 @@ import yaml
 from tests.lab import faults
 from tests.lab.hosts import get, kubectl, on, runner
 from tests.lab.snapshots import keeps
-from tests.lab.standalone import (
-    expanded,
-)
+from tests.lab.standalone import expanded
 
 pytestmark = [pytest.mark.full, keeps(expanded)]
 

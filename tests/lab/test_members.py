@@ -17,9 +17,7 @@ import pytest
 from tests.lab.hosts import PILLAR, get, is_true, kubectl, lab, on, run_successfully, runner, until
 from tests.lab.members import MEMBERS, voters
 from tests.lab.snapshots import changes
-from tests.lab.standalone import (
-    expanded,
-)
+from tests.lab.standalone import expanded
 
 # A run waits for minutes before it considers a member broken.
 pytestmark = [pytest.mark.full, changes(expanded)]

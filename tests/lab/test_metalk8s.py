@@ -57,13 +57,12 @@ PROXY_BEHIND = "metalk8s-expand.scality.com/api-proxy-behind"
 CONFLICT = """[Service]
 ExecStart=/bin/sleep infinity
 """
+PREPARATION_STEPS = ("Deploy salt-minion on a new node", "Reconfigure salt-minion")
 # The states of MetalK8s's deployment that affect the cluster, in order.
 STEPS = (
-    "Deploy salt-minion on a new node",
     "Refresh the mine",
     "Cordon the node",
     "Drain the node",
-    "Reconfigure salt-minion",
     "Install etcd node",
     "Register the node into etcd cluster",
     "Run the highstate",
@@ -127,6 +126,11 @@ def is_marked(name: str) -> bool:
     return IN_PROGRESS in get("node", name)["metadata"]["annotations"]
 
 
+def assert_steps_are_reported(report, steps) -> None:
+    text = json.dumps(report)
+    assert [step for step in steps if f'{step}"' not in text] == []
+
+
 @runs_on(METALK8S_134)
 @changes(new_cluster, into=installed)
 def test_install_ends_with_status_of_declared_nodes(imitation) -> None:
@@ -141,8 +145,9 @@ def test_install_ends_with_status_of_declared_nodes(imitation) -> None:
 @changes(installed, into=prepared)
 def test_prepared_master_is_invisible_to_metalk8s(imitation) -> None:
     """Preparing all hosts at once is fastest. ``test_metalk8s_133.py`` also expands a blank one."""
-    prepare_and_check(*ADDED)
+    report = prepare_and_check(*ADDED)
 
+    assert_steps_are_reported(report, PREPARATION_STEPS)
     assert passes_upgrade_check(imitation)
     mine = on("bootstrap", "salt-run", "--out=json", "mine.get", "*", "control_plane_ip").stdout
     assert json.loads(mine) == {"bootstrap": "10.200.0.10"}
@@ -153,9 +158,7 @@ def test_expand_calls_the_metalk8s_deployment_and_verifies_nodes(imitation) -> N
     report = expand_and_check_adjustments(imitation, ["worker-1"])
 
     assert "Kill kube-controller-manager" not in json.dumps(report["nodes"])
-    text = json.dumps(report)
-    positions = [text.find(f'{step}"') for step in STEPS]
-    assert -1 not in positions, dict(zip(STEPS, positions, strict=True))
+    assert_steps_are_reported(report, STEPS)
 
 
 @changes(expanded, into=four_nodes)

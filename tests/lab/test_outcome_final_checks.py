@@ -4,9 +4,7 @@ import pytest
 
 from tests.lab.hosts import get, is_true, kubectl, lab, runner, until
 from tests.lab.snapshots import changes
-from tests.lab.standalone import (
-    expanded,
-)
+from tests.lab.standalone import expanded
 
 pytestmark = [pytest.mark.full, changes(expanded)]
 

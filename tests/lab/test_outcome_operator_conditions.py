@@ -12,9 +12,7 @@ from tests.lab.hosts import get, is_true, kubectl, names, on, runner
 from tests.lab.members import voters
 from tests.lab.removals import succeeded
 from tests.lab.snapshots import changes, keeps
-from tests.lab.standalone import (
-    expanded,
-)
+from tests.lab.standalone import expanded
 
 pytestmark = [pytest.mark.full, keeps(expanded)]
 

@@ -12,9 +12,7 @@ import pytest
 from tests.lab.hosts import get, kubectl, lab, on, run_successfully, runner
 from tests.lab.removals import succeeded
 from tests.lab.snapshots import changes, keeps
-from tests.lab.standalone import (
-    expanded,
-)
+from tests.lab.standalone import expanded
 
 pytestmark = [pytest.mark.full, keeps(expanded)]
 

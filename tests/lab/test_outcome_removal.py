@@ -13,9 +13,7 @@ from tests.lab import writer
 from tests.lab.hosts import PILLAR, get, kubectl, lab, names, on, runner, until
 from tests.lab.removals import succeeded
 from tests.lab.snapshots import changes, keeps
-from tests.lab.standalone import (
-    expanded,
-)
+from tests.lab.standalone import expanded
 
 pytestmark = [pytest.mark.full, keeps(expanded)]
 

@@ -325,6 +325,10 @@ def test_blank_hosts_have_no_findings_and_stay_unchanged() -> None:
 
     They report no finding, and no file, time stamp, service or process changes.
     """
+    # Whatever the first contact creates must not be in the baseline.
+    for host in HOSTS:
+        lab("reset", host)
+        on(host, "systemctl", "is-system-running", "--wait", check=False)
     untouched = inventory.of(HOSTS, contents=True)
     code, result, _ = runner("check_ssh")
     assert (code, sorted(result["reached"]), result["unreachable"]) == (0, list(HOSTS), {})
@@ -483,7 +487,7 @@ def test_hosts_are_unchanged_after_all_faults_are_reverted() -> None:
     untouched = inventory.of(HOSTS, contents=True)
     for fault in FAULTS:
         with fault.make():
-            pass
+            preflight(fault.nodes)
     assert (
         inventory.differences(
             inventory.without_times(untouched), inventory.without_times(inventory.of(HOSTS, True))

@@ -24,9 +24,7 @@ from tests.lab.hosts import (
     until,
 )
 from tests.lab.snapshots import changes, keeps, snapshot
-from tests.lab.standalone import (
-    expanded,
-)
+from tests.lab.standalone import expanded
 
 NODE, ADDRESS, SENDER = "worker-4", "10.200.0.17", "worker-1"
 # The node name in the events that test whether the reactor is running.
@@ -178,7 +176,7 @@ def follow(run: str) -> None:
 
 
 @pytest.mark.full
-@keeps(reacting)
+@changes(reacting)
 def test_events_for_existing_node_start_no_expansion() -> None:
     before = reports()
     send([{"node": SENDER}] * 10)

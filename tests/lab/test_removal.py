@@ -13,28 +13,12 @@ import pytest
 import yaml
 
 from tests import manifests
-from tests.lab import disruption, writer
-from tests.lab.hosts import (
-    PILLAR,
-    get,
-    is_true,
-    kubectl,
-    lab,
-    names,
-    on,
-    runner,
-    until,
-)
+from tests.lab import disruption, leaks, writer
+from tests.lab.hosts import PILLAR, get, is_true, kubectl, lab, names, on, runner, until
 from tests.lab.members import voters
 from tests.lab.removals import is_blank, list_minion_keys, succeeded
 from tests.lab.snapshots import changes, keeps, snapshot
-from tests.lab.standalone import (
-    expanded,
-    two_workers,
-    web,
-    worker_added_again,
-    worker_removed,
-)
+from tests.lab.standalone import expanded, two_workers, web, worker_added_again, worker_removed
 
 # The number of workers in the snapshot ``two_workers``.
 WORKERS = 2
@@ -350,6 +334,8 @@ def test_control_plane_node_is_removed_and_added_again() -> None:
     assert written.longest_pause < 30
     assert voters() == ["bootstrap", "cp-1", "cp-2"]
     is_back("cp-2", {"master", "etcd"})
+    hosts = names(get("nodes"))
+    assert leaks.search(hosts, leaks.secrets(hosts)).leaks == []
 
 
 @pytest.mark.full
@@ -424,6 +410,8 @@ def test_dead_control_plane_node_is_replaced() -> None:
     succeeded("add_node", "cp-1")
     assert voters() == ["bootstrap", "cp-1", "cp-2"]
     is_back("cp-1", {"master", "etcd"})
+    hosts = names(get("nodes"))
+    assert leaks.search(hosts, leaks.secrets(hosts)).leaks == []
 
 
 @pytest.mark.full

@@ -10,10 +10,7 @@ import pytest
 
 from tests.lab.hosts import get, is_true, kubectl, lab, on, runner, until
 from tests.lab.snapshots import changes, keeps
-from tests.lab.standalone import (
-    expanded,
-    two_workers,
-)
+from tests.lab.standalone import expanded, two_workers
 
 pytestmark = changes(expanded)
 

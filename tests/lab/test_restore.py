@@ -10,11 +10,10 @@ from typing import Any
 import pytest
 
 from tests.documented import steps
-from tests.lab.hosts import get, is_true, kubectl, on, runner
+from tests.lab import leaks
+from tests.lab.hosts import get, is_true, kubectl, names, on, runner
 from tests.lab.snapshots import changes
-from tests.lab.standalone import (
-    expanded,
-)
+from tests.lab.standalone import expanded
 
 pytestmark = [pytest.mark.full, changes(expanded)]
 
@@ -158,3 +157,5 @@ def test_control_plane_is_restored_on_empty_disks() -> None:
         "600",
     )
     kubectl("wait", "deployment/restored", "--for=condition=Available", "--timeout=120s")
+    hosts = names(get("nodes"))
+    assert leaks.search(hosts, leaks.secrets(hosts)).leaks == []

@@ -1,8 +1,6 @@
 """Test what a deployed cluster discloses.
 
 The tests cover logs and caches, an impostor, a kubelet, and the kubeconfig of the master.
-
-Their snapshot comes after an expansion and a removal, so that the search for secrets covers both.
 """
 
 from __future__ import annotations
@@ -18,10 +16,7 @@ import pytest
 from tests.lab import leaks, recorder
 from tests.lab.hosts import get, is_true, names, on, runner
 from tests.lab.snapshots import changes, keeps
-from tests.lab.standalone import (
-    expanded,
-    worker_added_again,
-)
+from tests.lab.standalone import expanded, worker_added_again
 
 pytestmark = keeps(worker_added_again)
 
@@ -107,7 +102,7 @@ def fingerprint(public_key: str) -> str:
 # Secrets
 
 
-def test_secrets_are_in_their_own_files_only(hosts: list[str]) -> None:
+def assert_secrets_are_in_their_own_files_only(hosts: list[str]) -> None:
     """Search logs, caches, job returns, events, reports and files that salt-ssh leaves.
 
     The search also covers the arguments and environments of every process.
@@ -122,6 +117,16 @@ def test_secrets_are_in_their_own_files_only(hosts: list[str]) -> None:
     for path, (labels, mode, owner) in search_result.pillars.items():
         assert (mode, owner) == ("0o600", 0), path
         assert all(label.endswith(shared) for label in labels), path
+
+
+@keeps(expanded)
+def test_expansion_leaks_no_secret(hosts: list[str]) -> None:
+    """This cannot be left to the next test: a reboot in between erases the master's log."""
+    assert_secrets_are_in_their_own_files_only(hosts)
+
+
+def test_killed_run_and_removal_leak_no_secret(hosts: list[str]) -> None:
+    assert_secrets_are_in_their_own_files_only(hosts)
 
 
 def test_search_finds_secret_in_log() -> None:

@@ -13,15 +13,7 @@ import pytest
 
 from tests.lab import faults
 from tests.lab.clusters import Cluster, runs_on
-from tests.lab.hosts import (
-    REPOSITORY,
-    get,
-    is_true,
-    names,
-    on,
-    run_successfully,
-    runner,
-)
+from tests.lab.hosts import REPOSITORY, get, is_true, names, on, run_successfully, runner
 from tests.lab.snapshots import changes, keeps, new_cluster, snapshot
 
 ADDED = ["cp-1", "worker-1"]

@@ -10,21 +10,9 @@ import subprocess
 
 import pytest
 
-from tests.lab.hosts import (
-    ENVIRONMENT,
-    EXEC,
-    LAB,
-    SALTENV,
-    get,
-    is_true,
-    on,
-    runner,
-    until,
-)
+from tests.lab.hosts import ENVIRONMENT, EXEC, LAB, SALTENV, get, is_true, on, runner, until
 from tests.lab.snapshots import changes, keeps, snapshot
-from tests.lab.standalone import (
-    expanded,
-)
+from tests.lab.standalone import expanded
 
 NODE, ADDRESS = "worker-4", "10.200.0.17"
 pytestmark = pytest.mark.full

@@ -1,5 +1,6 @@
 """Every lab test finds the state that it has named, whatever the tests before it did."""
 
+import mock
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -123,3 +124,20 @@ def test_snapshot_that_cannot_be_built_is_tried_once_and_spares_the_others():
 
     assert cluster.calls.count("build broken") == 1
     assert cluster.disk == ["new_cluster", "expanded", "removed"]
+
+
+@pytest.mark.parametrize("method", ["save", "restore"])
+def test_snapshot_that_does_not_survive_a_reboot_fails_one_test(method):
+    cluster, lab = FakeCluster(), SharedLab(is_kept=False)
+    usage = Usage(cluster, EXPANDED, None)
+    failures = 0
+
+    with mock.patch.object(cluster, method, side_effect=TimeoutError):
+        for _ in range(5):
+            try:
+                lab.prepare(usage, [usage])
+            except TimeoutError:
+                failures += 1
+                lab.record_failure()
+
+    assert failures == 1
