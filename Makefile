@@ -19,7 +19,7 @@ VENV_DOCS := $(call venv,docs/requirements.txt)
 VENV_RELEASE := $(call venv,packaging/release/requirements.txt)
 BIN := $(VENV)/bin
 # The timeout in seconds for one test and its fixtures, or 0 for none. A timeout prints the stack of each thread.
-TEST_S ?= 300
+TEST_S := 300
 LIMIT = -o faulthandler_timeout=$(TEST_S) -o faulthandler_exit_on_timeout=true
 PYTEST = $(BIN)/python -m pytest $(LIMIT)
 INSTALL_PYTHON := @command -v python3 >/dev/null || { apt-get update -qq && apt-get install -y -qq python3; }
@@ -33,8 +33,9 @@ RUN_BY_FILE = $(call parallel,4) --dist loadfile
 IN_TEST := not slow and not full
 IN_TEST_SLOW := slow and not full
 UNIT_TESTS := --ignore=tests/process/release tests/process tests/unit
-# These plugins do work for every test, and no unit test uses them.
+# These plugins do work for every test, and no unit or process test uses them.
 UNUSED_PLUGINS := skip-markers salt-factories salt-factories-loader-mock salt-factories-markers
+QUICK := --hypothesis-profile=quick $(UNUSED_PLUGINS:%=-p no:%)
 COVERAGE := --cov=metalk8s_expand --cov-branch --cov-report=
 # With this seed, the bootstrap node (Salt master, runner and only etcd member) loses power during a deployment.
 CHAOS_SEED := 70
@@ -75,10 +76,10 @@ demo: ## Start a one-node cluster on this machine and expand it to five nodes (r
 	./lab/lab exec bootstrap -- metalk8s-expand health
 	@cat lab/demo-next-steps.txt
 
-# To stay fast, this target leaves tests/process, the heavy tests and most examples of the property tests to make test.
+# To stay fast, this target leaves tests/process and the heavy tests to make test.
 # Each worker collects all tests, so more workers than cores would only add work.
 check: lint ## Run the linters, the type checker and the fast unit tests
-	tests/sandbox $(PYTEST) -m "$(IN_TEST) and not heavy" --hypothesis-profile=quick $(UNUSED_PLUGINS:%=-p no:%) \
+	tests/sandbox $(PYTEST) -m "$(IN_TEST) and not heavy" $(QUICK) \
 		--numprocesses logical --maxprocesses 4 --dist worksteal tests/unit
 
 test: lab-check ## Run the tests that every change must pass, with one cluster, as CI does (root)
@@ -127,11 +128,11 @@ compile-tests: $(VENV)/.done
 	-$(PYTEST) --collect-only $(UNIT_TESTS) >/dev/null
 
 unit: $(VENV)/.done
-	$(RUN_BY_TEST) -m "$(IN_TEST)" $(UNIT_TESTS)
+	$(RUN_BY_TEST) -m "$(IN_TEST)" $(QUICK) $(UNIT_TESTS)
 
-# This also runs the slow unit tests. It does not repeat those of make test that add no coverage.
+# This also runs the slow unit tests, and all examples of the property tests.
 coverage: $(VENV)/.done
-	$(RUN_BY_TEST) -m "not full and (slow or not (hypothesis or no_cover))" $(COVERAGE) $(UNIT_TESTS)
+	$(RUN_BY_TEST) -m "not full" $(COVERAGE) $(UNIT_TESTS)
 	$(BIN)/coverage report --format=total --fail-under=90
 	$(BIN)/coverage report --format=total --fail-under=98 --include="$$($(BIN)/python -m tests.rule_modules)"
 
