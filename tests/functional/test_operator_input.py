@@ -89,6 +89,7 @@ def test_none_of_a_program_selects_the_default(call: Call) -> None:
     assert with_none["error"]["type"] == "UnreachableError"
 
 
+@pytest.mark.slow
 def test_none_that_another_runner_passes_on_selects_the_default(master: SaltMaster) -> None:
     result = run_forked(
         master,

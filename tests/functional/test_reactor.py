@@ -214,6 +214,7 @@ def test_only_short_text_of_random_event_reaches_runner(
     assert asked(reactor, payload) == expected
 
 
+@pytest.mark.slow
 def test_runner_gets_unchanged_value(running: dict[str, Any], called: Path) -> None:
     """The master reacts to events of a minion."""
     sent, first = ["w-1", *HOSTILE], json.dumps([[], {"node": "first"}])

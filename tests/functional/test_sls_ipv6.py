@@ -17,6 +17,8 @@ from saltfactories.manager import FactoriesManager
 
 from tests.functional.sls_site import CLUSTER, Chunk, Site, documented
 
+pytestmark = pytest.mark.slow
+
 SALT = Path(__file__).resolve().parents[2] / "salt"
 
 

@@ -15,6 +15,8 @@ from tests.integration.apiserver import ApiServer
 from tests.integration.etcd_host import Host, is_up, voters
 from tests.timing import eventually
 
+pytestmark = pytest.mark.slow
+
 QUOTA, VALUE = 4_000_000, "x" * 100_000
 
 

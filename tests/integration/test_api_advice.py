@@ -30,6 +30,8 @@ from tests.integration.pki import Authority
 from tests.integration.sshd import free_port
 from tests.timing import eventually
 
+pytestmark = pytest.mark.slow
+
 WORKER = {"w-1": {"profile": "worker", "address": "192.0.2.3"}}
 CREATE_NODES = {
     "apiGroups": [""],

@@ -18,6 +18,8 @@ from tests.integration.etcd_host import Site
 from tests.integration.pki import Authority
 from tests.timing import eventually
 
+pytestmark = pytest.mark.slow
+
 
 class Renewal:
     """Replaces certificate and key by a rename, as Salt does, and restores the originals."""

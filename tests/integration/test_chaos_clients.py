@@ -17,6 +17,8 @@ from tests.integration.apiserver import ApiServer
 from tests.integration.etcd_host import Host, Site
 from tests.timing import GENEROUS_S, eventually
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).resolve().parents[2]
 
 

@@ -32,6 +32,8 @@ from tests.integration.daemons import wait_for_ports
 from tests.integration.etcd_host import PORTS, Host, Site, is_up, voters
 from tests.timing import eventually
 
+pytestmark = pytest.mark.slow
+
 LOOPBACK = "::1"
 
 

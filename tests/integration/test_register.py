@@ -200,6 +200,7 @@ def many(kube: Kube) -> list[str]:
     return names
 
 
+@pytest.mark.slow
 def test_every_page_is_read(kube: Kube, many: list[str]) -> None:
     assert sorted(node["metadata"]["name"] for node in kube.nodes("tests/many=yes")) == many
     assert {node["metadata"]["name"] for node in kube.nodes()} >= set(many)
@@ -470,6 +471,7 @@ class Writers:
         self.written["label"] += 1
 
 
+@pytest.mark.slow
 def test_concurrent_writes_of_other_clients_are_kept(kube: Kube, node: NodeSpec) -> None:
     node_registration.register(kube, node)
     assert NOT_READY in found(kube, node)["spec"]["taints"]

@@ -21,6 +21,8 @@ from tests.integration.ssh_host import USER, SshHost
 from tests.integration.sshd import free_port, keygen
 from tests.timing import GENEROUS_S, eventually
 
+pytestmark = pytest.mark.slow
+
 KEY_REFUSED = "key-refused-or-user-unknown"
 
 

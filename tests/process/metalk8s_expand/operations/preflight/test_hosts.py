@@ -402,6 +402,7 @@ class TestEtcd:
             "from boot to 2380: no answer",
         )
 
+    @pytest.mark.slow
     def test_member_that_connects_too_late_is_unknown(self, sshd: Sshd) -> None:
         clock = ThreadClock()
 
@@ -421,6 +422,7 @@ class TestEtcd:
         ]
 
     @pytest.mark.parametrize("peers", [None, FakeMember("Minion did not return")])
+    @pytest.mark.slow
     def test_unresponsive_member_is_unknown(self, sshd: Sshd, peers: FakeMember | None) -> None:
         result = run_preflight(
             sshd,

@@ -55,6 +55,7 @@ def test_first_orchestration_of_a_master_creates_no_directory_that_others_need(
 
 
 @pytest.mark.parametrize(("declared", "seen"), [(99, 120), (120, 1)])
+@pytest.mark.slow
 def test_orchestration_of_fleet_sees_its_own_declaration(
     tmp_path: Path, declared: int, seen: int
 ) -> None:
@@ -214,6 +215,7 @@ print(json.dumps({"data": {"master": {"state": {"dead": dead}}}}))
 
 
 @pytest.mark.parametrize(("command", "dead"), [("kill -9 $PPID", True), ("sleep 1", False)])
+@pytest.mark.slow
 def test_unseen_job_is_dead_only_if_killed(tmp_path: Path, command: str, dead: bool) -> None:
     state = {"cmd.run": [{"name": command}, {"shell": "/bin/sh"}]}
     (tmp_path / "site.sls").write_text(json.dumps({"Work": state}))

@@ -46,6 +46,7 @@ def test_error_includes_cause_hint_and_output(sshd: Sshd) -> None:
     assert str(error.problems[0]).startswith("no-sudo: none; install sudo")
 
 
+@pytest.mark.slow
 def test_network_that_drops_large_packets_is_named() -> None:
     """The banner arrives, and the messages of the key exchange do not."""
     with socket.create_server(("127.0.0.1", 0)) as server:

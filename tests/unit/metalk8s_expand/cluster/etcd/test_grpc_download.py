@@ -142,8 +142,8 @@ def test_settings_and_pings_are_acknowledged(server: Server) -> None:
     assert b"response" not in server.received
 
 
-@pytest.mark.heavy
 @pytest.mark.parametrize("length", range(len(BODY)))
+@pytest.mark.slow
 def test_truncated_body_is_rejected(server: Server, length: int) -> None:
     with pytest.raises(UnreachableError):
         server.download(START, frame(DATA, BODY[:length]), TRAILERS)

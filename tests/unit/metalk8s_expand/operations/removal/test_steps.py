@@ -143,6 +143,7 @@ class Killed(BaseException):
 @pytest.mark.parametrize("when", ["before", "after"])
 @pytest.mark.parametrize("name", ["cp-1", "w-1"])
 @pytest.mark.parametrize("step", ALL_STEPS)
+@pytest.mark.slow
 def test_killed_run_is_resumed_by_the_next(cluster, step, name, when):
     def die(run_step, removal):
         if when == "after":
