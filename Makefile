@@ -133,7 +133,7 @@ unit: $(VENV)/.done
 # This also runs the slow unit tests, and all examples of the property tests.
 coverage: $(VENV)/.done
 	$(RUN_BY_TEST) -m "not full" $(COVERAGE) $(UNIT_TESTS)
-	$(BIN)/coverage report --format=total --fail-under=90
+	$(BIN)/coverage report --format=total --fail-under=90 --include='salt/*'
 	$(BIN)/coverage report --format=total --fail-under=98 --include="$$($(BIN)/python -m tests.rule_modules)"
 
 # These tests run `make release`, which reads the package registry.
