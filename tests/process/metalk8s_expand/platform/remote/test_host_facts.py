@@ -23,6 +23,7 @@ from metalk8s_expand.operations.preflight.facts_request import build_request
 from metalk8s_expand.platform.remote import host_facts
 from metalk8s_expand.platform.ssh.command import PYTHON_OPTIONS
 from metalk8s_expand.platform.ssh.scripts import parse_response
+from tests.old_python import list_interpreters
 from tests.ports import free_port
 from tests.timing import GENEROUS_S, HANG_S, does_not_hang
 from tests.unit.metalk8s_expand.operations.preflight.checks import hosts
@@ -39,13 +40,6 @@ from tests.unit.metalk8s_expand.platform.remote.test_host_facts import (
 # Fixtures shared with the unit tests.
 make_host = unit_tests.make_host
 script = unit_tests.script
-
-
-def interpreters() -> list[str]:
-    """Return this Python, other versions installed by the same version manager, and the system's."""
-    siblings = [str(path) for path in sorted(Path(sys.base_prefix).parent.glob("3.*/bin/python3"))]
-    system = [path for path in ("/usr/bin/python3",) if Path(path).exists()]
-    return [sys.executable, *siblings, *system]
 
 
 def run(
@@ -65,7 +59,7 @@ def run(
 # The script as a whole.
 
 
-@pytest.mark.parametrize("python", interpreters())
+@pytest.mark.parametrize("python", list_interpreters())
 def test_script_runs_on_every_python(python: str) -> None:
     cluster = ClusterFacts(
         endpoints=(Endpoint("api", "API", LOCAL, free_port()),),

@@ -17,8 +17,9 @@ import pytest
 from metalk8s_expand.cluster.config.thresholds import Thresholds
 from metalk8s_expand.operations.preflight.checks.context import Severity
 from metalk8s_expand.operations.preflight.facts_request import build_request
+from tests.old_python import list_interpreters
 from tests.ports import free_port
-from tests.process.metalk8s_expand.platform.remote.test_host_facts import interpreters, run
+from tests.process.metalk8s_expand.platform.remote.test_host_facts import run
 from tests.timing import GENEROUS_S
 from tests.unit.metalk8s_expand.operations.preflight.checks import hosts
 from tests.unit.metalk8s_expand.platform.remote.test_host_facts import ROOTS
@@ -165,7 +166,8 @@ def test_severity_depends_on_whether_dnf_would_certainly_fail(
     assert rocky.check(files) == ([("repositories", severity)] if severity else [])
 
 
-@pytest.mark.parametrize("python", interpreters())
+@pytest.mark.parametrize("python", list_interpreters())
+@pytest.mark.slow
 def test_every_python_probes_repositories(rocky: RockyHost, python: str) -> None:
     fact = rocky.probe(baseos("baseurl={closed}"), python)
     problems = {item["id"]: item["problem"] for item in fact["enabled"]}

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import subprocess
 import sys
 from pathlib import Path
@@ -14,6 +13,7 @@ import pytest
 from metalk8s_expand.platform.remote import reset_host
 from metalk8s_expand.platform.ssh.command import PYTHON_OPTIONS
 from metalk8s_expand.platform.ssh.scripts import parse_response
+from tests.old_python import list_interpreters
 from tests.timing import GENEROUS_S
 from tests.unit.metalk8s_expand.platform.remote import test_reset_host as unit_tests
 from tests.unit.metalk8s_expand.platform.remote.test_reset_host import KEPT, ROCKY, HostFiles
@@ -158,16 +158,7 @@ class TestNodeOfMetalk8s:
         assert (programs / "iptables-restore.given").read_text() == DELETIONS
 
 
-def interpreters() -> list[str]:
-    beside = [str(path) for path in sorted(Path(sys.base_prefix).parent.glob("3.*/bin/python3"))]
-    return [
-        sys.executable,
-        *beside,
-        *(path for path in ("/usr/bin/python3",) if os.path.exists(path)),
-    ]
-
-
-@pytest.mark.parametrize("python", interpreters())
+@pytest.mark.parametrize("python", list_interpreters())
 def test_script_runs_as_sent_over_ssh(python: str, node: HostFiles) -> None:
     request = {"mode": "look", "node": "w-1", "root": str(node.root)}
     command = [python, *PYTHON_OPTIONS, json.dumps(request)]

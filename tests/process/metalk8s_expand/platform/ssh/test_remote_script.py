@@ -4,24 +4,18 @@ from __future__ import annotations
 
 import os
 import subprocess
-import sys
 from pathlib import Path
 
 import mock
 import pytest
 
 from metalk8s_expand.platform.ssh import command
+from tests.old_python import list_interpreters
 from tests.process.metalk8s_expand.conftest import Sshd
 from tests.timing import GENEROUS_S
 
 SCRIPT = "import sys; print('script', list(sys.version_info[:2]), sys.argv[1:])"
 OLD = "#!/bin/sh\nexit 1\n"
-
-
-def interpreters() -> list[str]:
-    """Return the Pythons beside the one that runs this, as version managers lay them out."""
-    beside = [str(path) for path in sorted(Path(sys.base_prefix).parent.glob("3.*/bin/python3"))]
-    return [sys.executable, *beside]
 
 
 def executable(path: Path, text: str) -> Path:
@@ -84,7 +78,7 @@ def test_every_login_shell_passes_the_line_on(sudo: bool) -> None:
     assert not set("'!\n\\") & set(command.build_python_launcher(sudo))
 
 
-@pytest.mark.parametrize("python", interpreters())
+@pytest.mark.parametrize("python", list_interpreters())
 def test_script_runs_over_ssh_on_every_python(sshd: Sshd, tmp_path: Path, python: str) -> None:
     (tmp_path / "python3").symlink_to(python)
     sshd.force(f'PATH={tmp_path}:$PATH; export PATH; eval "$SSH_ORIGINAL_COMMAND"')
