@@ -89,7 +89,7 @@ class SharedLab:
         self._unbuildable: set[Snapshot] = set()
         self._has_failed = False
         # A state that did not survive one reboot is built again instead of being saved again.
-        self._save_attempts: set[Snapshot] = set()
+        self._unsavable: set[Snapshot] = set()
 
     def prepare(self, usage: Usage, later: Sequence[Usage]) -> None:
         """Bring the lab to the state that a test needs. ``later`` describes the remaining tests."""
@@ -98,7 +98,7 @@ class SharedLab:
             self._cluster, self._current = cluster, None
             self._saved = cluster.list_snapshots() if self._is_kept else set()
             self._unbuildable = set()
-            self._save_attempts = set()
+            self._unsavable = set()
             self._has_failed = False
         needed = [other.start for other in later if other.cluster == cluster]
         self._reach(usage.start, needed)
@@ -123,7 +123,9 @@ class SharedLab:
         if target.name in self._saved:
             # If this fails, the next test must not try the same.
             self._saved.remove(target.name)
+            self._unsavable.add(target)
             self._cluster.restore(target.name)
+            self._unsavable.remove(target)
             self._saved.add(target.name)
             self._current = target
             return
@@ -150,7 +152,8 @@ class SharedLab:
             self._save()
 
     def _save(self) -> None:
-        if self._current.name not in self._saved and self._current not in self._save_attempts:
-            self._save_attempts.add(self._current)
+        if self._current.name not in self._saved and self._current not in self._unsavable:
+            self._unsavable.add(self._current)
             self._cluster.save(self._current.name)
+            self._unsavable.remove(self._current)
             self._saved.add(self._current.name)
