@@ -61,7 +61,7 @@ def cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
     Fixtures with a wider scope run before this one, so they must not use the lab.
     """
     usage = _get_usage(request.node)
-    items = request.session.items
+    items = [item for item in request.session.items if item.path.parent == HERE]
     later = [_get_usage(item) for item in items[items.index(request.node) + 1 :]]
     with mock.patch.dict(ENVIRONMENT, usage.cluster.settings):
         SHARED_LAB.prepare(usage, later)

@@ -137,8 +137,12 @@ def restart_master(*minions: str) -> None:
     """Restart the Salt master and wait until these minions respond again."""
     on("bootstrap", "salt-master-container", "restart", timeout=300)
     on("bootstrap", "salt-master-container", "wait", timeout=300)
+    wait_for_minions(*minions)
+
+
+def wait_for_minions(*minions: str) -> None:
     ping = ("salt", "--timeout=5", "--list", ",".join(minions), "test.ping")
-    until("the minions to be back", lambda: not on("bootstrap", *ping, check=False).returncode)
+    until("the minions to respond", lambda: not on("bootstrap", *ping, check=False).returncode)
 
 
 def names(items: Sequence[Any] | dict[str, Any]) -> list[str]:

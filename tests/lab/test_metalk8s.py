@@ -27,6 +27,7 @@ from tests.lab.hosts import (
     run_successfully,
     runner,
     until,
+    wait_for_minions,
 )
 from tests.lab.imitation import (
     BACKUPS,
@@ -97,11 +98,6 @@ def stopped_minion(name):
     on(name, "systemctl", "stop", "salt-minion")
     yield
     on(name, "systemctl", "start", "salt-minion")
-
-
-def wait_for_minion(name):
-    ping = ("salt", "--timeout=2", name, "test.ping")
-    until("the minion to respond", lambda: on("bootstrap", *ping, check=False).returncode == 0)
 
 
 def deploy_through_api(name: str, saltenv: str) -> str:
@@ -371,7 +367,7 @@ def test_control_plane_node_is_removed() -> None:
 @pytest.mark.full
 @changes(master_removed)
 def test_next_expand_updates_stale_proxy() -> None:
-    wait_for_minion("infra-1")
+    wait_for_minions("infra-1")
     code, report, _ = runner("expand", "nodes=infra-1")
     assert (code, report["unchanged"]) == (0, False), report
     assert list_proxied_servers("infra-1") == ["10.200.0.10"]
@@ -382,7 +378,7 @@ def test_next_expand_updates_stale_proxy() -> None:
 @changes(master_removed)
 def test_repeated_removal_cleans_up_after_a_node_that_is_already_gone() -> None:
     """A removal that is killed right after it deletes the Node leaves its address in the Service."""
-    wait_for_minion("infra-1")
+    wait_for_minions("infra-1")
     service = {"spec": {"externalIPs": ["10.200.0.10", "10.200.0.11"]}}
     kubectl("patch", *INGRESS, f"--patch={json.dumps(service)}")
 
@@ -410,7 +406,7 @@ def test_preflight_reports_the_directory_that_an_earlier_reset_deleted() -> None
 @pytest.mark.full
 @changes(master_removed)
 def test_removed_control_plane_node_is_added_again() -> None:
-    wait_for_minion("infra-1")
+    wait_for_minions("infra-1")
     run_successfully("expand", "nodes=cp-1")
 
     assert is_true(get("node", "cp-1"), "Ready")

@@ -14,7 +14,18 @@ import yaml
 
 from tests import manifests
 from tests.lab import disruption, leaks, writer
-from tests.lab.hosts import PILLAR, get, is_true, kubectl, lab, names, on, runner, until
+from tests.lab.hosts import (
+    PILLAR,
+    get,
+    is_true,
+    kubectl,
+    lab,
+    names,
+    on,
+    runner,
+    until,
+    wait_for_minions,
+)
 from tests.lab.members import voters
 from tests.lab.removals import is_blank, list_minion_keys, succeeded
 from tests.lab.snapshots import changes, keeps, snapshot
@@ -341,11 +352,7 @@ def test_control_plane_node_is_removed_and_added_again() -> None:
 @pytest.mark.full
 @changes(stale_proxies)
 def test_stale_api_proxy_is_updated_by_next_expand() -> None:
-    ping = ("salt", "--timeout=2", "worker-1", "test.ping")
-    until(
-        "the minion of worker-1 answers",
-        lambda: on("bootstrap", *ping, check=False).returncode == 0,
-    )
+    wait_for_minions("worker-1")
     report = succeeded("expand")
     expected_note = "updated the list of API servers in the API proxy on infra-1, worker-1"
     assert any(expected_note in note for note in report["notes"]), report["notes"]

@@ -10,7 +10,18 @@ import subprocess
 
 import pytest
 
-from tests.lab.hosts import ENVIRONMENT, EXEC, LAB, SALTENV, get, is_true, on, runner, until
+from tests.lab.hosts import (
+    ENVIRONMENT,
+    EXEC,
+    LAB,
+    SALTENV,
+    get,
+    is_true,
+    names,
+    on,
+    runner,
+    wait_for_minions,
+)
 from tests.lab.snapshots import changes, keeps, snapshot
 from tests.lab.standalone import expanded
 
@@ -23,8 +34,7 @@ def installed(cluster):
     subprocess.run(
         [LAB, "up"], env={**ENVIRONMENT, "LAB_INSTALL": "wheel"}, check=True, timeout=1800
     )
-    ping = ("salt", "--timeout=5", "*", "test.ping")
-    until("the minions to be back", lambda: not on("bootstrap", *ping, check=False).returncode)
+    wait_for_minions(*names(get("nodes")))
 
 
 @keeps(installed)

@@ -185,15 +185,11 @@ def test_interrupted_parallel_build_is_not_cached(tmp_path):
         signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
         assert parallel._interrupted.wait(GENEROUS_S)
 
-    previous_handler = signal.signal(signal.SIGINT, signal.default_int_handler)
-    try:
-        with (
-            mock.patch.object(parallel, "_interrupted", threading.Event()),
-            pytest.raises(KeyboardInterrupt),
-        ):
-            parallel.run_all(lambda: get_or_build(tmp_path / "thing", "a thing", build))
-    finally:
-        signal.signal(signal.SIGINT, previous_handler)
+    with (
+        mock.patch.object(parallel, "_interrupted", threading.Event()),
+        pytest.raises(KeyboardInterrupt),
+    ):
+        parallel.run_all(lambda: get_or_build(tmp_path / "thing", "a thing", build))
 
     assert not (tmp_path / "thing").exists()
 
