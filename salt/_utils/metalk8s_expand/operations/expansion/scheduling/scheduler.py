@@ -112,7 +112,11 @@ class NodeScheduler:
         # These go first, because nothing waits for a worker.
         if host and self._queued_hosts[host].node.is_control_plane:
             return host
-        return next((name for name in workers if name not in self._unprepared), host)
+        # The plan's order decides: a worker that keeps failing needs no preparation any more.
+        waiting = (
+            name for name in workers if name in self._queued_hosts or name not in self._unprepared
+        )
+        return next(waiting, host)
 
     def _prepare(self, node_plan: NodePlan, deployments: FailureStreak) -> Task[None]:
         node = node_plan.node
