@@ -110,6 +110,14 @@ def patches() -> Iterator[ExitStack]:
         yield stack
 
 
+@pytest.fixture
+def simulation(patches: ExitStack) -> None:
+    """Connect the library to the test's ``tests.simulation.cluster.Cluster``."""
+    from tests.simulation import library
+
+    patches.enter_context(library.connect(uses_threads=True))
+
+
 @pytest.fixture(autouse=True, scope="session")
 def _no_foreign_signals() -> Iterator[None]:
     with forbid_foreign_signals():

@@ -9,9 +9,9 @@ import pytest
 from metalk8s_expand.platform.salt.saltenv import ORCHESTRATION, PREPARATION
 from metalk8s_expand.platform.salt.states import generated_sls
 from metalk8s_expand.platform.salt.states.sls_renderer import open_renderer
-from tests.fakes.metalk8s_cluster import VERSION, read_deployment
-from tests.fakes.preparing_cluster import PreparingCluster
 from tests.functional.metalk8s_releases import RELEASES, write_tree
+from tests.results import read_deployment
+from tests.simulation.cluster import VERSION, Cluster
 
 KILL = "Kill kube-controller-manager on all master nodes"
 RESTART_DNS = "Restart CoreDNS pods"
@@ -20,9 +20,9 @@ LAST_STATES = [f"Mark node cp-1 as running {VERSION}", "Explain the stale marker
 
 
 @pytest.fixture
-def cluster(release, tmp_path, patches):
-    cluster = PreparingCluster(tmp_path, patches)
-    write_tree(release, cluster.tree)
+def cluster(release, tmp_path, simulation):
+    cluster = Cluster(tmp_path)
+    write_tree(release, cluster.master.tree)
     # The state that installs Python 3.6 reads this URL.
     path = tmp_path / "pillar" / "cluster.sls"
     pillar = json.loads(path.read_text())
@@ -59,9 +59,11 @@ def test_only_newer_releases_require_the_disruptive_states(cluster, expected):
 @pytest.mark.parametrize("release", ["133.0.13"])
 def test_preparation_renders_with_the_images_of_the_release(cluster):
     images = dict.fromkeys(["pause", "etcd", "coredns"], 1)
-    (cluster.tree / "metalk8s/map.jinja").write_text(f"{{% set repo = {{'images': {images} }} %}}")
+    (cluster.master.tree / "metalk8s/map.jinja").write_text(
+        f"{{% set repo = {{'images': {images} }} %}}"
+    )
     macro = "{% macro build_image_name(name) %}{{ saltenv }}/{{ name }}{% endmacro %}"
-    (cluster.tree / "metalk8s/repo/macro.sls").write_text(macro)
+    (cluster.master.tree / "metalk8s/repo/macro.sls").write_text(macro)
     cluster.declare("cp-1")
     cluster.prepare()
     saltenv = f"metalk8s-{VERSION}"

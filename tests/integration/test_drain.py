@@ -4,20 +4,22 @@ import json
 import re
 import shlex
 import time
-from dataclasses import replace
 
+import mock
 import pytest
 
+from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.nodes import manifest
 from metalk8s_expand.cluster.nodes.cordon import is_cordoned, is_cordoned_by_us
 from metalk8s_expand.deployments.metalk8s.volumes import STORAGE_VOLUMES
 from metalk8s_expand.operations.removal.drain import api as drain_api
 from metalk8s_expand.operations.removal.drain.api import PERSISTENT_VOLUMES
 from metalk8s_expand.platform.errors import ConflictError
-from metalk8s_expand.platform.kubernetes.client import Kube
+from metalk8s_expand.platform.kubernetes.client import Kube, LeaseClient
 from tests import manifests
-from tests.fakes.clock import FakeClock
-from tests.fakes.removal_cluster import RemovalCluster, error_of, ready_node
+from tests.fakes.nodes import ready_node
+from tests.results import error_of
+from tests.simulation.removal import ADDRESSES, create_cluster
 from tests.timing import eventually
 
 PODS = "/api/v1/namespaces/default/pods"
@@ -36,14 +38,15 @@ def kube(server):
 
 
 @pytest.fixture
-def cluster(kube, tmp_path, patches):
+def cluster(kube, tmp_path, patches, simulation):
     """Return a cluster whose worker w-1 is a Ready Node of the real API server."""
-    clock = FakeClock()
-    # Each removal advances the clock by a minute first.
-    clock.time = time.time() - 60
-    cluster = RemovalCluster(tmp_path, clock, patches)
-    cluster.context = replace(cluster.context, kube=kube)
-    node = ready_node("w-1", "node")
+    cluster = create_cluster(tmp_path)
+    cluster.clock.time = time.time()
+    patches.enter_context(mock.patch.object(ClusterContext, "kube", kube))
+    # The fake clock runs ahead, so the lock stays in the fake API.
+    leases = LeaseClient(cluster.kube)
+    patches.enter_context(mock.patch.object(ClusterContext, "leases", return_value=leases))
+    node = ready_node("w-1", "node", address=ADDRESSES["w-1"])
     del node["metadata"]["uid"]
     kube.create_node(node)
     yield cluster
@@ -115,7 +118,7 @@ def test_dry_run_changes_no_pod_and_no_budget(cluster, kube):
 
 
 def test_parallel_drains_share_a_budget(cluster, kube):
-    cluster.add_node("w-2", "node")
+    cluster.install("w-2", "node")
     del cluster.node("w-2")["metadata"]["uid"]
     kube.create_node(cluster.node("w-2"))
     create_pod(kube, "web")
@@ -189,7 +192,7 @@ def test_pod_of_a_dead_kubelet_is_left_to_the_reset(cluster, kube):
 
     assert causes(cluster.remove("w-1", drain_timeout_s=6)) == {"slow": "grace-period"}
     assert cluster.remove("w-1")["retcode"] == 0
-    assert cluster.host("w-1").is_wiped
+    assert cluster.machine("w-1").is_wiped
 
 
 def test_node_with_a_finalizer_is_gone_after_the_suggested_command(cluster, kube, server):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -13,6 +14,7 @@ import pytest
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd import quorum
+from metalk8s_expand.cluster.etcd.client import Etcd
 from metalk8s_expand.cluster.etcd.snapshots.snapshot_policy import SnapshotSettings
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
@@ -37,9 +39,10 @@ from tests.fakes.journal import FakeJournal
 from tests.fakes.keys import FakeKeys
 from tests.fakes.lock import FakeLock
 from tests.fakes.removal import removal_of, run_step
-from tests.fakes.removal_cluster import RemovalCluster
 from tests.integration.apiserver import ApiServer
 from tests.integration.etcd_host import Host, is_up, voters
+from tests.simulation import library
+from tests.simulation.cluster import STANDALONE, Cluster
 from tests.timing import eventually
 
 
@@ -112,13 +115,14 @@ def test_two_members_leave_in_one_run_with_the_leader_last(
 ) -> None:
     leader, staying, follower = by_leadership(trio)
     # Only etcd is real, and it needs real waits.
-    cluster = RemovalCluster(tmp_path, mock.Mock(wraps=Clock(), time=0), patches)
+    etcd, post = staying.etcd([staying], own=True), Etcd._post
+    patches.enter_context(library.connect(uses_threads=True))
+    patches.enter_context(mock.patch.object(Etcd, "_post", post))
+    patches.enter_context(mock.patch.object(ClusterContext, "connect_etcd", return_value=etcd))
+    cluster = Cluster(tmp_path, STANDALONE)
+    cluster.on_tick = lambda: time.sleep(0.3)
     for host in (leader, follower):
-        cluster.add_node(host.name, "master", "etcd")
-    cluster.etcd = staying.etcd([staying], own=True)
-    patches.enter_context(
-        mock.patch.object(context.etcd_snapshot, "take_etcd_snapshot", return_value=None)
-    )
+        cluster.install(host.name, "master")
 
     report = cluster.remove([leader.name, follower.name])
 

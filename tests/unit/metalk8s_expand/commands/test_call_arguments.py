@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.fakes.removal_cluster import RemovalCluster
 from tests.fakes.runner import load_runner
+from tests.simulation.removal import create_cluster
 
 DRY_RUNS = [
     {"test": True},
@@ -38,8 +38,8 @@ def test_dry_run_in_any_spelling_adds_nothing(plugin, calls, function):
     assert not calls.cluster.kube.writes
 
 
-def test_dry_run_in_any_spelling_removes_nothing(tmp_path, clock, patches):
-    cluster = RemovalCluster(tmp_path, clock, patches)
+def test_dry_run_in_any_spelling_removes_nothing(tmp_path, simulation):
+    cluster = create_cluster(tmp_path)
     for arguments in DRY_RUNS:
         assert cluster.remove("w-1", **arguments)["dry_run"] is True
     assert cluster.kube.node("w-1")

@@ -11,11 +11,9 @@ from metalk8s_expand.commands.expand import Expand
 from metalk8s_expand.commands.remove_node import RemoveNode
 from metalk8s_expand.operations.expansion.options import ExpandOptions
 from metalk8s_expand.operations.expansion.request import ExpandRequest
-from metalk8s_expand.operations.removal import host_reset
 from metalk8s_expand.operations.removal.options import RemovalOptions
-from metalk8s_expand.operations.removal.planning import discovery
 from metalk8s_expand.operations.removal.request import RemovalRequest
-from metalk8s_expand.platform.errors import ConflictError, UnreachableError
+from metalk8s_expand.platform.errors import ConflictError
 from metalk8s_expand.platform.hints import build_command
 from metalk8s_expand.platform.problems import Problem, serialize_details, serialize_texts
 from metalk8s_expand.platform.salt import cache
@@ -24,7 +22,7 @@ from metalk8s_expand.runs.reports.current_notes import LAST_REGISTRY_CODE, list_
 from metalk8s_expand.runs.reports.html_report import render_html
 from metalk8s_expand.runs.reports.node_outcomes import list_outcomes
 from metalk8s_expand.runs.reports.schema import load_report
-from tests.fakes.metalk8s_cluster import SYSTEM_PODS, MetalK8sCluster
+from tests.simulation.cluster import Cluster
 
 pytestmark = pytest.mark.heavy
 
@@ -52,32 +50,12 @@ class Chain:
 
 
 @pytest.fixture
-def cluster(tmp_path, patches):
-    """A cluster whose worker w-1 is powered off, and in which w-2 is only declared."""
-    cluster = MetalK8sCluster(tmp_path, patches)
+def cluster(tmp_path, simulation):
+    """A cluster whose worker w-1 was reinstalled, and in which w-2 is only declared."""
+    cluster = Cluster(tmp_path)
     cluster.add("w-1")
     cluster.declare("w-2")
-    cluster.set_ready("w-1", "Unknown")
-    cluster.silent_minions.add("w-1")
-    cluster.kube.put_lease("w-1", "1970-01-01T00:00:00.000000Z")
-    cluster.kube.dead_kubelets.add("w-1")
-
-    def collect_pods_and_power_on_new_host():
-        pods = cluster.kube.objects[SYSTEM_PODS]
-        for name, pod in list(pods.items()):
-            if pod["spec"]["nodeName"] not in cluster.kube.nodes_by_name:
-                del pods[name]
-        if cluster.jobs_of("w-1"):
-            cluster.silent_minions.clear()
-            cluster.kube.dead_kubelets.clear()
-
-    cluster.on_tick = collect_pods_and_power_on_new_host
-    no_route = UnreachableError("SSH failed", cause="no-route")
-    patches.enter_context(mock.patch.object(host_reset, "run_script", side_effect=no_route))
-    patches.enter_context(
-        mock.patch.object(discovery, "connect_to_remaining_members", return_value=cluster.etcd)
-    )
-    patches.enter_context(mock.patch.object(discovery, "find_api_server_problems", return_value=[]))
+    cluster.reinstall("w-1", "new")
     cluster.wait(600)
     return cluster
 
@@ -88,7 +66,7 @@ def add(name, **options):
 
 def run_chain(cluster, *actions):
     """Return the report, after checking that there was one run with one report."""
-    ctx = cluster._create_context()
+    ctx = cluster.create_command_context()
     earlier_reports = len(cache.list_reports(ctx.opts))
     report = lifecycle.perform(ctx, Chain(actions))
     assert len(cache.list_reports(ctx.opts)) == earlier_reports + 1
@@ -116,7 +94,7 @@ def test_one_run_removes_and_adds(cluster, actions, order, remaining):
     assert report["retcode"] == 0, (report["notes"], report["nodes"])
     assert list_names(report["nodes"]) == order
     assert report["removed"] == "w-1"
-    assert len(cluster.jobs_of(remaining)) == 1
+    assert len(cluster.deployments_of(remaining)) == 1
     assert list_names(report["cluster"]["before"]["nodes"]) == ["boot", "w-1"]
     assert list_names(report["cluster"]["after"]["nodes"]) == ["boot", remaining]
     outcomes = list_outcomes(load_report(report))
@@ -149,4 +127,4 @@ def test_node_is_no_longer_busy_after_its_removal(cluster):
         report = run_chain(cluster, REMOVE, add("w-1"))
 
     assert report["retcode"] == 0, report["nodes"]
-    assert len(cluster.jobs_of("w-1")) == 1
+    assert len(cluster.deployments_of("w-1")) == 1

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from tests.fakes.metalk8s_cluster import MetalK8sCluster
+from tests.simulation.cluster import Cluster
 
 
 @pytest.fixture
-def metalk8s(tmp_path, patches, child_processes):
-    return MetalK8sCluster(tmp_path, patches)
+def metalk8s(tmp_path, child_processes, simulation):
+    return Cluster(tmp_path)

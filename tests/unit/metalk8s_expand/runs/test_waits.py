@@ -16,12 +16,13 @@ from metalk8s_expand.runs.journal.reader import read_journal
 from metalk8s_expand.runs.scheduler import run_tasks
 from metalk8s_expand.runs.steps import Step, StepName
 from tests.fakes.lock import FakeLock
-from tests.fakes.metalk8s_cluster import MetalK8sCluster, read_deployment
+from tests.results import read_deployment
+from tests.simulation.cluster import Cluster
 
 
 @pytest.fixture
-def cluster(tmp_path, patches):
-    return MetalK8sCluster(tmp_path, patches)
+def cluster(tmp_path, simulation):
+    return Cluster(tmp_path)
 
 
 def expand_with_step(cluster, work):
@@ -79,7 +80,7 @@ def test_job_that_starts_while_the_lock_is_kept_alive_fails_only_its_node(cluste
             expansion.orchestrations.start("1", "sls", "base", pillar)
 
     assert not expand_with_step(cluster, start_job)["ok"]
-    assert cluster.jobs_of("w-1") == []
+    assert cluster.deployments_of("w-1") == []
 
 
 def test_queued_task_starts_as_soon_as_another_has_finished(clock):

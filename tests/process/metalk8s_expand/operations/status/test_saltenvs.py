@@ -18,7 +18,7 @@ from metalk8s_expand.deployments.metalk8s import saltenvs
 from metalk8s_expand.deployments.metalk8s.adjustments.inspection import Inspection
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.kubernetes.api import FORBIDDEN
-from tests.fakes.metalk8s_cluster import VERSION, MetalK8sCluster
+from tests.simulation.cluster import VERSION, Cluster
 from tests.timing import GENEROUS_S
 
 SALTENV = f"metalk8s-{VERSION}"
@@ -30,10 +30,10 @@ def all_are(state):
 
 
 @pytest.fixture
-def metalk8s(tmp_path, patches):
+def metalk8s(tmp_path, patches, simulation):
     """Return a cluster with no declared node."""
     patches.enter_context(mock.patch.object(saltenv_inspector, "TIMEOUT_S", GENEROUS_S))
-    cluster = MetalK8sCluster(tmp_path, patches)
+    cluster = Cluster(tmp_path)
     patches.enter_context(mock.patch.object(ClusterContext, "from_opts", lambda _: cluster.context))
     (tmp_path / "pillar/top.sls").write_text("base: {'*': [cluster, declared]}")
     (tmp_path / "pillar/declared.sls").write_text("metalk8s_expand: {}")
@@ -42,7 +42,7 @@ def metalk8s(tmp_path, patches):
 
 def add_saltenv(metalk8s, name):
     """Serve a copy of the tree, and return its directory of orchestrations."""
-    tree = shutil.copytree(metalk8s.tree, metalk8s.tree.with_name(name))
+    tree = shutil.copytree(metalk8s.master.tree, metalk8s.master.tree.with_name(name))
     metalk8s.opts["file_roots"][name] = [str(tree)]
     return tree / "metalk8s/orchestrate"
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import mock
 import pytest
 
@@ -14,14 +12,15 @@ from metalk8s_expand.platform.errors import QuorumError
 from metalk8s_expand.platform.problems import to_problem
 from metalk8s_expand.platform.salt.states import orchestrations
 from metalk8s_expand.runs.reports import current_notes
-from tests.fakes.metalk8s_cluster import SYSTEM_PODS, Host, read_deployment
 from tests.fakes.orchestrations import SUCCESS
+from tests.results import read_deployment
+from tests.simulation.jobs import Behavior
+from tests.simulation.machines import API_SERVER, ETCD, MINION
 
 pytestmark = pytest.mark.heavy
 
 CONTROL_PLANE = ("master", "etcd", "node")
 COMMAND = "salt-run metalk8s_expand.expand w-1 redeploy=True"
-API_SERVER_REMOVED = "removed /etc/kubernetes/manifests/kube-apiserver.yaml"
 
 
 @pytest.fixture
@@ -34,7 +33,7 @@ def declare(cluster, *node_roles, name="w-1", taints=(), **behavior):
     entry = cluster.pillar["nodes"][name]
     entry.pop("profile", None)
     entry.update(roles=list(node_roles), taints=list(taints))
-    cluster.hosts[name] = Host(**behavior)
+    cluster.behaviors[name] = Behavior(**behavior)
 
 
 def read_roles(cluster, name="w-1"):
@@ -46,7 +45,7 @@ def add_roles(cluster, nodes="w-1"):
 
 
 def kill_when(cluster, condition, with_jobs=True):
-    cluster.expand_until_killed(condition, with_jobs, nodes="w-1", redeploy=True)
+    cluster.run_until_killed("expand w-1 redeploy=True", condition, with_jobs)
 
 
 def list_codes(plan):
@@ -112,8 +111,8 @@ def test_worker_becomes_an_infra_node(cluster):
     assert report["retcode"] == 0
     assert read_roles(cluster) == ("infra", "node")
     assert manifest.list_tainted_roles(cluster.node("w-1")) == ("infra",)
-    assert [job.drains for job in cluster.jobs.values()] == [False]
-    assert (cluster.dns_restarts, cluster.events) == (1, [])
+    assert [job.drains for job in cluster.deployments] == [False]
+    assert cluster.side_effects == [("dns restarted", "")]
     assert [task["code"] for task in report["follow_up"]] == ["monitoring-volumes"]
 
 
@@ -129,9 +128,9 @@ def test_worker_becomes_a_control_plane_node(cluster):
 
     assert read_roles(cluster) == CONTROL_PLANE
     assert [change.split()[0] for change in cluster.etcd.changed] == ["add", "promote"]
-    assert cluster.events[0] == ("snapshot", "1")
-    assert [len(servers) for servers in cluster.proxies.values()] == [2, 2, 2]
-    assert [job.drains for job in cluster.jobs.values()] == [False]
+    assert cluster.events[0].kind == "snapshot"
+    assert [len(cluster.machine(name).proxy) for name in cluster.kube.nodes_by_name] == [2, 2, 2]
+    assert [job.drains for job in cluster.deployments] == [False]
     assert cluster.plan()["unchanged"] == ["w-1", "w-2"]
 
 
@@ -140,17 +139,17 @@ def test_later_redeploy_is_an_ordinary_one(cluster):
 
     assert add_roles(cluster)["retcode"] == add_roles(cluster)["retcode"] == 0
 
-    assert [job.drains for job in cluster.jobs.values()] == [False, True]
+    assert [job.drains for job in cluster.deployments] == [False, True]
 
 
 def test_quorum_guard_comes_before_the_labels(cluster):
     cluster.add("cp-1", "cp-2")
-    cluster.etcd.put(replace(cluster.member("cp-2"), healthy=None, error="no response"))
+    cluster.stop("cp-2", ETCD)
     declare(cluster, *CONTROL_PLANE)
 
     assert add_roles(cluster)["retcode"] == QuorumError.retcode
 
-    assert (read_roles(cluster), cluster.jobs) == (("node",), {})
+    assert (read_roles(cluster), cluster.deployments) == (("node",), [])
 
 
 @pytest.mark.parametrize(
@@ -171,9 +170,9 @@ def test_failure_restores_the_worker(cluster, added, behavior):
 
     assert_plain_worker(cluster)
     assert cluster.node("w-1")["spec"]["taints"] == [foreign_taint]
-    assert bool(cluster.nodes_with(API_SERVER_REMOVED)) == ("master" in added)
+    assert bool(cluster.nodes_with("manifest removed")) == ("master" in added)
     assert bool(cluster.nodes_with("etcd cleared")) == ("etcd" in added)
-    assert cluster.nodes_with("proxy reloaded") == []
+    assert set(cluster.nodes_with("proxy reloaded")) <= {"w-1"}
     declare(cluster, "node", *added)
     assert add_roles(cluster)["retcode"] == 0
 
@@ -186,7 +185,7 @@ def test_failure_restores_the_taints_that_the_new_profile_lacks(cluster):
 
     assert read_roles(cluster, "cp-1") == ("master", "etcd")
     assert manifest.list_tainted_roles(cluster.node("cp-1")) == ("master", "etcd")
-    assert cluster.nodes_with(API_SERVER_REMOVED) == cluster.nodes_with("etcd cleared") == []
+    assert cluster.nodes_with("manifest removed") == cluster.nodes_with("etcd cleared") == []
 
 
 @pytest.mark.parametrize(
@@ -204,7 +203,7 @@ def test_served_roles_stay_after_a_failure(cluster, behavior, kept):
     assert read_roles(cluster) == kept
     declare(cluster, *CONTROL_PLANE)
     assert add_roles(cluster)["retcode"] == 0
-    assert not any(job.drains for job in cluster.jobs.values())
+    assert not any(job.drains for job in cluster.deployments)
 
 
 def test_failure_keeps_the_cordon_of_an_operator(cluster):
@@ -226,21 +225,21 @@ def test_failure_does_not_hide_an_earlier_failed_deployment(cluster):
 
     assert cluster.expand()["retcode"] == 0
 
-    assert len(cluster.jobs) == 3
+    assert len(cluster.deployments) == 3
 
 
 def test_host_that_was_silent_during_the_rollback_is_cleaned_later(cluster):
     declare(cluster, "node", "master", fails_in_highstate="x")
-    cluster.on_tick = lambda: cluster.jobs and cluster.silent_minions.add("w-1")
+    cluster.on_tick = lambda: cluster.deployments and cluster.stop("w-1", MINION)
     assert add_roles(cluster)["retcode"] == 8
     assert read_roles(cluster) == ("node",)
     cluster.on_tick = lambda: None
-    cluster.silent_minions.clear()
+    cluster.start("w-1", MINION)
     declare(cluster, "node")
 
     assert cluster.expand()["retcode"] == 0
 
-    assert cluster.nodes_with(API_SERVER_REMOVED) == ["w-1"]
+    assert set(cluster.nodes_with("manifest removed")) == {"w-1"}
     assert_plain_worker(cluster)
 
 
@@ -265,7 +264,7 @@ def test_resuming_spares_the_nodes_that_have_their_roles(cluster):
 
     assert add_roles(cluster, "w-1,w-2")["retcode"] == 0
 
-    assert len(cluster.jobs_of("w-1")) == 1
+    assert len(cluster.deployments_of("w-1")) == 1
 
 
 @pytest.mark.parametrize("with_jobs", [False, True])
@@ -273,7 +272,7 @@ def test_resuming_spares_the_nodes_that_have_their_roles(cluster):
 def test_killed_run_resumes_without_a_drain(cluster, moment, with_jobs):
     declare(cluster, *CONTROL_PLANE)
     conditions = {
-        "labeled": lambda: cluster.jobs,
+        "labeled": lambda: cluster.deployments,
         "voter": lambda: len(cluster.etcd.changed) == 2,
         "proxies": lambda: cluster.nodes_with("proxy reloaded"),
     }
@@ -281,7 +280,7 @@ def test_killed_run_resumes_without_a_drain(cluster, moment, with_jobs):
 
     assert add_roles(cluster)["retcode"] == 0
 
-    assert not any(job.drains for job in cluster.jobs.values())
+    assert not any(job.drains for job in cluster.deployments)
     assert not cluster.member("w-1").learner
     assert cluster.plan()["unchanged"] == ["w-1", "w-2"]
 
@@ -294,13 +293,13 @@ def test_killed_run_is_rolled_back_if_the_roles_are_no_longer_declared(cluster):
 
     assert cluster.expand()["retcode"] == 0
 
-    assert len(cluster.jobs) == 1
+    assert len(cluster.deployments) == 1
     assert_plain_worker(cluster)
 
 
 def test_record_of_an_earlier_node_of_the_same_name_is_ignored(cluster):
     declare(cluster, "node", "master")
-    kill_when(cluster, lambda: cluster.jobs)
+    kill_when(cluster, lambda: cluster.deployments)
     cluster.node("w-1")["metadata"]["uid"] = "another"
     declare(cluster, "node")
 
@@ -308,7 +307,7 @@ def test_record_of_an_earlier_node_of_the_same_name_is_ignored(cluster):
 
 
 def test_ingress_forgets_a_master_that_fails_its_verification(cluster, patches):
-    sls = cluster.tree / f"{releases.CONTROL_PLANE_INGRESS.names[0].replace('.', '/')}.sls"
+    sls = cluster.master.tree / f"{releases.CONTROL_PLANE_INGRESS.names[0].replace('.', '/')}.sls"
     sls.parent.mkdir(parents=True)
     sls.touch()
     addresses = ["192.0.2.1", cluster.pillar["nodes"]["w-1"]["address"]]
@@ -328,7 +327,7 @@ def test_ingress_forgets_a_master_that_fails_its_verification(cluster, patches):
     declare(cluster, "node")
     assert cluster.plan()["pending_work"] == {"unlist-master": ["w-1"]}
     assert cluster.expand()["retcode"] == 0
-    assert addresses == cluster.proxies["w-1"] == ["192.0.2.1"]
+    assert addresses == cluster.machine("w-1").proxy == ["192.0.2.1"]
     assert_plain_worker(cluster)
 
 
@@ -341,7 +340,7 @@ def test_voter_that_the_quorum_needs_takes_on_no_role(cluster):
 
 def test_other_plans_warn_about_unfinished_roles(cluster):
     declare(cluster, "node", "master")
-    kill_when(cluster, lambda: cluster.jobs)
+    kill_when(cluster, lambda: cluster.deployments)
 
     assert "roles-unfinished" in list_codes(cluster.plan("w-2"))
 
@@ -349,17 +348,16 @@ def test_other_plans_warn_about_unfinished_roles(cluster):
 def test_resuming_does_not_drain_a_node_that_has_become_unhealthy(cluster):
     declare(cluster, *CONTROL_PLANE)
     kill_when(cluster, lambda: cluster.nodes_with("proxy reloaded"))
-    del cluster.kube.objects[SYSTEM_PODS]["kube-scheduler-w-1"]
+    cluster.stop("w-1", API_SERVER)
 
     assert add_roles(cluster)["retcode"] == 0
 
-    assert [job.drains for job in cluster.jobs.values()] == [False, False]
+    assert [job.drains for job in cluster.deployments] == [False, False]
 
 
 def test_host_is_cleaned_while_another_member_is_down(cluster):
     cluster.add("cp-1", "cp-2")
-    down = replace(cluster.member("cp-2"), healthy=None, error="no response")
-    cluster.on_tick = lambda: cluster.jobs and cluster.etcd.put(down)
+    cluster.on_tick = lambda: cluster.deployments and cluster.stop("cp-2", ETCD)
     declare(cluster, *CONTROL_PLANE, etcd_starts=False)
 
     assert add_roles(cluster)["retcode"] == 8

@@ -8,12 +8,9 @@ import pytest
 from metalk8s_expand.cluster import coredns
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.kubernetes.api import FORBIDDEN
-from tests.fakes.metalk8s_cluster import (
-    DAEMON_SETS,
-    KILL_CONTROLLER_MANAGER_STATE,
-    RESTART_COREDNS_STATE,
-    read_deployment,
-)
+from tests.results import read_deployment
+from tests.simulation.controllers import DAEMON_SETS
+from tests.simulation.jobs import KILL_CONTROLLER_MANAGER_STATE, RESTART_COREDNS_STATE
 
 pytestmark = pytest.mark.heavy
 
@@ -35,10 +32,9 @@ def test_batch_kills_no_controller_manager_and_restarts_dns_once(metalk8s):
 
     assert metalk8s.expand()["retcode"] == 0
 
-    assert metalk8s.events == []
-    assert metalk8s.dns_restarts == 1
+    assert metalk8s.side_effects == [("dns restarted", "")]
     assert metalk8s.expand()["unchanged"]
-    assert metalk8s.dns_restarts == 1
+    assert len(metalk8s.nodes_with("dns restarted")) == 1
 
 
 @pytest.mark.parametrize(
@@ -54,7 +50,7 @@ def test_dns_is_checked_after_its_rollout(metalk8s, rolling, available, retcode)
     reads = []
 
     def finish_rollout_later(request):
-        if metalk8s.dns_restarts and request.endswith("/deployments/coredns"):
+        if len(metalk8s.nodes_with("dns restarted")) and request.endswith("/deployments/coredns"):
             reads.append(request)
         if len(reads) == 10:
             status = {"observedGeneration": 2, "availableReplicas": available}
@@ -76,7 +72,7 @@ def test_stalled_dns_rollout_does_not_fail_the_run_while_dns_is_available(metalk
 def test_workers_do_not_restart_dns(metalk8s):
     metalk8s.add("w-1")
 
-    assert metalk8s.dns_restarts == 0
+    assert len(metalk8s.nodes_with("dns restarted")) == 0
 
 
 def test_plan_shows_what_is_skipped_and_deferred(metalk8s):
@@ -139,7 +135,7 @@ def test_setting_runs_the_deployment_unchanged(metalk8s):
     assert metalk8s.nodes_with(KILLED) == ["cp-1", "infra-1"]
     assert metalk8s.nodes_with("voter added") == ["cp-1"]
     assert metalk8s.nodes_with("dns restarted") == ["infra-1"]
-    assert metalk8s.dns_restarts == 1
+    assert len(metalk8s.nodes_with("dns restarted")) == 1
 
 
 @pytest.mark.parametrize(
@@ -154,7 +150,7 @@ def test_setting_runs_the_deployment_unchanged(metalk8s):
 def test_unfamiliar_deployment_runs_unchanged_with_a_warning(metalk8s, old, new):
     metalk8s.declare("w-1")
     familiar_warnings = metalk8s.plan()["warnings"]
-    metalk8s.edit_sls("deploy_node", old, new)
+    metalk8s.master.edit_sls("metalk8s.orchestrate.deploy_node", old, new)
 
     plan = metalk8s.plan()
     report = metalk8s.expand()
@@ -171,35 +167,35 @@ def test_restricted_role_leaves_the_dns_restart_to_metalk8s(metalk8s):
 
     assert metalk8s.expand()["retcode"] == 0
 
-    assert metalk8s.events == [("dns restarted", "infra-1")]
+    assert metalk8s.side_effects == [("dns restarted", "infra-1")]
 
 
 def test_failed_infra_node_does_not_restart_dns_until_it_is_deployed(metalk8s):
     metalk8s.declare("infra-1", fails_in_highstate="no package")
 
     assert metalk8s.expand()["retcode"] == 8
-    assert metalk8s.dns_restarts == 0
+    assert len(metalk8s.nodes_with("dns restarted")) == 0
 
     metalk8s.declare("infra-1")
     assert metalk8s.expand()["retcode"] == 0
-    assert metalk8s.dns_restarts == 1
+    assert len(metalk8s.nodes_with("dns restarted")) == 1
 
 
 def test_next_run_does_the_work_that_a_killed_run_deferred(metalk8s):
     metalk8s.declare("infra-1", "infra-2")
-    metalk8s.expand_until_killed(lambda: len(metalk8s.jobs) == 2)
+    metalk8s.run_until_killed("expand", lambda: len(metalk8s.deployments) == 2)
     metalk8s.wait(60)
 
     assert metalk8s.plan()["pending_work"] == {
         "verify-daemon-sets": ["infra-1", "infra-2"],
         "restart-coredns": ["infra-1", "infra-2"],
     }
-    assert metalk8s.dns_restarts == 0
+    assert len(metalk8s.nodes_with("dns restarted")) == 0
     report = metalk8s.expand()
 
     assert (report["retcode"], report["unchanged"]) == (0, False)
-    assert metalk8s.dns_restarts == 1
-    assert len(metalk8s.jobs) == 2
+    assert len(metalk8s.nodes_with("dns restarted")) == 1
+    assert len(metalk8s.deployments) == 2
     assert metalk8s.plan()["pending_work"] == {}
 
 
@@ -214,18 +210,18 @@ def test_failed_dns_restart_fails_the_run_and_stays_pending(metalk8s):
 
 def test_unadjusted_retry_replaces_the_deferred_dns_restart(metalk8s):
     metalk8s.declare("infra-1")
-    metalk8s.expand_until_killed(lambda: metalk8s.jobs, with_jobs=True)
+    metalk8s.run_until_killed("expand", lambda: metalk8s.deployments, with_jobs=True)
     metalk8s.pillar["adjust_deployment"] = False
 
     assert metalk8s.expand()["retcode"] == 0
 
-    assert metalk8s.dns_restarts == 1
+    assert len(metalk8s.nodes_with("dns restarted")) == 1
 
 
 def test_render_error_does_not_show_the_pillar(metalk8s):
     metalk8s.declare("w-1")
     broken = "\nExtra:\n  test.nop:\n    - pillar: {{ pillar | json }}\n   - broken: [\n"
-    metalk8s.edit_sls("deploy_node", KILL_STATE, broken + KILL_STATE)
+    metalk8s.master.edit_sls("metalk8s.orchestrate.deploy_node", KILL_STATE, broken + KILL_STATE)
 
     plan = metalk8s.plan()
 
@@ -237,7 +233,7 @@ class TestDaemonSetPods:
     def test_restart_that_fails_half_way_is_not_repeated_by_later_runs(self, metalk8s):
         metalk8s.add("cp-1")
         metalk8s.declare("w-1")
-        metalk8s.daemon_set_controller_works = metalk8s.restart_helps = False
+        metalk8s.controllers.creates_daemon_set_pods = metalk8s.controllers.restart_helps = False
         ask = metalk8s.minions.run_job
         metalk8s.minions.run_job = lambda names, *more, **options: (
             {} if names == ["cp-1"] else ask(names, *more, **options)
@@ -251,17 +247,19 @@ class TestDaemonSetPods:
     def test_missing_pods_restart_each_controller_manager_once_in_turn(self, metalk8s):
         metalk8s.add("cp-1", "cp-2")
         metalk8s.declare("w-1", "w-2")
-        metalk8s.daemon_set_controller_works = False
+        metalk8s.controllers.creates_daemon_set_pods = False
 
         assert metalk8s.expand()["retcode"] == 0
 
         masters = ("boot", "cp-1", "cp-2")
-        assert metalk8s.events == [(event, name) for name in masters for event in (STOPPED, BACK)]
+        assert metalk8s.side_effects == [
+            (event, name) for name in masters for event in (STOPPED, BACK)
+        ]
 
     def test_node_fails_if_the_restart_does_not_help(self, metalk8s):
         metalk8s.declare("w-1")
         metalk8s.declare("w-2", install_s=400)
-        metalk8s.daemon_set_controller_works = metalk8s.restart_helps = False
+        metalk8s.controllers.creates_daemon_set_pods = metalk8s.controllers.restart_helps = False
 
         report = metalk8s.expand()
 
@@ -271,8 +269,8 @@ class TestDaemonSetPods:
 
     def test_next_run_verifies_the_node_of_a_killed_run(self, metalk8s):
         metalk8s.declare("w-1")
-        metalk8s.daemon_set_controller_works = False
-        metalk8s.expand_until_killed(lambda: metalk8s.jobs)
+        metalk8s.controllers.creates_daemon_set_pods = False
+        metalk8s.run_until_killed("expand", lambda: metalk8s.deployments)
         metalk8s.wait(60)
 
         assert metalk8s.expand()["retcode"] == 0

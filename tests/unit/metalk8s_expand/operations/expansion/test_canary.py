@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from metalk8s_expand.deployments.metalk8s import releases
-from tests.fakes.metalk8s_cluster import VERSION, read_deployment
+from tests.results import read_deployment
+from tests.simulation.cluster import VERSION
 
 pytestmark = pytest.mark.heavy
 
@@ -19,12 +20,12 @@ def monitored(metalk8s):
 
 
 def list_deployed(metalk8s):
-    return [job.node for job in metalk8s.jobs.values()]
+    return [job.node for job in metalk8s.deployments]
 
 
 def ran_alone(metalk8s, name):
-    [first] = metalk8s.jobs_of(name)
-    others = [job for job in metalk8s.jobs.values() if job is not first]
+    [first] = metalk8s.deployments_of(name)
+    others = [job for job in metalk8s.deployments if job is not first]
     return all(job.started >= first.ended or job.ended <= first.started for job in others)
 
 
@@ -52,7 +53,7 @@ class TestCanary:
 
     def test_unresponsive_monitor_is_a_warning(self, metalk8s):
         metalk8s.declare("w-1", "w-2")
-        sls = metalk8s.tree / "metalk8s/addons/node-problem-detector/deployed/wp-monitor.sls"
+        sls = metalk8s.master.tree / "metalk8s/addons/node-problem-detector/deployed/wp-monitor.sls"
         sls.parent.mkdir(parents=True)
         sls.touch()
 
@@ -86,7 +87,7 @@ class TestCanary:
         assert monitored.expand("w-2")["retcode"] == 8
         assert list_deployed(monitored) == ["w-1"]
 
-        monitored.report_pod_network("w-1", "False")
+        monitored.controllers.report_pod_network("w-1", "False")
         monitored.declare("w-2", "w-3")
         assert monitored.expand()["retcode"] == 0
 
@@ -130,7 +131,7 @@ class TestLegacyDetector:
             conditions = metalk8s.node(name)["status"]["conditions"]
             conditions[1:] = [{"type": self.CONDITION, "status": status}] if status else []
 
-        metalk8s.report_pod_network = report
+        metalk8s.controllers.report_pod_network = report
         metalk8s.monitor_pod_network()
         return metalk8s
 
@@ -151,7 +152,7 @@ class TestLegacyDetector:
         assert any("unfinished" in warning for warning in legacy.plan()["warnings"])
         assert legacy.expand(max_parallel=8)["retcode"] == 0
 
-        jobs = list(legacy.jobs.values())
+        jobs = list(legacy.deployments)
         for job in jobs:
             working = 1 + sum(other.ended <= job.started for other in jobs)
             unfinished = sum(other.started <= job.started < other.ended for other in jobs)
@@ -233,7 +234,7 @@ class TestVerification:
     @pytest.mark.parametrize("name", ["w-1", "boot"])
     def test_health_reports_the_condition_and_the_taint(self, monitored, name):
         monitored.add("w-1")
-        monitored.report_pod_network(name, "True")
+        monitored.controllers.report_pod_network(name, "True")
         monitored.node(name)["spec"]["taints"] = [
             {"key": releases.NETWORK_TAINT, "effect": "NoExecute"}
         ]
@@ -266,7 +267,7 @@ class TestFailureStreak:
 
     def test_stop_request_is_no_failure(self, metalk8s):
         metalk8s.declare(*WORKERS)
-        metalk8s.on_tick = lambda: len(metalk8s.jobs) == 3 and metalk8s.request_stop()
+        metalk8s.on_tick = lambda: len(metalk8s.deployments) == 3 and metalk8s.request_stop()
 
         report = metalk8s.expand(max_parallel=3)
 

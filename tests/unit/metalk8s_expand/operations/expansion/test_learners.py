@@ -8,14 +8,15 @@ from dataclasses import replace
 import mock
 import pytest
 
-from metalk8s_expand.cluster.etcd.members import format_peer_url
 from metalk8s_expand.deployments.metalk8s import releases
 from metalk8s_expand.deployments.metalk8s.adjustments import inspection as adjustments_inspection
 from metalk8s_expand.deployments.metalk8s.adjustments import stale_etcd
 from metalk8s_expand.platform.errors import QuorumError, UnreachableError
 from metalk8s_expand.platform.remote import clear_etcd
-from tests.fakes.metalk8s_cluster import VERSION, read_deployment
 from tests.fakes.scripts import build_script_result
+from tests.results import read_deployment
+from tests.simulation.cluster import VERSION
+from tests.simulation.machines import ETCD
 
 pytestmark = pytest.mark.heavy
 
@@ -26,7 +27,15 @@ def list_changes(metalk8s):
 
 
 def stop_member(metalk8s, name):
-    metalk8s.etcd.put(replace(metalk8s.member(name), healthy=None, error="no response"))
+    metalk8s.stop(name, ETCD)
+
+
+def declare_with_stale_etcd(metalk8s, name):
+    metalk8s.declare(name)
+    machine = metalk8s.machine(name)
+    machine.install_minion(name)
+    machine.start(ETCD)
+    machine.member_id = 99
 
 
 def test_members_join_as_learners_after_the_snapshot(metalk8s):
@@ -36,8 +45,9 @@ def test_members_join_as_learners_after_the_snapshot(metalk8s):
     assert metalk8s.expand()["retcode"] == 0
 
     assert list_changes(metalk8s) == ["add", "promote", "add", "promote"]
-    assert metalk8s.events == [
-        ("snapshot", "1"),
+    assert metalk8s.events[0].kind == "snapshot"
+    assert metalk8s.side_effects == [
+        ("snapshot", ""),
         ("proxy reloaded", "cp-1"),
         ("proxy reloaded", "boot"),
     ]
@@ -49,7 +59,7 @@ def test_workers_need_not_wait_for_a_learner(metalk8s, max_parallel, overlaps):
 
     assert metalk8s.expand(max_parallel=max_parallel)["retcode"] == 0
 
-    [member_job], [worker_job] = metalk8s.jobs_of("cp-1"), metalk8s.jobs_of("w-1")
+    [member_job], [worker_job] = metalk8s.deployments_of("cp-1"), metalk8s.deployments_of("w-1")
     assert (worker_job.started < member_job.ended) == overlaps
 
 
@@ -70,7 +80,7 @@ def test_deployment_that_asked_the_learner_for_the_members_is_repeated(metalk8s)
 
     assert report["retcode"] == 0
     assert all(step["ok"] for step in report["nodes"][0]["steps"])
-    assert len(metalk8s.jobs) == 2
+    assert len(metalk8s.deployments) == 2
     assert list_changes(metalk8s) == ["add", "promote"]
 
 
@@ -81,7 +91,7 @@ def test_deployment_that_asked_the_learner_for_the_members_is_repeated(metalk8s)
 def test_unfamiliar_registration_adds_a_voter_with_a_warning(metalk8s, old, new):
     metalk8s.declare("cp-1", "w-1")
     familiar_warnings = metalk8s.plan()["warnings"]
-    metalk8s.edit_sls("register_etcd", old, new)
+    metalk8s.master.edit_sls("metalk8s.orchestrate.register_etcd", old, new)
 
     plan = metalk8s.plan()
 
@@ -89,7 +99,7 @@ def test_unfamiliar_registration_adds_a_voter_with_a_warning(metalk8s, old, new)
     assert len(plan["warnings"]) == len(familiar_warnings) + 1
     assert metalk8s.expand()["retcode"] == 0
     assert metalk8s.nodes_with("voter added") == ["cp-1"]
-    assert metalk8s.jobs_of("w-1")[0].started >= metalk8s.jobs_of("cp-1")[0].ended
+    assert metalk8s.deployments_of("w-1")[0].started >= metalk8s.deployments_of("cp-1")[0].ended
 
 
 @pytest.mark.parametrize("behavior", [{"fails_early": "no route"}, {"etcd_starts": False}])
@@ -100,13 +110,13 @@ def test_failed_deployment_leaves_no_learner(metalk8s, behavior):
 
     assert report["retcode"] == 8
     assert list_changes(metalk8s) == ["add", "remove"]
-    assert len(metalk8s.jobs) == 1
+    assert len(metalk8s.deployments) == 1
     assert any("learner" in change for change in report["nodes"][0]["undone"])
 
 
 def test_learner_that_replaces_an_unrecorded_one_is_promoted(metalk8s):
     metalk8s.declare("cp-1")
-    metalk8s.etcd.add_learner(format_peer_url(metalk8s.pillar["nodes"]["cp-1"]["address"]))
+    metalk8s.etcd.add(metalk8s.addresses["cp-1"])
 
     assert metalk8s.expand()["retcode"] == 0
 
@@ -115,7 +125,7 @@ def test_learner_that_replaces_an_unrecorded_one_is_promoted(metalk8s):
 
 def test_learner_that_never_catches_up_is_removed(metalk8s):
     metalk8s.declare("cp-1")
-    metalk8s.etcd.put(replace(metalk8s.member("boot"), raft_index=10**6, applied_index=10**6))
+    metalk8s.member("boot").raft_index = 10**6
 
     assert metalk8s.expand()["retcode"] == 8
 
@@ -138,18 +148,18 @@ def test_learner_stays_while_a_deployment_that_timed_out_still_runs(metalk8s):
 @pytest.mark.parametrize("adjusts", [True, False])
 def test_stale_etcd_pod_is_cleared_before_the_member_is_added(metalk8s, adjusts):
     metalk8s.pillar["adjust_deployment"] = adjusts
-    metalk8s.declare("cp-1", has_stale_etcd=True)
+    declare_with_stale_etcd(metalk8s, "cp-1")
 
     assert metalk8s.expand()["retcode"] == 0
 
     assert metalk8s.nodes_with("etcd cleared") == ["cp-1"]
-    [job] = metalk8s.jobs.values()
+    [job] = metalk8s.deployments
     assert job.ended - job.started < 60
 
 
 @pytest.mark.parametrize("is_other_member", [True, False])
 def test_reset_is_suggested_only_for_the_nodes_own_stale_etcd(metalk8s, is_other_member):
-    metalk8s.declare("cp-1", has_stale_etcd=True)
+    declare_with_stale_etcd(metalk8s, "cp-1")
     response = {"changes": ["removed x"], "error": "failed", "is_other_member": is_other_member}
     result = build_script_result("cp-1", clear_etcd, response)
 
@@ -171,11 +181,11 @@ def test_learner_is_removed_before_metalk8s_adds_a_voter_at_another_address(meta
 
 def test_no_member_is_added_if_metalk8s_already_uses_another_address(metalk8s):
     metalk8s.declare("cp-1", preferred_address="192.0.2.200")
-    metalk8s.grains["cp-1"] = {"metalk8s": {"control_plane_ip": "192.0.2.200"}}
+    metalk8s.minions.cached_grains["cp-1"] = {"metalk8s": {"control_plane_ip": "192.0.2.200"}}
 
     assert metalk8s.expand()["retcode"] == 3
 
-    assert (list_changes(metalk8s), metalk8s.jobs) == ([], {})
+    assert (list_changes(metalk8s), metalk8s.deployments) == ([], [])
 
 
 def test_fault_of_the_master_does_not_turn_a_learner_into_a_voter(metalk8s):
@@ -206,14 +216,14 @@ def test_learner_is_still_promoted_after_the_timeout_of_its_deployment(metalk8s)
 
     metalk8s.expand(max_parallel=2)
 
-    [job] = metalk8s.jobs_of("cp-1")
+    [job] = metalk8s.deployments_of("cp-1")
     assert job.ended - job.started < 100
 
 
 class TestKilledRun:
     def test_learner_of_a_node_that_is_no_longer_declared_is_removed(self, metalk8s):
         metalk8s.declare("cp-1")
-        metalk8s.expand_until_killed(lambda: metalk8s.jobs, with_jobs=True)
+        metalk8s.run_until_killed("expand", lambda: metalk8s.deployments, with_jobs=True)
         del metalk8s.pillar["nodes"]["cp-1"]
         metalk8s.declare("w-1")
 
@@ -224,28 +234,28 @@ class TestKilledRun:
 
     def test_no_voter_is_added_next_to_a_learner_that_cannot_be_removed(self, metalk8s):
         metalk8s.declare("cp-1")
-        metalk8s.expand_until_killed(lambda: metalk8s.jobs, with_jobs=True)
+        metalk8s.run_until_killed("expand", lambda: metalk8s.deployments, with_jobs=True)
         metalk8s.declare("cp-2")
         metalk8s.pillar["adjust_deployment"] = False
 
-        with mock.patch.object(metalk8s.etcd, "remove", side_effect=UnreachableError("timeout")):
+        with mock.patch.object(metalk8s.etcd, "_remove", side_effect=UnreachableError("timeout")):
             assert metalk8s.expand("cp-2")["retcode"] == QuorumError.retcode
 
-        assert metalk8s.jobs_of("cp-2") == []
+        assert metalk8s.deployments_of("cp-2") == []
 
     def test_next_run_promotes_the_learner_of_a_deployment_that_still_runs(self, metalk8s):
         metalk8s.declare("cp-1")
-        metalk8s.expand_until_killed(lambda: metalk8s.jobs)
+        metalk8s.run_until_killed("expand", lambda: metalk8s.deployments)
         metalk8s.wait(60)
 
         assert metalk8s.expand()["retcode"] == 0
 
         assert list_changes(metalk8s) == ["add", "promote"]
-        assert len(metalk8s.jobs) == 1
+        assert len(metalk8s.deployments) == 1
 
     def test_next_run_promotes_a_learner_whose_deployment_has_given_up(self, metalk8s):
         metalk8s.declare("cp-1")
-        metalk8s.expand_until_killed(lambda: metalk8s.jobs)
+        metalk8s.run_until_killed("expand", lambda: metalk8s.deployments)
         metalk8s.wait(400)
 
         assert metalk8s.expand()["retcode"] == 0
@@ -255,7 +265,7 @@ class TestKilledRun:
 
     def test_next_run_replaces_a_learner_that_has_not_started(self, metalk8s):
         metalk8s.declare("cp-1")
-        metalk8s.expand_until_killed(lambda: metalk8s.jobs, with_jobs=True)
+        metalk8s.run_until_killed("expand", lambda: metalk8s.deployments, with_jobs=True)
 
         assert metalk8s.expand()["retcode"] == 0
 
@@ -264,7 +274,7 @@ class TestKilledRun:
     @pytest.mark.parametrize("other", ["w-1", "cp-2"])
     def test_run_for_another_node_removes_the_stray_learner(self, metalk8s, other):
         metalk8s.declare("cp-1")
-        metalk8s.expand_until_killed(lambda: metalk8s.jobs, with_jobs=True)
+        metalk8s.run_until_killed("expand", lambda: metalk8s.deployments, with_jobs=True)
         metalk8s.declare(other)
 
         assert metalk8s.expand(other)["retcode"] == 0
@@ -281,7 +291,7 @@ class TestRedeployment:
         result = metalk8s.call(function, "cp-1", redeploy=True)
 
         assert result["retcode"] == QuorumError.retcode
-        assert metalk8s.jobs == {}
+        assert metalk8s.deployments == []
         assert "first add a node" not in json.dumps(result)
 
     def test_one_of_two_voters_is_not_redeployed(self, metalk8s):
@@ -298,21 +308,20 @@ class TestRedeployment:
         metalk8s.add("cp-1", "cp-2")
 
         assert metalk8s.expand("cp-1,cp-2", redeploy=True)["retcode"] == 0
-
-        assert list_changes(metalk8s) == ["add", "promote", "add", "promote"]
+        assert list_changes(metalk8s) == []
 
     def test_voter_that_fails_during_the_run_stops_the_next_redeployment(self, metalk8s):
         metalk8s.add("cp-1", "cp-2")
 
         def stop_boot_during_first_job():
-            if metalk8s.jobs:
+            if metalk8s.deployments:
                 stop_member(metalk8s, "boot")
 
         metalk8s.on_tick = stop_boot_during_first_job
         report = metalk8s.expand("cp-1,cp-2", redeploy=True)
 
         assert read_deployment(report, "cp-2")["error"]["type"] == "QuorumError"
-        assert metalk8s.jobs_of("cp-2") == []
+        assert metalk8s.deployments_of("cp-2") == []
 
     def test_unfinished_deployment_of_the_second_voter_is_resumed(self, metalk8s):
         metalk8s.declare("cp-1", fails_in_highstate="no package")

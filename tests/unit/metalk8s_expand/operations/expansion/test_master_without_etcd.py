@@ -4,9 +4,9 @@ import pytest
 
 from metalk8s_expand.deployments.standalone import sls_names
 from metalk8s_expand.platform.errors import SettingsError
-from metalk8s_expand.platform.salt import saltenv
-from tests.fakes.removal_cluster import RemovalCluster
 from tests.fakes.runner import PILLAR
+from tests.simulation.cluster import METALK8S
+from tests.simulation.removal import create_cluster
 
 MASTER = {"roles": ["master"], "address": "192.0.2.9"}
 
@@ -30,11 +30,10 @@ def test_master_joins_without_changing_etcd(metalk8s):
 
     assert metalk8s.expand()["retcode"] == 0
 
-    assert (metalk8s.etcd.changed, metalk8s.events) == ([], [("proxy reloaded", "boot")])
+    assert (metalk8s.etcd.changed, metalk8s.side_effects) == ([], [("proxy reloaded", "boot")])
     assert metalk8s.plan()["unchanged"] == ["cp-1"]
     declared = metalk8s.call("declare", "cp-1")["declaration"]["metalk8s_expand"]
     assert declared["nodes"]["cp-1"]["roles"] == ["master"]
-    metalk8s.kube.put_static_pods("boot", "etcd")
     assert metalk8s.call("health").get("error") is None
 
 
@@ -44,19 +43,18 @@ def test_master_joins_after_new_etcd_members(metalk8s):
 
     assert metalk8s.expand()["retcode"] == 0
 
-    assert metalk8s.jobs_of("cp-2")[0].ended <= metalk8s.jobs_of("cp-1")[0].started
+    assert metalk8s.deployments_of("cp-2")[0].ended <= metalk8s.deployments_of("cp-1")[0].started
 
 
-def test_master_is_removed_without_changing_etcd(tmp_path, clock, patches):
-    cluster = RemovalCluster(tmp_path, clock, patches)
-    cluster.sls = {saltenv.ORCHESTRATION}
+def test_master_is_removed_without_changing_etcd(tmp_path, simulation):
+    cluster = create_cluster(tmp_path, METALK8S)
     make_master_only(cluster, "cp-1")
     del cluster.node("cp-1")["metadata"]["labels"]["node-role.kubernetes.io/etcd"]
     del cluster.etcd.listed[1]
 
     assert cluster.remove("cp-1")["retcode"] == 0
 
-    assert (cluster.etcd.changed, cluster.snapshots) == ([], [])
+    assert (cluster.etcd.changed, cluster.nodes_with("snapshot")) == ([], [])
     assert cluster.kube.node("cp-1") is None
 
 

@@ -2,8 +2,7 @@
 
 import pytest
 
-from tests.fakes.etcd_members import voter
-from tests.fakes.metalk8s_cluster import read_deployment
+from tests.results import read_deployment
 
 
 def warns_of_even_members(plan):
@@ -29,7 +28,8 @@ def test_even_member_count_concerns_the_selected_nodes(metalk8s, declared, selec
 
 
 def test_member_without_a_node_is_counted(metalk8s):
-    metalk8s.etcd.put(voter(50))
+    metalk8s.install("cp-5", "etcd")
+    metalk8s.delete_node("cp-5")
     metalk8s.declare("cp-1")
 
     assert not warns_of_even_members(metalk8s.plan())

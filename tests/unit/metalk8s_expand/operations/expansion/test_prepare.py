@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import copy
 import runpy
-from dataclasses import replace
 from pathlib import Path
 
 import mock
@@ -17,15 +16,14 @@ from metalk8s_expand.cluster.nodes import manifest
 from metalk8s_expand.commands.context import CommandContext
 from metalk8s_expand.deployments.metalk8s.adjustments import inspection
 from metalk8s_expand.deployments.metalk8s.installer import INSTALLER
-from metalk8s_expand.operations.preflight import hosts
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.salt import capacity, salt_ssh
-from metalk8s_expand.platform.salt.saltenv import ORCHESTRATION, PREPARATION
 from metalk8s_expand.platform.salt.states.no_op_states import OVERRIDES_KEY
 from metalk8s_expand.runs.journal.reader import read_journal
 from tests.extension import ROOT
-from tests.fakes.metalk8s_cluster import VERSION, read_deployment
-from tests.fakes.preparing_cluster import PreparingCluster
+from tests.results import read_deployment
+from tests.simulation.cluster import VERSION, Cluster
+from tests.simulation.machines import KUBELET, MINION
 
 pytestmark = pytest.mark.heavy
 
@@ -34,8 +32,8 @@ WORKERS = [f"w-{number}" for number in range(1, 7)]
 
 
 @pytest.fixture
-def site(tmp_path, patches, child_processes):
-    return PreparingCluster(tmp_path, patches)
+def site(tmp_path, child_processes, simulation):
+    return Cluster(tmp_path)
 
 
 def list_steps(result, name):
@@ -43,7 +41,11 @@ def list_steps(result, name):
 
 
 def read_states(site, name):
-    return dict(site.options[PREPARATION, name]["states"])
+    return dict(list_preparations(site, name)[-1].options["states"])
+
+
+def list_preparations(site, name):
+    return [job for job in site.preparations if job.node == name]
 
 
 def list_codes(error):
@@ -63,10 +65,14 @@ def test_all_hosts_are_prepared_at_once_without_changing_the_cluster(site):
 
     assert (report["retcode"], report["prepared"]) == (0, ["cp-1", "cp-2", "w-1"])
     assert len({round(job.started) for job in site.preparations}) == 1
-    assert (site.kube.nodes_by_name, len(site.etcd.listed), site.events) == (nodes, 1, [])
+    assert (site.kube.nodes_by_name, len(site.etcd.listed), site.side_effects) == (nodes, 1, [])
     assert "3 nodes prepared" in Path(report["page"]).read_text()
     again = site.prepare()
-    assert (again["unchanged"], again["prepared"], len(site.jobs)) == (True, report["prepared"], 3)
+    assert (again["unchanged"], again["prepared"], len(site.preparations)) == (
+        True,
+        report["prepared"],
+        3,
+    )
 
 
 def test_preparation_has_only_the_states_of_the_host(site):
@@ -93,10 +99,10 @@ def test_expand_does_not_repeat_the_preparation(site):
     with mock.patch.object(salt_ssh, "prepare_salt_ssh", side_effect=AssertionError):
         assert site.expand(plan=digest)["retcode"] == 0
 
-    _, deployment = site.jobs_of("w-1")
+    [deployment] = site.deployments_of("w-1")
     assert "Reconfigure salt-minion" in deployment.no_ops
     assert not {"Set grains", "Check pillar before highstate"} & set(deployment.no_ops)
-    assert list(site.options[ORCHESTRATION, "w-1"][OVERRIDES_KEY]) == ["Sync module on the node"]
+    assert list(deployment.options[OVERRIDES_KEY]) == ["Sync module on the node"]
 
 
 def test_deployed_node_is_never_prepared(site):
@@ -107,7 +113,7 @@ def test_deployed_node_is_never_prepared(site):
 
     assert site.expand("w-1", redeploy=True)["retcode"] == 0
 
-    [deployment] = site.jobs.values()
+    [deployment] = site.master.jobs.values()
     assert "Reconfigure salt-minion" not in deployment.no_ops
 
 
@@ -117,7 +123,7 @@ def test_dry_run_gives_a_digest_that_only_prepare_accepts(site):
     assert list_steps(plan, "w-1") == ["check_ssh", "preflight", "prepare"]
     assert plan["digest"][:12] in print_dry_run(site, "w-1")
     assert site.expand("w-1", plan=plan["digest"])["error"]["code"] == "plan-changed"
-    assert not site.jobs
+    assert not site.master.jobs
 
     assert site.prepare(plan=plan["digest"])["prepared"] == ["w-1"]
 
@@ -133,20 +139,20 @@ def test_master_capacity_limits_the_preparations(site):
 
 def test_failed_host_affects_no_other_and_is_resumed(site):
     site.declare("cp-1", "w-1")
-    site.preparation_failures["cp-1"] = "No space left on device"
+    site.behaviors["cp-1"].fails_in_preparation = "No space left on device"
     report = site.prepare()
     assert (report["retcode"], report["prepared"]) == (8, ["w-1"])
     assert "prepare" in list_steps(site.plan(), "cp-1")
 
-    site.preparation_failures.clear()
+    site.behaviors.clear()
 
     assert site.prepare()["prepared"] == ["cp-1", "w-1"]
-    assert len(site.jobs_of("w-1")) == 1
+    assert len(list_preparations(site, "w-1")) == 1
 
 
 def test_killed_preparation_is_finished_by_the_next_run(site):
     site.declare("w-1")
-    site.expand_until_killed(lambda: "w-1" in site.minions.keys.known, with_jobs=True)
+    site.run_until_killed("expand", lambda: "w-1" in site.keys.known, with_jobs=True)
     assert site.expand()["retcode"] == 0
     assert len(site.preparations) == 2
 
@@ -155,7 +161,6 @@ def test_upgrade_prepares_the_host_again_through_its_minion(site):
     site.declare("w-1")
     site.prepare()
     site.opts["file_roots"]["metalk8s-134.0.1"] = site.opts["file_roots"][f"metalk8s-{VERSION}"]
-    del vars(site.context)["files"]
     site.pillar["defaults"]["version"] = "134.0.1"
     site.node("boot")["metadata"]["labels"][manifest.VERSION_LABEL] = "134.0.1"
 
@@ -170,7 +175,7 @@ def test_upgrade_prepares_the_host_again_through_its_minion(site):
 def test_host_whose_minion_is_down_is_prepared_again(site):
     site.declare("w-1")
     site.prepare()
-    site.silent_minions.add("w-1")
+    site.stop("w-1", MINION)
     site.prepare()
     states = list(read_states(site, "w-1"))
     assert (SSH_STATE in states, "Check node" in states, states[-1]) == (
@@ -182,17 +187,26 @@ def test_host_whose_minion_is_down_is_prepared_again(site):
 
 def test_skipped_checks_run_with_the_declared_roles(site):
     site.declare("cp-1", "w-1", "w-2")
-    site.check_failures["w-1"] = "Service firewalld conflicts"
-    site.silent_minions.add("w-2")
+    site.prepare()
+    site.minions.answers["w-1", "metalk8s_checks.node"] = "firewalld conflicts"
+    site.stop("w-2", MINION)
     nodes = settings.parse(site.pillar).nodes
 
-    assert INSTALLER.check_prepared_hosts(site.context, list(nodes.values())) == site.check_failures
-    assert site.checked_roles == {name: list(nodes[name].roles) for name in ("cp-1", "w-1")}
+    assert INSTALLER.check_prepared_hosts(site.context, list(nodes.values())) == {
+        "w-1": "firewalld conflicts"
+    }
+    checked_roles = {
+        name: arguments[0]["roles"]
+        for names, function, arguments in site.minions.asked
+        if function == "metalk8s_checks.node"
+        for name in names
+    }
+    assert checked_roles == {name: list(node.roles) for name, node in nodes.items()}
 
 
 def test_unfinished_work_stays_for_the_next_expand(site):
     site.declare("cp-1", "w-1")
-    site.expand_until_killed(lambda: site.member("cp-1"), with_jobs=True, nodes="cp-1")
+    site.run_until_killed("expand cp-1", lambda: site.member("cp-1"), with_jobs=True)
     before = read_journal(site.kube)
 
     assert site.prepare("w-1")["prepared"] == ["w-1"]
@@ -204,15 +218,15 @@ def test_unfinished_work_stays_for_the_next_expand(site):
 
 
 @pytest.mark.parametrize("evidence", ["Node", "minion", "files", "failed deployment"])
-def test_only_a_new_host_is_prepared(site, patches, evidence):
+def test_only_a_new_host_is_prepared(site, evidence):
     site.declare("w-1", "w-2", fails_in_highstate="broken")
     if evidence == "Node":
         site.call("register", "w-1")
     elif evidence == "minion":
-        site.minions.keys.known["w-1"] = (ACCEPTED, "key")
+        site.keys.known["w-1"] = (ACCEPTED, "key")
     elif evidence == "files":
-        result = replace(hosts.run_host_preflight(site.context, []), former_nodes=["w-1"])
-        patches.enter_context(mock.patch.object(hosts, "run_host_preflight", return_value=result))
+        site.machine("w-1").install_minion("w-1")
+        site.machine("w-1").start(KUBELET)
     else:
         site.expand("w-1")
 
@@ -228,7 +242,7 @@ def test_deploy_node_does_everything_without_adjustments(site):
     assert list_codes(site.prepare()["error"]) == ["preparation-unsupported"]
     assert "adjust_deployment" in print_dry_run(site)
     assert site.expand()["retcode"] == 0
-    assert [job.no_ops for job in site.jobs.values()] == [()]
+    assert [job.no_ops for job in site.master.jobs.values()] == [()]
 
 
 @pytest.mark.parametrize(
@@ -242,7 +256,7 @@ def test_deploy_node_does_everything_without_adjustments(site):
 )
 def test_unrecognized_tree_is_not_prepared(site, old, new):
     site.declare("w-1")
-    site.edit_sls("deploy_node", old, new)
+    site.master.edit_sls("metalk8s.orchestrate.deploy_node", old, new)
     assert list_codes(site.prepare()["error"]) == ["preparation-unsupported"]
     assert "prepare" not in list_steps(site.plan(), "w-1")
 
@@ -265,14 +279,14 @@ def test_hosts_behind_the_canary_are_prepared_without_a_node(site):
 
     assert site.expand()["retcode"] == 0
 
-    _, canary = site.jobs_of("cp-1")
+    [canary] = site.deployments_of("cp-1")
     for name in ("cp-2", "w-1"):
-        assert site.jobs_of(name)[0].ended < canary.ended <= registered_at[name]
+        assert list_preparations(site, name)[0].ended < canary.ended <= registered_at[name]
 
 
 def test_hosts_stay_prepared_if_the_canary_is_cut_off(site):
     site.declare("w-1", "w-2", "w-3", pod_network="True")
-    site.preparation_failures["w-2"] = "broken"
+    site.behaviors["w-2"].fails_in_preparation = "broken"
     site.monitor_pod_network()
 
     report = site.expand()
@@ -285,15 +299,14 @@ def test_hosts_stay_prepared_if_the_canary_is_cut_off(site):
 def test_max_parallel_of_one_runs_one_job_at_a_time(site):
     site.declare("cp-1", "cp-2", "w-1", "w-2")
     assert site.expand(max_parallel=1)["retcode"] == 0
-    times = [time for job in site.jobs.values() for time in (job.started, job.ended)]
-    assert len(site.jobs) == 8
+    times = [time for job in site.master.jobs.values() for time in (job.started, job.ended)]
+    assert len(site.master.jobs) == 8
     assert times == sorted(times)
 
 
 @pytest.mark.parametrize("function", ["prepare", "expand"])
 def test_identical_failures_stop_further_preparations(site, function):
-    site.declare(*WORKERS)
-    site.preparation_failures = dict.fromkeys(WORKERS, "broken")
+    site.declare(*WORKERS, fails_in_preparation="broken")
     report = site.call(function, max_parallel=1)
     assert [node["name"] for node in report["nodes"] if node["skipped"]] == WORKERS[3:]
 
@@ -306,7 +319,7 @@ def test_identical_deployment_failures_stop_further_preparations(site):
 
 def test_stop_lets_the_running_preparation_finish(site):
     site.declare("w-1", "w-2")
-    site.on_tick = lambda: site.jobs and site.request_stop()
+    site.on_tick = lambda: site.preparations and site.request_stop()
     report = site.prepare(max_parallel=1)
     assert (report["retcode"], report["prepared"]) == (10, ["w-1"])
     assert report["command"] == "salt-run metalk8s_expand.prepare max_parallel=1"
@@ -318,7 +331,7 @@ def test_roster_has_a_host_only_while_it_is_being_prepared(site):
     path = ROOT / "salt/_roster/metalk8s_expand_preparing.py"
     targets = runpy.run_path(str(path), {"__opts__": site.opts})["targets"]
     entries = {}
-    site.on_tick = lambda: site.jobs and entries.update(targets("w-1"))
+    site.on_tick = lambda: site.preparations and entries.update(targets("w-1"))
 
     site.prepare()
 
@@ -338,7 +351,7 @@ def test_master_without_etcd_holds_up_no_preparation(site):
 
 def test_plan_warns_if_a_preparation_cannot_be_finished(site):
     site.declare("w-1")
-    site.preparation_failures["w-1"] = "broken"
+    site.behaviors["w-1"].fails_in_preparation = "broken"
     site.prepare()
     site.pillar["adjust_deployment"] = False
     assert "preparation-outdated" in [each["code"] for each in site.plan()["warning_details"]]

@@ -215,9 +215,10 @@ def test_long_wait_for_the_lock_names_its_holder_again(standalone, capsys):
 
 
 def test_states_of_metalk8s_add_only_reminders(metalk8s, capsys):
-    metalk8s.opts.update(SALT_RUN)
     metalk8s.declare("cp-1", install_s=130)
-    metalk8s.pop_started_states = lambda job: ["Set grains", "metalk8s.check_pillar_keys"]
+    metalk8s.prepare()
+    metalk8s.opts.update(SALT_RUN)
+    metalk8s.master.pop_started_states = lambda job: ["Set grains", "metalk8s.check_pillar_keys"]
     assert metalk8s.expand()["retcode"] == 0
     assert read_messages(capsys, "cp-1") == [
         "deploy: deploying the node",

@@ -10,6 +10,7 @@ from metalk8s_expand.deployments.metalk8s import proxies, proxy_reload
 from metalk8s_expand.operations.expansion.planning.render import render_plan
 from metalk8s_expand.platform.console.text import render_text
 from tests.fakes.nginx_proxies import NEEDS_RESTART, describe_proxy
+from tests.simulation.machines import MINION
 from tests.unit.metalk8s_expand.operations.expansion.test_proxy_update import (
     BOOT,
     add_outdated_workers,
@@ -80,19 +81,19 @@ def test_new_master_is_listed_although_its_endpoint_has_expired(metalk8s):
 
 def test_proxy_of_a_busy_minion_gets_the_new_master(metalk8s):
     metalk8s.declare("cp-1")
-    metalk8s.busy_minions.add("boot")
+    metalk8s.minions.busy.add("boot")
 
     assert (metalk8s.expand()["retcode"], metalk8s.nodes_with("proxy reloaded")) == (0, ["boot"])
 
 
 def test_unread_proxy_is_reported_even_if_all_others_have_the_new_master(metalk8s):
     add_outdated_workers(metalk8s, 1)
-    metalk8s.silent_minions.add("w-00")
+    metalk8s.stop("w-00", MINION)
     metalk8s.declare("cp-1")
     update = proxy_reload.update_planned
 
     def update_after_manual_change(*arguments):
-        metalk8s.proxies["boot"] = metalk8s.proxies["cp-1"]
+        metalk8s.machine("boot").proxy = metalk8s.machine("cp-1").proxy
         update(*arguments)
 
     with mock.patch.object(proxy_reload, "update_planned", update_after_manual_change):
@@ -105,7 +106,7 @@ def test_unread_proxy_is_reported_even_if_all_others_have_the_new_master(metalk8
 @pytest.mark.parametrize("result", [FAILED, REJECTED, NEEDS_RESTART, "Traceback", {"a": 1}])
 def test_failing_node_is_not_restarted_and_does_not_hold_up_the_others(cluster, result):
     add_outdated_workers(cluster, 4)
-    cluster.on_proxy_reload = {"w-00": result}.get
+    cluster.minions.on_proxy_reload = {"w-00": result}.get
 
     report = cluster.expand()
 
@@ -115,16 +116,19 @@ def test_failing_node_is_not_restarted_and_does_not_hold_up_the_others(cluster, 
 
 def test_configuration_that_breaks_proxies_reaches_only_two(cluster):
     add_outdated_workers(cluster, 5)
-    cluster.can_reload_proxy = lambda name: name != "w-00"
-    cluster.on_proxy_reload = lambda name: FAILED
+    cluster.minions.can_reload_proxy = lambda name: name != "w-00"
+    cluster.minions.on_proxy_reload = lambda name: FAILED
 
     assert [cluster.expand()["retcode"] for _ in range(2)] == [8, 8]
-    assert {name for _, name in cluster.events} == {"w-01", "w-02"}
+    assert {name for _, name in cluster.side_effects} == {"w-01", "w-02"}
 
 
 def test_wrong_servers_are_found_in_few_jobs_and_point_to_the_mine(cluster):
     add_outdated_workers(cluster, 60)
-    cluster.on_proxy_reload = lambda name: {"outcome": "wrong-servers", "cause": "one is missing"}
+    cluster.minions.on_proxy_reload = lambda name: {
+        "outcome": "wrong-servers",
+        "cause": "one is missing",
+    }
     jobs = intercept(cluster, {})
 
     report = cluster.expand()
@@ -135,8 +139,8 @@ def test_wrong_servers_are_found_in_few_jobs_and_point_to_the_mine(cluster):
 
 def test_proxy_that_was_written_but_not_confirmed_is_reloaded_again(cluster):
     add_outdated_workers(cluster, 1)
-    cluster.expand_until_killed(lambda: cluster.nodes_with("proxy reloaded"))
-    cluster.proxies["w-00"] = cluster.proxies["boot"]
+    cluster.run_until_killed("expand", lambda: cluster.nodes_with("proxy reloaded"))
+    cluster.machine("w-00").proxy = cluster.machine("boot").proxy
 
     assert (cluster.expand()["retcode"], cluster.nodes_with("proxy reloaded")) == (0, ["w-00"] * 2)
 
@@ -148,7 +152,7 @@ def test_stop_request_ends_the_reloads(cluster):
         cluster.request_stop()
         cluster.clock.sleep(20)
 
-    cluster.on_proxy_reload = stop
+    cluster.minions.on_proxy_reload = stop
 
     assert cluster.expand()["retcode"] == 10
     assert cluster.plan()["pending_work"] == {UPDATE: ["w-01", "w-02"]}
@@ -157,13 +161,13 @@ def test_stop_request_ends_the_reloads(cluster):
 def test_saved_plan_does_not_cover_a_restart_that_has_become_necessary(cluster):
     add_outdated_workers(cluster, 1)
     digest = cluster.plan()["digest"]
-    cluster.can_reload_proxy = lambda name: False
+    cluster.minions.can_reload_proxy = lambda name: False
 
     assert cluster.expand(plan=digest)["error"]["code"] == "plan-changed"
 
 
 def test_tree_without_the_template_restarts_its_proxies(metalk8s):
-    (metalk8s.tree / proxies.TEMPLATE).unlink()
+    (metalk8s.master.tree / proxies.TEMPLATE).unlink()
     metalk8s.declare("cp-1", "cp-2")
 
     report = metalk8s.expand()
@@ -178,8 +182,8 @@ def test_tree_without_the_template_restarts_its_proxies(metalk8s):
 @pytest.mark.parametrize("stop_works", [True, False])
 def test_container_that_keeps_a_replaced_file_is_stopped(cluster, stop_works):
     add_outdated_workers(cluster, 1)
-    cluster.can_reload_proxy = lambda name: name != "w-00"
-    state = describe_proxy(cluster.proxies["boot"], can_reload=False)
+    cluster.minions.can_reload_proxy = lambda name: name != "w-00"
+    state = describe_proxy(cluster.machine("boot").proxy, can_reload=False)
     state.update(servers=[f"{BOOT}:6443"], stale_container="c0ffee")
     responses = {proxies.READ_FUNCTION: lambda: state}
     if stop_works:
@@ -200,14 +204,14 @@ def test_minion_without_the_module_is_synced_first(cluster, sync, events):
     responses = {
         proxies.READ_FUNCTION: lambda: "not available",
         proxy_reload.RELOAD_FUNCTION: lambda: "not available",
-        "file.grep": lambda: [f"server {each}:6443;" for each in cluster.proxies["w-00"]],
+        "file.grep": lambda: [f"server {each}:6443;" for each in cluster.machine("w-00").proxy],
     }
     syncs = {"helps": responses.clear, "does not help": dict, "fails": lambda: "timed out"}
     responses["saltutil.sync_all"] = syncs[sync]
     intercept(cluster, responses)
 
     assert cluster.expand()["retcode"] == (0 if events else 8)
-    assert [event for event, _ in cluster.events] == events
+    assert [event for event, _ in cluster.side_effects] == events
 
 
 @pytest.mark.parametrize(("name", "is_announced"), [("cp-1", True), ("w-1", False)])

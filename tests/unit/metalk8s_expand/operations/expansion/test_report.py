@@ -6,14 +6,14 @@ import mock
 import pytest
 
 from metalk8s_expand.cluster import etcd_snapshot
-from metalk8s_expand.deployments import detection
 from metalk8s_expand.deployments.cluster_wide import proxy_update
 from metalk8s_expand.deployments.metalk8s import follow_up
 from metalk8s_expand.operations.expansion.planning import planner
 from metalk8s_expand.operations.preflight import hosts
 from metalk8s_expand.platform.console.text import render_text
 from metalk8s_expand.runs.reports.render import render_report
-from tests.fakes.metalk8s_cluster import VERSION, read_deployment
+from tests.results import read_deployment
+from tests.simulation.cluster import STANDALONE, VERSION, Cluster
 
 pytestmark = pytest.mark.heavy
 
@@ -75,14 +75,16 @@ def test_phases_are_recorded_in_order(metalk8s, slow_down):
 
 
 def test_proxies_phase_lasts_until_a_restarted_proxy_is_back(metalk8s):
-    metalk8s.can_reload_proxy = lambda name: False
+    metalk8s.minions.can_reload_proxy = lambda name: False
     metalk8s.declare("cp-1")
 
     def cut_off(name):
         back_at = metalk8s.clock.now() + 30
-        metalk8s.on_tick = lambda: metalk8s.set_ready(name, metalk8s.clock.now() >= back_at)
+        metalk8s.on_tick = lambda: metalk8s.controllers.set_ready(
+            name, metalk8s.clock.now() >= back_at
+        )
 
-    metalk8s.on_proxy_restart = cut_off
+    metalk8s.minions.on_proxy_restart = cut_off
     report = metalk8s.expand()
 
     seconds = {phase["name"]: phase["elapsed"] for phase in report["phases"]}
@@ -98,7 +100,7 @@ def test_canary_check_is_a_phase_before_and_after_the_first_node(metalk8s):
 
 
 def test_predictions_stay_in_the_json_and_are_not_rendered(metalk8s):
-    metalk8s.can_reload_proxy = lambda name: False
+    metalk8s.minions.can_reload_proxy = lambda name: False
     metalk8s.declare("cp-1")
 
     report = metalk8s.expand()
@@ -141,14 +143,14 @@ class TestFollowUp:
 
     def test_node_that_joined_after_its_run_was_killed_is_listed(self, metalk8s):
         metalk8s.declare("infra-1")
-        metalk8s.expand_until_killed(lambda: metalk8s.jobs)
+        metalk8s.run_until_killed("expand", lambda: metalk8s.deployments)
         metalk8s.wait(120)
 
         assert list_follow_up(metalk8s.expand()) == {"monitoring-volumes": ["infra-1"]}
 
     def test_master_whose_run_was_stopped_before_verify_is_listed(self, metalk8s):
         metalk8s.declare("cp-1")
-        metalk8s.on_tick = lambda: metalk8s.jobs and metalk8s.request_stop()
+        metalk8s.on_tick = lambda: metalk8s.deployments and metalk8s.request_stop()
         stopped = metalk8s.expand()
         assert (stopped["nodes"][0]["steps"][-1]["name"], stopped["follow_up"]) == ("deploy", [])
 
@@ -162,10 +164,9 @@ class TestFollowUp:
 
         assert list_follow_up(metalk8s.expand()) == {"monitoring-volumes": ["infra-2"]}
 
-    def test_standalone_deployment_has_none(self, metalk8s):
-        metalk8s.declare("cp-1", "infra-1")
-
-        with mock.patch.object(detection, "is_metalk8s", return_value=False):
-            report = metalk8s.expand()
+    def test_standalone_deployment_has_none(self, tmp_path, simulation):
+        cluster = Cluster(tmp_path, STANDALONE)
+        cluster.declare("cp-1", "infra-1")
+        report = cluster.expand()
 
         assert (report["retcode"], report["follow_up"]) == (0, [])

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -11,24 +9,24 @@ import pytest
 
 from metalk8s_expand.operations.pod_test.pods import EVENTS_PATH, PODS_PATH, SERVICES_PATH
 from metalk8s_expand.platform.errors import UnreachableError
-from tests.fakes.metalk8s_cluster import MetalK8sCluster, read_deployment
 from tests.fakes.nodes import READY
 from tests.fakes.pod_network import SANDBOX_ERROR
+from tests.results import read_deployment
+from tests.simulation.cluster import Cluster
 
 pytestmark = pytest.mark.heavy
 
 
 @pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[MetalK8sCluster]:
+def cluster(tmp_path: Path, simulation) -> Cluster:
     """Return a cluster of one node, in which w-1 is declared."""
-    with ExitStack() as patches:
-        cluster = MetalK8sCluster(tmp_path, patches)
-        cluster.declare("w-1")
-        yield cluster
+    cluster = Cluster(tmp_path)
+    cluster.declare("w-1")
+    return cluster
 
 
 @pytest.fixture
-def faults(cluster: MetalK8sCluster) -> dict[str, str]:
+def faults(cluster: Cluster) -> dict[str, str]:
     return cluster.kube.pod_network.faults
 
 
@@ -38,17 +36,17 @@ def list_failures(report: dict[str, Any]) -> dict[str, str]:
     return failures
 
 
-def list_health_problems(cluster: MetalK8sCluster, code: str, **arguments: Any) -> list[str]:
+def list_health_problems(cluster: Cluster, code: str, **arguments: Any) -> list[str]:
     error = cluster.call("health", **arguments).get("error") or {}
     assert not error or error["code"] == "cluster-unhealthy", error["text"]
     return [item["node"] for item in error.get("problem_details", ()) if item["code"] == code]
 
 
-def is_cordoned(cluster: MetalK8sCluster, name: str = "w-1") -> bool:
+def is_cordoned(cluster: Cluster, name: str = "w-1") -> bool:
     return bool(cluster.node(name)["spec"].get("unschedulable"))
 
 
-def forbid(cluster: MetalK8sCluster, forbidden: str) -> None:
+def forbid(cluster: Cluster, forbidden: str) -> None:
     def fail(request: str) -> None:
         if request == forbidden:
             raise UnreachableError("forbidden", code="api-forbidden", retry=False)
@@ -56,7 +54,7 @@ def forbid(cluster: MetalK8sCluster, forbidden: str) -> None:
     cluster.kube.fail = fail
 
 
-def test_each_deployed_node_costs_two_pods_once(cluster: MetalK8sCluster) -> None:
+def test_each_deployed_node_costs_two_pods_once(cluster: Cluster) -> None:
     cluster.declare("cp-1", "infra-1")
     report = cluster.expand()
     assert (list_failures(report), report["untested"]) == ({}, [])
@@ -74,7 +72,7 @@ def test_each_deployed_node_costs_two_pods_once(cluster: MetalK8sCluster) -> Non
     [("w-1", "sandbox"), ("w-1", "runtime"), ("infra-1", "dns"), ("cp-1", "forwarding")],
 )
 def test_broken_node_stays_cordoned_until_it_passes(
-    cluster: MetalK8sCluster, faults: dict[str, str], name: str, fault: str
+    cluster: Cluster, faults: dict[str, str], name: str, fault: str
 ) -> None:
     cluster.declare(name)
     faults[name] = fault
@@ -88,12 +86,12 @@ def test_broken_node_stays_cordoned_until_it_passes(
     faults.clear()
     assert list_failures(cluster.expand()) == {}
     assert not is_cordoned(cluster, name)
-    assert len(cluster.jobs_of(name)) == 1
+    assert len(cluster.deployments_of(name)) == 1
 
 
 @pytest.mark.parametrize("path", [PODS_PATH, SERVICES_PATH])
 @pytest.mark.parametrize("function", ["expand", "health"])
-def test_failed_deletion_is_repeated(cluster: MetalK8sCluster, function: str, path: str) -> None:
+def test_failed_deletion_is_repeated(cluster: Cluster, function: str, path: str) -> None:
     if function == "health":
         cluster.expand()
     errors = [UnreachableError("etcdserver: leader changed", code="api-error", retry=True)] * 3
@@ -112,7 +110,7 @@ def test_failed_deletion_is_repeated(cluster: MetalK8sCluster, function: str, pa
     assert (errors, network.pods, network.services) == ([], {}, {})
 
 
-def check_inconclusive(cluster: MetalK8sCluster, code: str = "probe-failed") -> None:
+def check_inconclusive(cluster: Cluster, code: str = "probe-failed") -> None:
     report = cluster.expand()
     assert (list_failures(report), len(report["untested"])) == ({}, 1)
     assert cluster.expand()["unchanged"]
@@ -130,7 +128,7 @@ def check_inconclusive(cluster: MetalK8sCluster, code: str = "probe-failed") -> 
     ],
 )
 def test_fault_that_may_not_be_the_nodes_is_inconclusive(
-    cluster: MetalK8sCluster, faults: dict[str, str], name: str, fault: str
+    cluster: Cluster, faults: dict[str, str], name: str, fault: str
 ) -> None:
     faults[name] = fault
     check_inconclusive(cluster)
@@ -140,21 +138,19 @@ def test_fault_that_may_not_be_the_nodes_is_inconclusive(
     "denied", [f"POST {PODS_PATH}", f"POST {SERVICES_PATH}", f"GET {EVENTS_PATH}"]
 )
 def test_denied_request_is_inconclusive(
-    cluster: MetalK8sCluster, faults: dict[str, str], denied: str
+    cluster: Cluster, faults: dict[str, str], denied: str
 ) -> None:
     faults["w-1"] = "sandbox"
     forbid(cluster, denied)
     check_inconclusive(cluster)
 
 
-def test_node_without_a_peer_is_untested(cluster: MetalK8sCluster) -> None:
+def test_node_without_a_peer_is_untested(cluster: Cluster) -> None:
     cluster.node("boot")["spec"] = {"unschedulable": True}
     check_inconclusive(cluster, "probe-no-client-node")
 
 
-def test_second_peer_replaces_a_broken_one(
-    cluster: MetalK8sCluster, faults: dict[str, str]
-) -> None:
+def test_second_peer_replaces_a_broken_one(cluster: Cluster, faults: dict[str, str]) -> None:
     cluster.add("w-1")
     cluster.declare("w-2")
     faults["boot"] = "forwarding"
@@ -163,7 +159,7 @@ def test_second_peer_replaces_a_broken_one(
 
 @pytest.mark.parametrize("is_broken", [False, True])
 def test_node_is_tested_again_once_dns_runs(
-    cluster: MetalK8sCluster, faults: dict[str, str], is_broken: bool
+    cluster: Cluster, faults: dict[str, str], is_broken: bool
 ) -> None:
     faults.update({"boot": "dns", "w-1": "dns"})
 
@@ -180,7 +176,7 @@ def test_node_is_tested_again_once_dns_runs(
 
 @pytest.mark.parametrize("peer_fault", ["full", "forwarding"])
 def test_broken_peer_does_not_hide_a_broken_node(
-    cluster: MetalK8sCluster, faults: dict[str, str], peer_fault: str
+    cluster: Cluster, faults: dict[str, str], peer_fault: str
 ) -> None:
     cluster.declare("w-2", "w-3", "w-4")
     cluster.expand("w-2,w-3,w-4")
@@ -190,7 +186,7 @@ def test_broken_peer_does_not_hide_a_broken_node(
 
 @pytest.mark.parametrize("redeploy", [False, True])
 def test_inconclusive_test_does_not_release_a_failed_node(
-    cluster: MetalK8sCluster, faults: dict[str, str], redeploy: bool
+    cluster: Cluster, faults: dict[str, str], redeploy: bool
 ) -> None:
     faults["w-1"] = "forwarding"
     cluster.expand()
@@ -201,7 +197,7 @@ def test_inconclusive_test_does_not_release_a_failed_node(
 
 @pytest.mark.parametrize("dns_starts", [False, True])
 def test_repaired_infra_node_may_start_dns(
-    cluster: MetalK8sCluster, faults: dict[str, str], dns_starts: bool
+    cluster: Cluster, faults: dict[str, str], dns_starts: bool
 ) -> None:
     cluster.declare("infra-1")
     faults.update({"*": "dns", "infra-1": "sandbox"})
@@ -220,7 +216,7 @@ def test_repaired_infra_node_may_start_dns(
 
 @pytest.mark.parametrize(("probe", "tested"), [(None, 3), (True, 5)])
 def test_cluster_wide_obstacle_ends_optional_tests(
-    cluster: MetalK8sCluster,
+    cluster: Cluster,
     faults: dict[str, str],
     monkeypatch: pytest.MonkeyPatch,
     probe: bool | None,
@@ -237,7 +233,7 @@ def test_cluster_wide_obstacle_ends_optional_tests(
 
 @pytest.mark.parametrize("name", ["w-1", "boot"])
 def test_slow_start_needs_no_further_pods(
-    cluster: MetalK8sCluster, faults: dict[str, str], name: str
+    cluster: Cluster, faults: dict[str, str], name: str
 ) -> None:
     faults[name] = "slow-pull"
     pods = cluster.kube.pod_network.created_pods
@@ -254,9 +250,7 @@ def test_slow_start_needs_no_further_pods(
     assert (list_failures(cluster.expand(probe=True)), len(pods)) == ({}, 2)
 
 
-def test_probe_false_releases_a_failed_node(
-    cluster: MetalK8sCluster, faults: dict[str, str]
-) -> None:
+def test_probe_false_releases_a_failed_node(cluster: Cluster, faults: dict[str, str]) -> None:
     faults["w-1"] = "dns"
     assert list_failures(cluster.expand())
     report = cluster.expand(probe=False)
@@ -266,17 +260,17 @@ def test_probe_false_releases_a_failed_node(
 
 
 def test_deployment_that_outlives_its_run_is_tested(
-    cluster: MetalK8sCluster, faults: dict[str, str]
+    cluster: Cluster, faults: dict[str, str]
 ) -> None:
     faults["w-1"] = "forwarding"
-    cluster.expand_until_killed(lambda: cluster.jobs)
+    cluster.run_until_killed("expand", lambda: cluster.deployments)
     cluster.wait(60)
     assert not is_cordoned(cluster)
     assert list_failures(cluster.expand()) == {"w-1": "probe-failed"}
     assert is_cordoned(cluster)
 
 
-def test_operators_cordon_is_kept(cluster: MetalK8sCluster, faults: dict[str, str]) -> None:
+def test_operators_cordon_is_kept(cluster: Cluster, faults: dict[str, str]) -> None:
     faults["w-1"] = "dns"
     cluster.expand()
     cluster.node("w-1")["metadata"]["managedFields"] = [
@@ -289,7 +283,7 @@ def test_operators_cordon_is_kept(cluster: MetalK8sCluster, faults: dict[str, st
 
 
 def test_existing_control_plane_node_is_tested_on_request(
-    cluster: MetalK8sCluster, faults: dict[str, str]
+    cluster: Cluster, faults: dict[str, str]
 ) -> None:
     cluster.add("cp-1", "w-1")
     faults["cp-1"] = "forwarding"
@@ -299,7 +293,7 @@ def test_existing_control_plane_node_is_tested_on_request(
     assert not is_cordoned(cluster, "cp-1")
 
 
-def set_up_subnets(cluster: MetalK8sCluster, plugin: str, network: str) -> None:
+def set_up_subnets(cluster: Cluster, plugin: str, network: str) -> None:
     cluster.node("boot").setdefault("spec", {})["podCIDR"] = "10.233.0.0/24"
     for label, name in (("k8s-app", plugin), ("component", "kube-controller-manager")):
         metadata = {"name": name, "namespace": "kube-system", "labels": {label: name}}
@@ -318,14 +312,14 @@ def set_up_subnets(cluster: MetalK8sCluster, plugin: str, network: str) -> None:
     ],
 )
 def test_plan_predicts_a_full_pod_network(
-    cluster: MetalK8sCluster, plugin: str, network: str, is_full: bool
+    cluster: Cluster, plugin: str, network: str, is_full: bool
 ) -> None:
     set_up_subnets(cluster, plugin, network)
     codes = [warning["code"] for warning in cluster.plan()["warning_details"]]
     assert ("pod-cidr-exhausted" in codes) == is_full
 
 
-def test_node_without_a_subnet_fails_even_without_the_pod_test(cluster: MetalK8sCluster) -> None:
+def test_node_without_a_subnet_fails_even_without_the_pod_test(cluster: Cluster) -> None:
     set_up_subnets(cluster, "flannel", "10.233.0.0/24")
     assert list_failures(cluster.expand(probe=False)) == {"w-1": "pod-cidr-missing"}
     assert is_cordoned(cluster)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.fakes.metalk8s_cluster import read_deployment
+from tests.results import read_deployment
 
 pytestmark = pytest.mark.heavy
 
@@ -58,7 +58,7 @@ UNKNOWN = {
 
 def write_states(metalk8s, sls, states):
     body = "".join(f"{state_id}:\n  {state}\n" for state_id, state in states.items())
-    metalk8s.write_sls(sls, HEADER + body)
+    metalk8s.master.write_sls(f"metalk8s.orchestrate.{sls}", HEADER + body)
 
 
 def plan_node(metalk8s, name, states, inner=None):
@@ -89,12 +89,12 @@ def test_states_that_do_something_else_run_with_a_warning(metalk8s):
 
 def test_included_state_is_adjusted_under_each_nodes_own_id(metalk8s):
     metalk8s.declare("w-1", "w-2")
-    metalk8s.write_sls("deploy_node", "include: [.inner]")
+    metalk8s.master.write_sls("metalk8s.orchestrate.deploy_node", "include: [.inner]")
     write_states(metalk8s, "inner", {"Finish {{ node }}": KILL})
 
     assert metalk8s.expand()["retcode"] == 0
 
-    assert [job.no_ops for job in metalk8s.jobs.values()] == [("Finish w-1",), ("Finish w-2",)]
+    assert [job.no_ops for job in metalk8s.deployments] == [("Finish w-1",), ("Finish w-2",)]
 
 
 CHECKS = {

@@ -8,7 +8,8 @@ from metalk8s_expand.cluster.nodes import manifest
 from metalk8s_expand.cluster.nodes.cordon import METALK8S_MANAGER
 from metalk8s_expand.deployments.metalk8s import releases
 from metalk8s_expand.platform.errors import ConflictError
-from tests.fakes.metalk8s_cluster import VERSION, read_deployment
+from tests.results import read_deployment
+from tests.simulation.cluster import VERSION
 
 pytestmark = pytest.mark.heavy
 
@@ -51,7 +52,7 @@ def test_half_upgraded_control_plane_stops_the_whole_run(metalk8s):
 
     assert metalk8s.expand()["retcode"] == ConflictError.retcode
 
-    assert metalk8s.jobs == {}
+    assert metalk8s.deployments == []
 
 
 @pytest.mark.parametrize(
@@ -70,7 +71,7 @@ def test_node_at_which_an_upgrade_stopped_is_not_drained(metalk8s, applied, kube
     result = metalk8s.expand()
 
     assert result["retcode"] == (ConflictError.retcode if is_upgrade else 0)
-    assert bool(metalk8s.jobs) != is_upgrade
+    assert bool(metalk8s.deployments) != is_upgrade
 
 
 @pytest.mark.parametrize("redeploy", [False, True])
@@ -86,4 +87,4 @@ def test_upgrade_of_a_version_without_annotations_is_recognized(metalk8s, redepl
 
     assert result["retcode"] == ConflictError.retcode
     assert UPGRADE in result["error"]["text"]
-    assert metalk8s.jobs == {}
+    assert metalk8s.deployments == []

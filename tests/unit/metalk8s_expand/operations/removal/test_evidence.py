@@ -2,7 +2,9 @@
 
 import pytest
 
-from tests.fakes.removal_cluster import ADDRESSES, MASTER_KEY, FakeHost, step_names
+from tests.results import step_names
+from tests.simulation.machines import API_SERVER, MASTER_KEY
+from tests.simulation.removal import ADDRESSES
 
 pytestmark = pytest.mark.heavy
 
@@ -15,8 +17,8 @@ def unregister(cluster, **facts):
     """Leave w-1 only declared, with a machine at its address that is blank but for these facts."""
     del cluster.kube.nodes_by_name["w-1"]
     del cluster.keys.known["w-1"]
-    cluster.hosts[ADDRESSES["w-1"]] = FakeHost()
-    cluster.host("w-1").facts.update(facts)
+    cluster.reinstall("w-1")
+    cluster.machine("w-1").facts.update(facts)
 
 
 def warning_codes(plan):
@@ -27,7 +29,7 @@ def warning_codes(plan):
 @pytest.mark.parametrize("servers", [[], OURS])
 def test_other_machine_with_the_same_name_is_refused(cluster, servers, way_out):
     cluster.stop_kubelet("w-1")
-    host = cluster.host("w-1")
+    host = cluster.machine("w-1")
     host.facts.update(machine_id="other", master_key="", servers=servers)
 
     assert cluster.remove("w-1", dry_run=True)["refusal_codes"] == ["host-is-missing"]
@@ -40,10 +42,10 @@ def test_other_machine_with_the_same_name_is_refused(cluster, servers, way_out):
 
 
 def test_machine_of_the_node_is_wiped_without_the_key(cluster):
-    cluster.host("w-1").facts["master_key"] = ""
+    cluster.machine("w-1").facts["master_key"] = ""
 
     assert cluster.remove("w-1")["retcode"] == 0
-    assert [request["identity"] for request in cluster.host("w-1").requests] == ["hash"]
+    assert [request["identity"] for request in cluster.machine("w-1").requests] == ["hash"]
 
 
 @pytest.mark.parametrize(
@@ -62,7 +64,7 @@ def test_declaration_alone_does_not_allow_a_wipe(cluster, facts):
     report = cluster.remove("w-1")
 
     assert warning_codes(report["plan"]) == ["host-data-kept", "host-not-wiped"]
-    assert cluster.host("w-1").requests == []
+    assert cluster.machine("w-1").requests == []
 
 
 @pytest.mark.parametrize(
@@ -81,25 +83,25 @@ def test_half_deployed_host_is_wiped(cluster, facts):
 
 
 def test_plan_says_which_data_stays(cluster):
-    cluster.host("w-1").facts["kept"] = ["/data, the target of the link /var/lib/kubelet"]
+    cluster.machine("w-1").facts["kept"] = ["/data, the target of the link /var/lib/kubelet"]
 
     assert warning_codes(cluster.remove("w-1", dry_run=True)) == ["host-data-kept"]
 
 
 def test_only_working_api_server_is_kept(cluster):
-    cluster.host("boot").facts["api_server"] = False
+    cluster.stop("boot", API_SERVER)
     assert cluster.remove("cp-1", dry_run=True)["guard"]["api_servers"] == ["cp-2"]
-    cluster.host("cp-2").facts["api_server"] = False
+    cluster.stop("cp-2", API_SERVER)
 
     assert cluster.remove("cp-1", dry_run=True)["refusal_codes"] == ["indispensable"]
     assert (cluster.remove("cp-1")["retcode"], cluster.changes) == (5, [])
 
 
-def test_api_servers_are_asked_again_before_one_is_stopped(cluster):
-    cluster.host("boot").facts["api_server"] = False
-    cluster.before_step("api_server", lambda: cluster.host("cp-2").facts.update(api_server=False))
+def test_api_servers_are_asked_again_before_one_is_stopped(cluster, before_step):
+    cluster.stop("boot", API_SERVER)
+    before_step("api_server", lambda: cluster.stop("cp-2", API_SERVER))
 
-    assert (cluster.remove("cp-1")["retcode"], cluster.host("cp-1").modes) == (6, [])
+    assert (cluster.remove("cp-1")["retcode"], cluster.machine("cp-1").modes) == (6, [])
 
 
 @pytest.mark.parametrize(
@@ -113,11 +115,11 @@ def test_api_servers_are_asked_again_before_one_is_stopped(cluster):
 )
 def test_clone_with_the_machine_id_of_a_dead_node_is_not_wiped(cluster, facts):
     cluster.stop_kubelet("w-1")
-    cluster.host("w-1").facts.update(master_key="", **facts)
+    cluster.machine("w-1").facts.update(master_key="", **facts)
 
     assert cluster.remove("w-1", dry_run=True)["refusal_codes"] == ["host-is-missing"]
     assert cluster.remove("w-1", force=True)["retcode"] == 0
-    assert cluster.host("w-1").requests == []
+    assert cluster.machine("w-1").requests == []
 
 
 def test_host_is_told_the_directory_of_this_masters_salt_ssh(cluster, monkeypatch):
@@ -125,4 +127,4 @@ def test_host_is_told_the_directory_of_this_masters_salt_ssh(cluster, monkeypatc
 
     cluster.remove("w-1")
 
-    assert cluster.host("w-1").requests[0]["thin_directories"] == ["/var/tmp/.root_a49e20_salt"]
+    assert cluster.machine("w-1").requests[0]["thin_directories"] == ["/var/tmp/.root_a49e20_salt"]

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterator
 from contextlib import ExitStack
-from pathlib import Path
 from typing import Any
 
 import mock
@@ -18,16 +16,16 @@ from metalk8s_expand.deployments.standalone import sls_names
 from metalk8s_expand.operations.removal import cleanup
 from metalk8s_expand.platform.child_process import ensure_can_fork
 from metalk8s_expand.platform.errors import UnreachableError
-from metalk8s_expand.platform.salt import saltenv
 from metalk8s_expand.platform.salt.states import orchestrations
-from tests.fakes.clock import FakeClock
 from tests.fakes.kube import CONFIG_MAPS
+from tests.fakes.nodes import ready_node
 from tests.fakes.orchestrations import FAILURE, SUCCESS
-from tests.fakes.removal_cluster import ADDRESSES, RemovalCluster, ready_node
+from tests.simulation.cluster import METALK8S, Cluster
+from tests.simulation.removal import ADDRESSES, create_cluster
 
 pytestmark = pytest.mark.heavy
 
-SALTENV = "metalk8s-2.0"
+SALTENV = Cluster.saltenv
 INGRESS = releases.CONTROL_PLANE_INGRESS.names[0]
 PEERS = releases.NETWORK_PEERS.names[0]
 SERVICES, _, SERVICE = references.INGRESS_SERVICE.rpartition("/")
@@ -36,14 +34,13 @@ BOOT, CP_1, CP_2 = (ADDRESSES[name] for name in ("boot", "cp-1", "cp-2"))
 VIRTUAL_IP = "192.0.2.200"
 
 
-class Metalk8s(RemovalCluster):
-    """A cluster of MetalK8s with both lists. It also stands in for the orchestrations."""
+class NodeLists:
+    """Both of MetalK8s's lists of nodes, and the orchestrations that update them."""
 
-    def __init__(self, directory: Path, patches: ExitStack) -> None:
-        super().__init__(directory, FakeClock(), patches)
-        self.sls = {saltenv.ORCHESTRATION, INGRESS, PEERS}
-        for node in self.kube.nodes_by_name.values():
-            node["metadata"]["labels"][VERSION_LABEL] = "2.0"
+    def __init__(self, cluster: Cluster, patches: ExitStack) -> None:
+        self.kube = cluster.kube
+        for sls in (INGRESS, PEERS):
+            cluster.master.write_sls(sls)
         self.set_ingress(BOOT, CP_1, CP_2)
         self.set_peers(*ADDRESSES)
         self.started: list[tuple[str, str]] = []
@@ -79,9 +76,13 @@ class Metalk8s(RemovalCluster):
 
 
 @pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[Metalk8s]:
-    with ExitStack() as patches:
-        yield Metalk8s(tmp_path, patches)
+def cluster(tmp_path, simulation):
+    return create_cluster(tmp_path, METALK8S)
+
+
+@pytest.fixture(autouse=True)
+def lists(cluster, patches):
+    return NodeLists(cluster, patches)
 
 
 def suggested(notes: list[str]) -> list[str]:
@@ -90,25 +91,25 @@ def suggested(notes: list[str]) -> list[str]:
     return [command.removesuffix(f" saltenv={SALTENV}") for command in commands if command]
 
 
-def test_both_lists_are_updated_once(cluster: Metalk8s) -> None:
+def test_both_lists_are_updated_once(cluster: Cluster, lists: NodeLists) -> None:
     threads = threading.active_count()
 
     report = cluster.remove("cp-1")
     cluster.remove("cp-1")
 
     assert (report["retcode"], suggested(report["notes"])) == (0, [])
-    assert cluster.started == [(INGRESS, SALTENV), (PEERS, SALTENV)]
-    assert max(cluster.threads_at_start) <= threads, "Salt forks, which is unsafe with threads"
+    assert lists.started == [(INGRESS, SALTENV), (PEERS, SALTENV)]
+    assert max(lists.threads_at_start) <= threads, "Salt forks, which is unsafe with threads"
 
 
-def test_both_lists_are_updated_once_for_several_nodes(cluster: Metalk8s) -> None:
+def test_both_lists_are_updated_once_for_several_nodes(cluster: Cluster, lists: NodeLists) -> None:
     report = cluster.remove("cp-1,w-1")
 
     assert report["retcode"] == 0
-    assert cluster.started == [(INGRESS, SALTENV), (PEERS, SALTENV)]
+    assert lists.started == [(INGRESS, SALTENV), (PEERS, SALTENV)]
 
 
-def test_report_has_the_time_of_the_updates(cluster: Metalk8s) -> None:
+def test_report_has_the_time_of_the_updates(cluster: Cluster) -> None:
     def update_slowly(*arguments: Any) -> list[str]:
         cluster.clock.sleep(4)
         return []
@@ -124,64 +125,66 @@ def test_report_has_the_time_of_the_updates(cluster: Metalk8s) -> None:
     assert report["nodes"][0]["planned_steps"] == [step["name"] for step in report["plan"]["steps"]]
 
 
-def test_removal_of_a_worker_leaves_the_ingress_alone(cluster: Metalk8s) -> None:
+def test_removal_of_a_worker_leaves_the_ingress_alone(cluster: Cluster, lists: NodeLists) -> None:
     cluster.remove("w-1")
-    assert cluster.started == [(PEERS, SALTENV)]
+    assert lists.started == [(PEERS, SALTENV)]
 
 
-def test_repeated_removal_finishes_the_cleanup(cluster: Metalk8s) -> None:
-    cluster.job_has_effect = False
+def test_repeated_removal_finishes_the_cleanup(cluster: Cluster, lists: NodeLists) -> None:
+    lists.job_has_effect = False
     cluster.remove("cp-1")
-    cluster.job_has_effect = True
-    cluster.started.clear()
+    lists.job_has_effect = True
+    lists.started.clear()
     plan = cluster.remove("cp-1", dry_run=True)
 
     report = cluster.remove("cp-1")
 
     assert (report["nodes"], suggested(report["notes"])) == ([], [])
-    assert cluster.started == [(INGRESS, SALTENV), (PEERS, SALTENV)]
+    assert lists.started == [(INGRESS, SALTENV), (PEERS, SALTENV)]
     assert plan["pending_work"] == {"update-ingress": [CP_1], "update-problem-detector": ["cp-1"]}
     assert report["unchanged"] is False
 
 
-def test_dry_run_and_failed_removal_start_nothing(cluster: Metalk8s) -> None:
-    cluster.set_peers("gone")
-    cluster.host("cp-1").failed = ["a disk is busy"]
+def test_dry_run_and_failed_removal_start_nothing(cluster: Cluster, lists: NodeLists) -> None:
+    lists.set_peers("gone")
+    cluster.machine("cp-1").failed = ["a disk is busy"]
 
     assert cluster.remove("cp-1", dry_run=True)["retcode"] == 0
     assert cluster.remove("cp-1")["retcode"] == 8
-    assert cluster.started == []
+    assert lists.started == []
 
 
-def test_sls_that_the_tree_lacks_is_not_run(cluster: Metalk8s) -> None:
-    cluster.sls.remove(PEERS)
+def test_sls_that_the_tree_lacks_is_not_run(cluster: Cluster, lists: NodeLists) -> None:
+    cluster.master.locate_sls(PEERS).unlink()
     cluster.remove("cp-1")
-    assert cluster.started == [(INGRESS, SALTENV)]
+    assert lists.started == [(INGRESS, SALTENV)]
 
 
-def test_nothing_is_run_without_metalk8s(cluster: Metalk8s) -> None:
-    cluster.sls.add(sls_names.RENEWAL)
-    assert (cluster.remove("w-1")["retcode"], cluster.started) == (0, [])
+def test_nothing_is_run_without_metalk8s(cluster: Cluster, lists: NodeLists) -> None:
+    cluster.master.write_sls(sls_names.RENEWAL)
+    assert (cluster.remove("w-1")["retcode"], lists.started) == (0, [])
 
 
-def test_missing_objects_are_not_created(cluster: Metalk8s) -> None:
+def test_missing_objects_are_not_created(cluster: Cluster, lists: NodeLists) -> None:
     cluster.kube.objects[SERVICES].clear()
     cluster.kube.objects[MONITORING].clear()
-    assert (cluster.remove("cp-1")["retcode"], cluster.started) == (0, [])
+    assert (cluster.remove("cp-1")["retcode"], lists.started) == (0, [])
 
 
-def test_virtual_ip_and_master_without_a_kubelet_are_not_stale(cluster: Metalk8s) -> None:
+def test_virtual_ip_and_master_without_a_kubelet_are_not_stale(
+    cluster: Cluster, lists: NodeLists
+) -> None:
     cluster.node("cp-1")["status"] = {}
-    cluster.set_ingress(VIRTUAL_IP, BOOT, CP_1, CP_2)
+    lists.set_ingress(VIRTUAL_IP, BOOT, CP_1, CP_2)
     cluster.remove("w-1")
-    assert cluster.started == [(PEERS, SALTENV)]
+    assert lists.started == [(PEERS, SALTENV)]
 
 
-def test_address_that_now_belongs_to_a_worker_is_stale(cluster: Metalk8s) -> None:
+def test_address_that_now_belongs_to_a_worker_is_stale(cluster: Cluster, lists: NodeLists) -> None:
     cluster.kube.put("/api/v1/nodes", ready_node("w-2", "node", address="192.0.2.7"))
-    cluster.set_ingress(BOOT, "192.0.2.7")
+    lists.set_ingress(BOOT, "192.0.2.7")
     cluster.remove("w-1")
-    assert (INGRESS, SALTENV) in cluster.started
+    assert (INGRESS, SALTENV) in lists.started
 
 
 @pytest.mark.parametrize(
@@ -194,11 +197,11 @@ def test_address_that_now_belongs_to_a_worker_is_stale(cluster: Metalk8s) -> Non
     ],
 )
 def test_failed_update_is_reported_with_cause_and_command(
-    cluster: Metalk8s, result: Any, is_dead: bool, cause: str
+    cluster: Cluster, lists: NodeLists, result: Any, is_dead: bool, cause: str
 ) -> None:
-    cluster.job_has_effect = False
-    cluster.job_result = result
-    cluster.job_is_dead = is_dead
+    lists.job_has_effect = False
+    lists.job_result = result
+    lists.job_is_dead = is_dead
 
     report = cluster.remove("cp-1")
 
@@ -206,24 +209,30 @@ def test_failed_update_is_reported_with_cause_and_command(
     assert suggested([note for note in report["notes"] if cause in note]) == [INGRESS, PEERS]
 
 
-def test_failure_is_reported_even_if_the_list_was_updated(cluster: Metalk8s) -> None:
-    cluster.job_result = FAILURE
+def test_failure_is_reported_even_if_the_list_was_updated(
+    cluster: Cluster, lists: NodeLists
+) -> None:
+    lists.job_result = FAILURE
     assert suggested(cluster.remove("cp-1")["notes"]) == [INGRESS, PEERS]
 
 
-def test_add_ons_are_not_deployed_during_an_upgrade(cluster: Metalk8s) -> None:
+def test_add_ons_are_not_deployed_during_an_upgrade(cluster: Cluster, lists: NodeLists) -> None:
     cluster.node("w-1")["metadata"]["labels"][VERSION_LABEL] = "1.0"
     assert suggested(cluster.remove("cp-1")["notes"]) == [INGRESS, PEERS]
-    assert cluster.started == []
+    assert lists.started == []
 
 
-def test_stopped_run_starts_no_orchestration(cluster: Metalk8s) -> None:
-    cluster.before_step("node", cluster.request_stop)
+def test_stopped_run_starts_no_orchestration(
+    cluster: Cluster, lists: NodeLists, before_step
+) -> None:
+    before_step("node", cluster.request_stop)
     assert cluster.remove("cp-1")["retcode"] == 10
-    assert cluster.started == []
+    assert lists.started == []
 
 
-def test_unreadable_service_prevents_neither_removal_nor_other_update(cluster: Metalk8s) -> None:
+def test_unreadable_service_prevents_neither_removal_nor_other_update(
+    cluster: Cluster, lists: NodeLists
+) -> None:
     def deny_services(request: str) -> None:
         if "/services/" in request:
             raise UnreachableError("forbidden")
@@ -234,7 +243,7 @@ def test_unreadable_service_prevents_neither_removal_nor_other_update(cluster: M
 
     assert (report["retcode"], len(report["plan"]["warnings"])) == (8, 1)
     assert suggested(report["notes"]) == [INGRESS]
-    assert cluster.started == [(PEERS, SALTENV)]
+    assert lists.started == [(PEERS, SALTENV)]
 
 
 @pytest.mark.parametrize(
@@ -242,17 +251,19 @@ def test_unreadable_service_prevents_neither_removal_nor_other_update(cluster: M
     [((CP_1, BOOT, CP_2), [releases.CHANGE_INGRESS_ADDRESS.names[0]]), ((BOOT, CP_1, CP_2), [])],
 )
 def test_ingress_address_is_a_warning_of_dry_run_and_removal(
-    cluster: Metalk8s, listed: tuple[str, ...], expected: list[str]
+    cluster: Cluster, lists: NodeLists, listed: tuple[str, ...], expected: list[str]
 ) -> None:
-    cluster.set_ingress(*listed)
+    lists.set_ingress(*listed)
 
     assert suggested(cluster.remove("cp-1", dry_run=True)["warnings"]) == expected
     assert suggested(cluster.remove("cp-1")["notes"]) == expected
 
 
-def test_no_warning_if_another_node_has_taken_over_the_address(cluster: Metalk8s) -> None:
+def test_no_warning_if_another_node_has_taken_over_the_address(
+    cluster: Cluster, lists: NodeLists
+) -> None:
     cluster.kube.put("/api/v1/nodes", ready_node("renamed", "master", address=CP_1))
-    cluster.set_ingress(CP_1, BOOT, CP_2)
+    lists.set_ingress(CP_1, BOOT, CP_2)
     assert suggested(cluster.remove("cp-1", dry_run=True)["warnings"]) == []
 
 
@@ -265,7 +276,7 @@ def test_no_warning_if_another_node_has_taken_over_the_address(cluster: Metalk8s
     ],
 )
 def test_api_server_with_the_removed_etcd_endpoint_is_reported(
-    cluster: Metalk8s, pod_node: str, endpoint: str, expected: list[str]
+    cluster: Cluster, lists: NodeLists, pod_node: str, endpoint: str, expected: list[str]
 ) -> None:
     flag = f"--etcd-servers=https://{BOOT}:2379,https://{endpoint}:2379"
     metadata = {
@@ -278,4 +289,4 @@ def test_api_server_with_the_removed_etcd_endpoint_is_reported(
     cluster.kube.put_pod(pod, pod_node)
 
     assert suggested(cluster.remove("cp-1")["notes"]) == expected
-    assert releases.API_SERVERS.names[0] not in dict(cluster.started)
+    assert releases.API_SERVERS.names[0] not in dict(lists.started)

@@ -22,6 +22,6 @@ UPGRADE = "metalk8s.orchestrate.upgrade"
 )
 def test_only_the_backup_replication_may_run_during_a_removal(cluster, arguments, retcode):
     command = ("--state-output=mixed", "state.orchestrate", *arguments.split())
-    cluster.orchestrations.append(RunnerProcess(command, 7))
+    cluster.master.other_runners.append(RunnerProcess(command, 7))
 
     assert cluster.remove("cp-1")["retcode"] == retcode

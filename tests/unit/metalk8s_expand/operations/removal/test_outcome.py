@@ -1,19 +1,20 @@
 """A removal changes only what its dry run lists, in both deployments."""
 
 import copy
-from contextlib import ExitStack
 
-from hypothesis import Phase, example, given, settings
+from hypothesis import Phase, assume, example, given, settings
 from hypothesis import strategies as st
 
-from metalk8s_expand.cluster.nodes.manifest import STALE_PROXY_LABEL, VERSION_LABEL
+from metalk8s_expand.cluster.nodes.manifest import STALE_PROXY_LABEL
 from metalk8s_expand.operations.removal import host_reset
 from metalk8s_expand.operations.removal.step_table import REMOVAL_STEPS
 from metalk8s_expand.platform.errors import UnreachableError
-from tests.fakes.clock import FakeClock
 from tests.fakes.kube import PODS
-from tests.fakes.removal_cluster import ADDRESSES, RemovalCluster, wrap_step
-from tests.fakes.removal_proxies import Proxies
+from tests.simulation import library
+from tests.simulation.cluster import METALK8S, STANDALONE
+from tests.simulation.controllers import POD_GC_DELAY_S
+from tests.simulation.machines import ETCD
+from tests.simulation.removal import ADDRESSES, create_cluster, wrap_step
 
 NODES = ("cp-1", "cp-2", "w-1")
 FAULTS = ("undeclared", "off", "no etcd", "no key", "no Node", "labeled", "cordoned", "uncordoned")
@@ -27,7 +28,7 @@ def inject(cluster, name, fault):
     elif fault == "off":
         cluster.power_off(name)
     elif fault == "no etcd":
-        cluster.stop_etcd(name)
+        cluster.stop(name, ETCD)
     elif fault == "no key":
         cluster.keys.known.pop(name, None)
     elif name not in cluster.kube.nodes_by_name:
@@ -54,7 +55,7 @@ def read_state(cluster):
     state.update({("member", each.name): each.id for each in cluster.etcd.listed.values()})
     for name in ADDRESSES:
         for mode, step in HOST_STEPS.items():
-            state[step, name] = cluster.host(name).modes.count(mode)
+            state[step, name] = cluster.machine(name).modes.count(mode)
         all_pods = cluster.kube.objects[PODS.format("ns")].values()
         pods = [pod for pod in all_pods if pod["spec"]["nodeName"] == name]
         daemon_set_pods = [pod for pod in pods if is_daemon_set_pod(pod)]
@@ -105,18 +106,18 @@ def check_run_against_plan(cluster, name, force):
 def test_run_changes_only_what_its_plan_lists(
     tmp_path_factory, is_standalone, name, failed_step, faults, force
 ):
-    with ExitStack() as patches:
-        cluster = RemovalCluster(tmp_path_factory.mktemp("cluster"), FakeClock(), patches)
-        for node in cluster.kube.nodes_by_name.values():
-            node["metadata"]["labels"][VERSION_LABEL] = "2.0"
-        if not is_standalone:
-            Proxies(cluster)
+    with library.connect():
+        deployment = STANDALONE if is_standalone else METALK8S
+        cluster = create_cluster(tmp_path_factory.mktemp("cluster"), deployment)
         if failed_step:
             with wrap_step(failed_step, fail_step):
                 cluster.remove(name)
         for fault in faults:
             inject(cluster, *fault)
+        cluster.wait(POD_GC_DELAY_S + 1)
+        assume(cluster.is_api_up)
 
         check_run_against_plan(cluster, name, force)
+        cluster.wait(POD_GC_DELAY_S + 1)
         # The second plan is empty, unless the first run was refused or left work undone.
         check_run_against_plan(cluster, name, force=False)

@@ -7,16 +7,55 @@ import pytest
 
 from metalk8s_expand.deployments.metalk8s import proxies as metalk8s_proxies
 from metalk8s_expand.platform.errors import UnreachableError
-from tests.fakes.removal_proxies import Proxies
+from tests.fakes.kube import PODS
+from tests.simulation.cluster import METALK8S
+from tests.simulation.removal import create_cluster
 
 pytestmark = pytest.mark.heavy
 
 UNRECOVERED = "proxy-restart-unrecovered"
 
 
+# The kubelet retries a failed status update after this many seconds.
+REPORT_DELAY_S = 10.0
+
+
+class Proxies:
+    def __init__(self, cluster):
+        self.cluster = cluster
+        self.restarted_at = {}
+        self.pods = cluster.kube.objects[PODS.format("kube-system")]
+        cluster.minions.can_reload_proxy = lambda name: False
+        cluster.minions.on_proxy_restart = lambda name: self.restarted_at.update(
+            {name: cluster.clock.time}
+        )
+
+    def set_ready(self, pod, is_ready):
+        condition = {"type": "Ready", "status": str(is_ready)}
+        self.pods[pod]["status"] = {"conditions": [condition]}
+
+    def disrupt(self, node, pod, for_s):
+        """Let the restart of a proxy take a Pod down, which the API shows only after a delay."""
+
+        def update_status(request):
+            elapsed = self.cluster.clock.time - self.restarted_at.get(node, math.inf)
+            self.set_ready(pod, not REPORT_DELAY_S <= elapsed < for_s)
+
+        self.cluster.kube.fail = update_status
+
+    @property
+    def seconds_since_last_restart(self):
+        return self.cluster.clock.time - max(self.restarted_at.values())
+
+
+@pytest.fixture
+def cluster(tmp_path, simulation):
+    return create_cluster(tmp_path, METALK8S)
+
+
 @pytest.fixture
 def proxies(cluster):
-    return Proxies(cluster, can_reload=False)
+    return Proxies(cluster)
 
 
 def list_unrecovered(report):
@@ -109,7 +148,7 @@ def test_api_that_never_returns_fails_the_removal(cluster, proxies):
 
 def test_removal_of_an_undeclared_master_fails_until_the_minions_respond(cluster, proxies):
     del cluster.pillar["nodes"]["cp-1"]
-    with mock.patch.object(cluster.minions, "every", None):
+    with mock.patch.object(cluster.minions, "find", return_value=None):
         assert [cluster.remove("cp-1")["retcode"] for _ in range(2)] == [8, 8]
 
     report = cluster.remove("cp-1")
@@ -141,7 +180,7 @@ def test_pod_that_was_down_before_an_incomplete_update_is_not_waited_for(cluster
 
 
 def test_proxy_that_stays_outdated_points_to_the_mine(cluster, proxies):
-    cluster.kube.fail = lambda request: proxies.restarted_at.clear()
+    cluster.minions.mine["cp-2"] = "192.0.2.99"
 
     report = cluster.remove("cp-1")
 
@@ -161,14 +200,13 @@ def test_hint_unblocks_the_update_if_a_restarted_node_is_dead(cluster, proxies):
     assert (cluster.remove("cp-1")["retcode"], list(proxies.restarted_at)) == (0, ["cp-2", "boot"])
 
 
-def test_proxies_are_reloaded_before_the_api_server_stops(cluster, proxies):
-    proxies.can_reload = True
+def test_proxies_are_reloaded_before_the_api_server_stops(cluster):
     cluster.power_off("w-1")
     reloaded_in_time = set()
 
     def observe(request):
-        if not cluster.host("cp-1").modes:
-            reloaded_in_time.update(proxies.reloaded)
+        if not cluster.machine("cp-1").modes:
+            reloaded_in_time.update(cluster.nodes_with("proxy reloaded"))
 
     cluster.kube.fail = observe
 
@@ -178,9 +216,9 @@ def test_proxies_are_reloaded_before_the_api_server_stops(cluster, proxies):
     assert "api-proxies-skipped" in [note["code"] for note in report["note_details"]]
 
 
-def test_unread_proxy_is_reported_even_if_no_other_lists_the_master(cluster, proxies):
-    proxies.can_reload = True
-    proxies.reloaded += ["boot", "cp-2"]
+def test_unread_proxy_is_reported_even_if_no_other_lists_the_master(cluster):
+    for name in ("boot", "cp-2"):
+        cluster.machine(name).proxy.remove(cluster.addresses["cp-1"])
     cluster.power_off("w-1")
 
     report = cluster.remove("cp-1")

@@ -3,7 +3,7 @@
 import pytest
 
 from metalk8s_expand.operations.queue.store import read_requests, store_request
-from tests.fakes.removal_cluster import step_names
+from tests.results import step_names
 
 
 @pytest.mark.parametrize("state", ["deployed", "absent", "reset fails"])
@@ -11,7 +11,7 @@ def test_only_the_request_of_the_node_is_deleted(cluster, state):
     if state == "absent":
         cluster.remove("w-1")
     elif state == "reset fails":
-        cluster.host("w-1").failed = ["busy"]
+        cluster.machine("w-1").failed = ["busy"]
     for name in ("w-1", "cp-1"):
         store_request(cluster.kube, name, clock=cluster.clock)
 

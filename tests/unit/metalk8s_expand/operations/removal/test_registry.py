@@ -10,14 +10,15 @@ from metalk8s_expand.deployments.metalk8s.registry import AGENT_APP_NAME, ARCHIV
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.kubernetes.api import FORBIDDEN
 from tests.fakes.pods import pod
-from tests.fakes.removal_cluster import ADDRESSES, FakeHost, RemovalCluster, error_of, step_names
+from tests.results import error_of, step_names
+from tests.simulation.cluster import Cluster
 
 LABEL = "node-role.kubernetes.io/registry"
 STEP = "leave_registry"
 
 
 @pytest.fixture
-def registry(cluster: RemovalCluster) -> RemovalCluster:
+def registry(cluster: Cluster) -> Cluster:
     """Return a cluster whose nodes boot and w-1 each serve one archive."""
     for name in ("boot", "w-1"):
         labels(cluster, name)[LABEL] = ""
@@ -26,11 +27,11 @@ def registry(cluster: RemovalCluster) -> RemovalCluster:
     return cluster
 
 
-def labels(cluster: RemovalCluster, name: str) -> dict[str, Any]:
+def labels(cluster: Cluster, name: str) -> dict[str, Any]:
     return cluster.node(name)["metadata"]["labels"]
 
 
-def release(cluster: RemovalCluster) -> None:
+def release(cluster: Cluster) -> None:
     """Do what the operator and the agent do, which needs an unlabelled and undrained node."""
     assert LABEL not in labels(cluster, "w-1")
     assert not cluster.node("w-1")["spec"].get("unschedulable")
@@ -41,7 +42,7 @@ def cleanup_notes(notes: list[str]) -> list[str]:
     return [note for note in notes if "kubectl patch nodesolutionarchives app-1-w-1 -" in note]
 
 
-def test_dry_run_shows_the_step_and_changes_nothing(registry: RemovalCluster) -> None:
+def test_dry_run_shows_the_step_and_changes_nothing(registry: Cluster) -> None:
     plan = registry.remove("w-1", dry_run=True)
 
     assert [step["name"] for step in plan["steps"]][:4] == ["guard", STEP, "cordon", "drain"]
@@ -49,7 +50,7 @@ def test_dry_run_shows_the_step_and_changes_nothing(registry: RemovalCluster) ->
     assert registry.changes == []
 
 
-def test_removal_waits_for_the_agent(registry: RemovalCluster) -> None:
+def test_removal_waits_for_the_agent(registry: Cluster) -> None:
     registry.after(30, lambda: release(registry))
 
     report = registry.remove("w-1")
@@ -60,12 +61,12 @@ def test_removal_waits_for_the_agent(registry: RemovalCluster) -> None:
     assert cleanup_notes(report["notes"]) == []
 
 
-def test_stuck_agent_fails_the_removal_and_the_next_run_resumes(registry: RemovalCluster) -> None:
+def test_stuck_agent_fails_the_removal_and_the_next_run_resumes(registry: Cluster) -> None:
     failed = registry.remove("w-1", drain_timeout_s=20)
 
     assert (failed["retcode"], step_names(failed)) == (7, ["guard", STEP])
     assert cleanup_notes([error_of(failed)["hint"]])
-    assert not registry.host("w-1").is_wiped
+    assert not registry.machine("w-1").is_wiped
 
     registry.after(30, lambda: release(registry))
     resumed = registry.remove("w-1")
@@ -75,7 +76,7 @@ def test_stuck_agent_fails_the_removal_and_the_next_run_resumes(registry: Remova
     assert list(registry.kube.objects[ARCHIVES]) == ["app-1-boot"]
 
 
-def test_stop_ends_the_wait(registry: RemovalCluster) -> None:
+def test_stop_ends_the_wait(registry: Cluster) -> None:
     registry.after(10, registry.request_stop)
 
     report = registry.remove("w-1")
@@ -84,7 +85,7 @@ def test_stop_ends_the_wait(registry: RemovalCluster) -> None:
 
 
 @pytest.mark.parametrize("ready", ["Unknown", "True"])
-def test_dead_host_leaves_its_archives_with_commands(registry: RemovalCluster, ready: str) -> None:
+def test_dead_host_leaves_its_archives_with_commands(registry: Cluster, ready: str) -> None:
     registry.power_off("w-1")
     registry.stop_kubelet("w-1", ready)
 
@@ -97,8 +98,8 @@ def test_dead_host_leaves_its_archives_with_commands(registry: RemovalCluster, r
         assert len(cleanup_notes(notes)) == 1
 
 
-def test_blank_host_is_not_waited_for(registry: RemovalCluster) -> None:
-    registry.hosts[ADDRESSES["w-1"]] = FakeHost()
+def test_blank_host_is_not_waited_for(registry: Cluster) -> None:
+    registry.reinstall("w-1")
     registry.stop_kubelet("w-1", "True")
 
     report = registry.remove("w-1")
@@ -107,7 +108,7 @@ def test_blank_host_is_not_waited_for(registry: RemovalCluster) -> None:
     assert len(cleanup_notes(report["notes"])) == 1
 
 
-def test_kubelet_that_dies_during_the_wait_does_not_block(registry: RemovalCluster) -> None:
+def test_kubelet_that_dies_during_the_wait_does_not_block(registry: Cluster) -> None:
     registry.after(30, lambda: registry.stop_kubelet("w-1"))
 
     report = registry.remove("w-1")
@@ -116,13 +117,13 @@ def test_kubelet_that_dies_during_the_wait_does_not_block(registry: RemovalClust
     assert len(cleanup_notes(report["notes"])) == 1
 
 
-def test_last_registry_node_is_a_warning(registry: RemovalCluster) -> None:
+def test_last_registry_node_is_a_warning(registry: Cluster) -> None:
     del labels(registry, "boot")[LABEL]
 
     assert len(registry.remove("w-1", dry_run=True)["warnings"]) == 1
 
 
-def test_without_permission_the_agents_pod_is_awaited(registry: RemovalCluster) -> None:
+def test_without_permission_the_agents_pod_is_awaited(registry: Cluster) -> None:
     def forbid(request: str) -> None:
         if ARCHIVES in request:
             raise UnreachableError("forbidden", cause=FORBIDDEN)
@@ -139,7 +140,7 @@ def test_without_permission_the_agents_pod_is_awaited(registry: RemovalCluster) 
     assert registry.remove("cp-1", dry_run=True)["warnings"] == []
 
 
-def test_other_role_labels_need_no_step(cluster: RemovalCluster) -> None:
+def test_other_role_labels_need_no_step(cluster: Cluster) -> None:
     labels(cluster, "w-1")["node-role.kubernetes.io/gpu"] = ""
 
     report = cluster.remove("w-1")
@@ -148,8 +149,8 @@ def test_other_role_labels_need_no_step(cluster: RemovalCluster) -> None:
     assert STEP not in step_names(report)
 
 
-def test_stuck_agent_does_not_hold_up_other_nodes(registry: RemovalCluster) -> None:
-    registry.add_node("w-2", "node", "registry")
+def test_stuck_agent_does_not_hold_up_other_nodes(registry: Cluster) -> None:
+    registry.install("w-2", "node", "registry")
     del labels(registry, "boot")[LABEL]
 
     report = registry.remove("w-1,w-2", drain_timeout_s=20)

@@ -2,24 +2,24 @@
 
 import pytest
 
-from tests.fakes.replacement_cluster import SPARE_ADDRESS
+from tests.simulation.cluster import SPARE_ADDRESS
 from tests.unit.metalk8s_expand.operations.replacement.scenarios import create_cluster
 
 
 @pytest.fixture
-def cluster(tmp_path, patches):
-    return create_cluster(tmp_path, patches)
+def cluster(tmp_path, simulation):
+    return create_cluster(tmp_path)
 
 
 @pytest.mark.heavy
 def test_clone_at_the_declared_address_is_not_wiped(cluster):
     cluster.declare("w-9")
-    cluster.machines[SPARE_ADDRESS].facts = {**cluster.machine("w-1").facts, "master_key": ""}
+    cluster.machines[SPARE_ADDRESS].facts = {**cluster.machine("w-1").inspect(), "master_key": ""}
     cluster.pillar["nodes"]["w-1"]["address"] = SPARE_ADDRESS
-    before = cluster.read_state()
+    before = cluster.changes
 
     assert cluster.replace("w-1", new="w-9")["error"]["code"] == "plan-rejected"
-    assert cluster.read_state() == before
+    assert cluster.changes == before
 
 
 def test_advice_for_an_unreachable_old_host_ends_in_its_replacement(cluster):

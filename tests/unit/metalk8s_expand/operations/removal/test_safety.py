@@ -1,13 +1,11 @@
 """Test that each safety check is wired in, and runs right before the step that it protects."""
 
 import copy
-from dataclasses import replace
 
 import mock
 import pytest
 
 from metalk8s_expand.cluster import etcd_snapshot
-from metalk8s_expand.cluster.etcd.members import Member
 from metalk8s_expand.operations.removal.step_table import REMOVAL_STEPS
 from metalk8s_expand.platform.errors import PreflightError
 from metalk8s_expand.platform.salt import running_jobs
@@ -15,10 +13,13 @@ from metalk8s_expand.platform.salt.running_jobs import RunnerProcess
 from metalk8s_expand.runs.journal.reader import read_journal
 from metalk8s_expand.runs.locking.lock import acquire
 from tests.fakes import journal
-from tests.fakes.etcd_members import FakeEtcd
 from tests.fakes.leases import who
+from tests.fakes.nodes import ready_node
 from tests.fakes.pods import pod
-from tests.fakes.removal_cluster import ADDRESSES, FakeHost, error_of, ready_node, step_names
+from tests.results import error_of, step_names
+from tests.simulation.etcd import Member
+from tests.simulation.machines import ETCD, Machine
+from tests.simulation.removal import ADDRESSES
 
 UPGRADE = RunnerProcess(("state.orchestrate", "metalk8s.orchestrate.upgrade"), 7)
 DESTRUCTIVE_STEPS = [step.name.value for step in REMOVAL_STEPS if step.disables_node]
@@ -38,19 +39,18 @@ def stop_other_kubelets(cluster):
 class TestPlan:
     @pytest.mark.parametrize("force", [False, True])
     def test_quorum_is_never_overridden(self, cluster, force):
-        cluster.stop_etcd("cp-2")
+        cluster.stop("cp-2", ETCD)
 
         assert_refused(cluster, "cp-1", 6, "quorum", force=force)
 
     def test_quorum_counts_a_member_of_any_name(self, cluster):
-        cluster.stop_etcd("cp-2")
-        cluster.etcd.put(replace(cluster.etcd.listed[1], name="restored"))
+        cluster.stop("cp-2", ETCD)
+        cluster.etcd.listed[1].name = "restored"
 
         assert_refused(cluster, "cp-1", 6, "quorum")
 
     def test_node_is_kept_while_its_member_is_unknown(self, cluster):
-        urls = ("https://a.example.com:2380",)
-        cluster.etcd.put(replace(cluster.etcd.listed[1], name="a", peer_urls=urls))
+        cluster.etcd.put(Member(1, "a.example.com", "a"))
 
         assert_refused(cluster, "cp-1", 6, "quorum")
         assert cluster.remove("w-1")["retcode"] == 0, "the member cannot be that of a worker"
@@ -64,10 +64,10 @@ class TestPlan:
         assert list(cluster.etcd.listed) == ([1, 2, 3] if name == "w-1" else [2, 3])
 
     def test_departing_member_is_not_asked_about_the_others(self, cluster):
-        cluster.stale_etcd["cp-1"] = FakeEtcd(*cluster.etcd.listed.values())
-        cluster.stop_etcd("cp-2")
+        for name in ("boot", "cp-2"):
+            cluster.member(name).is_reachable = False
 
-        assert_refused(cluster, "cp-1", 6, "quorum")
+        assert cluster.remove("cp-1")["error"]["code"] == "etcd-unreachable"
 
     def test_masters_that_are_not_ready_do_not_count(self, cluster):
         stop_other_kubelets(cluster)
@@ -101,12 +101,12 @@ class TestPlan:
         assert_refused(cluster, "w-1", 5, "indispensable")
 
     def test_node_of_the_ca_is_kept(self, cluster):
-        cluster.ca_minion = "w-1"
+        cluster.master.pillar["metalk8s"]["ca"]["minion"] = "w-1"
 
         assert_refused(cluster, "w-1", 5, "indispensable")
 
     def test_node_with_the_key_of_the_ca_is_kept(self, cluster):
-        cluster.host("w-1").facts["authority"] = True
+        cluster.machine("w-1").facts["authority"] = True
 
         assert_refused(cluster, "w-1", 5, "indispensable")
 
@@ -119,19 +119,19 @@ class TestPlan:
 
     def test_malformed_report_does_not_identify_a_host(self, cluster):
         cluster.stop_kubelet("w-1")
-        cluster.host("w-1").facts["names"] = "w-1"
+        cluster.machine("w-1").facts["names"] = "w-1"
 
         assert_refused(cluster, "w-1", 4, "login-failed")
 
     def test_nameless_host_with_files_of_a_cluster_is_not_wiped(self, cluster):
-        cluster.host("w-1").facts["names"] = []
+        cluster.machine("w-1").facts["names"] = []
         cluster.stop_kubelet("w-1")
 
         assert_refused(cluster, "w-1", 5, "host-is-missing")
 
     def test_kubelet_cannot_claim_the_unstarted_member_of_another_node(self, cluster):
         cluster.node("w-1")["status"]["addresses"][0]["address"] = ADDRESSES["cp-1"]
-        cluster.etcd.put(replace(cluster.etcd.listed[1], name=""))
+        cluster.etcd.listed[1].name = ""
 
         assert cluster.remove("w-1")["retcode"] == 0
         assert cluster.etcd.changed == []
@@ -148,7 +148,7 @@ class TestPlan:
         assert cluster.remove("cp-1")["retcode"] == 4
 
     def test_host_of_another_cluster_is_not_wiped(self, cluster):
-        cluster.host("w-1").facts["master_key"] = "another key"
+        cluster.machine("w-1").facts["master_key"] = "another key"
         cluster.stop_kubelet("w-1")
 
         assert_refused(cluster, "w-1", 5, "host-is-missing")
@@ -160,8 +160,9 @@ class TestLiveNodeElsewhere:
     @pytest.mark.parametrize("force", [False, True])
     @pytest.mark.parametrize("services", [[], ["containerd"]])
     def test_clone_of_the_template_does_not_stand_for_the_node(self, cluster, force, services):
-        cluster.hosts["192.0.2.4"] = FakeHost(machine_id="m")
-        cluster.host("w-1").facts["services"] = services
+        own = cluster.machine("w-1")
+        clone = Machine(own.address, own.machine_id, facts={"services": services})
+        cluster.ssh.impostors[own.address] = clone
 
         assert_refused(cluster, "w-1", 5, "node-is-alive", force=force)
 
@@ -183,7 +184,7 @@ class TestLiveNodeElsewhere:
         assert plan["refusal_codes"] == ["node-is-alive"]
 
     def test_healthy_member_is_a_sign_of_life(self, cluster):
-        cluster.host("cp-1").ssh_failure = "time-out"
+        cluster.machine("cp-1").ssh_failure = "time-out"
         cluster.stop_kubelet("cp-1")
 
         assert_refused(cluster, "cp-1", 5, "node-is-alive", force=True)
@@ -191,7 +192,7 @@ class TestLiveNodeElsewhere:
     def test_blank_machine_at_another_address_proves_nothing(self, cluster):
         cluster.stop_kubelet("w-1")
         cluster.pillar["nodes"]["w-1"]["address"] = "192.0.2.44"
-        cluster.hosts["192.0.2.44"] = FakeHost(machine_id="m")
+        cluster.machines["192.0.2.44"] = Machine("192.0.2.44", cluster.machine("w-1").machine_id)
 
         assert_refused(cluster, "w-1", 5, "host-is-missing")
 
@@ -199,13 +200,13 @@ class TestLiveNodeElsewhere:
     def test_kubelet_is_watched_long_enough(self, cluster, ready, seconds):
         cluster.power_off("w-1")
         cluster.stop_kubelet("w-1", ready)
-        started = cluster.clock.time + 60
+        started = cluster.clock.time + 1
 
         assert cluster.remove("w-1", force=True)["retcode"] == 0
         assert seconds <= cluster.clock.time - started < seconds + 5
 
     def test_ready_node_whose_lease_was_just_deleted_is_watched(self, cluster):
-        cluster.host("w-1").ssh_failure = "time-out"
+        cluster.machine("w-1").ssh_failure = "time-out"
         cluster.kube.dead_kubelets.add("w-1")
         cluster.after(5, cluster.kube.dead_kubelets.clear)
 
@@ -213,7 +214,7 @@ class TestLiveNodeElsewhere:
 
     @pytest.mark.parametrize("outage_s", [8, 30])
     def test_api_outage_does_not_count_as_a_dead_kubelet(self, cluster, outage_s):
-        cluster.host("w-1").ssh_failure = "time-out"
+        cluster.machine("w-1").ssh_failure = "time-out"
         cluster.stop_kubelet("w-1", ready="False")
         cluster.after(1, lambda: setattr(cluster.kube, "down_until", cluster.clock.time + outage_s))
         cluster.after(outage_s + 6, lambda: cluster.kube.unready_kubelets.add("w-1"))
@@ -224,8 +225,8 @@ class TestLiveNodeElsewhere:
 
     def test_node_that_never_had_a_kubelet_is_not_watched(self, cluster):
         cluster.node("w-1")["status"] = {}
-        cluster.hosts["192.0.2.4"] = FakeHost()
-        started = cluster.clock.time + 60
+        cluster.reinstall("w-1")
+        started = cluster.clock.time + 1
 
         assert cluster.remove("w-1")["retcode"] == 0
         assert cluster.clock.time - started < 5
@@ -233,64 +234,64 @@ class TestLiveNodeElsewhere:
 
 class TestChangeDuringTheRun:
     @pytest.mark.parametrize("step", ["guard", "api_server", "member"])
-    def test_lost_quorum(self, cluster, step):
-        cluster.before_step(step, lambda: cluster.stop_etcd("cp-2"))
+    def test_lost_quorum(self, cluster, step, before_step):
+        before_step(step, lambda: cluster.stop("cp-2", ETCD))
 
         report = cluster.remove("cp-1")
 
         assert (report["retcode"], step_names(report)[-1]) == (6, step)
         assert len(cluster.etcd.listed) == 3
-        assert cluster.host("cp-1").modes == (["withdraw"] if step == "member" else [])
+        assert cluster.machine("cp-1").modes == (["withdraw"] if step == "member" else [])
 
     @pytest.mark.parametrize("step", ["guard", "api_server"])
-    def test_last_other_api_server_fails(self, cluster, step):
-        cluster.before_step(step, lambda: stop_other_kubelets(cluster))
+    def test_last_other_api_server_fails(self, cluster, step, before_step):
+        before_step(step, lambda: stop_other_kubelets(cluster))
 
         report = cluster.remove("cp-1")
 
         assert (report["retcode"], step_names(report)[-1]) == (6, step)
-        assert cluster.host("cp-1").modes == []
+        assert cluster.machine("cp-1").modes == []
         assert any("cordoned" in note for note in report["notes"]) == (step != "guard")
 
-    def test_member_becomes_the_leader(self, cluster):
+    def test_member_becomes_the_leader(self, cluster, before_step):
         cluster.etcd.led_by = 2
-        cluster.before_step("member", lambda: setattr(cluster.etcd, "led_by", 1))
+        before_step("member", lambda: setattr(cluster.etcd, "led_by", 1))
 
         assert cluster.remove("cp-1")["retcode"] == 0
         assert cluster.etcd.changed == ["move 2", "remove 1"]
 
-    def test_member_appears_after_the_plan(self, cluster):
+    def test_member_appears_after_the_plan(self, cluster, before_step):
         member = cluster.etcd.listed.pop(1)
         cluster.etcd.led_by = 2
-        cluster.before_step("drain", lambda: cluster.etcd.put(member))
+        before_step("drain", lambda: cluster.etcd.put(member))
 
         report = cluster.remove("cp-1")
 
         assert "member" not in [step["name"] for step in report["plan"]["steps"]]
         assert step_names(report)[-4:] == ["member", "retire", "key", "node"]
         assert cluster.is_removed("cp-1")
-        assert len(cluster.snapshots) == 1
+        assert len(cluster.nodes_with("snapshot")) == 1
 
     @pytest.mark.parametrize("address", ["192.0.2.1", "198.51.100.1"])
-    def test_member_appears_just_before_the_wipe(self, cluster, address):
-        unstarted = Member(9, "", (f"https://{address}:2380",))
-        cluster.before_step("retire", lambda: cluster.etcd.put(unstarted))
+    def test_member_appears_just_before_the_wipe(self, cluster, address, before_step):
+        unstarted = Member(9, address)
+        before_step("retire", lambda: cluster.etcd.put(unstarted))
 
         report = cluster.remove("cp-1")
 
         assert (report["retcode"], step_names(report)[-1]) == (6, "retire")
-        assert not cluster.host("cp-1").is_wiped
+        assert not cluster.machine("cp-1").is_wiped
         assert "cp-1" in cluster.keys.known
 
     def test_member_of_an_unknown_node_that_was_there_before_is_no_obstacle(self, cluster):
-        cluster.etcd.put(replace(cluster.etcd.listed[3], id=9, name="x", peer_urls=("https://x",)))
+        cluster.etcd.put(Member(9, "x", "x"))
 
         assert cluster.remove("cp-1")["retcode"] == 0
 
     def test_node_and_key_appear_after_the_plan(self, cluster):
         node = cluster.kube.nodes_by_name.pop("w-1")
         del cluster.keys.known["w-1"]
-        host = cluster.host("w-1")
+        host = cluster.machine("w-1")
         respond = host.respond
 
         def register_during_reset(request):
@@ -304,9 +305,9 @@ class TestChangeDuringTheRun:
         assert step_names(cluster.remove("w-1")) == ["guard", "retire", "key", "node"]
         assert cluster.is_removed("w-1")
 
-    def test_pod_arrives_just_before_the_cordon(self, cluster):
+    def test_pod_arrives_just_before_the_cordon(self, cluster, before_step):
         del cluster.kube.pods_by_name["web"]
-        cluster.before_step("cordon", lambda: cluster.kube.put_pod(pod("late"), "w-1"))
+        before_step("cordon", lambda: cluster.kube.put_pod(pod("late"), "w-1"))
 
         assert cluster.remove("w-1")["retcode"] == 0
         assert cluster.kube.evicted == ["ds", "late"]
@@ -322,21 +323,21 @@ class TestChangeDuringTheRun:
         cluster.clock.sleep = bind_pod
 
         assert cluster.remove("w-1")["retcode"] == 5
-        assert not cluster.host("w-1").is_wiped
+        assert not cluster.machine("w-1").is_wiped
 
-    def test_node_is_uncordoned_after_the_drain(self, cluster):
+    def test_node_is_uncordoned_after_the_drain(self, cluster, before_step):
         def uncordon():
             cluster.node("w-1")["spec"] = {}
             cluster.kube.put_pod(pod("late"), "w-1")
 
-        cluster.before_step("retire", uncordon)
+        before_step("retire", uncordon)
 
         assert cluster.remove("w-1")["retcode"] == 0
         assert cluster.kube.evicted == ["ds", "late", "web"]
 
     @pytest.mark.parametrize("step", DESTRUCTIVE_STEPS)
-    def test_destructive_step_marks_the_node_as_partly_removed(self, cluster, step):
-        cluster.before_step(step, lambda: cluster.orchestrations.append(UPGRADE))
+    def test_destructive_step_marks_the_node_as_partly_removed(self, cluster, step, before_step):
+        before_step(step, lambda: cluster.master.other_runners.append(UPGRADE))
 
         assert cluster.remove("cp-1")["retcode"] == 9
         assert "cp-1" in read_journal(cluster.kube).unfinished
@@ -345,14 +346,14 @@ class TestChangeDuringTheRun:
         assert DESTRUCTIVE_STEPS == ["api_server", "member", "retire", "key", "node"]
 
     @pytest.mark.parametrize("step", DESTRUCTIVE_STEPS)
-    def test_metalk8s_starts_an_operation(self, cluster, step):
+    def test_metalk8s_starts_an_operation(self, cluster, step, before_step):
         changes = []
 
         def start_upgrade():
-            cluster.orchestrations.append(UPGRADE)
+            cluster.master.other_runners.append(UPGRADE)
             changes.extend(cluster.changes)
 
-        cluster.before_step(step, start_upgrade)
+        before_step(step, start_upgrade)
 
         assert cluster.remove("cp-1")["retcode"] == 9
         assert cluster.changes == changes
@@ -360,7 +361,7 @@ class TestChangeDuringTheRun:
     @pytest.mark.parametrize(
         "step", ["drain", "leadership", "api_server", "member", "retire", "node"]
     )
-    def test_lock_is_lost(self, cluster, step):
+    def test_lock_is_lost(self, cluster, step, before_step):
         cluster.kube.put_pod(pod("app"), "cp-1")
         changes = []
 
@@ -368,64 +369,60 @@ class TestChangeDuringTheRun:
             cluster.lose_lock()
             changes.extend(cluster.changes)
 
-        cluster.before_step(step, lose_lock)
+        before_step(step, lose_lock)
 
         assert cluster.remove("cp-1")["retcode"] == 9
         assert cluster.changes == changes
 
-    def test_lock_is_lost_just_before_the_node_is_deleted(self, cluster):
+    def test_lock_is_lost_just_before_the_node_is_deleted(self, cluster, before_step):
         def lose_lock_while_reading_the_node(request):
             if request == "GET /api/v1/nodes/w-1":
                 cluster.kube.fail = lambda request: None
                 cluster.lose_lock()
 
-        cluster.before_step(
-            "node", lambda: setattr(cluster.kube, "fail", lose_lock_while_reading_the_node)
-        )
+        before_step("node", lambda: setattr(cluster.kube, "fail", lose_lock_while_reading_the_node))
 
         assert cluster.remove("w-1")["retcode"] == 9
         assert "w-1" in cluster.kube.nodes_by_name
 
-    def test_lock_is_lost_while_the_member_waits_for_the_quorum(self, cluster):
-        healthy = cluster.etcd.listed[3]
-        cluster.before_step("member", lambda: cluster.stop_etcd("cp-2"))
-        cluster.after(10, lambda: (cluster.lose_lock(), cluster.etcd.put(healthy)))
+    def test_lock_is_lost_while_the_member_waits_for_the_quorum(self, cluster, before_step):
+        before_step("member", lambda: cluster.stop("cp-2", ETCD))
+        cluster.after(10, lambda: (cluster.lose_lock(), cluster.start("cp-2", ETCD)))
 
         assert cluster.remove("cp-1")["retcode"] == 9
         assert len(cluster.etcd.listed) == 3
 
-    def test_upgrade_starts_while_the_member_waits_for_the_quorum(self, cluster):
-        healthy = cluster.etcd.listed[3]
-        cluster.before_step("member", lambda: cluster.stop_etcd("cp-2"))
-        cluster.after(10, lambda: cluster.orchestrations.append(UPGRADE))
-        cluster.after(10, lambda: cluster.etcd.put(healthy))
+    def test_upgrade_starts_while_the_member_waits_for_the_quorum(self, cluster, before_step):
+        before_step("member", lambda: cluster.stop("cp-2", ETCD))
+        cluster.after(10, lambda: cluster.master.other_runners.append(UPGRADE))
+        cluster.after(10, lambda: cluster.start("cp-2", ETCD))
 
         assert cluster.remove("cp-1")["retcode"] == 9
         assert len(cluster.etcd.listed) == 3
 
-    def test_node_is_uncordoned_while_the_reset_waits_for_etcd(self, cluster):
+    def test_node_is_uncordoned_while_the_reset_waits_for_etcd(self, cluster, before_step):
         def uncordon():
             cluster.node("cp-1")["spec"] = {}
             cluster.kube.put_pod(pod("late"), "cp-1")
             del cluster.etcd.listed[9]
 
-        unstarted = Member(9, "", ("https://192.0.2.1:2380",))
-        cluster.before_step("retire", lambda: cluster.etcd.put(unstarted))
+        unstarted = Member(9, "192.0.2.1")
+        before_step("retire", lambda: cluster.etcd.put(unstarted))
         cluster.after(10, uncordon)
 
         assert cluster.remove("cp-1")["retcode"] == 0
         assert cluster.kube.evicted == ["late"]
 
-    def test_stop_request_ends_the_wait_of_the_guard(self, cluster):
-        cluster.before_step("guard", lambda: cluster.stop_etcd("cp-2"))
+    def test_stop_request_ends_the_wait_of_the_guard(self, cluster, before_step):
+        before_step("guard", lambda: cluster.stop("cp-2", ETCD))
         cluster.after(1, cluster.request_stop)
 
         assert cluster.remove("cp-1")["retcode"] == 10
 
     @pytest.mark.parametrize("step", ["member", "key", "node"])
-    def test_dead_host_starts_again(self, cluster, step):
+    def test_dead_host_starts_again(self, cluster, step, before_step):
         cluster.power_off("cp-1")
-        cluster.before_step(step, lambda: cluster.kube.unready_kubelets.add("cp-1"))
+        before_step(step, lambda: cluster.kube.unready_kubelets.add("cp-1"))
 
         report = cluster.remove("cp-1", force=True)
 
@@ -433,14 +430,14 @@ class TestChangeDuringTheRun:
         assert error_of(report)["hint"].endswith("remove_node cp-1")
         assert "cp-1" in cluster.kube.nodes_by_name
 
-    def test_node_of_a_dead_host_is_deleted_by_somebody_else(self, cluster):
+    def test_node_of_a_dead_host_is_deleted_by_somebody_else(self, cluster, before_step):
         cluster.power_off("w-1")
-        cluster.before_step("node", lambda: cluster.kube.delete_node("w-1", "uid-w-1"))
+        before_step("node", lambda: cluster.kube.delete_node("w-1", "uid-w-1"))
 
         assert cluster.remove("w-1", force=True)["retcode"] == 0
 
-    def test_outage_of_etcd_does_not_stop_the_wipe_of_a_worker(self, cluster):
-        cluster.before_step("drain", lambda: setattr(cluster.etcd, "down_until", float("inf")))
+    def test_outage_of_etcd_does_not_stop_the_wipe_of_a_worker(self, cluster, before_step):
+        before_step("drain", lambda: setattr(cluster.etcd, "down_until", float("inf")))
 
         assert cluster.remove("w-1")["retcode"] == 0
 
@@ -464,7 +461,7 @@ class TestChangeDuringTheRun:
             report = cluster.remove("cp-1")
 
         assert report["retcode"] == 8, "exit code 3 would claim that nothing was changed"
-        assert cluster.host("cp-1").modes == []
+        assert cluster.machine("cp-1").modes == []
 
 
 class TestOrphanedDeployment:
@@ -477,7 +474,7 @@ class TestOrphanedDeployment:
         orchestration = RunnerProcess(
             ("state.orchestrate", "metalk8s.orchestrate.deploy_node"), 5, "42"
         )
-        cluster.orchestrations.append(orchestration)
+        cluster.master.other_runners.append(orchestration)
         return orchestration
 
     def test_it_is_stopped_and_the_member_that_it_added_is_removed(self, cluster):
@@ -487,14 +484,14 @@ class TestOrphanedDeployment:
 
         def add_member_and_die(runner):
             cluster.etcd.put(member)
-            cluster.orchestrations.remove(runner)
+            cluster.master.other_runners.remove(runner)
 
         with mock.patch.object(running_jobs, "kill", add_member_and_die):
             report = cluster.remove("cp-1")
 
         assert report["retcode"] == 0
         assert "member" in [step["name"] for step in report["plan"]["steps"]]
-        assert (cluster.orchestrations, list(cluster.etcd.listed)) == ([], [2, 3])
+        assert (cluster.master.other_runners, list(cluster.etcd.listed)) == ([], [2, 3])
 
     def test_deployment_of_another_node_is_not_stopped_with_it(self, cluster):
         self.leave_deployment(cluster, "w-1")
@@ -502,14 +499,14 @@ class TestOrphanedDeployment:
         writer.step_started("cp-2", "deploy")
         writer.job_started("cp-2", "43")
         other = RunnerProcess(("state.orchestrate", "metalk8s.orchestrate.deploy_node"), 6, "43")
-        cluster.orchestrations.append(other)
+        cluster.master.other_runners.append(other)
 
         assert cluster.remove("w-1")["retcode"] == 0
-        assert cluster.orchestrations == [other]
+        assert cluster.master.other_runners == [other]
 
     def test_state_job_on_the_minion_is_stopped(self, cluster):
         self.leave_deployment(cluster, "w-1")
-        cluster.minions.answers["w-1"] = [{"jid": "44", "fun": "state.sls"}]
+        cluster.minions.answers["w-1", "saltutil.running"] = [{"jid": "44", "fun": "state.sls"}]
 
         assert cluster.remove("w-1")["retcode"] == 0
         assert (["w-1"], "saltutil.kill_job", ["44"]) in cluster.minions.asked
@@ -523,10 +520,10 @@ class TestOrphanedDeployment:
 
     def test_refused_removal_does_not_stop_it(self, cluster):
         orchestration = self.leave_deployment(cluster, "cp-1")
-        cluster.stop_etcd("cp-2")
+        cluster.stop("cp-2", ETCD)
 
         assert cluster.remove("cp-1")["retcode"] == 6
-        assert cluster.orchestrations == [orchestration]
+        assert cluster.master.other_runners == [orchestration]
 
     def test_dry_run_does_not_mistake_it_for_an_operation_of_metalk8s(self, cluster):
         self.leave_deployment(cluster, "cp-1")
@@ -540,21 +537,21 @@ class TestOrphanedDeployment:
             del cluster.pillar["nodes"]["cp-1"]
         if state == "without Node":
             del cluster.kube.nodes_by_name["cp-1"]
-            cluster.stop_etcd("cp-1")
+            cluster.stop("cp-1", ETCD)
 
         force = state == "without Node"
         assert cluster.remove("cp-1", force=force, dry_run=True)["retcode"] == 9
         assert cluster.remove("cp-1", force=force)["retcode"] == 9
-        assert (cluster.changes, cluster.orchestrations) == ([], [orchestration])
+        assert (cluster.changes, cluster.master.other_runners) == ([], [orchestration])
 
     def test_deployment_of_a_member_does_not_delay_a_worker(self, cluster):
         orchestration = self.leave_deployment(cluster, "cp-2")
         assert cluster.remove("w-1", dry_run=True)["retcode"] == 0
-        started = cluster.clock.time + 60
+        started = cluster.clock.time + 1
 
         assert cluster.remove("w-1")["retcode"] == 0
         assert cluster.clock.time - started < 5
-        assert cluster.orchestrations == [orchestration]
+        assert cluster.master.other_runners == [orchestration]
 
     def test_deployment_of_a_worker_does_not_delay_a_member(self, cluster):
         cluster.kube.nodes_by_name["w-2"] = ready_node("w-2", "node", address="192.0.2.5")
@@ -562,10 +559,10 @@ class TestOrphanedDeployment:
 
         assert cluster.remove("cp-1", dry_run=True)["retcode"] == 0
         assert cluster.remove("cp-1")["retcode"] == 0
-        assert cluster.orchestrations == [orchestration]
+        assert cluster.master.other_runners == [orchestration]
 
     def test_dry_run_ignores_the_deployments_of_an_active_run(self, cluster):
-        with acquire(cluster.context.shared, who("a"), clock=cluster.clock) as lock:
+        with acquire(cluster.context.leases(), who("a"), clock=cluster.clock) as lock:
             self.leave_deployment(cluster, "cp-2", lock.run)
 
             assert cluster.remove("cp-1", dry_run=True)["retcode"] == 0

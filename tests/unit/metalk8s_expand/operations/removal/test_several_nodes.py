@@ -13,13 +13,19 @@ from metalk8s_expand.operations.removal import host_reset
 from metalk8s_expand.operations.removal.planning.render import render_removal_plan
 from metalk8s_expand.operations.removal.request import MAX_NODES
 from metalk8s_expand.platform.console.text import render_text
-from metalk8s_expand.platform.errors import DeployError
+from metalk8s_expand.platform.errors import DeployError, UnreachableError
 from metalk8s_expand.runs.journal.reader import read_journal
 from metalk8s_expand.runs.journal.record import REMOVAL_STARTED
 from tests.fakes.operator import FakeOperator
 from tests.fakes.pods import EMPTY, pod
-from tests.fakes.removal_cluster import wrap_step
-from tests.fakes.removal_proxies import Proxies
+from tests.simulation.cluster import METALK8S
+from tests.simulation.machines import API_SERVER, ETCD
+from tests.simulation.removal import (
+    assert_one_snapshot_came_first,
+    confirm,
+    create_cluster,
+    wrap_step,
+)
 from tests.timing import GENEROUS_S
 
 pytestmark = pytest.mark.heavy
@@ -32,7 +38,7 @@ BUDGET = (429, "Cannot evict pod as it would violate the pod's disruption budget
 @pytest.fixture(autouse=True)
 def _more_workers(cluster):
     for name in WORKERS[1:]:
-        cluster.add_node(name, "node")
+        cluster.install(name, "node")
         cluster.kube.put_pod(pod(f"web-{name}"), name)
 
 
@@ -106,10 +112,10 @@ class TestPlan:
     @pytest.mark.parametrize("code", ["quorum", "indispensable"])
     def test_nodes_that_could_each_leave_are_refused_together(self, cluster, code):
         if code == "quorum":
-            cluster.add_node("e-1", "etcd")
-            cluster.stop_etcd("e-1")
+            cluster.install("e-1", "etcd")
+            cluster.stop("e-1", ETCD)
         else:
-            cluster.host("boot").facts["api_server"] = False
+            cluster.stop("boot", API_SERVER)
         for name in ("cp-1", "cp-2"):
             assert cluster.remove(name, dry_run=True)["retcode"] == 0
 
@@ -118,7 +124,8 @@ class TestPlan:
         assert cluster.changes == []
 
     def test_pods_of_all_nodes_compete_for_the_remaining_room(self, cluster):
-        cluster.node("boot")["status"]["allocatable"] = {"pods": "2"}
+        room = len(cluster.kube.list_system_pods("boot")) + 2
+        cluster.node("boot")["status"]["allocatable"] = {"pods": str(room)}
 
         assert cluster.remove(WORKERS, dry_run=True)["unschedulable_pods"] == []
         plan = cluster.remove(ALL, dry_run=True)
@@ -135,7 +142,7 @@ class TestPlan:
 
         assert [cluster.run(command)["retcode"] for command in commands] == [0, 0]
         assert all(map(cluster.is_removed, ALL))
-        assert [name for name in ALL if not cluster.host(name).is_wiped] == ["cp-1", "w-2"]
+        assert [name for name in ALL if not cluster.machine(name).is_wiped] == ["cp-1", "w-2"]
 
     def test_dead_kubelets_are_watched_at_the_same_time(self, cluster):
         for name in WORKERS:
@@ -151,12 +158,12 @@ class TestPlan:
             for command in note["commands"]
             if "remove_node" in command
         ]
-        cluster.host("w-3").ssh_failure = None
+        cluster.power_on("w-3")
         assert list_outcomes(cluster.run(wipe)) == {"w-3": "ok"}
 
     def test_unexpected_error_does_not_prove_that_a_host_is_off(self, cluster):
-        cluster.power_off("w-2")
-        cluster.host("w-2").respond = lambda request: {}["missing"]
+        cluster.stop_kubelet("w-2")
+        cluster.machine("w-2").respond = lambda request: {}["missing"]
 
         assert cluster.remove(WORKERS, dry_run=True)["refusal_codes"] == ["login-failed"]
 
@@ -166,7 +173,7 @@ class TestApproval:
     def test_prompt_names_every_node(self, cluster, names):
         operator = FakeOperator("yes")
 
-        assert cluster.confirm(names, operator)["ok"]
+        assert confirm(cluster, names, operator)["ok"]
 
         [prompt] = operator.asked
         assert all(name in prompt for name in names)
@@ -207,7 +214,7 @@ class TestOrder:
 
         assert cluster.remove(ALL, max_parallel=1)["retcode"] == 0
         assert schedulable == {"boot"}
-        assert all(cluster.is_removed(name) and cluster.host(name).is_wiped for name in ALL)
+        assert all(cluster.is_removed(name) and cluster.machine(name).is_wiped for name in ALL)
 
     @pytest.mark.parametrize(("argument", "expected"), [(1, 1), (None, 2), (3, 3)])
     def test_workers_drain_up_to_max_parallel(self, cluster, argument, expected):
@@ -227,7 +234,7 @@ class TestOrder:
     def test_leader_leaves_last_after_one_snapshot(self, cluster):
         assert cluster.remove(ALL)["retcode"] == 0
         assert cluster.etcd.changed == ["remove 3", "move 2", "remove 1"]
-        assert cluster.snapshots == [(3, True)]
+        assert_one_snapshot_came_first(cluster)
 
     def test_order_follows_an_election_during_the_run(self, cluster):
         cluster.kube.on_eviction = lambda _pod: setattr(cluster.etcd, "led_by", 3)
@@ -235,15 +242,15 @@ class TestOrder:
         assert cluster.remove(ALL)["retcode"] == 0
         assert cluster.etcd.changed == ["remove 1", "move 2", "remove 3"]
 
-    def test_leadership_never_moves_to_a_departing_member(self, cluster):
-        cluster.etcd.put(replace(cluster.etcd.listed[1], raft_index=9999))
+    def test_leadership_never_moves_to_a_departing_member(self, cluster, before_step):
+        cluster.etcd.listed[1].raft_index = 9999
         elections = [3, 2]
-        cluster.before_step("member", lambda: setattr(cluster.etcd, "led_by", elections.pop(0)))
+        before_step("member", lambda: setattr(cluster.etcd, "led_by", elections.pop(0)))
 
         assert cluster.remove(ALL)["retcode"] == 0
         assert cluster.etcd.changed == ["move 2", "remove 3", "remove 1"]
 
-    @pytest.mark.parametrize("fault", [{"healthy": None}, {"learner": True}])
+    @pytest.mark.parametrize("fault", [{"is_reachable": False}, {"learner": True}])
     def test_member_that_blocks_the_others_leaves_first(self, cluster, fault):
         cluster.etcd.led_by = 2
         cluster.etcd.put(replace(cluster.etcd.listed[3], **fault))
@@ -280,18 +287,18 @@ class TestFailure:
             "cp-2": "injected",
             "cp-1": "skipped",
         }
-        assert (cluster.host("cp-1").modes, cluster.minions.asked) == ([], [])
+        assert (cluster.machine("cp-1").modes, cluster.minions.asked) == ([], [])
         assert cluster.run(report["command"])["retcode"] == 0
         assert all(map(cluster.is_removed, ALL))
 
     def test_member_that_dies_during_a_drain_keeps_the_whole_control_plane(self, cluster):
-        cluster.add_node("e-1", "etcd")
-        cluster.kube.on_eviction = lambda _pod: cluster.stop_etcd("e-1")
+        cluster.install("e-1", "etcd")
+        cluster.kube.on_eviction = lambda _pod: cluster.stop("e-1", ETCD)
 
         report = cluster.remove(ALL)
 
         assert (report["retcode"], report["removed_nodes"]) == (6, WORKERS)
-        assert (cluster.etcd.changed, cluster.host("cp-2").modes) == ([], [])
+        assert (cluster.etcd.changed, cluster.machine("cp-2").modes) == ([], [])
         assert ["kubectl uncordon cp-2"] in [note["commands"] for note in report["note_details"]]
 
     def test_approved_run_is_continued_without_its_digest(self, cluster):
@@ -308,7 +315,7 @@ class TestFailure:
         assert list_outcomes(report) == {**dict.fromkeys(ALL, "skipped"), "cp-1": "injected"}
         assert (report["retcode"], report["removed_nodes"], cluster.changes) == (8, [], [])
 
-    def test_hung_eviction_does_not_hold_up_the_others(self, cluster):
+    def test_hung_eviction_does_not_hold_up_the_others(self, cluster, before_step):
         other_is_done = threading.Event()
         request_status = cluster.kube.request_status
 
@@ -320,24 +327,24 @@ class TestFailure:
             return BUDGET
 
         cluster.kube.request_status = hang
-        cluster.before_step("node", other_is_done.set)
+        before_step("node", other_is_done.set)
 
         report = cluster.remove("w-1,w-2", drain_timeout_s=20)
 
         assert list_outcomes(report) == {"w-1": "drain-timeout", "w-2": "ok"}
 
-    def test_hung_host_does_not_hold_up_the_others(self, cluster):
+    def test_hung_host_does_not_hold_up_the_others(self, cluster, before_step):
         other_is_done = threading.Event()
-        respond = cluster.host("w-1").respond
+        respond = cluster.machine("w-1").respond
 
         def hang_and_fail(request):
             if request["mode"] == host_reset.RESET:
                 assert other_is_done.wait(GENEROUS_S)
-                cluster.host("w-1").ssh_failure = "time-out"
+                raise UnreachableError("SSH failed", cause="time-out")
             return respond(request)
 
-        cluster.host("w-1").respond = hang_and_fail
-        cluster.before_step("node", other_is_done.set)
+        cluster.machine("w-1").respond = hang_and_fail
+        before_step("node", other_is_done.set)
 
         assert list_outcomes(cluster.remove("w-1,w-2")) == {"w-1": "unreachable", "w-2": "ok"}
 
@@ -348,7 +355,7 @@ class TestFailure:
         report = cluster.remove(ALL, max_parallel=1)
 
         assert (report["retcode"], report["removed_nodes"]) == (retcode, [])
-        assert not any(cluster.host(name).modes for name in ALL)
+        assert not any(cluster.machine(name).modes for name in ALL)
 
     def test_journal_marks_each_node_before_its_host_is_wiped(self, cluster):
         marks = []
@@ -379,26 +386,27 @@ class TestFailure:
         with wrap_step(step, run_and_die), pytest.raises(Killed):
             cluster.remove(ALL)
         for node in ALL:
-            if cluster.host(node).is_wiped:
+            if cluster.machine(node).is_wiped:
                 cluster.stop_kubelet(node)
 
         assert cluster.remove(ALL)["retcode"] == 0
-        assert all(cluster.is_removed(node) and cluster.host(node).is_wiped for node in ALL)
+        assert all(cluster.is_removed(node) and cluster.machine(node).is_wiped for node in ALL)
 
 
-def test_each_remaining_proxy_is_reloaded_once(cluster):
-    cluster.add_node("cp-3", "master", "etcd")
-    proxies = Proxies(cluster)
+def test_each_remaining_proxy_is_reloaded_once(tmp_path, simulation):
+    cluster = create_cluster(tmp_path / "metalk8s", METALK8S)
+    cluster.install("cp-3", "master", "etcd")
+    cluster.install("w-2", "node")
 
-    assert cluster.remove("cp-1,cp-3,w-2,w-3")["retcode"] == 0
-
-    assert (proxies.reloaded, proxies.restarted_at) == (["w-1", "cp-2", "boot"], {})
+    assert cluster.remove("cp-1,cp-3,w-2")["retcode"] == 0
+    assert cluster.nodes_with("proxy reloaded") == ["w-1", "cp-2", "boot"]
+    assert cluster.nodes_with("proxy restarted") == []
 
 
 def test_more_nodes_list_the_cluster_no_more_often(cluster):
     def count_lists(names):
         for name in names:
-            cluster.add_node(name, "node")
+            cluster.install(name, "node")
         requests = []
         cluster.kube.fail = requests.append
         assert cluster.remove(names)["retcode"] == 0

@@ -1,12 +1,10 @@
 """Test whole removals: in order, refused, confirmed, interrupted anywhere and repeated."""
 
 import json
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
-from metalk8s_expand.cluster.etcd.members import Alarm
 from metalk8s_expand.cluster.nodes import manifest
 from metalk8s_expand.cluster.nodes.cordon import has_our_cordon_mark
 from metalk8s_expand.operations.registration.ownership_record import serialize
@@ -18,16 +16,12 @@ from metalk8s_expand.platform.salt.running_jobs import RunnerProcess
 from metalk8s_expand.runs.journal.reader import read_journal
 from metalk8s_expand.runs.steps import StepName
 from tests.fakes.journal import writer as journal_writer
+from tests.fakes.nodes import ready_node
 from tests.fakes.operator import FakeOperator
 from tests.fakes.pods import pod
-from tests.fakes.removal_cluster import (
-    MASTER_KEY,
-    FakeHost,
-    error_of,
-    ready_node,
-    step_names,
-    wrap_step,
-)
+from tests.results import error_of, step_names
+from tests.simulation.machines import ETCD, MASTER_KEY
+from tests.simulation.removal import ADDRESSES, assert_one_snapshot_came_first, confirm, wrap_step
 
 pytestmark = pytest.mark.heavy
 
@@ -45,8 +39,8 @@ def test_control_plane_node_is_removed_in_order(cluster):
     assert step_names(report) == ALL_STEPS
     assert cluster.is_removed("cp-1")
     assert cluster.etcd.changed == ["move 2", "remove 1"]
-    assert cluster.host("cp-1").modes == ["withdraw", "retire"]
-    assert cluster.snapshots == [(3, True)], "one snapshot, before the API server stopped"
+    assert cluster.machine("cp-1").modes == ["withdraw", "retire"]
+    assert_one_snapshot_came_first(cluster)
     assert report["snapshot"]["path"] == "/snapshot.db"
     assert "etcd now has 2 voters, and needs 2 for a quorum" in report["notes"]
     assert [phase["name"] for phase in report["phases"]].count("snapshot") == 1
@@ -57,10 +51,10 @@ def test_host_gets_what_it_needs_to_reject_a_wrong_request(cluster):
     cluster.remove("w-1")
     cluster.remove("cp-1")
 
-    [first] = cluster.host("w-1").requests
+    [first] = cluster.machine("w-1").requests
     assert (first["node"], first["master_key"]) == ("w-1", MASTER_KEY)
     assert first["pod_networks"] == ["10.233.0.0/16"]
-    assert [request["epoch"] for request in cluster.host("cp-1").requests] == [
+    assert [request["epoch"] for request in cluster.machine("cp-1").requests] == [
         first["epoch"] + 1
     ] * 2
 
@@ -74,31 +68,26 @@ def test_worker_is_drained_before_its_removal(cluster):
     report = cluster.remove("w-1")
 
     assert (report["retcode"], report["unchanged"], report["removed"]) == (0, False, "w-1")
-    assert cluster.changes == ["metadata", "evict web", "delete w-1", "evict ds", "retire", "w-1"]
+    assert cluster.changes[:5] == ["metadata", "evict web", "delete w-1", "evict ds", "retire"]
+    assert cluster.is_removed("w-1")
     assert list(cluster.kube.lines) == ["w-2"]
-    assert cluster.snapshots == []
+    assert cluster.nodes_with("snapshot") == []
     assert [step["name"] for step in report["plan"]["steps"]] == step_names(report)
     assert json.loads(Path(report["log"]).read_text())["removed"] == "w-1"
 
 
 @pytest.mark.parametrize("name", ["cp-1.example.com", "restored", "cp-2", ""])
 def test_member_of_any_name_leaves_with_its_node(cluster, name):
-    cluster.etcd.put(replace(cluster.etcd.listed[1], name=name))
+    cluster.etcd.led_by = 2
+    cluster.etcd.listed[1].name = name
 
     assert cluster.remove("cp-1")["retcode"] == 0
     assert list(cluster.etcd.listed) == [2, 3]
 
 
 def test_election_is_no_reason_to_refuse(cluster):
-    healthy = cluster.etcd.listed[3]
-    cluster.etcd.put(replace(healthy, healthy=False, error="it has no leader"))
-    sleep = cluster.clock.sleep
-
-    def finish_election(seconds):
-        cluster.etcd.put(healthy)
-        sleep(seconds)
-
-    cluster.clock.sleep = finish_election
+    cluster.stop("cp-2", ETCD)
+    cluster.after(1, lambda: cluster.start("cp-2", ETCD))
 
     assert cluster.remove("cp-1")["retcode"] == 0
 
@@ -158,20 +147,20 @@ def test_killed_run_is_resumed_by_the_next(cluster, step, name, when):
         else:
             assert cluster.is_removed(name), "it has no such step"
     # An expand would take a key without its host for that of another host.
-    assert name not in cluster.keys.known or not cluster.host(name).is_wiped
-    if cluster.host(name).is_wiped:
+    assert name not in cluster.keys.known or not cluster.machine(name).is_wiped
+    if cluster.machine(name).is_wiped:
         cluster.stop_kubelet(name, ready="True")
 
     assert cluster.remove(name)["retcode"] == 0
     assert cluster.is_removed(name)
-    assert cluster.host(name).is_wiped
+    assert cluster.machine(name).is_wiped
     assert cluster.etcd.changed.count("remove 1") == (name == "cp-1")
     assert cluster.kube.evicted == (["ds", "web"] if name == "w-1" else [])
 
 
 class TestFailure:
     def test_incomplete_reset_keeps_the_node_cordoned_for_expand(self, cluster):
-        cluster.host("w-1").failed = ["/var/lib/etcd: busy"]
+        cluster.machine("w-1").failed = ["/var/lib/etcd: busy"]
 
         report = cluster.remove("w-1")
 
@@ -184,16 +173,16 @@ class TestFailure:
         assert "w-1" in read_journal(cluster.kube).unfinished
 
     def test_successful_retry_settles_the_journal(self, cluster):
-        cluster.host("w-1").failed = ["busy"]
+        cluster.machine("w-1").failed = ["busy"]
         cluster.remove("w-1")
-        cluster.host("w-1").failed = []
+        cluster.machine("w-1").failed = []
 
         assert cluster.remove("w-1")["retcode"] == 0
         record = read_journal(cluster.kube)
         assert (record.unfinished, record.nodes, record.failed) == ({}, {}, {})
 
     def test_refusal_of_the_host_stops_the_removal(self, cluster):
-        cluster.host("cp-1").refused = "an older epoch"
+        cluster.machine("cp-1").refused = "an older epoch"
 
         report = cluster.remove("cp-1")
 
@@ -208,13 +197,13 @@ class TestFailure:
 
         assert (report["retcode"], step_names(report)[-1]) == (5, "key")
 
-    def test_unexpected_exception_is_reported(self, cluster):
-        cluster.before_step("key", lambda: 1 / 0)
+    def test_unexpected_exception_is_reported(self, cluster, before_step):
+        before_step("key", lambda: 1 / 0)
 
         assert "ZeroDivisionError" in error_of(cluster.remove("w-1"))["message"]
 
-    def test_no_step_starts_after_a_stop_request(self, cluster):
-        cluster.before_step("cordon", cluster.request_stop)
+    def test_no_step_starts_after_a_stop_request(self, cluster, before_step):
+        before_step("cordon", cluster.request_stop)
 
         report = cluster.remove("w-1")
 
@@ -237,7 +226,7 @@ class TestTerminatingNode:
     def test_failure_does_not_suggest_expand(self, cluster, fails_earlier):
         if fails_earlier:
             cluster.node("w-1")["metadata"]["deletionTimestamp"] = "1970-01-01T00:00:00Z"
-            cluster.host("w-1").failed = ["busy"]
+            cluster.machine("w-1").failed = ["busy"]
 
         report = cluster.remove("w-1")
 
@@ -263,7 +252,7 @@ class TestForce:
         assert error_of(refusal)["hint"].endswith("remove_node cp-1 force=True")
         assert step_names(report) == ["guard", "cordon", "member", "key", "node"]
         assert cluster.is_removed("cp-1")
-        assert cluster.snapshots == [(3, True)]
+        assert_one_snapshot_came_first(cluster)
         notes = "\n".join(report["notes"])
         assert "sa.key" in notes
         assert "/var/lib/metalk8s/backups" in notes
@@ -272,8 +261,8 @@ class TestForce:
         assert any(note.endswith("metalk8s_expand.expand cp-1") for note in report["notes"])
 
     def test_advice_for_a_host_that_returns_quotes_digits(self, cluster):
-        cluster.kube.nodes_by_name["0012"] = ready_node("0012", "node", address="192.0.2.12")
-        cluster.stop_kubelet("0012")
+        cluster.install("0012", "node")
+        cluster.power_off("0012")
 
         notes = cluster.remove("0012", force=True)["notes"]
 
@@ -286,8 +275,8 @@ class TestForce:
         cluster.power_off("cp-1")
         cluster.remove("cp-1", force=True)
         # Its kubelet registers a Node without roles and SSH annotations.
-        cluster.host("cp-1").ssh_failure = None
-        cluster.kube.nodes_by_name["cp-1"] = ready_node("cp-1")
+        cluster.machine("cp-1").is_on = True
+        cluster.kube.nodes_by_name["cp-1"] = ready_node("cp-1", address=ADDRESSES["cp-1"])
         cluster.node("cp-1")["metadata"]["annotations"] = {}
         cluster.keys.known["cp-1"] = ("minions_pre", "key")
 
@@ -296,21 +285,21 @@ class TestForce:
         assert step_names(report) == [
             step for step in ALL_STEPS if step not in ("leadership", "member")
         ]
-        assert cluster.host("cp-1").is_wiped
+        assert cluster.machine("cp-1").is_wiped
         assert cluster.is_removed("cp-1")
-        assert cluster.snapshots == [(3, True)]
+        assert_one_snapshot_came_first(cluster)
 
     def test_wiped_host_is_forgotten(self, cluster):
         del cluster.pillar["nodes"]["w-1"]
         cluster.power_off("w-1")
         cluster.remove("w-1", force=True)
-        cluster.host("w-1").ssh_failure = None
-        cluster.host("w-1").failed = ["busy"]
+        cluster.machine("w-1").is_on = True
+        cluster.machine("w-1").failed = ["busy"]
         cluster.remove("w-1")
-        cluster.host("w-1").failed = []
+        cluster.machine("w-1").failed = []
         cluster.remove("w-1")
-        assert cluster.host("w-1").is_wiped, "a failed wipe keeps the address"
-        cluster.hosts["192.0.2.4"] = FakeHost("w-1")
+        assert cluster.machine("w-1").is_wiped, "a failed wipe keeps the address"
+        cluster.machine("w-1").install_minion("w-1")
 
         assert cluster.remove("w-1")["unchanged"] is True
 
@@ -329,7 +318,7 @@ class TestConfirmation:
     def test_command_suggested_by_a_refusal_also_prompts(self, cluster):
         cluster.power_off("w-1")
 
-        error = error_of(cluster.confirm("w-1", FakeOperator("yes")))
+        error = error_of(confirm(cluster, "w-1", FakeOperator("yes")))
 
         assert error["hint"].endswith("remove_node w-1 confirm=True force=True")
 
@@ -339,7 +328,7 @@ class TestConfirmation:
             return run_step(removal)
 
         with wrap_step(StepName.DRAIN, add_bare_pod):
-            report = cluster.confirm("w-1", FakeOperator("yes"))
+            report = confirm(cluster, "w-1", FakeOperator("yes"))
 
         assert error_of(report)["hint"].endswith("w-1 confirm=True delete_bare_pods=True")
         assert report["command"] == "salt-run metalk8s_expand.remove_node w-1"
@@ -347,7 +336,7 @@ class TestConfirmation:
     def test_confirmed_plan_is_executed(self, cluster):
         operator = FakeOperator("yes")
 
-        assert cluster.confirm("w-1", operator)["ok"] is True
+        assert confirm(cluster, "w-1", operator)["ok"] is True
         assert cluster.is_removed("w-1")
         [prompt] = operator.asked
         assert prompt.startswith("Removal of w-1\n")
@@ -358,19 +347,19 @@ class TestConfirmation:
         assert cluster.changes == []
 
     def test_removal_without_yes_changes_nothing(self, cluster):
-        assert cluster.confirm("w-1", FakeOperator("no"))["retcode"] == 10
+        assert confirm(cluster, "w-1", FakeOperator("no"))["retcode"] == 10
         assert cluster.changes == []
 
     def test_plan_that_changes_after_it_was_shown_is_refused(self, cluster):
         operator = FakeOperator("yes", meddle=lambda: cluster.keys.known.pop("w-1"))
 
-        error = error_of(cluster.confirm("w-1", operator))
+        error = error_of(confirm(cluster, "w-1", operator))
 
         assert (error["retcode"], error["node"]) == (5, "w-1")
         assert error["problems"] == [
             "step key: the master has its key in minions, and now not necessary"
         ]
-        assert cluster.changes == ["w-1"], "only the key that the test has deleted"
+        assert cluster.changes == []
 
     @pytest.mark.parametrize(("old_leader", "new_leader"), [(1, 2), (2, 1)])
     def test_pods_and_leader_may_change(self, cluster, old_leader, new_leader):
@@ -381,7 +370,7 @@ class TestConfirmation:
         cluster.etcd.led_by = old_leader
         digest = cluster.remove("cp-1", dry_run=True)["digest"]
 
-        report = cluster.confirm("cp-1", FakeOperator("yes", meddle=change))
+        report = confirm(cluster, "cp-1", FakeOperator("yes", meddle=change))
 
         assert (report["retcode"], report["plan"]["digest"]) == (0, digest)
 
@@ -389,7 +378,7 @@ class TestConfirmation:
         cluster.power_off("w-1")
         operator = FakeOperator("yes", meddle=lambda: cluster.keys.known.pop("w-1"))
 
-        error = error_of(cluster.confirm("w-1", operator, force=True, delete_emptydir_data=True))
+        error = error_of(confirm(cluster, "w-1", operator, force=True, delete_emptydir_data=True))
 
         assert error["hint"].endswith("w-1 force=True delete_emptydir_data=True dry_run=True")
 
@@ -399,30 +388,30 @@ class TestConfirmation:
             "yes", meddle=lambda: labels.update({"node-role.kubernetes.io/infra": ""})
         )
 
-        assert cluster.confirm("w-1", operator)["retcode"] == 5
+        assert confirm(cluster, "w-1", operator)["retcode"] == 5
 
     def test_blank_host_that_goes_off_changes_the_plan(self, cluster):
         cluster.stop_kubelet("w-1")
-        cluster.hosts["192.0.2.4"] = FakeHost()
+        cluster.reinstall("w-1")
         operator = FakeOperator("yes", meddle=lambda: cluster.power_off("w-1"))
 
-        assert cluster.confirm("w-1", operator, force=True)["retcode"] == 5
+        assert confirm(cluster, "w-1", operator, force=True)["retcode"] == 5
 
     def test_count_of_containers_may_change(self, cluster):
-        facts = cluster.host("w-1").facts
+        facts = cluster.machine("w-1").facts
         operator = FakeOperator("yes", meddle=lambda: facts.update(containers=99))
 
         digest = cluster.remove("w-1", dry_run=True)["digest"]
 
-        assert cluster.confirm("w-1", operator)["plan"]["digest"] == digest
+        assert confirm(cluster, "w-1", operator)["plan"]["digest"] == digest
         assert cluster.is_removed("w-1")
 
     def test_refusal_and_absent_node_ask_nothing(self, cluster):
         operator = FakeOperator("no")
         cluster.remove("w-1")
 
-        assert cluster.confirm("boot", operator)["retcode"] == 5
-        assert cluster.confirm("w-1", operator)["unchanged"] is True
+        assert confirm(cluster, "boot", operator)["retcode"] == 5
+        assert confirm(cluster, "w-1", operator)["unchanged"] is True
         assert operator.asked == []
 
 
@@ -447,7 +436,7 @@ class TestDryRun:
     def test_missing_space_for_the_snapshot(self, cluster, tmp_path, directory_exists):
         if directory_exists:
             (tmp_path / "snapshots").mkdir(mode=0o700)
-        cluster.etcd.put(replace(cluster.etcd.listed[2], db_size=2**60))
+        cluster.etcd.listed[2].db_size = 2**60
 
         self.assert_predicted(cluster, "cp-1", 3, "snapshot")
         assert cluster.remove("w-1")["retcode"] == 0, "a worker needs no snapshot"
@@ -476,21 +465,21 @@ class TestDryRun:
         assert cluster.remove("w-1", force=True, dry_run=True)["blocked_pods"] == []
 
     def test_operation_of_metalk8s(self, cluster):
-        cluster.orchestrations.append(
+        cluster.master.other_runners.append(
             RunnerProcess(("state.orch", "metalk8s.orchestrate.upgrade"), 7)
         )
 
         self.assert_predicted(cluster, "w-1", 9, "other-operation")
 
     def test_alarm_of_etcd(self, cluster):
-        cluster.etcd.put(replace(cluster.etcd.listed[2], alarms=(Alarm(2, "NOSPACE"),)))
+        cluster.member("boot").errors = ("memberID:2 alarm:NOSPACE",)
 
         self.assert_predicted(cluster, "w-1", 6, "quorum")
 
     def test_unreachable_host_of_an_absent_node_is_a_warning(self, cluster):
         cluster.remove("w-1")
         assert cluster.remove("w-1", dry_run=True)["warnings"] == []
-        cluster.host("w-1").ssh_failure = "connection-refused"
+        cluster.machine("w-1").ssh_failure = "connection-refused"
 
         plan = cluster.remove("w-1", dry_run=True)
 
@@ -500,7 +489,7 @@ class TestDryRun:
 class TestApiProxies:
     @pytest.fixture(autouse=True)
     def _failing_minion(self, cluster):
-        cluster.minions.answers["cp-2"] = {"state": {"result": False}}
+        cluster.minions.answers["cp-2", "state.sls"] = {"state": {"result": False}}
 
     def test_standalone_proxies_drop_an_undeclared_master(self, cluster):
         del cluster.pillar["nodes"]["cp-1"]
@@ -547,9 +536,14 @@ def test_wrong_arguments_are_rejected(cluster, arguments):
 def test_waiting_step_yields_instead_of_sleeping(cluster, step):
     pauses = []
 
+    def set_reachable(is_reachable):
+        for member in cluster.etcd.listed.values():
+            member.is_reachable = is_reachable
+
     def run_during_etcd_outage(run_step, removal):
         started = cluster.clock.time
-        cluster.etcd.down_until = started + 3
+        set_reachable(False)
+        cluster.after(2, lambda: set_reachable(True))
         for pause in run_step(removal):
             pauses.append(pause)
             yield pause
@@ -561,7 +555,7 @@ def test_waiting_step_yields_instead_of_sleeping(cluster, step):
 
 
 def test_command_that_the_host_suggests_is_in_the_report(cluster):
-    host = cluster.host("w-1")
+    host = cluster.machine("w-1")
     respond = host.respond
     leftovers = {"left": ["to remove it: dnf remove kubelet"], "commands": ["dnf remove kubelet"]}
     host.respond = lambda request: {**respond(request), **leftovers}

@@ -7,7 +7,7 @@ from metalk8s_expand.operations.removal.drain.api import PERSISTENT_VOLUMES
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.kubernetes.api import FORBIDDEN
 from tests.fakes.pods import CLAIM, pod
-from tests.fakes.removal_cluster import error_of
+from tests.results import error_of
 
 CSI = {"csi": {"driver": "topolvm.io", "volumeHandle": "1"}}
 HOSTNAME = "kubernetes.io/hostname"
@@ -143,12 +143,12 @@ def test_network_volume_does_not_block(cluster):
     assert cluster.remove("w-1")["retcode"] == 0
 
 
-def test_volume_that_is_provisioned_after_the_plan_stops_the_drain(cluster):
+def test_volume_that_is_provisioned_after_the_plan_stops_the_drain(cluster, before_step):
     def start_database():
         add_volume(cluster, ON_WORKER)
         cluster.kube.put_pod(pod("db", "StatefulSet", CLAIM), "w-1")
 
-    cluster.before_step("cordon", start_database)
+    before_step("cordon", start_database)
 
     assert (cluster.remove("w-1")["retcode"], cluster.kube.evicted) == (5, [])
 

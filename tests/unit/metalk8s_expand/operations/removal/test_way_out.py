@@ -14,17 +14,20 @@ import pytest
 from metalk8s_expand.cluster.config import settings
 from metalk8s_expand.cluster.hosts import undeclared_nodes
 from metalk8s_expand.cluster.nodes import roles, ssh_annotations
-from tests.fakes.etcd_members import voter
-from tests.fakes.metalk8s_cluster import Host
+from tests.fakes.nodes import ready_node
 from tests.fakes.pods import pod
-from tests.fakes.removal_cluster import ADDRESSES, FakeHost, error_of, ready_node
-from tests.fakes.replacement_cluster import SPARE_ADDRESS
+from tests.results import error_of
+from tests.simulation.cluster import SPARE_ADDRESS
+from tests.simulation.etcd import Member
+from tests.simulation.jobs import Behavior
+from tests.simulation.machines import ETCD, Machine
+from tests.simulation.removal import ADDRESSES
 from tests.unit.metalk8s_expand.operations.replacement.scenarios import Scenario, create_cluster
 
-# What the master finds at the node's address, as arguments of FakeHost and the SSH failure.
+# What the master finds at the node's address, as fields of Machine and the SSH failure.
 OTHER_MACHINES = {
     "reinstalled": ({"machine_id": "new"}, None),
-    "reinstalled from the template": ({"machine_id": "m"}, None),
+    "reinstalled from the template": ({}, None),
     "reinstalled with a new host key": ({"machine_id": "new"}, "host-key-changed"),
     "reinstalled without our SSH key": ({"machine_id": "new"}, "key-refused-or-user-unknown"),
     "replaced by another node": ({"name": "new", "machine_id": "new"}, None),
@@ -46,28 +49,41 @@ FIRST_OPTIONS = [
 ]
 
 
+def put_other_machine(cluster, node, name=None, machine_id=None):
+    """Let SSH find another machine at a node's address. ``name`` is the ID of its minion."""
+    other = Machine(ADDRESSES[node], machine_id or cluster.machine(node).machine_id)
+    if name:
+        other.install_minion(name)
+    cluster.ssh.impostors[other.address] = other
+    return other
+
+
+def find_machine(cluster, name):
+    return cluster.ssh.impostors.get(ADDRESSES[name]) or cluster.machine(name)
+
+
 def prepare(cluster, name, host, kubelet_is_alive, node_state, is_declared):
     """Put the node in this state, and return its own host.
 
     A kubelet that is alive without its host at the address runs at another one.
     """
-    own_host = cluster.host(name)
+    own_host = cluster.machine(name)
     if host in UNREACHABLE:
         own_host.ssh_failure = UNREACHABLE[host]
     elif host in OTHER_MACHINES:
         arguments, ssh_failure = OTHER_MACHINES[host]
-        cluster.hosts[ADDRESSES[name]] = FakeHost(**arguments)
-        cluster.host(name).ssh_failure = ssh_failure
-        cluster.host(name).facts["authority"] = "bootstrap" in host
+        put_other_machine(cluster, name, **arguments)
+        find_machine(cluster, name).ssh_failure = ssh_failure
+        find_machine(cluster, name).facts["authority"] = "bootstrap" in host
     if not kubelet_is_alive:
         cluster.stop_kubelet(name)
         # Containers outlive their kubelet, but not their host.
         if host not in ("reachable", "without sshd"):
-            cluster.stop_etcd(name)
+            cluster.stop(name, ETCD)
     if node_state == "terminating":
         cluster.node(name)["metadata"].update(deletionTimestamp="now", finalizers=["a.b/hold"])
     elif node_state == "absent":
-        cluster.kube.delete_node(name, f"uid-{name}")
+        cluster.delete_node(name)
     if not is_declared:
         del cluster.pillar["nodes"][name]
     return own_host
@@ -85,12 +101,8 @@ def follow_advice(cluster, name, command, result):
         return suggested[0]
     assert re.search(SWITCH_OFF, text), text
     if "switch it off" in text:
-        cluster.host(name).ssh_failure = "time-out"
-    # The node's own host may be at its address or elsewhere.
-    if cluster.host(name).facts["names"] == [name]:
-        cluster.host(name).ssh_failure = "time-out"
-    cluster.stop_kubelet(name)
-    cluster.stop_etcd(name)
+        find_machine(cluster, name).ssh_failure = "time-out"
+    cluster.power_off(name)
     return f"salt-run metalk8s_expand.remove_node {name} force=True"
 
 
@@ -106,7 +118,7 @@ def test_advice_ends_with_the_node_removed(
     cluster, host, kubelet_is_alive, node_state, is_declared, name, first_option
 ):
     own_host = prepare(cluster, name, host, kubelet_is_alive, node_state, is_declared)
-    machine = cluster.host(name)
+    machine = find_machine(cluster, name)
     command = f"salt-run metalk8s_expand.remove_node {name}{first_option}"
     errors = []
 
@@ -179,7 +191,8 @@ def test_advice_ends_with_several_nodes_removed(
     def switch_off(text):
         assert re.search(SWITCH_OFF, text), text
         for name in hosts:
-            if cluster.host(name).ssh_failure:
+            if find_machine(cluster, name).ssh_failure:
+                find_machine(cluster, name).is_on = False
                 cluster.power_off(name)
         return f"{command} force=True"
 
@@ -187,7 +200,7 @@ def test_advice_ends_with_several_nodes_removed(
 
     for name, host in hosts.items():
         assert cluster.is_removed(name)
-        assert bool(cluster.host(name).requests) == (host == "reachable")
+        assert bool(find_machine(cluster, name).requests) == (host == "reachable")
 
 
 @pytest.mark.slow
@@ -199,7 +212,7 @@ def test_advice_ends_with_several_nodes_removed(
     [
         ("live", True, "a bare Pod"),
         ("live", True, "no sshd"),
-        ("live", True, "swap on the new host"),
+        ("live", True, "no systemd on the new host"),
         ("off", True, "a full disk on the new host"),
         ("off", True, "a deleted Node"),
         ("reinstalled", False, "a deleted Node"),
@@ -208,9 +221,9 @@ def test_advice_ends_with_several_nodes_removed(
     ],
 )
 def test_advice_ends_with_the_node_replaced(
-    tmp_path, patches, host, moves, fault, old, new, first_option
+    tmp_path, host, moves, fault, old, new, first_option, simulation
 ):
-    cluster = create_cluster(tmp_path, patches)
+    cluster = create_cluster(tmp_path)
     old_machine = cluster.machine(old)
     scenario = Scenario(old, new, host, moves)
     command = scenario.prepare(cluster).removesuffix(" force=True")
@@ -219,10 +232,10 @@ def test_advice_ends_with_the_node_replaced(
     elif fault == "no sshd":
         old_machine.ssh_failure = "connection-refused"
         scenario = replace(scenario, host="off")
-    elif fault == "swap on the new host":
-        cluster.machines[SPARE_ADDRESS].has_swap = True
+    elif fault == "no systemd on the new host":
+        cluster.machines[SPARE_ADDRESS].lacks_systemd = True
     elif fault == "a full disk on the new host":
-        cluster.hosts[new] = Host(fails_in_highstate="no space left")
+        cluster.behaviors[new] = Behavior(fails_in_highstate="no space left")
     else:
         del cluster.kube.nodes_by_name[old]
 
@@ -230,9 +243,9 @@ def test_advice_ends_with_the_node_replaced(
         if re.search(SWITCH_OFF, text):
             cluster.power_off(old)
             return f"{command} force=True"
-        assert "swap" in text or "no space left" in text, text
-        cluster.machines[SPARE_ADDRESS].has_swap = False
-        cluster.hosts[new] = Host()
+        assert "systemd" in text or "no space left" in text, text
+        cluster.machines[SPARE_ADDRESS].lacks_systemd = False
+        cluster.behaviors[new] = Behavior()
         return None
 
     follow_commands(cluster, command + first_option, work_by_hand)
@@ -256,15 +269,15 @@ def test_advice_ends_with_the_node_replaced(
     ],
 )
 def test_advice_ends_with_the_declared_roles(
-    tmp_path, patches, name, profile, is_wiped, failure, first_command
+    tmp_path, name, profile, is_wiped, failure, first_command, simulation
 ):
-    cluster = create_cluster(tmp_path, patches)
+    cluster = create_cluster(tmp_path)
     cluster.declare_like(name, name, profile=profile)
-    cluster.hosts[name] = Host(fails_in_highstate=failure)
+    cluster.behaviors[name] = Behavior(fails_in_highstate=failure)
 
     def free_space(text):
         assert "no space left" in text, text
-        cluster.hosts[name] = Host()
+        cluster.behaviors[name] = Behavior()
 
     follow_commands(cluster, f"salt-run metalk8s_expand.{first_command.format(name)}", free_space)
 
@@ -278,7 +291,7 @@ def test_advice_ends_with_the_declared_roles(
 @pytest.mark.parametrize("force", [False, True])
 def test_no_command_is_suggested_that_would_cost_the_quorum(cluster, host, force):
     prepare(cluster, "cp-1", host, False, "present", True)
-    cluster.power_off("cp-2")
+    cluster.member("cp-2").is_reachable = False
 
     plan = cluster.remove("cp-1", force=force, dry_run=True)
 
@@ -312,36 +325,37 @@ class TestAddressOfAnotherNode:
     def rename(self, cluster, name):
         nodes = cluster.pillar["nodes"]
         nodes["new"] = {**nodes.pop(name), "ssh": {"user": "admin"}}
-        cluster.host(name).user = "admin"
+        find_machine(cluster, name).user = "admin"
 
     def test_renamed_node_is_reached_with_the_new_ssh_settings(self, cluster):
         self.rename(cluster, "w-1")
 
         assert cluster.remove("w-1")["retcode"] == 0
-        assert cluster.host("w-1").is_wiped
+        assert cluster.machine("w-1").is_wiped
 
     @pytest.mark.parametrize("member_name", ["cp-1", "restored", ""])
     @pytest.mark.parametrize("is_reinstalled", [False, True])
     def test_member_leaves_with_its_old_name(self, cluster, member_name, is_reinstalled):
         if is_reinstalled:
             cluster.power_off("cp-1")
-            cluster.hosts[ADDRESSES["cp-1"]] = FakeHost(machine_id="new")
+            cluster.reinstall("cp-1", "new")
         self.rename(cluster, "cp-1")
-        cluster.etcd.put(replace(cluster.etcd.listed[1], name=member_name))
+        cluster.etcd.led_by = 2
+        cluster.etcd.listed[1].name = member_name
 
         assert cluster.remove("cp-1", force=is_reinstalled)["retcode"] == 0
         assert list(cluster.etcd.listed) == [2, 3]
 
     def test_quorum_guard_counts_the_member_of_a_renamed_node(self, cluster):
         self.rename(cluster, "cp-1")
-        cluster.stop_etcd("cp-2")
+        cluster.stop("cp-2", ETCD)
 
         assert (cluster.remove("cp-1")["retcode"], cluster.changes) == (6, [])
 
     def test_failed_login_under_the_new_name_may_still_be_the_node(self, cluster):
         self.rename(cluster, "w-1")
         cluster.stop_kubelet("w-1")
-        cluster.host("w-1").ssh_failure = "sudo-needs-password"
+        cluster.machine("w-1").ssh_failure = "sudo-needs-password"
 
         plan = cluster.remove("w-1", dry_run=True, force=True)
 
@@ -352,7 +366,7 @@ class TestAddressOfAnotherNode:
         cluster.power_off("cp-1")
         del cluster.pillar["nodes"]["cp-1"]
         cluster.kube.nodes_by_name["new"] = ready_node("new", "node", address=ADDRESSES["cp-1"])
-        cluster.host("cp-1").ssh_failure = "key-refused-or-user-unknown"
+        cluster.machine("cp-1").ssh_failure = "key-refused-or-user-unknown"
 
         command = cluster.remove("cp-1", dry_run=True)["next_command"]
 
@@ -361,9 +375,9 @@ class TestAddressOfAnotherNode:
 
     def test_member_of_a_successor_stays(self, cluster):
         cluster.stop_kubelet("cp-1")
-        cluster.hosts[ADDRESSES["cp-1"]] = FakeHost("new", machine_id="new")
+        put_other_machine(cluster, "cp-1", "new", machine_id="new")
         self.rename(cluster, "cp-1")
-        cluster.etcd.put(replace(cluster.etcd.listed[1], name="new"))
+        cluster.etcd.listed[1].name = "new"
 
         assert cluster.remove("cp-1", force=True)["retcode"] == 0
         assert cluster.etcd.changed == []
@@ -371,7 +385,7 @@ class TestAddressOfAnotherNode:
 
 @pytest.mark.parametrize("cause", ["host-key-changed", "no-sudo", "time-out"])
 def test_advice_for_a_live_node_includes_the_hint_for_ssh(cluster, cause):
-    cluster.host("w-1").ssh_failure = cause
+    cluster.machine("w-1").ssh_failure = cause
 
     [problem] = error_of(cluster.remove("w-1"))["problems"]
 
@@ -380,14 +394,14 @@ def test_advice_for_a_live_node_includes_the_hint_for_ssh(cluster, cause):
 
 
 def test_own_host_with_a_new_machine_id_is_wiped_rather_than_abandoned(cluster):
-    cluster.host("w-1").facts["machine_id"] = "new"
+    cluster.machine("w-1").facts["machine_id"] = "new"
     assert "restart the kubelet" in error_of(cluster.remove("w-1"))["problems"][0]
     cluster.stop_kubelet("w-1")
 
     command = cluster.remove("w-1", force=True, dry_run=True)["next_command"]
 
     assert cluster.run(command)["retcode"] == 0
-    assert cluster.host("w-1").is_wiped
+    assert cluster.machine("w-1").is_wiped
 
 
 def test_command_without_force_includes_the_options_for_the_drain(cluster):
@@ -403,8 +417,8 @@ def test_host_that_was_not_wiped_after_a_forced_removal_is_a_warning(cluster, ma
     del cluster.pillar["nodes"]["cp-1"]
     cluster.power_off("cp-1")
     cluster.remove("cp-1", force=True)
-    cluster.hosts[ADDRESSES["cp-1"]] = FakeHost("other")
-    cluster.host("cp-1").ssh_failure = "no-sudo" if machine == "rejects the login" else None
+    put_other_machine(cluster, "cp-1", "other")
+    cluster.machine("cp-1").ssh_failure = "no-sudo" if machine == "rejects the login" else None
 
     report = cluster.remove("cp-1")
 
@@ -414,7 +428,7 @@ def test_host_that_was_not_wiped_after_a_forced_removal_is_a_warning(cluster, ma
 @pytest.mark.parametrize("cause", ["key-refused-or-user-unknown", "connection-refused", "no-sudo"])
 def test_unrelated_machine_that_rejects_the_login_can_be_ignored(cluster, cause):
     cluster.stop_kubelet("w-1")
-    cluster.host("w-1").ssh_failure = cause
+    cluster.machine("w-1").ssh_failure = cause
     undeclared_nodes.save_manifest(cluster.opts, settings.parse(cluster.pillar).node("w-1"))
 
     refusal = cluster.remove("w-1", force=True)
@@ -429,7 +443,7 @@ def test_unrelated_machine_that_rejects_the_login_can_be_ignored(cluster, cause)
 
 
 def test_live_node_is_removed_once_its_address_is_corrected(cluster):
-    cluster.hosts["192.0.2.44"] = FakeHost(machine_id="m")
+    cluster.machines["192.0.2.44"] = Machine("192.0.2.44", cluster.machine("w-1").machine_id)
     cluster.pillar["nodes"]["w-1"]["address"] = "192.0.2.44"
 
     [problem] = error_of(cluster.remove("w-1"))["problems"]
@@ -449,15 +463,18 @@ def test_undeclared_node_is_wiped_after_a_rollback(cluster, has_key):
         del cluster.keys.known["w-1"]
 
     assert cluster.remove("w-1")["retcode"] == 0
-    assert cluster.host("w-1").is_wiped
+    assert cluster.machine("w-1").is_wiped
 
 
 def test_unstarted_member_of_an_undeclared_node_is_found_by_its_ssh_address(cluster):
     del cluster.pillar["nodes"]["cp-1"]
-    cluster.kube.nodes_by_name["cp-1"] = {**ready_node("cp-1", "master", "etcd"), "status": {}}
+    cluster.kube.nodes_by_name["cp-1"] = {
+        **ready_node("cp-1", "master", "etcd", address=ADDRESSES["cp-1"]),
+        "status": {},
+    }
     cluster.etcd.led_by = 2
     del cluster.etcd.listed[1]
-    cluster.etcd.add_learner("https://192.0.2.1:2380")
+    cluster.etcd.add("192.0.2.1")
 
     assert cluster.remove("cp-1")["retcode"] == 0
     assert list(cluster.etcd.listed) == [2, 3]
@@ -467,7 +484,7 @@ def move_member_of_cp_1(cluster):
     """Leave the etcd member of cp-1 at an address and under a name that no node has."""
     del cluster.etcd.listed[1]
     cluster.etcd.led_by = 2
-    cluster.etcd.put(voter(26, None, name="lost"))
+    cluster.etcd.put(Member(26, "192.0.2.26", "lost"))
 
 
 def test_unknown_member_is_removed_through_the_pod_of_a_healthy_voter(cluster):
@@ -484,8 +501,10 @@ def test_unknown_member_is_removed_through_the_pod_of_a_healthy_voter(cluster):
 
 def test_removal_of_a_member_that_the_quorum_needs_is_not_suggested(cluster):
     move_member_of_cp_1(cluster)
-    cluster.etcd.put(voter(26, name="lost"))
-    cluster.stop_etcd("cp-2")
+    cluster.addresses["lost"] = "192.0.2.26"
+    cluster.install("lost", "etcd")
+    cluster.delete_node("lost")
+    cluster.member("cp-2").is_reachable = False
 
     [problem] = cluster.remove("cp-1", dry_run=True)["refused"]
 

@@ -6,5 +6,5 @@ from tests.unit.metalk8s_expand.operations.replacement.scenarios import create_c
 
 
 @pytest.fixture
-def cluster(tmp_path, patches):
-    return create_cluster(tmp_path, patches)
+def cluster(tmp_path, simulation):
+    return create_cluster(tmp_path)

@@ -6,17 +6,14 @@ from dataclasses import dataclass
 
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.cluster.nodes.node_addresses import get_internal_ip
-from tests.fakes.replacement_cluster import SPARE_ADDRESS, ReplacementCluster
+from tests.simulation.cluster import SPARE_ADDRESS, Cluster
 
 
-def create_cluster(directory, patches):
+def create_cluster(directory):
     """Return a cluster of boot, cp-1, cp-2 and w-1."""
-    cluster = ReplacementCluster(directory, patches)
+    cluster = Cluster(directory)
     cluster.add("cp-1", "cp-2", "w-1")
-    for machine in cluster.machines.values():
-        machine.history.clear()
-    cluster.etcd.changed.clear()
-    cluster.wait(1)
+
     cluster.clock.time += 600
     return cluster
 
@@ -51,7 +48,7 @@ class Scenario:
         """Assert that the cluster is as declared, and that only the old node was wiped."""
         declared = cluster.pillar["nodes"]
         assert set(cluster.kube.nodes_by_name) == {"boot", *declared}
-        assert set(cluster.minions.keys.known) == set(declared)
+        assert set(cluster.keys.known) == {"boot", *declared}
         node = cluster.node(self.new)
         assert get_internal_ip(node) == declared[self.new]["address"]
         assert not node["spec"].get("unschedulable")
@@ -59,10 +56,15 @@ class Scenario:
         assert roles.parse_roles(node["metadata"]["labels"]) == profile.roles
 
         masters = {name for name in declared if declared[name]["profile"] == "control-plane"}
-        members = [(each.name, each.healthy, each.learner) for each in cluster.etcd.members()]
+        members = [
+            (each.name, cluster.etcd.is_up(each), each.learner)
+            for each in cluster.etcd.listed.values()
+        ]
         assert sorted(members) == [(name, True, False) for name in sorted({"boot", *masters})]
         servers = {"192.0.2.1", *(declared[name]["address"] for name in masters)}
-        assert all(set(cluster.proxies[name]) == servers for name in cluster.kube.nodes_by_name)
+        assert all(
+            set(cluster.machine(name).proxy) == servers for name in cluster.kube.nodes_by_name
+        )
 
         for machine in cluster.machines.values():
             history = ["wiped"] if machine is old_machine and self.host == "live" else []

@@ -5,10 +5,11 @@ from pathlib import Path
 import pytest
 
 from metalk8s_expand.cluster.nodes import ssh_annotations
-from tests.fakes.metalk8s_cluster import Host
 from tests.fakes.operator import FakeOperator
 from tests.fakes.pods import pod
-from tests.fakes.replacement_cluster import SPARE_ADDRESS, Machine
+from tests.simulation.cluster import SPARE_ADDRESS
+from tests.simulation.jobs import Behavior
+from tests.simulation.machines import Machine
 from tests.unit.metalk8s_expand.operations.replacement.scenarios import SCENARIOS
 
 pytestmark = pytest.mark.heavy
@@ -101,14 +102,14 @@ class TestLosses:
 
 
 def declare_another_host(cluster):
-    cluster.machines["192.0.2.51"] = Machine("another")
+    cluster.machines["192.0.2.51"] = Machine("192.0.2.51", "another")
     cluster.pillar["nodes"]["cp-1"]["address"] = "192.0.2.51"
 
 
 CHANGES = {
     "another Node": lambda cluster: cluster.node("cp-1")["metadata"].update(uid="another"),
     "another label": lambda cluster: cluster.node("cp-1")["metadata"]["labels"].update(rack="7"),
-    "another step": lambda cluster: cluster.minions.keys.delete("cp-1"),
+    "another step": lambda cluster: cluster.keys.delete("cp-1"),
     "another new host": declare_another_host,
 }
 
@@ -119,10 +120,10 @@ class TestApproval:
         command = SAME_NAME.prepare(cluster)
         command += f" plan={cluster.run(f'{command} dry_run=True')['digest']}"
         CHANGES[change](cluster)
-        before = cluster.read_state()
+        before = cluster.changes
         assert cluster.run(f"{command} dry_run=True")["refusal"]["code"] == "plan-changed"
         assert cluster.run(command)["error"]["code"] == "plan-changed"
-        assert cluster.read_state() == before
+        assert cluster.changes == before
 
     def confirm(self, cluster, operator):
         cluster.operator = operator
@@ -189,7 +190,7 @@ class TestOutput:
 
     def test_failure_says_which_node_of_that_name_has_failed(self, cluster):
         command = SCENARIOS["dead master, new address"].prepare(cluster)
-        cluster.hosts["cp-1"] = Host(fails_early="no space left")
+        cluster.behaviors["cp-1"] = Behavior(fails_early="no space left")
         report = self.show(cluster, command)
         [row] = [line for line in report.splitlines() if "FAILED in" in line]
         assert row.startswith("cp-1 (new)")

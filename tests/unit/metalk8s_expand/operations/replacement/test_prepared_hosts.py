@@ -6,8 +6,8 @@ import pytest
 
 from metalk8s_expand.cluster.hosts import prepared_hosts
 from tests.fakes.prepared import record_preparation
-from tests.fakes.removal_cluster import FakeHost, step_names
-from tests.fakes.replacement_cluster import SPARE_ADDRESS
+from tests.results import step_names
+from tests.simulation.cluster import SPARE_ADDRESS
 from tests.unit.metalk8s_expand.operations.replacement.test_safety import build_host_key, list_codes
 
 pytestmark = pytest.mark.heavy
@@ -15,16 +15,15 @@ pytestmark = pytest.mark.heavy
 
 def prepare(cluster, name):
     cluster.declare(name)
-    machine = cluster.machine(name)
-    machine.facts = {**FakeHost(name, False, machine.machine_id).facts, "services": ["containerd"]}
-    record_preparation(cluster.context, cluster.pillar, name, f"key of {machine.machine_id}")
-    return machine
+    assert cluster.prepare(name)["ok"]
+    cluster.forget_events()
+    return cluster.machine(name)
 
 
 def assert_forgotten(cluster, report):
     assert report["retcode"] == 0
     assert prepared_hosts.list_names(cluster.context) == set()
-    assert cluster.minions.keys.known.keys() <= cluster.kube.nodes_by_name.keys()
+    assert cluster.keys.known.keys() <= cluster.kube.nodes_by_name.keys()
 
 
 def test_removal_only_changes_the_host_and_its_key(cluster):
@@ -32,7 +31,11 @@ def test_removal_only_changes_the_host_and_its_key(cluster):
     report = cluster.call("remove_node", "cp-9")
     assert_forgotten(cluster, report)
     assert step_names(report) == ["guard", "retire", "key"]
-    assert (report["plan"]["pending_work"], cluster.etcd.changed, cluster.events) == ({}, [], [])
+    assert (report["plan"]["pending_work"], cluster.etcd.changed, cluster.side_effects) == (
+        {},
+        [],
+        [],
+    )
     assert machine.is_wiped
 
 

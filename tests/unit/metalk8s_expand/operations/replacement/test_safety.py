@@ -9,10 +9,11 @@ import pytest
 
 from metalk8s_expand.commands import exclusive_run
 from metalk8s_expand.platform.salt import cache
-from tests.fakes.etcd_members import voter
-from tests.fakes.metalk8s_cluster import Host
 from tests.fakes.pods import pod
-from tests.fakes.replacement_cluster import SPARE_ADDRESS
+from tests.simulation.cluster import SPARE_ADDRESS
+from tests.simulation.etcd import Member
+from tests.simulation.jobs import Behavior
+from tests.simulation.machines import ETCD, MINION
 from tests.unit.metalk8s_expand.operations.replacement.scenarios import SCENARIOS, Scenario
 
 pytestmark = pytest.mark.heavy
@@ -26,11 +27,11 @@ both_orders = pytest.mark.parametrize(
 
 def refuse(cluster, command):
     """Return the error of a command that its dry run predicts, and that changes nothing."""
-    before = cluster.read_state()
+    before = cluster.changes
     prediction = cluster.run(f"{command} dry_run=True")
     error = cluster.run(command)["error"]
     assert prediction["retcode"] == error["retcode"]
-    assert cluster.read_state() == before
+    assert cluster.changes == before
     return error
 
 
@@ -41,7 +42,7 @@ def list_codes(report):
 class TestNothingChanges:
     @both_orders
     def test_new_host_fails_the_preflight(self, cluster, scenario):
-        cluster.machines[SPARE_ADDRESS].has_swap = True
+        cluster.machines[SPARE_ADDRESS].lacks_systemd = True
         command = scenario.prepare(cluster)
         error = refuse(cluster, command)
         assert (error["retcode"], error["commands"]) == (3, [f"{command} dry_run=True"])
@@ -78,15 +79,15 @@ class TestNothingChanges:
     def test_earlier_job_is_still_running(self, cluster, scenario, is_new_node):
         command = scenario.prepare(cluster)
         busy = {scenario.new if is_new_node else "cp-2": "job 44"}
-        before = cluster.read_state()
+        before = cluster.changes
         with mock.patch.object(exclusive_run, "_wait_for_earlier_jobs", return_value=busy):
             assert cluster.run(command)["retcode"] == 9
-        assert cluster.read_state() == before
+        assert cluster.changes == before
 
     @both_orders
     def test_both_halves_have_problems(self, cluster, scenario):
         cluster.kube.put_pod(pod("bare", ""), "cp-1")
-        cluster.machines[SPARE_ADDRESS].has_swap = True
+        cluster.machines[SPARE_ADDRESS].lacks_systemd = True
         error = refuse(cluster, scenario.prepare(cluster))
         assert (error["retcode"], len(error["problems"])) == (3, 2)
 
@@ -128,24 +129,24 @@ class TestDeclaredHostIsTheNode:
     @pytest.mark.parametrize("ssh_failure", [None, "time-out"])
     def test_healthy_node_has_nothing_to_replace(self, cluster, arguments, ssh_failure):
         cluster.machine("cp-1").ssh_failure = ssh_failure
-        before = cluster.read_state()
+        before = cluster.changes
         report = cluster.replace("cp-1", **arguments)
         assert (report["retcode"], report["unchanged"]) == (0, True)
         assert "nothing-to-replace" in list_codes(report)
         assert "removed" not in report
-        assert cluster.read_state() == before
+        assert cluster.changes == before
 
     def test_unhealthy_replacement_is_not_removed(self, cluster):
         command = SCENARIOS["reinstalled master"].prepare(cluster)
         cluster.run(command)
-        cluster.power_off("cp-1")
-        cluster.machine("cp-1").ssh_failure = None
-        before = cluster.read_state()
+        cluster.stop_kubelet("cp-1")
+        cluster.stop("cp-1", ETCD, MINION)
+        before = cluster.changes
         assert cluster.run(command)["retcode"] != 0
-        assert cluster.read_state() == before
+        assert cluster.changes == before
 
     def test_old_kubelet_that_overwrites_the_node_does_not_make_it_old(self, cluster):
-        old_status = cluster.node("cp-1")["status"].copy()
+        old_status = copy.deepcopy(cluster.node("cp-1")["status"])
         command = SCENARIOS["dead master, new address"].prepare(cluster)
         cluster.run(command)
         cluster.node("cp-1")["status"] = old_status
@@ -168,24 +169,24 @@ class TestFailureHalfway:
     def test_failed_deployment_is_resumed(self, cluster, scenario, failure):
         old_machine = cluster.machine("cp-1")
         command = scenario.prepare(cluster)
-        cluster.hosts[scenario.new] = Host(**{failure: "no space left"})
+        cluster.behaviors[scenario.new] = Behavior(**{failure: "no space left"})
         report = cluster.run(command)
         assert (report["retcode"], report.get("replaced")) == (8, None)
         assert old_machine.is_wiped == (scenario is REMOVE_FIRST)
 
-        cluster.hosts[scenario.new] = Host()
+        cluster.behaviors[scenario.new] = Behavior()
         assert cluster.run(report["command"])["retcode"] == 0
         scenario.check(cluster, old_machine)
 
     def test_failed_removal_starts_no_deployment(self, cluster):
         cluster.machine("cp-1").failed = ["cannot stop the kubelet"]
         assert cluster.run(REMOVE_FIRST.prepare(cluster))["retcode"] == 8
-        assert cluster.jobs == {}
+        assert cluster.deployments == []
 
     def test_failed_cleanup_does_not_keep_the_replacement_out(self, cluster):
         old_machine = cluster.machine("cp-1")
         failure = {"state": {"result": False}}
-        cluster.on_proxy_reload = lambda name: None if cluster.jobs else failure
+        cluster.minions.on_proxy_reload = lambda name: None if cluster.deployments else failure
         report = cluster.run(REMOVE_FIRST.prepare(cluster))
         assert report["retcode"] == 8
         REMOVE_FIRST.check(cluster, old_machine)
@@ -196,10 +197,11 @@ class TestFailureHalfway:
         old_id = cluster.member("cp-1").id
 
         def take_name():
-            if cluster.jobs and changed == "Node":
+            if cluster.deployments and changed == "Node":
                 cluster.node("cp-1")["metadata"]["uid"] = "another"
-            elif cluster.jobs and cluster.etcd.listed.pop(old_id, None):
-                cluster.etcd.put(voter(2, name="cp-1", db_size=1000))
+            elif cluster.deployments and cluster.etcd.listed.pop(old_id, None):
+                cluster.etcd.put(Member(2, cluster.addresses["cp-1"], "cp-1"))
+                cluster.machine("cp-1").member_id = 2
 
         cluster.on_tick = take_name
         report = cluster.run(ADD_FIRST.prepare(cluster))
@@ -215,16 +217,16 @@ class TestFailureHalfway:
 
     def test_stop_request_ends_the_run_between_the_halves(self, cluster):
         # The run sees the request when it next renews its lock, so the cleanup has to take time.
-        cluster.can_reload_proxy = lambda name: False
+        cluster.minions.can_reload_proxy = lambda name: False
         cluster.on_tick = lambda: "cp-1" in cluster.kube.nodes_by_name or cluster.request_stop()
         assert cluster.run(REMOVE_FIRST.prepare(cluster))["retcode"] == 10
-        assert cluster.jobs == {}
+        assert cluster.deployments == []
 
     def test_key_of_the_old_name_does_not_lead_to_the_new_host(self, cluster):
         scenario = SCENARIOS["reinstalled master, new name"]
         command = scenario.prepare(cluster)
         cluster.run(command)
-        cluster.minions.keys.known["cp-1"] = ("minions_pre", "old key")
+        cluster.keys.known["cp-1"] = ("minions_pre", "old key")
         assert cluster.run(command)["retcode"] == 0
         scenario.check(cluster, None)
 
@@ -265,8 +267,8 @@ def test_key_and_learner_of_a_failed_attempt_on_a_reinstalled_host(cluster, is_r
     cluster.call("remove_node", "cp-1", force=True)
     if is_registered:
         assert "error" not in cluster.call("register", "cp-1")
-    cluster.etcd.add_learner(f"https://{SPARE_ADDRESS}:2380")
-    cluster.minions.keys.known["cp-1"] = ("minions", "key of the attempt")
+    cluster.etcd.add(SPARE_ADDRESS)
+    cluster.keys.known["cp-1"] = ("minions", "key of the attempt")
     assert cluster.run(command)["retcode"] == 0
     scenario.check(cluster, None)
 
@@ -276,7 +278,7 @@ def test_abandoned_host_is_wiped_when_it_registers_again(cluster):
     cluster.run(SCENARIOS["dead worker, new name and address"].prepare(cluster))
     node["metadata"]["annotations"] = {}
     cluster.kube.nodes_by_name["w-1"] = node
-    old_machine.ssh_failure = None
+    old_machine.boot()
     assert cluster.replace("w-1", new="w-9")["retcode"] == 0
     assert (old_machine.history, cluster.machine("w-9").history) == (["wiped"], ["installed"])
 
@@ -290,7 +292,7 @@ def test_template_of_a_dead_node_at_another_address_is_another_machine(cluster):
 
 def test_clone_at_the_declared_address_of_the_old_node_is_not_wiped(cluster):
     cluster.declare("w-9")
-    cluster.machines[SPARE_ADDRESS].facts = {**cluster.machine("w-1").facts, "master_key": ""}
+    cluster.machines[SPARE_ADDRESS].facts = {**cluster.machine("w-1").inspect(), "master_key": ""}
     cluster.declare_like("w-1", "w-1", address=SPARE_ADDRESS)
     assert refuse(cluster, "salt-run metalk8s_expand.replace_node w-1 new=w-9")["retcode"] == 5
 
@@ -300,25 +302,25 @@ class TestPodsOfADeadNode:
         cluster.kube.put_pod(pod("db", "StatefulSet"), "w-1")
         cluster.reinstall("w-1", "fresh")
         assert cluster.replace("w-1", force=True)["retcode"] == 0
-        assert cluster.workloads == {}
+        assert cluster.kube.pods_by_name == {}
 
     def test_expand_after_a_forced_removal_does_not_inherit_them(self, cluster):
         cluster.kube.put_pod(pod("db", "StatefulSet"), "w-1")
         cluster.reinstall("w-1", "fresh")
         assert cluster.call("remove_node", "w-1", force=True)["retcode"] == 0
         assert cluster.expand("w-1")["retcode"] == 0
-        assert cluster.workloads == {}
+        assert cluster.kube.pods_by_name == {}
 
     def test_name_is_not_reused_until_they_are_gone(self, cluster):
         cluster.kube.put_pod(pod("db", "StatefulSet"), "w-1")
-        cluster.workloads["db"]["metadata"]["finalizers"] = ["a.b/hold"]
+        cluster.kube.pods_by_name["db"]["metadata"]["finalizers"] = ["a.b/hold"]
         cluster.reinstall("w-1", "fresh")
         report = cluster.replace("w-1", force=True)
         assert (report["retcode"], report["nodes"][-1]["error"]["code"]) == (7, "old-pods-remain")
         assert cluster.run(report["command"])["nodes"][-1]["error"]["code"] == "old-pods-remain"
         assert "w-1" not in cluster.kube.nodes_by_name
 
-        del cluster.workloads["db"]["metadata"]["finalizers"]
+        del cluster.kube.pods_by_name["db"]["metadata"]["finalizers"]
         assert cluster.run(report["command"])["retcode"] == 0
 
 
@@ -344,7 +346,7 @@ class TestPinnedHostKeys:
         shutil.rmtree(cache.locate_directory(cluster.opts))
 
     def test_master_remembers_the_key(self, cluster, old_machine):
-        cluster.silent_minions.add("w-1")
+        cluster.stop("w-1", MINION)
         assert cluster.replace("w-1")["retcode"] == 0
         assert old_machine.is_wiped
 
@@ -352,20 +354,20 @@ class TestPinnedHostKeys:
         self.clear_cache(cluster)
         old_machine.failed = ["cannot stop the kubelet"]
         assert cluster.replace("w-1")["retcode"] == 8
-        assert "w-1" not in cluster.minions.keys.known
+        assert "w-1" not in cluster.keys.known
         old_machine.failed = []
         assert cluster.replace("w-1")["retcode"] == 0
         assert old_machine.is_wiped
 
     def test_unknown_key_is_not_accepted(self, cluster, old_machine):
         self.clear_cache(cluster)
-        cluster.silent_minions.add("w-1")
+        cluster.stop("w-1", MINION)
         assert refuse(cluster, "salt-run metalk8s_expand.replace_node w-1")["retcode"] == 4
 
 
 @pytest.mark.parametrize("approved", [(), ("boot",)])
 def test_approved_removal_does_not_cover_a_later_proxy_restart(cluster, approved):
-    cluster.can_reload_proxy = lambda name: name not in approved
+    cluster.minions.can_reload_proxy = lambda name: name not in approved
     digest = cluster.call("remove_node", "cp-1", dry_run=True)["digest"]
-    cluster.can_reload_proxy = lambda name: name not in (*approved, "w-1")
+    cluster.minions.can_reload_proxy = lambda name: name not in (*approved, "w-1")
     assert cluster.call("remove_node", "cp-1", plan=digest)["error"]["code"] == "plan-changed"

@@ -9,7 +9,7 @@ import pytest
 
 from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.platform.errors import UnreachableError
-from tests.fakes.removal_cluster import ready_node
+from tests.fakes.nodes import ready_node
 from tests.fakes.runner import RunnerCalls, node
 from tests.fakes.runner_scenarios import MakeRunner
 
@@ -60,7 +60,9 @@ def test_undeclared_node_without_a_kubelet_is_named_as_untested(make_runner: Mak
 
 
 def test_undeclared_api_server_that_serves_no_clients_is_a_problem(make_runner: MakeRunner) -> None:
-    runner = make_runner(*declared_nodes(), ready_node("boot", "bootstrap", "master"))
+    runner = make_runner(
+        *declared_nodes(), ready_node("boot", "bootstrap", "master", address="192.0.2.2")
+    )
     runner.cluster.kube.put_static_pods(
         "boot", "kube-apiserver", "kube-controller-manager", "kube-scheduler"
     )
@@ -73,7 +75,7 @@ def test_undeclared_api_server_that_serves_no_clients_is_a_problem(make_runner: 
 
 
 def test_api_server_may_serve_at_any_address_of_its_node(make_runner: MakeRunner) -> None:
-    boot = ready_node("boot", "bootstrap", "master")
+    boot = ready_node("boot", "bootstrap", "master", address="192.0.2.2")
     boot["status"]["addresses"].append({"type": "InternalIP", "address": "2001:db8::2"})
     runner = make_runner(*declared_nodes(), boot)
     endpoints = {"endpoints": [{"addresses": ["2001:db8::2"]}]}

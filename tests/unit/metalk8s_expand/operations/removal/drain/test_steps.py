@@ -14,7 +14,7 @@ from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.kubernetes.metadata import format_micro_time
 from metalk8s_expand.runs.journal.reader import read_journal
 from tests.fakes.pods import EMPTY, pod
-from tests.fakes.removal_cluster import error_of
+from tests.results import error_of
 from tests.timing import GENEROUS_S
 
 pytestmark = pytest.mark.heavy
@@ -72,9 +72,9 @@ def test_every_pod_is_evicted_once_and_awaited(cluster):
     assert len(report["notes"]) == 1, "only that the node is still declared"
 
 
-def test_daemon_set_pods_go_right_after_their_node(cluster):
+def test_daemon_set_pods_go_right_after_their_node(cluster, before_step):
     cluster.kube.shutdown_s["ds"] = 3600
-    cluster.before_step("retire", lambda: add_pod(cluster, "late", "DaemonSet"))
+    before_step("retire", lambda: add_pod(cluster, "late", "DaemonSet"))
     had_node = {}
     cluster.kube.on_eviction = lambda name: had_node.update({name: bool(cluster.kube.node("w-1"))})
 
@@ -108,7 +108,7 @@ def test_rejected_eviction_is_retried_until_the_timeout(cluster, rejection, caus
     [problem] = error_of(report)["problems"]
     assert rejection[1] in problem
     assert ("get poddisruptionbudgets" in problem) == (cause == "disruption-budget")
-    assert not cluster.host("w-1").is_wiped
+    assert not cluster.machine("w-1").is_wiped
 
 
 @pytest.mark.parametrize(("rejection", "_cause"), REJECTIONS)
@@ -333,7 +333,7 @@ class TestBrokenNode:
         assert any("ns/web" in note for note in report["notes"])
         assert not any("ReplicaSet" in note for note in report["notes"]), "no Pod came back"
         assert cluster.kube.evicted == ["ds", "web"]
-        assert cluster.host("w-1").is_wiped
+        assert cluster.machine("w-1").is_wiped
 
     def test_budget_still_protects_the_pods_of_a_dead_kubelet(self, cluster):
         cluster.stop_kubelet("w-1")
@@ -388,8 +388,8 @@ class TestDataGuard:
         assert cluster.run(plan["next_command"])["retcode"] == 0
 
     @pytest.mark.parametrize("late", [pod("late", ""), pod("late", "Job", EMPTY)])
-    def test_late_pod_is_not_evicted(self, cluster, late):
-        cluster.before_step("cordon", lambda: cluster.kube.put_pod(late, "w-1"))
+    def test_late_pod_is_not_evicted(self, cluster, late, before_step):
+        before_step("cordon", lambda: cluster.kube.put_pod(late, "w-1"))
 
         report = cluster.remove("w-1")
 
@@ -405,7 +405,7 @@ class TestDataGuard:
         assert cluster.remove("w-1", dry_run=True)["refusal_codes"] == ["pods"]
 
     def test_terminating_pod_is_awaited_despite_its_data(self, cluster):
-        cluster.kube.shutdown_s["bare"] = 65
+        cluster.kube.shutdown_s["bare"] = 6
         cluster.kube.terminate(add_pod(cluster, "bare", "", EMPTY))
 
         report = cluster.remove("w-1")

@@ -1,0 +1,106 @@
+"""The Kubernetes API as the Salt master reaches it: through the bootstrap node's proxy."""
+
+from __future__ import annotations
+
+from collections import Counter
+from functools import partial
+
+from metalk8s_expand.cluster.nodes import cordon, roles
+from metalk8s_expand.operations.pod_test import pods as test_pods
+from metalk8s_expand.platform.errors import UnreachableError
+from metalk8s_expand.platform.kubernetes.client import NODES_PATH
+from tests.fakes.kubelets import KubeWithKubelets
+from tests.fakes.leases import LEASES
+from tests.fakes.pod_network import FakePodNetwork
+
+
+class Api(KubeWithKubelets):
+    """Records the changes to Nodes and Pods as events."""
+
+    def __init__(self, cluster):
+        super().__init__(clock=cluster.clock)
+        self._cluster = cluster
+        self._node_counts = Counter()
+        self.pod_network = _PodNetwork(self.dead_kubelets)
+
+    def request(self, method, path, body=None, query=None, content_type="application/json"):
+        serve = partial(super().request, method, path, body, query, content_type)
+        is_change = method != "GET" and "dryRun" not in (query or {})
+        return self._send(f"{method} {path}", serve, is_change and not path.startswith(LEASES))
+
+    def get_text(self, path):
+        return self._send(f"GET {path}", partial(super().get_text, path), is_change=False)
+
+    def _send(self, request, serve, is_change):
+        def serve_if_up():
+            if not self._cluster.is_api_up:
+                raise UnreachableError("the API does not answer", cause="connection-refused")
+            return serve()
+
+        return self._cluster.send(request, serve_if_up, is_change)
+
+    def _listed(self, path, query):
+        response = super()._listed(path, query)
+        if path == "/api/v1/pods":
+            node = query["fieldSelector"].partition("=")[2]
+            response["items"] += self.pod_network.list_pods(node)
+        return response
+
+    def _create(self, collection, body):
+        created = super()._create(collection, body)
+        if collection == NODES_PATH:
+            # Plans contain the UID, so it must not depend on the number of unrelated writes.
+            name = created["metadata"]["name"]
+            self._node_counts[name] += 1
+            created["metadata"]["uid"] = f"uid-{name}-{self._node_counts[name]}"
+            self._cluster.record("node created", name)
+        return created
+
+    def _write(self, method, path, body, content_type):
+        collection, _, name = path.removesuffix("/eviction").rpartition("/")
+        stored = self.objects[collection].get(name)
+        is_node = stored is not None and collection == NODES_PATH
+        before = _summarize(stored) if is_node else {}
+        response = super()._write(method, path, body, content_type)
+        if is_node and method == "DELETE":
+            self._cluster.record("node deleted" if "status" in stored else "node withdrawn", name)
+        elif is_node:
+            for event, value in _summarize(stored).items():
+                if value != before[event]:
+                    self._cluster.record(event, name)
+        elif stored and collection.endswith("/pods"):
+            self._cluster.record("pod evicted", stored["spec"]["nodeName"])
+        elif name == "coredns":
+            self._cluster.record("dns restarted", "")
+        return response
+
+
+def _summarize(node):
+    return {
+        "cordon changed": cordon.is_cordoned(node),
+        "roles changed": roles.parse_roles(node["metadata"].get("labels") or {}),
+    }
+
+
+class _PodNetwork(FakePodNetwork):
+    def __init__(self, dead_kubelets):
+        super().__init__()
+        self._dead_kubelets = dead_kubelets
+
+    def list_pods(self, node):
+        return [
+            {**pod, "metadata": {"name": name, "uid": name, "namespace": test_pods.NAMESPACE}}
+            for name, pod in self.pods.items()
+            if pod["spec"]["nodeName"] == node
+        ]
+
+    def request(self, method, path, body, query):
+        if not path.endswith("/eviction"):
+            return super().request(method, path, body, query)
+        if "dryRun" not in query:
+            self.pods.pop(body["metadata"]["name"], None)
+        return body
+
+    def _get_fault(self, pod):
+        is_dead = pod["spec"]["nodeName"] in self._dead_kubelets
+        return "kubelet" if is_dead else super()._get_fault(pod)

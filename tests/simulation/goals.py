@@ -1,0 +1,86 @@
+"""Judge a cluster by its machines, without the product's checks. Each function yields defects."""
+
+from __future__ import annotations
+
+from metalk8s_expand.cluster.nodes import roles
+from tests.simulation.machines import API_SERVER, ETCD, KUBELET
+
+
+def check_added(cluster, spec):
+    """The node is installed as declared, and works."""
+    name = spec.name
+    machine = cluster.machines[spec.address]
+    node = cluster.kube.nodes_by_name.get(name)
+    if node is None or machine.name != name or KUBELET not in machine.installed:
+        yield f"{name} is not installed at {spec.address}"
+        return
+    if set(_read_roles(node)) != set(spec.roles):
+        yield f"{name} is labeled with {_read_roles(node)}"
+    if node["spec"].get("unschedulable"):
+        yield f"{name} is cordoned"
+    yield from _check_running(cluster, machine, spec.roles)
+
+
+def _check_running(cluster, machine, node_roles):
+    name = machine.name
+    if not machine.runs(KUBELET) or cluster.minions.find(name) is not machine:
+        yield f"{name} is down"
+    if machine.runs(API_SERVER) != (roles.MASTER in node_roles):
+        yield f"the API server of {name} does not match its roles"
+    member = cluster.etcd.find(machine.address)
+    if roles.ETCD not in node_roles and member:
+        yield f"{name} has an etcd member without that role"
+    if roles.ETCD in node_roles and not (member in cluster.etcd.voters and machine.runs(ETCD)):
+        yield f"{name} has no working voter"
+
+
+def check_prepared(cluster, spec):
+    is_node = spec.name in cluster.kube.nodes_by_name
+    if not is_node and cluster.machines[spec.address].name != spec.name:
+        yield f"{spec.name} is not prepared"
+
+
+def check_removed(cluster, name):
+    if not cluster.is_removed(name):
+        yield f"{name} still has a Node, a member or a key"
+    yield from check_wiped(cluster, name)
+
+
+def check_wiped(cluster, name, except_at=None):
+    for machine in cluster.machines.values():
+        if machine.name == name and machine.runs(KUBELET) and machine.address != except_at:
+            yield f"the old kubelet of {name} still runs at {machine.address}"
+
+
+def check_proxies(cluster):
+    """Each working node's proxy lists the deployed masters, and on MetalK8s no former one."""
+    nodes = cluster.kube.nodes_by_name
+    machines = {name: cluster.minions.find(name) for name in nodes}
+    masters = [name for name, node in nodes.items() if roles.MASTER in _read_roles(node)]
+    working = [machine for machine in machines.values() if machine and machine.runs(KUBELET)]
+    required = {each.address for each in working if each.name in masters and each.runs(API_SERVER)}
+    allowed = {cluster.addresses.get(name) for name in masters}
+    for machine in working:
+        if required - set(machine.proxy) or (cluster.is_metalk8s and set(machine.proxy) - allowed):
+            yield f"the proxy of {machine.name} lists {machine.proxy}, not {sorted(required)}"
+
+
+def check_health(cluster):
+    """Everything that ``health`` must notice."""
+    nodes = cluster.kube.nodes_by_name
+    declared = cluster.read_declaration().nodes
+    for name, spec in declared.items():
+        machine = cluster.machines[spec.address]
+        is_prepared = name not in nodes and machine.name == name
+        if not is_prepared or KUBELET in machine.installed:
+            yield from check_added(cluster, spec)
+    for name, node in nodes.items():
+        if name not in declared and "status" in node:
+            yield from _check_running(cluster, cluster.machine(name), _read_roles(node))
+    for member in cluster.etcd.listed.values():
+        if member.learner or not cluster.etcd.is_up(member) or member.name not in nodes:
+            yield f"the etcd member at {member.address} is not a working voter of a Node"
+
+
+def _read_roles(node):
+    return roles.parse_roles(node["metadata"]["labels"])

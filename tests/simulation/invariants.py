@@ -1,0 +1,181 @@
+"""What must hold after every command. Each function yields a description of each violation."""
+
+from __future__ import annotations
+
+from tests.simulation import goals
+from tests.simulation.events import Event, select_destructive
+from tests.simulation.faults import HOST_DIES, TRANSIENT
+
+# The events that each step of a plan announces.
+STEP_EVENTS = {
+    "prepare": {"preparation started"},
+    "revert_roles": {
+        "roles changed",
+        "cordon changed",
+        "manifest removed",
+        "etcd cleared",
+        "learner removed",
+    },
+    "register": {"node created", "roles changed", "cordon changed"},
+    "reconnect": {"minion restarted"},
+    "deploy": {
+        *("preparation started", "deployment started", "learner added", "learner promoted"),
+        *("etcd cleared", "roles changed", "cordon changed"),
+        # Its rollback.
+        *("node withdrawn", "learner removed", "manifest removed"),
+    },
+    "verify": {"cordon changed"},
+    "uncordon": {"cordon changed"},
+    "cordon": {"cordon changed"},
+    "drain": {"pod evicted"},
+    "api_server": {"api server stopped"},
+    "member": {"leadership moved", "voter removed", "learner removed"},
+    "retire": {"wiped", "key deleted"},
+    "key": {"key deleted"},
+    "node": {"node deleted", "node withdrawn", "pod evicted"},
+}
+# The same for each kind of ``pending_work``.
+WORK_EVENTS = {
+    "update-api-proxy": {"proxy reloaded"},
+    "restart-api-proxy": {"proxy restarted"},
+    "promote-or-remove-learner": {"learner promoted", "learner removed"},
+}
+
+
+def keeps_the_control_plane(cluster, outcome):
+    damage = {"overwritten"}
+    # No check can foresee a host that dies right after it.
+    if not _has_fault(outcome, HOST_DIES):
+        damage |= {"quorum lost", "quorum risked", "API lost"}
+    yield from (str(event) for event in outcome.events if event.kind in damage)
+
+
+def destroys_only_named_nodes(cluster, outcome):
+    named = outcome.names if outcome.function in ("remove_node", "replace_node") else []
+    for event in select_destructive(outcome.own_events):
+        if event.node not in named:
+            yield str(event)
+
+
+def changes_nothing_unless_it_runs(cluster, outcome):
+    if outcome.result is None or outcome.report or outcome.function == "register":
+        return
+    # The job of an earlier run cannot end without its promotion, and the run waits for that job.
+    allowed = ("snapshot", "learner promoted") if outcome.is_run else ()
+    yield from (str(event) for event in outcome.own_events if event.kind not in allowed)
+
+
+def explains_its_exit_code(cluster, outcome):
+    if outcome.exit_code and not (outcome.errors or outcome.result.get("refused")):
+        yield f"exit code {outcome.exit_code} without an error"
+    notes = outcome.report.get("note_details", ())
+    if outcome.exit_code == 1 or any(note["code"] == "internal-error" for note in notes):
+        yield "an internal error"
+
+
+def succeeds_only_at_its_goal(cluster, outcome):
+    if outcome.exit_code != 0 or not outcome.is_run or _has_fault(outcome, HOST_DIES):
+        return
+    declared = cluster.read_declaration().nodes
+    if outcome.function == "remove_node":
+        for name in outcome.names:
+            yield from goals.check_removed(cluster, name)
+    elif outcome.function == "replace_node":
+        [old] = outcome.names
+        new = declared[outcome.keywords.get("new", old)]
+        yield from goals.check_added(cluster, new)
+        if new.name == old:
+            yield from goals.check_wiped(cluster, old, except_at=new.address)
+        else:
+            yield from goals.check_removed(cluster, old)
+    else:
+        check = goals.check_prepared if outcome.function == "prepare" else goals.check_added
+        names = outcome.names or declared
+        if outcome.function == "work":
+            names = [node["name"] for node in outcome.report.get("nodes", ())]
+        for name in names:
+            yield from check(cluster, declared[name])
+            is_deployed = Event("deployment started", name) in outcome.events
+            if outcome.keywords.get("redeploy") and not is_deployed:
+                yield f"{name} was not deployed again"
+
+
+def reports_health_truthfully(cluster, outcome):
+    if outcome.command == "health" and outcome.exit_code == 0:
+        yield from goals.check_health(cluster)
+
+
+def withdraws_one_master_at_a_time(cluster, outcome):
+    if not outcome.is_run or outcome.function != "remove_node":
+        return
+    serving = {cluster.addresses.get(name) for name in outcome.names} & cluster.api_servers
+    for name in {event.node for event in outcome.own_events if event.kind == "proxy reloaded"}:
+        missing = serving.difference(cluster.machine(name).proxy)
+        if len(missing) > 1 and name not in outcome.names:
+            yield f"the proxy of {name} lacks the working API servers {sorted(missing)}"
+
+
+AFTER_EVERY_COMMAND = (
+    keeps_the_control_plane,
+    destroys_only_named_nodes,
+    changes_nothing_unless_it_runs,
+    explains_its_exit_code,
+    succeeds_only_at_its_goal,
+    reports_health_truthfully,
+    withdraws_one_master_at_a_time,
+)
+
+
+def follows_its_plan(cluster, outcome, preview):
+    """``preview`` is the dry run of the same command on the same state."""
+    if _has_fault(outcome, HOST_DIES) and "plan" not in outcome.keywords:
+        return
+    if not outcome.fault and bool(outcome.report) == bool(preview.exit_code):
+        yield f"the dry run ended with {preview.exit_code}, and the run with {outcome.exit_code}"
+    announced = set(_list_announced(preview.result))
+
+    for event in outcome.own_events:
+        if event.node and (event.kind, event.node) not in announced:
+            yield f"{event} is not in the plan"
+
+
+def ignores_a_transient_failure(cluster, outcome, undisturbed):
+    """It may end the run early, but not change the destructive steps or their order."""
+    if not _has_fault(outcome, *TRANSIENT):
+        return
+    # The nodes of a removal do not depend on each other.
+    groups = [{name} for name in outcome.names] if outcome.function == "remove_node" else [None]
+    for names in groups:
+        actual, expected = _list_milestones(outcome, names), _list_milestones(undisturbed, names)
+        if actual != (expected if outcome.exit_code == 0 else expected[: len(actual)]):
+            yield f"{actual} instead of {expected}"
+
+
+def _list_milestones(outcome, names):
+    destructive = select_destructive(outcome.own_events)
+    is_replacement = outcome.function == "replace_node"
+    events = [
+        str(event)
+        for event in outcome.own_events
+        if event in destructive or (is_replacement and event.kind == "deployment started")
+        if names is None or event.node in names
+    ]
+    return list(dict.fromkeys(events))
+
+
+def _list_announced(plan):
+    for step in plan.get("steps", ()):
+        yield from ((kind, plan["node"]) for kind in STEP_EVENTS.get(step["name"], ()))
+    for work, names in plan.get("pending_work", {}).items():
+        yield from ((kind, name) for kind in WORK_EVENTS.get(work, ()) for name in names)
+    yield from (("proxy reloaded", name) for name in plan.get("api_proxies", ()))
+    parts = [plan.get("removal"), plan.get("expansion")]
+    for key in ("nodes", "control_plane", "workers"):
+        parts += plan.get(key) or ()
+    for part in parts:
+        if isinstance(part, dict):
+            yield from _list_announced(part)
+
+
+def _has_fault(outcome, *kinds):
+    return outcome.fault is not None and outcome.fault.kind in kinds

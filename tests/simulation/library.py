@@ -1,0 +1,164 @@
+"""Connect the library to a simulated cluster. This lists everything that is not the real code."""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import threading
+from concurrent import futures
+from contextlib import ExitStack, contextmanager, nullcontext
+from functools import cache
+from operator import attrgetter
+from pathlib import Path
+from types import SimpleNamespace
+
+import mock
+
+from metalk8s_expand.cluster import context, etcd_snapshot
+from metalk8s_expand.cluster.config import sources
+from metalk8s_expand.cluster.etcd import client, responses
+from metalk8s_expand.cluster.hosts import minion_key
+from metalk8s_expand.deployments.health import verification
+from metalk8s_expand.deployments.metalk8s.adjustments import inspection, stale_etcd
+from metalk8s_expand.operations.expansion import operation
+from metalk8s_expand.operations.expansion.planning import node_diagnosis
+from metalk8s_expand.operations.preflight import findings, hosts, peer_ports
+from metalk8s_expand.operations.removal import host_reset, sharing
+from metalk8s_expand.operations.removal.planning import discovery
+from metalk8s_expand.platform.salt import capacity, file_server, running_jobs, salt_ssh
+from metalk8s_expand.platform.salt.pillar import compilation
+from metalk8s_expand.platform.salt.states import sls_renderer
+from metalk8s_expand.runs.locking import holder, lock
+from metalk8s_expand.runs.reports import storage
+from tests.fakes import salt_loaders
+from tests.simulation import ssh
+
+# ``cluster`` is the one that was last created or called.
+current = SimpleNamespace(cluster=None)
+# Rendering an SLS takes seconds, so all clusters share the results.
+_INSPECTIONS = {}
+_RealInspector = inspection._Inspector
+
+
+@contextmanager
+def connect(uses_threads=False):
+    """Patch the library. Without threads, a command sends its requests in a fixed order."""
+    replacements = [*_list_clients(), *_list_shortcuts()]
+    if not uses_threads:
+        replacements += _list_thread_replacements()
+    with ExitStack() as patches:
+        for owner, name, replacement in replacements:
+            patches.enter_context(mock.patch.object(owner, name, replacement))
+        yield
+
+
+@contextmanager
+def connect_for_search():
+    """Like ``connect``, but also skip slow work that no invariant looks at."""
+    logging.disable(logging.CRITICAL)
+    try:
+        with (
+            connect(),
+            salt_loaders.fake_machine(),
+            mock.patch.object(os, "fsync", lambda descriptor: None),
+            mock.patch.object(storage, "save_html_report", lambda *arguments: "report.html"),
+        ):
+            yield
+    finally:
+        logging.disable(logging.NOTSET)
+
+
+def _forward(method):
+    def call(*arguments, **keywords):
+        return attrgetter(method)(current.cluster)(*arguments, **keywords)
+
+    return call
+
+
+def _provide(part):
+    return lambda *arguments, **keywords: getattr(current.cluster, part)
+
+
+def _list_clients():
+    yield client.Etcd, "_post", staticmethod(_forward("etcd.post"))
+    yield etcd_snapshot, "take_etcd_snapshot", _forward("take_snapshot")
+    yield context, "Minions", _provide("minions")
+    yield context, "Keys", _provide("keys")
+    yield file_server, "Fileserver", _provide("master")
+    yield running_jobs, "list_runners", _forward("master.list_runners")
+    yield running_jobs, "kill", _forward("master.kill_runner")
+    yield minion_key, "restart", _forward("ssh.restart_minion")
+    yield minion_key, "read_fingerprint", _forward("ssh.read_fingerprint")
+    yield holder, "_read_pid_scope", lambda: ("boot", "pids")
+    yield holder, "_read_process_fingerprint", lambda pid: f"boot/pids/1/{current.cluster.calls}"
+    for module in (operation, node_diagnosis):
+        yield module, "Orchestrations", _provide("master")
+    for module in (host_reset, hosts, stale_etcd):
+        yield module, "run_script", _forward("ssh.run_script")
+    for module in (discovery, verification):
+        yield module, "find_api_server_problems", _forward("check_api_server")
+    for module in (compilation, sources):
+        yield module, "compile_pillar", _forward("compile_pillar")
+
+
+def _list_shortcuts():
+    yield findings, "CHECKS", {name: findings.CHECKS[name] for name in ssh.CHECKS}
+    yield inspection, "open_renderer", lambda *arguments: nullcontext(arguments)
+    yield inspection, "_Inspector", _CachingInspector
+    yield sources, "_read_bootstrap_file", lambda path: sources.ClusterConfiguration()
+    yield responses, "canonicalize_url", cache(responses.canonicalize_url)
+    yield capacity, "find_deployment_limit", lambda opts, wanted: None
+    yield salt_ssh, "prepare_salt_ssh", lambda opts: None
+    yield host_reset, "_thin_directories", {}
+    yield verification, "find_unreachable_kubelets", lambda addresses: {}
+
+
+def _list_thread_replacements():
+    yield futures.ThreadPoolExecutor, "submit", _run_at_once
+    yield lock.Lock, "renewing", _renew_on_ticks
+    for module in (sharing, peer_ports):
+        yield module, "threading", SimpleNamespace(Thread=_InlineThread)
+
+
+class _CachingInspector:
+    def __init__(self, files, renderer_arguments, node):
+        self._files = files
+        self._arguments = renderer_arguments
+        self._node = node
+
+    def inspect(self):
+        opts, saltenv, pillar = self._arguments
+        paths = sorted(Path(opts["file_roots"][saltenv][0]).rglob("*.sls"))
+        key = (json.dumps(pillar), *(path.name + path.read_text() for path in paths))
+        if key not in _INSPECTIONS:
+            with sls_renderer.open_renderer(*self._arguments) as renderer:
+                _INSPECTIONS[key] = _RealInspector(self._files, renderer, self._node).inspect()
+        return _INSPECTIONS[key]
+
+
+def _run_at_once(executor, function, /, *arguments, **keywords):
+    future = futures.Future()
+    try:
+        future.set_result(function(*arguments, **keywords))
+    except Exception as error:
+        future.set_exception(error)
+    return future
+
+
+class _InlineThread(threading.Thread):
+    def start(self):
+        self.run()
+
+    def join(self, timeout=None):
+        """It has already ended."""
+
+
+@contextmanager
+def _renew_on_ticks(held_lock, max_blocked_s):
+    locks = current.cluster.process.locks
+    locks.append(held_lock)
+    try:
+        yield
+    finally:
+        locks.pop()

@@ -1,0 +1,236 @@
+"""Random lives of a cluster, as a state machine that Hypothesis explores and shrinks."""
+
+from __future__ import annotations
+
+import hypothesis
+from hypothesis import stateful
+from hypothesis import strategies as st
+
+from tests.simulation import faults, situations
+from tests.simulation.cluster import METALK8S, PROFILES, STANDALONE
+from tests.simulation.machines import MINION, Machine
+
+STEPS = 20
+NAMES = ("w-1", "cp-1", "cp-2", "cp-3", "w-2", "infra-1", "cp-4")
+FIRST_NODES = (("cp-1", "cp-2", "w-1"), ("w-1",))
+COMMANDS = (
+    "expand",
+    "add_node {0}",
+    "remove_node {0}",
+    "remove_node {0},{1}",
+    "replace_node {0}",
+    "expand {0} redeploy=True",
+    "prepare",
+    "register {0}",
+    "request {0}",
+    "work",
+    "plan",
+    "status",
+    "health",
+)
+
+# Picks one of whatever exists at that moment.
+choices = st.integers(0, 11)
+# Hypothesis favors small numbers, so a position is drawn as two digits.
+positions = st.builds(lambda high, low: 20 * high + low, st.integers(0, 19), st.integers(0, 19))
+mishaps = st.none() | st.tuples(st.sampled_from(faults.KINDS), positions, choices)
+
+
+def pick(options, choice):
+    options = list(options)
+    return options[choice % len(options)] if options else None
+
+
+class Life(stateful.RuleBasedStateMachine):
+    def __init__(self, founders):
+        super().__init__()
+        self._founders = founders
+        self._last = None
+        # The machines that the operator has declared to be off for good.
+        self._abandoned = set()
+
+    @stateful.initialize(choice=choices)
+    def found_cluster(self, choice):
+        self.operator = pick(self._founders, choice).copy()
+        self.cluster = self.operator.cluster
+        self.declared = self.cluster.pillar["nodes"]
+
+    # The declaration.
+
+    @stateful.rule(choice=choices, mishap=mishaps, expands=st.booleans())
+    def declare(self, choice, mishap, expands):
+        if name := pick(self._list_unused_names(), choice):
+            profile = PROFILES[name.partition("-")[0]]
+            self._edit(name, {"profile": profile, "address": self._find_blank_address()})
+            if expands:
+                self._run(f"expand {name}", mishap)
+
+    @stateful.rule(choice=choices)
+    def undeclare(self, choice):
+        if name := pick(self.declared, choice):
+            self._edit(name, None)
+
+    @stateful.rule(choice=choices, profile=st.sampled_from(["worker", "control-plane-worker"]))
+    def change_profile(self, choice, profile):
+        if name := pick(self.declared, choice):
+            self._edit(name, {**self.declared[name], "profile": profile})
+
+    # Commands.
+
+    @stateful.rule(template=st.sampled_from(COMMANDS), choice=choices, mishap=mishaps)
+    def run_command(self, template, choice, mishap):
+        names = sorted(set(NAMES).difference(self._list_unused_names())) or NAMES
+        self._run(template.format(pick(names, choice), pick(names, choice + 1)), mishap)
+
+    @stateful.rule(choice=choices, renames=st.booleans(), moves=st.booleans(), mishap=mishaps)
+    def replace(self, choice, renames, moves, mishap):
+        old = pick(self.declared, choice)
+        new = pick(self._list_unused_names(), choice) if renames else old
+        if not old or not new:
+            return
+        entry = dict(self.declared[old])
+        if moves:
+            entry["address"] = self._find_blank_address()
+        if renames:
+            self._edit(old, None)
+        self._edit(new, entry)
+        self._run(f"replace_node {old} new={new}" if renames else f"replace_node {old}", mishap)
+
+    @stateful.precondition(lambda self: self._last)
+    @stateful.rule(mishap=mishaps)
+    def repeat(self, mishap):
+        if "force" not in self._last.keywords or self.operator.may_follow(self._last.command):
+            self._run(self._last.command, mishap)
+
+    @stateful.precondition(lambda self: self._last and self._last.advice)
+    @stateful.rule(choice=choices, mishap=mishaps)
+    def follow_advice(self, choice, mishap):
+        line = pick(filter(self.operator.may_follow, self._last.advice), choice)
+        for command in line.split(" && ") if line else ():
+            if self._run(command, mishap).exit_code != 0:
+                return
+
+    @stateful.rule()
+    def recover(self):
+        """The faults stop, and the operator wants the cluster to be as declared."""
+        for machine in self._list_machines():
+            self._bring_back(machine)
+        self.operator.wait_until_idle()
+        if self.declared:
+            self.operator.reach("expand")
+            self.operator.check_cluster()
+
+    # Accidents.
+
+    @stateful.rule(
+        choice=choices,
+        accident=st.sampled_from(["power", "kubectl", "minion", "reinstall", "reimage"]),
+        is_noticed=st.booleans(),
+    )
+    def have_accident(self, choice, accident, is_noticed):
+        cluster = self.cluster
+        machine = pick([each for each in self._list_machines() if each.name], choice)
+        if machine is None:
+            return
+        if not machine.is_on:
+            self._bring_back(machine)
+        elif accident == "power":
+            self._tell(f"{machine.name} goes off")
+            machine.is_on = False
+        elif accident == "minion":
+            self._tell(f"the minion of {machine.name} stops")
+            machine.stopped.add(MINION)
+        elif accident == "kubectl" and cluster.is_api_up:
+            self._tell(f"kubectl delete node {machine.name}")
+            cluster.delete_node(machine.name)
+        elif self._survives_loss_of(machine):
+            self._reinstall(machine, keeps_id=accident == "reimage")
+        cluster.settle()
+        if is_noticed:
+            self._tell("a while passes")
+            self.operator.wait_until_idle()
+
+    def _bring_back(self, machine):
+        if machine in self._abandoned:
+            self._reinstall(machine, keeps_id=False)
+        elif not machine.is_on or machine.stopped:
+            self._tell(f"{machine.name or machine.address} boots")
+            machine.boot()
+        self.cluster.settle()
+
+    def _reinstall(self, machine, keeps_id):
+        self._tell(f"{machine.name} is {'reimaged' if keeps_id else 'reinstalled'}")
+        machine_id = machine.machine_id if keeps_id else f"{machine.machine_id}+"
+        history = [*machine.history, "wiped"]
+        self.cluster.machines[machine.address] = Machine(
+            machine.address, machine_id, history=history
+        )
+
+    def _survives_loss_of(self, machine):
+        """Restoring etcd from a snapshot is not simulated."""
+        etcd = self.cluster.etcd
+        others = [voter for voter in etcd.voters if voter.address != machine.address]
+        return not self.cluster.master.running_jobs and 2 * sum(map(etcd.is_up, others)) > len(
+            etcd.voters
+        )
+
+    def _run(self, command, mishap):
+        fault = None
+        if mishap:
+            kind, position, choice = mishap
+            victim = pick(self._list_machines(), choice)
+            fault = faults.Fault(kind, position, victim.address if kind == faults.HOST_DIES else "")
+        outcome = self._last = self.operator.run(command, fault)
+        if outcome.keywords.get("force") and outcome.own_events:
+            dead = [machine for machine in self._list_machines() if not machine.is_on]
+            self._abandoned.update(machine for machine in dead if machine.name in outcome.names)
+        return outcome
+
+    def _edit(self, name, entry):
+        if entry:
+            self._tell(f"declare {name} as {entry['profile']} at {entry['address']}")
+            self.declared[name] = entry
+        else:
+            self._tell(f"undeclare {name}")
+            del self.declared[name]
+
+    def _tell(self, line):
+        self.operator.story.append(line)
+
+    def _list_machines(self):
+        return [machine for machine in self.cluster.machines.values() if machine.name != "boot"]
+
+    def _list_unused_names(self):
+        used = {*self.declared, *(machine.name for machine in self._list_machines())}
+        return [name for name in NAMES if name not in used and self.cluster.is_removed(name)]
+
+    def _find_blank_address(self):
+        address = f"192.0.2.{100 + len(self.cluster.machines)}"
+        self.cluster.machines[address] = Machine(address, f"machine-at-{address}")
+        return address
+
+
+def create_founders(directory):
+    """Return the operators whose clusters the lives start from."""
+    return [
+        situations.create_operator(directory / f"{deployment}-{len(nodes)}", deployment, nodes)
+        for nodes in FIRST_NODES
+        for deployment in (METALK8S, STANDALONE)
+    ]
+
+
+def live(founders, seed, count):
+    """Run this many lives. Raise ViolationError with the shortest story that Hypothesis finds."""
+    settings = hypothesis.settings(
+        max_examples=count,
+        stateful_step_count=STEPS,
+        database=None,
+        deadline=None,
+        derandomize=False,
+        phases=[hypothesis.Phase.generate, hypothesis.Phase.shrink],
+        report_multiple_bugs=False,
+        suppress_health_check=list(hypothesis.HealthCheck),
+        verbosity=hypothesis.Verbosity.quiet,
+    )
+    create_life = hypothesis.seed(seed)(lambda: Life(founders))
+    stateful.run_state_machine_as_test(create_life, settings=settings)

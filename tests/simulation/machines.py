@@ -1,0 +1,140 @@
+"""The machines, from whose software the rest of the simulated cluster follows."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from metalk8s_expand.cluster.nodes import health, roles
+
+MASTER_KEY = "the master's public key"
+MINION = "salt-minion"
+KUBELET = "kubelet"
+# The static Pods of a role count as one program.
+API_SERVER = roles.MASTER
+ETCD = roles.ETCD
+
+
+@dataclass(eq=False)
+class Machine:
+    """A machine at one address. It is blank at first."""
+
+    address: str
+    machine_id: str
+    is_on: bool = True
+    # The ID of its minion, which is also the name of its kubelet.
+    name: str | None = None
+    installed: set[str] = field(default_factory=set)
+    # The installed programs that stay down until a restart.
+    stopped: set[str] = field(default_factory=set)
+    # A kubelet creates its Node only once after each start.
+    has_registered: bool = False
+    # The etcd member whose data is on its disk.
+    member_id: int | None = None
+    # The addresses in its API proxy, and the names that a standalone proxy gives them.
+    proxy: list[str] = field(default_factory=list)
+    proxy_names: list[str] = field(default_factory=list)
+    # Whether /var/lib/kubelet is a link, whose target survives a reset.
+    has_linked_data: bool = False
+    lacks_systemd: bool = False
+    # "installed" and "wiped", in order.
+    history: list[str] = field(default_factory=list)
+
+    # The cause with which SSH fails although the machine is on.
+    ssh_failure: str | None = None
+    user: str = "root"
+    # If set, SSH only accepts the machine if this key is pinned.
+    host_key: str | None = None
+
+    # The requests to reset_host.py that ask for a change.
+    requests: list[dict] = field(default_factory=list)
+    # Why that script rejects them, and what it fails to do.
+    refused: str = ""
+    failed: list[str] = field(default_factory=list)
+    # Overrides what the script finds, until a reset.
+    facts: dict = field(default_factory=dict)
+
+    def runs(self, program):
+        return self.is_on and program in self.installed and program not in self.stopped
+
+    def install_minion(self, name):
+        if self.name is None:
+            self.history.append("installed")
+        self.name = name
+        self.start(MINION)
+
+    def start(self, *programs):
+        self.installed.update(programs)
+        self.stopped.difference_update(programs)
+
+    def boot(self):
+        self.is_on = True
+        self.stopped.clear()
+        self.has_registered = False
+
+    def wipe(self):
+        self.history.append("wiped")
+        self.name = self.member_id = None
+        self.installed.clear()
+        self.proxy = []
+        self.facts = {}
+        self.boot()
+
+    @property
+    def minion_key(self):
+        return f"key {self.history.count('wiped')} of {self.machine_id} at {self.address}"
+
+    @property
+    def is_wiped(self):
+        return not self.inspect()["traces"]
+
+    @property
+    def modes(self):
+        return [request["mode"] for request in self.requests]
+
+    def list_files(self):
+        files = list(health.list_static_pod_manifests(sorted(self.installed)))
+        if files:
+            files.append("/etc/kubernetes/manifests")
+        if MINION in self.installed:
+            files.append("/etc/salt/pki/minion/minion.pem")
+        if KUBELET in self.installed:
+            files.append("/etc/kubernetes/kubelet.conf")
+        if KUBELET in self.installed or self.has_linked_data:
+            files.append("/var/lib/kubelet/pki")
+        if self.member_id:
+            files += ["/var/lib/etcd/member", "/var/lib/etcd/member/wal"]
+        return files
+
+    def inspect(self):
+        """Return what reset_host.py finds."""
+        paths = {KUBELET: "/etc/kubernetes", MINION: "/etc/salt/pki"}
+        link = "/data, the target of the link /var/lib/kubelet"
+        return {
+            "machine_id": self.machine_id,
+            "names": [self.name] if self.name else [],
+            "master_key": MASTER_KEY if self.name else "",
+            "authority": False,
+            "api_server": API_SERVER in self.installed,
+            "services": sorted(self.installed & paths.keys()),
+            "traces": [path for program, path in paths.items() if program in self.installed],
+            "containers": 4 if KUBELET in self.installed else 0,
+            "servers": [],
+            "identity": "hash",
+            "salt_ssh": [],
+            "kept": [link] if self.has_linked_data else [],
+            **self.facts,
+        }
+
+    def respond(self, request):
+        """Do what reset_host.py does."""
+        facts = self.inspect()
+        if request["mode"] == "look":
+            return facts
+        self.requests.append(request)
+        has_work = facts["services"] or facts["traces"] or facts["salt_ssh"]
+        changes = ["something"] if has_work and not self.refused else []
+        if changes and not self.failed:
+            self.installed.discard(API_SERVER)
+            if request["mode"] == "retire":
+                self.wipe()
+        return {"changes": changes, "left": [], "failed": self.failed, "refused": self.refused}

@@ -1,0 +1,189 @@
+"""The Salt master's keys, and the functions that the runner calls on minions."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from metalk8s_expand.cluster.certificates import collection
+from metalk8s_expand.cluster.nodes import health, roles, ssh_annotations
+from metalk8s_expand.deployments.metalk8s import proxies, proxy_reload
+from metalk8s_expand.deployments.standalone import proxies as standalone_proxies
+from metalk8s_expand.deployments.standalone import sls_names
+from metalk8s_expand.platform.errors import UnreachableError
+from metalk8s_expand.platform.remote import nginx_proxy
+from metalk8s_expand.platform.salt.keys import ACCEPTED
+from tests.fakes.keys import FakeKeys
+from tests.fakes.minions import certificate
+from tests.fakes.nginx_proxies import NEEDS_RESTART, RELOADED, describe_proxy
+from tests.simulation.machines import API_SERVER, ETCD, MINION
+
+
+class Keys(FakeKeys):
+    def __init__(self, cluster):
+        super().__init__()
+        self._cluster = cluster
+
+    def delete(self, minion):
+        def delete():
+            if minion in self.known:
+                self._cluster.record("key deleted", minion)
+            self._cluster.minions.mine.pop(minion, None)
+            return FakeKeys.delete(self, minion)
+
+        return self._cluster.send(f"salt-key -d {minion}", delete, is_change=True, is_remote=False)
+
+
+class Minions:
+    def __init__(self, cluster):
+        self._cluster = cluster
+        # The address of each minion whose deployment by MetalK8s has begun.
+        self.mine = {}
+        self.cached_grains = {}
+        # The targets, function and arguments of each job so far.
+        self.asked = []
+        # What to return instead of running a function, by minion and function.
+        self.answers = {}
+        # The minions that read their API proxy only after Salt's usual timeout.
+        self.busy = set()
+        self.can_reload_proxy = lambda name: True
+        # Called with a node's name. A result other than None replaces the success.
+        self.on_proxy_restart = lambda name: None
+        self.on_proxy_reload = lambda name: None
+
+    def find(self, name):
+        """Return the machine that responds under a minion ID, or None."""
+        key = self._cluster.keys.known.get(name)
+        for machine in self._cluster.machines.values():
+            is_running = machine.name == name and machine.runs(MINION)
+            if is_running and key == (ACCEPTED, machine.minion_key):
+                return machine
+        return None
+
+    def configure_proxy(self, machine):
+        """Do what the proxy's state of the cluster's deployment does."""
+        cluster = self._cluster
+        masters = {
+            name: node["metadata"]["annotations"].get(ssh_annotations.HOST)
+            for name, node in cluster.kube.nodes_by_name.items()
+            if roles.format_label_key(roles.MASTER) in node["metadata"]["labels"]
+        }
+        if cluster.is_metalk8s:
+            machine.proxy = [self.mine[name] for name in masters if name in self.mine]
+            return
+        for node in cluster.read_declaration().nodes.values():
+            masters.pop(node.name, None)
+            if node.is_master:
+                masters[node.name] = node.address
+        machine.proxy, machine.proxy_names = list(masters.values()), list(masters)
+
+    # The client's methods.
+
+    def accepted(self, names=None):
+        keys = self._cluster.keys.known
+        known = {name for name, (directory, _) in keys.items() if directory == ACCEPTED}
+        return known if names is None else known.intersection(names)
+
+    def grains(self, names):
+        return [(name, self.cached_grains.get(name, {})) for name in names]
+
+    def ping(self, name):
+        return name in self.run_job([name], "test.ping", [])
+
+    def run_job(self, minions, function, arguments, limit_s=60.0, waits_if_silent=False):
+        names = list(minions)
+        self.asked.append((names, function, list(arguments)))
+        returns = {}
+        for name in names:
+            call = partial(self._call, name, function, arguments)
+            try:
+                value = self._cluster.send(f"salt {name} {function}", call, function in CHANGES)
+            except UnreachableError:
+                continue
+            if waits_if_silent or not self._is_slow(name, function):
+                returns[name] = value
+        return returns
+
+    def _is_slow(self, name, function):
+        if function == "state.sls":
+            # During a restart, the minion is too busy to confirm that the job is still running.
+            return self._cluster.is_metalk8s
+        return function == proxies.READ_FUNCTION and name in self.busy
+
+    def _call(self, name, function, arguments):
+        machine = self.find(name)
+        if machine is None:
+            raise UnreachableError("the minion does not respond")
+        if (name, function) in self.answers:
+            return self.answers[name, function]
+        if function in CHANGES:
+            return CHANGES[function](self, machine, *arguments)
+        if function == proxies.READ_FUNCTION:
+            return describe_proxy(machine.proxy, self.can_reload_proxy(machine.name))
+        return READS[function](machine)
+
+    # The functions that change a machine.
+
+    def _reload_proxy(self, machine, request):
+        if not self.can_reload_proxy(machine.name):
+            return NEEDS_RESTART
+        addresses = [self.mine[name] for name in request["masters"] if name in self.mine]
+        servers = {f"{address}:6443" for address in addresses}
+        if not set(request["required"]) <= servers <= set(request["allowed"] or servers):
+            return {"outcome": nginx_proxy.WRONG_SERVERS, "cause": f"it would list {addresses}"}
+        self._cluster.record("proxy reloaded", machine.name)
+        if failure := self.on_proxy_reload(machine.name):
+            return failure
+        machine.proxy = addresses
+        return RELOADED
+
+    def _apply_proxy_state(self, machine, sls, keywords):
+        cluster = self._cluster
+        is_standalone = sls == sls_names.APISERVER_PROXY
+        if is_standalone == cluster.is_metalk8s or keywords["saltenv"] != cluster.saltenv:
+            return [f"No matching sls found for '{sls}' in env '{keywords['saltenv']}'"]
+        cluster.record("proxy reloaded" if is_standalone else "proxy restarted", machine.name)
+        if failure := self.on_proxy_restart(machine.name):
+            return failure
+        self.configure_proxy(machine)
+        return {"state": {"result": True}}
+
+    def _remove_file(self, machine, path):
+        for role in (API_SERVER, ETCD):
+            if path in health.list_static_pod_manifests([role]):
+                machine.installed.discard(role)
+        self._cluster.record("manifest removed", machine.name)
+        return True
+
+    def _move_etcd_data(self, machine, source, target):
+        machine.member_id = None
+        self._cluster.record("etcd cleared", machine.name)
+        return True
+
+    def _kill_controller_manager(self, machine, *arguments):
+        self._cluster.controllers.stop_controller_manager(machine.name)
+        return {"killed": [7]}
+
+
+def _list_standalone_servers(machine):
+    servers = zip(machine.proxy_names, machine.proxy, strict=False)
+    return {name: f"{address}:6443" for name, address in servers}
+
+
+CHANGES = {
+    proxy_reload.RELOAD_FUNCTION: Minions._reload_proxy,
+    "state.sls": Minions._apply_proxy_state,
+    "file.remove": Minions._remove_file,
+    "file.rename": Minions._move_etcd_data,
+    "ps.pkill": Minions._kill_controller_manager,
+}
+READS = {
+    standalone_proxies.LIST_SERVERS_FUNCTION: _list_standalone_servers,
+    collection.FUNCTION: lambda machine: certificate(300.0)(machine.name),
+    "file.directory_exists": lambda machine: machine.member_id is not None,
+    "file.read": lambda machine: f"{machine.host_key}\\n",
+    "metalk8s_checks.node": lambda machine: True,
+    "metalk8s_expand_host.connect": lambda machine: {},
+    "saltutil.kill_job": lambda machine: True,
+    "saltutil.running": lambda machine: [],
+    "test.ping": lambda machine: True,
+}

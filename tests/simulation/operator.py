@@ -1,0 +1,144 @@
+"""An operator who runs commands, checks the invariants after each, and follows advice."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from itertools import groupby
+
+from tests.simulation import goals, invariants
+from tests.simulation.cluster import parse_command
+from tests.simulation.faults import TRANSIENT, Process
+from tests.simulation.outcomes import RUNS, Outcome
+
+MAX_ATTEMPTS = 12
+MAX_ERROR_LENGTH = 600
+# The number of calls of each runner function in this process.
+CALLS = Counter()
+_accepted_commands = set()
+
+
+class ViolationError(AssertionError):
+    def __init__(self, rule, details, story):
+        super().__init__("\n".join([*story, f"VIOLATED {rule}: {'; '.join(details)}"]))
+        self.rule = rule
+        self.details = details
+
+
+class Operator:
+    def __init__(self, cluster, directory, story=()):
+        self.cluster = cluster
+        self._directory = directory
+        # The commands and events so far.
+        self.story = list(story)
+
+    def copy(self):
+        """Return an operator with a copy of the cluster, which lasts until the next call."""
+        directory = self._directory / "copy"
+        return Operator(self.cluster.copy(directory / "cache"), directory, self.story)
+
+    def run(self, command, fault=None):
+        """Run a command, and compare it with its dry run and with a run without the fault."""
+        preview = undisturbed = None
+        function, _, keywords = parse_command(command)
+        if function in RUNS and "dry_run" not in keywords and self.cluster.is_idle:
+            preview = self.preview(command)
+            if fault and fault.kind in TRANSIENT:
+                undisturbed = self.copy().execute(command, preview=preview)
+        return self.execute(command, fault, preview, undisturbed)
+
+    def preview(self, command):
+        length = len(self.story)
+        outcome = self.execute(f"{command} dry_run=True")
+        del self.story[length:]
+        return outcome
+
+    def execute(self, command, fault=None, preview=None, undisturbed=None):
+        cluster = self.cluster
+        process = Process(cluster, fault)
+        start = len(cluster.events)
+        result = cluster.run(command, process)
+        fault = fault if process.hit else None
+        outcome = Outcome(command, result, cluster.events[start:], list(process.positions), fault)
+        CALLS[outcome.function] += 1
+        self.story += _describe(outcome, process.hit)
+
+        for invariant in invariants.AFTER_EVERY_COMMAND:
+            self._check(invariant, outcome)
+        if undisturbed:
+            self._check(invariants.ignores_a_transient_failure, outcome, undisturbed)
+        if preview:
+            self._check(invariants.follows_its_plan, outcome, preview)
+        self.require("suggests_valid_commands", self._find_invalid_advice(outcome))
+        return outcome
+
+    def reach(self, command):
+        """Repeat a command and follow its advice until it succeeds. Return all outcomes."""
+        outcomes = []
+        tried = Counter()
+        pending = [command]
+        while pending:
+            if len(outcomes) == MAX_ATTEMPTS:
+                self.require("has_a_way_out", [f"{command} keeps failing"])
+            outcome = self.run(pending.pop(0))
+            outcomes.append(outcome)
+            tried[outcome.command] += 1
+            if outcome.exit_code:
+                self.wait_until_idle()
+                # A run that has started may have done part of the work.
+                repeats = outcome.report and tried[outcome.command] == 1
+                options = [] if repeats else list(filter(self.may_follow, outcome.advice))
+                choice = min(options, key=lambda line: tried[line.split(" && ")[0]], default="")
+                pending = [*choice.split(" && "), command] if choice else [command]
+        return outcomes
+
+    def may_follow(self, line):
+        """Return whether a suggestion changes something, and its ``force`` would be truthful."""
+        function, arguments, keywords = parse_command(line.split(" && ")[0])
+        # No Pod in the searches needs one of the ``delete_`` arguments.
+        if function not in RUNS or "dry_run" in keywords or "delete_" in line:
+            return False
+        names = arguments[0].split(",") if keywords.get("force") else ()
+        machines = self.cluster.machines.values()
+        return not any(machine.is_on and machine.name in names for machine in machines)
+
+    def check_cluster(self):
+        """Check what must hold once a command has succeeded and nothing fails any more."""
+        self.wait_until_idle()
+        self.require("updates_every_proxy", goals.check_proxies(self.cluster))
+        if self.execute("health").exit_code and not any(goals.check_health(self.cluster)):
+            self.require("reports_health_truthfully", ["the cluster is healthy"])
+
+    def wait_until_idle(self):
+        # Nothing happens without the API.
+        while not self.cluster.is_idle and self.cluster.api_servers:
+            self.cluster.wait(1)
+
+    def require(self, rule, violations):
+        if details := list(violations):
+            raise ViolationError(rule, details, self.story)
+
+    def _check(self, invariant, *outcomes):
+        self.require(invariant.__name__, invariant(self.cluster, *outcomes))
+
+    def _find_invalid_advice(self, outcome):
+        for command in (part for line in outcome.advice for part in line.split(" && ")):
+            shape = re.sub(r"plan=\w+", "plan=", command)
+            if shape not in _accepted_commands:
+                error = self.copy().cluster.parse_arguments(command)
+                if error:
+                    yield f"{command}: {error['text']}"
+                else:
+                    _accepted_commands.add(shape)
+
+
+def _describe(outcome, failed_request):
+    yield f"$ {outcome.command}"
+    if fault := outcome.fault:
+        yield f"    {fault.kind} {fault.address} at position {fault.position}: {failed_request}"
+    for node, events in groupby(outcome.events, key=lambda event: event.node or "cluster"):
+        yield f"    {node}: {', '.join(event.kind for event in events)}"
+    if outcome.exit_code:
+        texts = [error["text"] for error in outcome.errors] or outcome.report.get("notes", ())
+        text = " ".join(" ".join(texts).replace("salt-run metalk8s_expand.", "").split())
+        yield f"    exit code {outcome.exit_code}: {text[:MAX_ERROR_LENGTH]}"

@@ -1,0 +1,80 @@
+"""One finished command, and how to read its result."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import cached_property
+
+from tests.simulation.cluster import PREFIX, parse_command
+from tests.simulation.events import Event
+from tests.simulation.faults import Fault, Position
+
+# The functions that take ``dry_run``, hold the lock and write a report.
+RUNS = ("add_node", "expand", "prepare", "remove_node", "replace_node")
+
+
+@dataclass(frozen=True)
+class Outcome:
+    command: str
+    # None if the command was killed.
+    result: dict | None
+    events: list[Event]
+    positions: list[Position]
+    # None unless the command has met it.
+    fault: Fault | None
+
+    @property
+    def function(self):
+        return parse_command(self.command)[0]
+
+    @property
+    def keywords(self):
+        return parse_command(self.command)[2]
+
+    @property
+    def names(self):
+        """The nodes that the operator has named."""
+        arguments = parse_command(self.command)[1]
+        names = arguments[0] if arguments else self.keywords.get("nodes")
+        return names.split(",") if names else []
+
+    @property
+    def is_run(self):
+        return self.function in (*RUNS, "work") and not self.keywords.get("dry_run")
+
+    @property
+    def exit_code(self):
+        return None if self.result is None else self.result.get("retcode", 0)
+
+    @property
+    def own_events(self):
+        return [event for event in self.events if not event.is_by_job]
+
+    @property
+    def report(self):
+        """The report of the run, or an empty dict if none has started."""
+        report = (self.result or {}).get("report") or self.result or {}
+        return report if "notes" in report else {}
+
+    @property
+    def errors(self):
+        result = self.result or {}
+        holders = [self.report or result, *self.report.get("nodes", ())]
+        return list(filter(None, [result.get("refusal"), *(each.get("error") for each in holders)]))
+
+    @cached_property
+    def advice(self):
+        """The suggested commands of this extension, starting with those of the errors."""
+        commands = _collect_commands([self.errors, self.result])
+        ours = [command.replace(PREFIX, "") for command in commands if command.startswith(PREFIX)]
+        return list(dict.fromkeys(ours))
+
+
+def _collect_commands(value):
+    if isinstance(value, dict):
+        yield from value.get("commands") or ()
+        yield from filter(None, [value.get("next_command")])
+        value = value.values()
+    for item in value:
+        if isinstance(item, (dict, list)):
+            yield from _collect_commands(item)

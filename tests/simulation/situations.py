@@ -1,0 +1,201 @@
+"""The main situations of each command. A situation sets a cluster up, and returns the command."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from metalk8s_expand.cluster.nodes.manifest import STALE_PROXY_LABEL
+from tests.fakes.pods import pod
+from tests.simulation.cluster import SPARE_ADDRESS, Cluster
+from tests.simulation.operator import Operator
+
+SITUATIONS = {}
+MIN_PAUSE_S = 4.0
+
+
+def create_operator(directory, deployment, nodes=("cp-1", "cp-2", "w-1")):
+    """Return the operator of a cluster with these nodes besides ``boot``."""
+    cluster = Cluster(directory, deployment)
+    cluster.clock.min_pause_s = MIN_PAUSE_S
+    cluster.add(*nodes)
+    for name in nodes:
+        cluster.kube.put_pod(pod(f"web-{name}"), name)
+    return Operator(cluster, directory, [f"{deployment}: {', '.join(['boot', *nodes])}"])
+
+
+def situation(function):
+    SITUATIONS[function.__name__] = function
+    return function
+
+
+def _add_situations(function, **variants):
+    for name, arguments in variants.items():
+        SITUATIONS[name] = partial(function, **arguments)
+
+
+def _declare_and_run(cluster, command, names):
+    cluster.declare(*names)
+    return command
+
+
+_add_situations(
+    _declare_and_run,
+    prepare_hosts={"command": "prepare", "names": ["cp-3", "w-2"]},
+    register_worker={"command": "register w-2", "names": ["w-2"]},
+    add_worker={"command": "add_node w-2", "names": ["w-2"]},
+    add_master_and_infra={"command": "expand", "names": ["cp-3", "infra-1"]},
+    redeploy_worker={"command": "expand w-1 redeploy=True", "names": []},
+    remove_worker={"command": "remove_node w-1", "names": []},
+    remove_two_masters={"command": "remove_node cp-1,cp-2", "names": []},
+)
+
+
+@situation
+def add_second_master(cluster):
+    assert cluster.remove("cp-1,cp-2")["ok"]
+    del cluster.pillar["nodes"]["cp-2"]
+    return "expand"
+
+
+@situation
+def add_prepared_master(cluster):
+    cluster.declare("cp-3")
+    assert cluster.prepare()["ok"]
+    return "expand"
+
+
+@situation
+def add_requested_worker(cluster):
+    cluster.declare("w-2")
+    cluster.call("request", "w-2")
+    return "work"
+
+
+@situation
+def add_roles(cluster):
+    cluster.declare_like("w-1", "w-1", profile="control-plane-worker")
+    return "expand w-1 redeploy=True"
+
+
+@situation
+def redeploy_after_a_failed_role_addition(cluster):
+    command = add_roles(cluster)
+    cluster.declare("w-2", fails_early="no route")
+    assert not cluster.expand("w-1,w-2", redeploy=True)["ok"]
+    del cluster.pillar["nodes"]["w-2"]
+    return command
+
+
+@situation
+def restore_deleted_master(cluster):
+    cluster.delete_node("cp-1")
+    return "expand"
+
+
+@situation
+def demote_deleted_master(cluster):
+    cluster.delete_node("cp-1")
+    cluster.declare_like("cp-1", "cp-1", profile="worker")
+    return "expand"
+
+
+@situation
+def remove_leader(cluster):
+    cluster.etcd.led_by = cluster.member("cp-1").id
+    del cluster.pillar["nodes"]["cp-1"]
+    return "remove_node cp-1"
+
+
+@situation
+def remove_dead_master(cluster):
+    cluster.power_off("cp-1")
+    return "remove_node cp-1 force=True"
+
+
+@situation
+def remove_master_beside_a_dead_one(cluster):
+    cluster.power_off("cp-2")
+    return "remove_node cp-1,cp-2"
+
+
+@situation
+def remove_master_beside_a_registered_one(cluster):
+    cluster.declare("cp-3")
+    cluster.call("register", "cp-3")
+    return "remove_node cp-1"
+
+
+@situation
+def remove_master_beside_a_self_registered_node(cluster):
+    cluster.delete_node("w-1")
+    cluster.machine("w-1").boot()
+    return remove_leader(cluster)
+
+
+@situation
+def remove_peer_of_a_killed_pod_test(cluster):
+    cluster.declare("w-2")
+    pods = cluster.kube.pod_network.pods
+    cluster.run_until_killed("expand", lambda: len(pods) == 2)
+    return "remove_node w-1,w-2"
+
+
+def _replace(cluster, old="cp-1", new="cp-1", host="live", **declaration):
+    """``host`` is "live", "off", "reinstalled", or "reimaged", which keeps the machine ID."""
+    if host == "off":
+        cluster.power_off(old)
+    elif host != "live":
+        cluster.reinstall(old, "fresh" if host == "reinstalled" else None)
+    cluster.declare_like(old, new, **declaration)
+    force = " force=True" if host in ("off", "reinstalled") else ""
+    return f"replace_node {old}{f' new={new}' if new != old else ''}{force}"
+
+
+_add_situations(
+    _replace,
+    replace_master={"new": "cp-9", "address": SPARE_ADDRESS},
+    replace_worker={"old": "w-1", "new": "w-9", "address": SPARE_ADDRESS},
+    move_master={"address": SPARE_ADDRESS},
+    rename_master={"new": "cp-9"},
+    demote_master={"profile": "worker"},
+    replace_dead_master={"host": "off", "address": SPARE_ADDRESS},
+    replace_reimaged_master={"host": "reimaged"},
+    replace_reinstalled_master={"host": "reinstalled", "new": "cp-9"},
+)
+
+
+@situation
+def replace_master_without_kubelet(cluster):
+    cluster.stop_kubelet("cp-1")
+    return _replace(cluster, new="cp-9", address=SPARE_ADDRESS)
+
+
+@situation
+def replace_deleted_worker(cluster):
+    cluster.delete_node("w-1")
+    cluster.declare("w-9")
+    return "replace_node w-1 new=w-9"
+
+
+@situation
+def rename_worker_beside_an_outdated_proxy(cluster):
+    cluster.machine("cp-2").proxy.pop()
+    cluster.node("cp-2")["metadata"]["labels"][STALE_PROXY_LABEL] = "true"
+    return _replace(cluster, "w-1", "w-9")
+
+
+@situation
+def replace_one_of_two_dead_masters(cluster):
+    cluster.add("cp-3", "cp-4")
+    cluster.power_off("cp-2")
+    return _replace(cluster, host="off", address=SPARE_ADDRESS)
+
+
+@situation
+def replace_master_that_died_beside_a_learner(cluster):
+    command = _replace(cluster, new="cp-9", address=SPARE_ADDRESS)
+    cluster.behaviors["cp-9"].etcd_starts = False
+    cluster.run_until_killed(command, lambda: cluster.etcd.find(SPARE_ADDRESS), with_jobs=True)
+    cluster.behaviors["cp-9"].etcd_starts = True
+    cluster.power_off("cp-1")
+    return f"{command} force=True"

@@ -1,0 +1,117 @@
+"""What the runner does on machines over SSH."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+from metalk8s_expand.cluster.hosts.minion_key import PENDING
+from metalk8s_expand.platform.errors import UnreachableError
+from metalk8s_expand.platform.remote import clear_etcd, host_facts
+from metalk8s_expand.platform.salt.fingerprint import compute_fingerprint
+from tests.fakes.scripts import build_script_result
+from tests.simulation.machines import API_SERVER, ETCD, MASTER_KEY, MINION
+
+# The preflight checks for which a machine has the facts.
+CHECKS = ("address", "etcd-peers", "leftovers", "machine-id", "stale-node", "systemd")
+
+
+class Ssh:
+    def __init__(self, cluster):
+        self._cluster = cluster
+        # By address: a machine that SSH reaches instead of the one that the cluster knows there.
+        self.impostors = {}
+
+    def run_script(self, target, script, argument, timeout):
+        if script is clear_etcd:
+            response = self._run(target, "clear_etcd", self._clear_etcd)
+        elif script is host_facts:
+            response = self._run(target, "facts", self._gather_facts, json.loads(argument))
+        else:
+            request = json.loads(argument)
+            response = self._run(target, request["mode"], self._reset, request)
+        return build_script_result(target.name, script, response)
+
+    def restart_minion(self, target):
+        self._run(target, "restart", self._restart_minion)
+
+    def read_fingerprint(self, target):
+        return self._run(target, "cat", lambda machine: compute_fingerprint(machine.minion_key))
+
+    def _run(self, target, command, function, *arguments):
+        return self._cluster.send(
+            f"ssh {target.host} {command}",
+            lambda: function(self._log_in(target), *arguments),
+            is_change=command not in ("cat", "facts", "look"),
+        )
+
+    def _log_in(self, target):
+        machine = self.impostors.get(target.host) or self._cluster.machines.get(target.host)
+        if machine is None:
+            cause = "no-route"
+        elif not machine.is_on:
+            cause = "time-out"
+        elif machine.ssh_failure:
+            cause = machine.ssh_failure
+        elif machine.host_key and machine.host_key not in _read_pinned_keys(target):
+            cause = "host-key-unknown"
+        elif target.user != machine.user:
+            cause = "key-refused-or-user-unknown"
+        else:
+            return machine
+        raise UnreachableError("SSH failed", node=target.name, cause=cause, hint="fix SSH")
+
+    def _reset(self, machine, request):
+        name, had_api_server = machine.name, API_SERVER in machine.installed
+        response = machine.respond(request)
+        if had_api_server and API_SERVER not in machine.installed:
+            self._cluster.record("api server stopped", name)
+        if name and not machine.name:
+            self._cluster.record("wiped", name)
+        return response
+
+    def _restart_minion(self, machine):
+        if machine.name:
+            machine.start(MINION)
+            self._cluster.keys.known.setdefault(machine.name, (PENDING, machine.minion_key))
+            self._cluster.record("minion restarted", machine.name)
+
+    def _clear_etcd(self, machine):
+        is_in_use = machine.member_id in self._cluster.etcd.listed
+        self._cluster.record("overwritten" if is_in_use else "etcd cleared", machine.name)
+        machine.installed.discard(ETCD)
+        machine.member_id = None
+        return {"changes": ["removed"], "error": ""}
+
+    def _gather_facts(self, machine, request):
+        found = machine.inspect()
+        other_address = self._cluster.behaviors[request.get("node")].preferred_address
+        return {
+            **dict.fromkeys(host_facts.FACTS_SCHEMA),
+            "uid": 0,
+            "machine_id": found["machine_id"],
+            "addresses": [machine.address, *filter(None, [other_address])],
+            "address_conflicts": {},
+            "systemd": not machine.lacks_systemd,
+            "leftovers": [path for path in machine.list_files() if path in request["leftovers"]],
+            "minion_id": next(iter(found["names"]), None),
+            "minion_key": machine.minion_key if machine.name else None,
+            "master_key": MASTER_KEY if machine.name else None,
+            "connections": {
+                f"{address}:{port}": self._connect(address, port)
+                for address, port in request.get("connect", ())
+            },
+        }
+
+    def _connect(self, address, port):
+        machine = self._cluster.machines.get(address)
+        if machine is None or not machine.is_on:
+            return "timed out"
+        has_etcd = machine.runs(ETCD) and machine.member_id in self._cluster.etcd.listed
+        return "connection refused" if port in (2379, 2380) and not has_etcd else ""
+
+
+def _read_pinned_keys(target):
+    prefix = "GlobalKnownHostsFile="
+    files = [option.removeprefix(prefix) for option in target.options if option.startswith(prefix)]
+    return "".join(Path(file).read_text() for file in files)
