@@ -36,9 +36,7 @@ from tests.fakes.inventories import LIVES
 from tests.fakes.kube import FakeKube
 from tests.fakes.orchestrations import FakeOrchestrations
 from tests.fakes.runner import PILLAR, RunnerCalls
-from tests.fakes.runner_scenarios import (
-    MakeRunner,
-)
+from tests.fakes.runner_scenarios import MakeRunner
 
 OPTIONS = salt.config.master_config(None)
 

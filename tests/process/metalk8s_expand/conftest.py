@@ -15,12 +15,7 @@ from typing import Any
 import pytest
 
 from metalk8s_expand.platform.ssh.target import Target
-from tests.fakes.runner_fixtures import (  # noqa: F401
-    jobs_of,
-    make_runner,
-    missing_files,
-    no_other_runners,
-)
+from tests.fakes.runner_fixtures import jobs_of, make_runner, missing_files, no_other_runners  # noqa: F401
 from tests.ports import free_port
 from tests.timing import GENEROUS_S
 from tests.unit.metalk8s_expand.conftest import clock, rendered_pillars, silent_port  # noqa: F401

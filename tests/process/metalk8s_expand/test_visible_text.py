@@ -11,9 +11,7 @@ from metalk8s_expand.cluster.config import settings
 from metalk8s_expand.operations.preflight import hosts
 from metalk8s_expand.operations.preflight.ssh import check_ssh
 from metalk8s_expand.operations.removal import host_reset
-from metalk8s_expand.platform.errors import (
-    UnreachableError,
-)
+from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.remote import host_facts
 from metalk8s_expand.platform.ssh.scripts import run_script
 from tests.fakes.scripts import build_script_result

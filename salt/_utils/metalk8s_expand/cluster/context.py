@@ -23,10 +23,7 @@ from metalk8s_expand.cluster.nodes.manifest import VERSION_LABEL, infer_spec
 from metalk8s_expand.cluster.nodes.node_addresses import get_internal_ip
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.platform.errors import ExpandError, SettingsError, UnreachableError
-from metalk8s_expand.platform.hints import (
-    Hint,
-    build_command,
-)
+from metalk8s_expand.platform.hints import Hint, build_command
 from metalk8s_expand.platform.kubernetes.api import FORBIDDEN
 from metalk8s_expand.platform.kubernetes.client import Kube, LeaseClient
 from metalk8s_expand.platform.kubernetes.kubeconfig import find_kubeconfig

@@ -14,10 +14,7 @@ from metalk8s_expand.commands.exclusive_run import RunScope
 from metalk8s_expand.commands.lifecycle import Preview, perform
 from metalk8s_expand.operations.expansion import workflow
 from metalk8s_expand.operations.expansion.deploy.learners import InheritedLearners
-from metalk8s_expand.operations.expansion.options import (
-    ExpandOptions,
-    build_resume_command,
-)
+from metalk8s_expand.operations.expansion.options import ExpandOptions, build_resume_command
 from metalk8s_expand.operations.expansion.planning.plan import SelectPlan
 from metalk8s_expand.operations.expansion.planning.preview import (
     apply_saved_plan,

@@ -37,9 +37,7 @@ from metalk8s_expand.operations.expansion.request import ExpandRequest
 from metalk8s_expand.operations.pod_test.image import PodTestImages
 from metalk8s_expand.operations.pod_test.runner import PodTest, is_node_at_fault
 from metalk8s_expand.operations.preflight import cluster_checks
-from metalk8s_expand.operations.registration.blockers import (
-    find_blocker,
-)
+from metalk8s_expand.operations.registration.blockers import find_blocker
 from metalk8s_expand.operations.status.overview import Overview, Unknown, summarize_api_servers
 from metalk8s_expand.operations.status.reader import (
     get_saltenvs,
@@ -54,12 +52,7 @@ from metalk8s_expand.operations.status.schema import HealthData
 from metalk8s_expand.platform.console.names import MAX_FIRST_NAMES, format_first_names
 from metalk8s_expand.platform.documentation import locate_document
 from metalk8s_expand.platform.errors import DeployError
-from metalk8s_expand.platform.hints import (
-    Hint,
-    Text,
-    build_command,
-    join_hints,
-)
+from metalk8s_expand.platform.hints import Hint, Text, build_command, join_hints
 from metalk8s_expand.platform.kubernetes.metadata import get_name
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import (

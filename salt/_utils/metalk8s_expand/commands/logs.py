@@ -20,13 +20,9 @@ from metalk8s_expand.platform.errors import (
     SettingsError,
     UnreachableError,
 )
-from metalk8s_expand.platform.hints import (
-    Hint,
-)
+from metalk8s_expand.platform.hints import Hint
 from metalk8s_expand.platform.parsing.suggestions import suggest
-from metalk8s_expand.platform.problems import (
-    to_problem,
-)
+from metalk8s_expand.platform.problems import to_problem
 from metalk8s_expand.platform.remote import read_logs
 from metalk8s_expand.platform.salt.minions import Minions
 from metalk8s_expand.platform.salt.states import orchestration_result

@@ -30,15 +30,8 @@ from metalk8s_expand.operations.preflight.render import (
 )
 from metalk8s_expand.operations.preflight.results import CheckSshData, HostKeysData, ScannedHostData
 from metalk8s_expand.platform.errors import ExpandError, UnreachableError
-from metalk8s_expand.platform.hints import (
-    Hint,
-    build_command,
-)
-from metalk8s_expand.platform.problems import (
-    serialize_details,
-    serialize_texts,
-    to_problem,
-)
+from metalk8s_expand.platform.hints import Hint, build_command
+from metalk8s_expand.platform.problems import serialize_details, serialize_texts, to_problem
 from metalk8s_expand.platform.sanitize import sanitize
 from metalk8s_expand.platform.ssh import key_scan
 from metalk8s_expand.platform.ssh.process import run_on_all

@@ -26,10 +26,7 @@ from metalk8s_expand.operations.registration.description import (
     select_names,
 )
 from metalk8s_expand.platform.errors import ConflictError, raise_if_error
-from metalk8s_expand.platform.hints import (
-    Hint,
-    build_command,
-)
+from metalk8s_expand.platform.hints import Hint, build_command
 from metalk8s_expand.platform.problems import label_with_node, serialize_details, serialize_texts
 from metalk8s_expand.platform.salt.master import get_pillar_id
 from metalk8s_expand.platform.salt.pillar.compilation import PILLAR_KEY, read_declared_pillar

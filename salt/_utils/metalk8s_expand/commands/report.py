@@ -12,14 +12,9 @@ from metalk8s_expand.cluster.config.settings import INVALID_ARGUMENTS_MESSAGE
 from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.platform.enums import StrEnum
 from metalk8s_expand.platform.errors import ExpandError, SettingsError
-from metalk8s_expand.platform.hints import (
-    Hint,
-    build_command,
-)
+from metalk8s_expand.platform.hints import Hint, build_command
 from metalk8s_expand.platform.parsing import scalars
-from metalk8s_expand.platform.problems import (
-    to_problem,
-)
+from metalk8s_expand.platform.problems import to_problem
 from metalk8s_expand.platform.salt import cache
 from metalk8s_expand.runs.reports.history import HistoryEntry, summarize_run
 from metalk8s_expand.runs.reports.render import render_report

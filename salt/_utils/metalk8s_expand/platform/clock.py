@@ -14,10 +14,7 @@ from contextlib import closing
 from dataclasses import dataclass
 from typing import TypeVar
 
-from metalk8s_expand.platform.errors import (
-    DeadlineError,
-    ExpandError,
-)
+from metalk8s_expand.platform.errors import DeadlineError, ExpandError
 from metalk8s_expand.platform.hints import Text
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.sanitize import sanitize

@@ -4,10 +4,7 @@ from __future__ import annotations
 
 import os
 
-from metalk8s_expand.runs.locking.holder import (
-    describe_this_process,
-    has_ended,
-)
+from metalk8s_expand.runs.locking.holder import describe_this_process, has_ended
 
 
 class TestProcessEnd:

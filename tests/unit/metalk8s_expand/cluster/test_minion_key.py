@@ -5,10 +5,7 @@ from __future__ import annotations
 import pytest
 
 from metalk8s_expand.cluster.hosts import minion_key
-from metalk8s_expand.platform.errors import (
-    ConflictError,
-    DeployError,
-)
+from metalk8s_expand.platform.errors import ConflictError, DeployError
 from metalk8s_expand.platform.salt.fingerprint import compute_fingerprint
 from tests.fakes.clock import FakeClock
 from tests.fakes.keys import FakeKeys

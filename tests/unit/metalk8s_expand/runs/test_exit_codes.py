@@ -12,9 +12,7 @@ from metalk8s_expand.runs.operation import Operation
 from metalk8s_expand.runs.output.progress import Progress
 from metalk8s_expand.runs.reports.report import NodeReport
 from tests.fakes.clock import FakeClock
-from tests.fakes.runner_scenarios import (
-    reported,
-)
+from tests.fakes.runner_scenarios import reported
 
 
 def operation(*notes: str) -> Operation:

@@ -14,12 +14,7 @@ from metalk8s_expand.cluster.certificates.expiry import (
     SaltenvsByNode,
 )
 from metalk8s_expand.platform.errors import UnreachableError
-from metalk8s_expand.platform.hints import (
-    Hint,
-    Text,
-    join_hints,
-    serialize_commands,
-)
+from metalk8s_expand.platform.hints import Hint, Text, join_hints, serialize_commands
 from metalk8s_expand.platform.salt.minions import BATCH_SIZE, NO_KEY, NO_RESPONSE, Minions
 from metalk8s_expand.platform.salt.states import orchestration_result
 from metalk8s_expand.platform.sanitize import sanitize_json

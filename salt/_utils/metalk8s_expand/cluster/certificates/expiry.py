@@ -10,11 +10,7 @@ from typing import TypedDict
 from metalk8s_expand.cluster.certificates import files, signing_policies
 from metalk8s_expand.cluster.certificates.entries import CertificateEntry, KeyStatus
 from metalk8s_expand.platform.console.formatting import format_count
-from metalk8s_expand.platform.hints import (
-    Command,
-    Hint,
-    Text,
-)
+from metalk8s_expand.platform.hints import Command, Hint, Text
 from metalk8s_expand.platform.parsing import scalars
 from metalk8s_expand.platform.parsing.reader import Reader
 from metalk8s_expand.platform.problems import Problem, to_problem

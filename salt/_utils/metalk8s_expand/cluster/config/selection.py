@@ -12,11 +12,7 @@ from dataclasses import dataclass
 
 from metalk8s_expand.cluster.config.settings import INVALID_ARGUMENTS_MESSAGE, PILLAR, Settings
 from metalk8s_expand.platform.errors import InvalidField, SettingsError
-from metalk8s_expand.platform.hints import (
-    Hint,
-    Text,
-    build_command,
-)
+from metalk8s_expand.platform.hints import Hint, Text, build_command
 from metalk8s_expand.platform.parsing.suggestions import join_names, suggest, suggest_names
 from metalk8s_expand.platform.redaction import redact_keys
 

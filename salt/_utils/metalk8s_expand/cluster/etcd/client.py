@@ -28,11 +28,7 @@ from metalk8s_expand.cluster.etcd.members import (
 )
 from metalk8s_expand.cluster.etcd.responses import MemberList, Response, quote
 from metalk8s_expand.platform.errors import ConflictError, ExpandError, UnreachableError
-from metalk8s_expand.platform.hints import (
-    Command,
-    Hint,
-    Text,
-)
+from metalk8s_expand.platform.hints import Command, Hint, Text
 
 __all__ = ["Credentials", "Etcd", "MemberList"]
 

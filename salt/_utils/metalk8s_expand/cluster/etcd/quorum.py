@@ -19,12 +19,7 @@ from typing import TypedDict
 
 from metalk8s_expand.cluster.etcd.members import CLIENT_PORT, PKI_DIRECTORY, Alarm, Member
 from metalk8s_expand.platform.console.formatting import format_count
-from metalk8s_expand.platform.hints import (
-    Command,
-    Hint,
-    build_command,
-    chain_commands,
-)
+from metalk8s_expand.platform.hints import Command, Hint, build_command, chain_commands
 from metalk8s_expand.platform.problems import Problem, to_problem
 
 # The number of Raft log entries by which a learner may trail when it is promoted. etcd itself

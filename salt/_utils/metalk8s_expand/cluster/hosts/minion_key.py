@@ -12,11 +12,7 @@ from metalk8s_expand.platform.errors import (
     DeployError,
     UnreachableError,
 )
-from metalk8s_expand.platform.hints import (
-    Command,
-    Hint,
-    build_command,
-)
+from metalk8s_expand.platform.hints import Command, Hint, build_command
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.salt.fingerprint import compute_fingerprint
 from metalk8s_expand.platform.salt.keys import Keys

@@ -21,10 +21,7 @@ from metalk8s_expand.cluster.hosts import salt_targets
 from metalk8s_expand.cluster.nodes import roles, ssh_annotations
 from metalk8s_expand.cluster.nodes.spec import DEFAULT_KEY_DIRECTORY, NodeSpec, SshSpec
 from metalk8s_expand.platform.errors import SettingsError
-from metalk8s_expand.platform.hints import (
-    Hint,
-    build_command,
-)
+from metalk8s_expand.platform.hints import Hint, build_command
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.kubeconfig import find_kubeconfig
 from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_name

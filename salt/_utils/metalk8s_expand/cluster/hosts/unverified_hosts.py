@@ -20,10 +20,7 @@ from metalk8s_expand.cluster.config.settings import HOST_KEYS_ACCEPT_NEW, Settin
 from metalk8s_expand.cluster.hosts import roster
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.platform.console.names import MAX_FIRST_NAMES, format_names
-from metalk8s_expand.platform.hints import (
-    Hint,
-    build_command,
-)
+from metalk8s_expand.platform.hints import Hint, build_command
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.ssh.host_keys import REVOKED_MARKER, format_known_name
 

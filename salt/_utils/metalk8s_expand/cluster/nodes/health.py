@@ -17,17 +17,8 @@ from metalk8s_expand.cluster.nodes.cordon import (
 )
 from metalk8s_expand.cluster.nodes.roles import ETCD, MASTER
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
-from metalk8s_expand.platform.hints import (
-    Command,
-    Hint,
-    Text,
-    build_command,
-)
-from metalk8s_expand.platform.kubernetes.metadata import (
-    SYSTEM_NAMESPACE,
-    get_labels,
-    get_name,
-)
+from metalk8s_expand.platform.hints import Command, Hint, Text, build_command
+from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE, get_labels, get_name
 from metalk8s_expand.platform.kubernetes.types import Condition, NodeObject, PodObject
 from metalk8s_expand.platform.parsing.addresses import canonicalize
 from metalk8s_expand.platform.problems import Problem, describe_node, to_problem

@@ -13,9 +13,7 @@ from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.deployments import detection
 from metalk8s_expand.deployments.interface.saltenv_status import SaltenvData
-from metalk8s_expand.deployments.metalk8s.adjustments.inspection import (
-    Inspection,
-)
+from metalk8s_expand.deployments.metalk8s.adjustments.inspection import Inspection
 from metalk8s_expand.deployments.metalk8s.saltenvs import describe_saltenv, inspect_saltenv
 from metalk8s_expand.platform.child_process import ChildCall
 from metalk8s_expand.platform.clock import Clock

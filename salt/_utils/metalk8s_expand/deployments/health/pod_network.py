@@ -13,9 +13,7 @@ from dataclasses import dataclass
 
 from metalk8s_expand.cluster.nodes import health
 from metalk8s_expand.deployments.metalk8s import releases
-from metalk8s_expand.platform.hints import (
-    Hint,
-)
+from metalk8s_expand.platform.hints import Hint
 from metalk8s_expand.platform.kubernetes.metadata import get_annotations, get_name
 from metalk8s_expand.platform.kubernetes.types import Condition, NodeObject
 from metalk8s_expand.platform.problems import Problem, describe_node

@@ -10,12 +10,7 @@ from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.metalk8s.volumes import STORAGE_VOLUMES
 from metalk8s_expand.platform.errors import UnreachableError
-from metalk8s_expand.platform.hints import (
-    Command,
-    Hint,
-    Text,
-    serialize_commands,
-)
+from metalk8s_expand.platform.hints import Command, Hint, Text, serialize_commands
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.runs.reports.schema import FollowUpData
 

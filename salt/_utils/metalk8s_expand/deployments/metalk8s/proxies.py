@@ -15,10 +15,7 @@ from dataclasses import dataclass, field
 
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.nodes import health, roles, termination
-from metalk8s_expand.cluster.nodes.manifest import (
-    STALE_PROXY_LABEL,
-    VERSION_LABEL,
-)
+from metalk8s_expand.cluster.nodes.manifest import STALE_PROXY_LABEL, VERSION_LABEL
 from metalk8s_expand.cluster.nodes.node_addresses import get_internal_ip
 from metalk8s_expand.deployments import detection
 from metalk8s_expand.deployments.cluster_wide.stale_proxies import RESPONSE_TIMEOUT_S, has_succeeded

@@ -23,18 +23,10 @@ from metalk8s_expand.cluster.nodes.node_addresses import collect_node_addresses
 from metalk8s_expand.deployments import detection
 from metalk8s_expand.deployments.interface.departure import DepartingNode
 from metalk8s_expand.deployments.metalk8s import releases
-from metalk8s_expand.platform.clock import (
-    Pending,
-    Wait,
-    poll_until,
-)
+from metalk8s_expand.platform.clock import Pending, Wait, poll_until
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.errors import ExpandError, LockedError, StoppedError, UnreachableError
-from metalk8s_expand.platform.hints import (
-    Command,
-    Hint,
-    join_hints,
-)
+from metalk8s_expand.platform.hints import Command, Hint, join_hints
 from metalk8s_expand.platform.kubernetes.client import Kube, explain_forbidden
 from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_name
 from metalk8s_expand.platform.kubernetes.types import PodObject

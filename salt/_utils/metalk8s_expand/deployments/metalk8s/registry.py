@@ -13,11 +13,7 @@ from collections.abc import Iterator, Sequence
 
 from metalk8s_expand.cluster.nodes import health, roles, termination
 from metalk8s_expand.deployments.interface.departure import DepartingNode
-from metalk8s_expand.platform.clock import (
-    Task,
-    Wait,
-    poll_problems,
-)
+from metalk8s_expand.platform.clock import Task, Wait, poll_problems
 from metalk8s_expand.platform.documentation import locate_document
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.hints import Command, Hint, chain_commands

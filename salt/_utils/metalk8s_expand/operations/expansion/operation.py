@@ -19,9 +19,7 @@ from metalk8s_expand.operations.pod_test.runner import PodTest
 from metalk8s_expand.operations.preflight.checks.facts import HostFacts
 from metalk8s_expand.operations.preflight.findings import PreflightResult
 from metalk8s_expand.platform.errors import ConflictError, DeployError, ExpandError, PreflightError
-from metalk8s_expand.platform.hints import (
-    Hint,
-)
+from metalk8s_expand.platform.hints import Hint
 from metalk8s_expand.platform.kubernetes.metadata import get_name
 from metalk8s_expand.platform.salt.states.orchestrations import Orchestrations
 from metalk8s_expand.runs.context import RunContext

@@ -10,10 +10,7 @@ from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
 from metalk8s_expand.cluster.config import selection, settings
-from metalk8s_expand.cluster.config.arguments import (
-    find_unknown_arguments,
-    parse_all,
-)
+from metalk8s_expand.cluster.config.arguments import find_unknown_arguments, parse_all
 from metalk8s_expand.cluster.config.node_entry import NODE_KEYS
 from metalk8s_expand.cluster.config.selection import Selection
 from metalk8s_expand.cluster.config.settings import Settings

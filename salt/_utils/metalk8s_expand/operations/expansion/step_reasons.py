@@ -10,9 +10,7 @@ from dataclasses import dataclass
 
 from metalk8s_expand.cluster.nodes import health
 from metalk8s_expand.cluster.nodes.cordon import awaits_pod_test, is_cordoned_by_us
-from metalk8s_expand.platform.hints import (
-    Text,
-)
+from metalk8s_expand.platform.hints import Text
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import Problem
 

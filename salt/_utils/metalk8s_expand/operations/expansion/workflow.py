@@ -23,9 +23,7 @@ from metalk8s_expand.operations.expansion.completion import (
 from metalk8s_expand.operations.expansion.operation import MINION_LOG, Expansion
 from metalk8s_expand.operations.expansion.options import ExpandOptions
 from metalk8s_expand.operations.expansion.planning.plan import Plan, SelectPlan, adds_etcd_member
-from metalk8s_expand.operations.expansion.planning.preview import (
-    plan_and_check,
-)
+from metalk8s_expand.operations.expansion.planning.preview import plan_and_check
 from metalk8s_expand.operations.expansion.request import ExpandRequest
 from metalk8s_expand.operations.expansion.roles.addition import forget_verified
 from metalk8s_expand.operations.expansion.scheduling import canary

@@ -24,19 +24,11 @@ from metalk8s_expand.deployments.cluster_wide import running_operations
 from metalk8s_expand.deployments.health import verification, versions
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.errors import ConflictError, ExpandError, QuorumError
-from metalk8s_expand.platform.hints import (
-    Hint,
-    Text,
-    build_command,
-    join_hints,
-)
+from metalk8s_expand.platform.hints import Hint, Text, build_command, join_hints
 from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_name
 from metalk8s_expand.platform.kubernetes.readiness import find_api_problems
 from metalk8s_expand.platform.kubernetes.types import NodeObject
-from metalk8s_expand.platform.problems import (
-    Problem,
-    to_problem,
-)
+from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.salt.file_server import FileServer
 from metalk8s_expand.platform.salt.saltenv import ORCHESTRATION, format_saltenv
 from metalk8s_expand.runs.journal import record as journal_record

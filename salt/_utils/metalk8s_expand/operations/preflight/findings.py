@@ -28,14 +28,8 @@ from metalk8s_expand.operations.preflight.checks.facts import HostFacts
 from metalk8s_expand.operations.preflight.checks.registry import Check
 from metalk8s_expand.platform.console.names import format_names
 from metalk8s_expand.platform.errors import ErrorData, ExpandError, PreflightError, UnreachableError
-from metalk8s_expand.platform.hints import (
-    Hint,
-    Text,
-    serialize_commands,
-)
-from metalk8s_expand.platform.problems import (
-    Problem,
-)
+from metalk8s_expand.platform.hints import Hint, Text, serialize_commands
+from metalk8s_expand.platform.problems import Problem
 from metalk8s_expand.platform.sanitize import sanitize
 
 # All checks by name, in the order in which they run.

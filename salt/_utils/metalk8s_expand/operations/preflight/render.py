@@ -25,17 +25,8 @@ from metalk8s_expand.platform.console.text import (
     render_text,
 )
 from metalk8s_expand.platform.errors import ErrorData
-from metalk8s_expand.platform.hints import (
-    Hint,
-    join_hints,
-    load_hint,
-)
-from metalk8s_expand.platform.problems import (
-    Problem,
-    label_with_node,
-    load_problems,
-    to_problem,
-)
+from metalk8s_expand.platform.hints import Hint, join_hints, load_hint
+from metalk8s_expand.platform.problems import Problem, label_with_node, load_problems, to_problem
 
 MAX_NODES_PER_LINE = 5
 STYLE_BY_SEVERITY: Mapping[str, Style] = {Severity.ERROR: "bad", Severity.WARNING: "warn"}

@@ -5,9 +5,7 @@ from __future__ import annotations
 from typing import Literal, TypedDict
 
 from metalk8s_expand.platform.errors import ErrorData
-from metalk8s_expand.platform.problems import (
-    ProblemData,
-)
+from metalk8s_expand.platform.problems import ProblemData
 
 
 class _RequiredHostData(TypedDict):

@@ -9,10 +9,7 @@ from dataclasses import dataclass, replace
 
 from metalk8s_expand.operations.preflight.results import ReachableHostData
 from metalk8s_expand.platform.errors import ExpandError
-from metalk8s_expand.platform.hints import (
-    Command,
-    Hint,
-)
+from metalk8s_expand.platform.hints import Command, Hint
 from metalk8s_expand.platform.ssh import command, known_messages, process, thin
 from metalk8s_expand.platform.ssh.command import CommandResult
 from metalk8s_expand.platform.ssh.diagnosis import build_error

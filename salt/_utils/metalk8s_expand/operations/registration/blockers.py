@@ -9,11 +9,7 @@ from metalk8s_expand.cluster.nodes.health import is_deployed
 from metalk8s_expand.cluster.nodes.node_addresses import list_internal_ips
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.health import versions
-from metalk8s_expand.platform.hints import (
-    Command,
-    Hint,
-    build_command,
-)
+from metalk8s_expand.platform.hints import Command, Hint, build_command
 from metalk8s_expand.platform.kubernetes.metadata import get_labels
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.parsing.addresses import canonicalize

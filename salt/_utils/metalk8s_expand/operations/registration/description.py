@@ -27,12 +27,7 @@ from metalk8s_expand.cluster.nodes.node_addresses import get_internal_ip
 from metalk8s_expand.cluster.nodes.roles import PROFILES, Profile, Taint
 from metalk8s_expand.cluster.nodes.spec import DEFAULT_KEY_DIRECTORY, KEY_NAME, SshSpec
 from metalk8s_expand.platform.errors import InvalidField, SettingsError
-from metalk8s_expand.platform.hints import (
-    Command,
-    Hint,
-    Text,
-    join_hints,
-)
+from metalk8s_expand.platform.hints import Command, Hint, Text, join_hints
 from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_name
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.parsing import scalars

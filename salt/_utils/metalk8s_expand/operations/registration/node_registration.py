@@ -41,11 +41,7 @@ from metalk8s_expand.platform.errors import (
     SettingsError,
     raise_if_error,
 )
-from metalk8s_expand.platform.hints import (
-    Command,
-    Hint,
-    join_hints,
-)
+from metalk8s_expand.platform.hints import Command, Hint, join_hints
 from metalk8s_expand.platform.kubernetes.api import JsonObject
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.conflicts import AttemptLimit, retry_on_conflict

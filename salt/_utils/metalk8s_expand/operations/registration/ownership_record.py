@@ -19,10 +19,7 @@ from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.cluster.nodes.manifest import NOTHING_OWNED, OwnedFields, TaintIdentity
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.platform.errors import SettingsError
-from metalk8s_expand.platform.hints import (
-    Command,
-    Hint,
-)
+from metalk8s_expand.platform.hints import Command, Hint
 from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_uid
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.sanitize import sanitize

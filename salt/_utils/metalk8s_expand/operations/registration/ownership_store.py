@@ -26,10 +26,7 @@ from metalk8s_expand.operations.registration.ownership_record import (
     NAMESPACE,
 )
 from metalk8s_expand.platform.errors import ConflictError, SettingsError, UnreachableError
-from metalk8s_expand.platform.hints import (
-    Command,
-    Hint,
-)
+from metalk8s_expand.platform.hints import Command, Hint
 from metalk8s_expand.platform.kubernetes.api import MAX_CONNECTIONS, JsonObject
 from metalk8s_expand.platform.kubernetes.client import Kube, explain_forbidden, store_config_map
 from metalk8s_expand.platform.kubernetes.conflicts import AttemptLimit, retry_on_conflict

@@ -20,12 +20,7 @@ from metalk8s_expand.operations.removal.safety_checks import (
     CHECK_TIMEOUT_S,
     ensure_safe_to_continue,
 )
-from metalk8s_expand.platform.clock import (
-    Pending,
-    Task,
-    Wait,
-    retry,
-)
+from metalk8s_expand.platform.clock import Pending, Task, Wait, retry
 from metalk8s_expand.platform.console.formatting import format_count
 from metalk8s_expand.platform.errors import DeployError, ExpandError, PreflightError, QuorumError
 from metalk8s_expand.platform.problems import to_problem

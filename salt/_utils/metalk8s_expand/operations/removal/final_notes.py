@@ -10,11 +10,7 @@ from metalk8s_expand.operations.removal.operation import Batch
 from metalk8s_expand.operations.removal.planning.credentials import build_credential_notes
 from metalk8s_expand.operations.removal.planning.node_plan import NodePlan
 from metalk8s_expand.platform.console.names import format_names
-from metalk8s_expand.platform.hints import (
-    Command,
-    Hint,
-    build_command,
-)
+from metalk8s_expand.platform.hints import Command, Hint, build_command
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.runs.reports.report import NodeReport
 from metalk8s_expand.runs.steps import StepName

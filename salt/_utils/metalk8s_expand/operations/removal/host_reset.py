@@ -27,12 +27,7 @@ from metalk8s_expand.platform.errors import (
     SettingsError,
     UnreachableError,
 )
-from metalk8s_expand.platform.hints import (
-    Hint,
-    build_command,
-    join_hints,
-    load_hint,
-)
+from metalk8s_expand.platform.hints import Hint, build_command, join_hints, load_hint
 from metalk8s_expand.platform.parsing.schema import Schema
 from metalk8s_expand.platform.problems import to_problem
 from metalk8s_expand.platform.remote import reset_host

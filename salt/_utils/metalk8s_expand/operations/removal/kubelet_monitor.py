@@ -15,13 +15,7 @@ from metalk8s_expand.cluster.nodes.heartbeats import (
     RENEWAL_TIMEOUT_S,
     read_renewal,
 )
-from metalk8s_expand.platform.clock import (
-    Clock,
-    Pending,
-    Task,
-    Wait,
-    retry,
-)
+from metalk8s_expand.platform.clock import Clock, Pending, Task, Wait, retry
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.problems import to_problem

@@ -13,9 +13,7 @@ from metalk8s_expand.cluster.config.settings import (
 from metalk8s_expand.cluster.nodes.drain_rules import AllowedLosses
 from metalk8s_expand.platform.errors import SettingsError
 from metalk8s_expand.platform.hints import Command, build_command
-from metalk8s_expand.platform.problems import (
-    to_problem,
-)
+from metalk8s_expand.platform.problems import to_problem
 from metalk8s_expand.runs.options import RunOptions, collect_arguments, option, parse_digest
 
 

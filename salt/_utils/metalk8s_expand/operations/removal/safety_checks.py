@@ -15,17 +15,9 @@ from metalk8s_expand.operations.removal.planning import discovery
 from metalk8s_expand.operations.removal.planning.blockers import find_control_plane_blockers
 from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
 from metalk8s_expand.operations.removal.planning.order import order_nodes
-from metalk8s_expand.platform.clock import (
-    Pending,
-    Task,
-    Wait,
-    retry,
-    retry_until,
-)
+from metalk8s_expand.platform.clock import Pending, Task, Wait, retry, retry_until
 from metalk8s_expand.platform.errors import ConflictError, QuorumError, UnreachableError
-from metalk8s_expand.platform.hints import (
-    Hint,
-)
+from metalk8s_expand.platform.hints import Hint
 
 # How long a failing check is retried.
 CHECK_TIMEOUT_S = 30.0

@@ -26,9 +26,7 @@ from metalk8s_expand.operations.removal.request import RemovalRequest
 from metalk8s_expand.operations.removal.scheduler import schedule
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import raise_if_error
-from metalk8s_expand.platform.problems import (
-    to_problem,
-)
+from metalk8s_expand.platform.problems import to_problem
 from metalk8s_expand.platform.salt import cache
 from metalk8s_expand.runs import orphaned_jobs
 from metalk8s_expand.runs.context import RunContext

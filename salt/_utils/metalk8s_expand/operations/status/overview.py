@@ -22,10 +22,7 @@ from metalk8s_expand.operations.status.schema import (
 )
 from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_name
 from metalk8s_expand.platform.kubernetes.types import NodeObject, PodObject
-from metalk8s_expand.platform.problems import (
-    serialize_details,
-    serialize_texts,
-)
+from metalk8s_expand.platform.problems import serialize_details, serialize_texts
 from metalk8s_expand.platform.sanitize import sanitize_json
 from metalk8s_expand.runs.locking.rules import Lease
 from metalk8s_expand.runs.reports.cluster_state import describe_member

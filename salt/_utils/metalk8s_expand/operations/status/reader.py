@@ -29,10 +29,7 @@ from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.kubeconfig import find_kubeconfig
 from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE, get_labels
 from metalk8s_expand.platform.kubernetes.types import NodeObject
-from metalk8s_expand.platform.problems import (
-    Problem,
-    to_problem,
-)
+from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.salt.minions import Minions
 from metalk8s_expand.platform.salt.saltenv import format_saltenv
 from metalk8s_expand.runs.locking import rules

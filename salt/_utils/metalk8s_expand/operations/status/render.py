@@ -49,11 +49,7 @@ from metalk8s_expand.platform.console.text import (
     build_text_block,
 )
 from metalk8s_expand.platform.hints import load_hint
-from metalk8s_expand.platform.problems import (
-    MessageList,
-    label_with_node,
-    load_problems,
-)
+from metalk8s_expand.platform.problems import MessageList, label_with_node, load_problems
 from metalk8s_expand.runs.reports.cluster_state import format_tolerance
 from metalk8s_expand.runs.reports.history import render_history
 

@@ -19,10 +19,7 @@ from metalk8s_expand.platform.console.text import (
     build_paragraph,
 )
 from metalk8s_expand.platform.errors import InvalidFieldData
-from metalk8s_expand.platform.hints import (
-    Hint,
-    load_hint,
-)
+from metalk8s_expand.platform.hints import Hint, load_hint
 from metalk8s_expand.platform.problems import Problem, load_problems
 
 

@@ -20,9 +20,7 @@ from metalk8s_expand.platform.console.text import (
     build_paragraph,
     build_text_block,
 )
-from metalk8s_expand.platform.hints import (
-    Hint,
-)
+from metalk8s_expand.platform.hints import Hint
 from metalk8s_expand.platform.problems import MessageList, Problem, to_problem
 
 T = TypeVar("T")

@@ -16,13 +16,7 @@ from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
 from metalk8s_expand.platform.console.wrapping import measure_longest_unit, wrap
-from metalk8s_expand.platform.hints import (
-    Command,
-    Hint,
-    Message,
-    load_hint,
-    serialize_commands,
-)
+from metalk8s_expand.platform.hints import Command, Hint, Message, load_hint, serialize_commands
 from metalk8s_expand.platform.sanitize import escape_control_chars
 
 # The width of output that does not go to a terminal.

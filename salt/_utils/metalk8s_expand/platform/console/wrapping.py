@@ -9,10 +9,7 @@ import re
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from metalk8s_expand.platform.hints import (
-    Command,
-    Hint,
-)
+from metalk8s_expand.platform.hints import Command, Hint
 
 # Text for the terminal cannot contain this, because control characters are escaped.
 _COMMAND_MASK = "\0"

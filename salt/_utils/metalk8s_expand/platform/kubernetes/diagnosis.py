@@ -13,11 +13,7 @@ from dataclasses import dataclass, field
 from urllib.parse import urlsplit
 
 from metalk8s_expand.platform.documentation import locate_document
-from metalk8s_expand.platform.hints import (
-    Command,
-    Hint,
-    Text,
-)
+from metalk8s_expand.platform.hints import Command, Hint, Text
 from metalk8s_expand.platform.kubernetes import credentials
 from metalk8s_expand.platform.kubernetes.credentials import Credentials
 from metalk8s_expand.platform.kubernetes.repairs import Repairs

@@ -7,9 +7,7 @@ from collections.abc import Callable, Mapping
 from typing import TypeVar
 
 from metalk8s_expand.platform.errors import InvalidField
-from metalk8s_expand.platform.hints import (
-    Text,
-)
+from metalk8s_expand.platform.hints import Text
 from metalk8s_expand.platform.parsing.scalars import InvalidValueError
 from metalk8s_expand.platform.parsing.suggestions import suggest
 from metalk8s_expand.platform.redaction import redact_value

@@ -13,11 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from metalk8s_expand.platform.console.formatting import format_count
-from metalk8s_expand.platform.hints import (
-    Command,
-    Hint,
-    Text,
-)
+from metalk8s_expand.platform.hints import Command, Hint, Text
 from metalk8s_expand.platform.problems import Problem, to_problem
 
 # Salt's defaults.

@@ -7,10 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from metalk8s_expand.platform.errors import SettingsError
-from metalk8s_expand.platform.hints import (
-    Command,
-    Hint,
-)
+from metalk8s_expand.platform.hints import Command, Hint
 from metalk8s_expand.platform.salt_calls.master import read_master_id
 from metalk8s_expand.platform.sanitize import sanitize
 

@@ -7,12 +7,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from metalk8s_expand.platform.errors import UnreachableError
-from metalk8s_expand.platform.hints import (
-    Hint,
-)
-from metalk8s_expand.platform.problems import (
-    to_problem,
-)
+from metalk8s_expand.platform.hints import Hint
+from metalk8s_expand.platform.problems import to_problem
 from metalk8s_expand.platform.sanitize import sanitize
 from metalk8s_expand.platform.ssh import host_keys, known_messages
 from metalk8s_expand.platform.ssh.failures import CAUSES_IN_SSHD_LOG, SSHD_LOG, SSHFailure

@@ -9,11 +9,7 @@ from __future__ import annotations
 import re
 from dataclasses import replace
 
-from metalk8s_expand.platform.hints import (
-    Command,
-    Hint,
-    Text,
-)
+from metalk8s_expand.platform.hints import Command, Hint, Text
 from metalk8s_expand.platform.ssh.failures import AUTHORIZE_KEY, SSHFailure
 
 KEY_REFUSED = "key-refused-or-user-unknown"

@@ -5,9 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from metalk8s_expand.platform.clock import Clock, collect_problems
-from metalk8s_expand.platform.hints import (
-    Message,
-)
+from metalk8s_expand.platform.hints import Message
 from metalk8s_expand.platform.problems import Problem
 from metalk8s_expand.platform.sanitize import sanitize
 from metalk8s_expand.runs.output.progress import Progress

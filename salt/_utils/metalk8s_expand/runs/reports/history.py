@@ -6,9 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, TypedDict
 
 from metalk8s_expand.platform.console.text import Block, Row, Segment, build_text_block
-from metalk8s_expand.platform.hints import (
-    RUNNER_PREFIX,
-)
+from metalk8s_expand.platform.hints import RUNNER_PREFIX
 from metalk8s_expand.platform.sanitize import escape_control_chars
 from metalk8s_expand.runs.reports.render import OUTCOME_LABELS
 from metalk8s_expand.runs.reports.report import RunOutcome, classify_run

@@ -24,10 +24,7 @@ from metalk8s_expand.platform.console.grouping import (
     group_messages,
 )
 from metalk8s_expand.platform.console.names import format_names
-from metalk8s_expand.platform.hints import (
-    RUNNER_PREFIX,
-    Hint,
-)
+from metalk8s_expand.platform.hints import RUNNER_PREFIX, Hint
 from metalk8s_expand.platform.problems import Problem
 from metalk8s_expand.platform.sanitize import escape_control_chars
 from metalk8s_expand.runs.reports import html_cluster, html_timeline

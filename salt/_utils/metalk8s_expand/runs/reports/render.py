@@ -32,11 +32,7 @@ from metalk8s_expand.platform.console.text import (
     build_text_block,
 )
 from metalk8s_expand.platform.errors import ErrorData
-from metalk8s_expand.platform.hints import (
-    Command,
-    Hint,
-    load_hint,
-)
+from metalk8s_expand.platform.hints import Command, Hint, load_hint
 from metalk8s_expand.platform.problems import Problem, load_problems
 from metalk8s_expand.runs.reports.current_notes import list_current_notes
 from metalk8s_expand.runs.reports.node_outcomes import (

@@ -11,12 +11,7 @@ from typing import Any, cast
 
 from metalk8s_expand.platform.enums import StrEnum
 from metalk8s_expand.platform.errors import ErrorData, StoppedError
-from metalk8s_expand.platform.hints import (
-    Hint,
-    Message,
-    Text,
-    serialize_commands,
-)
+from metalk8s_expand.platform.hints import Hint, Message, Text, serialize_commands
 from metalk8s_expand.platform.problems import Problem, serialize_details, serialize_texts
 from metalk8s_expand.runs.reports.schema import (
     SKIPPED_CODE,

@@ -10,9 +10,7 @@ import pytest
 from metalk8s_expand.commands import logs
 from metalk8s_expand.platform.errors import UnreachableError
 from tests.fakes.minions import FakeMinions
-from tests.fakes.runner_scenarios import (
-    MakeRunner,
-)
+from tests.fakes.runner_scenarios import MakeRunner
 from tests.ports import free_port
 from tests.process.metalk8s_expand.conftest import Sshd
 from tests.unit.metalk8s_expand.operations.status.test_logs_command import fetch

@@ -22,12 +22,7 @@ from metalk8s_expand.runs.locking.lock import acquire
 from tests.fakes.clock import FakeClock
 from tests.fakes.operator import FakeOperator
 from tests.fakes.runner import PILLAR, RunnerCalls, drifted, node
-from tests.fakes.runner_scenarios import (
-    MakeRunner,
-    everyone,
-    heard,
-    unreachable,
-)
+from tests.fakes.runner_scenarios import MakeRunner, everyone, heard, unreachable
 from tests.ports import free_port
 
 # What an operator sees before the question.

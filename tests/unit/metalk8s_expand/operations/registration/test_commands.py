@@ -13,9 +13,7 @@ from metalk8s_expand.platform.errors import ConflictError, SettingsError
 from tests.fakes.nodes import infra
 from tests.fakes.prepared import record_preparation
 from tests.fakes.runner import PILLAR, node
-from tests.fakes.runner_scenarios import (
-    MakeRunner,
-)
+from tests.fakes.runner_scenarios import MakeRunner
 
 
 class TestManifest:

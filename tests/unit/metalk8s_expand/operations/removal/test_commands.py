@@ -23,11 +23,7 @@ from metalk8s_expand.runs.locking.lock import acquire
 from tests.fakes.etcd_members import voter
 from tests.fakes.orchestrations import FAILURE
 from tests.fakes.runner import node
-from tests.fakes.runner_scenarios import (
-    CONTROL_PLANE,
-    NO_SNAPSHOT,
-    MakeRunner,
-)
+from tests.fakes.runner_scenarios import CONTROL_PLANE, NO_SNAPSHOT, MakeRunner
 
 
 def test_remove_node_dry_run_returns_steps(make_runner: MakeRunner) -> None:

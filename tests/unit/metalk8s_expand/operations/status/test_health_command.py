@@ -24,10 +24,7 @@ from tests.fakes.leases import who
 from tests.fakes.minions import certificate
 from tests.fakes.nodes import infra
 from tests.fakes.runner import PILLAR, node
-from tests.fakes.runner_scenarios import (
-    MakeRunner,
-    everyone,
-)
+from tests.fakes.runner_scenarios import MakeRunner, everyone
 from tests.timing import GENEROUS_S
 
 

@@ -11,10 +11,7 @@ from metalk8s_expand.operations.status.node_logs import LogsData
 from metalk8s_expand.platform.errors import ExpandError, SettingsError, UnreachableError
 from metalk8s_expand.platform.ssh.target import Target
 from tests.fakes.minions import FakeMinions
-from tests.fakes.runner_scenarios import (
-    MakeRunner,
-    unreachable,
-)
+from tests.fakes.runner_scenarios import MakeRunner, unreachable
 from tests.timing import GENEROUS_S
 
 PART = {

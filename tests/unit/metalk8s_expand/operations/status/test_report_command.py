@@ -16,10 +16,7 @@ from metalk8s_expand.platform.salt import cache
 from metalk8s_expand.runs.reports.html_report import render_html
 from metalk8s_expand.runs.reports.storage import save_report
 from tests.fakes import run_reports
-from tests.fakes.runner_scenarios import (
-    MakeRunner,
-    everyone,
-)
+from tests.fakes.runner_scenarios import MakeRunner, everyone
 
 
 def build_context(tmp_path: Path, **opts: Any) -> CommandContext:

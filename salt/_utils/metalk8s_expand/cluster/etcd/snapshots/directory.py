@@ -14,11 +14,7 @@ from metalk8s_expand.cluster.etcd.snapshots import snapshot_policy
 from metalk8s_expand.cluster.etcd.snapshots.bbolt import CHUNK_BYTES
 from metalk8s_expand.platform.errors import PreflightError
 from metalk8s_expand.platform.files import open_replacement
-from metalk8s_expand.platform.hints import (
-    Command,
-    Hint,
-    Text,
-)
+from metalk8s_expand.platform.hints import Command, Hint, Text
 from metalk8s_expand.platform.sanitize import escape_control_chars
 
 log = logging.getLogger(__name__)

@@ -19,11 +19,7 @@ from metalk8s_expand.cluster.etcd.members import find_by_peer_url
 from metalk8s_expand.cluster.hosts import roster
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.platform.errors import DeployError, QuorumError
-from metalk8s_expand.platform.hints import (
-    Command,
-    Hint,
-    build_command,
-)
+from metalk8s_expand.platform.hints import Command, Hint, build_command
 from metalk8s_expand.platform.parsing.schema import Schema
 from metalk8s_expand.platform.problems import to_problem
 from metalk8s_expand.platform.remote import clear_etcd

@@ -8,10 +8,7 @@ from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.nodes import health, roles
 from metalk8s_expand.platform.clock import Clock, Task, Wait, poll_problems
 from metalk8s_expand.platform.errors import DeployError
-from metalk8s_expand.platform.hints import (
-    Command,
-    Hint,
-)
+from metalk8s_expand.platform.hints import Command, Hint
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE, get_name
 from metalk8s_expand.platform.kubernetes.types import PodObject

@@ -29,11 +29,7 @@ from metalk8s_expand.platform.errors import (
     ExpandError,
     UnreachableError,
 )
-from metalk8s_expand.platform.hints import (
-    Command,
-    Hint,
-    Text,
-)
+from metalk8s_expand.platform.hints import Command, Hint, Text
 from metalk8s_expand.platform.kubernetes.api import FORBIDDEN
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.conflicts import TimeLimit, retry_on_conflict

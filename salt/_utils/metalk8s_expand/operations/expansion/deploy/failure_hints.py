@@ -13,10 +13,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from metalk8s_expand.deployments.interface.traits import FailureRule
-from metalk8s_expand.platform.hints import (
-    Command,
-    Hint,
-)
+from metalk8s_expand.platform.hints import Command, Hint
 from metalk8s_expand.platform.problems import Problem
 from metalk8s_expand.platform.salt.states import orchestration_result
 from metalk8s_expand.platform.salt.states.orchestration_result import Failure

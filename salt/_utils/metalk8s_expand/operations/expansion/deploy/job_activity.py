@@ -10,9 +10,7 @@ from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.deployments.interface.traits import Traits
 from metalk8s_expand.platform.errors import ExpandError
-from metalk8s_expand.platform.hints import (
-    Text,
-)
+from metalk8s_expand.platform.hints import Text
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.salt.minions import MAX_PING_ATTEMPTS, PING
 from metalk8s_expand.runs.context import RunContext

@@ -20,13 +20,7 @@ from metalk8s_expand.cluster.etcd import learner as etcd_learner
 from metalk8s_expand.cluster.etcd import quorum
 from metalk8s_expand.cluster.etcd.learner import GUARD_HINT, try_add, try_promote
 from metalk8s_expand.cluster.etcd.members import Member, find_by_peer_url, format_peer_url
-from metalk8s_expand.platform.clock import (
-    Pending,
-    Task,
-    Wait,
-    poll,
-    poll_problems,
-)
+from metalk8s_expand.platform.clock import Pending, Task, Wait, poll, poll_problems
 from metalk8s_expand.platform.errors import (
     DeadlineError,
     ExpandError,
@@ -34,11 +28,7 @@ from metalk8s_expand.platform.errors import (
     QuorumError,
     UnreachableError,
 )
-from metalk8s_expand.platform.hints import (
-    Hint,
-    Text,
-    join_hints,
-)
+from metalk8s_expand.platform.hints import Hint, Text, join_hints
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.output.wait_notice import WaitNotice

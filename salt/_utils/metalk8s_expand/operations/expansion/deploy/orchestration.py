@@ -28,11 +28,7 @@ from metalk8s_expand.platform.errors import (
     LockedError,
     UnreachableError,
 )
-from metalk8s_expand.platform.hints import (
-    Command,
-    Hint,
-    join_hints,
-)
+from metalk8s_expand.platform.hints import Command, Hint, join_hints
 from metalk8s_expand.platform.problems import Problem, label_with_node, to_problem
 from metalk8s_expand.platform.salt.saltenv import format_saltenv
 from metalk8s_expand.platform.salt.states import orchestration_result

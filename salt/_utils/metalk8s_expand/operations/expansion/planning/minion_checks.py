@@ -15,13 +15,7 @@ from metalk8s_expand.operations.preflight.cluster_checks import (
 )
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.errors import ExpandError, UnreachableError
-from metalk8s_expand.platform.hints import (
-    Command,
-    Hint,
-    Text,
-    build_command,
-    join_hints,
-)
+from metalk8s_expand.platform.hints import Command, Hint, Text, build_command, join_hints
 from metalk8s_expand.platform.kubernetes.metadata import get_name
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import Problem, to_problem

@@ -29,9 +29,7 @@ from metalk8s_expand.operations.preflight.cluster_checks import select_control_p
 from metalk8s_expand.operations.preflight.hosts import find_missing_files
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import UnreachableError
-from metalk8s_expand.platform.hints import (
-    Text,
-)
+from metalk8s_expand.platform.hints import Text
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.salt.minions import find_unreachable_minions

@@ -39,13 +39,7 @@ from metalk8s_expand.operations.expansion.planning.schema import (
 from metalk8s_expand.operations.expansion.step_reasons import RoleChange
 from metalk8s_expand.operations.registration.blockers import REDEPLOY_REQUIRED_CODE
 from metalk8s_expand.platform.errors import ConflictError, ExpandError, SettingsError
-from metalk8s_expand.platform.hints import (
-    Command,
-    Hint,
-    Text,
-    build_command,
-    serialize_commands,
-)
+from metalk8s_expand.platform.hints import Command, Hint, Text, build_command, serialize_commands
 from metalk8s_expand.platform.problems import Problem, serialize_texts, to_problem
 from metalk8s_expand.runs.plans import EXPANSION_PLAN_COMMAND, build_rejection, compute_digest
 from metalk8s_expand.runs.steps import PlannedStep, Step, StepName

@@ -37,9 +37,7 @@ from metalk8s_expand.operations.preflight.hosts import find_missing_files
 from metalk8s_expand.operations.registration import node_registration
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.console.names import format_first_names
-from metalk8s_expand.platform.hints import (
-    Hint,
-)
+from metalk8s_expand.platform.hints import Hint
 from metalk8s_expand.platform.kubernetes.metadata import get_name
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import Problem, label_with_node, to_problem

@@ -29,11 +29,7 @@ from metalk8s_expand.operations.preflight import cluster_checks
 from metalk8s_expand.operations.preflight import hosts as preflight_hosts
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import ExpandError
-from metalk8s_expand.platform.problems import (
-    Problem,
-    serialize_details,
-    serialize_texts,
-)
+from metalk8s_expand.platform.problems import Problem, serialize_details, serialize_texts
 from metalk8s_expand.platform.salt import cache
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.output.progress import Progress

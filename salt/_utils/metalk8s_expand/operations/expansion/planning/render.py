@@ -56,9 +56,7 @@ from metalk8s_expand.platform.console.text import (
     build_text_block,
     strip_styles,
 )
-from metalk8s_expand.platform.hints import (
-    load_hint,
-)
+from metalk8s_expand.platform.hints import load_hint
 from metalk8s_expand.platform.problems import load_problems
 from metalk8s_expand.runs.steps import StepName
 

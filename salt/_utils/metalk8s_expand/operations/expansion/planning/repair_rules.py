@@ -12,12 +12,7 @@ from metalk8s_expand.cluster.nodes import health, manifest
 from metalk8s_expand.cluster.nodes.cordon import is_cordoned_by_deployment, is_cordoned_by_us
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.interface.traits import Traits
-from metalk8s_expand.platform.hints import (
-    Command,
-    Hint,
-    Text,
-    build_command,
-)
+from metalk8s_expand.platform.hints import Command, Hint, Text, build_command
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.runs.journal.record import REMOVAL_STARTED
 

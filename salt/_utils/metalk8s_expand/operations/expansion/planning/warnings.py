@@ -10,10 +10,7 @@ from metalk8s_expand.cluster.nodes import health, termination
 from metalk8s_expand.cluster.nodes.cordon import describe_external_cordon, is_cordoned_by_deployment
 from metalk8s_expand.operations.expansion.planning.plan import Plan, adds_etcd_member
 from metalk8s_expand.platform.console.names import format_names
-from metalk8s_expand.platform.hints import (
-    Command,
-    Hint,
-)
+from metalk8s_expand.platform.hints import Command, Hint
 from metalk8s_expand.platform.kubernetes.metadata import get_name
 from metalk8s_expand.platform.problems import Problem, label_with_node
 from metalk8s_expand.platform.salt import capacity

@@ -11,9 +11,7 @@ from metalk8s_expand.operations.expansion.roles.addition import mark_verified
 from metalk8s_expand.operations.expansion.verify import pod_verification
 from metalk8s_expand.platform.clock import Task, Wait, poll_problems
 from metalk8s_expand.platform.errors import DeployError
-from metalk8s_expand.platform.hints import (
-    Hint,
-)
+from metalk8s_expand.platform.hints import Hint
 from metalk8s_expand.platform.problems import Problem, label_with_node
 from metalk8s_expand.runs.output.wait_notice import WaitNotice
 from metalk8s_expand.runs.steps import StepName

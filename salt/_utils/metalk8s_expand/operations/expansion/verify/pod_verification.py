@@ -29,11 +29,7 @@ from metalk8s_expand.operations.registration import node_registration
 from metalk8s_expand.platform.clock import Task, Wait, poll_problems, run_task
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.errors import DeployError
-from metalk8s_expand.platform.hints import (
-    Hint,
-    Text,
-    join_hints,
-)
+from metalk8s_expand.platform.hints import Hint, Text, join_hints
 from metalk8s_expand.platform.kubernetes.metadata import get_name
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.runs.output.wait_notice import WaitNotice

@@ -19,10 +19,7 @@ from metalk8s_expand.operations.expansion.scheduling.scheduler import skip_if_st
 from metalk8s_expand.operations.expansion.verify.node_verification import VERIFY_TIMEOUT_S
 from metalk8s_expand.platform.clock import Wait, wait_until
 from metalk8s_expand.platform.errors import DeadlineError, DeployError
-from metalk8s_expand.platform.hints import (
-    Hint,
-    join_hints,
-)
+from metalk8s_expand.platform.hints import Hint, join_hints
 from metalk8s_expand.platform.kubernetes.metadata import get_name
 from metalk8s_expand.platform.problems import Problem, describe_node, to_problem
 from metalk8s_expand.runs.context import RunContext

@@ -24,10 +24,7 @@ from metalk8s_expand.operations.preflight.checks.context import (
     require_fact,
 )
 from metalk8s_expand.operations.preflight.checks.registry import check
-from metalk8s_expand.platform.hints import (
-    Command,
-    Hint,
-)
+from metalk8s_expand.platform.hints import Command, Hint
 from metalk8s_expand.platform.parsing.addresses import format_url, join_host_port
 
 ETCD_PORTS = (CLIENT_PORT, PEER_PORT)

@@ -23,9 +23,7 @@ from metalk8s_expand.deployments.cluster_wide.known_profiles import DEFAULT_PROF
 from metalk8s_expand.deployments.interface.host_profile import HostProfile
 from metalk8s_expand.operations.preflight.checks.facts import HostFacts, InterfaceFacts
 from metalk8s_expand.platform.enums import StrEnum
-from metalk8s_expand.platform.hints import (
-    Text,
-)
+from metalk8s_expand.platform.hints import Text
 from metalk8s_expand.platform.salt.fingerprint import compute_fingerprint
 
 T = TypeVar("T")

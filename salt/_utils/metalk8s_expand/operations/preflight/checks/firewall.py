@@ -30,10 +30,7 @@ from metalk8s_expand.operations.preflight.checks.packet_filter.rules import (
     trace,
 )
 from metalk8s_expand.operations.preflight.checks.registry import check
-from metalk8s_expand.platform.hints import (
-    Command,
-    Hint,
-)
+from metalk8s_expand.platform.hints import Command, Hint
 
 KUBELET_PORT = 10250
 API_PORT = 6443

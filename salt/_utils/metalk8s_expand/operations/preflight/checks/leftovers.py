@@ -17,11 +17,7 @@ from metalk8s_expand.operations.preflight.checks.context import (
     require_fact,
 )
 from metalk8s_expand.operations.preflight.checks.registry import check
-from metalk8s_expand.platform.hints import (
-    Command,
-    Hint,
-    build_command,
-)
+from metalk8s_expand.platform.hints import Command, Hint, build_command
 from metalk8s_expand.platform.salt import saltenv
 from metalk8s_expand.platform.salt.fingerprint import compute_fingerprint
 

@@ -18,10 +18,7 @@ from metalk8s_expand.operations.preflight.checks.context import (
     require_fact,
 )
 from metalk8s_expand.operations.preflight.checks.registry import check
-from metalk8s_expand.platform.hints import (
-    Command,
-    Hint,
-)
+from metalk8s_expand.platform.hints import Command, Hint
 
 # The IPv4 and ICMP headers, which ping's size argument excludes.
 PING_HEADER_BYTES = 28

@@ -17,10 +17,7 @@ from metalk8s_expand.operations.preflight.checks.context import (
 )
 from metalk8s_expand.operations.preflight.checks.facts import PathFacts
 from metalk8s_expand.operations.preflight.checks.registry import check
-from metalk8s_expand.platform.hints import (
-    Command,
-    Hint,
-)
+from metalk8s_expand.platform.hints import Command, Hint
 from metalk8s_expand.platform.parsing.addresses import find_family_problem, parse_address
 
 # Pod networks and container runtimes create such interfaces, with addresses in their networks.

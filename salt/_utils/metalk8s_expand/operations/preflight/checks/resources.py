@@ -18,10 +18,7 @@ from metalk8s_expand.operations.preflight.checks.context import (
 )
 from metalk8s_expand.operations.preflight.checks.facts import DirectoryFacts
 from metalk8s_expand.operations.preflight.checks.registry import check
-from metalk8s_expand.platform.hints import (
-    Command,
-    Hint,
-)
+from metalk8s_expand.platform.hints import Command, Hint
 
 CONTAINERD = "/var/lib/containerd"
 KUBELET = "/var/lib/kubelet"

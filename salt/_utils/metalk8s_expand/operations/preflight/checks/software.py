@@ -25,10 +25,7 @@ from metalk8s_expand.operations.preflight.checks.context import (
     require_fact,
 )
 from metalk8s_expand.operations.preflight.checks.registry import check
-from metalk8s_expand.platform.hints import (
-    Command,
-    Hint,
-)
+from metalk8s_expand.platform.hints import Command, Hint
 
 # Every node runs the API proxy, even if the saltenv lists its port only for masters.
 API_PROXY_PORT = 7443

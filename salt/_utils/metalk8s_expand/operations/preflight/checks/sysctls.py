@@ -24,10 +24,7 @@ from metalk8s_expand.operations.preflight.checks.context import (
 )
 from metalk8s_expand.operations.preflight.checks.facts import SysctlFileFacts
 from metalk8s_expand.operations.preflight.checks.registry import check
-from metalk8s_expand.platform.hints import (
-    Command,
-    Hint,
-)
+from metalk8s_expand.platform.hints import Command, Hint
 
 # These apply only if the saltenv lists no sysctls.
 DEFAULT_SYSCTLS: Mapping[str, str] = {

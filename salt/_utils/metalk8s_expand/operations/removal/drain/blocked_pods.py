@@ -8,12 +8,7 @@ from typing import TypedDict
 from metalk8s_expand.cluster.nodes.drain_rules import format_pod_name, has_finished
 from metalk8s_expand.cluster.nodes.termination import CLEAR_FINALIZERS
 from metalk8s_expand.platform.enums import StrEnum
-from metalk8s_expand.platform.hints import (
-    Command,
-    Hint,
-    Text,
-    serialize_commands,
-)
+from metalk8s_expand.platform.hints import Command, Hint, Text, serialize_commands
 from metalk8s_expand.platform.kubernetes.types import PodObject
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.sanitize import sanitize

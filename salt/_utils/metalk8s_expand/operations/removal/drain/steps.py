@@ -20,32 +20,17 @@ from metalk8s_expand.cluster.nodes.drain_rules import (
     tolerates_cordon,
 )
 from metalk8s_expand.operations.removal.drain import api, blocked_pods
-from metalk8s_expand.operations.removal.drain.api import (
-    Evictions,
-    compute_grace_left_s,
-    list_pods,
-)
+from metalk8s_expand.operations.removal.drain.api import Evictions, compute_grace_left_s, list_pods
 from metalk8s_expand.operations.removal.drain.blocked_pods import BlockedPod, Cause
 from metalk8s_expand.operations.removal.kubelet_monitor import KubeletMonitor
 from metalk8s_expand.operations.removal.operation import Removal
 from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
 from metalk8s_expand.operations.removal.planning.storage import find_local_claims
-from metalk8s_expand.platform.clock import (
-    Clock,
-    Pending,
-    Task,
-    Wait,
-    collect_problems,
-    poll,
-    retry,
-)
+from metalk8s_expand.platform.clock import Clock, Pending, Task, Wait, collect_problems, poll, retry
 from metalk8s_expand.platform.console.formatting import format_count
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.errors import ConflictError, DeadlineError, DeployError
-from metalk8s_expand.platform.hints import (
-    Hint,
-    join_hints,
-)
+from metalk8s_expand.platform.hints import Hint, join_hints
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.metadata import get_uid
 from metalk8s_expand.platform.kubernetes.types import PodObject

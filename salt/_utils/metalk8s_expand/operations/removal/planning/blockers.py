@@ -22,13 +22,7 @@ from metalk8s_expand.platform.errors import (
     SettingsError,
     UnreachableError,
 )
-from metalk8s_expand.platform.hints import (
-    Command,
-    Hint,
-    Text,
-    build_command,
-    join_hints,
-)
+from metalk8s_expand.platform.hints import Command, Hint, Text, build_command, join_hints
 from metalk8s_expand.platform.problems import Problem, to_problem
 
 

@@ -20,10 +20,7 @@ from metalk8s_expand.operations.removal.planning.schema import GuardData, Tolera
 from metalk8s_expand.operations.removal.request import RemovalRequest
 from metalk8s_expand.operations.removal.step_table import REMOVAL_STEPS
 from metalk8s_expand.platform.console.names import format_first_names
-from metalk8s_expand.platform.hints import (
-    Hint,
-    join_hints,
-)
+from metalk8s_expand.platform.hints import Hint, join_hints
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.sanitize import sanitize
 from metalk8s_expand.runs.reports import current_notes

@@ -8,11 +8,7 @@ from metalk8s_expand.cluster.certificates import signing_policies
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.deployments.interface.departure import HostFiles
 from metalk8s_expand.platform.console.names import format_names
-from metalk8s_expand.platform.hints import (
-    Hint,
-    Text,
-    build_command,
-)
+from metalk8s_expand.platform.hints import Hint, Text, build_command
 from metalk8s_expand.platform.problems import Problem, to_problem
 
 # What someone who obtains a certificate can do with it, by certificate name. Only privileges that

@@ -18,9 +18,7 @@ from metalk8s_expand.cluster.etcd.client import Etcd
 from metalk8s_expand.cluster.etcd.snapshots.backup import predict_failure
 from metalk8s_expand.cluster.hosts import prepared_hosts, roster, undeclared_nodes
 from metalk8s_expand.cluster.nodes import health, roles, termination
-from metalk8s_expand.cluster.nodes.drain_rules import (
-    format_pod_name,
-)
+from metalk8s_expand.cluster.nodes.drain_rules import format_pod_name
 from metalk8s_expand.cluster.nodes.manifest import infer_spec
 from metalk8s_expand.cluster.nodes.node_addresses import (
     collect_node_addresses,
@@ -32,9 +30,7 @@ from metalk8s_expand.deployments.cluster_wide.removal import HOST_FILES, inspect
 from metalk8s_expand.operations.queue import store as queue_store
 from metalk8s_expand.operations.registration.ownership_store import has_record
 from metalk8s_expand.operations.removal import host_reset
-from metalk8s_expand.operations.removal.drain.api import (
-    list_pods,
-)
+from metalk8s_expand.operations.removal.drain.api import list_pods
 from metalk8s_expand.operations.removal.drain.placement import find_unschedulable
 from metalk8s_expand.operations.removal.kubelet_monitor import KubeletMonitor
 from metalk8s_expand.operations.removal.planning import arrival, storage
@@ -42,9 +38,7 @@ from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
 from metalk8s_expand.operations.removal.request import RemovalRequest
 from metalk8s_expand.platform.clock import Clock, Task
 from metalk8s_expand.platform.errors import SettingsError
-from metalk8s_expand.platform.hints import (
-    join_hints,
-)
+from metalk8s_expand.platform.hints import join_hints
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_name
 from metalk8s_expand.platform.kubernetes.readiness import find_api_server_problems

@@ -19,9 +19,7 @@ from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.interface.departure import AddOnInventory, DepartingNode, HostFiles
 from metalk8s_expand.operations.removal.drain.placement import UnschedulablePod
 from metalk8s_expand.operations.removal.drain.volumes import PinnedVolume
-from metalk8s_expand.platform.hints import (
-    Hint,
-)
+from metalk8s_expand.platform.hints import Hint
 from metalk8s_expand.platform.kubernetes.metadata import get_labels
 from metalk8s_expand.platform.kubernetes.types import NodeObject, PodObject
 from metalk8s_expand.platform.problems import Problem

@@ -10,9 +10,7 @@ from metalk8s_expand.operations.removal.drain.blocked_pods import BlockedPod
 from metalk8s_expand.operations.removal.planning.blockers import Blocker
 from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
 from metalk8s_expand.operations.removal.planning.schema import FindingsData, GuardData, NodePlanData
-from metalk8s_expand.platform.hints import (
-    serialize_commands,
-)
+from metalk8s_expand.platform.hints import serialize_commands
 from metalk8s_expand.platform.problems import (
     Problem,
     serialize_details,

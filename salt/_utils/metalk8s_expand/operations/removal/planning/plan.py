@@ -17,15 +17,8 @@ from metalk8s_expand.operations.removal.planning.schema import (
 from metalk8s_expand.operations.removal.request import RemovalRequest
 from metalk8s_expand.platform.console.names import format_names
 from metalk8s_expand.platform.errors import ExpandError
-from metalk8s_expand.platform.hints import (
-    Command,
-    Hint,
-    chain_commands,
-)
-from metalk8s_expand.platform.problems import (
-    Problem,
-    to_problem,
-)
+from metalk8s_expand.platform.hints import Command, Hint, chain_commands
+from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.runs.plans import RESTART_PROXIES, build_rejection, compute_digest
 
 

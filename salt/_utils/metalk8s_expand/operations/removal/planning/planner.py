@@ -16,17 +16,9 @@ from metalk8s_expand.operations.removal.planning.builder import build_removal_pl
 from metalk8s_expand.operations.removal.planning.node_plan import NodePlan
 from metalk8s_expand.operations.removal.planning.plan import RemovalPlan
 from metalk8s_expand.operations.removal.request import RemovalRequest
-from metalk8s_expand.platform.clock import (
-    Clock,
-    Pending,
-    Wait,
-    poll_until,
-)
+from metalk8s_expand.platform.clock import Clock, Pending, Wait, poll_until
 from metalk8s_expand.platform.errors import LockedError
-from metalk8s_expand.platform.hints import (
-    Hint,
-    join_hints,
-)
+from metalk8s_expand.platform.hints import Hint, join_hints
 from metalk8s_expand.platform.problems import to_problem
 from metalk8s_expand.platform.sanitize import sanitize
 from metalk8s_expand.runs import orphaned_jobs

@@ -23,11 +23,7 @@ from metalk8s_expand.platform.console.text import (
     build_paragraph,
     build_text_block,
 )
-from metalk8s_expand.platform.hints import (
-    Command,
-    Hint,
-    load_hint,
-)
+from metalk8s_expand.platform.hints import Command, Hint, load_hint
 from metalk8s_expand.platform.problems import load_problems
 from metalk8s_expand.runs.plans import RESTART_PROXIES, UPDATE_PROXIES
 from metalk8s_expand.runs.reports.cluster_state import format_tolerance

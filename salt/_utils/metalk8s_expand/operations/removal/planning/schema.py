@@ -7,9 +7,7 @@ from typing import TypedDict, final
 
 from metalk8s_expand.operations.removal.drain.blocked_pods import BlockedPodData
 from metalk8s_expand.operations.removal.drain.placement import UnschedulablePod
-from metalk8s_expand.platform.problems import (
-    ProblemData,
-)
+from metalk8s_expand.platform.problems import ProblemData
 from metalk8s_expand.runs.steps import PlannedStepData
 
 

@@ -6,10 +6,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import replace
 
 from metalk8s_expand.cluster.nodes.drain_rules import Claim, list_claims, select_pods_to_evict
-from metalk8s_expand.operations.removal.drain.api import (
-    get_bound_volumes,
-    list_persistent_volumes,
-)
+from metalk8s_expand.operations.removal.drain.api import get_bound_volumes, list_persistent_volumes
 from metalk8s_expand.operations.removal.drain.volumes import (
     PersistentVolumeObject,
     PinnedVolume,
@@ -19,10 +16,7 @@ from metalk8s_expand.operations.removal.drain.volumes import (
 )
 from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
 from metalk8s_expand.platform.errors import UnreachableError
-from metalk8s_expand.platform.hints import (
-    Hint,
-    join_hints,
-)
+from metalk8s_expand.platform.hints import Hint, join_hints
 from metalk8s_expand.platform.kubernetes.api import FORBIDDEN
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.types import NodeObject, PodObject

@@ -14,12 +14,7 @@ from dataclasses import dataclass
 from typing import Any, TypedDict, cast
 
 from metalk8s_expand.platform.console.names import MAX_FIRST_NAMES
-from metalk8s_expand.platform.hints import (
-    Hint,
-    Text,
-    join_hints,
-    load_hint,
-)
+from metalk8s_expand.platform.hints import Hint, Text, join_hints, load_hint
 from metalk8s_expand.platform.problems import Problem, label_with_node, to_problem
 from metalk8s_expand.platform.sanitize import sanitize
 

@@ -15,11 +15,7 @@ from typing import Any
 
 from metalk8s_expand.platform.child_process import ensure_can_fork
 from metalk8s_expand.platform.errors import SettingsError
-from metalk8s_expand.platform.hints import (
-    Command,
-    Hint,
-    Text,
-)
+from metalk8s_expand.platform.hints import Command, Hint, Text
 from metalk8s_expand.platform.salt import running_jobs
 from metalk8s_expand.platform.salt.event_bus import StateEvents
 from metalk8s_expand.platform.salt.pillar.compilation import PILLAR_KEY

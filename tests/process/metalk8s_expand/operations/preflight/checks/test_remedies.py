@@ -6,10 +6,7 @@ import subprocess
 from pathlib import Path
 
 from tests.advice import extract_command
-from tests.unit.metalk8s_expand.operations.preflight.checks.hosts import (
-    FAULTS,
-    host,
-)
+from tests.unit.metalk8s_expand.operations.preflight.checks.hosts import FAULTS, host
 from tests.unit.metalk8s_expand.operations.preflight.checks.test_remedies import find_remedy, write
 
 
