@@ -19,6 +19,7 @@ from metalk8s_expand.cluster.etcd.snapshots.bbolt import HASH_BYTES
 from metalk8s_expand.cluster.etcd.snapshots.grpc_stream import ProtocolError, read_messages
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import UnreachableError
+from metalk8s_expand.platform.parsing import protobuf
 from metalk8s_expand.platform.sanitize import escape_control_chars
 
 log = logging.getLogger(__name__)
@@ -27,10 +28,6 @@ METHOD = "/etcdserverpb.Maintenance/Snapshot"
 # Field numbers of etcdserverpb.SnapshotResponse.
 _REMAINING_BYTES = 2
 _BLOB = 3
-# Wire types of Protocol Buffers. The message has no fields of the other types.
-_VARINT = 0
-_LENGTH_DELIMITED = 2
-_MAX_VARINT_BYTES = 10
 
 
 def download(etcd: Etcd, url: str, timeout: float, clock: Clock) -> Iterator[bytes]:
@@ -76,32 +73,8 @@ def _extract_blobs(messages: Iterator[bytes]) -> Iterator[bytes]:
 
 def _decode_response(message: bytes) -> tuple[bytes, int]:
     """Return the fields ``blob`` and ``remaining_bytes`` of a SnapshotResponse."""
-    blob = b""
-    remaining_bytes = 0
-    offset = 0
-    while offset < len(message):
-        tag, offset = _decode_varint(message, offset)
-        field, wire_type = divmod(tag, 8)
-        if wire_type not in (_VARINT, _LENGTH_DELIMITED):
-            raise ProtocolError(f"field {field} has the unexpected wire type {wire_type}")
-        value, offset = _decode_varint(message, offset)
-        if wire_type == _LENGTH_DELIMITED:
-            end = offset + value
-            if end > len(message):
-                raise ProtocolError(f"field {field} extends beyond its message")
-            if field == _BLOB:
-                blob = message[offset:end]
-            offset = end
-        elif field == _REMAINING_BYTES:
-            remaining_bytes = value
-    return blob, remaining_bytes
-
-
-def _decode_varint(message: bytes, offset: int) -> tuple[int, int]:
-    """Return the integer at ``offset``, and the offset after it."""
-    value = 0
-    for index, byte in enumerate(message[offset : offset + _MAX_VARINT_BYTES]):
-        value |= (byte & 0x7F) << (7 * index)
-        if byte < 0x80:
-            return value, offset + index + 1
-    raise ProtocolError("a message has a malformed integer")
+    try:
+        response = protobuf.decode_message(message)
+    except ValueError as error:
+        raise ProtocolError(str(error)) from error
+    return response.strings.get(_BLOB, b""), response.integers.get(_REMAINING_BYTES, 0)
