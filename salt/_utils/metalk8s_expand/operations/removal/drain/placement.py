@@ -6,13 +6,13 @@ This is an estimate. It ignores Pod affinity, topology spread, host ports and pr
 from __future__ import annotations
 
 import json
-import re
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import TypedDict
 
 from metalk8s_expand.cluster.nodes import drain_rules, health, selectors
 from metalk8s_expand.cluster.nodes.cordon import is_cordoned
+from metalk8s_expand.platform.kubernetes import quantities
 from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_metadata, get_name
 from metalk8s_expand.platform.kubernetes.types import Container, NodeObject, PodObject, PodSpec
 
@@ -25,12 +25,6 @@ CAUSES = {
     "taints": "the matching nodes are tainted, cordoned or not Ready",
     "anti-affinity": "their anti-affinity excludes the matching nodes",
     "resources": "the matching nodes have no room for their requests",
-}
-
-_QUANTITY = re.compile(r"\+?(\d{1,30}(?:\.\d*)?(?:[eE][-+]?\d{1,2})?)([KMGTPE]i|[numkMGTPE]?)")
-_FACTORS = {
-    **{unit: 1000.0**power for power, unit in enumerate([*"num", "", *"kMGTPE"], -3)},
-    **{f"{unit}i": 1024.0**power for power, unit in enumerate("KMGTPE", 1)},
 }
 
 
@@ -112,7 +106,7 @@ class _NodeLoad:
 
     def __init__(self, node: NodeObject, pods: Iterable[PodObject]) -> None:
         self._node = node
-        self._free = _parse_resources((node.get("status") or {}).get("allocatable"))
+        self._free = quantities.parse_resources((node.get("status") or {}).get("allocatable"))
         self._is_capacity_known = bool(self._free)
         self._pods: list[PodObject] = []
         for pod in pods:
@@ -148,18 +142,6 @@ class _NodeLoad:
         return False
 
 
-def _parse_resources(quantities: Mapping[str, str] | None) -> Counter[str]:
-    """Convert quantities such as ``500m`` or ``2Gi`` to thousandths. Skip malformed ones."""
-    matches = {name: _QUANTITY.fullmatch(str(text)) for name, text in (quantities or {}).items()}
-    return Counter(
-        {
-            name: round(float(match[1]) * _FACTORS[match[2]] * 1000)
-            for name, match in matches.items()
-            if match
-        }
-    )
-
-
 def _compute_requests(pod: PodObject) -> Counter[str]:
     """Return what a Pod takes from a Node's allocatable resources, in thousandths."""
     spec = pod.get("spec") or {}
@@ -172,8 +154,10 @@ def _compute_requests(pod: PodObject) -> Counter[str]:
             running += _read_requests(container)
     for container in spec.get("containers") or ():
         running += _read_requests(container)
-    return (running | peak) + _parse_resources({**(spec.get("overhead") or {}), "pods": "1"})
+    return (running | peak) + quantities.parse_resources(
+        {**(spec.get("overhead") or {}), "pods": "1"}
+    )
 
 
 def _read_requests(owner: Container | PodSpec) -> Counter[str]:
-    return _parse_resources((owner.get("resources") or {}).get("requests"))
+    return quantities.parse_resources((owner.get("resources") or {}).get("requests"))
