@@ -9,9 +9,7 @@ from __future__ import annotations
 from metalk8s_expand.cluster.nodes import health
 from metalk8s_expand.cluster.nodes.drain_rules import select_pods_to_evict
 from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
-
-# The JSON output keeps this wording, so the renderer corrects it.
-ONE_POD_MUST_MOVE = "1 Pods must move"
+from metalk8s_expand.platform.console.formatting import format_count
 
 
 def reason_to_dequeue(inventory: NodeInventory) -> str | None:
@@ -43,7 +41,7 @@ def reason_to_drain(inventory: NodeInventory) -> str | None:
         return None
     pods = select_pods_to_evict(inventory.pods)
     if pods:
-        return f"{len(pods)} Pods must move"
+        return f"{format_count(len(pods), 'Pod')} must move"
     # The scheduler may bind a Pod at any time until the Node is cordoned.
     return "Pods may arrive before the cordon"
 
@@ -62,7 +60,11 @@ def reason_to_stop_api_server(inventory: NodeInventory) -> str | None:
 
 def reason_to_remove_member(inventory: NodeInventory) -> str | None:
     member = inventory.member
-    return f"etcd has the member {member.display_name}" if member else None
+    if member is None:
+        return None
+    # Saved plans identify the member by this text, so it must never change.
+    peer_urls = ", ".join(member.peer_urls) or "no peer URL"
+    return f"etcd has the member {member.name or 'unnamed'} ({member.id:x}, {peer_urls})"
 
 
 def reason_to_reset_host(inventory: NodeInventory) -> str | None:

@@ -11,7 +11,6 @@ from metalk8s_expand.operations.removal.planning.schema import (
     RemovalPlanData,
     SinglePlanData,
 )
-from metalk8s_expand.operations.removal.step_reasons import ONE_POD_MUST_MOVE
 from metalk8s_expand.platform.console.formatting import format_count
 from metalk8s_expand.platform.console.grouping import group_rows, render_warnings
 from metalk8s_expand.platform.console.names import format_first_names, format_names
@@ -148,8 +147,6 @@ def _render_cleanup(kind: str, names: list[str]) -> Block:
 
 
 def _describe_step(name: str, reason: str) -> str:
-    if reason == ONE_POD_MUST_MOVE:
-        reason = "1 Pod must move"
     return STEP_ACTIONS.get(name, "{reason}").format(reason=reason)
 
 
