@@ -6,6 +6,7 @@ import json
 from pathlib import Path
 
 from metalk8s_expand.cluster.hosts.minion_key import PENDING
+from metalk8s_expand.operations.preflight.checks.facts import FACTS_SCHEMA
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.remote import clear_etcd, host_facts
 from metalk8s_expand.platform.salt.fingerprint import compute_fingerprint
@@ -87,7 +88,7 @@ class Ssh:
         found = machine.inspect()
         other_address = self._cluster.behaviors[request.get("node")].preferred_address
         return {
-            **dict.fromkeys(host_facts.FACTS_SCHEMA),
+            **dict.fromkeys(FACTS_SCHEMA),
             "uid": 0,
             "machine_id": found["machine_id"],
             "addresses": [machine.address, *filter(None, [other_address])],

@@ -18,7 +18,7 @@ from metalk8s_expand.cluster.hosts import roster
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.operations.preflight import findings, ssh
 from metalk8s_expand.operations.preflight.checks.context import CheckContext, ClusterFacts
-from metalk8s_expand.operations.preflight.checks.facts import HostFacts
+from metalk8s_expand.operations.preflight.checks.facts import FACTS_SCHEMA, HostFacts
 from metalk8s_expand.operations.preflight.checks.machines import has_kubelet
 from metalk8s_expand.operations.preflight.cluster_facts import collect_cluster_facts
 from metalk8s_expand.operations.preflight.deployment_checks import run_deployment_checks
@@ -251,7 +251,7 @@ def _gather_facts(target: Target, request: FactsRequest, settings: Settings) -> 
     result = run_script(target, host_facts, json.dumps(request), timeout)
     if result.response is None:
         raise _diagnose_script_failure(target, result, settings.ssh_timeout)
-    facts = cast("HostFacts", result.require(host_facts.FACTS_SCHEMA))
+    facts = cast("HostFacts", result.require(FACTS_SCHEMA))
     if result.other_lines:
         raise build_error(target, ssh.build_noise_failure(target, "\n".join(result.other_lines)))
     return facts

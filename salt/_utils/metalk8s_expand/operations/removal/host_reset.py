@@ -28,7 +28,7 @@ from metalk8s_expand.platform.errors import (
     UnreachableError,
 )
 from metalk8s_expand.platform.hints import Hint, build_command, join_hints, load_hint
-from metalk8s_expand.platform.parsing.schema import Schema
+from metalk8s_expand.platform.parsing.schema import derive_schema
 from metalk8s_expand.platform.problems import to_problem
 from metalk8s_expand.platform.remote import reset_host
 from metalk8s_expand.platform.salt.master import read_master_key
@@ -64,7 +64,14 @@ NO_RESPONSE_CAUSES = (
 )
 
 
-class InspectionResponse(TypedDict, total=False):
+class _OptionalInspection(TypedDict, total=False):
+    servers: list[str]
+    identity: str
+    salt_ssh: list[str]
+    kept: list[str]
+
+
+class InspectionResponse(_OptionalInspection):
     """The JSON that ``remote/reset_host.py`` prints after inspecting a host.
 
     ``HostReport`` documents the fields. There, ``authority`` is called ``has_ca_key``, and
@@ -79,47 +86,27 @@ class InspectionResponse(TypedDict, total=False):
     services: list[str]
     traces: list[str]
     containers: int
-    servers: list[str]
-    identity: str
-    salt_ssh: list[str]
-    kept: list[str]
 
 
-class ChangeResponse(TypedDict, total=False):
+class _OptionalChange(TypedDict, total=False):
+    # The commands that ``left`` suggests.
+    commands: list[str]
+
+
+class ChangeResponse(_OptionalChange):
     """The JSON that ``remote/reset_host.py`` prints after a request to change a host."""
 
     changes: list[str]
     # What the script deliberately left in place.
     left: list[str]
-    # The commands that ``left`` suggests.
-    commands: list[str]
     # What the script tried to do but could not.
     failed: list[str]
     # Why the script rejected the request; empty if it accepted it.
     refused: str
 
 
-_INSPECTION_SCHEMA: Schema = {
-    "machine_id": str,
-    "names": [str],
-    "master_key": str,
-    "authority": bool,
-    "api_server": bool,
-    "services": [str],
-    "traces": [str],
-    "containers": int,
-    "servers?": [str],
-    "identity?": str,
-    "salt_ssh?": [str],
-    "kept?": [str],
-}
-_CHANGE_SCHEMA: Schema = {
-    "changes": [str],
-    "left": [str],
-    "commands?": [str],
-    "failed": [str],
-    "refused": str,
-}
+_INSPECTION_SCHEMA = derive_schema(InspectionResponse)
+_CHANGE_SCHEMA = derive_schema(ChangeResponse)
 # Completes the sentence "the host could not ...".
 _ACTIONS = {STOP_API_SERVER: "stop its API server", RESET: "complete the reset"}
 

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import math
+import typing
 from collections.abc import Iterable, Mapping, Sequence
+from types import NoneType
 from typing import Any
 
 from metalk8s_expand.platform.sanitize import MAX_INTEGER
@@ -23,6 +25,24 @@ TYPE_NAMES: Mapping[type, str] = {
     bool: "a boolean",
 }
 MAX_QUOTE_LENGTH = 40
+
+
+def derive_schema(annotation: Any) -> Schema:
+    """Return the schema of a TypedDict, or of the type of one of its values."""
+    if typing.is_typeddict(annotation):
+        return {
+            key if key in annotation.__required_keys__ else f"{key}?": derive_schema(value)
+            for key, value in typing.get_type_hints(annotation).items()
+        }
+    origin = typing.get_origin(annotation)
+    parts = [derive_schema(part) for part in typing.get_args(annotation) if part is not NoneType]
+    if origin in (list, tuple):
+        return origin(parts)
+    if origin is dict:
+        return {None: parts[1]}
+    # What remains is a plain type, or the union of one type with None.
+    [schema] = parts or [annotation]
+    return schema
 
 
 def find_schema_error(value: object, schema: Schema, path: str = "the response") -> str:

@@ -18,6 +18,7 @@ import mock
 import pytest
 from hypothesis import strategies as st
 
+from metalk8s_expand.operations.preflight.checks.facts import FACTS_SCHEMA
 from metalk8s_expand.operations.preflight.facts_request import DEFAULT_REQUEST
 from metalk8s_expand.platform.parsing.schema import find_schema_error
 from metalk8s_expand.platform.remote import host_facts
@@ -544,7 +545,7 @@ def test_facts_of_any_files_match_the_schema(make_host: Any, files: dict[str, st
     host = make_host(dict.fromkeys(FILES, "") | files, **DEFAULT_REQUEST)
     for name, gather in host_facts.QUICK_FACTS.items():
         result = json.loads(json.dumps(host_facts.call_or_none(gather, host)))
-        assert find_schema_error(result, host_facts.FACTS_SCHEMA[name]) == "", name
+        assert find_schema_error(result, FACTS_SCHEMA[name]) == "", name
 
 
 @hypothesis.given(st.text(alphabet='{}[]"\\:,0e-n \n', max_size=60))

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from typing import TypedDict
 
+from metalk8s_expand.platform.parsing.schema import derive_schema
+
 
 class OsRelease(TypedDict):
     """ID and VERSION_ID from /etc/os-release."""
@@ -16,15 +18,18 @@ class OsRelease(TypedDict):
     version: str
 
 
-class InterfaceFacts(TypedDict, total=False):
-    """A network interface. The link state is missing if it could not be read."""
-
-    mac: str | None
-    addresses: list[str]
+class _LinkState(TypedDict, total=False):
     # Whether the interface is administratively up.
     up: bool
     carrier: bool
     mtu: int
+
+
+class InterfaceFacts(_LinkState):
+    """A network interface. The link state is missing if it could not be read."""
+
+    mac: str | None
+    addresses: list[str]
 
 
 class CgroupFacts(TypedDict):
@@ -50,18 +55,21 @@ class SelinuxFacts(TypedDict):
     configured: str
 
 
-class DirectoryFacts(TypedDict, total=False):
-    """The file system that contains a directory, or would contain it once it is created."""
-
-    mount: str
-    type: str
-    read_only: bool
+class _LocalFileSystem(TypedDict, total=False):
     # Missing for network file systems.
     free_mb: int
     # None if the file system creates inodes on demand.
     free_inodes: int | None
     # XFS only: whether it was created with ftype=1.
     ftype: bool | None
+
+
+class DirectoryFacts(_LocalFileSystem):
+    """The file system that contains a directory, or would contain it once it is created."""
+
+    mount: str
+    type: str
+    read_only: bool
 
 
 class ListenResult(TypedDict):
@@ -73,14 +81,17 @@ class ListenResult(TypedDict):
     heard: list[str]
 
 
-class FsyncResult(TypedDict, total=False):
+class _FsyncLatency(TypedDict, total=False):
+    writes: int
+    p99_ms: float
+
+
+class FsyncResult(_FsyncLatency):
     """The result of measuring the fdatasync latency of the disk that will hold etcd's data."""
 
     path: str
-    # Why no file could be written, such as ENOSPC. The other keys are then missing.
+    # Why no file could be written, such as ENOSPC. The latency is then missing.
     problem: str
-    writes: int
-    p99_ms: float
 
 
 class ServiceState(TypedDict):
@@ -142,8 +153,8 @@ class RepositoryFacts(TypedDict):
     is_prepared: bool
 
 
-class HostFacts(TypedDict, total=False):
-    """All facts about one host. The keys are those of ``host_facts.FACTS_SCHEMA``."""
+class HostFacts(TypedDict):
+    """All facts about one host."""
 
     python: list[int] | None
     architecture: str | None
@@ -215,3 +226,7 @@ class HostFacts(TypedDict, total=False):
     elapsed: float | None
     # The host's clock when the script finished, in seconds since the epoch.
     time: float | None
+
+
+# The master validates the facts, because any program on the host could have written them.
+FACTS_SCHEMA = derive_schema(HostFacts)

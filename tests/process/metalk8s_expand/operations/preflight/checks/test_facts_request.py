@@ -6,6 +6,7 @@ import json
 import os
 
 from metalk8s_expand.cluster.config.thresholds import Thresholds
+from metalk8s_expand.operations.preflight.checks.facts import FACTS_SCHEMA
 from metalk8s_expand.operations.preflight.facts_request import build_request
 from metalk8s_expand.platform.parsing.schema import find_schema_error
 from metalk8s_expand.platform.remote import host_facts
@@ -17,5 +18,5 @@ def test_facts_of_this_machine_match_the_schema() -> None:
     request.update(listen=None, connect=[], retry=[], paths=[], arp=[], seconds=5)
     request["sources"] = {"/etc/resolv.conf": os.devnull}
     facts = host_facts.gather_facts(request)  # type: ignore[no-untyped-call]
-    assert find_schema_error(json.loads(json.dumps(facts)), host_facts.FACTS_SCHEMA) == ""
-    assert set(facts) == set(host_facts.FACTS_SCHEMA)
+    assert find_schema_error(json.loads(json.dumps(facts)), FACTS_SCHEMA) == ""
+    assert set(facts) == set(FACTS_SCHEMA)

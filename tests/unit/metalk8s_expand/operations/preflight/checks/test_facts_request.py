@@ -14,10 +14,9 @@ from metalk8s_expand.cluster.config.thresholds import Thresholds
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.operations.preflight import findings
 from metalk8s_expand.operations.preflight.checks.context import Endpoint
-from metalk8s_expand.operations.preflight.checks.facts import HostFacts
+from metalk8s_expand.operations.preflight.checks.facts import FACTS_SCHEMA
 from metalk8s_expand.operations.preflight.facts_request import DEFAULT_REQUEST, build_request
 from metalk8s_expand.platform.parsing.schema import find_schema_error
-from metalk8s_expand.platform.remote import host_facts
 from tests.unit.metalk8s_expand.operations.preflight.checks import hosts
 
 WORKER = hosts.node("w-1", (roles.NODE,), "10.200.0.14")
@@ -143,24 +142,16 @@ ANY_JSON = st.recursive(
 
 
 def test_facts_of_good_host_match_the_schema() -> None:
-    assert find_schema_error(hosts.facts(), host_facts.FACTS_SCHEMA) == ""
-    assert set(hosts.FACTS) == set(host_facts.FACTS_SCHEMA)
-
-
-def test_typed_dict_has_the_keys_of_the_schema() -> None:
-    assert set(HostFacts.__annotations__) == set(host_facts.FACTS_SCHEMA)
+    assert find_schema_error(hosts.facts(), FACTS_SCHEMA) == ""
+    assert set(hosts.FACTS) == set(FACTS_SCHEMA)
 
 
 @pytest.mark.heavy
-@given(
-    st.dictionaries(
-        st.sampled_from(sorted(host_facts.FACTS_SCHEMA)), ANY_JSON, min_size=1, max_size=4
-    )
-)
+@given(st.dictionaries(st.sampled_from(sorted(FACTS_SCHEMA)), ANY_JSON, min_size=1, max_size=4))
 def test_malformed_facts_have_no_effect_on_other_hosts(malformed: dict[str, Any]) -> None:
     """Either schema validation rejects them, or only their own host has findings."""
     facts = {**hosts.facts(), **malformed}
-    if find_schema_error(facts, host_facts.FACTS_SCHEMA):
+    if find_schema_error(facts, FACTS_SCHEMA):
         return
     other = hosts.other(12)
     others = {"cp-1": facts}
