@@ -35,7 +35,7 @@ from metalk8s_expand.runs import context
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.output.progress import Progress
 from metalk8s_expand.runs.output.step_messages import NOTHING_TO_DO
-from tests.fakes.journal import FakeJournal
+from tests.fakes.journal import watch_writer
 from tests.fakes.keys import FakeKeys
 from tests.fakes.lock import FakeLock
 from tests.fakes.removal import removal_of, run_step
@@ -219,7 +219,7 @@ def test_removal_executes_all_steps_and_second_removal_is_empty(
 
             def run_exclusively(ctx, command, wait_s, scope, work):
                 lock: Any = FakeLock(ctx.clock)
-                journal: Any = FakeJournal()
+                journal: Any = watch_writer()
                 return work(RunContext(world, ctx.clock, ctx.progress, lock, journal, lambda: ""))
 
             with (

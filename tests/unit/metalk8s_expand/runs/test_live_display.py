@@ -13,12 +13,13 @@ import pytest
 
 from metalk8s_expand.platform.clock import TickingClock
 from metalk8s_expand.platform.console.terminal import RedrawnLines
-from metalk8s_expand.runs.journal.record import JournalRecord
 from metalk8s_expand.runs.output import live_display, progress
 from metalk8s_expand.runs.output.events import StepState
 from metalk8s_expand.runs.output.log_lines import LogLine, NodeUpdate
 from metalk8s_expand.runs.output.progress import Progress
 from tests.fakes.clock import FakeClock
+from tests.fakes.journal import writer
+from tests.fakes.kube import FakeKube
 
 
 class Terminal(io.StringIO):
@@ -42,18 +43,18 @@ class Run:
 
     def __init__(self, cli: str = "salt-run") -> None:
         self.clock = FakeClock()
-        self.record = JournalRecord("r", "expand", "boot", 1, self.clock.now())
+        self.journal = writer(FakeKube(clock=self.clock))
         self.lines: list[LogLine] = []
         self.progress = Progress({"__cli": cli}, self.clock)
         self.progress.listener = self.lines.append
 
     def show(self) -> None:
-        self.progress.start_display(lambda: self.record)
+        self.progress.start_display(lambda: self.journal.record)
 
     def starts(self, node: str, step: str) -> None:
         self.progress(node, step, "started", is_step_boundary=True)
         self.progress.step(node, step, StepState.STARTED)
-        self.record = self.record.step_started(node, step, self.clock.now())
+        self.journal.step_started(node, step)
 
     def after(self, seconds: float) -> None:
         self.clock.sleep(seconds)
@@ -79,8 +80,8 @@ def test_active_nodes_and_finished_nodes(stderr: Terminal) -> None:
         "w-2  deploy  00:10  starting the orchestration",
         "[00:10] 0/2 finished, 2 in progress",
     ]
-    run.record = run.record.node_finished("w-1", "")
-    run.record = run.record.node_finished("w-2", "it broke")
+    run.journal.node_finished("w-1", "")
+    run.journal.node_finished("w-2", "it broke")
     run.after(5)
     assert read_last_frame(stderr) == [
         "w-1  done    00:15",
@@ -137,7 +138,7 @@ def test_follower_forgets_the_detail_of_the_previous_step(stderr: Terminal) -> N
     run.progress.step("w-1", "verify", StepState.STARTED)
     follower = Run()
     follower.show()
-    follower.record = follower.record.step_started("w-1", "verify", follower.clock.now())
+    follower.journal.step_started("w-1", "verify")
     for line in run.lines:
         follower.progress.follow_line(line)
     follower.after(1)
@@ -150,7 +151,7 @@ def test_last_frame_stays(stderr: Terminal, end: str) -> None:
     run.show()
     run.starts("w-1", "verify")
     run.after(1)
-    run.record = run.record.node_finished("w-1", "x" if end == "error" else "")
+    run.journal.node_finished("w-1", "x" if end == "error" else "")
     run.progress.close()
     size = len(stderr.getvalue())
     assert read_last_frame(stderr)[-1].startswith("[00:01] 1 node finished")
@@ -163,7 +164,7 @@ def test_last_frame_stays(stderr: Terminal, end: str) -> None:
 def test_followed_run_is_shown_from_its_lines(stderr: Terminal) -> None:
     run = Run()
     run.show()
-    run.record = run.record.step_started("w-1", "deploy", run.clock.now())
+    run.journal.step_started("w-1", "deploy")
     run.progress.follow_line(LogLine("in any format", NodeUpdate("w-1", "job 42")))
     run.progress.follow_line(LogLine("[   1.0 s] cluster          resume: waiting"))
     run.progress.follow_line(LogLine("the run has ended"))

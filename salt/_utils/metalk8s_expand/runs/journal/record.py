@@ -11,17 +11,15 @@ run created but no kubelet uses yet.
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, replace
-from typing import Any, TypeVar
+from typing import Any
 
 from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE, get_name, get_uid
 from metalk8s_expand.platform.kubernetes.types import NodeObject
-from metalk8s_expand.platform.sanitize import sanitize, sanitize_json
+from metalk8s_expand.platform.sanitize import sanitize_json
 from metalk8s_expand.runs.output.log_lines import LogLine, NodeUpdate, parse_legacy_line
 from metalk8s_expand.runs.steps import StepName
-
-T = TypeVar("T")
 
 # The ConfigMap, and the key in it that holds the record as JSON.
 NAMESPACE = SYSTEM_NAMESPACE
@@ -77,8 +75,7 @@ class RoleAddition:
 class JournalRecord:
     """The content of the journal: the progress of one run, and what earlier runs left unfinished.
 
-    This class is immutable and does no I/O: the methods that record something return an updated
-    copy.
+    ``JournalWriter`` makes all changes.
     """
 
     # The run ID.
@@ -136,111 +133,10 @@ class JournalRecord:
         """The steps in ``nodes`` that this run started, without those of earlier runs."""
         return {name: step for name, step in self.nodes.items() if step.since >= self.started}
 
-    def step_started(
-        self, node: str, step: str, now: float, disables_node: bool = False
-    ) -> JournalRecord:
-        """Record that a node starts a step, which replaces its previous step and job.
-
-        If the step stops the node from working (``disables_node``), the node is also marked as
-        partly removed.
-        """
-        nodes = {**self.nodes, node: StepInProgress(step, now)}
-        if not disables_node:
-            return replace(self, nodes=nodes)
-        unfinished = {**self.unfinished, node: REMOVAL_STARTED}
-        return replace(self.forget_role_addition(node), nodes=nodes, unfinished=unfinished)
-
-    def job_started(self, node: str, job: str) -> JournalRecord:
-        """Return a copy of the journal that has the Salt job ID of a node's current step."""
-        step = replace(self.nodes[node], job=job)
-        unfinished = dict(self.unfinished)
-        if step.step == StepName.DEPLOY:
-            unfinished[node] = job
-        return replace(self, nodes={**self.nodes, node: step}, unfinished=unfinished)
-
-    def clear_unfinished(self, node: str) -> JournalRecord:
-        """Stop listing a node as partly deployed or partly removed, because that work completed."""
-        return replace(self, unfinished=_omit_key(self.unfinished, node))
-
-    def record_learner(self, node: str, peer_url: str) -> JournalRecord:
-        """Record that a node is being added to etcd as a learner."""
-        return replace(self, learners={**self.learners, node: peer_url})
-
-    def forget_learner(self, node: str) -> JournalRecord:
-        """Record that a node's learner was promoted or removed."""
-        return replace(self, learners=_omit_key(self.learners, node))
-
     def get_role_addition(self, node_obj: NodeObject) -> RoleAddition | None:
         """Return the addition recorded for this Node, but not for an earlier Node of its name."""
         addition = self.role_additions.get(get_name(node_obj))
         return addition if addition and addition.uid == get_uid(node_obj) else None
-
-    def record_role_addition(self, node: str, addition: RoleAddition) -> JournalRecord:
-        return replace(self, role_additions={**self.role_additions, node: addition})
-
-    def forget_role_addition(self, node: str) -> JournalRecord:
-        return replace(self, role_additions=_omit_key(self.role_additions, node))
-
-    def work_deferred(self, node: str, kinds: Collection[str]) -> JournalRecord:
-        """Set the follow-up tasks, such as restarting CoreDNS, due after a node's deployment.
-
-        ``kinds`` names the tasks, and replaces any that were recorded for an earlier deployment.
-        """
-        deferred = _omit_key(self.deferred, node)
-        if kinds:
-            deferred[node] = tuple(kinds)
-        return replace(self, deferred=deferred)
-
-    def clear_deferred_work(self, kind: str, nodes: Collection[str]) -> JournalRecord:
-        """Record that a follow-up task, such as restarting CoreDNS, is done for these nodes."""
-        deferred = dict(self.deferred)
-        for node in nodes:
-            kinds = deferred.pop(node, ())
-            remaining = tuple(other for other in kinds if other != kind)
-            if remaining:
-                deferred[node] = remaining
-        return replace(self, deferred=deferred)
-
-    def node_created(self, node: str) -> JournalRecord:
-        """Record a newly created Node, which must be cleaned up if no kubelet ever uses it."""
-        return replace(self, created=tuple(sorted({*self.created, node})))
-
-    def forget_created_node(self, node: str) -> JournalRecord:
-        """Record that a new Node needs no cleanup, because a kubelet uses it or it was deleted."""
-        return replace(self, created=tuple(name for name in self.created if name != node))
-
-    def reset(self, busy: Collection[str] = ()) -> JournalRecord:
-        """Return a copy of the journal without the steps that earlier runs left in progress.
-
-        The steps of the ``busy`` nodes, where a Salt job may still be running, are kept.
-        """
-        nodes = {name: step for name, step in self.nodes.items() if name in busy}
-        return replace(self, nodes=nodes)
-
-    def node_finished(self, node: str, failure: str = "") -> JournalRecord:
-        """Record that a node has succeeded or, if ``failure`` gives a reason, failed."""
-        nodes = _omit_key(self.nodes, node)
-        if failure:
-            reason = sanitize(failure, MAX_FAILURE_LENGTH)
-            return replace(self, nodes=nodes, failed={**self.failed, node: reason})
-        return replace(self, nodes=nodes, finished=self.finished + 1)
-
-    def node_stopped(self, node: str) -> JournalRecord:
-        """Record that the run stopped between two steps of a node. This is not a failure."""
-        return replace(self, nodes=_omit_key(self.nodes, node))
-
-    def log_line(self, line: LogLine) -> JournalRecord:
-        """Append a progress line, and drop the oldest one if there are too many."""
-        update = line.update
-        if update is not None:
-            update = NodeUpdate(update.node, sanitize(update.detail, MAX_LINE_LENGTH))
-        truncated = LogLine(sanitize(line.text, MAX_LINE_LENGTH), update)
-        lines = (*self.lines, truncated)[-MAX_LINES:]
-        return replace(self, lines=lines, line_count=self.line_count + 1)
-
-    def close(self, now: float, outcome: str) -> JournalRecord:
-        """Record when and how the run ended."""
-        return replace(self, ended=now, outcome=outcome)
 
     def get_lines_after(self, line_count: int) -> tuple[LogLine, ...]:
         """Return the progress lines that are new to a reader who has seen ``line_count`` lines.
@@ -251,10 +147,6 @@ class JournalRecord:
         if new_line_count <= 0:
             return ()
         return self.lines[-new_line_count:]
-
-
-def _omit_key(mapping: Mapping[str, T], omitted_key: str) -> dict[str, T]:
-    return {key: value for key, value in mapping.items() if key != omitted_key}
 
 
 def build_next_record(previous: JournalRecord | None, new: JournalRecord) -> JournalRecord:

@@ -18,13 +18,14 @@ import math
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import ConflictError, ExpandError, UnreachableError
 from metalk8s_expand.platform.hints import Hint
 from metalk8s_expand.platform.kubernetes.client import Kube, store_config_map
 from metalk8s_expand.platform.kubernetes.conflicts import TimeLimit, retry_on_conflict
+from metalk8s_expand.platform.sanitize import sanitize
 from metalk8s_expand.runs.journal import record
 from metalk8s_expand.runs.journal.record import (
     DATA_KEY,
@@ -35,7 +36,8 @@ from metalk8s_expand.runs.journal.record import (
 )
 from metalk8s_expand.runs.locking.lock import FOLLOW_HINT
 from metalk8s_expand.runs.locking.rules import LockLostError
-from metalk8s_expand.runs.output.log_lines import LogLine
+from metalk8s_expand.runs.output.log_lines import LogLine, NodeUpdate
+from metalk8s_expand.runs.steps import StepName
 
 log = logging.getLogger(__name__)
 
@@ -57,7 +59,7 @@ class JournalWriter:
 
     Other processes may read the journal at any time. The constructor reads the previous run's
     journal, and copies whatever that run left unfinished into ``new``, the initial content for this
-    run.
+    run. A change that does not call ``save`` is stored with the next one that does.
     """
 
     def __init__(self, kube: Kube, new: JournalRecord, clock: Clock) -> None:
@@ -113,7 +115,7 @@ class JournalWriter:
 
         The steps of the ``busy`` nodes, where a Salt job may still be running, are kept.
         """
-        self.record = self.record.reset(busy)
+        self._update(nodes={name: step for name, step in self.record.nodes.items() if name in busy})
         self.save()
 
     def step_started(self, node: str, step: str, disables_node: bool = False) -> None:
@@ -123,7 +125,10 @@ class JournalWriter:
         UnreachableError if the journal cannot be written; the step must then not start.
         """
         was_marked = self.record.unfinished.get(node) == record.REMOVAL_STARTED
-        self.record = self.record.step_started(node, step, self._clock.now(), disables_node)
+        self._put("nodes", node, record.StepInProgress(step, self._clock.now()))
+        if disables_node:
+            self._put("unfinished", node, record.REMOVAL_STARTED)
+            self.forget_role_addition(node)
         if disables_node and not was_marked:
             self.save()
         else:
@@ -131,37 +136,34 @@ class JournalWriter:
 
     def job_started(self, node: str, job: str) -> None:
         """Record the Salt job of a node's current step before starting the job."""
-        self.record = self.record.job_started(node, job)
+        step = self.record.nodes[node]
+        self._put("nodes", node, replace(step, job=job))
+        if step.step == StepName.DEPLOY:
+            self._put("unfinished", node, job)
         self.save()
 
     def node_created(self, node: str) -> None:
         """Record that a Node object is about to be created, so that it can be cleaned up later."""
-        self.record = self.record.node_created(node)
+        self._update(created=tuple(sorted({*self.record.created, node})))
         self.save()
 
     def record_learner(self, node: str, peer_url: str) -> None:
         """Record in the journal that a node is about to be added to etcd as a learner."""
-        self.record = self.record.record_learner(node, peer_url)
+        self._put("learners", node, peer_url)
         self.save()
 
     def forget_learner(self, node: str) -> None:
-        """Drop a node's etcd learner from the journal, because it was promoted or removed.
-
-        The change stays in memory until the journal is next written.
-        """
-        self.record = self.record.forget_learner(node)
+        """Drop a node's etcd learner from the journal, because it was promoted or removed."""
+        self._put("learners", node, None)
 
     def record_role_addition(self, node: str, addition: RoleAddition) -> None:
         """Record the roles that a deployed node is about to get, or how far it has got."""
-        self.record = self.record.record_role_addition(node, addition)
+        self._put("role_additions", node, addition)
         self.save()
 
     def forget_role_addition(self, node: str) -> None:
-        """Record that a node's new roles need no further work.
-
-        The change stays in memory until the journal is next written.
-        """
-        self.record = self.record.forget_role_addition(node)
+        """Record that a node's new roles need no further work."""
+        self._put("role_additions", node, None)
 
     def work_deferred(self, node: str, kinds: Collection[str]) -> None:
         """Record the follow-up tasks, such as restarting CoreDNS, due after a node's deployment.
@@ -169,53 +171,54 @@ class JournalWriter:
         They replace disruptive Salt states that the deployment skips. The change stays in memory
         until the journal is next written, which ``job_started`` does before the deployment starts.
         """
-        self.record = self.record.work_deferred(node, kinds)
+        self._put("deferred", node, tuple(kinds) or None)
 
     def clear_deferred_work(self, kind: str, nodes: Collection[str]) -> None:
         """Record that a follow-up task, such as restarting CoreDNS, is done for these nodes."""
-        self.record = self.record.clear_deferred_work(kind, nodes)
+        for node in nodes:
+            kinds = self.record.deferred.get(node, ())
+            self.work_deferred(node, [other for other in kinds if other != kind])
         self._write_or_batch(self.try_save)
 
     def update_checks(self, due: Collection[str] = (), passed: Collection[str] = ()) -> None:
-        """Record which final checks later runs have to repeat, and which have passed.
-
-        The change stays in memory until the journal is next written.
-        """
+        """Record which final checks later runs have to repeat, and which have passed."""
         pending = set(self.record.pending_checks).difference(passed).union(due)
-        self.record = replace(self.record, pending_checks=tuple(sorted(pending)))
+        self._update(pending_checks=tuple(sorted(pending)))
 
     def forget_created_node(self, node: str) -> None:
-        """Record that a new Node needs no cleanup, because a kubelet uses it or it was deleted.
-
-        The change stays in memory until the journal is next written.
-        """
-        self.record = self.record.forget_created_node(node)
+        """Record that a new Node needs no cleanup, because a kubelet uses it or it was deleted."""
+        self._update(created=tuple(name for name in self.record.created if name != node))
 
     def clear_unfinished(self, node: str) -> None:
-        """Stop listing a node as partly deployed or partly removed, because that work completed.
-
-        The change stays in memory until the journal is next written.
-        """
-        self.record = self.record.clear_unfinished(node)
+        """Stop listing a node as partly deployed or partly removed, because that work completed."""
+        self._put("unfinished", node, None)
 
     def node_finished(self, node: str, failure: str = "") -> None:
         """Record that a node has succeeded or, if ``failure`` gives a reason, failed."""
-        self.record = self.record.node_finished(node, failure)
+        self._put("nodes", node, None)
+        if failure:
+            self._put("failed", node, sanitize(failure, record.MAX_FAILURE_LENGTH))
+        else:
+            self._update(finished=self.record.finished + 1)
         self._write_or_batch(self.try_save)
 
     def node_stopped(self, node: str) -> None:
         """Record that the run stopped between two steps of a node. This is not a failure."""
-        self.record = self.record.node_stopped(node)
+        self._put("nodes", node, None)
         self._write_or_batch(self.try_save)
 
     def log_line(self, line: LogLine) -> None:
         """Add a line of progress output to the journal. ``flush_if_due`` writes it."""
-        self.record = self.record.log_line(line)
+        update = line.update
+        if update is not None:
+            update = NodeUpdate(update.node, sanitize(update.detail, record.MAX_LINE_LENGTH))
+        lines = (*self.record.lines, LogLine(sanitize(line.text, record.MAX_LINE_LENGTH), update))
+        self._update(lines=lines[-record.MAX_LINES :], line_count=self.record.line_count + 1)
         self._has_pending_changes = True
 
     def close(self, outcome: str) -> None:
         """Record that the run has ended, and how."""
-        self.record = self.record.close(self._clock.now(), outcome)
+        self._update(ended=self._clock.now(), outcome=outcome)
         self.try_save()
 
     def try_save(self) -> None:
@@ -231,6 +234,16 @@ class JournalWriter:
         Raises LockLostError if a newer run has taken the journal over.
         """
         self._retry(self._write)
+
+    def _update(self, **fields: Any) -> None:
+        self.record = replace(self.record, **fields)
+
+    def _put(self, table: str, node: str, value: object) -> None:
+        """Set a node's entry in one of the record's mappings. None deletes it."""
+        entries = {**getattr(self.record, table), node: value}
+        if value is None:
+            del entries[node]
+        self._update(**{table: entries})
 
     def _write_or_batch(self, write: Callable[[], None]) -> None:
         """Call ``write`` to store the journal now, unless writes are being rate-limited.

@@ -44,7 +44,7 @@ from metalk8s_expand.runs.context import RunContext
 from tests.fakes.clock import FakeClock
 from tests.fakes.cluster import FakeCluster
 from tests.fakes.etcd_members import FakeEtcd, voter
-from tests.fakes.journal import FakeJournal
+from tests.fakes.journal import watch_writer
 from tests.fakes.kube import FakeKube
 from tests.fakes.lock import FakeLock
 from tests.fakes.nodes import READY
@@ -85,7 +85,7 @@ class Setting:
         self.jobs = FakeOrchestrations(clock, self.cluster.deployed)
         self.nodes = nodes
         self.lock = FakeLock(clock, epoch=41)
-        self.journal = FakeJournal()
+        self.journal = watch_writer()
         self.progress = FakeProgress()
         self.asked = ""
         self.health: Callable[[], list[str]] = lambda: verification.find_cluster_problems(
@@ -172,6 +172,14 @@ def stop_during_first_job(made: Setting) -> None:
     made.clock.sleep = asks  # type: ignore[method-assign]
 
 
+def list_journal_calls(scenario):
+    """Return the calls about a node, each as the name of the method and its arguments."""
+    calls = scenario.journal.method_calls
+    return [
+        (name, *arguments) for name, arguments, _ in calls if arguments and name != "work_deferred"
+    ]
+
+
 def test_worker_runs_all_its_steps(setting: Any) -> None:
     scenario = setting(node("w-1"))
     scenario.execute()
@@ -210,7 +218,7 @@ def test_run_without_the_lock_changes_nothing(setting: Any) -> None:
     assert [scenario.expansion.errors[name].retcode for name in ("w-1", "w-2")] == [9, 9]
     assert scenario.steps("w-1")[-1] == ("deploy", True)
     # A newer run is active and owns the changes of this one.
-    assert ("forget_created_node", "w-2") not in scenario.journal.written
+    assert ("forget_created_node", "w-2") not in list_journal_calls(scenario)
 
 
 def test_dead_minion_is_noted_and_stops_no_deployment(setting: Any) -> None:
@@ -343,7 +351,7 @@ def test_failed_worker_does_not_stop_other_nodes(setting: Any) -> None:
         "node_finished",
         "w-1",
         "metalk8s.orchestrate.deploy_node failed",
-    ) in scenario.journal.written
+    ) in list_journal_calls(scenario)
 
 
 def test_failed_control_plane_node_skips_later_ones(setting: Any) -> None:
@@ -494,20 +502,20 @@ def test_steps_are_reported_in_order_of_execution(setting: Any) -> None:
 def test_journal_records_start_and_end_of_every_step(setting: Any) -> None:
     scenario = setting(node("w-1"))
     scenario.execute()
-    assert scenario.journal.written == [
+    assert list_journal_calls(scenario) == [
         ("step_started", "w-1", "register"), ("node_created", "w-1"), ("step_started", "w-1", "deploy"), ("job_started", "w-1", "job-1"),
-        ("forget_created_node", "w-1"), ("clear_unfinished", "w-1"), ("step_started", "w-1", "verify"), ("step_started", "w-1", "uncordon"), ("node_finished", "w-1", ""),
+        ("forget_created_node", "w-1"), ("clear_unfinished", "w-1"), ("step_started", "w-1", "verify"), ("step_started", "w-1", "uncordon"), ("node_finished", "w-1"),
     ]  # fmt: skip
 
 
 def test_step_does_not_start_if_journal_fails(setting: Any) -> None:
     scenario = setting(node("w-1"))
 
-    def fail(name: str, step: str) -> None:
+    def fail(name: str, step: str, disables_node: bool) -> None:
         if step == "deploy":
             raise UnreachableError("the API does not answer")
 
-    scenario.journal.fail = fail
+    scenario.journal.step_started.side_effect = fail
     scenario.execute()
     assert scenario.jobs.started == []
     assert scenario.steps("w-1") == [("register", True), ("deploy", False)]
@@ -631,7 +639,7 @@ class TestRollback:
         scenario.execute()
         assert len(scenario.etcd.listed) == 2
         assert "cp-1" in scenario.kube.nodes_by_name
-        assert not any(entry[0] == "node_finished" for entry in scenario.journal.written), (
+        assert not any(entry[0] == "node_finished" for entry in list_journal_calls(scenario)), (
             "the next run looks for the job"
         )
 
@@ -668,7 +676,7 @@ class TestRunningJob:
         assert set(scenario.kube.nodes_by_name) == {"cp-1"}
         [undone] = scenario.expansion.build_node_report("cp-1").as_dict()["undone"]
         assert "job 44 (state.sls) on cp-1, started by root" in undone
-        assert not any(entry[0] == "node_finished" for entry in scenario.journal.written), (
+        assert not any(entry[0] == "node_finished" for entry in list_journal_calls(scenario)), (
             "the next run waits for the job"
         )
 
@@ -687,7 +695,7 @@ class TestRunningJob:
             "its minion does not respond"
             in scenario.expansion.build_node_report("cp-1").as_dict()["undone"][-1]
         )
-        assert ("forget_created_node", "cp-1") not in scenario.journal.written
+        assert ("forget_created_node", "cp-1") not in list_journal_calls(scenario)
         assert scenario.expansion.build_node_report("w-1").ok
 
     def test_run_waits_for_a_highstate_that_others_have_started(self, setting: Any) -> None:
@@ -902,7 +910,9 @@ class TestPreparation:
         assert scenario.expansion.build_node_report("cp-2").ok
         assert scenario.expansion.build_node_report("w-1").ok
         finished = [
-            entry for entry in scenario.journal.written if entry[:2] == ("node_finished", "cp-1")
+            entry
+            for entry in list_journal_calls(scenario)
+            if entry[:2] == ("node_finished", "cp-1")
         ]
         assert len(finished) == 1
 
@@ -921,9 +931,9 @@ class TestPreparation:
         for name in ("cp-2", "cp-3"):
             report = scenario.expansion.build_node_report(name)
             assert "cp-1 failed before it" in report.skipped
-            assert ("node_created", name) not in scenario.journal.written
+            assert ("node_created", name) not in list_journal_calls(scenario)
             # Otherwise status shows its preparation, and the next run waits for its minion.
-            assert ("node_stopped", name) in scenario.journal.written
+            assert ("node_stopped", name) in list_journal_calls(scenario)
         assert [name for name in scenario.jobs.names if name.startswith("cp")] == ["cp-1"]
         assert scenario.expansion.build_node_report("w-1").ok
 
@@ -971,14 +981,16 @@ class TestPreparation:
         scenario.prepare_all()
         assert scenario.jobs.names == []
         assert {error.retcode for error in scenario.expansion.errors.values()} == {9}
-        assert ("forget_created_node", "cp-1") not in scenario.journal.written
+        assert ("forget_created_node", "cp-1") not in list_journal_calls(scenario)
 
     def test_preparation_that_never_returns_times_out_and_is_kept(self, setting: Any) -> None:
         scenario = setting(member("cp-1"), member("cp-2"), deploy_timeout=60.0)
         scenario.jobs.prepared_returns = {"cp-1": NEVER}
         scenario.prepare_all()
         assert isinstance(scenario.expansion.errors["cp-1"], DeadlineError)
-        assert not any(entry[:2] == ("node_finished", "cp-1") for entry in scenario.journal.written)
+        assert not any(
+            entry[:2] == ("node_finished", "cp-1") for entry in list_journal_calls(scenario)
+        )
         assert scenario.expansion.build_node_report("cp-2").ok
 
     def test_preparation_without_process_fails_immediately(self, setting: Any) -> None:
