@@ -15,9 +15,8 @@ from metalk8s_expand.commands.lifecycle import Preview, perform
 from metalk8s_expand.operations.expansion.planning.schema import PreviewData
 from metalk8s_expand.operations.expansion.request import ExpandRequest
 from metalk8s_expand.operations.preflight import hosts as preflight_hosts
-from metalk8s_expand.operations.preparation import workflow
+from metalk8s_expand.operations.preparation import planner, workflow
 from metalk8s_expand.operations.preparation.options import PrepareOptions, build_resume_command
-from metalk8s_expand.operations.preparation.planner import plan_and_check, reject_former_nodes
 from metalk8s_expand.operations.preparation.render import render_dry_run, render_plan
 from metalk8s_expand.platform.errors import ExpandError
 from metalk8s_expand.platform.hints import Command, Hint, build_command
@@ -26,7 +25,7 @@ from metalk8s_expand.platform.problems import serialize_details, serialize_texts
 from metalk8s_expand.platform.salt import cache
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.options import collect_arguments, parse_options
-from metalk8s_expand.runs.plans import SHORT_DIGEST_LENGTH
+from metalk8s_expand.runs.plans import SHORT_DIGEST_LENGTH, find_plan_change
 from metalk8s_expand.runs.result import OperationResult
 
 PLAN_KIND = "preparation"
@@ -93,11 +92,10 @@ class Prepare:
     ) -> tuple[PreviewData, ExpandError | None]:
         """Compute and save the plan. Also return the first error that would stop the run."""
         cluster, request, options = ctx.cluster, self.request, self.options
-        errors: list[ExpandError | None] = []
         with cluster.cache_reads():
-            plan = plan_and_check(
-                cluster, settings, request, options.plan, ctx.clock, errors.append
-            )
+            errors = [planner.check_cluster(cluster, settings)]
+            plan = planner.compute_plan(cluster, settings, request, ctx.clock)
+            errors += [find_plan_change(plan, options.plan, request.saved), plan.rejection]
             saved_request = request.to_saved(request.selection.resolve(settings))
             data = cast(PreviewData, {**plan.as_dict(), **saved_request})
             data["warnings"] = serialize_texts(plan.warnings)
@@ -109,7 +107,7 @@ class Prepare:
                 )
                 data["preflight"] = hosts.as_dict()
                 errors.append(None if options.skip_failed else hosts.error())
-                checked = reject_former_nodes(plan, hosts.former_nodes)
+                checked = planner.reject_former_nodes(plan, hosts.former_nodes)
                 errors.append(checked.rejection)
                 # The run compares the digest before it checks the hosts.
                 data = cast(PreviewData, {**data, **checked.as_dict(), "digest": plan.digest})

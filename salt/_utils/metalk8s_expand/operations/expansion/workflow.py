@@ -22,8 +22,8 @@ from metalk8s_expand.operations.expansion.completion import (
 )
 from metalk8s_expand.operations.expansion.operation import MINION_LOG, Expansion
 from metalk8s_expand.operations.expansion.options import ExpandOptions
+from metalk8s_expand.operations.expansion.planning import preview
 from metalk8s_expand.operations.expansion.planning.plan import Plan, SelectPlan, adds_etcd_member
-from metalk8s_expand.operations.expansion.planning.preview import plan_and_check
 from metalk8s_expand.operations.expansion.request import ExpandRequest
 from metalk8s_expand.operations.expansion.roles.addition import forget_verified
 from metalk8s_expand.operations.expansion.scheduling import canary
@@ -51,6 +51,7 @@ from metalk8s_expand.runs import orphaned_jobs
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.operation import build_node_error
 from metalk8s_expand.runs.output.events import StepState
+from metalk8s_expand.runs.plans import find_plan_change
 from metalk8s_expand.runs.reports.phases import PhaseName
 from metalk8s_expand.runs.reports.schema import UNCHANGED_CODE, ClusterStateData, FollowUpData
 from metalk8s_expand.runs.reports.storage import read_cluster_state
@@ -87,16 +88,13 @@ def prepare_expansion(
     started = run.clock.now()
     with run.keep_alive(interruptible=True), run.cluster.cache_reads():
         run.progress("", "plan", "checking the cluster")
-        plan, warnings = plan_and_check(
-            run.cluster,
-            settings,
-            request,
-            options,
-            run.base_clock,
-            raise_if_error,
-            run,
-            select_plan,
-        )
+        raise_if_error(preview.check_cluster(run.cluster, settings, request, run.earlier_jobs))
+        plan = preview.plan_request(run.cluster, settings, request, run.base_clock)
+        raise_if_error(find_plan_change(plan, options.plan, request.saved))
+        if select_plan:
+            plan = select_plan(plan)
+        raise_if_error(preview.check_plan(run.cluster, settings, plan.without(run.busy)))
+        warnings = preview.list_warnings(run.cluster, settings, plan)
         for name in plan.unrecorded_successes:
             # This node's deployment succeeded after the run that started it had exited. Record that
             # now, because the master's job cache expires after a day.

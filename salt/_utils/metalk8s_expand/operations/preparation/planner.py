@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from dataclasses import dataclass, replace
 
 from metalk8s_expand.cluster.config.settings import PILLAR, Settings
@@ -20,7 +20,6 @@ from metalk8s_expand.platform.hints import Command, Hint, build_command
 from metalk8s_expand.platform.kubernetes.metadata import get_name
 from metalk8s_expand.platform.problems import Problem
 from metalk8s_expand.platform.salt.saltenv import format_saltenv
-from metalk8s_expand.runs.plans import find_plan_change
 from metalk8s_expand.runs.steps import StepName
 
 HOST_WAVE = "hosts"
@@ -54,22 +53,11 @@ class PreparationPlan(Plan):
         return min(self.max_parallel, len(self.preparing))
 
 
-def plan_and_check(
-    cluster: ClusterContext,
-    settings: Settings,
-    request: ExpandRequest,
-    digest: str | None,
-    clock: Clock,
-    handle_check: Callable[[ExpandError | None], None],
-    earlier_jobs: Collection[str] = (),
-) -> PreparationPlan:
-    """Check the cluster and compute the plan. ``handle_check`` gets each check's error or None."""
+def check_cluster(
+    cluster: ClusterContext, settings: Settings, earlier_jobs: Collection[str] = ()
+) -> ExpandError | None:
     # No node joins, so etcd need not be able to take another member.
-    handle_check(cluster_checks.check_cluster(cluster, settings, [], earlier_jobs))
-    plan = _compute_plan(cluster, settings, request, clock)
-    handle_check(find_plan_change(plan, digest, request.saved))
-    handle_check(plan.rejection)
-    return plan
+    return cluster_checks.check_cluster(cluster, settings, [], earlier_jobs)
 
 
 def reject_former_nodes(plan: Plan, names: Collection[str]) -> Plan:
@@ -79,7 +67,7 @@ def reject_former_nodes(plan: Plan, names: Collection[str]) -> Plan:
     )
 
 
-def _compute_plan(
+def compute_plan(
     cluster: ClusterContext, settings: Settings, request: ExpandRequest, clock: Clock
 ) -> PreparationPlan:
     selected = [node.name for node in settings.select_nodes(request.selection.resolve(settings))]

@@ -12,12 +12,13 @@ from metalk8s_expand.operations.expansion.planning.plan import Plan
 from metalk8s_expand.operations.expansion.request import ExpandRequest
 from metalk8s_expand.operations.expansion.scheduling.failure_streak import FailureStreak
 from metalk8s_expand.operations.expansion.scheduling.scheduler import prepare_node
+from metalk8s_expand.operations.preparation import planner
 from metalk8s_expand.operations.preparation.options import PrepareOptions
-from metalk8s_expand.operations.preparation.planner import plan_and_check, reject_former_nodes
 from metalk8s_expand.platform.clock import Task
 from metalk8s_expand.platform.errors import raise_if_error
 from metalk8s_expand.platform.salt.states import orchestrations
 from metalk8s_expand.runs.context import RunContext
+from metalk8s_expand.runs.plans import find_plan_change
 from metalk8s_expand.runs.reports.phases import PhaseName
 from metalk8s_expand.runs.reports.storage import read_cluster_state
 from metalk8s_expand.runs.result import OperationResult, ReportDetails
@@ -33,21 +34,15 @@ def prepare_hosts(
     started = run.clock.now()
     with run.keep_alive(interruptible=True), cluster.cache_reads():
         run.progress("", "plan", "checking the cluster")
-        plan = plan_and_check(
-            cluster,
-            settings,
-            request,
-            options.plan,
-            run.base_clock,
-            raise_if_error,
-            run.earlier_jobs,
-        )
+        raise_if_error(planner.check_cluster(cluster, settings, run.earlier_jobs))
+        plan = planner.compute_plan(cluster, settings, request, run.base_clock)
+        raise_if_error(find_plan_change(plan, options.plan, request.saved) or plan.rejection)
         cluster_before = read_cluster_state(cluster)
         expansion = Expansion.create(run, settings, ExpandOptions())
         workflow.record_plan_notes(expansion, plan, plan.warnings)
         usable = workflow.select_usable_nodes(expansion, plan, options.skip_failed, started)
 
-    usable = reject_former_nodes(usable, expansion.former_nodes)
+    usable = planner.reject_former_nodes(usable, expansion.former_nodes)
     changing = workflow.select_nodes_to_change(expansion, usable)
     if changing.nodes:
         _prepare_all(expansion, changing)

@@ -1,13 +1,9 @@
-"""Plan an expansion, and check whether it may start.
-
-``plan``, a dry run, the confirmation prompt and the real run all call ``plan_and_check``, so they
-cannot disagree.
-"""
+"""Plan an expansion, and check whether it may start."""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import Any, cast
 
@@ -21,7 +17,7 @@ from metalk8s_expand.operations.expansion.planning.minion_checks import (
     describe_unresponsive_minions,
 )
 from metalk8s_expand.operations.expansion.planning.pending_work import add_pending_work
-from metalk8s_expand.operations.expansion.planning.plan import Plan, SelectPlan, adds_etcd_member
+from metalk8s_expand.operations.expansion.planning.plan import Plan, adds_etcd_member
 from metalk8s_expand.operations.expansion.planning.schema import PreviewData
 from metalk8s_expand.operations.expansion.planning.warnings import find_warnings
 from metalk8s_expand.operations.expansion.request import ExpandRequest
@@ -67,15 +63,13 @@ def preview_expansion(
     changed. A caller that already holds the lock passes its ``run``.
     """
     names = request.selection.resolve(settings)
-    errors: list[ExpandError] = []
-
-    def collect(error: ExpandError | None) -> None:
-        if error is not None:
-            log.debug("the run would be rejected: %s", error.code)
-            errors.append(error)
-
+    earlier_jobs = run.earlier_jobs if run else ()
     with cluster.cache_reads():
-        plan, warnings = plan_and_check(cluster, settings, request, options, clock, collect, run)
+        errors = [check_cluster(cluster, settings, request, earlier_jobs)]
+        plan = plan_request(cluster, settings, request, clock)
+        errors.append(find_plan_change(plan, options.plan, request.saved))
+        errors.append(check_plan(cluster, settings, plan))
+        warnings = list_warnings(cluster, settings, plan)
         data = cast(PreviewData, {**plan.as_dict(), **request.to_saved(names)})
         data["warnings"] = serialize_texts(warnings)
         data["warning_details"] = serialize_details(warnings)
@@ -83,61 +77,58 @@ def preview_expansion(
             cache.save_plan(cluster.opts, data)
         if adds_etcd_member(plan):
             members = cluster.list_members()
-            collect(predict_failure(settings.etcd_snapshot, members or ()))
+            errors.append(predict_failure(settings.etcd_snapshot, members or ()))
         if preflight:
             hosts = preflight_hosts.run_host_preflight(
                 cluster, plan.hosts_to_check, settings, clock, progress
             )
             data["preflight"] = hosts.as_dict()
             if not options.skip_failed:
-                collect(hosts.error())
+                errors.append(hosts.error())
 
-    first_error = errors[0] if errors else None
+    first_error = next(filter(None, errors), None)
     data["refusal"] = first_error.as_dict() if first_error else None
     data["retcode"] = first_error.retcode if first_error else 0
     return ExpansionPreview(plan, data, first_error)
 
 
-def plan_and_check(
+def check_cluster(
     cluster: ClusterContext,
     settings: Settings,
     request: ExpandRequest,
-    options: ExpandOptions,
-    clock: Clock,
-    handle_check: Callable[[ExpandError | None], None],
-    run: RunContext | None = None,
-    select_plan: SelectPlan | None = None,
-) -> tuple[Plan, list[Problem]]:
-    """Check the cluster, compute the plan, and return it with its warnings.
+    earlier_jobs: Collection[str],
+) -> ExpandError | None:
+    """Return why the cluster cannot take the requested nodes now, or None."""
+    nodes = settings.select_nodes(request.selection.resolve(settings))
+    return cluster_checks.check_cluster(cluster, settings, nodes, earlier_jobs)
 
-    ``handle_check`` receives the result of each check: an error, or None if it passed. A real run
-    raises the first error, while a preview collects them. If ``run`` is given, nodes that are still
-    busy with the jobs of an earlier run are not checked, because the run will skip them.
-    ``select_plan``, if given, reduces the computed plan to the part that is to be run.
-    """
+
+def plan_request(
+    cluster: ClusterContext, settings: Settings, request: ExpandRequest, clock: Clock
+) -> Plan:
+    """Plan the steps of the requested nodes, and the work that follows them."""
     names = request.selection.resolve(settings)
-    earlier_jobs = run.earlier_jobs if run else ()
-    handle_check(
-        cluster_checks.check_cluster(cluster, settings, settings.select_nodes(names), earlier_jobs)
-    )
-
     undeclared = names if names and request.overrides else ()
     plan = planner.compute_plan(
         cluster, settings, names, clock, request.options.redeploy, undeclared
     )
-    plan = add_pending_work(cluster, settings, plan)
-    handle_check(find_plan_change(plan, options.plan, request.saved))
-    if select_plan is not None:
-        plan = select_plan(plan)
+    return add_pending_work(cluster, settings, plan)
 
-    available = plan.without(run.busy) if run else plan
-    handle_check(available.rejection)
-    handle_check(voter_restarts.find_error(cluster, available.nodes))
-    handle_check(check_ca_minion(cluster, settings, available))
 
-    warnings = find_warnings(cluster, settings, plan)
-    warnings += describe_unresponsive_minions(cluster, settings, plan)
-    return plan, warnings
+def check_plan(cluster: ClusterContext, settings: Settings, plan: Plan) -> ExpandError | None:
+    """Return the first reason why the plan must not start, or None."""
+    return (
+        plan.rejection
+        or voter_restarts.find_error(cluster, plan.nodes)
+        or check_ca_minion(cluster, settings, plan)
+    )
+
+
+def list_warnings(cluster: ClusterContext, settings: Settings, plan: Plan) -> list[Problem]:
+    return [
+        *find_warnings(cluster, settings, plan),
+        *describe_unresponsive_minions(cluster, settings, plan),
+    ]
 
 
 def apply_saved_plan(
