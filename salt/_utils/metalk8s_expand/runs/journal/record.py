@@ -67,7 +67,7 @@ class RoleAddition:
     # Whether the node needed a deployment anyway. A rollback then leaves it out of service.
     needed_repair: bool = False
     # A verified addition stays recorded until its command succeeds, so that resuming the command
-    # does not deploy the node again.
+    # does not drain the node.
     is_verified: bool = False
 
 

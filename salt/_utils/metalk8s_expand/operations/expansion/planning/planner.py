@@ -40,7 +40,7 @@ from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.hints import Hint
 from metalk8s_expand.platform.kubernetes.metadata import get_name
 from metalk8s_expand.platform.kubernetes.types import NodeObject
-from metalk8s_expand.platform.problems import Problem, label_with_node, to_problem
+from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.salt import capacity
 from metalk8s_expand.runs.steps import StepName
 
@@ -114,10 +114,17 @@ def compute_plan(
     plan = _add_adjustments(cluster, settings, plan)
     plan = add_preparations(cluster, plan, observed.nodes, undeclared)
     plan = _add_pod_network(cluster, settings, plan)
-    plan = _add_subnet_warning(cluster, plan)
-    plan = limit_to_master_capacity(cluster, plan, plan.deploying)
-    plan = _add_late_results(last_deployments, plan)
-    plan = _add_verified_roles(conditions, plan, redeploy)
+    entering = [each.name for each in plan.nodes if each.has_step(StepName.UNCORDON)]
+    verified = {name: each.role_change.verified for name, each in conditions.items()}
+    plan = replace(
+        limit_to_master_capacity(cluster, plan, plan.deploying),
+        warnings=(*plan.warnings, *pod_subnets.predict_shortage(cluster.kube, entering)),
+        late_failures=_find_late_failures(last_deployments, plan),
+        unrecorded_successes=tuple(
+            name for name, last in last_deployments.items() if last.succeeded
+        ),
+        verified_roles={name: roles for name, roles in verified.items() if roles},
+    )
     _log_plan(plan)
     return plan
 
@@ -184,12 +191,6 @@ def _add_adjustments(cluster: ClusterContext, settings: Settings, plan: Plan) ->
     return replace(plan, nodes=node_plans)
 
 
-def _add_subnet_warning(cluster: ClusterContext, plan: Plan) -> Plan:
-    names = [node_plan.name for node_plan in plan.nodes if node_plan.has_step(StepName.UNCORDON)]
-    shortage = pod_subnets.predict_shortage(cluster.kube, names)
-    return plan.add_warnings(*shortage)
-
-
 def _add_pod_network(cluster: ClusterContext, settings: Settings, plan: Plan) -> Plan:
     """Return the plan with the Pod network's health, if the deployment has a monitor for it.
 
@@ -239,42 +240,19 @@ def limit_to_master_capacity(cluster: ClusterContext, plan: Plan, names: Collect
     return replace(plan, capacity_warning=to_problem(warning))
 
 
-def _add_late_results(last_deployments: Mapping[str, LastDeployment], plan: Plan) -> Plan:
-    """Return the plan with the outcomes of deployments whose success no earlier run has recorded.
-
-    The outcomes come from the master's job cache. Successes go into ``unrecorded_successes``.
-    Failures go into ``late_failures``, but only for nodes that work nevertheless.
-    """
-    failures = {}
-    successes = []
+def _find_late_failures(
+    last_deployments: Mapping[str, LastDeployment], plan: Plan
+) -> dict[str, str]:
+    """Return the job of each node that works although its last deployment has failed."""
     working = set(plan.unchanged)
     for node_plan in plan.without(plan.deploying).nodes:
         if node_plan.changes_node and not node_plan.problems and not node_plan.role_change.reverted:
             working.add(node_plan.name)
-    for name, deployment in last_deployments.items():
-        if deployment.succeeded:
-            successes.append(name)
-        elif deployment.succeeded is False and name in working:
-            failures[name] = deployment.job
-    return replace(plan, late_failures=failures, unrecorded_successes=tuple(successes))
-
-
-def _add_verified_roles(
-    conditions: Mapping[str, NodeDiagnosis], plan: Plan, redeploy: bool
-) -> Plan:
-    """Return the plan with the roles that the command which it resumes has already added."""
-    verified = {
-        name: condition.role_change.verified
-        for name, condition in conditions.items()
-        if condition.role_change.verified
+    return {
+        name: last.job
+        for name, last in last_deployments.items()
+        if last.succeeded is False and name in working
     }
-    message = (
-        "it got its new roles in a run that did not finish, so redeploy=True does not deploy it"
-        " again until an expand of it has succeeded"
-    )
-    spared = sorted(verified.keys() - plan.deploying) if redeploy else []
-    warnings = [label_with_node("roles-already-added", name, message) for name in spared]
-    return replace(plan.add_warnings(*warnings), verified_roles=verified)
 
 
 def _log_plan(plan: Plan) -> None:

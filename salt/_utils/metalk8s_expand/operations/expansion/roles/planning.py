@@ -49,11 +49,7 @@ class RolePlanner:
             change = RoleChange(added, needed_repair=is_cordoned or bool(condition.deploy_reason))
             return replace(condition, role_change=change)
         if addition:
-            # An unhealthy node may need it, or its command could never succeed.
-            redeploy = condition.redeploy and bool(condition.problems)
-            return replace(
-                condition, role_change=RoleChange(verified=addition.roles), redeploy=redeploy
-            )
+            return replace(condition, role_change=RoleChange(verified=addition.roles))
         return condition
 
     def _get_addition(self, node: NodeSpec) -> RoleAddition | None:
