@@ -15,7 +15,7 @@ from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.commands.exclusive_run import RunScope, run_exclusively
 from metalk8s_expand.platform.console.text import Block
-from metalk8s_expand.platform.errors import ExpandError, raise_if_error
+from metalk8s_expand.platform.errors import INTERNAL_HINT, ExpandError, raise_if_error
 from metalk8s_expand.platform.hints import Command, Text
 from metalk8s_expand.runs.context import RunContext, describe_failure
 from metalk8s_expand.runs.options import RunOptions
@@ -139,6 +139,8 @@ def _execute_and_report(
         "phases": [*phases.as_list(), *result.phases],
         **result.details,
     }
+    if report.error:
+        data["error"] = report.error.as_dict()
     return save_report(ctx.opts, data)
 
 
@@ -150,6 +152,9 @@ def _collect_results(operations: Iterator[OperationResult]) -> OperationResult:
             result = result.combine(later)
     except Exception as error:
         # The report must list the changes of the earlier operations.
-        retcode = error.retcode if isinstance(error, ExpandError) else ExpandError.retcode
-        return result.with_failure(describe_failure("the rest of the run", error), retcode)
+        note = describe_failure("the rest of the run", error)
+        failure = (
+            error if isinstance(error, ExpandError) else ExpandError(note.text, hint=INTERNAL_HINT)
+        )
+        return result.with_notes(note).with_failure(failure)
     return result

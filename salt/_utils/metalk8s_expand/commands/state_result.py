@@ -31,7 +31,7 @@ class StateResult(TypedDict):
 def build_state_result(name: str, runner_result: object) -> StateResult:
     """Convert what ``expand`` or ``add_node`` returned. Anything unexpected is a failure."""
     if isinstance(runner_result, Mapping):
-        if "error" in runner_result:
+        if "error" in runner_result and "nodes" not in runner_result:
             return _build_failure(name, _format_error(runner_result["error"]))
         if runner_result.get("dry_run"):
             return _convert_preview(name, cast(PreviewData, runner_result))

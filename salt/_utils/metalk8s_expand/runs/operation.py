@@ -75,8 +75,8 @@ class Operation:
     snapshot: Mapping[str, Any] | None = None
     # When each node started its first step, by the monotonic clock.
     _start_times: dict[str, float] = field(default_factory=dict, init=False)
-    # The exit code that ``problems`` cause.
-    _problem_retcode: int = field(default=DeployError.retcode, init=False)
+    # The kind of error that ``problems`` cause.
+    _problem_class: type[ExpandError] = field(default=DeployError, init=False)
 
     @contextmanager
     def require(self, what: str, is_check: bool = False) -> Iterator[None]:
@@ -92,7 +92,7 @@ class Operation:
             if is_check:
                 self.untested.append(to_problem(f"{what} was not completed"))
             if isinstance(error, (StoppedError, LockedError)):
-                self._problem_retcode = error.retcode
+                self._problem_class = type(error)
 
     @contextmanager
     def attempt(self, what: str) -> Iterator[None]:
@@ -201,9 +201,15 @@ class Operation:
                 notes.append(build_skip_note(node.name, node.skipped))
         notes += self.problems
 
-        retcode = _choose_exit_code(nodes, stopped)
-        if retcode == 0 and self.problems:
-            retcode = self._problem_retcode
+        retcode = _choose_exit_code(nodes)
+        error = None
+        if retcode == 0 and (stopped or self.problems):
+            error = (StoppedError if stopped else self._problem_class)(
+                STOPPED_NOTE if stopped else "the run has not completed its work on the cluster",
+                problems=self.problems,
+                hint="fix any problems, and run the same command again",
+            )
+            retcode = error.retcode
         progress = self.run.progress
         return Report(
             id=progress.run,
@@ -214,6 +220,7 @@ class Operation:
             retcode=retcode,
             notes=tuple(notes),
             snapshot=self.snapshot,
+            error=error,
         )
 
 
@@ -227,13 +234,7 @@ def _is_needed_now(step: Step, args: Sequence[object]) -> Task[bool]:
     return is_needed
 
 
-def _choose_exit_code(nodes: Sequence[NodeReport], stopped: bool) -> int:
-    """Return the exit code of the first failed node, or else that of a stop request, or else 0."""
+def _choose_exit_code(nodes: Sequence[NodeReport]) -> int:
+    """Return the exit code of the first failed node, or else that of a stopped one, or else 0."""
     retcodes = [int(node.error["retcode"]) for node in nodes if node.error]
-    for retcode in retcodes:
-        if retcode != StoppedError.retcode:
-            return retcode
-    # A stopped run has skipped at least its final checks, so it never counts as a success.
-    if retcodes or stopped:
-        return StoppedError.retcode
-    return 0
+    return min(retcodes, key=lambda retcode: retcode == StoppedError.retcode, default=0)

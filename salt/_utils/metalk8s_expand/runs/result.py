@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TypedDict
 
+from metalk8s_expand.platform.errors import ExpandError
 from metalk8s_expand.platform.problems import Problem, ProblemData
 from metalk8s_expand.runs.reports.report import Report
 from metalk8s_expand.runs.reports.schema import ClusterStateData, FollowUpData, PhaseData
@@ -57,6 +58,7 @@ class OperationResult:
             ok=self.report.ok and later.report.ok,
             retcode=self.report.retcode or later.report.retcode,
             notes=tuple(dict.fromkeys(self.report.notes + later.report.notes)),
+            error=self.report.error or later.report.error,
             snapshot=self.report.snapshot or later.report.snapshot,
         )
         return OperationResult(
@@ -73,6 +75,9 @@ class OperationResult:
     def with_notes(self, *notes: Problem) -> OperationResult:
         return replace(self, report=replace(self.report, notes=(*self.report.notes, *notes)))
 
-    def with_failure(self, problem: Problem, retcode: int) -> OperationResult:
-        report = replace(self.report, ok=False, retcode=self.report.retcode or retcode)
-        return replace(self, report=report).with_notes(problem)
+    def with_failure(self, error: ExpandError) -> OperationResult:
+        if not self.report.ok:
+            return self
+        return replace(
+            self, report=replace(self.report, ok=False, retcode=error.retcode, error=error)
+        )

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Any, cast
 
 from metalk8s_expand.platform.enums import StrEnum
-from metalk8s_expand.platform.errors import ErrorData, StoppedError
+from metalk8s_expand.platform.errors import ErrorData, ExpandError, StoppedError
 from metalk8s_expand.platform.hints import Hint, Message, Text, serialize_commands
 from metalk8s_expand.platform.problems import Problem, serialize_details, serialize_texts
 from metalk8s_expand.runs.reports.schema import (
@@ -114,6 +114,8 @@ class Report:
     notes: tuple[Problem, ...] = ()
     # The etcd snapshot taken before the first membership change.
     snapshot: Mapping[str, Any] | None = None
+    # Why the run has failed, unless the error of a node says that.
+    error: ExpandError | None = None
 
     def as_dict(self) -> ReportData:
         return {
