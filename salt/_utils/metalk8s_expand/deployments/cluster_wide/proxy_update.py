@@ -15,7 +15,6 @@ from metalk8s_expand.deployments import detection
 from metalk8s_expand.deployments.cluster_wide.stale_proxies import mark_stale
 from metalk8s_expand.deployments.interface.deployment import ProxyScope
 from metalk8s_expand.deployments.metalk8s import proxies as metalk8s_proxies
-from metalk8s_expand.deployments.metalk8s import proxy_reload
 from metalk8s_expand.deployments.metalk8s.proxies import Proxies
 from metalk8s_expand.deployments.resolver import DEPLOYMENTS
 from metalk8s_expand.deployments.standalone import proxies as standalone_proxies
@@ -34,7 +33,6 @@ __all__ = [
     "select_for_removal",
     "update_after_removal",
     "update_proxies",
-    "withdraw_masters",
 ]
 
 # MetalK8s comes last, because its restarts may cut this process off from the API.
@@ -82,11 +80,13 @@ def list_proxies(cluster: ClusterContext) -> list[str]:
 
 
 def update_proxies(operation: Operation, scope: ProxyScope) -> None:
-    """Update those of the planned nodes' proxies that need it. Errors fail the run."""
+    """Update those of the planned nodes' proxies that need it."""
     if not scope.planned:
         return
     run = operation.run
-    with operation.require("the update of the API proxies"):
+    # The update at the end of the run repeats what has failed before a stop.
+    handle_errors = operation.attempt if scope.stopping else operation.require
+    with handle_errors("the update of the API proxies"):
         run.ensure_can_continue("updating the API proxies")
         with run.keep_alive():
             for deployment in _UPDATE_ORDER:
@@ -120,18 +120,6 @@ def select_for_removal(
     if undeclared := [name for name in possible_masters if not _is_declared_master(settings, name)]:
         names.update(standalone_proxies.find_proxies_listing(cluster, undeclared))
     return names.difference(leaving, gone)
-
-
-def withdraw_masters(
-    operation: Operation, leaving: Collection[str], planned: Collection[str]
-) -> None:
-    """Keep new connections away from the API servers that are about to stop.
-
-    A proxy retries a refused connection, but not one that a stopping server has just accepted.
-    Standalone proxies are left out, because they list every declared master.
-    """
-    with operation.attempt("the early update of the API proxies"), operation.run.keep_alive():
-        proxy_reload.withdraw_masters(operation, leaving, set(planned))
 
 
 def update_after_removal(

@@ -14,7 +14,7 @@ from collections.abc import Collection, Container, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.cluster.nodes import health, roles, termination
+from metalk8s_expand.cluster.nodes import health, roles, ssh_annotations, termination
 from metalk8s_expand.cluster.nodes.manifest import STALE_PROXY_LABEL, VERSION_LABEL
 from metalk8s_expand.cluster.nodes.node_addresses import get_internal_ip
 from metalk8s_expand.deployments import detection
@@ -81,18 +81,17 @@ class Proxies:
     # Each proxy whose configuration could be read.
     states: Mapping[str, ProxyState] = field(default_factory=dict)
     ready_servers: frozenset[str] = frozenset()
-    # None if the address of a master is not known yet.
-    existing_servers: frozenset[str] | None = None
+    # These include masters that are not deployed yet, which MetalK8s's own state may list.
+    existing_servers: frozenset[str] = frozenset()
     # Whether no minion responded, which points to the Salt master and not to single nodes.
     is_salt_down: bool = False
-    # The names of all masters, deployed or not.
+    # The names of the deployed masters.
     masters: Sequence[str] = ()
 
     def is_current(self, state: ProxyState) -> bool:
         """Return whether a proxy has all the ready API servers, and none that was removed."""
-        existing = self.existing_servers
         return all(
-            servers and self.ready_servers <= servers and (existing is None or servers <= existing)
+            servers and self.ready_servers <= servers <= self.existing_servers
             for servers in (state.servers, state.servers_on_disk)
         )
 
@@ -148,21 +147,21 @@ def inspect(
     cluster: ClusterContext,
     failed: Collection[str] = (),
     only: Container[str] | None = None,
-    leaving: Container[str] = (),
+    stopping: str | None = None,
     new_masters: Collection[str] = (),
 ) -> Proxies:
     """Read the proxies' configurations, and compare them with the API servers.
 
     ``failed`` names the nodes whose deployment has failed. A proxy may list an API server that is
     on such a node or is not ready, but does not need to. ``only`` limits the proxies to read.
-    The ``leaving`` nodes count as removed, and the API servers of ``new_masters`` as ready.
+    The ``stopping`` node counts as removed, and the API servers of ``new_masters`` as ready.
 
     Raises UnreachableError if the Salt master or the API is unavailable.
     """
     all_nodes = {
-        name: obj for name, obj in _list_metalk8s_nodes(cluster).items() if name not in leaving
+        name: obj for name, obj in _list_metalk8s_nodes(cluster).items() if name != stopping
     }
-    existing_servers, all_known = _list_api_servers(all_nodes)
+    existing_servers = _list_api_servers(all_nodes)
     if not existing_servers:
         return Proxies()
     # MetalK8s still lists the API server of a terminating Node, but its own proxy is left alone.
@@ -180,9 +179,13 @@ def inspect(
         # A response without any server is an error message, which does not justify an update.
         {name: state for name, state in responses.items() if state.servers},
         _list_ready_api_servers(cluster, all_nodes, failed, new_masters),
-        existing_servers if all_known else None,
+        existing_servers,
         is_salt_down=not responses,
-        masters=[name for name, obj in all_nodes.items() if _has_role(obj, roles.MASTER)],
+        masters=[
+            name
+            for name, obj in all_nodes.items()
+            if _has_role(obj, roles.MASTER) and health.is_deployed(obj)
+        ],
     )
 
 
@@ -230,14 +233,14 @@ def _list_metalk8s_nodes(cluster: ClusterContext) -> dict[str, NodeObject]:
     return nodes
 
 
-def _list_api_servers(nodes: NodesByName) -> tuple[frozenset[str], bool]:
-    """Return the host:port of each API server, and whether all of their addresses are known.
-
-    MetalK8s may list a control-plane node whose kubelet has not reported its address yet.
-    """
-    addresses = [get_internal_ip(obj) for obj in nodes.values() if _has_role(obj, roles.MASTER)]
-    servers = frozenset(join_host_port(address, API_PORT) for address in addresses if address)
-    return servers, all(addresses)
+def _list_api_servers(nodes: NodesByName) -> frozenset[str]:
+    """Return the host:port of each master. Until its kubelet reports, its SSH host has to do."""
+    addresses = [
+        get_internal_ip(obj) or get_annotations(obj).get(ssh_annotations.HOST)
+        for obj in nodes.values()
+        if _has_role(obj, roles.MASTER)
+    ]
+    return frozenset(join_host_port(address, API_PORT) for address in addresses if address)
 
 
 def _list_ready_api_servers(
@@ -256,8 +259,7 @@ def _list_ready_api_servers(
         and releases.IN_PROGRESS_ANNOTATION not in get_annotations(node_obj)
         and (name in verified or get_internal_ip(node_obj) in ready_addresses)
     }
-    servers, _ = _list_api_servers(usable)
-    return servers
+    return _list_api_servers(usable)
 
 
 def read_states(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from metalk8s_expand.deployments.cluster_wide import stale_proxies
@@ -24,11 +24,13 @@ RELOAD_TIMEOUT_S = 90.0
 def update_planned(operation: Operation, scope: ProxyScope) -> None:
     """Update those of the planned proxies that need it, and record the outcome."""
     cluster = operation.run.cluster
-    proxies = metalk8s_proxies.inspect(cluster, operation.errors, new_masters=scope.new_masters)
+    proxies = metalk8s_proxies.inspect(
+        cluster, operation.errors, stopping=scope.stopping, new_masters=scope.new_masters
+    )
     planned = proxies.nodes.keys() & scope.planned
     pending = [name for name in proxies.pending if name in planned]
     unread = planned.difference(proxies.states, pending)
-    if not (scope.new_masters or proxies.outdated or proxies.is_salt_down):
+    if not (scope.new_masters or scope.stopping or proxies.outdated or proxies.is_salt_down):
         # The API servers have not changed, so there is no reason to doubt the other proxies.
         unread &= proxies.marked | scope.required
     stale = unread.union(pending)
@@ -36,6 +38,12 @@ def update_planned(operation: Operation, scope: ProxyScope) -> None:
     stale_proxies.mark_stale(cluster.kube, stale - proxies.marked)
 
     reloads = _Reloads(operation, proxies)
+    if scope.stopping:
+        reloads.reload(
+            [name for name in pending if name in proxies.states and proxies.ready_servers]
+        )
+        stale_proxies.record_update(operation, reloads.updated, set(), set(), {})
+        return
     restarts = Restarts(operation, proxies)
     with operation.require("the update of the API proxies"):
         reloads.reload([name for name in pending if name in proxies.states])
@@ -54,25 +62,6 @@ def update_planned(operation: Operation, scope: ProxyScope) -> None:
     excused = set() if proxies.is_salt_down else unread - scope.required
     returns = {**reloads.causes, **restarts.returns}
     stale_proxies.record_update(operation, updated, stale.difference(updated), excused, returns)
-
-
-def withdraw_masters(operation: Operation, leaving: Collection[str], planned: set[str]) -> None:
-    """Reload the planned proxies without the leaving masters, whose API servers still run.
-
-    ``update_planned`` later retries, restarts or reports the proxies for which this fails.
-    """
-    cluster = operation.run.cluster
-    proxies = metalk8s_proxies.inspect(cluster, leaving=leaving)
-    outdated = proxies.outdated & planned
-    if not proxies.ready_servers:
-        return
-    unread = planned.intersection(proxies.nodes).difference(proxies.states)
-    stale_proxies.mark_stale(cluster.kube, (outdated | unread) - proxies.marked)
-    reloads = _Reloads(operation, proxies)
-    try:
-        reloads.reload(sorted(outdated))
-    finally:
-        stale_proxies.record_update(operation, reloads.updated, set(), set(), {})
 
 
 class _Reloads:
@@ -143,13 +132,12 @@ class _Reloads:
         return {name for name, result in returns.items() if isinstance(result, Mapping)}
 
     def _build_request(self, saltenv: str) -> dict[str, Any]:
-        existing = self._proxies.existing_servers
         return {
             "template": f"salt://{metalk8s_proxies.TEMPLATE}",
             "saltenv": saltenv,
             "masters": {name: {"roles": ["master"]} for name in self._proxies.masters},
             "required": sorted(self._proxies.ready_servers),
-            "allowed": None if existing is None else sorted(existing),
+            "allowed": sorted(self._proxies.existing_servers),
         }
 
     def _record(self, name: str, job_return: object, was_synced: bool) -> str:

@@ -59,7 +59,8 @@ class Standalone(Deployment):
     def update_proxies(self, operation: Operation, scope: ProxyScope) -> None:
         cluster = operation.run.cluster
         nodes = [obj for obj in proxies.list_marked(cluster) if get_name(obj) in scope.planned]
-        if not nodes:
+        # These proxies list every declared master, even one that stops.
+        if not nodes or scope.stopping:
             return
         operation.run.progress("", "proxies", "updating the API proxies")
         names = {get_name(node_obj) for node_obj in nodes}

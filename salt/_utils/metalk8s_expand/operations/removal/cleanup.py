@@ -42,15 +42,17 @@ def clean_up(batch: Batch, removed: Sequence[NodePlan]) -> None:
             evictions.join()
     with batch.phases.measure(PhaseName.REFERENCES), batch.require("the update of the add-ons"):
         nodes = [_describe_departure(batch, node) for node in removed]
-        update_node_lists(batch, nodes, plan.pending_work)
+        if nodes:
+            update_node_lists(batch, nodes, plan.pending_work)
     with batch.phases.measure(PhaseName.PROXIES), batch.require("the update of the API proxies"):
         if not plan.request.reuses_name:
             proxy_update.note_declared_masters(batch, [node.name for node in removed if node.steps])
         outdated = planned = plan.pending_work.get(UPDATE_PROXIES, [])
         if planned and len(removed) < len(_select_joined(plan.nodes)):
-            # A master that has stayed needs no update. Any node that has stayed has a proxy.
+            # Any node that has stayed has a proxy, and a master that has stayed belongs in all.
             with batch.run.keep_alive():
                 outdated = _select_proxies(batch.run.cluster, batch.settings, removed)
+                outdated += proxy_update.find_pending(batch.run.cluster)
         restartable = plan.pending_work.get(RESTART_PROXIES, [])
         proxy_update.update_after_removal(batch, outdated, planned, restartable)
 

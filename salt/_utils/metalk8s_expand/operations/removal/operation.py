@@ -39,6 +39,8 @@ class Batch(Operation):
     unfinished_evictions: list[Evictions] = field(default_factory=list)
     # Whether the step ``guard`` has passed for any node.
     has_passed_guard: bool = False
+    # Whether the API proxies may lack a master, which they need again if it stays after all.
+    has_withdrawn_master: bool = False
     # The size of etcd after the last member that has left.
     quorum_note: Problem | None = None
 

@@ -13,6 +13,7 @@ from metalk8s_expand.cluster.hosts import undeclared_nodes
 from metalk8s_expand.cluster.nodes import roles, termination
 from metalk8s_expand.deployments.cluster_wide import proxy_update
 from metalk8s_expand.deployments.cluster_wide import removal as add_ons
+from metalk8s_expand.deployments.interface.deployment import ProxyScope
 from metalk8s_expand.operations.queue import store as queue_store
 from metalk8s_expand.operations.registration.ownership_store import delete_record
 from metalk8s_expand.operations.removal import etcd_steps, host_reset
@@ -67,7 +68,9 @@ def stop_api_server(removal: Removal) -> Task[str]:
     if proxies := removal.batch.plan.pending_work.get(UPDATE_PROXIES):
         yield from ensure_cluster_works_without_node(removal)
         ensure_safe_to_continue(removal)
-        proxy_update.withdraw_masters(removal.batch, removal.request.names, proxies)
+        removal.batch.has_withdrawn_master = True
+        scope = ProxyScope(frozenset(proxies), stopping=removal.name)
+        proxy_update.update_proxies(removal.batch, scope)
     yield from ensure_cluster_works_without_node(removal)
     ensure_safe_to_continue(removal)
     return (yield from _change_host(removal, host_reset.STOP_API_SERVER))

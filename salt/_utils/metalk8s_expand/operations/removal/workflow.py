@@ -128,7 +128,7 @@ def execute_removal(prepared: PreparedRemoval) -> OperationResult:
     results = {node.name: _build_node_report(batch, node) for node in plan.leaving}
     batch.notes += build_notes(batch, results)
     removed = [node for node in plan.nodes if not node.steps or results[node.name].ok]
-    if removed:
+    if removed or batch.has_withdrawn_master:
         cleanup.clean_up(batch, removed)
     for node in removed:
         if node.inventory.preparation:
