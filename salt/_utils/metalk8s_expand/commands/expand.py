@@ -13,7 +13,6 @@ from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.commands.exclusive_run import RunScope
 from metalk8s_expand.commands.lifecycle import Preview, perform
 from metalk8s_expand.operations.expansion import workflow
-from metalk8s_expand.operations.expansion.deploy.learners import InheritedLearners
 from metalk8s_expand.operations.expansion.options import ExpandOptions, build_resume_command
 from metalk8s_expand.operations.expansion.planning.plan import SelectPlan
 from metalk8s_expand.operations.expansion.planning.preview import (
@@ -26,6 +25,7 @@ from metalk8s_expand.operations.expansion.request import (
     PlanOptions,
     build_single_node_request,
 )
+from metalk8s_expand.operations.learners import InheritedLearners
 from metalk8s_expand.platform.hints import Command, Hint, build_command
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.options import parse_options

@@ -14,7 +14,7 @@ from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.commands.exclusive_run import RunScope
 from metalk8s_expand.commands.lifecycle import Preview, perform
-from metalk8s_expand.operations.expansion.deploy.learners import InheritedLearners
+from metalk8s_expand.operations.learners import InheritedLearners
 from metalk8s_expand.operations.replacement import workflow
 from metalk8s_expand.operations.replacement.planner import Planner
 from metalk8s_expand.operations.replacement.render import render_replacement_plan

@@ -15,6 +15,9 @@ from metalk8s_expand.platform.kubernetes.metadata import get_annotations, get_me
 from metalk8s_expand.platform.kubernetes.types import OwnerReference, PodObject, PodVolume
 from metalk8s_expand.platform.sanitize import sanitize
 
+# Its Pods hold no data, and are only left there if a Pod test was killed.
+POD_TEST_NAMESPACE = "metalk8s-expand-probe"
+
 # The namespace and name of a PersistentVolumeClaim.
 Claim = tuple[str, str]
 
@@ -93,7 +96,7 @@ def find_obstacles(
     """
     obstacles = []
     for pod in select_pods_to_evict(pods):
-        if is_terminating(pod):
+        if is_terminating(pod) or get_metadata(pod).get("namespace") == POD_TEST_NAMESPACE:
             continue
         pod_name = format_pod_name(pod)
         is_active = not has_finished(pod)

@@ -16,8 +16,8 @@ from metalk8s_expand.deployments.interface.traits import (
     UNLIST_MASTER,
     VERIFY_DAEMON_SETS,
 )
+from metalk8s_expand.operations import learners
 from metalk8s_expand.operations.expansion.deferred.work import find_deferred_work
-from metalk8s_expand.operations.expansion.deploy.learners import Learner, is_declared
 from metalk8s_expand.operations.expansion.installers import group_by_installer
 from metalk8s_expand.operations.expansion.operation import Expansion
 from metalk8s_expand.operations.expansion.planning.plan import Plan
@@ -110,25 +110,11 @@ def _fail_unverified_nodes(expansion: Expansion, plan: Plan) -> None:
 
 
 def clean_up_learners(expansion: Expansion) -> None:
-    """Promote or remove the etcd learners that this run or an earlier one has left behind.
-
-    etcd accepts no new member while it has a learner. A learner is left alone if its node's
-    deployment is still running. After an error, the learner stays in the journal, which fails the
-    run in ``finish_run``.
-    """
-    run = expansion.run
-
-    def clean_up(name: str, peer_url: str) -> None:
-        if _is_deploying(expansion, name):
-            return
-        learner = Learner(run, name, peer_url)
-        is_wanted = is_declared(expansion.settings, name, peer_url)
-        if outcome := run_task(learner.promote_or_remove(is_wanted), run.clock):
-            expansion.notes.append(label_with_node("learner-cleaned-up", name, outcome))
-
-    for name, peer_url in run.journal.record.learners.items():
-        with expansion.attempt(f"the cleanup of the etcd learner of {name}"):
-            clean_up(name, peer_url)
+    """Clean up the recorded learners, except those whose deployment is still running."""
+    recorded = expansion.run.journal.record.learners
+    with expansion.attempt("the cleanup of the etcd learners"):
+        idle = {name: url for name, url in recorded.items() if not _is_deploying(expansion, name)}
+        learners.clean_up(expansion, idle)
 
 
 def _is_deploying(expansion: Expansion, name: str) -> bool:

@@ -11,9 +11,9 @@ from metalk8s_expand.cluster.nodes.heartbeats import HeartbeatWatch, watch_heart
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.health import pod_subnets
 from metalk8s_expand.operations.expansion.deferred.work import DeferredWorkRunner
-from metalk8s_expand.operations.expansion.deploy.learners import Learner
 from metalk8s_expand.operations.expansion.options import ExpandOptions
 from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan
+from metalk8s_expand.operations.learners import Learner
 from metalk8s_expand.operations.pod_test.image import PodTestImages
 from metalk8s_expand.operations.pod_test.runner import PodTest
 from metalk8s_expand.operations.preflight.checks.facts import HostFacts

@@ -11,7 +11,6 @@ from metalk8s_expand.cluster.hosts import minion_key, prepared_hosts, roster
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.deployments.interface.traits import EtcdJoin
-from metalk8s_expand.operations.expansion.deploy.learners import Learner
 from metalk8s_expand.operations.expansion.deploy.orchestration import run_orchestration
 from metalk8s_expand.operations.expansion.installers import get_installer
 from metalk8s_expand.operations.expansion.operation import (
@@ -22,6 +21,7 @@ from metalk8s_expand.operations.expansion.operation import (
 from metalk8s_expand.operations.expansion.planning import voter_restarts
 from metalk8s_expand.operations.expansion.roles.addition import label_node
 from metalk8s_expand.operations.expansion.verify import pod_verification
+from metalk8s_expand.operations.learners import Learner
 from metalk8s_expand.operations.preflight import cluster_checks
 from metalk8s_expand.operations.registration import node_registration
 from metalk8s_expand.operations.registration.orphaned_pods import wait_for_orphaned_pods

@@ -11,13 +11,14 @@ import secrets
 from collections.abc import Callable, Mapping
 from enum import IntEnum
 
+from metalk8s_expand.cluster.nodes import drain_rules
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.kubernetes.api import JsonObject
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.parsing.addresses import join_host_port
 from metalk8s_expand.platform.sanitize import sanitize
 
-NAMESPACE = "metalk8s-expand-probe"
+NAMESPACE = drain_rules.POD_TEST_NAMESPACE
 # The RBAC manifest defines the same namespace. A master with admin credentials creates it itself.
 NAMESPACE_MANIFEST = {
     "metadata": {"name": NAMESPACE, "labels": {"pod-security.kubernetes.io/enforce": "baseline"}}

@@ -10,6 +10,7 @@ from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.deployments.cluster_wide import proxy_update
 from metalk8s_expand.deployments.cluster_wide.removal import plan_list_updates, update_node_lists
 from metalk8s_expand.deployments.interface.departure import DepartingNode
+from metalk8s_expand.deployments.interface.traits import CLEAN_UP_LEARNER
 from metalk8s_expand.operations.removal.operation import Batch
 from metalk8s_expand.operations.removal.planning.node_plan import NodePlan
 from metalk8s_expand.operations.removal.planning.plan import RemovalPlan
@@ -25,6 +26,8 @@ def add_pending_work(cluster: ClusterContext, settings: Settings, plan: RemovalP
     with cluster.cache_reads():
         leaving = {node.name: node.roles for node in joined if node.steps}
         work = plan_list_updates(cluster, settings, leaving)
+        if plan.learners:
+            work[CLEAN_UP_LEARNER] = list(plan.learners)
         if proxies := _select_proxies(cluster, settings, joined):
             work[UPDATE_PROXIES] = proxies
         if restarts := proxy_update.find_restarts(cluster, proxies, {}):

@@ -16,6 +16,7 @@ from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.hosts import prepared_hosts, undeclared_nodes
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.deployments.cluster_wide import running_operations
+from metalk8s_expand.operations import learners
 from metalk8s_expand.operations.removal import cleanup
 from metalk8s_expand.operations.removal.final_notes import build_notes
 from metalk8s_expand.operations.removal.operation import Batch, Removal
@@ -122,6 +123,7 @@ def execute_removal(prepared: PreparedRemoval) -> OperationResult:
     if not single:
         batch.run.progress.set_node_count(len(plan.leaving))
 
+    learners.clean_up(batch, plan.learners)
     removals = [Removal(batch, node) for node in plan.leaving]
     schedule(batch, removals)
 

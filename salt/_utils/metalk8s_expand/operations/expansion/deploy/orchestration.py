@@ -14,12 +14,12 @@ from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.cluster_wide.stale_proxies import mark_stale
 from metalk8s_expand.operations.expansion.deploy.failure_hints import explain_failure
 from metalk8s_expand.operations.expansion.deploy.job_activity import JobActivity
-from metalk8s_expand.operations.expansion.deploy.learners import PROGRESS_LABEL
 from metalk8s_expand.operations.expansion.operation import (
     MINION_LOG,
     Expansion,
     ensure_not_terminating,
 )
+from metalk8s_expand.operations.learners import PROGRESS_LABEL
 from metalk8s_expand.platform.clock import Task
 from metalk8s_expand.platform.errors import (
     DeadlineError,

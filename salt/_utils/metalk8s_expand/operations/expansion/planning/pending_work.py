@@ -9,8 +9,8 @@ from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.nodes.manifest import STALE_PROXY_LABEL
 from metalk8s_expand.deployments.cluster_wide import proxy_update
 from metalk8s_expand.deployments.interface.traits import UNLIST_MASTER
+from metalk8s_expand.operations import learners
 from metalk8s_expand.operations.expansion.deferred.work import find_deferred_work
-from metalk8s_expand.operations.expansion.deploy import learners
 from metalk8s_expand.operations.expansion.planning.plan import Plan
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.errors import UnreachableError

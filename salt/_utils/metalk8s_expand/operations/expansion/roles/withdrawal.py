@@ -16,10 +16,10 @@ from metalk8s_expand.cluster.nodes import health, manifest, role_files, roles
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.deployments.interface.traits import UNLIST_MASTER
-from metalk8s_expand.operations.expansion.deploy.learners import Learner
 from metalk8s_expand.operations.expansion.installers import get_installer
 from metalk8s_expand.operations.expansion.operation import RETRY_HINT, Expansion
 from metalk8s_expand.operations.expansion.roles.addition import get_unverified_addition
+from metalk8s_expand.operations.learners import Learner
 from metalk8s_expand.operations.registration import node_registration
 from metalk8s_expand.platform.clock import Task, Wait, retry
 from metalk8s_expand.platform.errors import QuorumError, UnreachableError

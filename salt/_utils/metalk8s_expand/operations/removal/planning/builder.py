@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 
 from metalk8s_expand.cluster.etcd import quorum
@@ -28,14 +28,23 @@ from metalk8s_expand.runs.steps import select_steps
 
 
 def build_removal_plan(
-    inventories: Iterable[NodeInventory], request: RemovalRequest, max_parallel: int = 1
+    inventories: Iterable[NodeInventory],
+    request: RemovalRequest,
+    max_parallel: int = 1,
+    learners: Mapping[str, str] = {},
 ) -> RemovalPlan:
     """Plan a removal without any I/O. If any node has a blocker, no node has steps.
 
     Each node is judged by the etcd members that are left when its turn comes.
     """
-    nodes = [_plan_node(each, request, earlier) for each, earlier in order_nodes(inventories)]
-    plan = RemovalPlan(request, tuple(nodes), max_parallel)
+    urls = set(learners.values())
+    nodes = []
+    for inventory, earlier in order_nodes(inventories):
+        learner_ids = {
+            member.id for member in inventory.members if urls.intersection(member.peer_urls)
+        }
+        nodes.append(_plan_node(inventory.without_members(learner_ids), request, earlier))
+    plan = RemovalPlan(request, tuple(nodes), max_parallel, learners=learners)
     return plan.refuse() if plan.blockers else plan
 
 

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from metalk8s_expand.deployments.interface.traits import CLEAN_UP_LEARNER
 from metalk8s_expand.operations.removal.planning.blockers import Blocker, BlockerCode
 from metalk8s_expand.operations.removal.planning.node_plan import NodePlan, serialize_findings
 from metalk8s_expand.operations.removal.planning.schema import (
@@ -32,8 +33,10 @@ class RemovalPlan:
     max_parallel: int = 1
     # The blockers that concern no particular node.
     cluster_blockers: tuple[Blocker, ...] = ()
-    # The changes to the rest of the cluster after the steps: the affected names, by kind of work.
+    # The changes to the rest of the cluster: the affected names, by kind of work.
     pending_work: Mapping[str, list[str]] = field(default_factory=dict)
+    # The peer URLs of the learners to clean up before the steps, by node name.
+    learners: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def leaving(self) -> list[NodePlan]:
@@ -146,6 +149,8 @@ class RemovalPlan:
         if restarts := self.pending_work.get(RESTART_PROXIES):
             # Unlike a reload, a restart cuts its node off from the API.
             content[RESTART_PROXIES] = sorted(restarts)
+        if self.learners:
+            content[CLEAN_UP_LEARNER] = sorted(self.learners)
         return compute_digest(content)
 
     def as_dict(self) -> RemovalPlanData:

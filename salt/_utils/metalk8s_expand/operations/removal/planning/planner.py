@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Sequence
 from dataclasses import replace
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.deployments.cluster_wide import running_operations
+from metalk8s_expand.operations import learners
 from metalk8s_expand.operations.removal.drain.steps import predict_blocked_pods
 from metalk8s_expand.operations.removal.planning import discovery
 from metalk8s_expand.operations.removal.planning.blockers import Blocker, BlockerCode
 from metalk8s_expand.operations.removal.planning.builder import build_removal_plan
+from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
 from metalk8s_expand.operations.removal.planning.node_plan import NodePlan
 from metalk8s_expand.operations.removal.planning.plan import RemovalPlan
 from metalk8s_expand.operations.removal.request import RemovalRequest
@@ -51,7 +54,8 @@ def discover_and_plan(
         if attempts:
             inventories = discovery.read_control_plane(cluster, request, inventories)
         attempts += 1
-        plan = build_removal_plan(inventories, request, max_parallel)
+        leftovers = _find_leftover_learners(cluster, settings, inventories)
+        plan = build_removal_plan(inventories, request, max_parallel, leftovers)
         if any(map(_may_be_blocked_by_election, plan.nodes)) and attempts < MAX_QUORUM_ATTEMPTS:
             log.debug("the quorum check failed on attempt %d, retrying", attempts)
             return Pending([to_problem("etcd has no healthy quorum at the moment")])
@@ -73,6 +77,17 @@ def discover_and_plan(
             [blocker.code.value for blocker in node.blockers],
         )
     return plan
+
+
+def _find_leftover_learners(
+    cluster: ClusterContext, settings: Settings, inventories: Sequence[NodeInventory]
+) -> dict[str, str]:
+    """Return the learners of other nodes that would keep these nodes' members from leaving."""
+    departing = [inventory.member for inventory in inventories if inventory.member]
+    others = [each for each in inventories[0].members if each.learner and each not in departing]
+    if not departing or not others:
+        return {}
+    return learners.find_leftovers(settings, read_journal(cluster.kube), others)
 
 
 def _may_be_blocked_by_election(node: NodePlan) -> bool:

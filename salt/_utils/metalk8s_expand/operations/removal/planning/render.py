@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from metalk8s_expand.cluster.nodes import roles
+from metalk8s_expand.deployments.interface.traits import CLEAN_UP_LEARNER
 from metalk8s_expand.operations.removal.drain.blocked_pods import BlockedPodData
 from metalk8s_expand.operations.removal.planning.schema import (
     BatchPlanData,
@@ -43,6 +44,7 @@ STEP_ACTIONS: dict[str, str] = {
     StepName.NODE: "delete its Node and this extension's records of it",
 }
 PENDING_ACTIONS = {
+    CLEAN_UP_LEARNER: "first promote or remove the etcd learner that a run has left for {names}",
     UPDATE_PROXIES: "update the API proxy on {names}",
     RESTART_PROXIES: (
         "restart the API proxy on {names}, where it cannot be reloaded; each of these nodes"

@@ -13,14 +13,14 @@ started: it leaves that learner out of the voter's configuration, which etcd the
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.etcd import learner as etcd_learner
 from metalk8s_expand.cluster.etcd import quorum
 from metalk8s_expand.cluster.etcd.learner import GUARD_HINT, try_add, try_promote
 from metalk8s_expand.cluster.etcd.members import Member, find_by_peer_url, format_peer_url
-from metalk8s_expand.platform.clock import Pending, Task, Wait, poll, poll_problems
+from metalk8s_expand.platform.clock import Pending, Task, Wait, poll, poll_problems, run_task
 from metalk8s_expand.platform.errors import (
     DeadlineError,
     ExpandError,
@@ -29,8 +29,10 @@ from metalk8s_expand.platform.errors import (
     UnreachableError,
 )
 from metalk8s_expand.platform.hints import Hint, Text, join_hints
-from metalk8s_expand.platform.problems import Problem, to_problem
+from metalk8s_expand.platform.problems import Problem, label_with_node, to_problem
 from metalk8s_expand.runs.context import RunContext
+from metalk8s_expand.runs.journal.record import JournalRecord
+from metalk8s_expand.runs.operation import Operation
 from metalk8s_expand.runs.output.wait_notice import WaitNotice
 
 log = logging.getLogger(__name__)
@@ -50,6 +52,35 @@ def is_declared(settings: Settings, name: str, peer_url: str) -> bool:
     """Return whether the declaration still has this etcd member. Only then may it be promoted."""
     node = settings.nodes.get(name)
     return node is not None and node.is_etcd and format_peer_url(node.address) == peer_url
+
+
+def find_leftovers(
+    settings: Settings, record: JournalRecord | None, members: Sequence[Member]
+) -> dict[str, str]:
+    """Return the peer URL of each learner that an interrupted run has left, by node name.
+
+    A deployment that adds its own learner does not record it in the journal.
+    """
+    urls = {url for member in members if member.learner for url in member.peer_urls}
+    if not urls:
+        return {}
+    owners = {format_peer_url(node.address): name for name, node in settings.nodes.items()}
+    owners |= {url: name for name, url in (record.learners if record else {}).items()}
+    return {owners[url]: url for url in sorted(urls) if url in owners}
+
+
+def clean_up(operation: Operation, peer_urls: Mapping[str, str]) -> None:
+    """Promote or remove the learners of these nodes, whose deployments must have ended.
+
+    A learner blocks every other change of etcd's members. After an error, it stays in the journal.
+    """
+    run = operation.run
+    for name, peer_url in peer_urls.items():
+        with operation.attempt(f"the cleanup of the etcd learner of {name}"):
+            is_wanted = is_declared(operation.settings, name, peer_url)
+            task = Learner(run, name, peer_url).promote_or_remove(is_wanted)
+            if outcome := run_task(task, run.clock):
+                operation.notes.append(label_with_node("learner-cleaned-up", name, outcome))
 
 
 class Learner:
