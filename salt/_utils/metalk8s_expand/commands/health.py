@@ -13,9 +13,10 @@ from metalk8s_expand.cluster.certificates.expiry import CertificatesByNode
 from metalk8s_expand.cluster.config.arguments import Names, parse_all, validate_flags
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.cluster.etcd.members import Member
+from metalk8s_expand.cluster.etcd.members import Member, find_unclaimed
+from metalk8s_expand.cluster.hosts import prepared_hosts
 from metalk8s_expand.cluster.nodes import health as nodes_health
-from metalk8s_expand.cluster.nodes import termination
+from metalk8s_expand.cluster.nodes import roles, termination
 from metalk8s_expand.cluster.nodes.health import (
     find_cordon_problems,
     find_ready_problems,
@@ -23,7 +24,8 @@ from metalk8s_expand.cluster.nodes.health import (
     list_added_roles,
 )
 from metalk8s_expand.cluster.nodes.heartbeats import watch_heartbeats
-from metalk8s_expand.cluster.nodes.node_addresses import get_internal_ip
+from metalk8s_expand.cluster.nodes.node_addresses import collect_node_addresses, get_internal_ip
+from metalk8s_expand.cluster.nodes.presence import Presence
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.commands.report import list_recent_runs
@@ -48,12 +50,12 @@ from metalk8s_expand.operations.status.reader import (
     read_proxies,
 )
 from metalk8s_expand.operations.status.render import render_health
-from metalk8s_expand.operations.status.schema import HealthData
+from metalk8s_expand.operations.status.schema import ApiServersSummary, HealthData
 from metalk8s_expand.platform.console.names import MAX_FIRST_NAMES, format_first_names
 from metalk8s_expand.platform.documentation import locate_document
 from metalk8s_expand.platform.errors import DeployError
 from metalk8s_expand.platform.hints import Hint, Text, build_command, join_hints
-from metalk8s_expand.platform.kubernetes.metadata import get_name
+from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_name
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import (
     Problem,
@@ -85,17 +87,21 @@ def health(
     request, _ = parse_all(
         lambda: ExpandRequest.parse(nodes, profiles), lambda: validate_flags(probe=probe)
     )
-    settings, names = request.resolve(ctx.settings())
+    settings = ctx.settings()
     cluster = ctx.cluster
     heartbeats = watch_heartbeats(cluster.kube)
     observed = read_nodes(ctx.cluster)
     overview = read_overview(cluster, list(observed.values()), ctx.clock.now())
-    selected = settings.select_nodes(names)
+    names = _resolve_names(request, settings, observed)
+    declared = settings.select_nodes(names and [name for name in names if name in settings.nodes])
+    prepared = _find_prepared_hosts(cluster, declared, observed, overview.members or ())
+    selected = [node for node in declared if node.name not in prepared]
     selected_names = {node.name for node in selected}
     deployed_names = list_deployed_nodes(observed, names)
     log.debug("Checking %d declared and %d deployed nodes", len(selected), len(deployed_names))
 
     problems = verification.find_cluster_problems(cluster, overview.members)
+    problems += _find_members_without_role(overview.members or (), observed)
     problems += _find_terminating_nodes(settings, observed, names)
     problems += verification.find_addon_problems(cluster, observed.values())
     # Check the Pods of other nodes too: the bootstrap node is not declared, but its controllers
@@ -130,7 +136,8 @@ def health(
     data: HealthData = {
         "healthy": not problems,
         "nodes": len(settings.nodes),
-        "checked": len(selected),
+        "checked": len(declared),
+        "prepared": sorted(prepared),
         "warnings": serialize_texts(warnings),
         "warning_details": serialize_details(warnings),
         "untested": serialize_texts(untested),
@@ -139,6 +146,7 @@ def health(
         "certificates": summarize_expiry(certificates, saltenvs),
         "history": list_recent_runs(cache.index_reports(ctx.opts), MAX_HISTORY_ENTRIES),
     }
+    _correct_api_servers(data["overview"]["api_servers"], problems)
     if problems:
         # Remove duplicates: an unhealthy etcd member is reported for etcd and for its node.
         problems = list(dict.fromkeys(problems))
@@ -155,6 +163,61 @@ def health(
         data["retcode"] = error.retcode
         data["error"] = error.as_dict()
     return ctx.render(render_health, data)
+
+
+def _resolve_names(
+    request: ExpandRequest, settings: Settings, observed: Mapping[str, NodeObject]
+) -> tuple[str, ...] | None:
+    """Return the selected names. A Node such as the bootstrap node need not be declared."""
+    undeclared = {
+        name: NodeSpec(name, version="", roles=(), taints=())
+        for name in request.selection.nodes or ()
+        if name in observed and name not in settings.nodes
+    }
+    return request.selection.resolve(replace(settings, nodes={**settings.nodes, **undeclared}))
+
+
+def _find_prepared_hosts(
+    cluster: ClusterContext,
+    nodes: Sequence[NodeSpec],
+    observed: Mapping[str, NodeObject],
+    members: Sequence[Member],
+) -> set[str]:
+    """Return the nodes whose host is prepared, and waits for a maintenance window."""
+    preparations = prepared_hosts.read(cluster, observed, [node.name for node in nodes])
+    return {
+        name
+        for name, preparation in preparations.items()
+        if preparation.is_complete
+        and not Presence.in_cluster(name, observed.get(name), members).exists
+    }
+
+
+def _find_members_without_role(
+    members: Sequence[Member], observed: Mapping[str, NodeObject]
+) -> list[Problem]:
+    """Return a problem for each started etcd member that no Node with the etcd role accounts for."""
+    label = roles.format_label_key(roles.ETCD)
+    etcd_nodes = [node_obj for node_obj in observed.values() if label in get_labels(node_obj)]
+    addresses = collect_node_addresses({}, etcd_nodes)
+    problems = []
+    for member in find_unclaimed(members, addresses) if etcd_nodes else ():
+        if member.name and member.name not in addresses:
+            message = Hint(
+                f"the etcd member {member.display_name} has no Node with the etcd role; declare"
+                " the node at that address, and see what it needs: ",
+                build_command("plan"),
+            )
+            problems.append(Problem("member-without-node", message, member.name))
+    return problems
+
+
+def _correct_api_servers(summary: ApiServersSummary, problems: Sequence[Problem]) -> None:
+    """Stop counting the API servers that have failed a request, whose endpoints linger a while."""
+    for problem in problems:
+        if problem.code == verification.API_SERVER_CODE and problem.node in summary["answering"]:
+            summary["answering"].remove(problem.node)
+            summary["missing"].append(problem.node)
 
 
 def _run_pod_test(ctx: CommandContext, settings: Settings, names: Sequence[str]) -> list[Problem]:

@@ -6,8 +6,14 @@ file server caches its lookups for the whole command, and raises UnreachableErro
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from functools import cache
+
 from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.cluster.nodes.manifest import VERSION_LABEL
 from metalk8s_expand.deployments.standalone.sls_names import RENEWAL
+from metalk8s_expand.platform.kubernetes.metadata import get_labels
+from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.salt.saltenv import ORCHESTRATION, format_saltenv
 
 
@@ -20,3 +26,16 @@ def is_metalk8s(cluster: ClusterContext, version: str) -> bool:
     """Return whether the saltenv deploys nodes with states other than this project's."""
     can_deploy = cluster.files.has_sls(ORCHESTRATION, format_saltenv(version))
     return can_deploy and not is_standalone(cluster, version)
+
+
+def fill_in_versions(cluster: ClusterContext, nodes: Iterable[NodeObject]) -> list[NodeObject]:
+    """Return the Nodes, with the cluster's version for those that a kubelet has registered."""
+    read_version = cache(cluster.version)
+
+    def fill_in(node_obj: NodeObject) -> NodeObject:
+        if VERSION_LABEL in get_labels(node_obj) or (version := read_version()) is None:
+            return node_obj
+        labels = {**get_labels(node_obj), VERSION_LABEL: version.items[0]}
+        return {**node_obj, "metadata": {**node_obj["metadata"], "labels": labels}}
+
+    return [fill_in(node_obj) for node_obj in nodes]

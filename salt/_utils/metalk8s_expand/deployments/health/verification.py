@@ -45,6 +45,7 @@ COREDNS = "coredns"
 LOG_LOCATION = Hint(
     Command("journalctl --unit kubelet"), ", --unit containerd and /var/log/pods on the node"
 )
+API_SERVER_CODE = "api-server-not-ready"
 _KUBELET_CODES = ("node-not-ready", "kubelet-lease-missing", "kubelet-lease-stale")
 
 
@@ -404,7 +405,8 @@ def _find_component_problems(
     if node.is_etcd:
         problems += _find_etcd_member_problems(cluster, node, members, check_cluster_id)
     if node.is_master:
-        problems += find_api_server_problems(node.address, cluster.ca_path)
+        for problem in find_api_server_problems(node.address, cluster.ca_path):
+            problems.append(Problem(API_SERVER_CODE, problem.message, node.name))
         endpoint_slices = cluster.kube.kubernetes_endpoints()
         problems += health.find_endpoint_problems([node.address], {"items": endpoint_slices})
     return problems

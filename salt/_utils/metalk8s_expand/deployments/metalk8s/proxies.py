@@ -224,13 +224,10 @@ def _find_saltenv_obstacle(cluster: ClusterContext, env: str) -> str:
 
 def _list_metalk8s_nodes(cluster: ClusterContext) -> dict[str, NodeObject]:
     """Return the Nodes that MetalK8s deploys, and that therefore run its API proxy, by name."""
-    nodes = {}
-    for env in cluster.files.saltenvs():
-        version = env.removeprefix(saltenv.PREFIX)
-        if detection.is_metalk8s(cluster, version):
-            for node_obj in cluster.kube.nodes(f"{VERSION_LABEL}={version}"):
-                nodes[get_name(node_obj)] = node_obj
-    return nodes
+    served = [env.removeprefix(saltenv.PREFIX) for env in cluster.files.saltenvs()]
+    versions = {version for version in served if detection.is_metalk8s(cluster, version)}
+    nodes = detection.fill_in_versions(cluster, cluster.kube.nodes()) if versions else []
+    return {get_name(obj): obj for obj in nodes if get_labels(obj).get(VERSION_LABEL) in versions}
 
 
 def _list_api_servers(nodes: NodesByName) -> frozenset[str]:

@@ -121,7 +121,7 @@ def select_standalone_nodes(
     """Return the Nodes whose version label does not select a MetalK8s saltenv."""
     return [
         node_obj
-        for node_obj in nodes
+        for node_obj in detection.fill_in_versions(cluster, nodes)
         if not detection.is_metalk8s(cluster, get_labels(node_obj).get(VERSION_LABEL, ""))
     ]
 
@@ -135,7 +135,7 @@ def add_api_server_to_proxies(cluster: ClusterContext, new_node: NodeSpec) -> Pr
     """
     to_update = {
         get_name(node_obj): node_obj
-        for node_obj in cluster.kube.nodes()
+        for node_obj in detection.fill_in_versions(cluster, cluster.kube.nodes())
         if get_name(node_obj) != new_node.name and health.is_deployed(node_obj)
     }
     # Nodes with the stale label are always updated: after a failed reload, the configuration file

@@ -68,11 +68,16 @@ def collect_cluster_facts(
     profiles, unreadable_versions = _read_profiles(cluster, settings, names)
     # The host of a terminating Node may already be reset, so new hosts need not reach it.
     active_nodes = [node for node in nodes if not termination.is_terminating(node)]
+    needs_etcd = any(
+        settings.nodes[name].is_control_plane for name in names if name in settings.nodes
+    )
+    members = cluster.list_members() if needs_etcd else None
     kubelet_options = cluster_pillar.get("kubelet") or {}
     facts = ClusterFacts(
         nodes=_describe_nodes(cluster, nodes, settings.nodes),
         endpoints=list_endpoints(cluster, cluster_pillar, active_nodes, profiles.values()),
         etcd_peers=collect_role_addresses(active_nodes, roles.ETCD),
+        down_members=frozenset(member.name for member in members or () if member.healthy is None),
         keys={name: compute_fingerprint(key) for name, key in minion_keys.items()},
         master_key=compute_fingerprint(master_key) if master_key else "",
         master_python=get_python_version(),

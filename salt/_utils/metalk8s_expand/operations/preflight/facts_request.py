@@ -137,7 +137,7 @@ DEFAULT_REQUEST: FactsRequest = {
     "directories": resources.DIRECTORIES,
     "packages": software.list_packages_to_query(DEFAULT_PROFILE.requirements),
     "services": software.list_services_to_query(DEFAULT_PROFILE.requirements),
-    "leftovers": leftovers.LEFTOVERS,
+    "leftovers": [*leftovers.LEFTOVERS, *health.list_static_pod_manifests(roles.CORE)],
 }
 
 
@@ -183,10 +183,6 @@ def build_request(
         "sources": dict(sources or {}),
     }
     if added_roles := cluster.added_roles.get(node.name):
-        request["leftovers"] = [
-            *leftovers.LEFTOVERS,
-            *health.list_static_pod_manifests(added_roles),
-        ]
         request["adds_etcd"] = roles.ETCD in added_roles
     if node.name in cluster.preparations:
         request["adds_etcd"] = node.is_etcd

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 
+from metalk8s_expand.cluster.etcd.members import Member
 from metalk8s_expand.cluster.nodes import health, roles, termination
 from metalk8s_expand.cluster.nodes.health import is_deployed
 from metalk8s_expand.cluster.nodes.node_addresses import list_internal_ips
+from metalk8s_expand.cluster.nodes.presence import Presence
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.health import versions
 from metalk8s_expand.platform.hints import Command, Hint, build_command
@@ -87,17 +89,7 @@ def _explain_role_change(
         f" but declared with {', '.join(node.roles)}"
     )
     if removed:
-        declaration = _format_declaration({*node.roles, *removed})
-        # ``replace_node`` takes no node settings as arguments.
-        command = (
-            node.replace_commands() if node.arguments else build_command("replace_node", node.name)
-        )
-        message = Hint(
-            f"{difference}. To keep it running, declare {declaration}."
-            f" To take away {', '.join(removed)}, which drains and wipes it: ",
-            command,
-        )
-        return Problem("roles-need-replacement", message, node.name)
+        return _describe_removed_roles(node, difference, removed)
     if added:
         message = Hint(
             f"{difference}. To add {', '.join(added)} without draining it: ",
@@ -105,6 +97,31 @@ def _explain_role_change(
         )
         return Problem(REDEPLOY_REQUIRED_CODE, message, node.name)
     return None
+
+
+def find_unlabeled_member(
+    node: NodeSpec, node_obj: NodeObject | None, members: Sequence[Member]
+) -> Problem | None:
+    """Return a problem if the node has an etcd voter that neither its entry nor its Node shows."""
+    presence = Presence.in_cluster(node.name, node_obj, members)
+    if not presence.member or node.is_etcd or roles.ETCD in Presence(node_obj).roles:
+        return None
+    difference = f"{node.name} has an etcd member, but is declared with {', '.join(node.roles)}"
+    return _describe_removed_roles(node, difference, presence.list_undeclared_roles(node))
+
+
+def _describe_removed_roles(node: NodeSpec, difference: str, removed: Collection[str]) -> Problem:
+    declaration = _format_declaration({*node.roles, *removed})
+    # ``replace_node`` needs an entry in the pillar.
+    command = (
+        node.replace_commands() if node.arguments else build_command("replace_node", node.name)
+    )
+    message = Hint(
+        f"{difference}. To keep it running, declare {declaration}. To take away"
+        f" {', '.join(removed)}, which drains and wipes it: ",
+        command,
+    )
+    return Problem("roles-need-replacement", message, node.name)
 
 
 def _format_declaration(node_roles: set[str]) -> str:

@@ -61,7 +61,7 @@ def clean_up(batch: Batch, removed: Sequence[NodePlan]) -> None:
 
 
 def _select_joined(nodes: Sequence[NodePlan]) -> list[NodePlan]:
-    return [node for node in nodes if not node.inventory.is_only_prepared]
+    return [node for node in nodes if not node.inventory.presence.is_only_prepared]
 
 
 def _describe_departure(batch: Batch, node: NodePlan) -> DepartingNode:

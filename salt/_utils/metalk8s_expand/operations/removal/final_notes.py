@@ -27,7 +27,7 @@ def build_notes(batch: Batch, results: Mapping[str, NodeReport]) -> list[Problem
     for node in plan.leaving:
         if not results[node.name].ok:
             notes.append(_describe_failed_removal(node, results[node.name], node.name in declared))
-        elif node.host_abandoned and node.inventory.is_only_prepared:
+        elif node.host_abandoned and node.inventory.presence.is_only_prepared:
             notes.append(_describe_abandoned_preparation(node.name, plan.request.reuses_name))
         elif node.host_abandoned:
             abandoned_by_roles.setdefault(node.roles, []).append(node.name)

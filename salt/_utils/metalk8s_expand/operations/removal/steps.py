@@ -88,7 +88,9 @@ def reset_host(removal: Removal) -> Task[str]:
     run_task(_vacate_host(removal), removal.run.clock)
     ensure_safe_to_continue(removal)
     removal.run.cluster.keys().delete(removal.name)
-    return (yield from _change_host(removal, host_reset.RESET))
+    summary = yield from _change_host(removal, host_reset.RESET)
+    removal.run.journal.record_unwiped_host(removal.name, None)
+    return summary
 
 
 def _vacate_host(removal: Removal) -> Task[None]:

@@ -38,6 +38,7 @@ from metalk8s_expand.runs.reports.report import NodeReport
 from metalk8s_expand.runs.reports.schema import ClusterStateData
 from metalk8s_expand.runs.reports.storage import read_cluster_state
 from metalk8s_expand.runs.result import OperationResult, ReportDetails
+from metalk8s_expand.runs.steps import StepName
 
 PLAN_KIND = "removal"
 
@@ -124,6 +125,9 @@ def execute_removal(prepared: PreparedRemoval) -> OperationResult:
         batch.run.progress.set_node_count(len(plan.leaving))
 
     learners.clean_up(batch, plan.learners)
+    for node in plan.leaving:
+        if node.has_step(StepName.RESET) and node.inventory.contact:
+            batch.run.journal.record_unwiped_host(node.name, node.inventory.contact.address)
     removals = [Removal(batch, node) for node in plan.leaving]
     schedule(batch, removals)
 
@@ -189,6 +193,7 @@ def _build_node_report(batch: Batch, node: NodePlan) -> NodeReport:
 
 def _forget_node(run: RunContext, request: RemovalRequest, node: NodePlan) -> None:
     """Delete the records with which a killed run would have been resumed for an undeclared node."""
+    run.journal.record_unwiped_host(node.name, None)
     if node.inventory.host_report:
         undeclared_nodes.delete_manifest(run.cluster.opts, node.name)
     if request.replacement and not request.reuses_name:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
-from urllib.parse import urlsplit
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
@@ -15,7 +14,6 @@ from metalk8s_expand.operations.removal import host_reset
 from metalk8s_expand.operations.replacement.rules import Observation
 from metalk8s_expand.platform.errors import SettingsError
 from metalk8s_expand.platform.parsing import scalars
-from metalk8s_expand.platform.parsing.addresses import parse_address
 
 PUBLIC_HOST_KEYS = (
     "/etc/ssh/ssh_host_ed25519_key.pub",
@@ -32,15 +30,15 @@ def find_contact(
     new = observed.new
     if not observed.keeps_name and observed.name in settings.nodes:
         return settings.nodes[observed.name]
-    if observed.keeps_name and observed.node is None:
-        # A saved manifest of this name may describe either host.
-        old = _locate_member(observed)
-    else:
+    old = None
+    # Without a Node, a saved manifest of a reused name may describe either host.
+    if observed.node or not observed.keeps_name:
         old = _read_recorded_contact(cluster, settings, observed.name)
+    old = old or _guess_contact(observed)
     if old is None:
         return None
     has_same_endpoint = (old.ssh.host, old.ssh.port) == (new.ssh.host, new.ssh.port)
-    if observed.keeps_address or (has_same_endpoint and not observed.reported_addresses):
+    if observed.keeps_address or (has_same_endpoint and not observed.old_addresses):
         is_taken_over = not observed.keeps_name and observed.is_installed(new.name)
         return None if is_taken_over else replace(old, ssh=new.ssh)
     if has_same_endpoint:
@@ -49,18 +47,15 @@ def find_contact(
     return _add_host_key(cluster, settings, old)
 
 
-def _locate_member(observed: Observation) -> NodeSpec | None:
-    """Return the new node's settings at the old etcd member's address, if there is a member."""
-    new, member = observed.new, observed.member
-    if member is None or not member.peer_urls:
+def _guess_contact(observed: Observation) -> NodeSpec | None:
+    """Return the new node's SSH settings at the old node's address, if that is known."""
+    old = replace(observed.new, name=observed.name)
+    if observed.keeps_address or observed.keeps_host:
+        return old
+    if not observed.old_addresses:
         return None
-    address = parse_address(urlsplit(member.peer_urls[0]).hostname or "")
-    if address is None:
-        return None
-    if str(address) == new.address:
-        return new
-    ssh = replace(new.ssh, host=str(address), host_key=None)
-    return replace(new, address=str(address), ssh=ssh)
+    address = observed.old_addresses[0]
+    return replace(old, address=address, ssh=replace(old.ssh, host=address, host_key=None))
 
 
 def _read_recorded_contact(

@@ -35,11 +35,13 @@ from metalk8s_expand.platform.errors import (
     ConflictError,
     ExpandError,
     PreflightError,
+    QuorumError,
     SettingsError,
     UnreachableError,
 )
-from metalk8s_expand.platform.hints import Hint, build_command, join_hints
+from metalk8s_expand.platform.hints import Hint, build_command, chain_commands, join_hints
 from metalk8s_expand.platform.kubernetes.metadata import get_name
+from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import (
     load_problems,
     serialize_details,
@@ -72,7 +74,7 @@ class Planner:
 
     def compute_plan(self) -> ReplacementPlan:
         """Return the plan. Raises an error for an unknown name or an unreachable new host."""
-        observed = self._observe()
+        observed = self._add_forgotten_host(self._observe())
         order, reason = choose_order(observed, self.request.options.force)
         contact = None
         losses = Losses()
@@ -91,6 +93,9 @@ class Planner:
         removal = preview_removal(self.cluster, self.settings, removal_request, self.clock)
         removal_error = self._check_old_minion(removal.nodes[0].inventory) or removal.rejection
         rejection = _merge_errors(expansion.error, removal_error)
+        if arriving and expansion.error and observed.member and not observed.member.healthy:
+            # The old member is what blocks the addition.
+            rejection = removal_error or self._build_broken_member_error(expansion.error)
         return ReplacementPlan(
             self.request,
             observed,
@@ -119,11 +124,22 @@ class Planner:
             addresses=collect_node_addresses(self.settings.nodes, nodes.values()),
             has_minion_key=cluster.keys().public_key(name) is not None,
             is_partly_removed=bool(journal and journal.unfinished.get(name) == REMOVAL_STARTED),
+            unwiped_address=journal.get_unwiped_address(name) if journal else None,
             is_new_host_prepared=new.name in preparations,
             # This comes last. A deployment that is still running changes its host before the
             # cluster, so its Node or key is never seen together with a blank host.
             new_host=host_reset.inspect_host(cluster, self.settings, new),
         )
+
+    def _add_forgotten_host(self, observed: Observation) -> Observation:
+        """Look for the old node on its host, if the cluster has no trace of it."""
+        if observed.keeps_name or observed.presence.exists or self.request.options.force:
+            return observed
+        contact = old_host.find_contact(self.cluster, self.settings, observed)
+        report = host_reset.inspect_host(self.cluster, self.settings, contact).report
+        if contact and report and observed.name in report.names:
+            return replace(observed, unwiped_address=contact.address)
+        return observed
 
     def _ensure_old_name_is_known(self) -> None:
         name = self.request.old
@@ -156,6 +172,19 @@ class Planner:
             hint=(
                 "declare the old host under this name, and wipe it with remove_node first; or"
                 " switch the node's host off, and then use force=True"
+            ),
+        )
+
+    def _build_broken_member_error(self, cause: ExpandError) -> QuorumError:
+        removal = build_command("remove_node", self.request.old)
+        return QuorumError(
+            "its etcd member is down, so the new node cannot join first, and nothing was changed",
+            code="cluster-unhealthy",
+            node=self.request.old,
+            problems=cause.problems,
+            hint=Hint(
+                "repair the member, or remove the old node first: ",
+                chain_commands(removal, self.request.build_command()),
             ),
         )
 
@@ -201,7 +230,8 @@ class Planner:
 
     def _project_removal(self, observed: Observation) -> ClusterContext:
         members = [member for member in observed.members if member != observed.member]
-        wiped_node = observed.node if observed.keeps_host else None
+        node: NodeObject = observed.node or {"metadata": {"name": observed.name}}
+        wiped_node = node if observed.keeps_host else None
         return ClusterWithoutNode(self.cluster, observed.name, members, wiped_node)
 
 

@@ -11,13 +11,14 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from metalk8s_expand.cluster.etcd.members import Member, find_by_node
-from metalk8s_expand.cluster.nodes import health, roles, termination
+from metalk8s_expand.cluster.nodes import termination
 from metalk8s_expand.cluster.nodes.node_addresses import list_internal_ips
+from metalk8s_expand.cluster.nodes.presence import Presence
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.operations.removal.planning.inventory import HostInventory
 from metalk8s_expand.platform.enums import StrEnum
-from metalk8s_expand.platform.kubernetes.metadata import get_labels
 from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.parsing.addresses import parse_address
 
 
 class Order(StrEnum):
@@ -45,6 +46,8 @@ class Observation:
     addresses: Mapping[str, Sequence[str]] = field(default_factory=dict)
     has_minion_key: bool = False
     is_partly_removed: bool = False
+    # Where the old node is still installed, if a removal has begun or has forgotten its host.
+    unwiped_address: str | None = None
     # Whether the new node's host is prepared, so that it has a minion but is not a node yet.
     is_new_host_prepared: bool = False
 
@@ -57,13 +60,21 @@ class Observation:
         return list_internal_ips(self.node or {})
 
     @property
+    def old_addresses(self) -> list[str]:
+        """Where the old node is, by its Node or else by what is left of it."""
+        urls = self.member.peer_urls if self.member else ()
+        hosts = [url.partition("//")[2].rpartition(":")[0].strip("[]") for url in urls]
+        others = [host for host in (*hosts, self.unwiped_address) if host and parse_address(host)]
+        return self.reported_addresses or others
+
+    @property
     def keeps_address(self) -> bool:
-        return self.new.address in self.reported_addresses
+        return self.new.address in self.old_addresses
 
     @property
     def keeps_host(self) -> bool:
-        """Whether the Node is installed on the new node's host."""
-        return self.keeps_address and self.is_installed(self.name)
+        """Whether the old node is installed on the new node's host."""
+        return (self.keeps_address or not self.old_addresses) and self.is_installed(self.name)
 
     @property
     def machine_id(self) -> str:
@@ -80,10 +91,19 @@ class Observation:
         return find_by_node(self.members, self.name, addresses)
 
     @property
-    def lost_roles(self) -> list[str]:
-        """The core roles that the Node has, and the new node's declaration does not."""
-        current = roles.parse_roles(get_labels(self.node or {}))
-        return [role for role in current if role in roles.CORE and role not in self.new.roles]
+    def presence(self) -> Presence:
+        report = self.new_host.report
+        return Presence(
+            self.node,
+            self.member,
+            has_minion_key=self.has_minion_key,
+            has_api_server=self.keeps_host and report is not None and report.has_api_server,
+            awaits_wipe=self.unwiped_address is not None,
+        )
+
+    @property
+    def lost_roles(self) -> tuple[str, ...]:
+        return self.presence.list_undeclared_roles(self.new)
 
     def is_installed(self, name: str) -> bool:
         """Return whether the new node's host has a minion or a kubelet of this name."""
@@ -93,13 +113,17 @@ class Observation:
 
 def has_old_node(observed: Observation) -> bool:
     """Return whether anything is left of the node to replace."""
-    member = observed.member
+    presence, member = observed.presence, observed.member
     if not observed.keeps_name:
-        return bool(observed.node or member or observed.has_minion_key)
+        return presence.exists or observed.keeps_host
     report = observed.new_host.report
     if report is None:
         return False
-    if observed.node is None or not health.is_deployed(observed.node):
+    if observed.keeps_host and observed.lost_roles:
+        return True
+    if presence.awaits_wipe and not presence.has_role_labels:
+        return True
+    if not presence.is_deployed:
         # A deployment writes to its host before the key exists, and before the member starts.
         is_blank = not report.names and not report.cluster_paths
         return is_blank and (observed.has_minion_key or bool(member and member.name))
@@ -107,9 +131,7 @@ def has_old_node(observed: Observation) -> bool:
         return True
     # A fresh image may come with a minion of the right name, but it has never met a master.
     is_same_machine = observed.keeps_address and observed.machine_id in ("", report.machine_id)
-    if not report.master_key and not is_same_machine:
-        return True
-    return observed.keeps_address and bool(observed.lost_roles)
+    return not report.master_key and not is_same_machine
 
 
 def choose_order(observed: Observation, force: bool) -> tuple[Order, str]:
@@ -127,14 +149,13 @@ def choose_order(observed: Observation, force: bool) -> tuple[Order, str]:
 
 
 def _find_reason_to_remove_first(observed: Observation, force: bool) -> str | None:
-    if observed.member and not observed.member.healthy:
-        return "the old etcd member is down, and would count against the quorum"
+    """Leave out the old node's health: one failed request must not get a working node wiped."""
     if observed.keeps_host:
         return "both nodes use the same host, which is wiped in between"
     if observed.keeps_name or observed.keeps_address:
         return f"both nodes have the same {'name' if observed.keeps_name else 'address'}"
     if observed.is_partly_removed or termination.is_terminating(observed.node):
         return "the removal of the old node has already begun"
-    if force or health.find_ready_problems(observed.node or {}):
+    if force:
         return "the old node is down, and would hold up the deployment"
     return None

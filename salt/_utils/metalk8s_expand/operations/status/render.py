@@ -38,7 +38,7 @@ from metalk8s_expand.platform.console.grouping import (
     group_rows,
     render_warnings,
 )
-from metalk8s_expand.platform.console.names import format_names
+from metalk8s_expand.platform.console.names import format_first_names, format_names
 from metalk8s_expand.platform.console.text import (
     Block,
     Row,
@@ -118,6 +118,12 @@ def render_health(data: HealthData) -> list[Block]:
     blocks = [render_overview(data["overview"])]
     if data["certificates"]:
         blocks.append(_render_certificates(data["certificates"]))
+    if data["prepared"]:
+        blocks.append(
+            build_text_block(
+                Segment("Prepared, not joined yet: ", "title"), format_first_names(data["prepared"])
+            )
+        )
     blocks.append(render_history(data["history"]))
     blocks += render_warnings(load_problems(data["warnings"], data["warning_details"]))
     if "error" in data:

@@ -222,6 +222,8 @@ class HealthData(FailureFields):
     nodes: int
     # The number of declared nodes that were checked.
     checked: int
+    # Those of them whose hosts are prepared, and have not joined yet.
+    prepared: list[str]
     warnings: list[str]
     warning_details: list[ProblemData]
     # What the checks did not cover.

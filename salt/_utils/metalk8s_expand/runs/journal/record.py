@@ -117,6 +117,8 @@ class JournalRecord:
     pending_checks: tuple[str, ...] = ()
     # The roles being added, by node. Labels do not show this: they are set before the deployment.
     role_additions: Mapping[str, RoleAddition] = field(default_factory=dict)
+    # The address of each host that a removal has yet to wipe. Nothing else may be left of its node.
+    unwiped: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def jobs(self) -> set[str]:
@@ -132,6 +134,10 @@ class JournalRecord:
     def current_steps(self) -> dict[str, StepInProgress]:
         """The steps in ``nodes`` that this run started, without those of earlier runs."""
         return {name: step for name, step in self.nodes.items() if step.since >= self.started}
+
+    def get_unwiped_address(self, node: str) -> str | None:
+        """Return where a partly removed node is still installed, unless it was deployed since."""
+        return self.unwiped.get(node) if self.unfinished.get(node) == REMOVAL_STARTED else None
 
     def get_role_addition(self, node_obj: NodeObject) -> RoleAddition | None:
         """Return the addition recorded for this Node, but not for an earlier Node of its name."""
@@ -165,6 +171,9 @@ def build_next_record(previous: JournalRecord | None, new: JournalRecord) -> Jou
         deferred=previous.deferred,
         pending_checks=previous.pending_checks,
         role_additions=previous.role_additions,
+        unwiped={
+            name: at for name, at in previous.unwiped.items() if previous.get_unwiped_address(name)
+        },
     )
 
 
@@ -201,6 +210,7 @@ def _dump_json(record: JournalRecord) -> str:
         "line_updates": [_dump_update(line.update) for line in record.lines],
         "told": record.line_count,
         "unfinished": dict(record.unfinished),
+        "unwiped": dict(record.unwiped),
         "learners": dict(record.learners),
         "deferred": dict(record.deferred),
         "pending_checks": record.pending_checks,
@@ -260,6 +270,7 @@ def _parse_fields(fields: Mapping[str, Any]) -> JournalRecord:
         lines=_parse_lines(list(map(str, fields["lines"])), fields.get("line_updates")),
         line_count=_parse_count(fields.get("told", 0)),
         unfinished=_parse_string_map(fields.get("unfinished", {})),
+        unwiped=_parse_string_map(fields.get("unwiped", {})),
         learners=_parse_string_map(fields.get("learners", {})),
         deferred=deferred,
         pending_checks=tuple(map(str, fields.get("pending_checks", ()))),

@@ -193,6 +193,10 @@ class JournalWriter:
         """Stop listing a node as partly deployed or partly removed, because that work completed."""
         self._put("unfinished", node, None)
 
+    def record_unwiped_host(self, node: str, address: str | None) -> None:
+        """Record the host that a removal is going to wipe, or None once that is no longer due."""
+        self._put("unwiped", node, address)
+
     def node_finished(self, node: str, failure: str = "") -> None:
         """Record that a node has succeeded or, if ``failure`` gives a reason, failed."""
         self._put("nodes", node, None)

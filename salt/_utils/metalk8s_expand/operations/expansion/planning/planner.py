@@ -35,6 +35,7 @@ from metalk8s_expand.operations.expansion.step_reasons import NodeDiagnosis
 from metalk8s_expand.operations.preflight import cluster_checks
 from metalk8s_expand.operations.preflight.hosts import find_missing_files
 from metalk8s_expand.operations.registration import node_registration
+from metalk8s_expand.operations.registration.blockers import find_unlabeled_member
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.hints import Hint
@@ -85,7 +86,8 @@ def compute_plan(
     )
 
     last_deployments = read_unfinished_deployments(cluster, [node.name for node in deployed])
-    members = list_etcd_members(cluster, deployed)
+    # Any node may have a member, whatever its entry and its Node say.
+    members = list_etcd_members(cluster, deployed) or cluster.list_members()
     role_planner = RolePlanner(cluster, deployed, observed.nodes)
     as_deployed = [role_planner.omit_added_roles(node) for node in deployed]
     conditions = diagnose_nodes(
@@ -97,6 +99,9 @@ def compute_plan(
 
     blockers = verification.find_broken_members(cluster, active, settings.nodes, members)
     blockers |= find_interrupted_upgrades(cluster, deployed, observed.nodes, conditions)
+    for node in active:
+        if problem := find_unlabeled_member(node, observed.nodes.get(node.name), members or ()):
+            blockers[node.name] = problem
     if new:
         # If a single node was named, only its own Node has been read so far.
         has_read_one_node = len(selected) == 1 and bool(names)

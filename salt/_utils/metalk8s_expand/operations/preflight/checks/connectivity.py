@@ -24,7 +24,7 @@ from metalk8s_expand.operations.preflight.checks.context import (
     require_fact,
 )
 from metalk8s_expand.operations.preflight.checks.registry import check
-from metalk8s_expand.platform.hints import Command, Hint
+from metalk8s_expand.platform.hints import Command, Hint, build_command
 from metalk8s_expand.platform.parsing.addresses import format_url, join_host_port
 
 ETCD_PORTS = (CLIENT_PORT, PEER_PORT)
@@ -172,6 +172,14 @@ def check_etcd_peers(host: CheckContext) -> CheckFailure | None:
     failures = _list_failed_attempts(attempts, "check that no firewall blocks these connections")
     if not failures:
         return None
+    down = [
+        name
+        for name, address in members.items()
+        if name in host.cluster.down_members
+        and connections.get(join_host_port(address, CLIENT_PORT))
+    ]
+    if down:
+        return CheckFailure("; ".join(failures), "connections", _suggest_member_repair(down))
     hint = f"allow TCP {' and '.join(map(str, ports))} from this host to the etcd members"
     return CheckFailure("; ".join(failures), "connections", hint)
 
@@ -214,6 +222,14 @@ def check_etcd_inbound(host: CheckContext) -> CheckFailure | None:
         )
         raise UnknownFactError(f"the host cannot listen on {details}", explained_by=causes)
     return None
+
+
+def _suggest_member_repair(names: Sequence[str]) -> Hint:
+    # Before 3.5.30 and 3.6.11, etcd accepts no new member while one is down, even with a quorum.
+    return Hint(
+        f"etcd is down on {', '.join(names)}; start it, or remove the node first: ",
+        build_command("remove_node", ",".join(names)),
+    )
 
 
 def _require_members(host: CheckContext) -> dict[str, str]:

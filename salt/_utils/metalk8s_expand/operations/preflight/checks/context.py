@@ -182,6 +182,8 @@ class ClusterFacts:
     endpoints: tuple[Endpoint, ...] = ()
     # The addresses of the current etcd members, by node name.
     etcd_peers: Mapping[str, str] = field(default_factory=dict)
+    # The names of the members that the Salt master cannot reach either.
+    down_members: frozenset[str] = frozenset()
     # The fingerprints of the minion keys that the master knows, by minion ID.
     keys: Mapping[str, str] = field(default_factory=dict)
     # The fingerprint of the master's public key, in the format of the minion option master_finger.

@@ -70,7 +70,7 @@ def check_leftovers(host: CheckContext) -> CheckFailure | None:
     """Check that the host has no files or interfaces from a previous cluster."""
     leftovers = require_fact(host.facts.get("leftovers"), "leftovers")
     if host.is_already_deployed:
-        return _find_role_leftovers(host, leftovers)
+        return _find_undeclared_master(host, leftovers) or _find_role_leftovers(host, leftovers)
     interfaces = [path.removeprefix(SYSFS_NET) for path in leftovers if path.startswith(SYSFS_NET)]
     if interfaces and not host.profile.removes_old_interfaces:
         delete_commands = " && ".join(f"ip link delete {name}" for name in interfaces)
@@ -116,6 +116,21 @@ def check_leftovers(host: CheckContext) -> CheckFailure | None:
             build_command("remove_node", minion_id),
         )
     return CheckFailure(", ".join(descriptions), "none", hint, code="leftovers-files")
+
+
+def _find_undeclared_master(host: CheckContext, leftovers: Sequence[str]) -> CheckFailure | None:
+    """Fail if the host still is a master, although its Node has been lost along with that label."""
+    existing = host.cluster.nodes.get(host.name)
+    is_labeled = existing is not None and existing.deployed and existing.version
+    if host.node.is_master or host.cluster.wiped_node or is_labeled:
+        return None
+    paths = [path for path in health.list_static_pod_manifests([roles.MASTER]) if path in leftovers]
+    if not paths:
+        return None
+    hint = Hint(
+        "declare the role master again, or wipe the host first: ", host.node.replace_commands()
+    )
+    return CheckFailure(", ".join(paths), "none", hint, code="leftovers-roles")
 
 
 def _find_role_leftovers(host: CheckContext, leftovers: Sequence[str]) -> CheckFailure | None:

@@ -111,6 +111,7 @@ def _inspect_nodes(
         }
     hosts = host_reset.inspect_hosts(cluster, settings, contacts)
     addresses = collect_node_addresses(settings.nodes, nodes)
+    journal = read_journal(cluster.kube)
     master_key = read_master_key(cluster.opts)
     master_addresses = _list_master_addresses(cluster, nodes)
 
@@ -131,6 +132,7 @@ def _inspect_nodes(
             host_files=HOST_FILES,
             has_ownership_record=has_record(cluster.kube, name),
             preparation=preparations.get(name),
+            awaits_wipe=bool(journal and journal.get_unwiped_address(name)),
             is_queued=queue_store.has_request(cluster.kube, name),
             is_salt_master=get_master_node(cluster.opts) == name,
             is_ca=settings.ca_minion == name,

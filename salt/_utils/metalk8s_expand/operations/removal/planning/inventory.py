@@ -15,6 +15,7 @@ from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.cluster.nodes.drain_rules import Claim
 from metalk8s_expand.cluster.nodes.node_addresses import list_internal_ips
 from metalk8s_expand.cluster.nodes.preparation import Preparation
+from metalk8s_expand.cluster.nodes.presence import Presence
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.interface.departure import AddOnInventory, DepartingNode, HostFiles
 from metalk8s_expand.operations.removal.drain.placement import UnschedulablePod
@@ -121,6 +122,8 @@ class NodeInventory:
     api_server_problems: tuple[Problem, ...] = ()
     has_ownership_record: bool = False
     preparation: Preparation | None = None
+    # Whether an earlier removal has begun, and did not get to wipe the host.
+    awaits_wipe: bool = False
     # Whether the queue has a request to add the node.
     is_queued: bool = False
     # Whether an earlier run removed a node with this name.
@@ -139,10 +142,20 @@ class NodeInventory:
     # Warnings from collecting this inventory, such as checks that had to be skipped.
     warnings: tuple[Problem, ...] = ()
 
+    @cached_property
+    def presence(self) -> Presence:
+        return Presence(
+            self.node,
+            self.member,
+            has_minion_key=self.key_directory is not None,
+            has_api_server=self.host_report is not None and self.host_report.has_api_server,
+            awaits_wipe=self.awaits_wipe and not self.is_blank,
+            has_preparation=self.preparation is not None,
+        )
+
     @property
     def exists(self) -> bool:
-        """Whether any part of the node is left in the cluster or on the Salt master."""
-        return bool(self.node or self.member or self.key_directory or self.has_ownership_record)
+        return self.presence.exists or self.has_ownership_record
 
     @property
     def is_known(self) -> bool:
@@ -151,14 +164,8 @@ class NodeInventory:
         return self.exists or self.was_removed or self.is_queued or is_described
 
     @property
-    def is_only_prepared(self) -> bool:
-        """Whether the host was prepared, and nothing in the cluster can refer to it yet."""
-        has_api_server = self.host_report is not None and self.host_report.has_api_server
-        return self.preparation is not None and not (self.node or self.member or has_api_server)
-
-    @property
     def roles(self) -> tuple[str, ...]:
-        """All roles of the node, from its Node labels, the pillar and its etcd membership."""
+        """All roles that the node may have, by its labels, the pillar and its etcd membership."""
         node_roles = set(roles.parse_roles(get_labels(self.node or {})))
         for spec in (self.declared, self.contact):
             if spec:
@@ -170,7 +177,7 @@ class NodeInventory:
     @property
     def may_serve_api(self) -> bool:
         """Whether the node is a master, or its host has an API server despite its roles."""
-        if self.host_report and self.host_report.has_api_server:
+        if self.presence.has_api_server:
             return True
         return roles.MASTER in self.roles and bool(self.node or self.member)
 

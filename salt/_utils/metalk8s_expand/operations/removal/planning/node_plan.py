@@ -46,6 +46,12 @@ class NodePlan:
         return self.inventory.roles
 
     @property
+    def shown_roles(self) -> tuple[str, ...]:
+        """Its roles without those that are only declared, which the checks allow for anyway."""
+        presence = self.inventory.presence
+        return presence.roles if presence.has_role_labels else self.roles
+
+    @property
     def host_abandoned(self) -> bool:
         return self.inventory.host_abandoned
 
@@ -69,7 +75,7 @@ class NodePlan:
         """
         messages = []
         old_roles = ", ".join(before["roles"]) or "none"
-        new_roles = ", ".join(self.roles) or "none"
+        new_roles = ", ".join(self.shown_roles) or "none"
         if old_roles != new_roles:
             messages.append(f"roles: {old_roles}, and now {new_roles}")
 
@@ -92,7 +98,7 @@ class NodePlan:
     def as_dict(self) -> NodePlanData:
         return {
             "node": self.name,
-            "roles": list(self.roles),
+            "roles": list(self.shown_roles),
             "given_up": self.host_abandoned,
             "steps": [step.as_dict() for step in self.steps],
             "guard": self.guard,
