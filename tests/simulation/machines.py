@@ -122,6 +122,7 @@ class Machine:
             "identity": "hash",
             "salt_ssh": [],
             "kept": [link] if self.has_linked_data else [],
+            "kept_links": ["/var/lib/kubelet"] if self.has_linked_data else [],
             **self.facts,
         }
 

@@ -196,7 +196,7 @@ def _find_prepared_hosts(
 def _find_members_without_role(
     members: Sequence[Member], observed: Mapping[str, NodeObject]
 ) -> list[Problem]:
-    """Return a problem for each started etcd member that no Node with the etcd role accounts for."""
+    """Report each started etcd member that has no Node with the etcd role."""
     label = roles.format_label_key(roles.ETCD)
     etcd_nodes = [node_obj for node_obj in observed.values() if label in get_labels(node_obj)]
     addresses = collect_node_addresses({}, etcd_nodes)

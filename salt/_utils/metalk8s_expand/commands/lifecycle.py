@@ -19,6 +19,7 @@ from metalk8s_expand.platform.errors import INTERNAL_HINT, ExpandError, raise_if
 from metalk8s_expand.platform.hints import Command, Text
 from metalk8s_expand.runs.context import RunContext, describe_failure
 from metalk8s_expand.runs.options import RunOptions
+from metalk8s_expand.runs.reports import current_notes
 from metalk8s_expand.runs.reports.phases import PhaseLog, PhaseName
 from metalk8s_expand.runs.reports.render import render_report
 from metalk8s_expand.runs.reports.schema import ClusterChangeData
@@ -130,6 +131,7 @@ def _execute_and_report(
             note = describe_failure("the collection of the cluster's final state", error)
             result = result.with_notes(note)
 
+    result = result.with_notes(*current_notes.describe_quorum(result.report, cluster))
     report = replace(result.report, elapsed=run.progress.elapsed())
     data = {
         **report.as_dict(),

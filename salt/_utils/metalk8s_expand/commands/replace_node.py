@@ -107,5 +107,6 @@ class ReplaceNode:
         )
 
     def execute(self, run: RunContext, settings: Settings) -> Iterator[OperationResult]:
+        started = run.clock.now()
         plan = workflow.prepare_replacement(run, settings, self.request, self.approved_plan)
-        yield from workflow.execute_replacement(run, settings, plan)
+        yield from workflow.execute_replacement(run, settings, plan, started)

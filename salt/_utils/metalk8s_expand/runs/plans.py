@@ -57,10 +57,12 @@ def build_rejection(
         code="plan-rejected",
         node=node,
         problems=problems,
-        hint=Hint(
-            "fix these problems and run the same command again; see the plan: ", plan_command
-        ),
+        hint=build_rejection_hint(plan_command),
     )
+
+
+def build_rejection_hint(plan_command: Text) -> Hint:
+    return Hint("fix these problems and run the same command again; see the plan: ", plan_command)
 
 
 def find_plan_change(

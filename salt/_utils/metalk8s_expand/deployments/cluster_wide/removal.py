@@ -26,7 +26,10 @@ __all__ = [
 
 
 def inspect_add_ons(
-    cluster: ClusterContext, nodes: Sequence[DepartingNode], remaining_nodes: Sequence[NodeObject]
+    cluster: ClusterContext,
+    nodes: Sequence[DepartingNode],
+    remaining_nodes: Sequence[NodeObject],
+    keeps_volumes: bool,
 ) -> dict[str, AddOnInventory]:
     """Find what the add-ons keep on each departing node."""
     volume_names = volumes.list_storage_volumes(cluster.kube)
@@ -37,7 +40,9 @@ def inspect_add_ons(
     for node in nodes:
         archives = None if all_archives is None else all_archives.get(node.name, [])
         inventories[node.name] = AddOnInventory(
-            volumes=volumes.describe_volumes(node.name, volume_names.get(node.name, ())),
+            volumes=volumes.describe_volumes(
+                node.name, volume_names.get(node.name, ()), keeps_volumes
+            ),
             archives=tuple(archives or ()),
             warnings=(
                 *ingress_warnings.get(node.name, ()),

@@ -1,7 +1,6 @@
 """Add nodes within an open run: ``prepare_expansion``, and then ``execute_expansion``.
 
-Preparing updates the journal, but changes no node or host. If another operation changes the
-cluster in between, prepare again.
+Preparing changes no node or host.
 """
 
 from __future__ import annotations
@@ -23,7 +22,12 @@ from metalk8s_expand.operations.expansion.completion import (
 from metalk8s_expand.operations.expansion.operation import MINION_LOG, Expansion
 from metalk8s_expand.operations.expansion.options import ExpandOptions
 from metalk8s_expand.operations.expansion.planning import preview
-from metalk8s_expand.operations.expansion.planning.plan import Plan, SelectPlan, adds_etcd_member
+from metalk8s_expand.operations.expansion.planning.plan import (
+    ExpansionPreview,
+    Plan,
+    SelectPlan,
+    adds_etcd_member,
+)
 from metalk8s_expand.operations.expansion.request import ExpandRequest
 from metalk8s_expand.operations.expansion.roles.addition import forget_verified
 from metalk8s_expand.operations.expansion.scheduling import canary
@@ -95,10 +99,7 @@ def prepare_expansion(
             plan = select_plan(plan)
         raise_if_error(preview.check_plan(run.cluster, settings, plan.without(run.busy)))
         warnings = preview.list_warnings(run.cluster, settings, plan)
-        for name in plan.unrecorded_successes:
-            # This node's deployment succeeded after the run that started it had exited. Record that
-            # now, because the master's job cache expires after a day.
-            run.journal.clear_unfinished(name)
+
         cluster_before = read_cluster_state(run.cluster)
         expansion = Expansion.create(run, settings, options)
         record_plan_notes(expansion, plan, warnings)
@@ -106,6 +107,20 @@ def prepare_expansion(
         ensure_job_cache_has_space(run, usable)
     names = request.selection.resolve(settings)
     return PreparedExpansion(expansion, plan, usable, names, cluster_before)
+
+
+def adopt_preview(
+    run: RunContext, settings: Settings, options: ExpandOptions, approved: ExpansionPreview
+) -> PreparedExpansion:
+    """Prepare an expansion from a plan that this run has already made and checked."""
+    plan = approved.plan
+    expansion = Expansion.create(run, settings, options)
+    record_plan_notes(expansion, plan, [*approved.warnings, *list_host_warnings(approved.hosts)])
+    for node in plan.hosts_to_check:
+        run.progress.step(node.name, StepName.CHECK_SSH, StepState.STARTED)
+    expansion.record_host_checks(plan, approved.hosts, run.clock.now(), elapsed=0.0)
+    names = (*(node_plan.name for node_plan in plan.nodes), *plan.unchanged)
+    return PreparedExpansion(expansion, plan, plan, names, cluster_before=None)
 
 
 def execute_expansion(prepared: PreparedExpansion) -> OperationResult:
@@ -117,6 +132,10 @@ def execute_expansion(prepared: PreparedExpansion) -> OperationResult:
     plan = prepared.plan
     run = expansion.run
     run.ensure_not_stopped()
+    for name in plan.unrecorded_successes:
+        # This node's deployment succeeded after the run that started it had exited. Record that
+        # now, because the master's job cache expires after a day.
+        run.journal.clear_unfinished(name)
     changing = select_nodes_to_change(expansion, prepared.usable)
     ensure_no_other_operation(run, changing)
     clean_up_learners(expansion)
@@ -303,12 +322,14 @@ def ensure_no_other_operation(run: RunContext, plan: Plan) -> None:
     MetalK8s's UI does not take this tool's lock, and checking many hosts takes minutes.
     """
     if plan.deploying:
-        running_operations.ensure_none_running(run.cluster, run.earlier_jobs)
+        running_operations.ensure_none_running(
+            run.cluster, run.earlier_jobs, "no node was deployed"
+        )
 
 
 def take_snapshot_if_needed(expansion: Expansion, plan: Plan) -> None:
-    """Take an etcd snapshot if the plan adds a member."""
-    if not adds_etcd_member(plan):
+    """Take an etcd snapshot if the plan adds a member, unless the run has one."""
+    if expansion.snapshot or not adds_etcd_member(plan):
         return
     run = expansion.run
     run.lock.check()

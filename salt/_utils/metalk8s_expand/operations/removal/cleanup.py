@@ -28,9 +28,11 @@ def add_pending_work(cluster: ClusterContext, settings: Settings, plan: RemovalP
         work = plan_list_updates(cluster, settings, leaving)
         if plan.learners:
             work[CLEAN_UP_LEARNER] = list(plan.learners)
+        arriving = plan.request.arriving
+        new_versions = {arriving.name: arriving.version} if arriving else {}
         if proxies := _select_proxies(cluster, settings, joined):
-            work[UPDATE_PROXIES] = proxies
-        if restarts := proxy_update.find_restarts(cluster, proxies, {}):
+            proxies = work[UPDATE_PROXIES] = sorted({*proxies, *new_versions})
+        if restarts := proxy_update.find_restarts(cluster, proxies, new_versions):
             work[RESTART_PROXIES] = list(restarts)
     return replace(plan, pending_work=work)
 
@@ -67,7 +69,7 @@ def _select_joined(nodes: Sequence[NodePlan]) -> list[NodePlan]:
 def _describe_departure(batch: Batch, node: NodePlan) -> DepartingNode:
     request = batch.plan.request
     departed = node.inventory.as_departing_node(request.options.force)
-    successor = batch.settings.nodes[request.replacement.name] if request.replacement else None
+    successor = request.replacement.new if request.replacement else None
     if successor and successor.is_etcd:
         # API servers may keep an endpoint at which the replacement's member will respond.
         return replace(

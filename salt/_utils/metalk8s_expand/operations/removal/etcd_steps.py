@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
-from contextlib import suppress
 
 from metalk8s_expand.cluster.etcd import quorum
 from metalk8s_expand.cluster.etcd.client import Etcd
@@ -21,8 +20,7 @@ from metalk8s_expand.operations.removal.safety_checks import (
     ensure_safe_to_continue,
 )
 from metalk8s_expand.platform.clock import Pending, Task, Wait, retry
-from metalk8s_expand.platform.console.formatting import format_count
-from metalk8s_expand.platform.errors import DeployError, ExpandError, PreflightError, QuorumError
+from metalk8s_expand.platform.errors import DeployError, PreflightError, QuorumError
 from metalk8s_expand.platform.problems import to_problem
 from metalk8s_expand.runs.output.step_messages import NOTHING_TO_DO
 from metalk8s_expand.runs.reports.phases import PhaseName
@@ -100,13 +98,7 @@ def remove_member(removal: Removal) -> Task[str]:
     save_snapshot(removal)
     etcd = removal.connect_to_etcd()
     yield from _request_removal(removal, etcd)
-    # The member is gone, so a failure to write this note must not fail the step.
-    with suppress(ExpandError):
-        voter_count = len(quorum.list_voters(etcd.members()))
-        quorum_size = quorum.compute_quorum(voter_count)
-        voters = format_count(voter_count, "voter")
-        note = f"etcd now has {voters}, and needs {quorum_size} for a quorum"
-        removal.batch.quorum_note = to_problem(note)
+
     return "removed"
 
 

@@ -19,8 +19,7 @@ from metalk8s_expand.runs.steps import StepName
 def build_notes(batch: Batch, results: Mapping[str, NodeReport]) -> list[Problem]:
     """Return the closing notes of a report. ``results`` has the nodes with steps, by name."""
     plan = batch.plan
-    # A replacement may be about to add a member again.
-    notes = [batch.quorum_note] if batch.quorum_note and not plan.request.replacement else []
+    notes = []
     abandoned_by_roles: dict[tuple[str, ...], list[str]] = {}
     # A replacement has its own advice on the declaration.
     declared = set() if plan.request.replacement else set(batch.settings.nodes)

@@ -69,6 +69,7 @@ class _OptionalInspection(TypedDict, total=False):
     identity: str
     salt_ssh: list[str]
     kept: list[str]
+    kept_links: list[str]
 
 
 class InspectionResponse(_OptionalInspection):
@@ -175,6 +176,7 @@ def parse_host_report(response: InspectionResponse) -> HostReport:
         identity=response.get("identity", ""),
         salt_ssh_paths=tuple(response.get("salt_ssh", ())),
         kept=tuple(response.get("kept", ())),
+        kept_links=tuple(response.get("kept_links", ())),
     )
 
 

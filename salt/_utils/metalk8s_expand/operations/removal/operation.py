@@ -19,7 +19,6 @@ from metalk8s_expand.operations.removal.request import RemovalRequest
 from metalk8s_expand.operations.removal.sharing import BackgroundCalls, SharedRead
 from metalk8s_expand.platform.errors import QuorumError
 from metalk8s_expand.platform.kubernetes.types import NodeObject
-from metalk8s_expand.platform.problems import Problem
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.operation import Operation
 from metalk8s_expand.runs.reports.phases import PhaseLog
@@ -41,8 +40,6 @@ class Batch(Operation):
     has_passed_guard: bool = False
     # Whether the API proxies may lack a master, which they need again if it stays after all.
     has_withdrawn_master: bool = False
-    # The size of etcd after the last member that has left.
-    quorum_note: Problem | None = None
 
     @cached_property
     def phases(self) -> PhaseLog:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.operations.removal.options import RemovalOptions
@@ -17,14 +17,15 @@ MAX_NODES = 500
 class Replacement:
     """What the removal of one node must know about the node that replaces it."""
 
-    # The name of the new node.
-    name: str
+    new: NodeSpec
     # Returns the command that repeats the replacement. Keyword arguments override its options.
     build_command: Callable[..., Command]
     # How to reach the old host, which the declaration may no longer describe. None contacts none.
     contact: NodeSpec | None = None
-    # A node to count as if it had already joined. Such a plan must not be executed.
-    arriving: NodeSpec | None = None
+    # Whether to count the new node as if it had already joined. The steps must not rely on that.
+    joins_first: bool = False
+    # Whether the new node is deployed on the old one's host.
+    keeps_host: bool = False
     # Whether only the cleanup is left. Whatever now has the old name or address is not touched.
     is_old_node_gone: bool = False
 
@@ -44,7 +45,7 @@ class RemovalRequest:
 
     @property
     def arriving(self) -> NodeSpec | None:
-        return self.replacement.arriving if self.replacement else None
+        return self.replacement.new if self.replacement and self.replacement.joins_first else None
 
     @property
     def is_cleanup_only(self) -> bool:
@@ -53,7 +54,17 @@ class RemovalRequest:
     @property
     def reuses_name(self) -> bool:
         """Whether a new node takes the name, which then no longer leads to the old host."""
-        return self.replacement is not None and self.replacement.name in self.names
+        return self.replacement is not None and self.replacement.new.name in self.names
+
+    @property
+    def keeps_volumes(self) -> bool:
+        """Whether the node comes back with the same name and disks."""
+        return self.reuses_name and self.replacement is not None and self.replacement.keeps_host
+
+    def without_arrival(self) -> RemovalRequest:
+        """Return the request for the steps, which count only the nodes that really work."""
+        replacement = self.replacement and replace(self.replacement, joins_first=False)
+        return replace(self, replacement=replacement)
 
     def build_command(self, **overrides: object) -> Command:
         """Return the command that repeats this request. ``overrides`` add or replace arguments."""

@@ -75,8 +75,7 @@ def ensure_approved(
 ) -> None:
     """Raise ConflictError if the operator has approved another plan, at the prompt or by digest."""
     request = plan.request
-    # The digest of a replacement covers more than its removal.
-    digest = None if request.replacement else request.options.plan
+    digest = request.options.plan
     approved: Mapping[str, Any] | None = None
     if confirmed_plan:
         digest, approved = confirmed_plan.digest, confirmed_plan.as_dict()
@@ -99,7 +98,7 @@ def prepare_removal(
     with run.keep_alive(interruptible=True):
         cluster_before = read_cluster_state(run.cluster)
     plan = _plan_and_check(run, settings, request, confirmed_plan)
-    busy = [name for name in request.names if name in run.busy and not request.is_cleanup_only]
+    busy = [name for name in request.names if name in run.busy]
     notes = []
     for name in busy:
         notes.append(to_problem(f"the removal stopped a job of an earlier run: {run.busy[name]}"))
@@ -110,6 +109,12 @@ def prepare_removal(
     batch = Batch(run, settings, notes=notes, plan=plan)
     batch.phases.record(PhaseName.PLANNING, started)
     return PreparedRemoval(batch, cluster_before)
+
+
+def adopt_plan(run: RunContext, settings: Settings, plan: RemovalPlan) -> PreparedRemoval:
+    """Prepare a removal from a plan that this run has already made and checked."""
+    plan = replace(plan, request=plan.request.without_arrival())
+    return PreparedRemoval(Batch(run, settings, plan=plan), cluster_before=None)
 
 
 def execute_removal(prepared: PreparedRemoval) -> OperationResult:
@@ -165,9 +170,8 @@ def _plan_and_check(
     """Plan the removal without changing anything. Raise an error if it must not go ahead."""
     with run.keep_alive(interruptible=True):
         running_operations.ensure_none_running(run.cluster, run.earlier_jobs)
-        if not request.is_cleanup_only:
-            hosts = "the host" if request.single else f"{len(request.names)} hosts"
-            run.progress(request.single or "", "plan", f"inspecting the cluster and {hosts}")
+        hosts = "the host" if request.single else f"{len(request.names)} hosts"
+        run.progress(request.single or "", "plan", f"inspecting the cluster and {hosts}")
         plan = planner.discover_and_plan(run.cluster, settings, request, run.clock)
         plan = cleanup.add_pending_work(run.cluster, settings, plan)
         _ensure_no_membership_conflict(run, plan)

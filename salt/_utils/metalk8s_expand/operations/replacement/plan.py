@@ -10,8 +10,8 @@ from metalk8s_expand.cluster.etcd import quorum
 from metalk8s_expand.cluster.etcd.members import Member, format_peer_url
 from metalk8s_expand.cluster.etcd.quorum import FaultTolerance
 from metalk8s_expand.cluster.nodes.node_addresses import get_internal_ip
-from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.operations.expansion.planning import identity
+from metalk8s_expand.operations.expansion.planning.plan import ExpansionPreview
 from metalk8s_expand.operations.expansion.planning.schema import PreviewData
 from metalk8s_expand.operations.removal.planning.plan import RemovalPlan
 from metalk8s_expand.operations.replacement.losses import Losses
@@ -97,14 +97,16 @@ class ReplacementPlan:
     observed: Observation
     order: Order
     reason: str
-    # How to reach the old host.
-    contact: NodeSpec | None
     # Without an old node, this has at most the cleanup that an earlier run left.
     removal: RemovalPlan
-    expansion: PreviewData
+    addition: ExpansionPreview
     losses: Losses
     # The error that stops the run from starting.
     rejection: ExpandError | None
+
+    @property
+    def expansion(self) -> PreviewData:
+        return self.addition.data
 
     @property
     def has_work(self) -> bool:
@@ -139,7 +141,11 @@ class ReplacementPlan:
             if action == "remove":
                 members = [member for member in members if member != self.observed.member]
             elif action == "add" and new.is_etcd:
-                members = [member for member in members if peer_url not in member.peer_urls]
+                members = [
+                    member
+                    for member in members
+                    if peer_url not in member.peer_urls and member.name != new.name
+                ]
                 members.append(Member(0, new.name, healthy=True))
             tolerance = quorum.compute_tolerance(members)
             stages.append({"action": action, "node": names.get(action), "etcd": tolerance})

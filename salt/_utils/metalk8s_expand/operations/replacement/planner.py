@@ -4,21 +4,24 @@ from __future__ import annotations
 
 import copy
 from dataclasses import dataclass, replace
+from typing import cast
 
+from metalk8s_expand.cluster.config.check_names import CheckName
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.hosts import prepared_hosts
 from metalk8s_expand.cluster.nodes.health import is_deployed
 from metalk8s_expand.cluster.nodes.manifest import NOTHING_OWNED
 from metalk8s_expand.cluster.nodes.node_addresses import collect_node_addresses
-from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.cluster.projection import ClusterWithoutNode
+from metalk8s_expand.deployments.cluster_wide import proxy_update
+from metalk8s_expand.operations.expansion.operation import RETRY_HINT
 from metalk8s_expand.operations.expansion.options import ExpandOptions
-from metalk8s_expand.operations.expansion.planning.preview import (
-    ExpansionPreview,
-    preview_expansion,
-)
+from metalk8s_expand.operations.expansion.planning.plan import ExpansionPreview
+from metalk8s_expand.operations.expansion.planning.preview import preview_expansion
+from metalk8s_expand.operations.expansion.planning.schema import PreviewData
 from metalk8s_expand.operations.expansion.request import build_single_node_request
+from metalk8s_expand.operations.preflight.findings import PreflightResult
 from metalk8s_expand.operations.registration import node_registration
 from metalk8s_expand.operations.removal import host_reset
 from metalk8s_expand.operations.removal.planning import discovery
@@ -43,7 +46,7 @@ from metalk8s_expand.platform.hints import Hint, build_command, chain_commands, 
 from metalk8s_expand.platform.kubernetes.metadata import get_name
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import (
-    load_problems,
+    Problem,
     serialize_details,
     serialize_texts,
     to_problem,
@@ -53,7 +56,7 @@ from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.journal.reader import read_journal
 from metalk8s_expand.runs.journal.record import REMOVAL_STARTED
 from metalk8s_expand.runs.output.progress import Progress
-from metalk8s_expand.runs.plans import UPDATE_PROXIES
+from metalk8s_expand.runs.plans import UPDATE_PROXIES, build_rejection_hint
 from metalk8s_expand.runs.reports.current_notes import EVEN_MEMBERS_CODE
 
 # The errors of an expansion whose hints only apply to ``expand``.
@@ -88,22 +91,39 @@ class Planner:
         # Only a node that needs nothing can do without its host.
         if observed.new_host.report is None and expansion.plan.nodes:
             raise _build_unreachable_error(observed)
-        arriving = observed.new if order is Order.ADD_FIRST else None
-        removal_request = build_removal_request(self.request, order, contact, arriving)
+        replacement = Replacement(
+            observed.new,
+            self.request.build_command,
+            contact=contact,
+            joins_first=order is Order.ADD_FIRST,
+            keeps_host=observed.keeps_host,
+            is_old_node_gone=order is Order.ADD_ONLY,
+        )
+        removal_request = RemovalRequest((observed.name,), self.request.options, replacement)
         removal = preview_removal(self.cluster, self.settings, removal_request, self.clock)
         removal_error = self._check_old_minion(removal.nodes[0].inventory) or removal.rejection
         rejection = _merge_errors(expansion.error, removal_error)
-        if arriving and expansion.error and observed.member and not observed.member.healthy:
+        if (
+            replacement.joins_first
+            and expansion.error
+            and observed.member
+            and not observed.member.healthy
+        ):
             # The old member is what blocks the addition.
             rejection = removal_error or self._build_broken_member_error(expansion.error)
+        if (
+            rejection
+            and self.request.options.dry_run
+            and rejection.hint == build_rejection_hint(self.request.preview_command)
+        ):
+            rejection.hint = Hint(RETRY_HINT)
         return ReplacementPlan(
             self.request,
             observed,
             order,
             reason,
-            contact,
             removal,
-            expansion.data,
+            expansion,
             losses,
             rejection,
         )
@@ -211,54 +231,70 @@ class Planner:
             run=self.run,
             save=False,
         )
-        data = preview.data.copy()
         if is_second:
-            # The proxies only look outdated because they list the old node, which is still there.
-            work = dict(data["pending_work"])
-            work.pop(UPDATE_PROXIES, None)
-            data["pending_work"] = work
-            data["digest"] = replace(preview.plan, deferred_work=work).digest
-        # The stages show the number of members, which is even only in passing.
-        warnings = load_problems(data["warnings"], data["warning_details"])
-        warnings = [warning for warning in warnings if warning.code != EVEN_MEMBERS_CODE]
+            preview = self._assume_removal(preview, observed)
+        data = preview.data.copy()
+        # If a member leaves too, the stages show their number, and the report has the final one.
+        warnings = [
+            each
+            for each in preview.warnings
+            if each.code != EVEN_MEMBERS_CODE or not observed.member
+        ]
         data["warnings"] = serialize_texts(warnings)
         data["warning_details"] = serialize_details(warnings)
         if preview.error:
-            adapt_hint(preview.error, self.request)
+            if preview.error.code in CODES_WITH_EXPAND_HINTS:
+                preview.error.hint = build_rejection_hint(self.request.preview_command)
             data["refusal"] = preview.error.as_dict()
-        return replace(preview, data=data)
+        return replace(preview, data=data, warnings=warnings)
+
+    def _assume_removal(self, preview: ExpansionPreview, observed: Observation) -> ExpansionPreview:
+        """Correct what the plan has seen on hosts, which the removal has not changed yet."""
+        plan, hosts = preview.plan, preview.hosts
+        work = dict(plan.deferred_work)
+        # Most of these only look outdated because they list the old node.
+        listed = set(work.pop(UPDATE_PROXIES, ()))
+        if listed and (outdated := listed.intersection(proxy_update.find_pending(self.cluster))):
+            work[UPDATE_PROXIES] = sorted(outdated)
+        plan = replace(plan, deferred_work=work)
+        error = preview.error
+        if observed.keeps_host:
+            hosts = replace(hosts, former_nodes=frozenset())
+            error = _merge_errors(error, self._check_kept_data(observed, hosts))
+        data = cast(PreviewData, {**preview.data, **plan.as_dict()})
+        return replace(preview, plan=plan, data=data, hosts=hosts, error=error)
+
+    def _check_kept_data(
+        self, observed: Observation, hosts: PreflightResult
+    ) -> PreflightError | None:
+        """Return an error if the new node would find files of the old one after the reset."""
+        name, report = observed.new.name, observed.new_host.report
+        if (
+            not report
+            or name not in hosts.facts
+            or CheckName.LEFTOVERS in self.settings.get_skipped_checks(name)
+        ):
+            return None
+        links = tuple(f"{link}/" for link in report.kept_links)
+        paths = [path for path in hosts.facts[name]["leftovers"] or () if path.startswith(links)]
+        if not paths:
+            return None
+        message = Hint(
+            f"a reset does not follow links, and would keep {', '.join(paths)}; remove the node: ",
+            build_command("remove_node", observed.name),
+            f"; then empty the targets of {', '.join(report.kept_links)} on its host",
+        )
+        return PreflightError(
+            "the host would not be blank after its reset, so nothing was changed",
+            node=name,
+            problems=[Problem("leftovers-files", message, name)],
+        )
 
     def _project_removal(self, observed: Observation) -> ClusterContext:
         members = [member for member in observed.members if member != observed.member]
         node: NodeObject = observed.node or {"metadata": {"name": observed.name}}
         wiped_node = node if observed.keeps_host else None
         return ClusterWithoutNode(self.cluster, observed.name, members, wiped_node)
-
-
-def build_removal_request(
-    request: ReplacementRequest,
-    order: Order,
-    contact: NodeSpec | None,
-    arriving: NodeSpec | None = None,
-) -> RemovalRequest:
-    """Describe the removal of the old node. ``arriving`` counts as if it had already joined."""
-    replacement = Replacement(
-        request.new,
-        request.build_command,
-        contact=contact,
-        arriving=arriving,
-        is_old_node_gone=order is Order.ADD_ONLY,
-    )
-    return RemovalRequest((request.old,), request.options, replacement)
-
-
-def adapt_hint(error: ExpandError, request: ReplacementRequest) -> None:
-    """Make the hint of an expansion's error refer to the replacement."""
-    if error.code in CODES_WITH_EXPAND_HINTS:
-        error.hint = Hint(
-            "fix these problems and run the same command again; see the plan: ",
-            request.preview_command,
-        )
 
 
 def _merge_errors(first: ExpandError | None, second: ExpandError | None) -> ExpandError | None:

@@ -119,9 +119,8 @@ def has_old_node(observed: Observation) -> bool:
     report = observed.new_host.report
     if report is None:
         return False
-    if observed.keeps_host and observed.lost_roles:
-        return True
-    if presence.awaits_wipe and not presence.has_role_labels:
+    loses_roles = observed.keeps_host and observed.lost_roles
+    if loses_roles or (presence.awaits_wipe and not presence.has_role_labels):
         return True
     if not presence.is_deployed:
         # A deployment writes to its host before the key exists, and before the member starts.

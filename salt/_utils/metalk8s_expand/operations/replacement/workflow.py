@@ -1,41 +1,49 @@
 """Replace a node within an open run: ``prepare_replacement``, and then ``execute_replacement``.
 
-Each half is planned again when its turn comes, because the other has changed the cluster.
+Both halves run as they were planned at the start. Their steps wait for what they need.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.nodes import health
+from metalk8s_expand.deployments.cluster_wide import running_operations
 from metalk8s_expand.operations.expansion import workflow as expansion_workflow
 from metalk8s_expand.operations.expansion.options import ExpandOptions
-from metalk8s_expand.operations.expansion.request import build_single_node_request
 from metalk8s_expand.operations.removal import workflow as removal_workflow
+from metalk8s_expand.operations.removal.planning import discovery
 from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
 from metalk8s_expand.operations.replacement import planner
 from metalk8s_expand.operations.replacement.plan import ReplacementPlan
 from metalk8s_expand.operations.replacement.request import ReplacementRequest
 from metalk8s_expand.operations.replacement.rules import Observation, Order
+from metalk8s_expand.platform.clock import Wait, retry_until
 from metalk8s_expand.platform.errors import (
     ConflictError,
     DeployError,
-    ExpandError,
     LockedError,
+    UnreachableError,
     raise_if_error,
 )
 from metalk8s_expand.platform.hints import Hint, build_command
 from metalk8s_expand.platform.kubernetes.metadata import get_uid
+from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.salt.states import orchestrations
 from metalk8s_expand.runs import orphaned_jobs
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.plans import find_plan_change
-from metalk8s_expand.runs.reports.current_notes import EVEN_MEMBERS_CODE
+from metalk8s_expand.runs.reports.phases import PhaseLog, PhaseName
+from metalk8s_expand.runs.reports.storage import read_cluster_state
 from metalk8s_expand.runs.result import OperationResult
+
+# The first half may have restarted an API server or caused an election.
+HANDOVER_TIMEOUT_S = 30.0
 
 
 def prepare_replacement(
@@ -53,65 +61,101 @@ def prepare_replacement(
         ).compute_plan()
     raise_if_error(plan.rejection)
     raise_if_error(find_plan_change(plan, request.options.plan, approved_plan, request.old))
-    if plan.order is not Order.ADD_ONLY:
+    if plan.addition.plan.deploying:
         orchestrations.ensure_job_cache_has_space(run.cluster.opts)
-        if plan.observed.new.is_etcd or plan.observed.member:
-            raise_if_error(orphaned_jobs.find_membership_conflict(run, request.old))
+    if (plan.addition.plan.deploying and plan.observed.new.is_etcd) or plan.observed.member:
+        raise_if_error(orphaned_jobs.find_membership_conflict(run, request.old))
+    if request.old in run.busy and plan.order is not Order.ADD_ONLY:
+        # The jobs keep changing the old node until they are killed.
+        orphaned_jobs.kill_jobs(run, request.old)
+        return prepare_replacement(run, settings, request, approved_plan)
     return plan
 
 
 def execute_replacement(
-    run: RunContext, settings: Settings, plan: ReplacementPlan
+    run: RunContext, settings: Settings, plan: ReplacementPlan, planning_started: float
 ) -> Iterator[OperationResult]:
     """Run the two halves, and yield the result of each. The second needs the first to succeed."""
     for warning in plan.warnings:
         run.progress(plan.request.old, "warning", warning)
-    removes_first = plan.order is Order.REMOVE_FIRST
-    run_first, run_second = (_remove, _add) if removes_first else (_add, _remove)
+    phases = PhaseLog(run.clock.now)
+    phases.record(PhaseName.PLANNING, planning_started)
+    with run.keep_alive(interruptible=True):
+        cluster_before = read_cluster_state(run.cluster)
 
-    first = run_first(run, settings, plan)
+    removes_first = plan.order is Order.REMOVE_FIRST
+    first = _remove(run, settings, plan) if removes_first else _add(run, settings, plan)
+    first = replace(first, cluster_before=cluster_before, phases=[*phases.as_list(), *first.phases])
     yield first.with_details({"replacement": plan.summarize()}).with_notes(*plan.warnings)
     # Once the old node is gone, a failed cleanup must not keep its replacement out.
     if not first.report.ok and "removed" not in first.details:
         return
 
-    second = run_second(run, settings, plan)
+    second = (
+        _add(run, settings, plan, first.report.snapshot)
+        if removes_first
+        else _remove(run, settings, plan)
+    )
     if first.report.ok and second.report.ok:
         second = _finish(run, settings, plan, second)
     yield second
 
 
-def _add(run: RunContext, settings: Settings, plan: ReplacementPlan) -> OperationResult:
-    request = plan.request
-    run.ensure_can_continue(f"adding {request.new}")
-    options = ExpandOptions(probe=request.options.probe)
-    try:
-        prepared = expansion_workflow.prepare_expansion(
-            run, settings, build_single_node_request(request.new), options
-        )
-    except ExpandError as error:
-        planner.adapt_hint(error, request)
-        raise
-    if plan.order is Order.ADD_FIRST:
-        # The old member is about to leave.
-        notes = prepared.expansion.notes
-        notes[:] = [note for note in notes if note.code != EVEN_MEMBERS_CODE]
+def _add(
+    run: RunContext,
+    settings: Settings,
+    plan: ReplacementPlan,
+    snapshot: Mapping[str, Any] | None = None,
+) -> OperationResult:
+    run.ensure_can_continue(f"adding {plan.request.new}")
+    options = ExpandOptions(probe=plan.request.options.probe)
+    adopt = partial(expansion_workflow.adopt_preview, run, settings, options, plan.addition)
+    prepared = retry_until(_build_wait(plan), adopt, run.clock)
+    prepared.expansion.snapshot = snapshot
     return expansion_workflow.execute_expansion(prepared)
 
 
 def _remove(run: RunContext, settings: Settings, plan: ReplacementPlan) -> OperationResult:
     run.ensure_can_continue(f"removing {plan.request.old}")
-    request = planner.build_removal_request(plan.request, plan.order, plan.contact)
-    prepared = removal_workflow.prepare_removal(run, settings, request)
-    for node_plan in prepared.plan.nodes:
-        _ensure_same_node(plan, node_plan.inventory)
-    if plan.order is Order.ADD_FIRST:
-        _ensure_in_service(run, plan.observed)
-    result = removal_workflow.execute_removal(prepared)
+    if plan.order is not Order.ADD_ONLY:
+        _ensure_can_remove(run, plan)
+    result = removal_workflow.execute_removal(
+        removal_workflow.adopt_plan(run, settings, plan.removal)
+    )
     if plan.order is Order.ADD_ONLY and plan.request.keeps_name:
         # This was only a cleanup, and the name now stands for the new node.
         return replace(result, details={})
     return result
+
+
+def _build_wait(plan: ReplacementPlan) -> Wait:
+    return Wait(
+        "the API and etcd to respond",
+        HANDOVER_TIMEOUT_S,
+        node=plan.request.old,
+        hint="run the same command again",
+        error=UnreachableError,
+    )
+
+
+def _ensure_can_remove(run: RunContext, plan: ReplacementPlan) -> None:
+    """Check again what may have changed while the new host was checked or deployed."""
+    cluster = run.cluster
+    running_operations.ensure_none_running(
+        cluster, run.earlier_jobs, "the old node was not removed"
+    )
+    planned = plan.removal.nodes[0].inventory
+
+    def read_nodes() -> tuple[NodeInventory, NodeObject | None]:
+        etcd = discovery.connect_to_remaining_members(cluster, [planned.name])
+        members = tuple(etcd.list_members()) if etcd else ()
+        old = replace(planned, node=cluster.kube.node(planned.name), members=members)
+        return old, cluster.kube.node(plan.request.new)
+
+    old, new = retry_until(_build_wait(plan), read_nodes, run.clock)
+    _ensure_same_node(plan, old)
+    if plan.order is Order.ADD_FIRST:
+        _ensure_in_service(plan.observed, new)
 
 
 def _ensure_not_busy(run: RunContext, name: str) -> None:
@@ -144,9 +188,8 @@ def _ensure_same_node(plan: ReplacementPlan, found: NodeInventory) -> None:
         )
 
 
-def _ensure_in_service(run: RunContext, observed: Observation) -> None:
+def _ensure_in_service(observed: Observation, node_obj: NodeObject | None) -> None:
     """Raise DeployError unless the new node can take over the old one's Pods."""
-    node_obj = run.cluster.kube.node(observed.new.name)
     problems = health.find_node_problems(observed.new, node_obj)
     problems += health.find_cordon_problems(node_obj or {})
     if problems:

@@ -428,6 +428,9 @@ def inspect_host(host):
         "identity": compute_identity(host),
         "salt_ssh": find_salt_ssh_directories(host),
         "kept": predict_kept_data(host),
+        "kept_links": [
+            path for path in expand_paths(host, include_ambiguous=True) if is_data_link(host, path)
+        ],
     }
 
 

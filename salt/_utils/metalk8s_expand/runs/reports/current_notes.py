@@ -6,10 +6,19 @@ report omits or restates as facts. They are recognized by their codes.
 
 from __future__ import annotations
 
+from metalk8s_expand.cluster.etcd import quorum
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.platform.console.formatting import format_count
-from metalk8s_expand.platform.problems import Problem
-from metalk8s_expand.runs.reports.schema import LoadedReport, list_notes, list_removal_plans
+from metalk8s_expand.platform.problems import Problem, to_problem
+from metalk8s_expand.runs.reports.report import Report
+from metalk8s_expand.runs.reports.schema import (
+    ClusterChangeData,
+    ClusterStateData,
+    LoadedReport,
+    list_notes,
+    list_removal_plans,
+)
+from metalk8s_expand.runs.steps import StepName
 
 DRAIN_CODE = "deployment-drains-nodes"
 PROXY_RESTART_CODE = "api-proxies-restart"
@@ -19,6 +28,23 @@ LAST_REGISTRY_CODE = "last-registry-node"
 UNSCHEDULABLE_CODE = "pods-unschedulable"
 # These announce what the run itself is about to do, so they are over however it ends.
 ANNOUNCEMENT_CODES = (DRAIN_CODE, PROXY_RESTART_CODE)
+
+
+def describe_quorum(report: Report, cluster: ClusterChangeData) -> list[Problem]:
+    """Return a note if a run has removed a member, and ends with fewer voters or an even number."""
+    before, after = _count_voters(cluster["before"]), _count_voters(cluster["after"])
+    steps = {step.name for node in report.nodes for step in node.steps if step.ok}
+    if StepName.MEMBER not in steps or not after or (after >= before > 0 and after % 2):
+        return []
+    voters = format_count(after, "voter")
+    return [
+        to_problem(f"etcd now has {voters}, and needs {quorum.compute_quorum(after)} for a quorum")
+    ]
+
+
+def _count_voters(state: ClusterStateData | None) -> int:
+    members = state["etcd"] if state else None
+    return sum(not member["learner"] for member in members or ())
 
 
 def list_current_notes(report: LoadedReport) -> list[Problem]:
@@ -63,9 +89,7 @@ def _restate_last_registry(warning: Problem, report: LoadedReport) -> Problem | 
 
 
 def _restate_even_members(warning: Problem, report: LoadedReport) -> Problem:
-    after = report["cluster"]["after"]
-    members = after["etcd"] if after else None
-    count = sum(not member["learner"] for member in members or ())
+    count = _count_voters(report["cluster"]["after"])
     if count == 0 or count % 2:
         # The count is unknown, or not all declared members have joined, so the prediction stands.
         return warning

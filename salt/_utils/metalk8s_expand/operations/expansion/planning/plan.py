@@ -33,10 +33,12 @@ from metalk8s_expand.operations.expansion.planning.schema import (
     PlanContent,
     PlanData,
     PlanSummaryData,
+    PreviewData,
     SshData,
     WaveData,
 )
 from metalk8s_expand.operations.expansion.step_reasons import RoleChange
+from metalk8s_expand.operations.preflight.findings import PreflightResult
 from metalk8s_expand.operations.registration.blockers import REDEPLOY_REQUIRED_CODE
 from metalk8s_expand.platform.errors import ConflictError, ExpandError, SettingsError
 from metalk8s_expand.platform.hints import Command, Hint, Text, build_command, serialize_commands
@@ -445,6 +447,19 @@ class Plan:
             "api_proxies": list(self.api_proxies),
             "pending_checks": list(self.pending_checks),
         }
+
+
+@dataclass(frozen=True)
+class ExpansionPreview:
+    """What ``expand`` would do if it were run now."""
+
+    plan: Plan
+    # The plan with its warnings and check results, as it is returned to the caller.
+    data: PreviewData
+    # The first error that would stop the run from starting.
+    error: ExpandError | None
+    warnings: Sequence[Problem]
+    hosts: PreflightResult
 
 
 # A function that returns the part of a plan to run.

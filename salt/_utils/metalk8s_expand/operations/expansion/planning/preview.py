@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass
 from typing import Any, cast
 
 from metalk8s_expand.cluster.config.settings import Settings
@@ -17,12 +16,17 @@ from metalk8s_expand.operations.expansion.planning.minion_checks import (
     describe_unresponsive_minions,
 )
 from metalk8s_expand.operations.expansion.planning.pending_work import add_pending_work
-from metalk8s_expand.operations.expansion.planning.plan import Plan, adds_etcd_member
+from metalk8s_expand.operations.expansion.planning.plan import (
+    ExpansionPreview,
+    Plan,
+    adds_etcd_member,
+)
 from metalk8s_expand.operations.expansion.planning.schema import PreviewData
 from metalk8s_expand.operations.expansion.planning.warnings import find_warnings
 from metalk8s_expand.operations.expansion.request import ExpandRequest
 from metalk8s_expand.operations.preflight import cluster_checks
 from metalk8s_expand.operations.preflight import hosts as preflight_hosts
+from metalk8s_expand.operations.preflight.findings import PreflightResult
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import ExpandError
 from metalk8s_expand.platform.problems import Problem, serialize_details, serialize_texts
@@ -32,17 +36,6 @@ from metalk8s_expand.runs.output.progress import Progress
 from metalk8s_expand.runs.plans import find_plan_change
 
 log = logging.getLogger(__name__)
-
-
-@dataclass(frozen=True)
-class ExpansionPreview:
-    """What ``expand`` would do if it were run now."""
-
-    plan: Plan
-    # The plan with its warnings and check results, as it is returned to the caller.
-    data: PreviewData
-    # The first error that would stop the run from starting.
-    error: ExpandError | None
 
 
 def preview_expansion(
@@ -78,6 +71,7 @@ def preview_expansion(
         if adds_etcd_member(plan):
             members = cluster.list_members()
             errors.append(predict_failure(settings.etcd_snapshot, members or ()))
+        hosts = PreflightResult()
         if preflight:
             hosts = preflight_hosts.run_host_preflight(
                 cluster, plan.hosts_to_check, settings, clock, progress
@@ -89,7 +83,7 @@ def preview_expansion(
     first_error = next(filter(None, errors), None)
     data["refusal"] = first_error.as_dict() if first_error else None
     data["retcode"] = first_error.retcode if first_error else 0
-    return ExpansionPreview(plan, data, first_error)
+    return ExpansionPreview(plan, data, first_error, warnings, hosts)
 
 
 def check_cluster(

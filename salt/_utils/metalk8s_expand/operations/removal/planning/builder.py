@@ -65,7 +65,9 @@ def _plan_node(
     opening = list_opening_steps(request)
     steps = sorted(REMOVAL_STEPS, key=lambda step: step.name not in opening)
     return replace(
-        plan, steps=select_steps(steps, expected), warnings=tuple(_collect_warnings(expected))
+        plan,
+        steps=select_steps(steps, expected),
+        warnings=tuple(_collect_warnings(expected, request)),
     )
 
 
@@ -88,7 +90,7 @@ def _evaluate_guard(inventory: NodeInventory) -> GuardData:
     }
 
 
-def _collect_warnings(inventory: NodeInventory) -> Iterator[Problem]:
+def _collect_warnings(inventory: NodeInventory, request: RemovalRequest) -> Iterator[Problem]:
     """Yield warnings about what the removal leaves behind or may have to wait for."""
     name = inventory.name
     yield from inventory.warnings
@@ -116,7 +118,7 @@ def _collect_warnings(inventory: NodeInventory) -> Iterator[Problem]:
             current_notes.FINALIZERS_CODE,
             f"the deletion of Node {name} waits for its finalizers: {finalizers}",
         )
-    if inventory.pinned_volumes:
+    if inventory.pinned_volumes and not request.keeps_volumes:
         claims = format_first_names(["/".join(volume.claim) for volume in inventory.pinned_volumes])
         yield to_problem(
             f"these claims stay bound to volumes on {name} that no remaining node can serve:"

@@ -75,10 +75,10 @@ def discover_nodes(
 
     if known := [inventory for inventory in inventories if inventory.is_known]:
         remaining_nodes = select_remaining(nodes, request)
-        known = _add_pods(cluster.kube, known, remaining_nodes)
+        known = _add_pods(cluster.kube, request, known, remaining_nodes)
         known = storage.add_pinned_volumes(cluster.kube, known, remaining_nodes)
         departing = [inventory.as_departing_node(request.options.force) for inventory in known]
-        add_ons = inspect_add_ons(cluster, departing, remaining_nodes)
+        add_ons = inspect_add_ons(cluster, departing, remaining_nodes, request.keeps_volumes)
         known = [replace(each, add_ons=add_ons[each.name]) for each in known]
         known = [_add_snapshot_problem(settings, inventory) for inventory in known]
         watches = {each.name: _watch_kubelet(cluster.kube, each, clock) for each in known}
@@ -144,11 +144,17 @@ def _inspect_nodes(
 
 
 def _add_pods(
-    kube: Kube, inventories: Sequence[NodeInventory], remaining_nodes: Sequence[NodeObject]
+    kube: Kube,
+    request: RemovalRequest,
+    inventories: Sequence[NodeInventory],
+    remaining_nodes: Sequence[NodeObject],
 ) -> list[NodeInventory]:
     """Add each node's Pods. Those of all the nodes compete for the room that remains."""
     pods_by_node = {inventory.name: list_pods(kube, inventory.name) for inventory in inventories}
     all_pods = [pod for pods in pods_by_node.values() for pod in pods]
+    if request.replacement and request.reuses_name:
+        # These wait for the new node wherever else there is room.
+        all_pods = [pod for pod in all_pods if not arrival.is_pinned(pod, request.replacement.new)]
     unschedulable = find_unschedulable(all_pods, remaining_nodes, partial(list_pods, kube))
 
     def add(inventory: NodeInventory) -> NodeInventory:

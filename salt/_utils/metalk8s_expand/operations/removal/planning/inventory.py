@@ -57,6 +57,8 @@ class HostReport:
     salt_ssh_paths: tuple[str, ...] = ()
     # Descriptions of the data that a reset would leave in place.
     kept: tuple[str, ...] = ()
+    # The data directories that are links, whose targets a reset does not wipe.
+    kept_links: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
