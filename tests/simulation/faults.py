@@ -103,6 +103,26 @@ class Process:
         handler(signal.SIGTERM, None)
 
 
+def list_faults(positions, victims):
+    """Yield every fault that a command can meet. ``victims`` are addresses of machines."""
+    for index, position in enumerate(positions):
+        previous = positions[index - 1]
+        has_progressed = position.progress != previous.progress
+        if position.is_remote:
+            yield Fault(FAILED_REQUEST, index)
+        # Losing the reply to a read is the same as losing the request.
+        if position.is_remote and position.is_change:
+            yield Fault(LOST_REPLY, index)
+        # Between two changes, it does not matter when the process ends.
+        if position.is_change or previous.is_change or has_progressed:
+            yield Fault(KILL, index)
+            yield Fault(STOP, index)
+        if position.request == "poll a job":
+            yield Fault(KILL_WITH_JOBS, index)
+        if position.is_change or has_progressed:
+            yield from (Fault(HOST_DIES, index, address) for address in victims)
+
+
 def _hash_call_stack():
     frame = sys._getframe(2)
     places = []

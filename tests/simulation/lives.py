@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import random
+
 import hypothesis
 from hypothesis import stateful
 from hypothesis import strategies as st
@@ -31,9 +33,8 @@ COMMANDS = (
 
 # Picks one of whatever exists at that moment.
 choices = st.integers(0, 11)
-# Hypothesis favors small numbers, so a position is drawn as two digits.
-positions = st.builds(lambda high, low: 20 * high + low, st.integers(0, 19), st.integers(0, 19))
-mishaps = st.none() | st.tuples(st.sampled_from(faults.KINDS), positions, choices)
+# The seed of a command's fault, or 0 for none. Drawing a position would favor the first requests.
+mishaps = st.just(0) | st.integers(1, 10**6)
 
 
 def pick(options, choice):
@@ -110,12 +111,14 @@ class Life(stateful.RuleBasedStateMachine):
             if self._run(command, mishap).exit_code != 0:
                 return
 
+    @stateful.precondition(lambda self: self._last)
     @stateful.rule()
     def recover(self):
         """The faults stop, and the operator wants the cluster to be as declared."""
         for machine in self._list_machines():
             self._bring_back(machine)
         self.operator.wait_until_idle()
+        self._last = None
         if self.declared:
             self.operator.reach("expand")
             self.operator.check_cluster()
@@ -175,12 +178,15 @@ class Life(stateful.RuleBasedStateMachine):
         )
 
     def _run(self, command, mishap):
-        fault = None
-        if mishap:
-            kind, position, choice = mishap
-            victim = pick(self._list_machines(), choice)
-            fault = faults.Fault(kind, position, victim.address if kind == faults.HOST_DIES else "")
-        outcome = self._last = self.operator.run(command, fault)
+        def choose_fault(positions):
+            generator = random.Random(f"{mishap} {command}")
+            victims = [machine.address for machine in self._list_machines() if machine.is_on]
+            options = list(faults.list_faults(positions, victims))
+            kind = generator.choice(faults.KINDS)
+            options = [fault for fault in options if fault.kind == kind] or options
+            return generator.choice(options) if options else None
+
+        outcome = self._last = self.operator.run(command, choose_fault if mishap else None)
         if outcome.keywords.get("force") and outcome.own_events:
             dead = [machine for machine in self._list_machines() if not machine.is_on]
             self._abandoned.update(machine for machine in dead if machine.name in outcome.names)

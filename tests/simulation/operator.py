@@ -8,7 +8,7 @@ from itertools import groupby
 
 from tests.simulation import goals, invariants
 from tests.simulation.cluster import parse_command
-from tests.simulation.faults import TRANSIENT, Process
+from tests.simulation.faults import Process
 from tests.simulation.outcomes import RUNS, Outcome
 
 MAX_ATTEMPTS = 12
@@ -37,14 +37,18 @@ class Operator:
         directory = self._directory / "copy"
         return Operator(self.cluster.copy(directory / "cache"), directory, self.story)
 
-    def run(self, command, fault=None):
-        """Run a command, and compare it with its dry run and with a run without the fault."""
-        preview = undisturbed = None
+    def run(self, command, choose_fault=None):
+        """Run a command, and compare it with its dry run and with a run without the fault.
+
+        ``choose_fault`` gets the positions of that run.
+        """
+        preview = fault = undisturbed = None
         function, _, keywords = parse_command(command)
         if function in RUNS and "dry_run" not in keywords and self.cluster.is_idle:
             preview = self.preview(command)
-            if fault and fault.kind in TRANSIENT:
-                undisturbed = self.copy().execute(command, preview=preview)
+        if choose_fault:
+            undisturbed = self.copy().execute(command, preview=preview)
+            fault = choose_fault(undisturbed.positions)
         return self.execute(command, fault, preview, undisturbed)
 
     def preview(self, command):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
 from functools import cached_property
 
@@ -11,6 +12,7 @@ from tests.simulation.faults import Fault, Position
 
 # The functions that take ``dry_run``, hold the lock and write a report.
 RUNS = ("add_node", "expand", "prepare", "remove_node", "replace_node")
+PLACEHOLDER = re.compile(r"=[A-Z]{4,}")
 
 
 @dataclass(frozen=True)
@@ -67,7 +69,7 @@ class Outcome:
         """The suggested commands of this extension, starting with those of the errors."""
         commands = _collect_commands([self.errors, self.result])
         ours = [command.replace(PREFIX, "") for command in commands if command.startswith(PREFIX)]
-        return list(dict.fromkeys(ours))
+        return [command for command in dict.fromkeys(ours) if not PLACEHOLDER.search(command)]
 
 
 def _collect_commands(value):

@@ -8,7 +8,6 @@ from metalk8s_expand.runs.journal.reader import read_journal
 from tests.simulation import faults, situations
 from tests.simulation.cluster import parse_command
 from tests.simulation.events import select_destructive
-from tests.simulation.faults import Fault
 from tests.simulation.outcomes import RUNS
 
 # A queued request is not due again before this time.
@@ -37,24 +36,7 @@ class Sweep:
             operator.require("is_idempotent", map(str, operator.run(command).events))
 
     def list_faults(self):
-        positions = self._undisturbed.positions
-        victims = self._list_victims()
-        for index, position in enumerate(positions):
-            previous = positions[index - 1]
-            has_progressed = position.progress != previous.progress
-            if position.is_remote:
-                yield Fault(faults.FAILED_REQUEST, index)
-            # Losing the reply to a read is the same as losing the request.
-            if position.is_remote and position.is_change:
-                yield Fault(faults.LOST_REPLY, index)
-            # Between two changes, it does not matter when the process ends.
-            if position.is_change or previous.is_change or has_progressed:
-                yield Fault(faults.KILL, index)
-                yield Fault(faults.STOP, index)
-            if position.request == "poll a job":
-                yield Fault(faults.KILL_WITH_JOBS, index)
-            if position.is_change or has_progressed:
-                yield from (Fault(faults.HOST_DIES, index, address) for address in victims)
+        return list(faults.list_faults(self._undisturbed.positions, self._list_victims()))
 
     def _list_victims(self):
         """Return the machines that the command changes, and one master that it relies on."""

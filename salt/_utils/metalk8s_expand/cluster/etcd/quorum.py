@@ -370,7 +370,14 @@ def _find_duplicates(members: Sequence[Member], name: str, peer_url: str) -> lis
     problems = []
     for member in members:
         has_same_url = peer_url in member.peer_urls
-        if has_same_url and not member.learner:
+        if has_same_url and not member.learner and member.name not in ("", name):
+            message = Hint(
+                f"etcd member {member.display_name} is already a voter at {peer_url}: correct the"
+                f" address of {name}; if it is to take over that host: ",
+                build_command("replace_node", member.name, new=name),
+            )
+            problems.append(to_problem(message))
+        elif has_same_url and not member.learner:
             problems.append(
                 to_problem(
                     Hint(

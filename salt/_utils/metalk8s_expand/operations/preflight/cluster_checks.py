@@ -30,6 +30,7 @@ from metalk8s_expand.platform.kubernetes.readiness import find_api_problems
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.salt.file_server import FileServer
+from metalk8s_expand.platform.salt.master import get_master_node
 from metalk8s_expand.platform.salt.saltenv import ORCHESTRATION, format_saltenv
 from metalk8s_expand.runs.journal import record as journal_record
 
@@ -186,13 +187,16 @@ def _build_health_hint(cluster: ClusterContext, settings: Settings) -> Hint:
     etcd_nodes = cluster.kube.nodes(roles.format_label_key(roles.ETCD))
     addresses = collect_node_addresses(settings.nodes, etcd_nodes)
     hints: list[Text] = ["solve these problems first"]
-    for name in addresses:
+    for name in dict.fromkeys([*addresses, *(each.name for each in members if each.name)]):
         member = find_by_node(members, name, addresses)
         if member is None or member.healthy is True:
             continue
         hint = Hint(f"check that etcd runs on {name} and that the master can reach its port 2379")
-        if name in settings.nodes and not quorum.find_remove_problems(members, member.id):
+        can_leave = not quorum.find_remove_problems(members, member.id)
+        if can_leave and name in settings.nodes:
             hint = Hint(hint, ", or replace its member: ", settings.nodes[name].replace_commands())
+        elif can_leave and name != get_master_node(cluster.opts):
+            hint = Hint(hint, ", or remove the node: ", build_command("remove_node", name))
         hints.append(hint)
     return join_hints(hints)
 

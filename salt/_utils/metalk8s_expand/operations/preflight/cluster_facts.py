@@ -19,10 +19,13 @@ from metalk8s_expand.cluster.config.cluster_values import ClusterConfiguration
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.config.sources import read_cluster_configuration
 from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.cluster.etcd import quorum
+from metalk8s_expand.cluster.etcd.members import find_by_node
 from metalk8s_expand.cluster.hosts import prepared_hosts, roster
 from metalk8s_expand.cluster.nodes import health, roles, termination
 from metalk8s_expand.cluster.nodes.address_conflicts import ConflictingNode
 from metalk8s_expand.cluster.nodes.manifest import VERSION_LABEL
+from metalk8s_expand.cluster.nodes.node_addresses import collect_node_addresses
 from metalk8s_expand.deployments.cluster_wide.known_profiles import ALL_PROFILES
 from metalk8s_expand.deployments.interface.host_profile import HostProfile
 from metalk8s_expand.deployments.resolver import resolve_deployment
@@ -72,11 +75,19 @@ def collect_cluster_facts(
         settings.nodes[name].is_control_plane for name in names if name in settings.nodes
     )
     members = cluster.list_members() if needs_etcd else None
+    etcd_peers = collect_role_addresses(active_nodes, roles.ETCD)
+    if members:
+        # A partly removed or partly added node has the label, but no member to reach.
+        addresses = collect_node_addresses({}, active_nodes)
+        voters = quorum.list_voters(members)
+        etcd_peers = {
+            name: at for name, at in etcd_peers.items() if find_by_node(voters, name, addresses)
+        }
     kubelet_options = cluster_pillar.get("kubelet") or {}
     facts = ClusterFacts(
         nodes=_describe_nodes(cluster, nodes, settings.nodes),
         endpoints=list_endpoints(cluster, cluster_pillar, active_nodes, profiles.values()),
-        etcd_peers=collect_role_addresses(active_nodes, roles.ETCD),
+        etcd_peers=etcd_peers,
         down_members=frozenset(member.name for member in members or () if member.healthy is None),
         keys={name: compute_fingerprint(key) for name, key in minion_keys.items()},
         master_key=compute_fingerprint(master_key) if master_key else "",

@@ -63,18 +63,21 @@ def _explain_address_change(
         # After a host changes its address, its kubelet keeps the Node Ready. The caller may have
         # recognized that case from the node's etcd member, and then passes a better message.
         repair = node.replace_commands() if node.is_etcd else node.command(redeploy=True)
-        return known_blocker or (
-            to_problem(
-                Hint(
-                    f"{node.name} is deployed and Ready at {', '.join(internal_ips)}, but declared"
-                    f" at {node.address}: correct the address, or choose another name for a new"
-                    " node; if the host's address has changed, run on that host: ",
-                    Command("systemctl stop kubelet"),
-                    "; wait a minute until the Node is not Ready, and then run: ",
-                    repair,
-                )
-            )
+        message = Hint(
+            f"{node.name} is deployed and Ready at {', '.join(internal_ips)}, but declared at"
+            f" {node.address}: correct the address, or choose another name for a new node; if"
+            " the host's address has changed, run on that host: ",
+            Command("systemctl stop kubelet"),
+            "; wait a minute until the Node is not Ready, and then run: ",
+            repair,
         )
+        if not node.arguments:
+            message = Hint(
+                message,
+                "; if a new host is to replace it: ",
+                build_command("replace_node", node.name),
+            )
+        return known_blocker or to_problem(message)
     return None
 
 

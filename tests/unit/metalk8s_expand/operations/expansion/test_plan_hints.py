@@ -42,7 +42,7 @@ def test_advice_for_a_changed_address_leads_to_a_deployment(metalk8s):
     advice = read_deployment(metalk8s.plan(), "w-1")["refused"]
 
     assert "systemctl stop kubelet" in advice
-    assert advice.endswith("expand w-1 redeploy=True")
+    assert "expand w-1 redeploy=True" in advice
     metalk8s.node("w-1")["status"]["conditions"][0]["status"] = "Unknown"
     steps = read_deployment(metalk8s.plan("w-1", redeploy=True), "w-1")["steps"]
     assert "deploy" in [step["name"] for step in steps]

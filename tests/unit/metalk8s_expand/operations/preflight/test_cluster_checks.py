@@ -46,7 +46,7 @@ def make_cluster(
     kube = FakeKube(*(nodes or [control_plane("boot", "2.0", "bootstrap")]))
     kube.readyz = readyz
     etcd = FakeEtcd(*(members or [voter(1, name="boot")]))
-    return FakeCluster({"cachedir": "/nonexistent"}, kube, etcd)
+    return FakeCluster({"id": "boot_master", "cachedir": "/nonexistent"}, kube, etcd)
 
 
 @pytest.fixture(autouse=True)
