@@ -336,6 +336,8 @@ def _matches(entry: Mapping[str, Any], query: Mapping[str, str]) -> bool:
     """Return whether an object matches the selectors of a list."""
     labels = entry["metadata"].get("labels") or {}
     label, is_set, values = query.get("labelSelector", "").partition(" in ")
+    if label.startswith("!"):
+        return label[1:] not in labels
     if is_set and labels.get(label) not in values.strip("()").split(","):
         return False
     label, _, wanted = ("" if is_set else label).partition("=")

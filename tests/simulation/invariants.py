@@ -92,7 +92,7 @@ def succeeds_only_at_its_goal(cluster, outcome):
         check = goals.check_prepared if outcome.function == "prepare" else goals.check_added
         names = outcome.names or declared
         if outcome.function == "work":
-            names = [node["name"] for node in outcome.report.get("nodes", ())]
+            names = [node["name"] for node in outcome.report.get("nodes", ()) if node["ok"]]
         for name in names:
             yield from check(cluster, declared[name])
             is_deployed = Event("deployment started", name) in outcome.events

@@ -9,6 +9,7 @@ from itertools import groupby
 from tests.simulation import goals, invariants
 from tests.simulation.cluster import parse_command
 from tests.simulation.faults import Process
+from tests.simulation.machines import Machine
 from tests.simulation.outcomes import RUNS, Outcome
 
 MAX_ATTEMPTS = 12
@@ -88,6 +89,7 @@ class Operator:
             outcomes.append(outcome)
             tried[outcome.command] += 1
             if outcome.exit_code:
+                self._work_by_hand(outcome)
                 self.wait_until_idle()
                 # A run that has started may have done part of the work.
                 repeats = outcome.report and tried[outcome.command] == 1
@@ -95,6 +97,14 @@ class Operator:
                 choice = min(options, key=lambda line: tried[line.split(" && ")[0]], default="")
                 pending = [*choice.split(" && "), command] if choice else [command]
         return outcomes
+
+    def _work_by_hand(self, outcome):
+        """Scrap a host that is to go and whose address nothing records, as the error says."""
+        for error in outcome.errors:
+            if error["code"] == "node-is-alive":
+                machine = self.cluster.minions.find(error["node"])
+                self.story.append(f"{machine.name} is scrapped")
+                self.cluster.machines[machine.address] = Machine(machine.address, "scrapped")
 
     def may_follow(self, line):
         """Return whether a suggestion changes something, and its ``force`` would be truthful."""

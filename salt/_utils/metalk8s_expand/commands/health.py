@@ -101,7 +101,8 @@ def health(
     log.debug("Checking %d declared and %d deployed nodes", len(selected), len(deployed_names))
 
     problems = verification.find_cluster_problems(cluster, overview.members)
-    problems += _find_members_without_role(overview.members or (), observed)
+    members = [each for each in overview.members or () if names is None or each.name in names]
+    problems += _find_members_without_role(members, observed)
     problems += _find_terminating_nodes(settings, observed, names)
     problems += verification.find_addon_problems(cluster, observed.values())
     # Check the Pods of other nodes too: the bootstrap node is not declared, but its controllers

@@ -226,7 +226,11 @@ def _list_metalk8s_nodes(cluster: ClusterContext) -> dict[str, NodeObject]:
     """Return the Nodes that MetalK8s deploys, and that therefore run its API proxy, by name."""
     served = [env.removeprefix(saltenv.PREFIX) for env in cluster.files.saltenvs()]
     versions = {version for version in served if detection.is_metalk8s(cluster, version)}
-    nodes = detection.fill_in_versions(cluster, cluster.kube.nodes()) if versions else []
+    nodes = [
+        obj for each in sorted(versions) for obj in cluster.kube.nodes(f"{VERSION_LABEL}={each}")
+    ]
+    if nodes:
+        nodes += detection.fill_in_versions(cluster, cluster.kube.nodes(f"!{VERSION_LABEL}"))
     return {get_name(obj): obj for obj in nodes if get_labels(obj).get(VERSION_LABEL) in versions}
 
 

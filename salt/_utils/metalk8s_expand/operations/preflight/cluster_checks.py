@@ -189,7 +189,7 @@ def _build_health_hint(cluster: ClusterContext, settings: Settings) -> Hint:
     hints: list[Text] = ["solve these problems first"]
     for name in dict.fromkeys([*addresses, *(each.name for each in members if each.name)]):
         member = find_by_node(members, name, addresses)
-        if member is None or member.healthy is True:
+        if member is None or (member.healthy and not member.learner):
             continue
         hint = Hint(f"check that etcd runs on {name} and that the master can reach its port 2379")
         can_leave = not quorum.find_remove_problems(members, member.id)

@@ -137,7 +137,7 @@ DEFAULT_REQUEST: FactsRequest = {
     "directories": resources.DIRECTORIES,
     "packages": software.list_packages_to_query(DEFAULT_PROFILE.requirements),
     "services": software.list_services_to_query(DEFAULT_PROFILE.requirements),
-    "leftovers": [*leftovers.LEFTOVERS, *health.list_static_pod_manifests(roles.CORE)],
+    "leftovers": (*leftovers.LEFTOVERS, *health.list_static_pod_manifests(roles.CORE)),
 }
 
 

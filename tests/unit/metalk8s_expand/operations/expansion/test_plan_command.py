@@ -200,7 +200,7 @@ class TestAlarm:
         runner.cluster.etcd.put(voter(9, False, name="e-1", alarms=(Alarm(9, "NOSPACE"),)))
         first, *others = runner.health()["error"]["problems"]
         assert first.startswith("etcd has the alarm NOSPACE of member e-1 (9)")
-        assert len([item for item in others if "etcd" in item]) == 1
+        assert len([item for item in others if "member e-1" in item]) == 1
 
     def test_alarm_refuses_a_run_before_its_lease_is_written(self, runner: RunnerCalls) -> None:
         with pytest.raises(QuorumError, match="alarm NOSPACE"):

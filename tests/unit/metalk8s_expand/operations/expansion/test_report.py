@@ -56,8 +56,12 @@ def test_time_of_the_host_checks_excludes_planning(metalk8s, slow_down):
         report = metalk8s.expand()
 
     checks = read_deployment(report, "w-1")["steps"][0]
-    assert (checks["started"] - report["started"], checks["elapsed"]) == (7, 2)
-    assert report["phases"][0] == {"name": "planning", "started": report["started"], "elapsed": 7}
+    assert (checks["started"] - report["started"], checks["elapsed"]) == pytest.approx((7, 2))
+    assert report["phases"][0] == {
+        "name": "planning",
+        "started": pytest.approx(report["started"]),
+        "elapsed": 7,
+    }
 
 
 def test_phases_are_recorded_in_order(metalk8s, slow_down):

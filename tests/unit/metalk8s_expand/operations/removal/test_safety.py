@@ -224,8 +224,9 @@ class TestLiveNodeElsewhere:
         assert plan["refusal_codes"] == ["node-is-alive"]
 
     def test_node_that_never_had_a_kubelet_is_not_watched(self, cluster):
-        cluster.node("w-1")["status"] = {}
         cluster.reinstall("w-1")
+        cluster.delete_node("w-1")
+        cluster.call("register", "w-1")
         started = cluster.clock.time + 1
 
         assert cluster.remove("w-1")["retcode"] == 0

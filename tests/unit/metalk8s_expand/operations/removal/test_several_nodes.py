@@ -393,13 +393,13 @@ class TestFailure:
         assert all(cluster.is_removed(node) and cluster.machine(node).is_wiped for node in ALL)
 
 
-def test_each_remaining_proxy_is_reloaded_once(tmp_path, simulation):
+def test_each_remaining_proxy_is_reloaded_once_for_each_master(tmp_path, simulation):
     cluster = create_cluster(tmp_path / "metalk8s", METALK8S)
     cluster.install("cp-3", "master", "etcd")
     cluster.install("w-2", "node")
 
     assert cluster.remove("cp-1,cp-3,w-2")["retcode"] == 0
-    assert cluster.nodes_with("proxy reloaded") == ["w-1", "cp-2", "boot"]
+    assert cluster.nodes_with("proxy reloaded") == 2 * ["w-1", "cp-2", "boot"]
     assert cluster.nodes_with("proxy restarted") == []
 
 

@@ -109,8 +109,8 @@ class TestStatus:
 
     def test_requests_of_status_do_not_grow_with_the_fleet(self, make_runner: MakeRunner) -> None:
         counts = []
-        for extra in ([], [infra(f"other-{number}") for number in range(20)]):
-            runner = make_runner(*everyone(), *extra)
+        for size in (1, 20):
+            runner = make_runner(*everyone(), *(infra(f"other-{number}") for number in range(size)))
             requests: list[str] = []
             runner.cluster.kube.fail = requests.append
             runner.status()

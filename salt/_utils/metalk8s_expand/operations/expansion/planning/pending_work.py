@@ -8,7 +8,7 @@ from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.nodes.manifest import STALE_PROXY_LABEL
 from metalk8s_expand.deployments.cluster_wide import proxy_update
-from metalk8s_expand.deployments.interface.traits import UNLIST_MASTER
+from metalk8s_expand.deployments.interface.traits import CLEAN_UP_LEARNER, UNLIST_MASTER
 from metalk8s_expand.operations import learners
 from metalk8s_expand.operations.expansion.deferred.work import find_deferred_work
 from metalk8s_expand.operations.expansion.planning.plan import Plan
@@ -46,14 +46,28 @@ def _add_recorded_work(cluster: ClusterContext, settings: Settings, plan: Plan) 
     ]
     warnings += _describe_unfinished_roles(cluster, record, plan)
     work = find_deferred_work(cluster.kube, record, uncordoning - plan.deploying)
+    blocking = _find_blocking_learners(cluster, settings, record, plan)
+    if blocking:
+        work[CLEAN_UP_LEARNER] = list({**record.learners, **blocking})
     if reverted := {node.name for node in plan.nodes if node.reverts_master}:
         work[UNLIST_MASTER] = sorted(reverted.union(work.get(UNLIST_MASTER, ())))
     return replace(
         plan,
         deferred_work=work,
+        learners=blocking,
         pending_checks=record.pending_checks,
         warnings=(*plan.warnings, *warnings),
     )
+
+
+def _find_blocking_learners(
+    cluster: ClusterContext, settings: Settings, record: JournalRecord, plan: Plan
+) -> dict[str, str]:
+    """Return the learners in the way of the first etcd node. Its deployment resumes its own."""
+    first = next((node.name for node in plan.nodes if node.deploys_etcd), None)
+    members = cluster.list_members() if first else None
+    leftovers = learners.find_leftovers(settings, record, members or ())
+    return {name: peer_url for name, peer_url in leftovers.items() if name != first}
 
 
 def _describe_unfinished_roles(

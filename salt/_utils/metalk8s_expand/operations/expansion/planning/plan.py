@@ -188,6 +188,8 @@ class Plan:
     # Follow-up work that earlier runs left unfinished, such as a restart of CoreDNS: node names by
     # kind of work.
     deferred_work: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    # The peer URLs of the learners to clean up even if the journal lacks them, by node name.
+    learners: Mapping[str, str] = field(default_factory=dict)
     # The nodes whose API proxy the run updates, if it is outdated after the nodes' steps.
     api_proxies: tuple[str, ...] = ()
     # The final checks that earlier runs have not passed. They change nothing.

@@ -16,7 +16,7 @@ from metalk8s_expand.cluster.nodes.roles import ETCD
 from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.operations.expansion.planning.plan import NodePlan
 from metalk8s_expand.platform.errors import QuorumError
-from metalk8s_expand.platform.hints import Hint
+from metalk8s_expand.platform.hints import Hint, Text, build_command
 from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE
 from metalk8s_expand.platform.problems import Problem, label_with_node
 
@@ -38,11 +38,16 @@ def find_error(cluster: ClusterContext, node_plans: Iterable[NodePlan]) -> Quoru
     )
 
 
-def _choose_hint(members: Sequence[Member]) -> str | None:
+def _choose_hint(members: Sequence[Member]) -> Text | None:
     """Return how to give etcd a voter to spare."""
     voters = quorum.list_voters(members)
-    if unhealthy := [voter.display_name for voter in voters if not voter.healthy]:
-        return f"first repair the unhealthy etcd members: {', '.join(unhealthy)}"
+    if unhealthy := [voter for voter in voters if not voter.healthy]:
+        names = ", ".join(voter.display_name for voter in unhealthy)
+        hint = Hint(f"first repair the unhealthy etcd members: {names}")
+        first = unhealthy[0]
+        if first.name and not quorum.find_remove_problems(members, first.id):
+            return Hint(hint, "; if that is impossible: ", build_command("remove_node", first.name))
+        return hint
     if 0 < len(voters) < MIN_VOTERS_FOR_RESTART:
         return (
             f"etcd needs {MIN_VOTERS_FOR_RESTART} voters to restart one: first add a node with the"

@@ -109,12 +109,17 @@ def check_leftovers(host: CheckContext) -> CheckFailure | None:
             Command(command),
         )
     minion_id = host.facts.get("minion_id") or ""
+    trusted_key = host.facts.get("master_key")
+    trusts_our_master = trusted_key and compute_fingerprint(trusted_key) == host.cluster.master_key
     earlier = host.cluster.preparations.get(minion_id)
     if minion_id != host.name and earlier and earlier.address == host.node.address:
         hint = Hint(
             f"the host was prepared as {minion_id}; to use it under this name, first run: ",
             build_command("remove_node", minion_id),
         )
+    elif minion_id not in ("", host.name) and trusts_our_master and not host.node.arguments:
+        renaming = build_command("replace_node", minion_id, new=host.name)
+        hint = Hint(hint, "; if it is a node of this cluster that you have renamed: ", renaming)
     return CheckFailure(", ".join(descriptions), "none", hint, code="leftovers-files")
 
 
@@ -252,6 +257,10 @@ def check_stale_node(host: CheckContext) -> CheckFailure | None:
             " gone or was reinstalled: ",
             build_command("remove_node", host.name, force=True),
         )
+        if not host.node.arguments:
+            hint = Hint(
+                hint, "; to replace it with this host: ", build_command("replace_node", host.name)
+            )
         return CheckFailure(
             "; ".join(conflicts),
             "a new name, or the name of this host",

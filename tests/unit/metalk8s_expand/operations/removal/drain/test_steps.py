@@ -348,7 +348,7 @@ class TestBrokenNode:
 
         report = cluster.remove("w-1")
 
-        assert (report["retcode"], drain_step(report)["elapsed"]) == (0, 61)
+        assert (report["retcode"], drain_step(report)["elapsed"]) == (0, 60)
 
     @pytest.mark.parametrize("ready", ["True", "Unknown"])
     def test_dry_run_does_not_report_pods_that_the_reset_will_stop(self, cluster, ready):
