@@ -46,6 +46,7 @@ _add_situations(
     add_master_and_infra={"command": "expand", "names": ["cp-3", "infra-1"]},
     redeploy_worker={"command": "expand w-1 redeploy=True", "names": []},
     remove_worker={"command": "remove_node w-1", "names": []},
+    remove_live_worker_by_force={"command": "remove_node w-1 force=True", "names": []},
     remove_two_masters={"command": "remove_node cp-1,cp-2", "names": []},
 )
 
@@ -104,6 +105,18 @@ def remove_leader(cluster):
     cluster.etcd.led_by = cluster.member("cp-1").id
     del cluster.pillar["nodes"]["cp-1"]
     return "remove_node cp-1"
+
+
+@situation
+def remove_deleted_worker_by_force(cluster):
+    cluster.delete_node("w-1")
+    return "remove_node w-1 force=True"
+
+
+@situation
+def remove_name_at_the_address_of_another_node(cluster):
+    cluster.declare_like("w-1", "w-9")
+    return "remove_node w-9"
 
 
 @situation

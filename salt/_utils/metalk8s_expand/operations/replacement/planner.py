@@ -10,7 +10,6 @@ from metalk8s_expand.cluster.config.check_names import CheckName
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.hosts import prepared_hosts
-from metalk8s_expand.cluster.nodes.health import is_deployed
 from metalk8s_expand.cluster.nodes.manifest import NOTHING_OWNED
 from metalk8s_expand.cluster.nodes.node_addresses import collect_node_addresses
 from metalk8s_expand.cluster.projection import ClusterWithoutNode
@@ -51,7 +50,6 @@ from metalk8s_expand.platform.problems import (
     serialize_texts,
     to_problem,
 )
-from metalk8s_expand.platform.salt.minions import find_unreachable_minions
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.journal.reader import read_journal
 from metalk8s_expand.runs.journal.record import REMOVAL_STARTED
@@ -180,9 +178,7 @@ class Planner:
 
     def _check_old_minion(self, old: NodeInventory) -> ConflictError | None:
         """Return an error if the old node is unreachable, and only its minion shows it alive."""
-        if old.is_host_confirmed or is_deployed(old.node or {}) or not old.key_directory:
-            return None
-        if find_unreachable_minions(self.cluster.minions(), [old.name]):
+        if not old.minion_responds:
             return None
         return ConflictError(
             "the old node is alive, but its host cannot be reached, so nothing was changed",

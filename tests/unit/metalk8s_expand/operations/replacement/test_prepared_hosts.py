@@ -60,14 +60,14 @@ def test_list_may_mix_nodes_and_prepared_hosts(cluster):
 def test_host_that_is_off_needs_force_and_can_be_wiped_later(cluster):
     machine = prepare(cluster, "cp-9")
     del cluster.pillar["nodes"]["cp-9"]
-    machine.ssh_failure = "time-out"
+    machine.is_on = False
     plan = cluster.call("remove_node", "cp-9", dry_run=True)
     assert plan["refusal_codes"] == ["host-is-missing"]
     report = cluster.run(plan["next_command"])
     assert_forgotten(cluster, report)
     assert list_codes(report) == ["host-not-wiped"]
 
-    machine.ssh_failure = None
+    machine.boot()
     assert cluster.run(*report["note_details"][0]["commands"])["retcode"] == 0
     assert machine.is_wiped
 

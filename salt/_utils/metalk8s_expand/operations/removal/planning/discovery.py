@@ -46,6 +46,7 @@ from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.salt import cache
 from metalk8s_expand.platform.salt.master import get_master_node, read_master_key
+from metalk8s_expand.platform.salt.minions import find_unreachable_minions
 from metalk8s_expand.platform.sanitize import sanitize
 from metalk8s_expand.runs.journal.reader import read_journal
 from metalk8s_expand.runs.journal.record import REMOVAL_STARTED
@@ -81,6 +82,7 @@ def discover_nodes(
         add_ons = inspect_add_ons(cluster, departing, remaining_nodes, request.keeps_volumes)
         known = [replace(each, add_ons=add_ons[each.name]) for each in known]
         known = [_add_snapshot_problem(settings, inventory) for inventory in known]
+        known = _ping_minions(cluster, known)
         watches = {each.name: _watch_kubelet(cluster.kube, each, clock) for each in known}
         found |= run_tasks(watches, clock, len(watches))
     return [found[name] for name in request.names]
@@ -174,6 +176,21 @@ def _add_snapshot_problem(settings: Settings, inventory: NodeInventory) -> NodeI
     if inventory.member and (error := predict_failure(settings.etcd_snapshot, inventory.members)):
         return replace(inventory, snapshot_problem=join_hints([error.message, error.hint]))
     return inventory
+
+
+def _ping_minions(
+    cluster: ClusterContext, inventories: Sequence[NodeInventory]
+) -> list[NodeInventory]:
+    """Without a deployed Node, only the minion can show that an unreachable host is running."""
+    names = [
+        each.name
+        for each in inventories
+        if each.key_directory and not each.is_host_confirmed and not each.presence.is_deployed
+    ]
+    if not names:
+        return list(inventories)
+    alive = set(names).difference(find_unreachable_minions(cluster.minions(), names))
+    return [replace(each, minion_responds=each.name in alive) for each in inventories]
 
 
 def _watch_kubelet(kube: Kube, inventory: NodeInventory, clock: Clock) -> Task[NodeInventory]:

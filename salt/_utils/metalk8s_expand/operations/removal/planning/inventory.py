@@ -105,6 +105,8 @@ class NodeInventory:
     # Whether the kubelet renewed its Lease while this inventory was collected. Only checked if SSH
     # did not confirm that the host is this node (see ``is_host_confirmed``).
     kubelet_is_alive: bool = False
+    # Whether its minion responds. Only checked if there is no such Lease to watch either.
+    minion_responds: bool = False
     # The last Lease renewal seen during that check.
     last_renewal: str = ""
     # The Pods that are bound to the node.
@@ -303,14 +305,15 @@ class NodeInventory:
     def signs_of_life(self) -> list[str]:
         """Phrases that describe why the node is known to be running; empty if nothing shows that.
 
-        They come from the kubelet's Lease and etcd's health, so they do not depend on SSH reaching
-        the right machine.
+        They do not depend on SSH reaching the right machine.
         """
         signs = []
         if self.kubelet_is_alive:
             signs.append("its kubelet renews its Lease")
         if self.member and self.member.healthy:
             signs.append("its etcd member is healthy")
+        if self.minion_responds and not self.presence.is_only_prepared:
+            signs.append("its minion responds")
         return signs
 
     @property
