@@ -81,7 +81,9 @@ class ReplaceNode:
         return settings
 
     def preview(self, ctx: CommandContext, settings: Settings) -> Preview:
-        plan = Planner(ctx.cluster, settings, self.request, ctx.clock, ctx.progress).compute_plan()
+        plan = Planner(ctx.cluster, settings, self.request, ctx.clock, ctx.progress).compute_plan(
+            self.approved_plan
+        )
         change = find_plan_change(plan, self.options.plan, self.approved_plan, self.request.old)
         plan = replace(plan, rejection=plan.rejection or change)
         data = plan.as_dict()

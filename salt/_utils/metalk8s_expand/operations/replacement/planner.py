@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import copy
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from typing import cast
+from typing import Any, cast
 
 from metalk8s_expand.cluster.config.check_names import CheckName
 from metalk8s_expand.cluster.config.settings import Settings
@@ -73,10 +74,13 @@ class Planner:
     # The open run, unless this is a preview.
     run: RunContext | None = None
 
-    def compute_plan(self) -> ReplacementPlan:
+    def compute_plan(self, approved_plan: Mapping[str, Any] | None) -> ReplacementPlan:
         """Return the plan. Raises an error for an unknown name or an unreachable new host."""
         observed = self._add_forgotten_host(self._observe())
         order, reason = choose_order(observed, self.request.options.force)
+        # Release 0.3.0 also chose that order for an unhealthy node, and its plans stay valid.
+        if order is Order.ADD_FIRST and (approved_plan or {}).get("order") == Order.REMOVE_FIRST:
+            order, reason = Order.REMOVE_FIRST, "the approved plan has this order"
         contact = None
         losses = Losses()
         if order is Order.ADD_ONLY:
@@ -239,6 +243,9 @@ class Planner:
         data["warnings"] = serialize_texts(warnings)
         data["warning_details"] = serialize_details(warnings)
         if preview.error:
+            if observed.has_moved and order is Order.ADD_ONLY and preview.plan.rejected:
+                # The expansion's own message would suggest this very replacement.
+                preview.error.problems = (_describe_moved_node(observed),)
             if preview.error.code in CODES_WITH_EXPAND_HINTS:
                 preview.error.hint = build_rejection_hint(self.request.preview_command)
             data["refusal"] = preview.error.as_dict()
@@ -300,6 +307,16 @@ def _merge_errors(first: ExpandError | None, second: ExpandError | None) -> Expa
     merged = copy.copy(first)
     merged.problems = (*first.problems, *second.problems)
     return merged
+
+
+def _describe_moved_node(observed: Observation) -> Problem:
+    message = Hint(
+        f"the host at {observed.new.address} already is {observed.name}, so it is no replacement,"
+        f" but the cluster has that node at {', '.join(observed.old_addresses)}. Reinstall the host"
+        " if it is a copy; if the node has moved there, see what it needs: ",
+        build_command("plan", observed.name),
+    )
+    return to_problem(message)
 
 
 def _build_unreachable_error(observed: Observation) -> UnreachableError:

@@ -77,6 +77,11 @@ class Observation:
         return (self.keeps_address or not self.old_addresses) and self.is_installed(self.name)
 
     @property
+    def has_moved(self) -> bool:
+        """Whether the new host has the old node's name, but not its address."""
+        return self.is_installed(self.name) and not self.keeps_host
+
+    @property
     def machine_id(self) -> str:
         status = (self.node or {}).get("status") or {}
         return (status.get("nodeInfo") or {}).get("machineID") or ""

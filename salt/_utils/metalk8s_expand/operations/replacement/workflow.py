@@ -58,7 +58,7 @@ def prepare_replacement(
         run.progress(request.old, "plan", "checking the old node and the new host")
         plan = planner.Planner(
             run.cluster, settings, request, run.clock, run.progress, run
-        ).compute_plan()
+        ).compute_plan(approved_plan)
     raise_if_error(plan.rejection)
     raise_if_error(find_plan_change(plan, request.options.plan, approved_plan, request.old))
     if plan.addition.plan.deploying:

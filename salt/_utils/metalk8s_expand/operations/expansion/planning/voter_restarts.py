@@ -33,12 +33,12 @@ def find_error(cluster: ClusterContext, node_plans: Iterable[NodePlan]) -> Quoru
         "a deployment may restart an etcd voter that the quorum needs, so nothing was started",
         code="voter-restart-unsafe",
         problems=problems,
-        hint=_choose_hint(cluster.list_members() or []),
+        hint=_choose_hint(cluster.list_members() or [], str(problems[0].node)),
         log=verification.LOG_LOCATION,
     )
 
 
-def _choose_hint(members: Sequence[Member]) -> Text | None:
+def _choose_hint(members: Sequence[Member], name: str) -> Text | None:
     """Return how to give etcd a voter to spare."""
     voters = quorum.list_voters(members)
     if unhealthy := [voter for voter in voters if not voter.healthy]:
@@ -49,9 +49,10 @@ def _choose_hint(members: Sequence[Member]) -> Text | None:
             return Hint(hint, "; if that is impossible: ", build_command("remove_node", first.name))
         return hint
     if 0 < len(voters) < MIN_VOTERS_FOR_RESTART:
-        return (
+        return Hint(
             f"etcd needs {MIN_VOTERS_FOR_RESTART} voters to restart one: first add a node with the"
-            " etcd role, or remove this node and add it again"
+            " etcd role, or remove this node and add it again: ",
+            quorum.format_replace_commands(name),
         )
     return None
 

@@ -1,0 +1,148 @@
+"""A replacement runs the plan that it started with, and its advice considers both halves."""
+
+import mock
+import pytest
+
+from metalk8s_expand.cluster.nodes.manifest import HOSTNAME_LABEL
+from metalk8s_expand.deployments.metalk8s.volumes import STORAGE_VOLUMES
+from metalk8s_expand.operations.replacement import rules
+from tests.fakes.kube import DOWN
+from tests.fakes.pods import pod
+from tests.simulation.cluster import SPARE_ADDRESS
+from tests.simulation.machines import ETCD
+
+pytestmark = pytest.mark.heavy
+
+
+@pytest.mark.parametrize("moves", [False, True])
+def test_deleting_volumes_is_only_advised_if_their_disks_leave(cluster, moves):
+    cluster.kube.put(STORAGE_VOLUMES, {"metadata": {"name": "data"}, "spec": {"nodeName": "cp-1"}})
+    changes = {"address": SPARE_ADDRESS} if moves else {"profile": "worker"}
+    cluster.declare_like("cp-1", "cp-1", **changes)
+
+    report = cluster.replace("cp-1", volumes=True)
+
+    commands = [command for note in report["note_details"] for command in note["commands"]]
+    assert report["retcode"] == 0
+    assert any("kubectl delete" in command for command in commands) == moves
+
+
+def test_addition_waits_for_an_api_that_is_briefly_not_ready(cluster):
+    cluster.declare_like("cp-1", "cp-1", address=SPARE_ADDRESS)
+
+    def fail_for_a_minute():
+        cluster.kube.readyz = (500, "etcd failed")
+        cluster.after(60, lambda: setattr(cluster.kube, "readyz", (200, "ok")))
+
+    cluster.when(lambda: cluster.nodes_with("voter removed"), fail_for_a_minute)
+
+    assert cluster.replace("cp-1")["retcode"] == 0
+    assert len(cluster.etcd.voters) == 3
+
+
+def test_second_half_that_cannot_start_is_the_error_of_the_report(cluster):
+    cluster.declare_like("w-1", "w-9")
+
+    def reject_leases(request):
+        if cluster.is_removed("w-1") and "kube-node-lease" in request:
+            raise DOWN
+
+    cluster.kube.fail = reject_leases
+    report = cluster.replace("w-1", new="w-9")
+
+    assert (report["removed"], report["retcode"], report["error"]["retcode"]) == ("w-1", 4, 4)
+
+
+def test_data_that_a_reset_would_keep_is_refused_before_the_removal(cluster):
+    cluster.machine("w-1").has_linked_data = True
+    cluster.declare_like("w-1", "w-9")
+
+    assert cluster.replace("w-1", new="w-9", dry_run=True)["retcode"] == 3
+    [problem] = cluster.replace("w-1", new="w-9")["error"]["problem_details"]
+    assert (problem["code"], cluster.changes) == ("leftovers-files", [])
+
+
+@pytest.mark.parametrize("new", ["cp-1", "cp-9"], ids=["remove-first", "add-first"])
+def test_proxy_is_not_restarted_outside_the_plan(cluster, new):
+    cluster.declare_like("cp-1", new, address=SPARE_ADDRESS)
+    digest = cluster.replace("cp-1", new=new, dry_run=True)["digest"]
+    reloaded = cluster.nodes_with
+    cluster.minions.can_reload_proxy = lambda name: name not in reloaded("proxy reloaded")
+
+    assert cluster.replace("cp-1", new=new, plan=digest)["retcode"] == 8
+    assert cluster.nodes_with("proxy restarted") == []
+
+
+def test_outdated_proxy_is_in_the_plan_of_a_removal_that_comes_first(cluster):
+    cluster.machine("w-1").proxy.pop()
+    cluster.declare_like("cp-1", "cp-9")
+
+    plan = cluster.replace("cp-1", new="cp-9", dry_run=True)
+
+    assert plan["expansion"]["pending_work"] == {"update-api-proxy": ["w-1"]}
+
+
+@pytest.mark.parametrize(("profile", "has_note"), [("worker", True), ("control-plane", False)])
+def test_report_says_if_two_voters_are_left(cluster, profile, has_note):
+    cluster.declare_like("cp-1", "cp-9", profile=profile)
+    notes = cluster.replace("cp-1", new="cp-9")["notes"]
+    assert any("2 voters" in note for note in notes) == has_note
+
+
+def test_refused_dry_run_does_not_recommend_itself(cluster):
+    cluster.declare_like("cp-1", "cp-1", address=SPARE_ADDRESS)
+    cluster.power_off("cp-1")
+    cluster.machines[SPARE_ADDRESS].ssh_failure = "time-out"
+    cluster.opts["__cli"] = "salt-run"
+    refusals = [cluster.replace("cp-1", dry_run=True)]
+    cluster.machines[SPARE_ADDRESS].ssh_failure = None
+    cluster.machines[SPARE_ADDRESS].install_minion("cp-1")
+    refusals.append(cluster.replace("cp-1", dry_run=True))
+
+    for refusal in refusals:
+        assert refusal["retcode"]
+        assert "dry_run" not in str(refusal)
+        assert "etcd voters" not in str(refusal)
+
+
+@pytest.mark.parametrize(("new", "is_stranded"), [("w-1", False), ("w-9", True)])
+def test_pod_that_is_pinned_to_the_name_returns_with_it(cluster, new, is_stranded):
+    pinned = pod("pinned")
+    pinned["spec"]["nodeSelector"] = {HOSTNAME_LABEL: "w-1"}
+    cluster.kube.put_pod(pinned, "w-1")
+    cluster.declare_like("w-1", new, address=SPARE_ADDRESS)
+
+    plan = cluster.replace("w-1", new=new, dry_run=True)
+
+    assert bool(plan["removal"]["unschedulable_pods"]) == is_stranded
+
+
+def test_unready_master_stays_if_its_replacement_fails(cluster):
+    cluster.stop_kubelet("cp-1")
+    cluster.declare_like("cp-1", "cp-9", address=SPARE_ADDRESS)
+    cluster.kube.pod_network.faults["cp-9"] = "sandbox"
+
+    assert [cluster.replace("cp-1", new="cp-9")["retcode"] for _ in range(2)] == [8, 8]
+    assert cluster.machine("cp-1").requests == []
+
+
+def test_broken_member_leaves_first_only_on_request(cluster):
+    cluster.stop("cp-1", ETCD)
+    cluster.declare_like("cp-1", "cp-9", address=SPARE_ADDRESS)
+
+    error = cluster.replace("cp-1", new="cp-9")["error"]
+
+    assert (error["retcode"], cluster.changes) == (6, [])
+    assert cluster.run(*error["commands"])["retcode"] == 0
+    assert [voter.name for voter in cluster.etcd.voters] == ["boot", "cp-2", "cp-9"]
+
+
+def test_plan_of_an_earlier_release_keeps_its_order(cluster):
+    cluster.stop("cp-1", ETCD)
+    cluster.declare_like("cp-1", "cp-9", address=SPARE_ADDRESS)
+    with mock.patch.object(rules, "_find_reason_to_remove_first", return_value="it is down"):
+        digest = cluster.replace("cp-1", new="cp-9", dry_run=True)["digest"]
+
+    report = cluster.replace("cp-1", new="cp-9", plan=digest)
+
+    assert (report["retcode"], report["replacement"]["order"]) == (0, "remove-first")

@@ -1,0 +1,84 @@
+"""Every command judges a node by all that exists of it, and not by its Node alone."""
+
+import pytest
+
+from tests.simulation.machines import API_SERVER
+
+pytestmark = pytest.mark.heavy
+
+
+def list_problems(result):
+    return [(each["code"], each["node"]) for each in result["error"]["problem_details"]]
+
+
+@pytest.mark.parametrize("registers_itself", [False, True])
+@pytest.mark.parametrize("node_roles", [["master", "etcd"], ["master"]])
+def test_master_whose_node_was_deleted_is_no_worker(metalk8s, node_roles, registers_itself):
+    metalk8s.add("cp-1", "cp-2")
+    metalk8s.install("w-1", *node_roles)
+    metalk8s.delete_node("w-1")
+    if registers_itself:
+        metalk8s.power_on("w-1")
+    metalk8s.declare("w-1")
+
+    assert metalk8s.expand()["retcode"] in (3, 5)
+    assert metalk8s.changes == []
+    assert metalk8s.replace("w-1")["retcode"] == 0
+    assert metalk8s.machine("w-1").history == ["wiped", "installed"]
+
+
+def test_health_names_a_member_on_a_worker(metalk8s):
+    metalk8s.install("w-1", "node", "etcd")
+    del metalk8s.node("w-1")["metadata"]["labels"]["node-role.kubernetes.io/etcd"]
+    assert list_problems(metalk8s.call("health")) == [("member-without-node", "w-1")]
+
+
+@pytest.mark.parametrize("command", ["remove_node w-1", "replace_node w-1 new=w-2"])
+def test_command_fails_until_its_wipe_is_finished(metalk8s, command):
+    metalk8s.add("w-1", "w-2")
+    metalk8s.delete_node("w-1")
+    machine = metalk8s.machine("w-1")
+    machine.failed = ["the kubelet does not stop"]
+    assert metalk8s.run(command)["retcode"] == 8
+
+    machine.failed, machine.ssh_failure = [], "time-out"
+    assert metalk8s.run(command)["retcode"] == 4
+
+    machine.ssh_failure = None
+    assert (metalk8s.run(command)["retcode"], machine.is_wiped) == (0, True)
+
+
+def test_health_lists_prepared_hosts(metalk8s):
+    metalk8s.declare("cp-1", "w-1")
+    metalk8s.prepare("cp-1")
+    assert list_problems(metalk8s.call("health")) == [("node-not-registered", "w-1")]
+
+    metalk8s.prepare()
+    result = metalk8s.call("health")
+    assert (result["healthy"], result["prepared"]) == (True, ["cp-1", "w-1"])
+    metalk8s.opts["__cli"] = "salt-run"
+    assert "cp-1, w-1" in metalk8s.call("health")["text"]
+
+
+def test_health_checks_the_bootstrap_node_by_name(metalk8s):
+    metalk8s.declare("w-1")
+    assert metalk8s.call("health", "boot")["healthy"]
+    metalk8s.stop_kubelet("boot")
+    assert list_problems(metalk8s.call("health", "boot")) == [("node-not-ready", "boot")]
+
+
+def test_api_server_that_refuses_connections_does_not_count_as_serving(metalk8s):
+    metalk8s.add("cp-1", "cp-2")
+    metalk8s.stop("cp-1", API_SERVER)
+    lingering = {"endpoints": [{"addresses": [metalk8s.addresses["cp-1"]]}]}
+    metalk8s.kube.put_slice("default", "kubernetes", lingering)
+
+    servers = metalk8s.call("health")["overview"]["api_servers"]
+
+    assert (servers["answering"], servers["missing"]) == (["boot", "cp-2"], ["cp-1"])
+
+
+def test_removal_plan_omits_roles_that_are_only_declared(metalk8s):
+    metalk8s.add("w-1")
+    metalk8s.declare_like("w-1", "w-1", profile="control-plane-worker")
+    assert metalk8s.remove("w-1", dry_run=True)["roles"] == ["node"]
