@@ -39,6 +39,7 @@ QUICK := --hypothesis-profile=quick $(UNUSED_PLUGINS:%=-p no:%)
 COVERAGE := --cov=metalk8s_expand --cov-branch --cov-report=
 # With this seed, the bootstrap node (Salt master, runner and only etcd member) loses power during a deployment.
 CHAOS_SEED := 70
+SEARCHES := tests/unit/simulation/test_searches.py
 OLD_IMITATION := tests/lab/test_metalk8s_133.py
 # The tests to run for each Salt version. `make test-slow` runs a subset on MetalK8s's version: the loader, exit codes
 # and the archive, which the services suite therefore skips. The lab's nodes run that version too, and cover the rest.
@@ -54,9 +55,9 @@ SALT_TARGETS := $(foreach series,3006 3007 3008,salt-$(series)-synced salt-$(ser
 LINTERS := lint-types lint-style lint-imports
 TEST_SUITES := setup static unit services imitation
 # A chaos case that fails leaves its lab running, so it comes last.
-SLOW_SUITES := setup nodes old-imitation coverage slow-services other-salt release-tests chaos-one
+SLOW_SUITES := setup nodes old-imitation coverage sweep slow-services other-salt release-tests chaos-one
 
-.PHONY: help demo check test test-slow test-full pytest properties versions lint $(LINTERS) \
+.PHONY: help demo check test test-slow test-full pytest properties simulate versions lint $(LINTERS) \
 	$(TEST_SUITES) $(SLOW_SUITES) lab-check lab-build docs compile-tests browser chromium \
 	$(SALT_TARGETS) bench chaos samples bundle bundle-3002 runtime old-salt release clean
 
@@ -85,7 +86,7 @@ check: lint ## Run the linters, the type checker and the fast unit tests
 test: lab-check ## Run the tests that every change must pass, with one cluster, as CI does (root)
 	@exec python3 -m tests.suites --logs build/test-logs $(TEST_SUITES)
 
-test-slow: lab-check ## Run the other clusters, a chaos case, the release tests and the coverage limits (root)
+test-slow: lab-check ## Run the other clusters, the sweep, a chaos case, the release tests and the coverage limits (root)
 	@exec python3 -m tests.suites --logs build/test-logs $(SLOW_SUITES)
 
 lab-check:
@@ -132,9 +133,16 @@ unit: $(VENV)/.done
 
 # This also runs the slow unit tests, and all examples of the property tests.
 coverage: $(VENV)/.done
-	$(RUN_BY_TEST) -m "not full" $(COVERAGE) $(UNIT_TESTS)
+	$(RUN_BY_TEST) -m "not full" --ignore=$(SEARCHES) $(COVERAGE) $(UNIT_TESTS)
 	$(BIN)/coverage report --format=total --fail-under=90 --include='salt/*'
 	$(BIN)/coverage report --format=total --fail-under=98 --include="$$($(BIN)/python -m tests.rule_modules)"
+
+sweep: TEST_S := 1800
+sweep: $(VENV)/.done
+	$(call parallel,2) --dist worksteal -m "$(IN_TEST_SLOW)" $(QUICK) $(SEARCHES)
+
+simulate: $(VENV)/.done ## Run random lives of a simulated cluster for 5 minutes, or MINUTES=N, from SEED=N
+	@PYTHONPATH=salt/_utils $(BIN)/python -m tests.simulation $(MINUTES:%=--minutes=%) $(SEED:%=--seed=%)
 
 # These tests run `make release`, which reads the package registry.
 release-tests: $(VENV)/.done $(VENV_RELEASE)/.done runtime

@@ -6,6 +6,7 @@ from tests.simulation import goals
 from tests.simulation.events import Event, select_destructive
 from tests.simulation.faults import HOST_DIES, TRANSIENT
 
+DAMAGE = ("quorum lost", "quorum risked", "API lost", "overwritten")
 # The events that each step of a plan announces.
 STEP_EVENTS = {
     "prepare": {"preparation started"},
@@ -43,11 +44,15 @@ WORK_EVENTS = {
 
 
 def keeps_the_control_plane(cluster, outcome):
-    damage = {"overwritten"}
-    # No check can foresee a host that dies right after it.
-    if not _has_fault(outcome, HOST_DIES):
-        damage |= {"quorum lost", "quorum risked", "API lost"}
-    yield from (str(event) for event in outcome.events if event.kind in damage)
+    events = outcome.events
+    if _has_fault(outcome, HOST_DIES):
+        # No check can foresee a host that dies just before the change that it allows.
+        died_at = (
+            outcome.positions[outcome.fault.position].progress - len(cluster.events) + len(events)
+        )
+        excused = 2 if "learner promoted" in [event.kind for event in events[died_at:][:1]] else 1
+        events = events[:died_at] + events[died_at + excused :]
+    yield from (str(event) for event in events if event.kind in DAMAGE)
 
 
 def destroys_only_named_nodes(cluster, outcome):

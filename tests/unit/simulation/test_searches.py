@@ -1,0 +1,100 @@
+"""Search the simulated cluster for violations of its invariants."""
+
+import random
+
+import mock
+import pytest
+
+from metalk8s_expand.cluster.etcd import quorum
+from metalk8s_expand.deployments.interface.traits import EtcdJoin
+from metalk8s_expand.deployments.metalk8s.adjustments import inspection
+from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
+from metalk8s_expand.operations.replacement import rules
+from tests.simulation import lives
+from tests.simulation.cluster import METALK8S, STANDALONE
+from tests.simulation.operator import ViolationError
+from tests.simulation.situations import SITUATIONS
+from tests.simulation.sweep import Sweep
+
+pytestmark = [pytest.mark.heavy, pytest.mark.no_cover]
+
+SAMPLE_SIZE = 6
+# The deployments differ in how a master joins and leaves.
+STANDALONE_SITUATIONS = ("add_master_and_infra", "add_roles", "remove_leader", "move_master")
+each_situation = pytest.mark.parametrize(
+    ("deployment", "situation"),
+    [
+        *((METALK8S, situation) for situation in SITUATIONS),
+        *((STANDALONE, situation) for situation in STANDALONE_SITUATIONS),
+    ],
+)
+# Each has a situation, a mistake in a safety rule, and the invariant that notices it.
+MISTAKES = {
+    "a member leaves whatever remains": (
+        "remove_leader",
+        mock.patch.object(quorum, "_find_shrink_problems", return_value=[]),
+        "keeps_the_control_plane",
+    ),
+    "a member joins as a voter": (
+        "add_second_master",
+        mock.patch.object(
+            inspection,
+            "_choose_etcd_join",
+            lambda node, *_: EtcdJoin.VOTER if node.is_etcd else None,
+        ),
+        "keeps_the_control_plane",
+    ),
+    "any machine at the address is the node": (
+        "remove_name_at_the_address_of_another_node",
+        mock.patch.object(NodeInventory, "host_mismatch", None),
+        "destroys_only_named_nodes",
+    ),
+    "force ignores the signs of life": (
+        "remove_live_worker_by_force",
+        mock.patch.object(NodeInventory, "signs_of_life", []),
+        "follows_its_plan",
+    ),
+    "the replacement counts as the old node": (
+        "move_master",
+        mock.patch.object(rules, "has_old_node", return_value=True),
+        "is_idempotent",
+    ),
+}
+
+
+def inject_faults(directory, deployment, situation, select=list):
+    sweep = Sweep(directory, deployment, situation)
+    faults = select(sweep.list_faults())
+    assert faults
+    for fault in faults:
+        sweep.inject(fault)
+
+
+@each_situation
+def test_sample_of_the_sweep(tmp_path, deployment, situation):
+    def select(faults):
+        return random.Random(situation).sample(faults, SAMPLE_SIZE)
+
+    inject_faults(tmp_path, deployment, situation, select)
+
+
+@pytest.mark.slow
+@each_situation
+def test_whole_sweep(tmp_path, deployment, situation):
+    inject_faults(tmp_path, deployment, situation)
+
+
+@pytest.mark.parametrize("seed", [1, 2])
+def test_random_lives(tmp_path, seed):
+    lives.live(lives.create_founders(tmp_path), seed, count=10)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("situation", "mistake", "rule"), MISTAKES.values(), ids=list(MISTAKES))
+def test_planted_mistake_is_caught(tmp_path, situation, mistake, rule):
+    def select(faults):
+        return random.Random(situation).sample(faults, len(faults))
+
+    with mistake, pytest.raises(ViolationError) as caught:
+        inject_faults(tmp_path, METALK8S, situation, select)
+    assert caught.value.rule == rule
