@@ -68,7 +68,7 @@ def test_preparation_renders_with_the_images_of_the_release(cluster):
     cluster.prepare()
     saltenv = f"metalk8s-{VERSION}"
     opts = {**cluster.opts, **generated_sls.build_options(cluster.opts, saltenv)}
-    pillar = {"orchestrate": cluster.options[PREPARATION, "cp-1"]}
+    pillar = {"orchestrate": cluster.preparations[0].options}
 
     with open_renderer(opts, saltenv, pillar) as renderer:
         states = renderer.render(PREPARATION, {})

@@ -17,9 +17,8 @@ from metalk8s_expand.operations.removal.drain.api import PERSISTENT_VOLUMES
 from metalk8s_expand.platform.errors import ConflictError
 from metalk8s_expand.platform.kubernetes.client import Kube, LeaseClient
 from tests import manifests
-from tests.fakes.nodes import ready_node
 from tests.results import error_of
-from tests.simulation.removal import ADDRESSES, create_cluster
+from tests.simulation.removal import create_cluster
 from tests.timing import eventually
 
 PODS = "/api/v1/namespaces/default/pods"
@@ -46,14 +45,18 @@ def cluster(kube, tmp_path, patches, simulation):
     # The fake clock runs ahead, so the lock stays in the fake API.
     leases = LeaseClient(cluster.kube)
     patches.enter_context(mock.patch.object(ClusterContext, "leases", return_value=leases))
-    node = ready_node("w-1", "node", address=ADDRESSES["w-1"])
-    del node["metadata"]["uid"]
-    kube.create_node(node)
+    copy_node(cluster, kube, "w-1")
     yield cluster
     for pod in kube.list_all(PODS):
         kube.merge_patch(f"{PODS}/{pod['metadata']['name']}", {"metadata": {"finalizers": None}})
     for path in (PODS, BUDGETS, WEBHOOKS, "/api/v1/nodes/w-1", "/api/v1/nodes/w-2"):
         kube.request("DELETE", path, {"gracePeriodSeconds": 0})
+
+
+def copy_node(cluster, kube, name):
+    node = cluster.kube.node(name)
+    del node["metadata"]["uid"], node["metadata"]["resourceVersion"]
+    kube.create_node(node)
 
 
 def create_pod(kube, name, owner="ReplicaSet", grace_s=0, finalizers=(), node="w-1"):
@@ -119,8 +122,7 @@ def test_dry_run_changes_no_pod_and_no_budget(cluster, kube):
 
 def test_parallel_drains_share_a_budget(cluster, kube):
     cluster.install("w-2", "node")
-    del cluster.node("w-2")["metadata"]["uid"]
-    kube.create_node(cluster.node("w-2"))
+    copy_node(cluster, kube, "w-2")
     create_pod(kube, "web")
     create_pod(kube, "twin", node="w-2")
     kube.merge_patch(f"{PODS}/twin", {"metadata": {"labels": {"app": "web"}}})

@@ -35,8 +35,6 @@ def metalk8s(tmp_path, patches, simulation):
     patches.enter_context(mock.patch.object(saltenv_inspector, "TIMEOUT_S", GENEROUS_S))
     cluster = Cluster(tmp_path)
     patches.enter_context(mock.patch.object(ClusterContext, "from_opts", lambda _: cluster.context))
-    (tmp_path / "pillar/top.sls").write_text("base: {'*': [cluster, declared]}")
-    (tmp_path / "pillar/declared.sls").write_text("metalk8s_expand: {}")
     return cluster
 
 
@@ -93,8 +91,8 @@ def test_api_error_becomes_the_reason(metalk8s, error, expected):
     assert found["reason"]
 
 
-def test_setting_turns_all_adjustments_off(metalk8s, tmp_path):
-    (tmp_path / "pillar/declared.sls").write_text("metalk8s_expand: {adjust_deployment: false}")
+def test_setting_turns_all_adjustments_off(metalk8s):
+    metalk8s.pillar["adjust_deployment"] = False
 
     found = read_saltenvs(metalk8s)[SALTENV]
 
@@ -165,5 +163,5 @@ def test_following_a_run_inspects_once(metalk8s):
 
 
 def test_unreadable_file_server_does_not_hide_the_cluster(metalk8s):
-    with mock.patch("salt.fileserver.Fileserver.envs", side_effect=OSError("I/O error")):
+    with mock.patch.object(metalk8s.master, "envs", side_effect=OSError("I/O error")):
         assert read_saltenvs(metalk8s) == {}
