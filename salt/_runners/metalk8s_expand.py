@@ -532,8 +532,8 @@ def replace_node(
     """
     Replace a node with the host that the declaration now describes, or with another declared node.
 
-    The new host is checked before anything changes. A healthy node is removed after its replacement
-    has joined. A node that is down, or whose name or address is reused, is removed first. Repeating
+    The new host is checked before anything changes. The old node is removed after its replacement
+    has joined. With ``force``, or if its name or address is reused, it is removed first. Repeating
     the command resumes it, and never removes the replacement.
 
     Returns one report for both halves. Its ``replacement`` has the ``order``, etcd's fault
@@ -696,10 +696,12 @@ def health(nodes=None, profiles=None, probe=False):
     checked), ``untested`` (what was not tested), ``warnings`` (certificates that expire soon) and
     ``warning_details``. It also returns ``certificates``, ``history`` (the last three runs) and
     ``overview``, in the same format as ``status``. Exits with 8 if a check fails or is
-    inconclusive, and ``error`` then lists all problems.
+    inconclusive, and ``error`` then lists all problems. Hosts that are ``prepared`` and have not
+    joined yet are listed under that key, and are not a problem.
 
     nodes
-        Node names or globs, as a list or comma-separated. Defaults to all declared nodes.
+        Node names or globs, as a list or comma-separated. Defaults to all declared nodes. A Node
+        that is not declared, such as the bootstrap node, can be selected by its name.
     profiles
         Select only nodes with these profiles, as a list or comma-separated.
     probe
