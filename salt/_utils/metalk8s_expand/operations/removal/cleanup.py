@@ -33,7 +33,8 @@ def add_pending_work(cluster: ClusterContext, settings: Settings, plan: RemovalP
         if proxies := _select_proxies(cluster, settings, joined):
             proxies = work[UPDATE_PROXIES] = sorted({*proxies, *new_versions})
         if restarts := proxy_update.find_restarts(cluster, proxies, new_versions):
-            work[RESTART_PROXIES] = list(restarts)
+            # What prevents a reload on other hosts may apply to the new one too.
+            work[RESTART_PROXIES] = sorted({*restarts, *new_versions})
     return replace(plan, pending_work=work)
 
 

@@ -39,6 +39,7 @@ REMOVAL_STEPS = (
         name=StepName.CORDON,
         purpose="the scheduler places no new Pods on the node",
         reason=step_reasons.reason_to_cordon,
+        is_needed_now=steps.is_schedulable,
         run=cordon_node,
     ),
     Step(

@@ -11,6 +11,7 @@ from functools import partial
 
 from metalk8s_expand.cluster.hosts import undeclared_nodes
 from metalk8s_expand.cluster.nodes import roles, termination
+from metalk8s_expand.cluster.nodes.cordon import is_cordoned
 from metalk8s_expand.deployments.cluster_wide import proxy_update
 from metalk8s_expand.deployments.cluster_wide import removal as add_ons
 from metalk8s_expand.deployments.interface.deployment import ProxyScope
@@ -55,6 +56,16 @@ def leave_registry(removal: Removal) -> Task[str]:
     timeout_s = removal.options.drain_timeout_s
     node = removal.inventory.as_departing_node(removal.options.force)
     return add_ons.leave_registry(removal.batch, node, archives, timeout_s)
+
+
+def is_schedulable(removal: Removal) -> bool:
+    """Return whether a Node that is to be drained has been uncordoned since the plan was made."""
+    node = (
+        removal.run.cluster.kube.node(removal.name)
+        if removal.plan.has_step(StepName.DRAIN)
+        else None
+    )
+    return node is not None and not is_cordoned(node)
 
 
 def stop_api_server(removal: Removal) -> Task[str]:

@@ -105,14 +105,8 @@ class Planner:
         removal = preview_removal(self.cluster, self.settings, removal_request, self.clock)
         removal_error = self._check_old_minion(removal.nodes[0].inventory) or removal.rejection
         rejection = _merge_errors(expansion.error, removal_error)
-        if (
-            replacement.joins_first
-            and expansion.error
-            and observed.member
-            and not observed.member.healthy
-        ):
-            # The old member is what blocks the addition.
-            rejection = removal_error or self._build_broken_member_error(expansion.error)
+        if replacement.joins_first and observed.member and not observed.member.healthy:
+            rejection = removal_error or self._explain_broken_member(expansion)
         if (
             rejection
             and self.request.options.dry_run
@@ -195,7 +189,17 @@ class Planner:
             ),
         )
 
-    def _build_broken_member_error(self, cause: ExpandError) -> QuorumError:
+    def _explain_broken_member(self, expansion: ExpansionPreview) -> ExpandError | None:
+        """Suggest a separate removal, but only if nothing else keeps the new node from joining."""
+        findings = [each for each in expansion.hosts.findings if each.check != CheckName.ETCD_PEERS]
+        other_error = (
+            expansion.plan.rejection or replace(expansion.hosts, findings=tuple(findings)).error()
+        )
+        cause = expansion.error
+        if other_error:
+            other_error.hint = build_rejection_hint(self.request.preview_command)
+        if other_error or not isinstance(cause, (QuorumError, PreflightError)):
+            return other_error or cause
         removal = build_command("remove_node", self.request.old)
         return QuorumError(
             "its etcd member is down, so the new node cannot join first, and nothing was changed",

@@ -16,8 +16,9 @@ from metalk8s_expand.deployments.cluster_wide import running_operations
 from metalk8s_expand.operations.expansion import workflow as expansion_workflow
 from metalk8s_expand.operations.expansion.options import ExpandOptions
 from metalk8s_expand.operations.removal import workflow as removal_workflow
-from metalk8s_expand.operations.removal.planning import discovery
 from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
+from metalk8s_expand.operations.removal.planning.plan import RemovalPlan
+from metalk8s_expand.operations.removal.planning.planner import discover_and_plan
 from metalk8s_expand.operations.replacement import planner
 from metalk8s_expand.operations.replacement.plan import ReplacementPlan
 from metalk8s_expand.operations.replacement.request import ReplacementRequest
@@ -117,8 +118,8 @@ def _add(
 
 def _remove(run: RunContext, settings: Settings, plan: ReplacementPlan) -> OperationResult:
     run.ensure_can_continue(f"removing {plan.request.old}")
-    if plan.order is not Order.ADD_ONLY:
-        _ensure_can_remove(run, plan)
+    if plan.order is Order.ADD_FIRST:
+        _ensure_can_remove(run, settings, plan)
     result = removal_workflow.execute_removal(
         removal_workflow.adopt_plan(run, settings, plan.removal)
     )
@@ -138,24 +139,25 @@ def _build_wait(plan: ReplacementPlan) -> Wait:
     )
 
 
-def _ensure_can_remove(run: RunContext, plan: ReplacementPlan) -> None:
-    """Check again what may have changed while the new host was checked or deployed."""
+def _ensure_can_remove(run: RunContext, settings: Settings, plan: ReplacementPlan) -> None:
+    """Look for blockers again: the old node stayed in service, and may have received data."""
     cluster = run.cluster
-    running_operations.ensure_none_running(
-        cluster, run.earlier_jobs, "the old node was not removed"
-    )
-    planned = plan.removal.nodes[0].inventory
+    consequence = "the old node was not removed"
+    running_operations.ensure_none_running(cluster, run.earlier_jobs, consequence)
+    request = plan.removal.request.without_arrival()
 
-    def read_nodes() -> tuple[NodeInventory, NodeObject | None]:
-        etcd = discovery.connect_to_remaining_members(cluster, [planned.name])
-        members = tuple(etcd.list_members()) if etcd else ()
-        old = replace(planned, node=cluster.kube.node(planned.name), members=members)
-        return old, cluster.kube.node(plan.request.new)
+    def inspect() -> tuple[RemovalPlan, NodeObject | None]:
+        removal = discover_and_plan(cluster, settings, request, run.clock)
+        return removal, cluster.kube.node(plan.request.new)
 
-    old, new = retry_until(_build_wait(plan), read_nodes, run.clock)
-    _ensure_same_node(plan, old)
-    if plan.order is Order.ADD_FIRST:
-        _ensure_in_service(plan.observed, new)
+    with run.keep_alive(interruptible=True):
+        current, new_node = retry_until(_build_wait(plan), inspect, run.clock)
+    if error := current.rejection:
+        raise type(error)(
+            consequence, code=error.code, node=error.node, problems=error.problems, hint=error.hint
+        )
+    _ensure_same_node(plan, current.nodes[0].inventory)
+    _ensure_in_service(plan.observed, new_node)
 
 
 def _ensure_not_busy(run: RunContext, name: str) -> None:

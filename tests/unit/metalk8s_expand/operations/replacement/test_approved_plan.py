@@ -146,3 +146,42 @@ def test_plan_of_an_earlier_release_keeps_its_order(cluster):
     report = cluster.replace("cp-1", new="cp-9", plan=digest)
 
     assert (report["retcode"], report["replacement"]["order"]) == (0, "remove-first")
+
+
+def test_volume_that_arrives_during_the_addition_blocks_the_removal(cluster):
+    volume = {"metadata": {"name": "data"}, "spec": {"nodeName": "w-1"}}
+    cluster.declare_like("w-1", "w-9", address=SPARE_ADDRESS)
+    cluster.when(lambda: cluster.deployments, lambda: cluster.kube.put(STORAGE_VOLUMES, volume))
+
+    report = cluster.replace("w-1", new="w-9")
+
+    assert (report["retcode"], report["error"]["code"]) == (5, "plan-rejected")
+    assert "w-1" not in [event.node for event in cluster.events]
+
+
+def test_node_that_is_uncordoned_during_the_addition_is_cordoned_before_its_drain(cluster):
+    spec = cluster.node("w-1")["spec"]
+    spec["unschedulable"] = True
+    cluster.declare_like("w-1", "w-9", address=SPARE_ADDRESS)
+    cluster.when(lambda: cluster.deployments, spec.clear)
+
+    steps = cluster.replace("w-1", new="w-9")["nodes"][-1]["steps"]
+
+    assert [step["name"] for step in steps[:3]] == ["guard", "cordon", "drain"]
+
+
+def test_broken_member_does_not_hide_an_unfit_new_host(cluster):
+    cluster.stop("cp-1", ETCD)
+    cluster.declare_like("cp-1", "cp-9", address=SPARE_ADDRESS)
+    cluster.machines[SPARE_ADDRESS].lacks_systemd = True
+
+    error = cluster.replace("cp-1", new="cp-9")["error"]
+
+    assert error["retcode"] == 3
+    assert "remove_node" not in error["text"]
+
+
+def test_new_proxy_may_restart_if_the_others_have_to(cluster):
+    cluster.minions.can_reload_proxy = lambda name: False
+    cluster.declare_like("cp-1", "cp-9", address=SPARE_ADDRESS)
+    assert cluster.replace("cp-1", new="cp-9")["retcode"] == 0

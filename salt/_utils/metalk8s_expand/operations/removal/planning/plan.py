@@ -146,7 +146,8 @@ class RemovalPlan:
         if self.pending_work and not all(node.steps for node in self.nodes):
             # Otherwise, this work follows from the nodes' roles.
             content["pending_work"] = sorted(self.pending_work)
-        if restarts := self.pending_work.get(RESTART_PROXIES):
+        arriving = [self.request.arriving.name] if self.request.arriving else []
+        if restarts := set(self.pending_work.get(RESTART_PROXIES, ())).difference(arriving):
             # Unlike a reload, a restart cuts its node off from the API.
             content[RESTART_PROXIES] = sorted(restarts)
         if self.learners:
