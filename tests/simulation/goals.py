@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from metalk8s_expand.cluster.nodes import roles
+from metalk8s_expand.deployments.metalk8s import releases
 from tests.simulation.machines import API_SERVER, ETCD, KUBELET
 
 
@@ -58,11 +59,21 @@ def check_proxies(cluster):
     machines = {name: cluster.minions.find(name) for name in nodes}
     masters = [name for name, node in nodes.items() if roles.MASTER in _read_roles(node)]
     working = [machine for machine in machines.values() if machine and machine.runs(KUBELET)]
-    required = {each.address for each in working if each.name in masters and each.runs(API_SERVER)}
+    deployed = list_deployed_masters(cluster)
+    required = {each.address for each in working if each.name in deployed and each.runs(API_SERVER)}
     allowed = {cluster.addresses.get(name) for name in masters}
     for machine in working:
         if required - set(machine.proxy) or (cluster.is_metalk8s and set(machine.proxy) - allowed):
             yield f"the proxy of {machine.name} lists {machine.proxy}, not {sorted(required)}"
+
+
+def list_deployed_masters(cluster):
+    return [
+        name
+        for name, node in cluster.kube.nodes_by_name.items()
+        if roles.MASTER in _read_roles(node)
+        and releases.IN_PROGRESS_ANNOTATION not in node["metadata"]["annotations"]
+    ]
 
 
 def check_health(cluster):

@@ -110,13 +110,18 @@ def reports_health_truthfully(cluster, outcome):
         yield from goals.check_health(cluster)
 
 
-def withdraws_one_master_at_a_time(cluster, outcome):
+def keeps_working_masters_in_the_proxies(cluster, outcome):
     if not outcome.is_run or outcome.function != "remove_node":
         return
-    serving = {cluster.addresses.get(name) for name in outcome.names} & cluster.api_servers
+    # A run that cannot clean up may leave out the one master that it was about to stop.
+    tolerated = int(outcome.result is None or _has_fault(outcome, HOST_DIES))
+    masters = goals.list_deployed_masters(cluster)
+    serving = {
+        cluster.addresses.get(name) for name in outcome.names if name in masters
+    } & cluster.api_servers
     for name in {event.node for event in outcome.own_events if event.kind == "proxy reloaded"}:
         missing = serving.difference(cluster.machine(name).proxy)
-        if len(missing) > 1 and name not in outcome.names:
+        if len(missing) > tolerated and name not in outcome.names:
             yield f"the proxy of {name} lacks the working API servers {sorted(missing)}"
 
 
@@ -127,7 +132,7 @@ AFTER_EVERY_COMMAND = (
     explains_its_exit_code,
     succeeds_only_at_its_goal,
     reports_health_truthfully,
-    withdraws_one_master_at_a_time,
+    keeps_working_masters_in_the_proxies,
 )
 
 

@@ -30,6 +30,8 @@ class ProxyScope:
     restartable: frozenset[str] = frozenset()
     # The masters that this run has added and verified. A proxy without them is outdated.
     new_masters: frozenset[str] = frozenset()
+    # The nodes whose deployment has failed. A proxy need not list their API servers.
+    failed: frozenset[str] = frozenset()
     # A master whose API server is about to stop. A proxy retries a refused connection, but not one
     # that a stopping server has just accepted. Proxies that cannot be reloaded wait until the end.
     stopping: str | None = None

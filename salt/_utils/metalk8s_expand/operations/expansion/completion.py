@@ -85,6 +85,7 @@ def _build_proxy_scope(expansion: Expansion, plan: Plan) -> ProxyScope:
         planned=frozenset(plan.api_proxies),
         required=frozenset(plan.deferred_work.get(UPDATE_PROXIES, ())),
         restartable=frozenset(plan.deferred_work.get(RESTART_PROXIES, ())),
+        failed=frozenset(expansion.errors),
         new_masters=frozenset(name for name, roles in new_roles.items() if MASTER in roles),
     )
 

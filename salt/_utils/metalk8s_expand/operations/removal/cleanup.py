@@ -60,6 +60,10 @@ def clean_up(batch: Batch, removed: Sequence[NodePlan]) -> None:
                 outdated = _select_proxies(batch.run.cluster, batch.settings, removed)
                 outdated += proxy_update.find_pending(batch.run.cluster)
         restartable = plan.pending_work.get(RESTART_PROXIES, [])
+        if batch.has_withdrawn_master and batch.run.stop_requested():
+            # Even a stopped run must give the proxies back a master that keeps serving.
+            batch = replace(batch, run=replace(batch.run, stop_requested=lambda: ""))
+            restartable = []
         proxy_update.update_after_removal(batch, outdated, planned, restartable)
 
 

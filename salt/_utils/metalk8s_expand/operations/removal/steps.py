@@ -84,7 +84,9 @@ def stop_api_server(removal: Removal) -> Task[str]:
         proxy_update.update_proxies(removal.batch, scope)
     yield from ensure_cluster_works_without_node(removal)
     ensure_safe_to_continue(removal)
-    return (yield from _change_host(removal, host_reset.STOP_API_SERVER))
+    summary = yield from _change_host(removal, host_reset.STOP_API_SERVER)
+    removal.batch.has_withdrawn_master = False
+    return summary
 
 
 def reset_host(removal: Removal) -> Task[str]:
