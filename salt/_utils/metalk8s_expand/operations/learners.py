@@ -64,7 +64,9 @@ def find_leftovers(
     urls = {url for member in members if member.learner for url in member.peer_urls}
     if not urls:
         return {}
-    owners = {format_peer_url(node.address): name for name, node in settings.nodes.items()}
+    owners = {
+        format_peer_url(node.address): name for name, node in settings.nodes.items() if node.is_etcd
+    }
     owners |= {url: name for name, url in (record.learners if record else {}).items()}
     return {owners[url]: url for url in sorted(urls) if url in owners}
 

@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.simulation.cluster import SPARE_ADDRESS
 from tests.simulation.machines import API_SERVER
 
 pytestmark = pytest.mark.heavy
@@ -82,3 +83,23 @@ def test_removal_plan_omits_roles_that_are_only_declared(metalk8s):
     metalk8s.add("w-1")
     metalk8s.declare_like("w-1", "w-1", profile="control-plane-worker")
     assert metalk8s.remove("w-1", dry_run=True)["roles"] == ["node"]
+
+
+@pytest.mark.parametrize("new", ["cp-1", "cp-9"])
+def test_removal_finishes_the_wipe_of_a_host_that_is_no_longer_declared(metalk8s, new):
+    metalk8s.add("cp-1", "cp-2")
+    metalk8s.delete_node("cp-1")
+    old = metalk8s.machine("cp-1")
+    metalk8s.declare_like("cp-1", new, address=SPARE_ADDRESS)
+    metalk8s.when(lambda: metalk8s.nodes_with("key deleted"), lambda: old.failed.append("busy"))
+    assert metalk8s.replace("cp-1", new=new)["retcode"] == 8
+
+    old.failed.clear()
+    assert (metalk8s.remove("cp-1")["retcode"], old.is_wiped) == (0, True)
+
+
+def test_learner_that_no_run_has_added_is_left_alone(metalk8s):
+    metalk8s.add("cp-1", "cp-2", "w-1")
+    learner = metalk8s.etcd.add(metalk8s.addresses["w-1"])
+    assert metalk8s.remove("cp-1")["retcode"] == 6
+    assert learner.id in metalk8s.etcd.listed

@@ -196,7 +196,11 @@ def _build_health_hint(cluster: ClusterContext, settings: Settings) -> Hint:
         if can_leave and name in settings.nodes:
             hint = Hint(hint, ", or replace its member: ", settings.nodes[name].replace_commands())
         elif can_leave and name != get_master_node(cluster.opts):
-            hint = Hint(hint, ", or remove the node: ", build_command("remove_node", name))
+            hint = Hint(
+                hint,
+                "; if it is beyond repair, remove the node: ",
+                build_command("remove_node", name),
+            )
         hints.append(hint)
     return join_hints(hints)
 

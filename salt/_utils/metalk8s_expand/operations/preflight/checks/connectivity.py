@@ -229,6 +229,8 @@ def _suggest_member_repair(names: Sequence[str]) -> Hint:
     return Hint(
         f"etcd is down on {', '.join(names)}; start it, or remove the node first: ",
         build_command("remove_node", ",".join(names)),
+        "; if its host is permanently off: ",
+        build_command("remove_node", ",".join(names), force=True),
     )
 
 

@@ -104,6 +104,10 @@ def _inspect_nodes(
     """Start each inventory with the node's Node, host, minion key and records."""
     nodes_by_name = {get_name(node): node for node in nodes}
     preparations = prepared_hosts.read(cluster, nodes_by_name, request.names)
+    journal = read_journal(cluster.kube)
+    unwiped = {
+        name: journal.get_unwiped_address(name) if journal else None for name in request.names
+    }
     if request.replacement:
         contacts = dict.fromkeys(request.names, request.replacement.contact)
     else:
@@ -111,9 +115,11 @@ def _inspect_nodes(
             name: find_contact(cluster, settings, name, nodes_by_name.get(name))
             for name in request.names
         }
+        for name, address in unwiped.items():
+            if address and name not in nodes_by_name:
+                contacts[name] = _redirect_contact(cluster, settings, name, contacts[name], address)
     hosts = host_reset.inspect_hosts(cluster, settings, contacts)
     addresses = collect_node_addresses(settings.nodes, nodes)
-    journal = read_journal(cluster.kube)
     master_key = read_master_key(cluster.opts)
     master_addresses = _list_master_addresses(cluster, nodes)
 
@@ -134,7 +140,7 @@ def _inspect_nodes(
             host_files=HOST_FILES,
             has_ownership_record=has_record(cluster.kube, name),
             preparation=preparations.get(name),
-            awaits_wipe=bool(journal and journal.get_unwiped_address(name)),
+            awaits_wipe=bool(unwiped[name]),
             is_queued=queue_store.has_request(cluster.kube, name),
             is_salt_master=get_master_node(cluster.opts) == name,
             is_ca=settings.ca_minion == name,
@@ -329,6 +335,17 @@ def find_contact(
         )
         return replace(contact, ssh=replace(contact.ssh, host_key=key))
     return contact
+
+
+def _redirect_contact(
+    cluster: ClusterContext, settings: Settings, name: str, contact: NodeSpec | None, address: str
+) -> NodeSpec:
+    """Return how to reach the host of an unfinished removal, whatever is declared by now."""
+    if contact and contact.address == address:
+        return contact
+    ssh = replace(contact.ssh if contact else settings.defaults.ssh, host=address, host_key=None)
+    key = roster.recall_host_key(name, ssh, roster.build_settings(cluster.opts, settings))
+    return NodeSpec(name, "", (), (), ssh=replace(ssh, host_key=key), address=address)
 
 
 def _parse_contact(node: NodeObject | None) -> NodeSpec | None:
