@@ -161,6 +161,8 @@ properties: $(VENV)/.done ## Run each property test with new examples for 30 min
 services: setup
 	$(RUN_BY_FILE) -m "$(IN_TEST)" $(SERVICE_TESTS)
 
+# The first test of Salt 3002 also builds and installs its archive.
+slow-services: TEST_S := 1200
 slow-services: setup
 	$(RUN_BY_FILE) -m "$(IN_TEST_SLOW)" $(SERVICE_TESTS)
 
