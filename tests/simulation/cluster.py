@@ -8,6 +8,7 @@ import threading
 from collections import defaultdict
 from functools import cache
 
+import mock
 import salt.utils.args
 
 from metalk8s_expand.cluster.config import settings
@@ -45,6 +46,8 @@ PREFIX = "salt-run metalk8s_expand."
 PROFILES = {"cp": "control-plane", "infra": "infra", "w": "worker"}
 # Each cluster has a blank machine here.
 SPARE_ADDRESS = "192.0.2.250"
+# The shortest pause where the exact timing does not matter.
+LONG_PAUSE_S = 4.0
 # A command that takes longer than this hangs.
 MAX_COMMAND_S = 6 * 3600
 
@@ -136,7 +139,8 @@ class Cluster:
     def add(self, *names):
         """Declare and deploy nodes, and forget the events of that."""
         self.declare(*names)
-        report = self.expand()
+        with mock.patch.object(self.clock, "min_pause_s", LONG_PAUSE_S):
+            report = self.expand()
         assert report["retcode"] == 0, report
         self.forget_events()
 
@@ -211,7 +215,7 @@ class Cluster:
         self.clock.time += 1
         self._called_at = self.clock.time
         self.settle()
-        process = self.process = process or Process(self)
+        process = self.process = process or Process(self, is_traced=False)
         runner = _load_runner()
         runner.__opts__ = self.opts
         try:

@@ -48,9 +48,10 @@ class Position(NamedTuple):
 class Process:
     """One call of a runner function."""
 
-    def __init__(self, cluster, fault=None):
+    def __init__(self, cluster, fault=None, is_traced=True):
         self._cluster = cluster
         self._fault = fault
+        self._is_traced = is_traced
         # Used as an ordered set.
         self.positions = {}
         # The request that has met the fault.
@@ -74,6 +75,8 @@ class Process:
     def send(self, request, serve, is_change, is_remote):
         """Return the result of ``serve``, unless this request meets the fault."""
         self.ensure_alive()
+        if not self._is_traced:
+            return serve()
         progress = len(self._cluster.events)
         self.positions[Position(request, is_change, is_remote, progress, _hash_call_stack())] = None
         fault = self._fault

@@ -61,7 +61,6 @@ def connect_for_search():
         with (
             connect(),
             salt_loaders.fake_machine(),
-            mock.patch.object(os, "fsync", lambda descriptor: None),
             mock.patch.object(storage, "save_html_report", lambda *arguments: "report.html"),
         ):
             yield
@@ -108,6 +107,8 @@ def _list_shortcuts():
     yield inspection, "_Inspector", _CachingInspector
     yield sources, "_read_bootstrap_file", lambda path: sources.ClusterConfiguration()
     yield responses, "canonicalize_url", cache(responses.canonicalize_url)
+    yield client, "ThreadPoolExecutor", lambda max_workers: nullcontext(SimpleNamespace(map=map))
+    yield os, "fsync", lambda descriptor: None
     yield capacity, "find_deployment_limit", lambda opts, wanted: None
     yield salt_ssh, "prepare_salt_ssh", lambda opts: None
     yield host_reset, "_thin_directories", {}

@@ -6,17 +6,16 @@ from functools import partial
 
 from metalk8s_expand.cluster.nodes.manifest import STALE_PROXY_LABEL
 from tests.fakes.pods import pod
-from tests.simulation.cluster import SPARE_ADDRESS, Cluster
+from tests.simulation.cluster import LONG_PAUSE_S, SPARE_ADDRESS, Cluster
 from tests.simulation.operator import Operator
 
 SITUATIONS = {}
-MIN_PAUSE_S = 4.0
 
 
 def create_operator(directory, deployment, nodes=("cp-1", "cp-2", "w-1")):
     """Return the operator of a cluster with these nodes besides ``boot``."""
     cluster = Cluster(directory, deployment)
-    cluster.clock.min_pause_s = MIN_PAUSE_S
+    cluster.clock.min_pause_s = LONG_PAUSE_S
     cluster.add(*nodes)
     for name in nodes:
         cluster.kube.put_pod(pod(f"web-{name}"), name)

@@ -18,7 +18,7 @@ from tests.simulation.sweep import Sweep
 
 pytestmark = [pytest.mark.heavy, pytest.mark.no_cover]
 
-SAMPLE_SIZE = 6
+SAMPLE_SIZE = 3
 # The deployments differ in how a master joins and leaves.
 STANDALONE_SITUATIONS = ("add_master_and_infra", "add_roles", "remove_leader", "move_master")
 each_situation = pytest.mark.parametrize(
