@@ -200,9 +200,11 @@ def _find_members_without_role(
     """Report each started etcd member that has no Node with the etcd role."""
     label = roles.format_label_key(roles.ETCD)
     etcd_nodes = [node_obj for node_obj in observed.values() if label in get_labels(node_obj)]
+    if not etcd_nodes:
+        return []
     addresses = collect_node_addresses({}, etcd_nodes)
     problems = []
-    for member in find_unclaimed(members, addresses) if etcd_nodes else ():
+    for member in find_unclaimed(members, addresses):
         if member.name and member.name not in addresses:
             message = Hint(
                 f"the etcd member {member.display_name} has no Node with the etcd role; declare"
@@ -214,7 +216,7 @@ def _find_members_without_role(
 
 
 def _correct_api_servers(summary: ApiServersSummary, problems: Sequence[Problem]) -> None:
-    """Stop counting the API servers that have failed a request, whose endpoints linger a while."""
+    """Mark API servers that failed a request as missing, even if they still have an endpoint."""
     for problem in problems:
         if problem.code == verification.API_SERVER_CODE and problem.node in summary["answering"]:
             summary["answering"].remove(problem.node)

@@ -204,7 +204,8 @@ class Operation:
         retcode = _choose_exit_code(nodes)
         error = None
         if retcode == 0 and (stopped or self.problems):
-            error = (StoppedError if stopped else self._problem_class)(
+            error_class = StoppedError if stopped else self._problem_class
+            error = error_class(
                 STOPPED_NOTE if stopped else "the run has not completed its work on the cluster",
                 problems=self.problems,
                 hint="fix any problems, and run the same command again",
@@ -237,4 +238,7 @@ def _is_needed_now(step: Step, args: Sequence[object]) -> Task[bool]:
 def _choose_exit_code(nodes: Sequence[NodeReport]) -> int:
     """Return the exit code of the first failed node, or else that of a stopped one, or else 0."""
     retcodes = [int(node.error["retcode"]) for node in nodes if node.error]
-    return min(retcodes, key=lambda retcode: retcode == StoppedError.retcode, default=0)
+    for retcode in retcodes:
+        if retcode != StoppedError.retcode:
+            return retcode
+    return retcodes[0] if retcodes else 0

@@ -15,7 +15,7 @@ from metalk8s_expand.platform.kubernetes.metadata import get_annotations, get_me
 from metalk8s_expand.platform.kubernetes.types import OwnerReference, PodObject, PodVolume
 from metalk8s_expand.platform.sanitize import sanitize
 
-# Its Pods hold no data, and are only left there if a Pod test was killed.
+# A killed Pod test leaves its Pods in this namespace. They hold no data, so a drain may evict them.
 POD_TEST_NAMESPACE = "metalk8s-expand-probe"
 
 # The namespace and name of a PersistentVolumeClaim.

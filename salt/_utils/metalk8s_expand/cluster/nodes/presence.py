@@ -1,6 +1,6 @@
-"""What exists of a node, and what that makes it.
+"""Derive a node's state and roles from everything that the cluster knows about it.
 
-The Node object alone does not tell: an operator can delete it, and a kubelet can register it again
+The Node object is not enough: an operator can delete it, and a kubelet can register it again
 without its labels.
 """
 

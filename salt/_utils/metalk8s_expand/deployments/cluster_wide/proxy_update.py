@@ -84,7 +84,7 @@ def update_proxies(operation: Operation, scope: ProxyScope) -> None:
     if not scope.planned:
         return
     run = operation.run
-    # The update at the end of the run repeats what has failed before a stop.
+    # An update before an API server stops may fail, because the end of the run repeats it.
     handle_errors = operation.attempt if scope.stopping else operation.require
     with handle_errors("the update of the API proxies"):
         run.ensure_can_continue("updating the API proxies")

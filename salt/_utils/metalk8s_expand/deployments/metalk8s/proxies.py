@@ -235,7 +235,7 @@ def _list_metalk8s_nodes(cluster: ClusterContext) -> dict[str, NodeObject]:
 
 
 def _list_api_servers(nodes: NodesByName) -> frozenset[str]:
-    """Return the host:port of each master. Until its kubelet reports, its SSH host has to do."""
+    """Return the host:port of each master, using its SSH host if it has no InternalIP yet."""
     addresses = [
         get_internal_ip(obj) or get_annotations(obj).get(ssh_annotations.HOST)
         for obj in nodes.values()

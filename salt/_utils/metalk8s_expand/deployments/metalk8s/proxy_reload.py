@@ -38,15 +38,14 @@ def update_planned(operation: Operation, scope: ProxyScope) -> None:
     stale_proxies.mark_stale(cluster.kube, stale - proxies.marked)
 
     reloads = _Reloads(operation, proxies)
+    readable = [name for name in pending if name in proxies.states]
     if scope.stopping:
-        reloads.reload(
-            [name for name in pending if name in proxies.states and proxies.ready_servers]
-        )
+        reloads.reload(readable if proxies.ready_servers else [])
         stale_proxies.record_update(operation, reloads.updated, set(), set(), {})
         return
     restarts = Restarts(operation, proxies)
     with operation.require("the update of the API proxies"):
-        reloads.reload([name for name in pending if name in proxies.states])
+        reloads.reload(readable)
         needed = [name for name in pending if name in reloads.obstacles]
         for name in needed:
             if name not in scope.restartable:

@@ -36,7 +36,7 @@ def list_storage_volumes(kube: Kube) -> dict[str, list[str]]:
     return names
 
 
-def describe_volumes(node: str, volumes: Sequence[str], node_returns: bool) -> ManagedVolumes:
+def describe_volumes(node: str, volumes: Sequence[str], keeps_volumes: bool) -> ManagedVolumes:
     """Return these Volumes of a node, with what the operator must know to remove the node."""
     if not volumes:
         return ManagedVolumes()
@@ -51,7 +51,7 @@ def describe_volumes(node: str, volumes: Sequence[str], node_returns: bool) -> M
             Command(f"kubectl patch {objects} {CLEAR_FINALIZERS}"),
         ),
     )
-    if node_returns:
+    if keeps_volumes:
         orphan_hint = Hint("They work again once the node has rejoined")
     blocker = Hint(
         f"the storage operator has the Volumes {names} on its disks: move their data, then delete"

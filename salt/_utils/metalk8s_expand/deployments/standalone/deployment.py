@@ -57,10 +57,12 @@ class Standalone(Deployment):
         return proxies.select_reachable(cluster, proxies.list_marked(cluster))
 
     def update_proxies(self, operation: Operation, scope: ProxyScope) -> None:
+        if scope.stopping:
+            # These proxies list every declared master, even one that stops.
+            return
         cluster = operation.run.cluster
         nodes = [obj for obj in proxies.list_marked(cluster) if get_name(obj) in scope.planned]
-        # These proxies list every declared master, even one that stops.
-        if not nodes or scope.stopping:
+        if not nodes:
             return
         operation.run.progress("", "proxies", "updating the API proxies")
         names = {get_name(node_obj) for node_obj in nodes}

@@ -81,7 +81,9 @@ def collect_cluster_facts(
         addresses = collect_node_addresses({}, active_nodes)
         voters = quorum.list_voters(members)
         etcd_peers = {
-            name: at for name, at in etcd_peers.items() if find_by_node(voters, name, addresses)
+            name: address
+            for name, address in etcd_peers.items()
+            if find_by_node(voters, name, addresses)
         }
     kubelet_options = cluster_pillar.get("kubelet") or {}
     facts = ClusterFacts(

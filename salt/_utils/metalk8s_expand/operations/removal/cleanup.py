@@ -31,7 +31,8 @@ def add_pending_work(cluster: ClusterContext, settings: Settings, plan: RemovalP
         arriving = plan.request.arriving
         new_versions = {arriving.name: arriving.version} if arriving else {}
         if proxies := _select_proxies(cluster, settings, joined):
-            proxies = work[UPDATE_PROXIES] = sorted({*proxies, *new_versions})
+            proxies = sorted({*proxies, *new_versions})
+            work[UPDATE_PROXIES] = proxies
         if restarts := proxy_update.find_restarts(cluster, proxies, new_versions):
             # What prevents a reload on other hosts may apply to the new one too.
             work[RESTART_PROXIES] = sorted({*restarts, *new_versions})
@@ -55,13 +56,13 @@ def clean_up(batch: Batch, removed: Sequence[NodePlan]) -> None:
             proxy_update.note_declared_masters(batch, [node.name for node in removed if node.steps])
         outdated = planned = plan.pending_work.get(UPDATE_PROXIES, [])
         if planned and len(removed) < len(_select_joined(plan.nodes)):
-            # Any node that has stayed has a proxy, and a master that has stayed belongs in all.
+            # The plan assumed that every node would leave, so select the proxies again.
             with batch.run.keep_alive():
                 outdated = _select_proxies(batch.run.cluster, batch.settings, removed)
                 outdated += proxy_update.find_pending(batch.run.cluster)
         restartable = plan.pending_work.get(RESTART_PROXIES, [])
         if batch.has_withdrawn_master and batch.run.stop_requested():
-            # Even a stopped run must give the proxies back a master that keeps serving.
+            # Even a stopped run must add a master that was not removed back to the proxies.
             batch = replace(batch, run=replace(batch.run, stop_requested=lambda: ""))
             restartable = []
         proxy_update.update_after_removal(batch, outdated, planned, restartable)

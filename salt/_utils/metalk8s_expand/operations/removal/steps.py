@@ -60,11 +60,9 @@ def leave_registry(removal: Removal) -> Task[str]:
 
 def is_schedulable(removal: Removal) -> bool:
     """Return whether a Node that is to be drained has been uncordoned since the plan was made."""
-    node = (
-        removal.run.cluster.kube.node(removal.name)
-        if removal.plan.has_step(StepName.DRAIN)
-        else None
-    )
+    if not removal.plan.has_step(StepName.DRAIN):
+        return False
+    node = removal.run.cluster.kube.node(removal.name)
     return node is not None and not is_cordoned(node)
 
 

@@ -195,11 +195,12 @@ class Planner:
         other_error = (
             expansion.plan.rejection or replace(expansion.hosts, findings=tuple(findings)).error()
         )
-        cause = expansion.error
         if other_error:
             other_error.hint = build_rejection_hint(self.request.preview_command)
-        if other_error or not isinstance(cause, (QuorumError, PreflightError)):
-            return other_error or cause
+            return other_error
+        cause = expansion.error
+        if not isinstance(cause, (QuorumError, PreflightError)):
+            return cause
         removal = build_command("remove_node", self.request.old)
         return QuorumError(
             "its etcd member is down, so the new node cannot join first, and nothing was changed",
@@ -256,7 +257,7 @@ class Planner:
         return replace(preview, data=data, warnings=warnings)
 
     def _assume_removal(self, preview: ExpansionPreview, observed: Observation) -> ExpansionPreview:
-        """Correct what the plan has seen on hosts, which the removal has not changed yet."""
+        """Return the preview, adjusted to the state of the hosts after the old node's removal."""
         plan, hosts = preview.plan, preview.hosts
         work = dict(plan.deferred_work)
         # Most of these only look outdated because they list the old node.

@@ -30,8 +30,8 @@ def render_replacement_plan(plan: ReplacementPlan) -> list[Block]:
 
     order = f"{ORDER_LABELS[plan.order]}, because {plan.reason}"
     blocks.append(build_text_block(Segment("Order: ", "title"), order, joined=True))
-    rows = tuple(_build_stage_row(stage) for stage in plan.stages)
     if not plan.rejection:
+        rows = tuple(_build_stage_row(stage) for stage in plan.stages)
         blocks.append(Block(header=STAGE_HEADER, rows=rows, complete=True))
     blocks += render_warnings(plan.warnings)
     if error := plan.rejection:

@@ -153,7 +153,10 @@ def choose_order(observed: Observation, force: bool) -> tuple[Order, str]:
 
 
 def _find_reason_to_remove_first(observed: Observation, force: bool) -> str | None:
-    """Leave out the old node's health: one failed request must not get a working node wiped."""
+    """Return why the old node must be removed first, or None if the new one can join first.
+
+    The old node's health is ignored, so that one failed request cannot get a working node wiped.
+    """
     if observed.keeps_host:
         return "both nodes use the same host, which is wiped in between"
     if observed.keeps_name or observed.keeps_address:

@@ -11,7 +11,7 @@ _MAX_VARINT_BYTES = 10
 
 
 class Message(NamedTuple):
-    """The fields of a message by number. An absent field has the value 0 or is empty."""
+    """The fields of a message by number. Encoders may omit a field that is 0 or empty."""
 
     integers: dict[int, int]
     strings: dict[int, bytes]

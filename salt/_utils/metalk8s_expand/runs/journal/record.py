@@ -172,7 +172,9 @@ def build_next_record(previous: JournalRecord | None, new: JournalRecord) -> Jou
         pending_checks=previous.pending_checks,
         role_additions=previous.role_additions,
         unwiped={
-            name: at for name, at in previous.unwiped.items() if previous.get_unwiped_address(name)
+            name: address
+            for name, address in previous.unwiped.items()
+            if previous.get_unwiped_address(name)
         },
     )
 

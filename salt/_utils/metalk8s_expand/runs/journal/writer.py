@@ -175,9 +175,12 @@ class JournalWriter:
 
     def clear_deferred_work(self, kind: str, nodes: Collection[str]) -> None:
         """Record that a follow-up task, such as restarting CoreDNS, is done for these nodes."""
+        deferred = dict(self.record.deferred)
         for node in nodes:
-            kinds = self.record.deferred.get(node, ())
-            self.work_deferred(node, [other for other in kinds if other != kind])
+            deferred[node] = tuple(other for other in deferred.get(node, ()) if other != kind)
+            if not deferred[node]:
+                del deferred[node]
+        self._update(deferred=deferred)
         self._write_or_batch(self.try_save)
 
     def update_checks(self, due: Collection[str] = (), passed: Collection[str] = ()) -> None:

@@ -34,7 +34,10 @@ def describe_quorum(report: Report, cluster: ClusterChangeData) -> list[Problem]
     """Return a note if a run has removed a member, and ends with fewer voters or an even number."""
     before, after = _count_voters(cluster["before"]), _count_voters(cluster["after"])
     steps = {step.name for node in report.nodes for step in node.steps if step.ok}
-    if StepName.MEMBER not in steps or not after or (after >= before > 0 and after % 2):
+    if StepName.MEMBER not in steps or not after:
+        return []
+    has_kept_size = 0 < before <= after
+    if has_kept_size and after % 2 == 1:
         return []
     voters = format_count(after, "voter")
     return [

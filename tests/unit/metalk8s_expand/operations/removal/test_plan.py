@@ -97,7 +97,7 @@ def powered_off(**changes: Any) -> NodeInventory:
 
 
 def with_volumes(*names: str) -> AddOnInventory:
-    return AddOnInventory(describe_volumes("w-1", names, node_returns=False))
+    return AddOnInventory(describe_volumes("w-1", names, keeps_volumes=False))
 
 
 def step_names(plan: RemovalPlan) -> list[str]:

@@ -63,7 +63,10 @@ def _add_recorded_work(cluster: ClusterContext, settings: Settings, plan: Plan) 
 def _find_blocking_learners(
     cluster: ClusterContext, settings: Settings, record: JournalRecord, plan: Plan
 ) -> dict[str, str]:
-    """Return the learners in the way of the first etcd node. Its deployment resumes its own."""
+    """Return the leftover learners that would keep the plan's first etcd node from joining.
+
+    That node's own learner is excluded, because its deployment reuses it.
+    """
     first = next((node.name for node in plan.nodes if node.deploys_etcd), None)
     members = cluster.list_members() if first else None
     leftovers = learners.find_leftovers(settings, record, members or ())

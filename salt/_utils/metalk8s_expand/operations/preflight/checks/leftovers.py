@@ -124,7 +124,7 @@ def check_leftovers(host: CheckContext) -> CheckFailure | None:
 
 
 def _find_undeclared_master(host: CheckContext, leftovers: Sequence[str]) -> CheckFailure | None:
-    """Fail if the host still is a master, although its Node has been lost along with that label."""
+    """Fail if a host without a deployed Node has a master's manifests, but not the master role."""
     existing = host.cluster.nodes.get(host.name)
     is_labeled = existing is not None and existing.deployed and existing.version
     if host.node.is_master or host.cluster.wiped_node or is_labeled:

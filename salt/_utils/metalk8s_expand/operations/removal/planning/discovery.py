@@ -161,7 +161,7 @@ def _add_pods(
     pods_by_node = {inventory.name: list_pods(kube, inventory.name) for inventory in inventories}
     all_pods = [pod for pods in pods_by_node.values() for pod in pods]
     if request.replacement and request.reuses_name:
-        # These wait for the new node wherever else there is room.
+        # Pods pinned to this name will run on the new node, so they need no room elsewhere.
         all_pods = [pod for pod in all_pods if not arrival.is_pinned(pod, request.replacement.new)]
     unschedulable = find_unschedulable(all_pods, remaining_nodes, partial(list_pods, kube))
 
@@ -187,7 +187,10 @@ def _add_snapshot_problem(settings: Settings, inventory: NodeInventory) -> NodeI
 def _ping_minions(
     cluster: ClusterContext, inventories: Sequence[NodeInventory]
 ) -> list[NodeInventory]:
-    """Without a deployed Node, only the minion can show that an unreachable host is running."""
+    """Return the inventories with ``minion_responds`` set.
+
+    Without a deployed Node, only the minion can show that an unreachable host is running.
+    """
     names = [
         each.name
         for each in inventories

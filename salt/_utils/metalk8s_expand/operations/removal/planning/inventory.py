@@ -105,10 +105,10 @@ class NodeInventory:
     # Whether the kubelet renewed its Lease while this inventory was collected. Only checked if SSH
     # did not confirm that the host is this node (see ``is_host_confirmed``).
     kubelet_is_alive: bool = False
-    # Whether its minion responds. Only checked if there is no such Lease to watch either.
-    minion_responds: bool = False
     # The last Lease renewal seen during that check.
     last_renewal: str = ""
+    # Only checked if SSH did not confirm the host, and the node has no deployed Node.
+    minion_responds: bool = False
     # The Pods that are bound to the node.
     pods: tuple[PodObject, ...] = ()
     # Those of them whose replacements no other node can take.

@@ -47,7 +47,7 @@ class NodePlan:
 
     @property
     def shown_roles(self) -> tuple[str, ...]:
-        """Its roles without those that are only declared, which the checks allow for anyway."""
+        """The roles to show in the plan. If the Node has role labels, declared ones are ignored."""
         presence = self.inventory.presence
         return presence.roles if presence.has_role_labels else self.roles
 
