@@ -74,6 +74,10 @@ class Etcd:
     def put(self, member):
         self.listed[member.id] = member
 
+    def set_reachable(self, is_reachable):
+        for member in self.listed.values():
+            member.is_reachable = is_reachable
+
     def find(self, address):
         return next((each for each in self.listed.values() if each.address == address), None)
 

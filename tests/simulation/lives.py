@@ -173,9 +173,8 @@ class Life(stateful.RuleBasedStateMachine):
         """Restoring etcd from a snapshot is not simulated."""
         etcd = self.cluster.etcd
         others = [voter for voter in etcd.voters if voter.address != machine.address]
-        return not self.cluster.master.running_jobs and 2 * sum(map(etcd.is_up, others)) > len(
-            etcd.voters
-        )
+        keeps_quorum = 2 * sum(map(etcd.is_up, others)) > len(etcd.voters)
+        return keeps_quorum and not self.cluster.master.running_jobs
 
     def _run(self, command, mishap):
         def choose_fault(positions):

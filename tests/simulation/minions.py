@@ -128,7 +128,7 @@ class Minions:
             return NEEDS_RESTART
         addresses = [self.mine[name] for name in request["masters"] if name in self.mine]
         servers = {f"{address}:6443" for address in addresses}
-        if not set(request["required"]) <= servers <= set(request["allowed"] or servers):
+        if not set(request["required"]) <= servers <= set(request["allowed"]):
             return {"outcome": nginx_proxy.WRONG_SERVERS, "cause": f"it would list {addresses}"}
         self._cluster.record("proxy reloaded", machine.name)
         if failure := self.on_proxy_reload(machine.name):

@@ -46,7 +46,11 @@ class Sweep:
         addresses = {
             known.get(name) for known in (self._addresses, cluster.addresses) for name in names
         }
-        return [at for at, machine in cluster.machines.items() if at in addresses and machine.is_on]
+        return [
+            address
+            for address, machine in cluster.machines.items()
+            if address in addresses and machine.is_on
+        ]
 
     def inject(self, fault):
         operator = self._operator.copy()

@@ -438,7 +438,7 @@ class TestChangeDuringTheRun:
         assert cluster.remove("w-1", force=True)["retcode"] == 0
 
     def test_outage_of_etcd_does_not_stop_the_wipe_of_a_worker(self, cluster, before_step):
-        before_step("drain", lambda: setattr(cluster.etcd, "down_until", float("inf")))
+        before_step("drain", lambda: cluster.etcd.set_reachable(False))
 
         assert cluster.remove("w-1")["retcode"] == 0
 

@@ -536,14 +536,10 @@ def test_wrong_arguments_are_rejected(cluster, arguments):
 def test_waiting_step_yields_instead_of_sleeping(cluster, step):
     pauses = []
 
-    def set_reachable(is_reachable):
-        for member in cluster.etcd.listed.values():
-            member.is_reachable = is_reachable
-
     def run_during_etcd_outage(run_step, removal):
         started = cluster.clock.time
-        set_reachable(False)
-        cluster.after(2, lambda: set_reachable(True))
+        cluster.etcd.set_reachable(False)
+        cluster.after(2, lambda: cluster.etcd.set_reachable(True))
         for pause in run_step(removal):
             pauses.append(pause)
             yield pause
