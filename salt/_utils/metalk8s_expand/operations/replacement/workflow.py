@@ -120,6 +120,9 @@ def _remove(run: RunContext, settings: Settings, plan: ReplacementPlan) -> Opera
     run.ensure_can_continue(f"removing {plan.request.old}")
     if plan.order is Order.ADD_FIRST:
         _ensure_can_remove(run, settings, plan)
+    else:
+        # The old node was identified before the host checks, and its removal planned after them.
+        _ensure_same_node(plan, plan.removal.nodes[0].inventory)
     result = removal_workflow.execute_removal(
         removal_workflow.adopt_plan(run, settings, plan.removal)
     )

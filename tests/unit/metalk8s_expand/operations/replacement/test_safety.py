@@ -8,6 +8,7 @@ import mock
 import pytest
 
 from metalk8s_expand.commands import exclusive_run
+from metalk8s_expand.operations.preflight import hosts
 from metalk8s_expand.platform.salt import cache
 from tests.fakes.pods import pod
 from tests.simulation.cluster import SPARE_ADDRESS
@@ -207,6 +208,19 @@ class TestFailureHalfway:
         report = cluster.run(ADD_FIRST.prepare(cluster))
         assert (report["retcode"], list_codes(report)[-1]) == (5, "plan-changed")
         assert cluster.machine("cp-1").requests == []
+
+    def test_node_that_took_the_old_name_during_the_host_checks_is_not_removed(self, cluster):
+        command = REMOVE_FIRST.prepare(cluster)
+        check_hosts = hosts.run_host_preflight
+        before = cluster.changes
+
+        def take_name(*arguments):
+            cluster.node("cp-1")["metadata"]["uid"] = "another"
+            return check_hosts(*arguments)
+
+        with mock.patch.object(hosts, "run_host_preflight", take_name):
+            assert cluster.run(command)["error"]["code"] == "plan-changed"
+        assert cluster.changes == before
 
     def test_cordoned_node_replaces_nothing(self, cluster):
         cluster.add("w-9")
