@@ -27,7 +27,7 @@ from metalk8s_expand.platform.errors import LockedError
 from metalk8s_expand.platform.hints import Command, Hint, build_command
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.metadata import get_name
-from metalk8s_expand.platform.problems import to_problem
+from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.salt import running_jobs
 from metalk8s_expand.platform.sanitize import sanitize
 from metalk8s_expand.runs.context import RunContext
@@ -198,12 +198,12 @@ def find_membership_conflict(run: RunContext, node: str) -> LockedError | None:
     )
 
 
-def kill_jobs(run: RunContext, node: str) -> None:
+def kill_jobs(run: RunContext, node: str) -> Problem:
     """Kill the orchestration and the state jobs that an earlier run left running for a node.
 
     This precedes the node's removal. Raises LockedError if the orchestration survives. A state job
     that survives is terminated along with its minion when the removal uninstalls the host's
-    software.
+    software. Return a note for the report.
     """
     step = run.journal.record.nodes.get(node)
     run.lock.check()
@@ -215,7 +215,8 @@ def kill_jobs(run: RunContext, node: str) -> None:
         with run.keep_alive():
             minions = run.cluster.minions()
             minions.run_job([node], "saltutil.kill_job", [job_id], limit_s=QUERY_TIMEOUT_S)
-    del run.busy[node]
+    job = run.busy.pop(node)
+    return to_problem(f"the removal stopped a job of an earlier run: {job}")
 
 
 def _kill_orchestration(run: RunContext, node: str, job_id: str) -> None:

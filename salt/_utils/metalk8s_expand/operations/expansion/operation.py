@@ -137,25 +137,22 @@ class Expansion(Operation):
             self.errors[node.name] = build_node_error(node.name, error)
             self.run.journal.node_finished(node.name, error.message)
 
-    def record_host_checks(
-        self, plan: Plan, hosts: PreflightResult, started: float, elapsed: float
-    ) -> None:
+    def record_host_checks(self, plan: Plan, hosts: PreflightResult) -> None:
         """Add each host's SSH and preflight results to the report, and send them as Salt events.
 
-        All hosts are checked together, so they share ``started`` and ``elapsed``. An unreachable
-        host gets no preflight event. This also sets ``skipped`` to the hosts that failed, and saves
-        the facts that were collected from etcd hosts in ``etcd_host_facts``.
+        An unreachable host gets no preflight event. This also sets ``skipped`` to the hosts that
+        failed, and saves the facts that were collected from etcd hosts in ``etcd_host_facts``.
         """
         progress = self.run.progress
 
         def publish(name: str, step: StepName, error: ExpandError | None) -> None:
             state = StepState.FAILED if error else StepState.DONE
-            progress.step(name, step, state, elapsed, None, error)
+            progress.step(name, step, state, hosts.elapsed, None, error)
 
         for node in plan.hosts_to_check:
             name = node.name
             has_passed = name not in hosts.failed
-            self.record(name, StepResult(HOST_CHECKS, started, elapsed, has_passed))
+            self.record(name, StepResult(HOST_CHECKS, hosts.started, hosts.elapsed, has_passed))
             publish(name, StepName.CHECK_SSH, hosts.unreachable.get(name))
             if name not in hosts.unreachable:
                 error = None if has_passed else PreflightError(hosts.reasons[name])

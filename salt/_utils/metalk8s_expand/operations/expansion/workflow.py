@@ -118,7 +118,7 @@ def adopt_preview(
     record_plan_notes(expansion, plan, [*approved.warnings, *list_host_warnings(approved.hosts)])
     for node in plan.hosts_to_check:
         run.progress.step(node.name, StepName.CHECK_SSH, StepState.STARTED)
-    expansion.record_host_checks(plan, approved.hosts, run.clock.now(), elapsed=0.0)
+    expansion.record_host_checks(plan, approved.hosts)
     names = (*(node_plan.name for node_plan in plan.nodes), *plan.unchanged)
     return PreparedExpansion(expansion, plan, plan, names, cluster_before=None)
 
@@ -263,14 +263,12 @@ def check_hosts(expansion: Expansion, plan: Plan) -> PreflightResult:
     if plan.is_empty:
         return PreflightResult()
     run = expansion.run
-    started = run.clock.now()
-    started_monotonic = run.clock.monotonic()
     for node in plan.hosts_to_check:
         run.progress.step(node.name, StepName.CHECK_SSH, StepState.STARTED)
     hosts = preflight_hosts.run_host_preflight(
         run.cluster, plan.hosts_to_check, expansion.settings, run.clock, run.progress
     )
-    expansion.record_host_checks(plan, hosts, started, run.clock.monotonic() - started_monotonic)
+    expansion.record_host_checks(plan, hosts)
     run.ensure_not_stopped()
     run.journal.try_save()
     return hosts

@@ -237,6 +237,9 @@ class PreflightResult:
     findings: tuple[Finding, ...] = ()
     # The hosts that have a kubelet from an earlier deployment of their node.
     former_nodes: frozenset[str] = frozenset()
+    # When the checks began, and how many seconds they took. All hosts are checked together.
+    started: float = 0.0
+    elapsed: float = 0.0
 
     @property
     def failed(self) -> tuple[str, ...]:

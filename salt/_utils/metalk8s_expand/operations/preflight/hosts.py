@@ -74,6 +74,8 @@ def run_host_preflight(
     progress: ProgressCallback,
 ) -> PreflightResult:
     """Collect facts from the cluster and from these nodes' hosts, and run all checks."""
+    started = clock.now()
+    started_monotonic = clock.monotonic()
     announce_hosts(progress, nodes)
     cluster_facts = collect_cluster_facts(cluster, settings, [node.name for node in nodes])
     # Nothing done on the host can make a terminating Node deployable, so its host is not checked.
@@ -90,7 +92,12 @@ def run_host_preflight(
     failed = set(result.failed)
     passed = [node for node in nodes if node.name not in failed]
     rejections = run_deployment_checks(cluster, passed, cluster_facts.preparations)
-    return replace(result, findings=(*terminating.values(), *result.findings, *rejections))
+    return replace(
+        result,
+        findings=(*terminating.values(), *result.findings, *rejections),
+        started=started,
+        elapsed=clock.monotonic() - started_monotonic,
+    )
 
 
 def find_missing_files(

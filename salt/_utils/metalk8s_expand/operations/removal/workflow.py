@@ -27,7 +27,6 @@ from metalk8s_expand.operations.removal.request import RemovalRequest
 from metalk8s_expand.operations.removal.scheduler import schedule
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import raise_if_error
-from metalk8s_expand.platform.problems import to_problem
 from metalk8s_expand.platform.salt import cache
 from metalk8s_expand.runs import orphaned_jobs
 from metalk8s_expand.runs.context import RunContext
@@ -99,10 +98,7 @@ def prepare_removal(
         cluster_before = read_cluster_state(run.cluster)
     plan = _plan_and_check(run, settings, request, confirmed_plan)
     busy = [name for name in request.names if name in run.busy]
-    notes = []
-    for name in busy:
-        notes.append(to_problem(f"the removal stopped a job of an earlier run: {run.busy[name]}"))
-        orphaned_jobs.kill_jobs(run, name)
+    notes = [orphaned_jobs.kill_jobs(run, name) for name in busy]
     if busy:
         # The jobs kept changing the nodes, and perhaps etcd, until they were killed.
         plan = _plan_and_check(run, settings, request, confirmed_plan)

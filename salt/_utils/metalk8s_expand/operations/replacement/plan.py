@@ -103,6 +103,8 @@ class ReplacementPlan:
     losses: Losses
     # The error that stops the run from starting.
     rejection: ExpandError | None
+    # What the run had to do before it could make this plan.
+    notes: tuple[Problem, ...] = ()
 
     @property
     def expansion(self) -> PreviewData:

@@ -68,8 +68,8 @@ def prepare_replacement(
         raise_if_error(orphaned_jobs.find_membership_conflict(run, request.old))
     if request.old in run.busy and plan.order is not Order.ADD_ONLY:
         # The jobs keep changing the old node until they are killed.
-        orphaned_jobs.kill_jobs(run, request.old)
-        return prepare_replacement(run, settings, request, approved_plan)
+        note = orphaned_jobs.kill_jobs(run, request.old)
+        return replace(prepare_replacement(run, settings, request, approved_plan), notes=(note,))
     return plan
 
 
@@ -87,7 +87,8 @@ def execute_replacement(
     removes_first = plan.order is Order.REMOVE_FIRST
     first = _remove(run, settings, plan) if removes_first else _add(run, settings, plan)
     first = replace(first, cluster_before=cluster_before, phases=[*phases.as_list(), *first.phases])
-    yield first.with_details({"replacement": plan.summarize()}).with_notes(*plan.warnings)
+    first = first.with_details({"replacement": plan.summarize()})
+    yield first.with_notes(*plan.notes, *plan.warnings)
     # Once the old node is gone, a failed cleanup must not keep its replacement out.
     if not first.report.ok and "removed" not in first.details:
         return
