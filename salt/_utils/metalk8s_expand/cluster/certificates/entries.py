@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any, TypedDict
 
 from metalk8s_expand.platform.enums import StrEnum
-from metalk8s_expand.platform.parsing.schema import Schema, find_schema_error
+from metalk8s_expand.platform.parsing.schema import derive_schema, find_schema_error
 
 
 class KeyStatus(StrEnum):
@@ -54,17 +54,7 @@ class CertificateEntry(TypedDict, total=False):
     served: ServedCertificate
 
 
-_SERVED_SCHEMA: Schema = {"port": int, "error?": str, "serial?": str, "not_after?": str}
-_UNREADABLE_SCHEMA: Schema = {"path": str, "error": str, "served?": _SERVED_SCHEMA}
-_READABLE_SCHEMA: Schema = {
-    "path": str,
-    "not_after": str,
-    "seconds_left": float,
-    "serial?": str,
-    "key?": str,
-    "error?": str,
-    "served?": _SERVED_SCHEMA,
-}
+_SCHEMA = derive_schema(CertificateEntry)
 
 
 def find_format_error(response: Mapping[str, object]) -> str | None:
@@ -82,16 +72,21 @@ def find_format_error(response: Mapping[str, object]) -> str | None:
 
 
 def _find_entry_error(purpose: str, entry: Any) -> str | None:
-    # Consumers treat any entry with ``seconds_left`` as complete, even if it also has an error.
-    is_unreadable = isinstance(entry, Mapping) and "error" in entry and "seconds_left" not in entry
-    schema = _UNREADABLE_SCHEMA if is_unreadable else _READABLE_SCHEMA
-    if problem := find_schema_error(entry, schema, purpose):
+    if problem := find_schema_error(entry, _SCHEMA, purpose):
         return problem
     if entry is None or None in entry.values():
         return f"{purpose} has no value"
+
+    # Consumers treat any entry with ``seconds_left`` as complete, even if it also has an error.
+    is_unreadable = "error" in entry and "seconds_left" not in entry
+    required_keys = ["path"] if is_unreadable else ["path", "not_after", "seconds_left"]
+    for key in required_keys:
+        if key not in entry:
+            return f"{purpose} has no {key}"
+
     if "served" in entry:
         served = entry["served"]
-        required_keys = ("error",) if "error" in served else ("port", "serial", "not_after")
+        required_keys = ["port", "error"] if "error" in served else ["port", "serial", "not_after"]
         if "serial" not in entry or any(served.get(key) is None for key in required_keys):
             return f"{purpose}:served is not complete"
     return None

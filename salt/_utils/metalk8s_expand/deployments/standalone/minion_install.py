@@ -21,7 +21,7 @@ from metalk8s_expand.cluster.hosts import minion_key
 from metalk8s_expand.deployments.standalone import install_hints, minion_script
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import DeployError
-from metalk8s_expand.platform.parsing.schema import Schema
+from metalk8s_expand.platform.parsing.schema import derive_schema
 from metalk8s_expand.platform.salt.file_server import FileServer
 from metalk8s_expand.platform.salt.master import read_master_key
 from metalk8s_expand.platform.sanitize import sanitize, sanitize_json
@@ -52,15 +52,6 @@ _SYNCED_MODULE_TYPES = (
     "states",
     "utils",
 )
-_RESPONSE_SCHEMA: Schema = {
-    "error?": str,
-    "cause?": str,
-    "subject?": str,
-    "public_key?": str,
-    "changed?": [str],
-    "start?": bool,
-    "started?": bool,
-}
 
 
 class Archive(TypedDict):
@@ -97,6 +88,11 @@ class _ScriptResponse(TypedDict, total=False):
     changed: list[str]
     # Whether the minion needs to be started or restarted.
     start: bool
+    started: bool
+    # Why the installation failed: a message, the kind of failure, and what it concerns.
+    error: str
+    cause: str
+    subject: str
 
 
 def build_request(
@@ -182,7 +178,7 @@ def _run_minion_script(
     """
     log.debug("Running the minion installer on %r in mode %s", target.name, mode)
     result = run_script(target, minion_script, mode, timeout_s, request)
-    response = result.require(_RESPONSE_SCHEMA, invalid_code="script-failed")
+    response = result.require(derive_schema(_ScriptResponse), invalid_code="script-failed")
     if "error" in response:
         subject = sanitize(response.get("subject", ""))
         raise DeployError(
