@@ -9,15 +9,37 @@ import time
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 from metalk8s_expand.cluster.etcd.members import PEER_PORT
-from metalk8s_expand.deployments.standalone.host import etcd_wal
-from metalk8s_expand.deployments.standalone.host.etcd_wal import MemberIdentity
 from metalk8s_expand.platform.files import replace_file
+from metalk8s_expand.platform.parsing import protobuf
 from metalk8s_expand.platform.parsing.addresses import is_ipv6
 from metalk8s_expand.platform.remote import reset_host
 
 log = logging.getLogger(__name__)
+
+# etcd defines the format of its write-ahead log (WAL) in ``server/storage/wal``.
+# The metadata record is within this many bytes from the start of a WAL file.
+_WAL_HEADER_BYTES = 512
+
+# Each record follows an 8-byte, little-endian frame header. The lower seven bytes are the record's
+# length. If the top bit of the highest byte is set, its lowest three bits are the padding's length.
+_FRAME_HEADER_BYTES = 8
+_METADATA_RECORD_TYPE = 1
+# Protobuf field numbers of a record.
+_TYPE_FIELD = 1
+_DATA_FIELD = 3
+# Protobuf field numbers of the metadata.
+_MEMBER_ID_FIELD = 1
+_CLUSTER_ID_FIELD = 2
+
+
+class MemberIdentity(NamedTuple):
+    """The etcd member that a data directory belongs to."""
+
+    member_id: int
+    cluster_id: int
 
 
 class MemberFiles:
@@ -56,7 +78,7 @@ class MemberFiles:
         """Return the member and cluster IDs in the write-ahead log, or None if it is unreadable."""
         for path in sorted(self._wal_directory.glob("*.wal")):
             with suppress(OSError, ValueError, LookupError, TypeError), path.open("rb") as stream:
-                return etcd_wal.parse_identity(stream.read(etcd_wal.HEADER_BYTES))
+                return _parse_identity(stream.read(_WAL_HEADER_BYTES))
         return None
 
     def find_missing_mount(self) -> str | None:
@@ -129,3 +151,22 @@ class MemberFiles:
         import yaml
 
         replace_file(self.config, yaml.safe_dump(config, sort_keys=True), 0o600)
+
+
+def _parse_identity(wal: bytes) -> MemberIdentity | None:
+    """Return the IDs in the first metadata record, or None if there is no such record.
+
+    Corrupt data may raise ValueError or KeyError.
+    """
+    while len(wal) > _FRAME_HEADER_BYTES:
+        length = int.from_bytes(wal[:7], "little")
+        padding = wal[7] & 0x7 if wal[7] & 0x80 else 0
+        record_end = _FRAME_HEADER_BYTES + length
+        record = protobuf.decode_message(wal[_FRAME_HEADER_BYTES:record_end])
+        if record.integers.get(_TYPE_FIELD) == _METADATA_RECORD_TYPE:
+            metadata = protobuf.decode_message(record.strings[_DATA_FIELD]).integers
+            return MemberIdentity(metadata[_MEMBER_ID_FIELD], metadata[_CLUSTER_ID_FIELD])
+        if length == 0:
+            return None
+        wal = wal[record_end + padding :]
+    return None
