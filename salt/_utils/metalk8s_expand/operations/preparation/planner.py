@@ -62,9 +62,8 @@ def check_cluster(
 
 def reject_former_nodes(plan: Plan, names: Collection[str]) -> Plan:
     """Return the plan with those hosts rejected on which the preflight has found a node."""
-    return plan.reject_nodes(
-        {name: _describe_used_host(name, "the files of a node") for name in names}
-    )
+    blockers = {name: _describe_used_host(name, "the files of a node") for name in names}
+    return replace(plan, nodes=tuple(each.reject(blockers.get(each.name)) for each in plan.nodes))
 
 
 def compute_plan(

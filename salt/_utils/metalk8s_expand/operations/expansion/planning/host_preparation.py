@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
-from dataclasses import replace
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, replace
 
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.hosts import prepared_hosts
 from metalk8s_expand.operations.expansion.planning.builder import add_prepare_step
-from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan
+from metalk8s_expand.operations.expansion.planning.plan import NodePlan
 from metalk8s_expand.operations.expansion.step_reasons import NEVER_DEPLOYED
 from metalk8s_expand.operations.expansion.step_table import PREPARE_STEP
 from metalk8s_expand.platform.hints import Hint, build_command
@@ -18,26 +18,46 @@ from metalk8s_expand.platform.salt.minions import find_unreachable_minions
 from metalk8s_expand.runs.steps import PlannedStep, StepName
 
 
-def add_preparations(
-    cluster: ClusterContext,
-    plan: Plan,
-    node_objects: Mapping[str, NodeObject],
-    undeclared: Collection[str],
-) -> Plan:
-    """Return the plan with its prepare steps, and with the hosts that are prepared already."""
-    plan = _plan_new_hosts(cluster, plan, node_objects, undeclared)
-    return replace(plan, nodes=tuple(map(_prepare_in_turn, plan.nodes)))
+@dataclass(frozen=True)
+class NewHosts:
+    """The state of the hosts that have never been deployed."""
+
+    # What each host lacks, or None if it is prepared. Hosts that cannot be prepared are absent.
+    gaps: Mapping[str, str | None]
+    # The hosts that an earlier run has begun to prepare.
+    recorded: Collection[str]
+
+    def add_preparation(self, node_plan: NodePlan, is_in_pillar: bool) -> NodePlan:
+        """Return the node's plan with its prepare step, or marked as prepared."""
+        if node_plan.name not in self.gaps:
+            return _prepare_in_turn(node_plan)
+        gap = self.gaps[node_plan.name]
+        if gap is None:
+            return replace(node_plan, is_prepared=True)
+        # Until it has a Node, the states cannot find a host that is not in the pillar.
+        if node_plan.adjustments.preparation is None or not is_in_pillar:
+            return _prepare_in_turn(node_plan)
+        return add_prepare_step(node_plan, gap)
+
+    def list_warnings(self, node_plans: Iterable[NodePlan]) -> list[Problem]:
+        return [
+            _describe_unchecked_host(each.name)
+            for each in node_plans
+            if each.name in self.recorded and each.traits.uses_salt_ssh
+            if not each.is_prepared and not each.prepares_ahead
+        ]
 
 
-def _plan_new_hosts(
-    cluster: ClusterContext,
-    plan: Plan,
-    node_objects: Mapping[str, NodeObject],
-    undeclared: Collection[str],
-) -> Plan:
-    new = {each.name: each.node for each in plan.only(plan.deploying).nodes if not each.is_deployed}
+def inspect_new_hosts(
+    cluster: ClusterContext, node_plans: Iterable[NodePlan], node_objects: Mapping[str, NodeObject]
+) -> NewHosts:
+    new = {
+        each.name: each.node
+        for each in node_plans
+        if each.has_step(StepName.DEPLOY) and not each.is_deployed
+    }
     if not new:
-        return plan
+        return NewHosts({}, ())
     records = prepared_hosts.read(cluster, node_objects, list(new))
     gaps = {name: record.explain_gap(new[name]) for name, record in records.items()}
     minions = cluster.minions()
@@ -49,24 +69,7 @@ def _plan_new_hosts(
     blank = unrecorded - minions.accepted(cluster.keys().public_keys(unrecorded))
     gaps.update(dict.fromkeys(blank, NEVER_DEPLOYED))
 
-    def update(node_plan: NodePlan) -> NodePlan:
-        if node_plan.name not in gaps:
-            return node_plan
-        gap = gaps[node_plan.name]
-        if gap is None:
-            return replace(node_plan, is_prepared=True)
-        # Until it has a Node, the states cannot find a host that is not in the pillar.
-        if node_plan.adjustments.preparation is None or node_plan.name in undeclared:
-            return node_plan
-        return add_prepare_step(node_plan, gap)
-
-    plan = replace(plan, nodes=tuple(map(update, plan.nodes)))
-    unchecked = [
-        each.name
-        for each in plan.only(records).nodes
-        if each.traits.uses_salt_ssh and not each.is_prepared and not each.prepares_ahead
-    ]
-    return plan.add_warnings(*map(_describe_unchecked_host, unchecked))
+    return NewHosts(gaps, records.keys())
 
 
 def _prepare_in_turn(node_plan: NodePlan) -> NodePlan:
@@ -74,8 +77,6 @@ def _prepare_in_turn(node_plan: NodePlan) -> NodePlan:
 
     The deployment could do the same work, but programs rely on the step and its events.
     """
-    if node_plan.is_prepared or node_plan.prepares_ahead:
-        return node_plan
     # The software depends on the roles, and only the deploy step labels the Node with new ones.
     if not node_plan.adjustments.has_preparation_sls or node_plan.role_change.added:
         return node_plan

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from metalk8s_expand.cluster.config.settings import Settings
@@ -26,38 +27,55 @@ from metalk8s_expand.runs.steps import StepName
 
 def add_pending_work(cluster: ClusterContext, settings: Settings, plan: Plan) -> Plan:
     """Return the plan with what earlier runs left undone, and with the API proxies to update."""
-    plan = _add_recorded_work(cluster, settings, plan)
-    plan = _add_outdated_proxies(cluster, plan)
-    plan = _add_affected_proxies(cluster, plan)
-    plan = _warn_about_redeployed_proxies(cluster, plan)
-    return _add_proxy_restarts(cluster, plan)
-
-
-def _add_recorded_work(cluster: ClusterContext, settings: Settings, plan: Plan) -> Plan:
     record = read_journal(cluster.kube)
-    if record is None:
-        return plan
-    uncordoning = {node.name for node in plan.nodes if node.has_step(StepName.UNCORDON)}
-    message = "its etcd learner is no longer declared, so it must not become a voter"
-    warnings = [
-        label_with_node("learner-abandoned", name, message)
-        for name, peer_url in record.learners.items()
-        if not learners.is_declared(settings, name, peer_url)
-    ]
-    warnings += _describe_unfinished_roles(cluster, record, plan)
-    work = find_deferred_work(cluster.kube, record, uncordoning - plan.deploying)
-    blocking = _find_blocking_learners(cluster, settings, record, plan)
-    if blocking:
-        work[CLEAN_UP_LEARNER] = list({**record.learners, **blocking})
-    if reverted := {node.name for node in plan.nodes if node.reverts_master}:
-        work[UNLIST_MASTER] = sorted(reverted.union(work.get(UNLIST_MASTER, ())))
+    blocking = _find_blocking_learners(cluster, settings, record, plan) if record else {}
+    work = _find_recorded_work(cluster, record, plan, blocking) if record else {}
+    warnings = list(plan.warnings)
+    if record:
+        warnings += _describe_abandoned_learners(settings, record)
+        warnings += _describe_unfinished_roles(cluster, record, plan)
+
+    try:
+        if outdated := proxy_update.find_pending(cluster):
+            work[UPDATE_PROXIES] = outdated
+    except UnreachableError as error:
+        message = Hint("cannot read the API proxies: ", error.as_problem)
+        warnings.append(Problem("api-proxies-unknown", message))
+    proxies = sorted(_find_affected_proxies(cluster, plan).union(work.get(UPDATE_PROXIES, ())))
+    warnings += _describe_redeployed_proxies(cluster, plan)
+    if restarts := _find_proxy_restarts(cluster, plan, proxies):
+        work[RESTART_PROXIES] = list(restarts)
+        warnings += _describe_proxy_restarts(restarts)
+
     return replace(
         plan,
         deferred_work=work,
         learners=blocking,
-        pending_checks=record.pending_checks,
-        warnings=(*plan.warnings, *warnings),
+        api_proxies=tuple(proxies),
+        pending_checks=record.pending_checks if record else (),
+        warnings=tuple(warnings),
     )
+
+
+def _find_recorded_work(
+    cluster: ClusterContext, record: JournalRecord, plan: Plan, blocking_learners: Mapping[str, str]
+) -> dict[str, list[str]]:
+    uncordoning = {node.name for node in plan.nodes if node.has_step(StepName.UNCORDON)}
+    work = find_deferred_work(cluster.kube, record, uncordoning - plan.deploying)
+    if blocking_learners:
+        work[CLEAN_UP_LEARNER] = list({**record.learners, **blocking_learners})
+    if reverted := {node.name for node in plan.nodes if node.reverts_master}:
+        work[UNLIST_MASTER] = sorted(reverted.union(work.get(UNLIST_MASTER, ())))
+    return work
+
+
+def _describe_abandoned_learners(settings: Settings, record: JournalRecord) -> list[Problem]:
+    message = "its etcd learner is no longer declared, so it must not become a voter"
+    return [
+        label_with_node("learner-abandoned", name, message)
+        for name, peer_url in record.learners.items()
+        if not learners.is_declared(settings, name, peer_url)
+    ]
 
 
 def _find_blocking_learners(
@@ -93,22 +111,8 @@ def _describe_unfinished_roles(
     return warnings
 
 
-def _add_outdated_proxies(cluster: ClusterContext, plan: Plan) -> Plan:
-    try:
-        pending = proxy_update.find_pending(cluster)
-    except UnreachableError as error:
-        warning = Problem(
-            "api-proxies-unknown", Hint("cannot read the API proxies: ", error.as_problem)
-        )
-        return plan.add_warnings(warning)
-    if not pending:
-        return plan
-    work = {**plan.deferred_work, UPDATE_PROXIES: pending}
-    return replace(plan, deferred_work=work, api_proxies=tuple(pending))
-
-
-def _add_affected_proxies(cluster: ClusterContext, plan: Plan) -> Plan:
-    """Add the proxies that the nodes' steps may make outdated, or make reachable again."""
+def _find_affected_proxies(cluster: ClusterContext, plan: Plan) -> set[str]:
+    """Return the proxies that the nodes' steps may make outdated, or make reachable again."""
     changing = {node.name for node in plan.nodes if node.changes_node}
     masters = [
         node_plan
@@ -118,13 +122,11 @@ def _add_affected_proxies(cluster: ClusterContext, plan: Plan) -> Plan:
     ]
     masters += [node_plan for node_plan in plan.nodes if node_plan.reverts_master]
     if masters:
-        affected = plan.deploying.union(proxy_update.list_proxies(cluster))
-    else:
-        affected = changing.intersection(map(get_name, cluster.kube.nodes(STALE_PROXY_LABEL)))
-    return replace(plan, api_proxies=tuple(sorted(affected.union(plan.api_proxies))))
+        return plan.deploying.union(proxy_update.list_proxies(cluster))
+    return changing.intersection(map(get_name, cluster.kube.nodes(STALE_PROXY_LABEL)))
 
 
-def _warn_about_redeployed_proxies(cluster: ClusterContext, plan: Plan) -> Plan:
+def _describe_redeployed_proxies(cluster: ClusterContext, plan: Plan) -> list[Problem]:
     names = [
         each.name
         for each in plan.nodes
@@ -133,26 +135,29 @@ def _warn_about_redeployed_proxies(cluster: ClusterContext, plan: Plan) -> Plan:
         and proxy_update.may_restart_in_deployment(cluster, each.node.version)
     ]
     if not names:
-        return plan
+        return []
     message = (
         f"the deployment restarts the API proxy on {format_first_names(names)} if the list of"
         " masters differs from that of the node's last deployment. The node then briefly loses API"
         " access"
     )
-    return plan.add_warnings(Problem(PROXY_RESTART_CODE, message))
+    return [Problem(PROXY_RESTART_CODE, message)]
 
 
-def _add_proxy_restarts(cluster: ClusterContext, plan: Plan) -> Plan:
-    """Announce the proxies that cannot be reloaded. The run restarts no others."""
+def _find_proxy_restarts(
+    cluster: ClusterContext, plan: Plan, proxies: Sequence[str]
+) -> dict[str, str]:
+    """Return why some of these proxies cannot be reloaded. The run restarts no others."""
     deploying = plan.deploying
     versions = {each.name: each.node.version for each in plan.nodes if each.name in deploying}
     try:
-        reasons = proxy_update.find_restarts(cluster, plan.api_proxies, versions)
+        return proxy_update.find_restarts(cluster, proxies, versions)
     except UnreachableError:
-        # ``_add_outdated_proxies`` has the warning for this.
-        return plan
-    if not reasons:
-        return plan
+        # The plan already warns that the proxies cannot be read.
+        return {}
+
+
+def _describe_proxy_restarts(reasons: Mapping[str, str]) -> Iterator[Problem]:
     names_by_reason: dict[str, list[str]] = {}
     for name, reason in reasons.items():
         names_by_reason.setdefault(reason, []).append(name)
@@ -162,5 +167,4 @@ def _add_proxy_restarts(cluster: ClusterContext, plan: Plan) -> Plan:
             " restarts instead, so its node briefly loses API access, and controllers may elect a"
             " new leader"
         )
-        plan = plan.add_warnings(Problem(PROXY_RESTART_CODE, message))
-    return replace(plan, deferred_work={**plan.deferred_work, RESTART_PROXIES: list(reasons)})
+        yield Problem(PROXY_RESTART_CODE, message)

@@ -133,6 +133,19 @@ class NodePlan:
             if f"metadata.labels[{format_label_key(role)}]" in changed_paths
         ]
 
+    def reject(self, blocker: Text | Problem | None, is_misdeclared: bool = False) -> NodePlan:
+        """Return a copy without steps if there is a blocker. The first blocker is kept."""
+        if blocker is None or self.blocker is not None:
+            return self
+        return replace(
+            self,
+            steps=(),
+            prepares_ahead=False,
+            traits=Traits(),
+            blocker=to_problem(blocker),
+            is_misdeclared=is_misdeclared,
+        )
+
     def as_dict(self) -> NodePlanData:
         reasons = [step.reason for step in self.steps]
         return {
@@ -384,34 +397,6 @@ class Plan:
                 for change, names in nodes_by_change.items()
             ],
         }
-
-    def reject_nodes(
-        self, blockers: Mapping[str, Text | Problem], is_misdeclared: bool = False
-    ) -> Plan:
-        """Return a copy in which the nodes in ``blockers`` are rejected, and so have no steps.
-
-        ``blockers`` maps node names to the reason. A node that is already rejected keeps its first
-        reason. ``is_misdeclared`` means that the cause is a mistake in the pillar.
-        """
-
-        def reject(plan: NodePlan) -> NodePlan:
-            blocker = blockers.get(plan.name)
-            if blocker is None or plan.blocker is not None:
-                return plan
-            return replace(
-                plan,
-                steps=(),
-                prepares_ahead=False,
-                traits=Traits(),
-                blocker=to_problem(blocker),
-                is_misdeclared=is_misdeclared,
-            )
-
-        return replace(self, nodes=tuple(reject(plan) for plan in self.nodes))
-
-    def add_warnings(self, *warnings: Problem) -> Plan:
-        """Return a copy that also has these warnings."""
-        return replace(self, warnings=(*self.warnings, *warnings))
 
     def limit_concurrency(self, limit: int) -> Plan:
         """Return the plan with ``max_parallel`` lowered until at most ``limit`` nodes run at once.

@@ -14,18 +14,19 @@ from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.cluster_wide.optional_roles import find_role_blockers
 from metalk8s_expand.deployments.health import pod_network, pod_subnets, verification
 from metalk8s_expand.deployments.health.pod_network import ANY_CONDITION
+from metalk8s_expand.deployments.interface.installer import AdjustmentPlan
 from metalk8s_expand.deployments.interface.traits import Adjustments, Traits
 from metalk8s_expand.deployments.resolver import resolve_deployment
 from metalk8s_expand.operations.expansion.installers import get_installer, group_by_installer
 from metalk8s_expand.operations.expansion.planning.builder import build_plan
-from metalk8s_expand.operations.expansion.planning.host_preparation import add_preparations
+from metalk8s_expand.operations.expansion.planning.host_preparation import inspect_new_hosts
 from metalk8s_expand.operations.expansion.planning.node_diagnosis import (
     diagnose_nodes,
     find_interrupted_upgrades,
     list_etcd_members,
     read_unfinished_deployments,
 )
-from metalk8s_expand.operations.expansion.planning.plan import Plan
+from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan
 from metalk8s_expand.operations.expansion.planning.repair_rules import (
     KUBELET_KUBECONFIG,
     LastDeployment,
@@ -38,7 +39,7 @@ from metalk8s_expand.operations.registration import node_registration
 from metalk8s_expand.operations.registration.blockers import find_unlabeled_member
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.console.names import format_first_names
-from metalk8s_expand.platform.hints import Hint
+from metalk8s_expand.platform.hints import Hint, Text
 from metalk8s_expand.platform.kubernetes.metadata import get_name
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import Problem, to_problem
@@ -114,24 +115,30 @@ def compute_plan(
     def get_traits(node: NodeSpec) -> Traits:
         return get_installer(cluster, node).traits
 
-    plan = build_plan(settings, observed.nodes, names, conditions, observed.owned, get_traits)
-    plan = _reject_unsupported_nodes(cluster, settings, plan)
-    plan = _add_adjustments(cluster, settings, plan)
-    plan = add_preparations(cluster, plan, observed.nodes, undeclared)
-    plan = _add_pod_network(cluster, settings, plan)
-    entering = [each.name for each in plan.nodes if each.has_step(StepName.UNCORDON)]
+    draft = build_plan(settings, observed.nodes, names, conditions, observed.owned, get_traits)
+    nodes, warnings = _plan_deployments(cluster, settings, draft.nodes, observed.nodes, undeclared)
+    is_monitored = any(each.traits.network_monitor for each in nodes)
     verified = {name: each.role_change.verified for name, each in conditions.items()}
-    plan = replace(
-        limit_to_master_capacity(cluster, plan, plan.deploying),
-        warnings=(*plan.warnings, *pod_subnets.predict_shortage(cluster.kube, entering)),
-        late_failures=_find_late_failures(last_deployments, plan),
+    plan = Plan(
+        nodes=nodes,
+        unchanged=draft.unchanged,
+        max_parallel=settings.max_parallel,
+        late_failures=_find_late_failures(last_deployments, nodes, draft.unchanged),
         unrecorded_successes=tuple(
             name for name, last in last_deployments.items() if last.succeeded
         ),
         verified_roles={name: roles for name, roles in verified.items() if roles},
+        pod_network=pod_network.observe(cluster.kube.nodes()) if is_monitored else None,
+        allows_canary=settings.canary,
     )
+
+    # These depend on the plan as a whole.
+    entering = [each.name for each in nodes if each.has_step(StepName.UNCORDON)]
+    warnings += _list_pod_network_warnings(cluster, plan)
+    warnings += pod_subnets.predict_shortage(cluster.kube, entering)
+    plan = limit_to_master_capacity(cluster, plan, plan.deploying)
     _log_plan(plan)
-    return plan
+    return replace(plan, warnings=tuple(warnings))
 
 
 def _find_address_conflicts(
@@ -171,43 +178,68 @@ def _find_address_conflicts(
     return blockers
 
 
-def _reject_unsupported_nodes(cluster: ClusterContext, settings: Settings, plan: Plan) -> Plan:
-    """Return the plan with those nodes rejected whose version or roles cannot be deployed here."""
-    changing = [node_plan.node for node_plan in plan.nodes if node_plan.changes_node]
-    plan = plan.reject_nodes(cluster_checks.find_version_blockers(cluster, settings, changing))
-    deploying = [node_plan.node for node_plan in plan.nodes if node_plan.has_step(StepName.DEPLOY)]
-    saltenv_blockers = cluster_checks.find_saltenv_blockers(cluster.files, deploying)
-    plan = plan.reject_nodes(saltenv_blockers, is_misdeclared=True)
-    return plan.reject_nodes(find_role_blockers(cluster.files, changing), is_misdeclared=True)
+def _plan_deployments(
+    cluster: ClusterContext,
+    settings: Settings,
+    drafts: Sequence[NodePlan],
+    node_objects: Mapping[str, NodeObject],
+    undeclared: Collection[str],
+) -> tuple[tuple[NodePlan, ...], list[Problem]]:
+    """Decide whether and how each node can be deployed. Return their plans, and any warnings.
 
-
-def _add_adjustments(cluster: ClusterContext, settings: Settings, plan: Plan) -> Plan:
-    """Return the plan with how to make the deployment of each node less disruptive."""
-    deploying = [node_plan.node for node_plan in plan.only(plan.deploying).nodes]
-    adjustments: dict[str, Adjustments] = {}
-    for installer, nodes in group_by_installer(cluster, deploying).items():
-        planned = installer.plan_adjustments(cluster, settings, nodes)
-        adjustments.update(planned.adjustments)
-        plan = plan.add_warnings(*planned.warnings).reject_nodes(planned.blockers)
-    node_plans = tuple(
-        replace(node_plan, adjustments=adjustments.get(node_plan.name, Adjustments()))
-        for node_plan in plan.nodes
-    )
-    return replace(plan, nodes=node_plans)
-
-
-def _add_pod_network(cluster: ClusterContext, settings: Settings, plan: Plan) -> Plan:
-    """Return the plan with the Pod network's health, if the deployment has a monitor for it.
-
-    That determines whether one new node has to test the network before the others are deployed. A
-    warning is added if the monitor should be reporting, but is not.
+    Each query leaves out the nodes that an earlier one has rejected.
     """
+    changing = [each.node for each in drafts if each.changes_node]
+    mismatched = cluster_checks.find_version_blockers(cluster, settings, changing)
+    deploying = [
+        each.node
+        for each in drafts
+        if each.has_step(StepName.DEPLOY) and each.name not in mismatched
+    ]
+    misdeclared: dict[str, Text | Problem] = {
+        **find_role_blockers(cluster.files, changing),
+        **cluster_checks.find_saltenv_blockers(cluster.files, deploying),
+    }
+    supported = [node for node in deploying if node.name not in misdeclared]
+    planned = _plan_adjustments(cluster, settings, supported)
+    rejected = {*mismatched, *misdeclared, *planned.blockers}
+    accepted = [each for each in drafts if each.name not in rejected]
+    hosts = inspect_new_hosts(cluster, accepted, node_objects)
+
+    def complete(draft: NodePlan) -> NodePlan:
+        name = draft.name
+        if name in mismatched:
+            return draft.reject(mismatched[name])
+        if name in misdeclared:
+            return draft.reject(misdeclared[name], is_misdeclared=True)
+        adjusted = replace(draft, adjustments=planned.adjustments.get(name, Adjustments()))
+        if name in planned.blockers:
+            return adjusted.reject(planned.blockers[name])
+        return hosts.add_preparation(adjusted, is_in_pillar=name not in undeclared)
+
+    node_plans = tuple(map(complete, drafts))
+    return node_plans, [*planned.warnings, *hosts.list_warnings(node_plans)]
+
+
+def _plan_adjustments(
+    cluster: ClusterContext, settings: Settings, nodes: Sequence[NodeSpec]
+) -> AdjustmentPlan:
+    adjustments: dict[str, Adjustments] = {}
+    blockers: dict[str, Text] = {}
+    warnings: list[Problem] = []
+    for installer, group in group_by_installer(cluster, nodes).items():
+        planned = installer.plan_adjustments(cluster, settings, group)
+        adjustments.update(planned.adjustments)
+        blockers.update(planned.blockers)
+        warnings += planned.warnings
+    return AdjustmentPlan(adjustments, blockers, warnings)
+
+
+def _list_pod_network_warnings(cluster: ClusterContext, plan: Plan) -> list[Problem]:
+    """Warn if the Pod network's monitor slows the run down, or should be reporting but is not."""
     monitored = [node_plan for node_plan in plan.nodes if node_plan.traits.network_monitor]
-    if not monitored:
-        return plan
     versions = {node_plan.node.version for node_plan in monitored}
-    network = pod_network.observe(cluster.kube.nodes())
-    plan = replace(plan, pod_network=network, allows_canary=settings.canary)
+    network = plan.pod_network
     has_monitor = any(
         resolve_deployment(cluster, version).monitors_pod_network(cluster, version)
         for version in versions
@@ -218,14 +250,14 @@ def _add_pod_network(cluster: ClusterContext, settings: Settings, plan: Plan) ->
             "fewer nodes are deployed at once until the cluster has grown, because this release of"
             " MetalK8s counts unfinished nodes as unreachable"
         )
-        return plan.add_warnings(to_problem(warning))
+        return [to_problem(warning)]
     if network is None and has_monitor:
         warning = (
             "cannot verify that the new nodes reach the existing Pods: no Node reports"
             f" {ANY_CONDITION}; check {monitored[0].traits.network_monitor}"
         )
-        return plan.add_warnings(to_problem(warning))
-    return plan
+        return [to_problem(warning)]
+    return []
 
 
 def limit_to_master_capacity(cluster: ClusterContext, plan: Plan, names: Collection[str]) -> Plan:
@@ -246,11 +278,15 @@ def limit_to_master_capacity(cluster: ClusterContext, plan: Plan, names: Collect
 
 
 def _find_late_failures(
-    last_deployments: Mapping[str, LastDeployment], plan: Plan
+    last_deployments: Mapping[str, LastDeployment],
+    node_plans: Iterable[NodePlan],
+    unchanged: Iterable[str],
 ) -> dict[str, str]:
     """Return the job of each node that works although its last deployment has failed."""
-    working = set(plan.unchanged)
-    for node_plan in plan.without(plan.deploying).nodes:
+    working = set(unchanged)
+    for node_plan in node_plans:
+        if node_plan.has_step(StepName.DEPLOY):
+            continue
         if node_plan.changes_node and not node_plan.problems and not node_plan.role_change.reverted:
             working.add(node_plan.name)
     return {
