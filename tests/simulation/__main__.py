@@ -11,7 +11,8 @@ from pathlib import Path
 
 from tests.simulation import library, lives, operator
 
-LIVES_PER_SEED = 50
+# After ten lives, Hypothesis mostly repeats earlier ones with small changes.
+LIVES_PER_SEED = 10
 
 
 def main() -> int:

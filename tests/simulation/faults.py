@@ -52,7 +52,7 @@ class Process:
         self._cluster = cluster
         self._fault = fault
         self._is_traced = is_traced
-        # Used as an ordered set.
+        # The positions up to the fault, as an ordered set.
         self.positions = {}
         # The request that has met the fault.
         self.hit = ""
@@ -75,12 +75,12 @@ class Process:
     def send(self, request, serve, is_change, is_remote):
         """Return the result of ``serve``, unless this request meets the fault."""
         self.ensure_alive()
-        if not self._is_traced:
+        if not self._is_traced or self.hit:
             return serve()
         progress = len(self._cluster.events)
         self.positions[Position(request, is_change, is_remote, progress, _hash_call_stack())] = None
         fault = self._fault
-        if fault is None or self.hit or len(self.positions) <= fault.position:
+        if fault is None or len(self.positions) <= fault.position:
             return serve()
         if fault.kind in TRANSIENT and not is_remote:
             return serve()

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import gc
+import ipaddress
 import json
 import logging
 import os
@@ -28,7 +30,7 @@ from metalk8s_expand.operations.removal import host_reset, sharing
 from metalk8s_expand.operations.removal.planning import discovery
 from metalk8s_expand.platform.salt import capacity, file_server, running_jobs, salt_ssh
 from metalk8s_expand.platform.salt.pillar import compilation
-from metalk8s_expand.platform.salt.states import sls_renderer
+from metalk8s_expand.platform.salt.states import orchestrations, sls_renderer
 from metalk8s_expand.runs.locking import holder, lock
 from metalk8s_expand.runs.reports import storage
 from tests.fakes import salt_loaders
@@ -39,6 +41,8 @@ current = SimpleNamespace(cluster=None)
 # Rendering an SLS takes seconds, so all clusters share the results.
 _INSPECTIONS = {}
 _RealInspector = inspection._Inspector
+# Copying clusters creates many objects, and each full collection also visits all of Salt's.
+GC_THRESHOLD = 50_000
 
 
 @contextmanager
@@ -57,14 +61,19 @@ def connect(uses_threads=False):
 def connect_for_search():
     """Like ``connect``, but also skip slow work that no invariant looks at."""
     logging.disable(logging.CRITICAL)
+    thresholds = gc.get_threshold()
+    gc.set_threshold(GC_THRESHOLD)
     try:
         with (
             connect(),
             salt_loaders.fake_machine(),
             mock.patch.object(storage, "save_html_report", lambda *arguments: "report.html"),
+            mock.patch.object(orchestrations, "ensure_job_cache_has_space", lambda opts: None),
+            mock.patch.object(ipaddress, "ip_address", cache(ipaddress.ip_address)),
         ):
             yield
     finally:
+        gc.set_threshold(*thresholds)
         logging.disable(logging.NOTSET)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import sys
 
 import hypothesis
 from hypothesis import stateful
@@ -122,6 +123,11 @@ class Life(stateful.RuleBasedStateMachine):
         if self.declared:
             self.operator.reach("expand")
             self.operator.check_cluster()
+
+    def teardown(self):
+        # Hypothesis also calls this for a life that has failed, or that it has abandoned.
+        if self._last and sys.exc_info()[0] is None:
+            self.recover()
 
     # Accidents.
 

@@ -48,7 +48,7 @@ class Operator:
         if function in RUNS and "dry_run" not in keywords and self.cluster.is_idle:
             preview = self.preview(command)
         if choose_fault:
-            undisturbed = self.copy().execute(command, preview=preview)
+            undisturbed = self.copy().execute(command, preview=preview, is_traced=True)
             fault = choose_fault(undisturbed.positions)
         return self.execute(command, fault, preview, undisturbed)
 
@@ -58,9 +58,10 @@ class Operator:
         del self.story[length:]
         return outcome
 
-    def execute(self, command, fault=None, preview=None, undisturbed=None):
+    def execute(self, command, fault=None, preview=None, undisturbed=None, is_traced=False):
+        """Run a command. Recording its positions is slow, so it takes ``is_traced`` or a fault."""
         cluster = self.cluster
-        process = Process(cluster, fault)
+        process = Process(cluster, fault, is_traced or fault is not None)
         start = len(cluster.events)
         result = cluster.run(command, process)
         fault = fault if process.hit else None

@@ -26,7 +26,7 @@ class Sweep:
         self._preview = operator.preview(command) if parse_command(command)[0] in RUNS else None
 
         operator = operator.copy()
-        self._undisturbed = operator.execute(command, preview=self._preview)
+        self._undisturbed = operator.execute(command, preview=self._preview, is_traced=True)
         self._recovered_states = set()
         self._addresses = dict(operator.cluster.addresses)
         if self._undisturbed.exit_code:
