@@ -10,6 +10,7 @@ import pytest
 from metalk8s_expand.commands import exclusive_run
 from metalk8s_expand.operations.preflight import hosts
 from metalk8s_expand.platform.salt import cache
+from metalk8s_expand.runs.steps import HOST_CHECKS
 from tests.fakes.pods import pod
 from tests.simulation.cluster import SPARE_ADDRESS
 from tests.simulation.etcd import Member
@@ -385,3 +386,24 @@ def test_approved_removal_does_not_cover_a_later_proxy_restart(cluster, approved
     digest = cluster.call("remove_node", "cp-1", dry_run=True)["digest"]
     cluster.minions.can_reload_proxy = lambda name: name not in (*approved, "w-1")
     assert cluster.call("remove_node", "cp-1", plan=digest)["error"]["code"] == "plan-changed"
+
+
+@both_orders
+def test_report_has_the_time_of_the_host_checks(cluster, scenario):
+    def check_slowly(*arguments):
+        cluster.wait(7)
+        return []
+
+    with mock.patch.object(hosts, "run_deployment_checks", check_slowly):
+        report = cluster.run(scenario.prepare(cluster))
+    steps = [step for node in report["nodes"] for step in node["steps"]]
+    assert [round(step["elapsed"]) for step in steps if step["name"] == HOST_CHECKS] == [7]
+
+
+def test_report_names_the_job_that_was_killed(cluster):
+    command = ADD_FIRST.prepare(cluster)
+    with mock.patch.object(
+        exclusive_run, "_wait_for_earlier_jobs", return_value={"cp-1": "job 44"}
+    ):
+        report = cluster.run(command)
+    assert any("job 44" in note for note in report["notes"])
