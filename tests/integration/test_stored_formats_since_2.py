@@ -1,4 +1,4 @@
-"""What releases b8444001 and 6f47812a stored loads completely.
+"""What each release since b8444001 stored loads completely.
 
 ``tests/contract/COMMIT/stored`` comes from a lab where that release added worker-1, was killed
 while it added cp-1, and then stored a request for cp-2.
