@@ -107,6 +107,12 @@ def remove_leader(cluster):
 
 
 @situation
+def remove_deleted_master_that_is_declared_as_a_worker(cluster):
+    demote_deleted_master(cluster)
+    return "remove_node cp-1"
+
+
+@situation
 def remove_deleted_worker_by_force(cluster):
     cluster.delete_node("w-1")
     return "remove_node w-1 force=True"

@@ -169,13 +169,12 @@ class NodeInventory:
 
     @property
     def roles(self) -> tuple[str, ...]:
-        """All roles that the node may have, by its labels, the pillar and its etcd membership."""
+        """All roles that the node may have, by its labels, the pillar and what it runs."""
         node_roles = set(roles.parse_roles(get_labels(self.node or {})))
         for spec in (self.declared, self.contact):
             if spec:
                 node_roles.update(spec.roles)
-        if self.member:
-            node_roles.add(roles.ETCD)
+        node_roles.update(self.presence.roles)
         return tuple(role for role in roles.KNOWN if role in node_roles)
 
     @property
@@ -187,7 +186,7 @@ class NodeInventory:
 
     @property
     def is_control_plane(self) -> bool:
-        return roles.MASTER in self.roles or roles.ETCD in self.roles or self.may_serve_api
+        return roles.MASTER in self.roles or roles.ETCD in self.roles
 
     @property
     def has_registry_label(self) -> bool:
