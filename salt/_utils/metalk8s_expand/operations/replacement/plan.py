@@ -124,7 +124,8 @@ class ReplacementPlan:
     def old_node(self) -> OldNodeData | None:
         if self.order is Order.ADD_ONLY:
             return None
-        node, member = self.observed.node, self.removal.nodes[0].inventory.member
+        node = self.observed.node
+        member = self.observed.member or self.removal.nodes[0].inventory.member
         return {
             "uid": get_uid(node) if node else None,
             "member": f"{member.id:x}" if member else None,

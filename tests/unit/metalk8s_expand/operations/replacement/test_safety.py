@@ -210,13 +210,21 @@ class TestFailureHalfway:
         assert (report["retcode"], list_codes(report)[-1]) == (5, "plan-changed")
         assert cluster.machine("cp-1").requests == []
 
-    def test_node_that_took_the_old_name_during_the_host_checks_is_not_removed(self, cluster):
+    @pytest.mark.parametrize("changed", ["Node", "member"])
+    def test_node_that_took_the_old_name_during_the_host_checks_is_not_removed(
+        self, cluster, changed
+    ):
         command = REMOVE_FIRST.prepare(cluster)
         check_hosts = hosts.run_host_preflight
         before = cluster.changes
 
         def take_name(*arguments):
-            cluster.node("cp-1")["metadata"]["uid"] = "another"
+            if changed == "Node":
+                cluster.node("cp-1")["metadata"]["uid"] = "another"
+            else:
+                del cluster.etcd.listed[cluster.member("cp-1").id]
+                cluster.etcd.put(Member(2, cluster.addresses["cp-1"], "cp-1"))
+                cluster.machine("cp-1").member_id = 2
             return check_hosts(*arguments)
 
         with mock.patch.object(hosts, "run_host_preflight", take_name):
