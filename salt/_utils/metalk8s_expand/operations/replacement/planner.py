@@ -98,7 +98,7 @@ class Planner:
             self.request.build_command,
             contact=contact,
             joins_first=order is Order.ADD_FIRST,
-            keeps_host=observed.keeps_host,
+            keeps_host=observed.keeps_host or observed.has_reset_new_host,
             is_old_node_gone=order is Order.ADD_ONLY,
         )
         removal_request = RemovalRequest((observed.name,), self.request.options, replacement)

@@ -77,6 +77,15 @@ class Observation:
         return (self.keeps_address or not self.old_addresses) and self.is_installed(self.name)
 
     @property
+    def has_reset_new_host(self) -> bool:
+        """Whether an interrupted run has wiped the old node from the new node's host."""
+        report = self.new_host.report
+        if not (self.is_partly_removed and self.keeps_address and report and report.machine_id):
+            return False
+        # A blank host has no name, so only the Node can identify it.
+        return self.machine_id == report.machine_id
+
+    @property
     def has_moved(self) -> bool:
         """Whether the new host has the old node's name, but not its address."""
         return self.is_installed(self.name) and not self.keeps_host

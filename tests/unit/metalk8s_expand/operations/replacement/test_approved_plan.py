@@ -15,10 +15,15 @@ pytestmark = pytest.mark.heavy
 
 
 @pytest.mark.parametrize("moves", [False, True])
-def test_deleting_volumes_is_only_advised_if_their_disks_leave(cluster, moves):
+@pytest.mark.parametrize("resumes", [False, True])
+def test_deleting_volumes_is_only_advised_if_their_disks_leave(cluster, moves, resumes):
     cluster.kube.put(STORAGE_VOLUMES, {"metadata": {"name": "data"}, "spec": {"nodeName": "cp-1"}})
     changes = {"address": SPARE_ADDRESS} if moves else {"profile": "worker"}
     cluster.declare_like("cp-1", "cp-1", **changes)
+    if resumes:
+        cluster.run_until_killed(
+            "replace_node cp-1 volumes=True", lambda: cluster.nodes_with("wiped")
+        )
 
     report = cluster.replace("cp-1", volumes=True)
 
