@@ -11,6 +11,7 @@ from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.hosts import roster, undeclared_nodes
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.operations.removal import host_reset
+from metalk8s_expand.operations.removal.planning import discovery
 from metalk8s_expand.operations.replacement.rules import Observation
 from metalk8s_expand.platform.errors import SettingsError
 from metalk8s_expand.platform.parsing import scalars
@@ -29,7 +30,12 @@ def find_contact(
     """Return the old host's address and SSH settings, or None if no host may be contacted."""
     new = observed.new
     if not observed.keeps_name and observed.name in settings.nodes:
-        return settings.nodes[observed.name]
+        declared = settings.nodes[observed.name]
+        if observed.node or not observed.unwiped_address:
+            return declared
+        return discovery.redirect_contact(
+            cluster, settings, observed.name, declared, observed.unwiped_address
+        )
     old = None
     # Without a Node, a saved manifest of a reused name may describe either host.
     if observed.node or not observed.keeps_name:

@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.simulation.cluster import SPARE_ADDRESS
 from tests.unit.metalk8s_expand.operations.replacement.scenarios import SCENARIOS
 
 pytestmark = pytest.mark.heavy
@@ -31,3 +32,16 @@ def test_node_is_replaced_once(cluster, name):
     assert (repeated["retcode"], repeated["unchanged"]) == (0, True)
     assert "replaced" not in repeated
     assert cluster.changes == after
+
+
+def test_failed_wipe_is_finished_although_the_old_entry_has_another_address(cluster):
+    old_machine = cluster.machine("w-1")
+    cluster.delete_node("w-1")
+    cluster.declare("w-9")
+    old_machine.failed = ["cannot stop the kubelet"]
+    assert cluster.replace("w-1", new="w-9")["retcode"] == 8
+    old_machine.failed = []
+    cluster.declare_like("w-1", "w-1", address=SPARE_ADDRESS)
+
+    assert cluster.replace("w-1", new="w-9")["retcode"] == 0
+    assert old_machine.is_wiped

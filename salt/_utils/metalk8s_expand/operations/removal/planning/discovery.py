@@ -117,7 +117,7 @@ def _inspect_nodes(
         }
         for name, address in unwiped.items():
             if address and name not in nodes_by_name:
-                contacts[name] = _redirect_contact(cluster, settings, name, contacts[name], address)
+                contacts[name] = redirect_contact(cluster, settings, name, contacts[name], address)
     hosts = host_reset.inspect_hosts(cluster, settings, contacts)
     addresses = collect_node_addresses(settings.nodes, nodes)
     master_key = read_master_key(cluster.opts)
@@ -340,7 +340,7 @@ def find_contact(
     return contact
 
 
-def _redirect_contact(
+def redirect_contact(
     cluster: ClusterContext, settings: Settings, name: str, contact: NodeSpec | None, address: str
 ) -> NodeSpec:
     """Return how to reach the host of an unfinished removal, whatever is declared by now."""
