@@ -163,7 +163,10 @@ def _wait_for_earlier_jobs(run: RunContext, scope: RunScope) -> dict[str, str]:
     unfinished_steps = run.journal.record.nodes
     nodes = scope.nodes
     if scope.changes_members:
-        nodes = {*nodes, *orphaned_jobs.select_etcd_nodes(run.cluster.kube, unfinished_steps)}
+        etcd_nodes = orphaned_jobs.select_etcd_nodes(
+            run.cluster.kube, run.journal.record, unfinished_steps
+        )
+        nodes = {*nodes, *etcd_nodes}
     timeout_s = scope.jobs_timeout_s
     skip_busy_nodes = scope.skip_busy_nodes
     start_times = [step.since for name, step in unfinished_steps.items() if name in nodes]

@@ -31,6 +31,7 @@ from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.salt import running_jobs
 from metalk8s_expand.platform.sanitize import sanitize
 from metalk8s_expand.runs.context import RunContext
+from metalk8s_expand.runs.journal.record import JournalRecord
 
 log = logging.getLogger(__name__)
 
@@ -161,15 +162,16 @@ def _poll_jobs(
     return busy
 
 
-def select_etcd_nodes(kube: Kube, names: Collection[str]) -> list[str]:
+def select_etcd_nodes(kube: Kube, record: JournalRecord, names: Collection[str]) -> list[str]:
     """Return the nodes among ``names`` that have the etcd role, and so may change etcd's members.
 
     The Node object is created before any Salt job starts on a node, so its role labels are reliable
-    even if the deployment was interrupted.
+    even if the deployment was interrupted. If the Node has been deleted, its learner tells.
     """
     if not names:
         return []
-    etcd_names = {get_name(node) for node in kube.nodes(roles.format_label_key(roles.ETCD))}
+    labeled = kube.nodes(roles.format_label_key(roles.ETCD))
+    etcd_names = {*map(get_name, labeled), *record.learners}
     return sorted(etcd_names.intersection(names))
 
 
@@ -180,7 +182,7 @@ def find_membership_conflict(run: RunContext, node: str) -> LockedError | None:
     must never overlap, because the check that a change preserves etcd's quorum is valid only for
     the members that existed when it ran.
     """
-    other_nodes = select_etcd_nodes(run.cluster.kube, run.busy.keys() - {node})
+    other_nodes = select_etcd_nodes(run.cluster.kube, run.journal.record, run.busy.keys() - {node})
     if not other_nodes:
         return None
     return LockedError(

@@ -140,6 +140,6 @@ def _find_harmless_jobs(cluster: ClusterContext, plan: RemovalPlan, clock: Clock
         return record.jobs
     # A job on another etcd node may change the membership while this member is being removed.
     other_etcd_nodes = orphaned_jobs.select_etcd_nodes(
-        kube, record.nodes.keys() - set(plan.request.names)
+        kube, record, record.nodes.keys() - set(plan.request.names)
     )
     return record.jobs - {record.nodes[name].job for name in other_etcd_nodes}
