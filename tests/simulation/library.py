@@ -17,6 +17,9 @@ from types import SimpleNamespace
 
 import mock
 
+# Importing this runs a program, which a unit test may not do once it has started.
+import salt.state  # noqa: F401
+
 from metalk8s_expand.cluster import context, etcd_snapshot
 from metalk8s_expand.cluster.config import sources
 from metalk8s_expand.cluster.etcd import client, responses
@@ -67,6 +70,7 @@ def connect_for_search():
         with (
             connect(),
             salt_loaders.fake_machine(),
+            salt_loaders.cache_module_searches(),
             mock.patch.object(storage, "save_html_report", lambda *arguments: "report.html"),
             mock.patch.object(orchestrations, "ensure_job_cache_has_space", lambda opts: None),
             mock.patch.object(ipaddress, "ip_address", cache(ipaddress.ip_address)),
