@@ -165,6 +165,11 @@ class ClusterContext:
             etcd.member_cache = self._member_caches[-1]
         return etcd
 
+    @property
+    def actual(self) -> ClusterContext:
+        """The cluster as it is now, even if this is a ``ClusterWithoutNode``."""
+        return self
+
     def list_members(self) -> list[Member] | None:
         """Return etcd's members with their health, or None if etcd is unavailable."""
         etcd = self.connect_etcd()

@@ -33,6 +33,10 @@ class ClusterWithoutNode(ClusterContext):
         self._name = name
         self._etcd = _FixedMembers(remaining_members)
 
+    @property
+    def actual(self) -> ClusterContext:
+        return self._cluster
+
     def connect_etcd(self, nodes: Sequence[NodeObject] | None = None) -> Etcd:
         return cast(Etcd, self._etcd)
 

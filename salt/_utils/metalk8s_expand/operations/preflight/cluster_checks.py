@@ -73,7 +73,7 @@ def check_cluster(
             "the cluster is not healthy, so nothing was started",
             code="cluster-unhealthy",
             problems=problems,
-            hint=_build_health_hint(cluster, settings),
+            hint=_build_health_hint(cluster.actual, settings),
             log=verification.LOG_LOCATION,
         )
     if operations:

@@ -314,7 +314,10 @@ class CheckContext:
     @property
     def preparation(self) -> Preparation | None:
         """What the host was prepared for. Only that software is excused in the checks."""
-        return self.cluster.preparations.get(self.name) if self.has_own_minion else None
+        # A host that is yet to be wiped and renamed is not the one that was prepared.
+        if not self.has_own_minion or self.facts.get("minion_id") != self.name:
+            return None
+        return self.cluster.preparations.get(self.name)
 
     @property
     def is_already_deployed(self) -> bool:

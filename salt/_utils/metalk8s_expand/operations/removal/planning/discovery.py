@@ -325,7 +325,16 @@ def find_contact(
         undeclared_nodes.load_manifest(cluster.opts, name)
     )
     if contact is None:
-        return None
+        # A Node that has registered itself has no SSH settings, but a renamed entry may.
+        addresses = list_internal_ips(node or {})
+        renamed = next(
+            (each for each in settings.nodes.values() if each.address in addresses), None
+        )
+        return (
+            NodeSpec(name, "", (), (), ssh=renamed.ssh, address=renamed.address)
+            if renamed
+            else None
+        )
     # After a rename or a reinstallation, the pillar lists the same host under another node name.
     # That entry has the current SSH settings.
     for declared in settings.nodes.values():

@@ -1,0 +1,45 @@
+"""Lives that once violated an invariant. A seed would not reproduce them after any change."""
+
+import pytest
+
+from tests.simulation import situations
+from tests.simulation.cluster import METALK8S, STANDALONE
+
+pytestmark = pytest.mark.heavy
+
+
+@pytest.fixture(params=[METALK8S, STANDALONE])
+def operator(request, tmp_path):
+    return situations.create_operator(tmp_path, request.param)
+
+
+@pytest.fixture
+def cluster(operator):
+    return operator.cluster
+
+
+def assert_recovers(operator, command="expand"):
+    operator.wait_until_idle()
+    operator.reach(command)
+    operator.check_cluster()
+
+
+def test_master_is_demoted_beside_a_dead_member(operator, cluster):
+    cluster.reinstall("cp-2")
+    del cluster.pillar["nodes"]["cp-2"]
+    cluster.declare_like("cp-1", "cp-1", profile="worker")
+    assert_recovers(operator)
+
+
+def test_node_takes_a_name_whose_preparation_has_begun_elsewhere(operator, cluster):
+    cluster.declare("w-2")
+    cluster.run_until_killed("prepare", lambda: cluster.preparations, with_jobs=True)
+    cluster.declare_like("w-1", "w-2")
+    assert_recovers(operator, "replace_node w-1 new=w-2")
+
+
+def test_self_registered_node_is_renamed(operator, cluster):
+    cluster.delete_node("w-1")
+    cluster.power_on("w-1")
+    cluster.declare_like("w-1", "w-2")
+    assert_recovers(operator)
