@@ -54,8 +54,8 @@ OTHER_SALT_TESTS := -m 'not full' $(ARCHIVE) tests/functional/test_boundary.py t
 SALT_TARGETS := $(foreach series,3006 3007 3008,salt-$(series)-synced salt-$(series)-installed)
 LINTERS := lint-types lint-style lint-imports
 TEST_SUITES := setup static unit services imitation
-# A chaos case that fails leaves its lab running, so it comes last.
-SLOW_SUITES := setup nodes old-imitation coverage sweep slow-services other-salt release-tests chaos-one
+# The suites without a cluster come first, to fail early. A chaos case that fails leaves its lab running, so it comes last.
+SLOW_SUITES := setup sweep coverage slow-services other-salt release-tests nodes old-imitation chaos-one
 
 .PHONY: help demo check test test-slow test-full pytest properties simulate versions lint $(LINTERS) \
 	$(TEST_SUITES) $(SLOW_SUITES) lab-check lab-build docs compile-tests browser chromium \
