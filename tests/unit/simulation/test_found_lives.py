@@ -3,7 +3,7 @@
 import pytest
 
 from tests.simulation import situations
-from tests.simulation.cluster import METALK8S, STANDALONE
+from tests.simulation.cluster import METALK8S, SPARE_ADDRESS, STANDALONE
 
 pytestmark = pytest.mark.heavy
 
@@ -42,4 +42,21 @@ def test_self_registered_node_is_renamed(operator, cluster):
     cluster.delete_node("w-1")
     cluster.power_on("w-1")
     cluster.declare_like("w-1", "w-2")
+    assert_recovers(operator)
+
+
+@pytest.mark.parametrize("has_started", [False, True])
+@pytest.mark.parametrize("command", ["replace_node cp-1 new=cp-9", "remove_node cp-1"])
+def test_master_dies_while_its_replacement_is_a_learner(operator, cluster, command, has_started):
+    def is_learner():
+        member = cluster.etcd.find(SPARE_ADDRESS)
+        return member and member.learner and bool(member.name) == has_started
+
+    cluster.declare_like("cp-1", "cp-9", address=SPARE_ADDRESS)
+    cluster.behaviors["cp-9"].etcd_starts = has_started
+    cluster.run_until_killed("replace_node cp-1 new=cp-9", is_learner, with_jobs=True)
+    cluster.behaviors["cp-9"].etcd_starts = True
+    cluster.power_off("cp-1")
+
+    assert operator.run(f"{command} force=True").exit_code == 0
     assert_recovers(operator)
