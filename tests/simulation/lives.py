@@ -116,6 +116,7 @@ class Life(stateful.RuleBasedStateMachine):
     @stateful.rule()
     def recover(self):
         """The faults stop, and the operator wants the cluster to be as declared."""
+        self.operator.run("health")
         for machine in self._list_machines():
             self._bring_back(machine)
         self.operator.wait_until_idle()

@@ -60,3 +60,9 @@ def test_master_dies_while_its_replacement_is_a_learner(operator, cluster, comma
 
     assert operator.run(f"{command} force=True").exit_code == 0
     assert_recovers(operator)
+
+
+def test_health_notices_a_worker_that_is_declared_at_another_address(operator, cluster):
+    cluster.declare_like("w-1", "w-1", address=SPARE_ADDRESS)
+    assert operator.run("health").exit_code == 8
+    assert_recovers(operator, "health")

@@ -282,13 +282,13 @@ def _check_declared_nodes(
         if termination.is_terminating(node_obj):
             # It has already been reported, and no other hint applies to it.
             continue
-        lacks_roles = bool(list_added_roles(node, node_obj))
         # This comes first, because it explains the missing labels and Pods.
-        if lacks_roles and (blocker := find_blocker(node, node_obj)):
+        if blocker := find_blocker(node, node_obj):
             problems.append(blocker)
         problems += verification.find_node_problems(cluster, node, members, node_obj)
         if node.name in unfinished:
             # A cordon is not worth reporting here: finishing the deployment removes it.
+            lacks_roles = bool(list_added_roles(node, node_obj))
             command = node.command(redeploy=True) if lacks_roles else node.command()
             message = Hint(unfinished[node.name], "; finish it: ", command)
             prefix = f"Node {node.name}: "

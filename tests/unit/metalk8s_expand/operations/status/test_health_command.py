@@ -28,6 +28,12 @@ from tests.fakes.runner_scenarios import MakeRunner, everyone
 from tests.timing import GENEROUS_S
 
 
+def list_addresses(first: str) -> list[dict[str, str]]:
+    """Return the status addresses of w-1: the one at which it is checked, and the declared one."""
+    declared = PILLAR["nodes"]["w-1"]["address"]
+    return [{"type": "InternalIP", "address": address} for address in (first, declared)]
+
+
 class TestHealth:
     def test_healthy_cluster_has_no_warnings(self, make_runner: MakeRunner) -> None:
         result = make_runner(*everyone()).health(None)
@@ -173,7 +179,7 @@ class TestHealth:
     ) -> None:
         """The kubelet reports its own status, so a firewalled Node is still Ready."""
         firewalled = node("w-1")
-        firewalled["status"]["addresses"] = [{"type": "InternalIP", "address": "127.0.0.1"}]
+        firewalled["status"]["addresses"] = list_addresses("127.0.0.1")
         with socket.create_server(("127.0.0.1", 0)) as kubelet:
             port = kubelet.getsockname()[1]
             patches.enter_context(mock.patch.object(readiness, "KUBELET_PORT", port))
@@ -185,7 +191,7 @@ class TestHealth:
 
     def test_invalid_address_is_a_problem_of_its_node(self, make_runner: MakeRunner) -> None:
         invalid = node("w-1")
-        invalid["status"]["addresses"] = [{"type": "InternalIP", "address": "a..b"}]
+        invalid["status"]["addresses"] = list_addresses("a..b")
         [problem] = make_runner(invalid, infra("other")).health("w-1")["error"]["problems"]
         assert "does not reach the kubelet of w-1 at a..b: not an IP address" in problem
 
