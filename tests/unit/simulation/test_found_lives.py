@@ -66,3 +66,13 @@ def test_health_notices_a_worker_that_is_declared_at_another_address(operator, c
     cluster.declare_like("w-1", "w-1", address=SPARE_ADDRESS)
     assert operator.run("health").exit_code == 8
     assert_recovers(operator, "health")
+
+
+def test_master_is_added_beside_a_dead_member_without_a_node(operator, cluster):
+    cluster.add("cp-3")
+    cluster.reinstall("cp-2")
+    cluster.delete_node("cp-2")
+    del cluster.pillar["nodes"]["cp-2"]
+    cluster.declare("cp-4")
+    assert operator.run("expand").exit_code == 3
+    assert_recovers(operator)

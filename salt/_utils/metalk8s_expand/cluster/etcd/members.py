@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from metalk8s_expand.platform.parsing.addresses import format_url
+from metalk8s_expand.platform.parsing.addresses import format_url, parse_address
 
 CLIENT_PORT = 2379
 PEER_PORT = 2380
@@ -63,6 +63,12 @@ class Member:
     # The member ID in the status response. It differs from ``id`` if the process at this address
     # runs with another member's data.
     responder_id: int | None = None
+
+    @property
+    def addresses(self) -> list[str]:
+        """The IP addresses in its peer URLs."""
+        hosts = [url.partition("//")[2].rpartition(":")[0].strip("[]") for url in self.peer_urls]
+        return [host for host in hosts if parse_address(host)]
 
     @property
     def display_name(self) -> str:

@@ -20,7 +20,7 @@ from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.config.sources import read_cluster_configuration
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd import quorum
-from metalk8s_expand.cluster.etcd.members import find_by_node
+from metalk8s_expand.cluster.etcd.members import Member, find_by_node, find_unclaimed
 from metalk8s_expand.cluster.hosts import prepared_hosts, roster
 from metalk8s_expand.cluster.nodes import health, roles, termination
 from metalk8s_expand.cluster.nodes.address_conflicts import ConflictingNode
@@ -75,21 +75,11 @@ def collect_cluster_facts(
         settings.nodes[name].is_control_plane for name in names if name in settings.nodes
     )
     members = cluster.list_members() if needs_etcd else None
-    etcd_peers = collect_role_addresses(active_nodes, roles.ETCD)
-    if members:
-        # A partly removed or partly added node has the label, but no member to reach.
-        addresses = collect_node_addresses({}, active_nodes)
-        voters = quorum.list_voters(members)
-        etcd_peers = {
-            name: address
-            for name, address in etcd_peers.items()
-            if find_by_node(voters, name, addresses)
-        }
     kubelet_options = cluster_pillar.get("kubelet") or {}
     facts = ClusterFacts(
         nodes=_describe_nodes(cluster, nodes, settings.nodes),
         endpoints=list_endpoints(cluster, cluster_pillar, active_nodes, profiles.values()),
-        etcd_peers=etcd_peers,
+        etcd_peers=_find_etcd_peers(active_nodes, members),
         down_members=frozenset(member.name for member in members or () if member.healthy is None),
         keys={name: compute_fingerprint(key) for name, key in minion_keys.items()},
         master_key=compute_fingerprint(master_key) if master_key else "",
@@ -121,6 +111,26 @@ def collect_cluster_facts(
         len(facts.endpoints),
     )
     return facts
+
+
+def _find_etcd_peers(
+    nodes: Sequence[NodeObject], members: Sequence[Member] | None
+) -> dict[str, str]:
+    """Return the addresses of the members that a new one must reach, by node name."""
+    labeled = collect_role_addresses(nodes, roles.ETCD)
+    if not members:
+        return labeled
+    voters = quorum.list_voters(members)
+    addresses = collect_node_addresses({}, [node for node in nodes if get_name(node) in labeled])
+    # A partly removed or partly added node has the label, but no member to reach.
+    peers = {
+        name: address for name, address in labeled.items() if find_by_node(voters, name, addresses)
+    }
+    # A voter outlives its Node and its label.
+    for voter in find_unclaimed(voters, addresses):
+        if voter.name and voter.addresses:
+            peers.setdefault(voter.name, voter.addresses[0])
+    return peers
 
 
 def _find_added_roles(

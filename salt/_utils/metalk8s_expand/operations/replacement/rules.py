@@ -62,8 +62,7 @@ class Observation:
     @property
     def old_addresses(self) -> list[str]:
         """Where the old node is, by its Node or else by what is left of it."""
-        urls = self.member.peer_urls if self.member else ()
-        hosts = [url.partition("//")[2].rpartition(":")[0].strip("[]") for url in urls]
+        hosts = self.member.addresses if self.member else ()
         others = [host for host in (*hosts, self.unwiped_address) if host and parse_address(host)]
         return self.reported_addresses or others
 
