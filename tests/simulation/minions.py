@@ -5,10 +5,10 @@ from __future__ import annotations
 from functools import partial
 
 from metalk8s_expand.cluster.certificates import collection
-from metalk8s_expand.cluster.nodes import health, roles, ssh_annotations
+from metalk8s_expand.cluster.nodes import health, roles
 from metalk8s_expand.deployments.metalk8s import proxies, proxy_reload
+from metalk8s_expand.deployments.standalone import node_pillar, pillar_hosts, sls_names
 from metalk8s_expand.deployments.standalone import proxies as standalone_proxies
-from metalk8s_expand.deployments.standalone import sls_names
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.remote import nginx_proxy
 from metalk8s_expand.platform.salt.keys import ACCEPTED
@@ -62,19 +62,25 @@ class Minions:
     def configure_proxy(self, machine):
         """Do what the proxy's state of the cluster's deployment does."""
         cluster = self._cluster
-        masters = {
-            name: node["metadata"]["annotations"].get(ssh_annotations.HOST)
-            for name, node in cluster.kube.nodes_by_name.items()
-            if roles.format_label_key(roles.MASTER) in node["metadata"]["labels"]
-        }
+        nodes = cluster.kube.nodes_by_name
         if cluster.is_metalk8s:
+            label = roles.format_label_key(roles.MASTER)
+            masters = [name for name, node in nodes.items() if label in node["metadata"]["labels"]]
             machine.proxy = [self.mine[name] for name in masters if name in self.mine]
             return
-        for node in cluster.read_declaration().nodes.values():
-            masters.pop(node.name, None)
-            if node.is_master:
-                masters[node.name] = node.address
-        machine.proxy, machine.proxy_names = list(masters.values()), list(masters)
+        description = {
+            "bootstrap": {
+                "name": "boot",
+                "address": cluster.addresses["boot"],
+                "roles": [roles.MASTER],
+            },
+            "networks": {"pod": "10.233.0.0/16", "service": "10.96.0.0/12"},
+        }
+        declared = cluster.read_declaration().nodes.values()
+        hosts = pillar_hosts.collect_hosts(description, declared, list(nodes.values()))
+        servers = node_pillar.list_api_servers(hosts.values())
+        machine.proxy = [server["address"] for server in servers]
+        machine.proxy_names = [server["name"] for server in servers]
 
     # The client's methods.
 

@@ -76,3 +76,22 @@ def test_master_is_added_beside_a_dead_member_without_a_node(operator, cluster):
     cluster.declare("cp-4")
     assert operator.run("expand").exit_code == 3
     assert_recovers(operator)
+
+
+@pytest.mark.parametrize("change", [{"profile": "worker"}, {"address": SPARE_ADDRESS}])
+@pytest.mark.parametrize("new", ["cp-1", "cp-9"])
+def test_master_stays_in_the_proxies_while_its_replacement_is_only_declared(
+    operator, cluster, change, new
+):
+    cluster.declare_like("cp-1", new, **change)
+    cluster.declare("w-2")
+    assert_recovers(operator, "expand w-2")
+    assert_recovers(operator, f"replace_node cp-1 new={new}")
+
+
+def test_proxy_of_a_deleted_node_is_updated_once_it_returns(operator, cluster):
+    cluster.delete_node("w-1")
+    del cluster.pillar["nodes"]["w-1"]
+    cluster.add("cp-3")
+    cluster.power_on("w-1")
+    assert_recovers(operator)

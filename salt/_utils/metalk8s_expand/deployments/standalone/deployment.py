@@ -54,14 +54,14 @@ class Standalone(Deployment):
         return Renewal(lambda node, path: command)
 
     def find_pending_proxies(self, cluster: ClusterContext) -> list[str]:
-        return proxies.select_reachable(cluster, proxies.list_marked(cluster))
+        return proxies.select_reachable(cluster, proxies.list_stale(cluster))
 
     def update_proxies(self, operation: Operation, scope: ProxyScope) -> None:
         if scope.stopping:
             # These proxies list every declared master, even one that stops.
             return
         cluster = operation.run.cluster
-        nodes = [obj for obj in proxies.list_marked(cluster) if get_name(obj) in scope.planned]
+        nodes = [obj for obj in proxies.list_stale(cluster) if get_name(obj) in scope.planned]
         if not nodes:
             return
         operation.run.progress("", "proxies", "updating the API proxies")

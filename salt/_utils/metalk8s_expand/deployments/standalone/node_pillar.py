@@ -167,14 +167,13 @@ def build_node_pillar(
         return {}
     registered_names = set(registered)
     etcd_hosts = _select_by_role(hosts.values(), roles.ETCD)
-    api_server_hosts = _select_by_role(hosts.values(), roles.MASTER)
     subject = _build_subject(cluster, host)
     data: NodeData = {
         "node": host.as_dict(),
         "certificates": signing_policies.list_paths(host.roles),
         "certificate_contents": signing_policies.build_expected_contents(subject),
         "ca_server": str(cluster["bootstrap"]["name"]),
-        "api_servers": [_describe_api_server(server) for server in api_server_hosts],
+        "api_servers": list_api_servers(hosts.values()),
         "no_proxy": list_no_proxy_hosts(cluster),
         "etcd_members": [
             {"name": member.name, "address": member.address}
@@ -194,6 +193,17 @@ def build_node_pillar(
             **secret_files.read_existing(kubernetes_directory, SHARED_SECRETS),
         }
     return {"metalk8s": data}
+
+
+def list_api_servers(hosts: Iterable[PillarHost]) -> list[ApiServerData]:
+    """Return the deployed and the declared masters, sorted by name."""
+    servers: list[ApiServerData] = []
+    for host in hosts:
+        declared = host.address if roles.MASTER in host.roles else ""
+        if address := host.api_server_address or declared:
+            endpoint = addresses.join_host_port(address, _API_SERVER_PORT)
+            servers.append({"name": host.name, "address": address, "endpoint": endpoint})
+    return sorted(servers, key=lambda server: server["name"])
 
 
 def omit_api_data(pillar: NodePillar, api_error: str) -> NodePillar:
@@ -232,11 +242,6 @@ def _select_by_role(hosts: Iterable[PillarHost], role: str) -> list[PillarHost]:
     """Return the hosts that have this role and an address, sorted by name."""
     selected = [host for host in hosts if role in host.roles and host.address]
     return sorted(selected, key=lambda host: host.name)
-
-
-def _describe_api_server(host: PillarHost) -> ApiServerData:
-    endpoint = addresses.join_host_port(host.address, _API_SERVER_PORT)
-    return {"name": host.name, "address": host.address, "endpoint": endpoint}
 
 
 def _build_policies(

@@ -15,14 +15,14 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, TypedDict
 
-from metalk8s_expand.cluster.nodes import roles, ssh_annotations
-from metalk8s_expand.cluster.nodes.node_addresses import get_internal_ip
+from metalk8s_expand.cluster.nodes import health, roles, ssh_annotations, termination
+from metalk8s_expand.cluster.nodes.node_addresses import get_internal_ip, list_internal_ips
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.standalone.cluster_description import (
     ClusterDescription,
     get_master_address,
 )
-from metalk8s_expand.platform.kubernetes.metadata import get_name, get_uid
+from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_name, get_uid
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.parsing import addresses, scalars
 from metalk8s_expand.platform.parsing.addresses import Address
@@ -52,6 +52,8 @@ class PillarHost:
     address: str
     roles: tuple[str, ...]
     taints: tuple[Mapping[str, object], ...] = ()
+    # Where its Node shows an API server. The declaration may already describe its replacement.
+    api_server_address: str = ""
 
     def as_dict(self) -> HostData:
         return {
@@ -78,10 +80,16 @@ def collect_hosts(
     same address, the one that already had it keeps it.
     """
     bootstrap = parse_bootstrap_host(cluster)
+    api_servers = {
+        get_name(node_obj): node_obj for node_obj in registered if _is_deployed_master(node_obj)
+    }
     trusted_hosts = {}
     for node in declared:
         taints = tuple(taint.as_dict() for taint in node.taints)
-        trusted_hosts[node.name] = PillarHost(node.name, node.address, node.roles, taints)
+        api_server_address = _locate_api_server(node, api_servers.get(node.name))
+        trusted_hosts[node.name] = PillarHost(
+            node.name, node.address, node.roles, taints, api_server_address
+        )
     declared_bootstrap = trusted_hosts.get(bootstrap.name)
     if declared_bootstrap is None or declared_bootstrap.address == bootstrap.address:
         trusted_hosts[bootstrap.name] = bootstrap
@@ -90,6 +98,14 @@ def collect_hosts(
     undeclared_hosts = _collect_undeclared_hosts(
         cluster, undeclared, trusted_hosts.values(), known_addresses or {}
     )
+    # A master that is yet to be renamed has lost its address to the new entry, but still serves.
+    worker_addresses = {
+        host.address for host in trusted_hosts.values() if roles.MASTER not in host.roles
+    }
+    for name in undeclared_hosts.keys() & api_servers.keys():
+        address = get_internal_ip(api_servers[name])
+        if address in worker_addresses:
+            undeclared_hosts[name] = replace(undeclared_hosts[name], api_server_address=address)
     return {**undeclared_hosts, **trusted_hosts}
 
 
@@ -190,6 +206,20 @@ def _collect_undeclared_hosts(
         address = str(claims[host.name]) if can_keep_address(host.name) else ""
         verified_hosts[host.name] = replace(host, address=address)
     return verified_hosts
+
+
+def _is_deployed_master(node_obj: NodeObject) -> bool:
+    is_master = roles.format_label_key(roles.MASTER) in get_labels(node_obj)
+    return is_master and health.is_deployed(node_obj) and not termination.is_terminating(node_obj)
+
+
+def _locate_api_server(node: NodeSpec, master: NodeObject | None) -> str:
+    if master is None:
+        return ""
+    # The host of a Node that is not Ready may have moved to the declared address.
+    if node.address in list_internal_ips(master) or health.find_ready_problems(master):
+        return node.address
+    return str(_parse_routable_address(get_internal_ip(master)) or node.address)
 
 
 def _parse_node(node_obj: NodeObject) -> PillarHost:

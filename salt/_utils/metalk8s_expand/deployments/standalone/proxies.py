@@ -11,8 +11,13 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.cluster.nodes import health, termination
-from metalk8s_expand.cluster.nodes.manifest import STALE_PROXY_LABEL, VERSION_LABEL
+from metalk8s_expand.cluster.nodes import health, roles, termination
+from metalk8s_expand.cluster.nodes.manifest import (
+    STALE_PROXY_LABEL,
+    VERSION_LABEL,
+    is_self_registered,
+)
+from metalk8s_expand.cluster.nodes.node_addresses import get_internal_ip
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments import detection
 from metalk8s_expand.deployments.cluster_wide.proxy_rollout import Rollout, rank_node
@@ -156,10 +161,34 @@ def add_api_server_to_proxies(cluster: ClusterContext, new_node: NodeSpec) -> Pr
     return update(cluster, list(to_update.values()), unresponsive)
 
 
-def list_marked(cluster: ClusterContext) -> list[NodeObject]:
-    """Return the standalone Nodes that have the stale label and are not terminating."""
+def list_stale(cluster: ClusterContext) -> list[NodeObject]:
+    """Return the standalone Nodes whose proxy needs an update, unless they are terminating."""
     marked = select_standalone_nodes(cluster, cluster.kube.nodes(STALE_PROXY_LABEL))
-    return [node_obj for node_obj in marked if not termination.is_terminating(node_obj)]
+    stale = {get_name(node_obj): node_obj for node_obj in [*marked, *_find_left_behind(cluster)]}
+    return [node_obj for node_obj in stale.values() if not termination.is_terminating(node_obj)]
+
+
+def _find_left_behind(cluster: ClusterContext) -> list[NodeObject]:
+    """Return the self-registered Nodes whose proxy lacks a master.
+
+    While its Node was deleted, a proxy could be neither updated nor labeled.
+    """
+    unlabeled = filter(is_self_registered, cluster.kube.nodes(f"!{VERSION_LABEL}"))
+    nodes = select_standalone_nodes(cluster, unlabeled)
+    servers_by_node = _read_servers(cluster, nodes)
+    if not servers_by_node:
+        return []
+    endpoints = {
+        join_host_port(get_internal_ip(node_obj), API_PORT)
+        for node_obj in cluster.kube.nodes(roles.format_label_key(roles.MASTER))
+        if not health.find_ready_problems(node_obj) and not termination.is_terminating(node_obj)
+    }
+    outdated = {
+        name
+        for name, servers in servers_by_node.items()
+        if any(endpoint not in servers.values() for endpoint in endpoints)
+    }
+    return [node_obj for node_obj in nodes if get_name(node_obj) in outdated]
 
 
 def select_reachable(cluster: ClusterContext, nodes: Iterable[NodeObject]) -> list[str]:
@@ -172,12 +201,19 @@ def select_reachable(cluster: ClusterContext, nodes: Iterable[NodeObject]) -> li
 def find_proxies_listing(cluster: ClusterContext, masters: Collection[str]) -> list[str]:
     """Return the reachable standalone nodes whose proxy lists one of these masters."""
     nodes = select_standalone_nodes(cluster, cluster.kube.nodes())
-    ready = [get_name(node_obj) for node_obj in nodes if not health.find_ready_problems(node_obj)]
-    if not ready:
-        return []
-    returns = cluster.minions().run_job(ready, LIST_SERVERS_FUNCTION, [], RESPONSE_TIMEOUT_S)
     return [
         name
-        for name, servers in returns.items()
-        if isinstance(servers, Mapping) and not servers.keys().isdisjoint(masters)
+        for name, servers in _read_servers(cluster, nodes).items()
+        if not servers.keys().isdisjoint(masters)
     ]
+
+
+def _read_servers(
+    cluster: ClusterContext, nodes: Iterable[NodeObject]
+) -> dict[str, Mapping[str, object]]:
+    """Return what the proxy of each reachable node lists: the endpoints by master."""
+    ready = [get_name(node_obj) for node_obj in nodes if not health.find_ready_problems(node_obj)]
+    if not ready:
+        return {}
+    returns = cluster.minions().run_job(ready, LIST_SERVERS_FUNCTION, [], RESPONSE_TIMEOUT_S)
+    return {name: servers for name, servers in returns.items() if isinstance(servers, Mapping)}
