@@ -12,7 +12,8 @@ from tests.simulation.faults import Process
 from tests.simulation.machines import Machine
 from tests.simulation.outcomes import RUNS, Outcome
 
-MAX_ATTEMPTS = 12
+# A life has seven nodes, and each may need a few commands of its own.
+MAX_ATTEMPTS = 30
 MAX_ERROR_LENGTH = 600
 # The number of calls of each runner function in this process.
 CALLS = Counter()

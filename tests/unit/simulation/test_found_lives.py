@@ -95,3 +95,11 @@ def test_proxy_of_a_deleted_node_is_updated_once_it_returns(operator, cluster):
     cluster.add("cp-3")
     cluster.power_on("w-1")
     assert_recovers(operator)
+
+
+def test_health_notices_that_another_host_was_prepared(operator, cluster):
+    cluster.declare("w-2")
+    operator.reach("prepare")
+    cluster.declare_like("w-2", "w-2", address=SPARE_ADDRESS)
+    assert operator.run("health").exit_code == 8
+    assert_recovers(operator)

@@ -185,11 +185,13 @@ def _find_prepared_hosts(
     members: Sequence[Member],
 ) -> set[str]:
     """Return the nodes whose host is prepared, and waits for a maintenance window."""
-    preparations = prepared_hosts.read(cluster, observed, [node.name for node in nodes])
+    addresses = {node.name: node.address for node in nodes}
+    preparations = prepared_hosts.read(cluster, observed, addresses)
     return {
         name
         for name, preparation in preparations.items()
         if preparation.is_complete
+        and preparation.address == addresses[name]
         and not Presence.in_cluster(name, observed.get(name), members).exists
     }
 
