@@ -103,3 +103,10 @@ def test_health_notices_that_another_host_was_prepared(operator, cluster):
     cluster.declare_like("w-2", "w-2", address=SPARE_ADDRESS)
     assert operator.run("health").exit_code == 8
     assert_recovers(operator)
+
+
+def test_deleted_master_is_not_registered_as_a_worker(operator, cluster):
+    situations.demote_deleted_master(cluster)
+    outcome = operator.run("register cp-1")
+    assert (outcome.exit_code, outcome.events) == (5, [])
+    assert_recovers(operator, "register cp-1")

@@ -19,7 +19,7 @@ from metalk8s_expand.cluster.nodes.manifest import build_manifest
 from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.operations.expansion.request import build_single_node_request
 from metalk8s_expand.operations.registration import node_registration
-from metalk8s_expand.operations.registration.blockers import find_blocker
+from metalk8s_expand.operations.registration.blockers import find_blocker, find_unlabeled_member
 from metalk8s_expand.operations.registration.description import (
     GeneratedPillar,
     describe_nodes,
@@ -68,7 +68,10 @@ def register(
     observation = node_registration.observe(kube, [name])
     node = settings.node(name)
     node_obj = observation.nodes.get(name)
-    if node_obj is not None and (blocker := find_blocker(node, node_obj)):
+    blocker = find_blocker(node, node_obj) if node_obj is not None else None
+    if not blocker and not node.is_etcd:
+        blocker = find_unlabeled_member(node, node_obj, ctx.cluster.list_members() or ())
+    if blocker:
         raise build_rejection(EXPANSION_PLAN_COMMAND, ConflictError, name, [blocker])
     changes = node_registration.register(kube, node, test=dry_run)
     result: Result = {"node": name, "changes": changes}
