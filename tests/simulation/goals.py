@@ -82,7 +82,7 @@ def check_health(cluster):
     declared = cluster.read_declaration().nodes
     for name, spec in declared.items():
         machine = cluster.machines[spec.address]
-        is_prepared = name not in nodes and machine.name == name
+        is_prepared = name not in nodes and (machine.name == name or _was_prepared(cluster, spec))
         if not is_prepared or KUBELET in machine.installed:
             yield from check_added(cluster, spec)
     for name, node in nodes.items():
@@ -91,6 +91,14 @@ def check_health(cluster):
     for member in cluster.etcd.listed.values():
         if member.learner or not cluster.etcd.is_up(member) or member.name not in nodes:
             yield f"the etcd member at {member.address} is not a working voter of a Node"
+
+
+def _was_prepared(cluster, spec):
+    """A prepared host may be off, so only ``expand`` has to notice that it was reinstalled."""
+    jobs = [job for job in cluster.master.jobs.values() if job.node == spec.name]
+    if not jobs or spec.name not in cluster.keys.known:
+        return False
+    return jobs[-1] in cluster.preparations and jobs[-1].address == spec.address
 
 
 def _read_roles(node):

@@ -4,6 +4,7 @@ import pytest
 
 from tests.simulation import situations
 from tests.simulation.cluster import METALK8S, SPARE_ADDRESS, STANDALONE
+from tests.simulation.machines import Machine
 
 pytestmark = pytest.mark.heavy
 
@@ -110,3 +111,12 @@ def test_deleted_master_is_not_registered_as_a_worker(operator, cluster):
     outcome = operator.run("register cp-1")
     assert (outcome.exit_code, outcome.events) == (5, [])
     assert_recovers(operator, "register cp-1")
+
+
+def test_prepared_host_is_reinstalled(operator, cluster):
+    cluster.declare("w-2")
+    operator.reach("prepare")
+    address = cluster.addresses["w-2"]
+    cluster.machines[address] = Machine(address, "fresh")
+    assert operator.run("health").result["prepared"] == ["w-2"]
+    assert_recovers(operator)
