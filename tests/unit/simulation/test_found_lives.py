@@ -120,3 +120,18 @@ def test_prepared_host_is_reinstalled(operator, cluster):
     cluster.machines[address] = Machine(address, "fresh")
     assert operator.run("health").result["prepared"] == ["w-2"]
     assert_recovers(operator)
+
+
+def test_unfinished_master_of_a_killed_run_does_not_fail_another_node(operator, cluster):
+    cluster.declare("cp-3", etcd_starts=False, install_s=20)
+    cluster.run_until_killed("expand", lambda: cluster.deployments)
+    cluster.declare("w-2", install_s=60)
+    assert operator.run("expand w-2").exit_code == 0
+
+
+def test_master_of_a_killed_run_is_no_longer_declared(operator, cluster):
+    cluster.declare("cp-3", etcd_starts=False)
+    cluster.run_until_killed("expand", lambda: cluster.deployments)
+    del cluster.pillar["nodes"]["cp-3"]
+    cluster.declare("w-2")
+    assert_recovers(operator)

@@ -159,19 +159,20 @@ def serves_as_master(cluster: ClusterContext, node_obj: NodeObject) -> bool:
 
 
 def find_unready_control_plane_pods(
-    kube: Kube, excluded: Collection[str] = ()
+    kube: Kube, excluded: Collection[str] = (), unfinished: Collection[str] = ()
 ) -> dict[str, list[Problem]]:
     """Find essential Pods that are not Ready on the Ready Nodes that have the master role.
 
-    ``excluded`` names nodes to skip, because the caller checks them itself. The result has the same
-    form as that of ``find_unready_essential_pods``.
+    ``excluded`` names nodes to skip, because the caller checks them itself. Nodes with an
+    ``unfinished`` deployment or removal are skipped while they are cordoned, because they may lack
+    these Pods. The result has the same form as that of ``find_unready_essential_pods``.
     """
     problems = {}
     for node_obj in kube.nodes(roles.format_label_key(roles.MASTER)):
         name = get_name(node_obj)
         if name in excluded or termination.is_terminating(node_obj):
             continue
-        if health.find_ready_problems(node_obj):
+        if health.find_ready_problems(node_obj) or (name in unfinished and is_cordoned(node_obj)):
             continue
         problems.update(find_unready_essential_pods(kube, node_obj))
     return problems

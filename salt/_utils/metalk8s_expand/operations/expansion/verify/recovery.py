@@ -180,14 +180,14 @@ class _RecoveryMonitor:
         self.node_problems.update(problems)
 
     def _check_pods(self) -> None:
+        run = self._expansion.run
         # Skip failed nodes. They already have an error, and their Pods may never have been created.
         problems_by_pod = verification.find_unready_control_plane_pods(
-            self._expansion.run.cluster.kube, self._expansion.errors
+            run.cluster.kube, self._expansion.errors, run.journal.record.unfinished
         )
         self.pod_problems = []
         for pod, problems in problems_by_pod.items():
             if pod not in self._ignored_pods:
                 self.pod_problems += problems
-        run = self._expansion.run
         unready = set(problems_by_pod).difference(self._ignored_pods)
         run.journal.update_checks(due=unready, passed=_list_pending_pods(run))
