@@ -27,3 +27,13 @@ def find_debian_files() -> Path:
     from metalk8s_lab.builders import debs
 
     return debs.build(settings.from_environment())
+
+
+def build_haproxy_command() -> list[str]:
+    """Return the command that runs the nodes' HAProxy, with the libraries of their system."""
+    prefix = find_debian_files() / "node/usr/local"
+    from metalk8s_lab import settings
+    from metalk8s_lab.builders import rootfs
+
+    loader = next(rootfs.build(settings.from_environment()).glob("usr/lib/*/ld-linux*"))
+    return [str(loader), "--library-path", f"{loader.parent}:{prefix}/lib", f"{prefix}/bin/haproxy"]
