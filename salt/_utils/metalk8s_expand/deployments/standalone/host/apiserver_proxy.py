@@ -6,7 +6,7 @@ import re
 from pathlib import Path
 
 CONFIGURATION = "/etc/metalk8s/apiserver-proxy.cfg"
-_SERVER = re.compile(r"^\s*server (\S+) (\S+)\s*$", re.MULTILINE)
+_SERVER = re.compile(r"^\s*server (\S+) (\S+)", re.MULTILINE)
 
 
 def read_servers(path: str = CONFIGURATION) -> dict[str, str]:
