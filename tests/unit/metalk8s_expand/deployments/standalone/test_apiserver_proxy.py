@@ -10,7 +10,7 @@ TEXT = """listen apiserver
     bind 127.0.0.1:7443
     default-server check check-ssl verify required ca-file /etc/kubernetes/pki/ca.crt inter 1s
     server bootstrap 10.200.0.10:6443
-    server cp-1 [fd00:200::11]:6443
+    server cp-1 [fd00:200::11]:6443 tcp-ut 5s
 """
 
 
