@@ -166,7 +166,8 @@ def select_etcd_nodes(kube: Kube, record: JournalRecord, names: Collection[str])
     """Return the nodes among ``names`` that have the etcd role, and so may change etcd's members.
 
     The Node object is created before any Salt job starts on a node, so its role labels are reliable
-    even if the deployment was interrupted. If the Node has been deleted, its learner tells.
+    even if the deployment was interrupted. A node with a learner in the journal counts too,
+    because its Node may have been deleted.
     """
     if not names:
         return []

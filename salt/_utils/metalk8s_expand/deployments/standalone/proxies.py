@@ -164,11 +164,12 @@ def add_api_server_to_proxies(cluster: ClusterContext, new_node: NodeSpec) -> Pr
 def list_stale(cluster: ClusterContext) -> list[NodeObject]:
     """Return the standalone Nodes whose proxy needs an update, unless they are terminating."""
     marked = select_standalone_nodes(cluster, cluster.kube.nodes(STALE_PROXY_LABEL))
-    stale = {get_name(node_obj): node_obj for node_obj in [*marked, *_find_left_behind(cluster)]}
+    self_registered = _find_stale_self_registered(cluster)
+    stale = {get_name(node_obj): node_obj for node_obj in marked + self_registered}
     return [node_obj for node_obj in stale.values() if not termination.is_terminating(node_obj)]
 
 
-def _find_left_behind(cluster: ClusterContext) -> list[NodeObject]:
+def _find_stale_self_registered(cluster: ClusterContext) -> list[NodeObject]:
     """Return the self-registered Nodes whose proxy lacks a master.
 
     While its Node was deleted, a proxy could be neither updated nor labeled.

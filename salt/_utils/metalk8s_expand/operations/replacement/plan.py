@@ -103,7 +103,7 @@ class ReplacementPlan:
     losses: Losses
     # The error that stops the run from starting.
     rejection: ExpandError | None
-    # What the run had to do before it could make this plan.
+    # Notes for the report about the jobs that were killed before planning.
     notes: tuple[Problem, ...] = ()
 
     @property

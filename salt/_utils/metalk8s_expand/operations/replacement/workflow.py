@@ -69,7 +69,8 @@ def prepare_replacement(
     if request.old in run.busy and plan.order is not Order.ADD_ONLY:
         # The jobs keep changing the old node until they are killed.
         note = orphaned_jobs.kill_jobs(run, request.old)
-        return replace(prepare_replacement(run, settings, request, approved_plan), notes=(note,))
+        plan = prepare_replacement(run, settings, request, approved_plan)
+        return replace(plan, notes=(note,))
     return plan
 
 

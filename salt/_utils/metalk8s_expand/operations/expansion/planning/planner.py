@@ -185,10 +185,7 @@ def _plan_deployments(
     node_objects: Mapping[str, NodeObject],
     undeclared: Collection[str],
 ) -> tuple[tuple[NodePlan, ...], list[Problem]]:
-    """Decide whether and how each node can be deployed. Return their plans, and any warnings.
-
-    Each query leaves out the nodes that an earlier one has rejected.
-    """
+    """Decide whether and how each node can be deployed. Return their plans, and any warnings."""
     changing = [each.node for each in drafts if each.changes_node]
     mismatched = cluster_checks.find_version_blockers(cluster, settings, changing)
     deploying = [

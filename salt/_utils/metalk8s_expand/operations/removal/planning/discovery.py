@@ -327,14 +327,10 @@ def find_contact(
     if contact is None:
         # A Node that has registered itself has no SSH settings, but a renamed entry may.
         addresses = list_internal_ips(node or {})
-        renamed = next(
-            (each for each in settings.nodes.values() if each.address in addresses), None
-        )
-        return (
-            NodeSpec(name, "", (), (), ssh=renamed.ssh, address=renamed.address)
-            if renamed
-            else None
-        )
+        for declared in settings.nodes.values():
+            if declared.address in addresses:
+                return NodeSpec(name, "", (), (), ssh=declared.ssh, address=declared.address)
+        return None
     # After a rename or a reinstallation, the pillar lists the same host under another node name.
     # That entry has the current SSH settings.
     for declared in settings.nodes.values():
