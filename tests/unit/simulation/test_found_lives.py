@@ -135,3 +135,15 @@ def test_master_of_a_killed_run_is_no_longer_declared(operator, cluster):
     del cluster.pillar["nodes"]["cp-3"]
     cluster.declare("w-2")
     assert_recovers(operator)
+
+
+@pytest.mark.parametrize("is_declared", [True, False])
+def test_learner_of_an_edited_entry_does_not_block_a_removal(operator, cluster, is_declared):
+    cluster.declare("cp-3", etcd_starts=False)
+    cluster.run_until_killed("expand", lambda: cluster.member("cp-3"), with_jobs=True)
+    cluster.declare_like("cp-3", "cp-3", profile="worker")
+    if not is_declared:
+        del cluster.pillar["nodes"]["cp-3"]
+    operator.wait_until_idle()
+    assert operator.run("remove_node cp-2").exit_code == 0
+    assert [member.name for member in cluster.etcd.listed.values()] == ["boot", "cp-1"]

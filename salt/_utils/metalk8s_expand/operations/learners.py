@@ -14,21 +14,26 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.etcd import learner as etcd_learner
 from metalk8s_expand.cluster.etcd import quorum
 from metalk8s_expand.cluster.etcd.learner import GUARD_HINT, try_add, try_promote
 from metalk8s_expand.cluster.etcd.members import Member, find_by_peer_url, format_peer_url
+from metalk8s_expand.cluster.nodes import roles
+from metalk8s_expand.cluster.nodes.manifest import infer_spec
 from metalk8s_expand.platform.clock import Pending, Task, Wait, poll, poll_problems, run_task
 from metalk8s_expand.platform.errors import (
     DeadlineError,
     ExpandError,
     PreflightError,
     QuorumError,
+    SettingsError,
     UnreachableError,
 )
 from metalk8s_expand.platform.hints import Hint, Text, join_hints
+from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.problems import Problem, label_with_node, to_problem
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.journal.record import JournalRecord
@@ -55,18 +60,22 @@ def is_declared(settings: Settings, name: str, peer_url: str) -> bool:
 
 
 def find_leftovers(
-    settings: Settings, record: JournalRecord | None, members: Sequence[Member]
+    kube: Kube, settings: Settings, record: JournalRecord | None, members: Sequence[Member]
 ) -> dict[str, str]:
     """Return the peer URL of each learner that an interrupted run has left, by node name.
 
-    A deployment that adds its own learner does not record it in the journal.
+    A deployment that adds its own learner does not record it in the journal. Its Node identifies
+    that learner even if the declaration has changed since.
     """
     urls = {url for member in members if member.learner for url in member.peer_urls}
     if not urls:
         return {}
-    owners = {
-        format_peer_url(node.address): name for name, node in settings.nodes.items() if node.is_etcd
-    }
+    nodes = []
+    for node_obj in kube.nodes(roles.format_label_key(roles.ETCD)):
+        with suppress(SettingsError):
+            nodes.append(infer_spec(node_obj))
+    nodes += [node for node in settings.nodes.values() if node.is_etcd]
+    owners = {format_peer_url(node.address): node.name for node in nodes}
     owners |= {url: name for name, url in (record.learners if record else {}).items()}
     return {owners[url]: url for url in sorted(urls) if url in owners}
 

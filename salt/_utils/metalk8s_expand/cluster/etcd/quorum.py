@@ -125,7 +125,7 @@ def find_add_problems(members: Sequence[Member], name: str, peer_url: str) -> li
     others = [member for member in members if peer_url not in member.peer_urls]
     return [
         *find_cluster_problems(members),
-        *_find_unfinished_additions(others),
+        *_find_unfinished_additions(members, others),
         *_find_duplicates(members, name, peer_url),
         *_find_growth_problems(members, name),
     ]
@@ -147,7 +147,7 @@ def find_promote_problems(
     others = [member for member in members if member.id != learner_id]
     return [
         *find_cluster_problems(members),
-        *_find_unfinished_additions(others),
+        *_find_unfinished_additions(members, others),
         *find_readiness_problems(members, learner, max_lag),
         *_find_growth_problems(members, learner.display_name),
     ]
@@ -168,7 +168,7 @@ def find_remove_problems(members: Sequence[Member], member_id: int) -> list[Prob
     problems += find_identity_problems(remaining if list_voters(remaining) else members)
     problems += _find_shrink_problems(members, remaining, leaving)
     if not _is_joining(leaving):
-        problems += _find_unfinished_additions(remaining)
+        problems += _find_unfinished_additions(members, remaining)
     return problems
 
 
@@ -350,18 +350,21 @@ def _find_shrink_problems(
     return problems
 
 
-def _find_unfinished_additions(members: Iterable[Member]) -> list[Problem]:
-    """Return a message for each member that is still a learner or has never started."""
+def _find_unfinished_additions(
+    members: Sequence[Member], candidates: Iterable[Member]
+) -> list[Problem]:
+    """Return a message for each candidate that is still a learner or has never started."""
     problems = []
-    for member in members:
-        if _is_joining(member):
-            kind = "a learner" if member.learner else "an unstarted member"
-            problems.append(
-                to_problem(
-                    f"etcd has {kind} from another run, {member.display_name}: finish or"
-                    " remove it first"
-                )
+    for member in filter(_is_joining, candidates):
+        kind = "a learner" if member.learner else "an unstarted member"
+        problem = to_problem(
+            f"etcd has {kind} from another run, {member.display_name}: finish or remove it first"
+        )
+        if command := format_member_removal(members, member):
+            problem = problem.extend(
+                "; if no deployment is adding it any more, run on the bootstrap node: ", command
             )
+        problems.append(problem)
     return problems
 
 

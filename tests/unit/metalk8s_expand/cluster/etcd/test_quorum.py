@@ -148,6 +148,7 @@ def test_removal_during_unfinished_addition_is_rejected(other: Member) -> None:
     members = [*voters(4), other]
     [problem] = quorum.find_remove_problems(members, 1)
     assert "from another run" in str(problem)
+    assert str(problem).endswith(" member remove 8")
     assert quorum.find_remove_problems(members, other.id) == []
 
 

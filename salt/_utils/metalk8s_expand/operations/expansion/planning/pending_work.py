@@ -87,7 +87,7 @@ def _find_blocking_learners(
     """
     first = next((node.name for node in plan.nodes if node.deploys_etcd), None)
     members = cluster.list_members() if first else None
-    leftovers = learners.find_leftovers(settings, record, members or ())
+    leftovers = learners.find_leftovers(cluster.kube, settings, record, members or ())
     return {name: peer_url for name, peer_url in leftovers.items() if name != first}
 
 
