@@ -147,3 +147,25 @@ def test_learner_of_an_edited_entry_does_not_block_a_removal(operator, cluster, 
     operator.wait_until_idle()
     assert operator.run("remove_node cp-2").exit_code == 0
     assert [member.name for member in cluster.etcd.listed.values()] == ["boot", "cp-1"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("entry", ["kept", "demoted", "moved", "deleted"])
+@pytest.mark.parametrize("node", ["kept", "deleted"])
+@pytest.mark.parametrize("voter", ["healthy", "reinstalled"])
+@pytest.mark.parametrize("new", ["w-2", "cp-4"])
+def test_leftover_learner_has_a_way_out(operator, cluster, entry, node, voter, new):
+    cluster.declare("cp-3")
+    cluster.run_until_killed("expand", lambda: cluster.member("cp-3"), with_jobs=True)
+    if entry == "deleted":
+        del cluster.pillar["nodes"]["cp-3"]
+    elif entry == "demoted":
+        cluster.declare_like("cp-3", "cp-3", profile="worker")
+    elif entry == "moved":
+        cluster.declare_like("cp-3", "cp-3", address=SPARE_ADDRESS)
+    if node == "deleted":
+        cluster.delete_node("cp-3")
+    if voter == "reinstalled":
+        cluster.reinstall("cp-2")
+    cluster.declare(new)
+    assert_recovers(operator)

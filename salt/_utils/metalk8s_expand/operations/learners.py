@@ -14,26 +14,21 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.etcd import learner as etcd_learner
 from metalk8s_expand.cluster.etcd import quorum
 from metalk8s_expand.cluster.etcd.learner import GUARD_HINT, try_add, try_promote
 from metalk8s_expand.cluster.etcd.members import Member, find_by_peer_url, format_peer_url
-from metalk8s_expand.cluster.nodes import roles
-from metalk8s_expand.cluster.nodes.manifest import infer_spec
 from metalk8s_expand.platform.clock import Pending, Task, Wait, poll, poll_problems, run_task
 from metalk8s_expand.platform.errors import (
     DeadlineError,
     ExpandError,
     PreflightError,
     QuorumError,
-    SettingsError,
     UnreachableError,
 )
 from metalk8s_expand.platform.hints import Hint, Text, join_hints
-from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.problems import Problem, label_with_node, to_problem
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.journal.record import JournalRecord
@@ -60,23 +55,19 @@ def is_declared(settings: Settings, name: str, peer_url: str) -> bool:
 
 
 def find_leftovers(
-    kube: Kube, settings: Settings, record: JournalRecord | None, members: Sequence[Member]
+    settings: Settings, record: JournalRecord | None, members: Sequence[Member]
 ) -> dict[str, str]:
     """Return the peer URL of each learner that an interrupted run has left, by node name.
 
-    A deployment that adds its own learner does not record it in the journal. Its Node identifies
-    that learner even if the declaration has changed since.
+    The declaration also counts, because older releases did not record the learners of hosts.
     """
     urls = {url for member in members if member.learner for url in member.peer_urls}
     if not urls:
         return {}
-    nodes = []
-    for node_obj in kube.nodes(roles.format_label_key(roles.ETCD)):
-        with suppress(SettingsError):
-            nodes.append(infer_spec(node_obj))
-    nodes += [node for node in settings.nodes.values() if node.is_etcd]
-    owners = {format_peer_url(node.address): node.name for node in nodes}
-    owners |= {url: name for name, url in (record.learners if record else {}).items()}
+    owners = {
+        format_peer_url(node.address): name for name, node in settings.nodes.items() if node.is_etcd
+    }
+    owners |= {url: name for name, url in (record.all_learners if record else {}).items()}
     return {owners[url]: url for url in sorted(urls) if url in owners}
 
 
@@ -88,9 +79,15 @@ def clean_up(operation: Operation, peer_urls: Mapping[str, str]) -> None:
     run = operation.run
     for name, peer_url in peer_urls.items():
         with operation.attempt(f"the cleanup of the etcd learner of {name}"):
-            is_wanted = is_declared(operation.settings, name, peer_url)
-            task = Learner(run, name, peer_url).promote_or_remove(is_wanted)
-            if outcome := run_task(task, run.clock):
+            learner = Learner(run, name, peer_url)
+            if not is_declared(operation.settings, name, peer_url):
+                outcome = learner.remove("it is no longer declared")
+            elif name in run.journal.record.host_learners:
+                # The host must first keep its etcd from ever starting without data.
+                outcome = learner.remove("only its own deployment may promote it")
+            else:
+                outcome = run_task(learner.promote_or_remove(), run.clock)
+            if outcome:
                 operation.notes.append(label_with_node("learner-cleaned-up", name, outcome))
 
 
@@ -198,8 +195,8 @@ class Learner:
         except DeadlineError:
             return False
 
-    def promote_or_remove(self, is_wanted: bool = True) -> Task[Text | None]:
-        """Promote the learner if it is wanted and catches up, and remove it otherwise.
+    def promote_or_remove(self) -> Task[Text | None]:
+        """Promote the learner if it catches up, and remove it otherwise.
 
         No deployment of the node may be running. Return a description of what was done, or None if
         there is no learner. Raises QuorumError if the removal would be unsafe for etcd's quorum.
@@ -208,8 +205,6 @@ class Learner:
         outcome: Text | None
         if member is None or not member.learner:
             outcome = None
-        elif not is_wanted:
-            outcome = self.remove("it is no longer declared")
         elif member.name and (yield from self.wait_for_promotion()):
             outcome = f"its etcd learner {member.display_name} was promoted"
         else:

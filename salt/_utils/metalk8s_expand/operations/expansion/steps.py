@@ -145,6 +145,8 @@ def deploy_node(expansion: Expansion, node: NodeSpec) -> Task[None]:
             options[OVERRIDES_KEY] = preparation.overrides
     if adjustments.etcd_join:
         yield from _prepare_etcd_member(expansion, node, adjustments.etcd_join)
+    if node.is_etcd and node_plan.traits.manages_etcd_member:
+        journal.record_host_learner(node.name, etcd_members.format_peer_url(node.address))
     if node_plan.role_change.added:
         label_node(expansion, node)
     if node_plan.role_change.new_roles:
@@ -158,6 +160,8 @@ def deploy_node(expansion: Expansion, node: NodeSpec) -> Task[None]:
     if learner := expansion.learners.get(node.name):
         # The deployment has normally waited for the promotion, so this returns immediately.
         yield from learner.wait_for_promotion()
+    elif node.name in journal.record.host_learners:
+        journal.forget_learner(node.name)
     expansion.created.discard(node.name)
     journal.forget_created_node(node.name)
     journal.clear_unfinished(node.name)

@@ -192,7 +192,9 @@ def _build_health_hint(cluster: ClusterContext, settings: Settings) -> Hint:
         if member is None or (member.healthy and not member.learner):
             continue
         hint = Hint(f"check that etcd runs on {name} and that the master can reach its port 2379")
-        can_leave = not quorum.find_remove_problems(members, member.id)
+        # A removal cleans up leftover learners first.
+        counted = [each for each in members if each == member or not each.learner]
+        can_leave = not quorum.find_remove_problems(counted, member.id)
         if can_leave and name in settings.nodes:
             hint = Hint(hint, ", or replace its member: ", settings.nodes[name].replace_commands())
         elif can_leave and name != get_master_node(cluster.opts):
@@ -239,7 +241,7 @@ def _read_recorded_learners(cluster: ClusterContext) -> Collection[str]:
     """Return the peer URLs of the etcd learners that earlier runs recorded in the journal."""
     config_map = cluster.kube.config_map(journal_record.NAMESPACE, journal_record.NAME)
     record = journal_record.parse_config_map(config_map)
-    return record.learners.values() if record else ()
+    return record.all_learners.values() if record else ()
 
 
 def format_minion_hints(declared: Collection[str], unresponsive: Sequence[str]) -> list[Text]:

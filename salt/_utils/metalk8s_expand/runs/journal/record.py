@@ -110,6 +110,8 @@ class JournalRecord:
     unfinished: Mapping[str, str] = field(default_factory=dict)
     # The peer URL of each etcd learner that was added but not yet promoted or removed, by node.
     learners: Mapping[str, str] = field(default_factory=dict)
+    # The same for the learners that a host's own states may have added, and that only they promote.
+    host_learners: Mapping[str, str] = field(default_factory=dict)
     # The outstanding follow-up tasks ("deferred work"), by node. Each replaces a disruptive Salt
     # state that the node's deployment skipped, such as a restart of CoreDNS.
     deferred: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
@@ -124,6 +126,10 @@ class JournalRecord:
     def jobs(self) -> set[str]:
         """The IDs of the Salt jobs that may still be running."""
         return {step.job for step in self.nodes.values() if step.job}
+
+    @property
+    def all_learners(self) -> dict[str, str]:
+        return {**self.host_learners, **self.learners}
 
     @property
     def description(self) -> str:
@@ -168,6 +174,7 @@ def build_next_record(previous: JournalRecord | None, new: JournalRecord) -> Jou
         created=previous.created,
         unfinished=previous.unfinished,
         learners=previous.learners,
+        host_learners=previous.host_learners,
         deferred=previous.deferred,
         pending_checks=previous.pending_checks,
         role_additions=previous.role_additions,
@@ -214,6 +221,7 @@ def _dump_json(record: JournalRecord) -> str:
         "unfinished": dict(record.unfinished),
         "unwiped": dict(record.unwiped),
         "learners": dict(record.learners),
+        "host_learners": dict(record.host_learners),
         "deferred": dict(record.deferred),
         "pending_checks": record.pending_checks,
         "role_additions": {name: asdict(entry) for name, entry in record.role_additions.items()},
@@ -274,6 +282,7 @@ def _parse_fields(fields: Mapping[str, Any]) -> JournalRecord:
         unfinished=_parse_string_map(fields.get("unfinished", {})),
         unwiped=_parse_string_map(fields.get("unwiped", {})),
         learners=_parse_string_map(fields.get("learners", {})),
+        host_learners=_parse_string_map(fields.get("host_learners", {})),
         deferred=deferred,
         pending_checks=tuple(map(str, fields.get("pending_checks", ()))),
         role_additions={

@@ -152,9 +152,14 @@ class JournalWriter:
         self._put("learners", node, peer_url)
         self.save()
 
+    def record_host_learner(self, node: str, peer_url: str) -> None:
+        """Record that the deployment that is about to start may add a learner."""
+        self._put("host_learners", node, peer_url)
+
     def forget_learner(self, node: str) -> None:
         """Drop a node's etcd learner from the journal, because it was promoted or removed."""
         self._put("learners", node, None)
+        self._put("host_learners", node, None)
 
     def record_role_addition(self, node: str, addition: RoleAddition) -> None:
         """Record the roles that a deployed node is about to get, or how far it has got."""

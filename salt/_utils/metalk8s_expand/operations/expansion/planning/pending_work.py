@@ -81,14 +81,18 @@ def _describe_abandoned_learners(settings: Settings, record: JournalRecord) -> l
 def _find_blocking_learners(
     cluster: ClusterContext, settings: Settings, record: JournalRecord, plan: Plan
 ) -> dict[str, str]:
-    """Return the leftover learners that would keep the plan's first etcd node from joining.
+    """Return the leftover learners that are undeclared, or in the way of the plan's etcd nodes.
 
-    That node's own learner is excluded, because its deployment reuses it.
+    The learner of the first etcd node is not in its way, because its deployment reuses it.
     """
     first = next((node.name for node in plan.nodes if node.deploys_etcd), None)
-    members = cluster.list_members() if first else None
-    leftovers = learners.find_leftovers(cluster.kube, settings, record, members or ())
-    return {name: peer_url for name, peer_url in leftovers.items() if name != first}
+    members = cluster.list_members() if first or record.host_learners else None
+    leftovers = learners.find_leftovers(settings, record, members or ())
+    return {
+        name: peer_url
+        for name, peer_url in leftovers.items()
+        if (first and name != first) or not learners.is_declared(settings, name, peer_url)
+    }
 
 
 def _describe_unfinished_roles(

@@ -87,7 +87,7 @@ def _find_leftover_learners(
     others = [each for each in inventories[0].members if each.learner and each not in departing]
     if not departing or not others:
         return {}
-    return learners.find_leftovers(cluster.kube, settings, read_journal(cluster.kube), others)
+    return learners.find_leftovers(settings, read_journal(cluster.kube), others)
 
 
 def _may_be_blocked_by_election(node: NodePlan) -> bool:
