@@ -169,3 +169,14 @@ def test_leftover_learner_has_a_way_out(operator, cluster, entry, node, voter, n
         cluster.reinstall("cp-2")
     cluster.declare(new)
     assert_recovers(operator)
+
+
+def test_node_is_replaced_after_another_host_was_registered_for_it(operator, cluster):
+    old = cluster.machine("w-1")
+    cluster.power_off("w-1")
+    cluster.declare_like("w-1", "w-1", address="192.0.2.99")
+    assert operator.run("register w-1").exit_code == 0
+    cluster.power_on("w-1")
+    cluster.declare_like("w-1", "w-1", address=SPARE_ADDRESS)
+    assert_recovers(operator, "replace_node w-1")
+    assert not old.installed

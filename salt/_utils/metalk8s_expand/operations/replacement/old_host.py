@@ -9,6 +9,7 @@ from dataclasses import replace
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.hosts import roster, undeclared_nodes
+from metalk8s_expand.cluster.nodes import health
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.operations.removal import host_reset
 from metalk8s_expand.operations.removal.planning import discovery
@@ -47,9 +48,17 @@ def find_contact(
     if observed.keeps_address or (has_same_endpoint and not observed.old_addresses):
         is_taken_over = not observed.keeps_name and observed.is_installed(new.name)
         return None if is_taken_over else replace(old, ssh=new.ssh)
+    # ``register`` may have written this new host, or an earlier one, into the Node's annotations.
+    reported = replace(old, ssh=replace(old.ssh, host=old.address))
     if has_same_endpoint:
-        # ``register`` has already written the new host into the old Node's annotations.
-        old = replace(old, ssh=replace(old.ssh, host=old.address))
+        return _add_host_key(cluster, settings, reported)
+    # Each attempt to reach a dead host would take a timeout.
+    if old != reported and observed.node and not health.find_ready_problems(observed.node):
+        for candidate in (old, reported):
+            contact = _add_host_key(cluster, settings, candidate)
+            report = host_reset.inspect_host(cluster, settings, contact).report
+            if report and old.name in report.names:
+                return contact
     return _add_host_key(cluster, settings, old)
 
 
