@@ -180,3 +180,13 @@ def test_node_is_replaced_after_another_host_was_registered_for_it(operator, clu
     cluster.declare_like("w-1", "w-1", address=SPARE_ADDRESS)
     assert_recovers(operator, "replace_node w-1")
     assert not old.installed
+
+
+def test_voter_of_a_forgotten_node_does_not_block_another_removal(operator, cluster):
+    cluster.declare("cp-3")
+    operator.reach("register cp-3")
+    cluster.machine("cp-3").is_on = False
+    cluster.delete_node("cp-1")
+    del cluster.pillar["nodes"]["cp-1"]
+    assert operator.run("remove_node cp-3 force=True").exit_code == 0
+    assert cluster.member("cp-1")

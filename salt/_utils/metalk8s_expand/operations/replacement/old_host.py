@@ -15,6 +15,7 @@ from metalk8s_expand.operations.removal import host_reset
 from metalk8s_expand.operations.removal.planning import discovery
 from metalk8s_expand.operations.replacement.rules import Observation
 from metalk8s_expand.platform.errors import SettingsError
+from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.parsing import scalars
 
 PUBLIC_HOST_KEYS = (
@@ -48,12 +49,23 @@ def find_contact(
     if observed.keeps_address or (has_same_endpoint and not observed.old_addresses):
         is_taken_over = not observed.keeps_name and observed.is_installed(new.name)
         return None if is_taken_over else replace(old, ssh=new.ssh)
+    return _choose_endpoint(cluster, settings, observed.node, old, has_same_endpoint)
+
+
+def _choose_endpoint(
+    cluster: ClusterContext,
+    settings: Settings,
+    node: NodeObject | None,
+    old: NodeSpec,
+    is_new_endpoint: bool,
+) -> NodeSpec:
+    """Return the contact with the recorded SSH host, or with the address of the old kubelet."""
     # ``register`` may have written this new host, or an earlier one, into the Node's annotations.
     reported = replace(old, ssh=replace(old.ssh, host=old.address))
-    if has_same_endpoint:
+    if is_new_endpoint:
         return _add_host_key(cluster, settings, reported)
     # Each attempt to reach a dead host would take a timeout.
-    if old != reported and observed.node and not health.find_ready_problems(observed.node):
+    if old != reported and node and not health.find_ready_problems(node):
         for candidate in (old, reported):
             contact = _add_host_key(cluster, settings, candidate)
             report = host_reset.inspect_host(cluster, settings, contact).report

@@ -227,7 +227,8 @@ def read_control_plane(
     """
     etcd = connect_to_remaining_members(cluster, request.names, nodes)
     members = arrival.add_member(etcd.members() if etcd else (), request.arriving)
-    inventories = [replace(each, members=members) for each in inventories]
+    minions = frozenset(cluster.keys().public_keys([each.name for each in members if each.name]))
+    inventories = [replace(each, members=members, member_minions=minions) for each in inventories]
     if nodes is None:
         nodes = cluster.kube.nodes(roles.format_label_key(roles.MASTER))
     return _add_api_servers(request, inventories, nodes)

@@ -90,6 +90,8 @@ class NodeInventory:
     node: NodeObject | None = None
     # All members of the etcd cluster, including this node's.
     members: tuple[Member, ...] = ()
+    # The names of the members that are also minions. A minion's key outlives its Node.
+    member_minions: frozenset[str] = frozenset()
     # For every other node, by name: its address in the pillar (or ""), followed by the addresses
     # that its kubelet reports.
     other_addresses: Mapping[str, Sequence[str]] = field(default_factory=dict)
@@ -242,7 +244,8 @@ class NodeInventory:
     def unclaimed_members(self) -> list[Member]:
         """The etcd members whose address and name match none of the cluster's other nodes."""
         unclaimed = find_unclaimed(self.members, self.other_addresses)
-        return [member for member in unclaimed if member.name not in self.other_addresses]
+        other_names = self.other_addresses.keys() | self.member_minions
+        return [member for member in unclaimed if member.name not in other_names]
 
     @property
     def is_leader(self) -> bool:
