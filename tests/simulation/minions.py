@@ -90,7 +90,10 @@ class Minions:
         return known if names is None else known.intersection(names)
 
     def grains(self, names):
-        return [(name, self.cached_grains.get(name, {})) for name in names]
+        """The cache lasts as long as the key, which ends with its machine's address."""
+        for name in names:
+            _, key = self._cluster.keys.known.get(name, (None, ""))
+            yield name, {"ipv4": key.split(" at ")[1:], **self.cached_grains.get(name, {})}
 
     def ping(self, name):
         return name in self.run_job([name], "test.ping", [])

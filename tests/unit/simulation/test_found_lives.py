@@ -4,7 +4,7 @@ import pytest
 
 from tests.simulation import situations
 from tests.simulation.cluster import METALK8S, SPARE_ADDRESS, STANDALONE
-from tests.simulation.machines import Machine
+from tests.simulation.machines import MINION, Machine
 
 pytestmark = pytest.mark.heavy
 
@@ -190,3 +190,11 @@ def test_voter_of_a_forgotten_node_does_not_block_another_removal(operator, clus
     del cluster.pillar["nodes"]["cp-1"]
     assert operator.run("remove_node cp-3 force=True").exit_code == 0
     assert cluster.member("cp-1")
+
+
+def test_blank_host_is_not_taken_for_that_of_a_deleted_node(operator, cluster):
+    cluster.delete_node("w-1")
+    cluster.stop("w-1", MINION)
+    cluster.declare_like("w-1", "w-1", address=SPARE_ADDRESS)
+    outcome = operator.run("remove_node w-1")
+    assert (outcome.exit_code, outcome.events) == (5, [])

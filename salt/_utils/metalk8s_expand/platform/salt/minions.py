@@ -13,6 +13,7 @@ from salt.exceptions import SaltException
 from metalk8s_expand.platform.clock import Clock, Pending, Wait, poll_until
 from metalk8s_expand.platform.console.names import format_names
 from metalk8s_expand.platform.errors import DeadlineError, UnreachableError
+from metalk8s_expand.platform.parsing.addresses import parse_address
 from metalk8s_expand.platform.salt.keys import Keys
 from metalk8s_expand.platform.salt_calls.minions import MinionCache, MinionJob, ping
 from metalk8s_expand.platform.sanitize import sanitize, sanitize_json
@@ -141,6 +142,13 @@ class Minions:
             grains = cache.read_grains(minion)
             if isinstance(grains, dict) and grains:
                 yield minion, grains
+
+
+def list_grain_addresses(grains: Mapping[str, Any]) -> tuple[str, ...]:
+    """Return the valid IP addresses in a minion's grains."""
+    lists = [grains[key] for key in ("ipv4", "ipv6") if isinstance(grains.get(key), list)]
+    parsed = [parse_address(str(text)) for texts in lists for text in texts]
+    return tuple(str(address) for address in parsed if address)
 
 
 def _build_publish_error(minions: Sequence[str], exc: Exception) -> UnreachableError:

@@ -504,6 +504,7 @@ def test_removal_of_a_member_that_the_quorum_needs_is_not_suggested(cluster):
     cluster.addresses["lost"] = "192.0.2.26"
     cluster.install("lost", "etcd")
     cluster.delete_node("lost")
+    del cluster.keys.known["lost"]
     cluster.member("cp-2").is_reachable = False
 
     [problem] = cluster.remove("cp-1", dry_run=True)["refused"]

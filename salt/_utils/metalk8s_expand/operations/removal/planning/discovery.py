@@ -46,7 +46,7 @@ from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.salt import cache
 from metalk8s_expand.platform.salt.master import get_master_node, read_master_key
-from metalk8s_expand.platform.salt.minions import find_unreachable_minions
+from metalk8s_expand.platform.salt.minions import find_unreachable_minions, list_grain_addresses
 from metalk8s_expand.platform.sanitize import sanitize
 from metalk8s_expand.runs.journal.reader import read_journal
 from metalk8s_expand.runs.journal.record import REMOVAL_STARTED
@@ -122,6 +122,8 @@ def _inspect_nodes(
     addresses = collect_node_addresses(settings.nodes, nodes)
     master_key = read_master_key(cluster.opts)
     master_addresses = _list_master_addresses(cluster, nodes)
+    deleted = set(request.names).difference(nodes_by_name, preparations)
+    grains = dict(cluster.minions().grains(cluster.minions().accepted(deleted)))
 
     def start_inventory(name: str) -> NodeInventory:
         contact_file = undeclared_nodes.locate_manifest(cluster.opts, name)
@@ -134,6 +136,7 @@ def _inspect_nodes(
             node=nodes_by_name.get(name),
             other_addresses=other_addresses,
             key_directory=_find_key_directory(cluster, name),
+            minion_addresses=list_grain_addresses(grains.get(name, {})),
             contact=contacts[name],
             contact_file=str(contact_file) if contact_file.exists() else None,
             host=hosts[name],

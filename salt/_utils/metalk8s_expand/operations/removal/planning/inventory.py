@@ -99,6 +99,8 @@ class NodeInventory:
     leader_id: int = 0
     # The directory of the master's PKI that contains the minion's key, or None without a key.
     key_directory: str | None = None
+    # The addresses in the minion's cached grains. Only read if the node's Node is gone.
+    minion_addresses: tuple[str, ...] = ()
     # The address and SSH settings that were used to contact the host.
     contact: NodeSpec | None = None
     # The file in which an earlier run saved those settings, if there is one.
@@ -380,11 +382,11 @@ class NodeInventory:
 
     @property
     def _has_other_address(self) -> bool:
-        """Whether the node is declared at an address that its kubelet does not report.
+        """Whether the node is declared at an address that its kubelet or minion does not report.
 
         Clones of a template share their machine ID, so only the address tells them apart.
         """
-        reported = list_internal_ips(self.node or {})
+        reported = list_internal_ips(self.node or {}) or self.minion_addresses
         declared = self.declared.address if self.declared else None
         return bool(declared and reported and declared not in reported)
 
@@ -404,7 +406,8 @@ class NodeInventory:
             return f"{unnamed}, but it holds {paths[0]}"
         if self.declared and self._has_other_address:
             address = self.declared.address
-            return f"the machine at {address} is not a node, and the Node has another address"
+            source = "the Node" if self.node else "its minion"
+            return f"the machine at {address} is not a node, and {source} has another address"
         if (report.services or report.container_count) and not self._uses_our_servers(report):
             return f"{unnamed}, but it runs {', '.join(report.services) or 'containers'}"
         return None
