@@ -104,7 +104,8 @@ def test_api_proxy_lists_every_server_by_address_and_port(rendered: Rendered) ->
     family = rendered.family
     text = rendered.text("cp-1", "Configure the API proxy")
     for name, address in (("bootstrap", family.bootstrap), ("cp-1", family.node)):
-        assert f"    server {name} {family.shown.format(address)}:6443\n" in text + "\n"
+        line = f"    server {name} {family.shown.format(address)}:6443 tcp-ut 5s"
+        assert line in text.splitlines()
 
 
 def test_update_of_api_proxy_validates_and_always_reloads(rendered: Rendered) -> None:
