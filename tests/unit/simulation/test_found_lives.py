@@ -198,3 +198,12 @@ def test_blank_host_is_not_taken_for_that_of_a_deleted_node(operator, cluster):
     cluster.declare_like("w-1", "w-1", address=SPARE_ADDRESS)
     outcome = operator.run("remove_node w-1")
     assert (outcome.exit_code, outcome.events) == (5, [])
+
+
+def test_voter_of_a_deleted_node_is_removed_although_its_address_is_reused(operator, cluster):
+    cluster.reinstall("cp-1")
+    cluster.delete_node("cp-1")
+    cluster.declare_like("cp-1", "cp-3")
+    assert operator.run("remove_node cp-1 force=True").exit_code == 0
+    assert cluster.member("cp-1") is None
+    assert_recovers(operator)

@@ -216,13 +216,17 @@ class NodeInventory:
         if self.contact and not self.declared:
             reported.append(self.contact.address)
         member_names = {member.name for member in self.members}
+        own_addresses = set(reported)
+        for member in self.members:
+            if member.name == self.name:
+                own_addresses.update(member.addresses)
         addresses_by_node = {}
         for name, addresses in self.other_addresses.items():
             other_declared, *other_reported = addresses
             is_only_declared = not other_reported and name not in member_names
             # A node that exists only in the pillar, at this node's address, is this host under a
             # new name. Leave it out, or this node's etcd member would seem to belong to it.
-            is_rename = is_only_declared and other_declared in reported
+            is_rename = is_only_declared and other_declared in own_addresses
             if not is_rename:
                 addresses_by_node[name] = addresses
         addresses_by_node[self.name] = [declared, *reported]
