@@ -59,7 +59,7 @@ def find_leftovers(
 ) -> dict[str, str]:
     """Return the peer URL of each learner that an interrupted run has left, by node name.
 
-    The declaration also counts, because older releases did not record the learners of hosts.
+    Declared etcd addresses also match, because older journals have no ``host_learners``.
     """
     urls = {url for member in members if member.learner for url in member.peer_urls}
     if not urls:
@@ -83,7 +83,7 @@ def clean_up(operation: Operation, peer_urls: Mapping[str, str]) -> None:
             if not is_declared(operation.settings, name, peer_url):
                 outcome = learner.remove("it is no longer declared")
             elif name in run.journal.record.host_learners:
-                # The host must first keep its etcd from ever starting without data.
+                # Before a promotion, the host must configure etcd not to start without data.
                 outcome = learner.remove("only its own deployment may promote it")
             else:
                 outcome = run_task(learner.promote_or_remove(), run.clock)

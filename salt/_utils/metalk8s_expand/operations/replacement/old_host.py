@@ -57,12 +57,12 @@ def _choose_endpoint(
     settings: Settings,
     node: NodeObject | None,
     old: NodeSpec,
-    is_new_endpoint: bool,
+    has_same_endpoint: bool,
 ) -> NodeSpec:
     """Return the contact with the recorded SSH host, or with the address of the old kubelet."""
     # ``register`` may have written this new host, or an earlier one, into the Node's annotations.
     reported = replace(old, ssh=replace(old.ssh, host=old.address))
-    if is_new_endpoint:
+    if has_same_endpoint:
         return _add_host_key(cluster, settings, reported)
     # Each attempt to reach a dead host would take a timeout.
     if old != reported and node and not health.find_ready_problems(node):

@@ -147,7 +147,7 @@ class Minions:
 def list_grain_addresses(grains: Mapping[str, Any]) -> tuple[str, ...]:
     """Return the valid IP addresses in a minion's grains."""
     lists = [grains[key] for key in ("ipv4", "ipv6") if isinstance(grains.get(key), list)]
-    parsed = [parse_address(str(text)) for texts in lists for text in texts]
+    parsed = [parse_address(text) for texts in lists for text in texts]
     return tuple(str(address) for address in parsed if address)
 
 

@@ -110,7 +110,7 @@ class JournalRecord:
     unfinished: Mapping[str, str] = field(default_factory=dict)
     # The peer URL of each etcd learner that was added but not yet promoted or removed, by node.
     learners: Mapping[str, str] = field(default_factory=dict)
-    # The same for the learners that a host's own states may have added, and that only they promote.
+    # The peer URL of each learner that a deployment may add and promote by itself, by node.
     host_learners: Mapping[str, str] = field(default_factory=dict)
     # The outstanding follow-up tasks ("deferred work"), by node. Each replaces a disruptive Salt
     # state that the node's deployment skipped, such as a restart of CoreDNS.

@@ -123,7 +123,8 @@ def _inspect_nodes(
     master_key = read_master_key(cluster.opts)
     master_addresses = _list_master_addresses(cluster, nodes)
     deleted = set(request.names).difference(nodes_by_name, preparations)
-    grains = dict(cluster.minions().grains(cluster.minions().accepted(deleted)))
+    minions = cluster.minions()
+    grains = dict(minions.grains(minions.accepted(deleted))) if deleted else {}
 
     def start_inventory(name: str) -> NodeInventory:
         contact_file = undeclared_nodes.locate_manifest(cluster.opts, name)
