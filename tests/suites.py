@@ -72,6 +72,9 @@ class Runner:
         print(f"== {suite}: started; follow it in {log}", flush=True)
         started = time.monotonic()
         self._make = make = start_make(suite, log)
+        # The handler could not forward a signal that arrived while make was starting.
+        if self.is_interrupted:
+            self._interrupt()
         while make.returncode is None:
             try:
                 make.wait(PROGRESS_INTERVAL_S)

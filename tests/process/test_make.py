@@ -30,7 +30,7 @@ settings:
 silent:
 \t@echo waiting; timeout {HANG_S} cat pipe
 endless:
-\t@exec 3> pipe; exec sleep {HANG_S}
+\t@exec cat pipe
 """
 
 
@@ -38,9 +38,9 @@ endless:
 def start_suites(tmp_path):
     (tmp_path / "Makefile").write_text(SUITES)
     os.mkfifo(tmp_path / "pipe")
-    program = "from tests import suites; suites.PROGRESS_INTERVAL_S = 0.1; exit(suites.main())"
 
-    def start(suites, setup=":"):
+    def start(suites, setup=":", patch="suites.PROGRESS_INTERVAL_S = 0.1"):
+        program = f"from tests import suites\n{patch}\nexit(suites.main())"
         return subprocess.Popen(
             [
                 *build_prefix(setup),
@@ -167,10 +167,26 @@ def test_signals_also_reach_them_if_pytest_runs_in_the_background():
 def test_interrupt_starts_no_further_suite(start_suites, tmp_path, number):
     process = start_suites("endless later")
 
-    with (tmp_path / "pipe").open():
+    with (tmp_path / "pipe").open("w"):
         process.send_signal(number)
         summary = read_summary(process)
 
     assert process.returncode == 130
     assert not (tmp_path / "later-ran").exists()
     assert summary[-2].split() == ["later", "not", "run"]
+
+
+def test_interrupt_reaches_a_suite_that_is_just_starting(start_suites):
+    patch = """
+def start_make(*arguments, start=suites.start_make):
+    make = start(*arguments)
+    suites.pipe = open("pipe", "w")
+    suites.signal.raise_signal(suites.signal.SIGTERM)
+    return make
+suites.start_make = start_make
+"""
+    process = start_suites("endless", patch=patch)
+
+    read_summary(process)
+
+    assert process.returncode == 130
