@@ -82,8 +82,8 @@ def clean_up(operation: Operation, peer_urls: Mapping[str, str]) -> None:
             learner = Learner(run, name, peer_url)
             if not is_declared(operation.settings, name, peer_url):
                 outcome = learner.remove("it is no longer declared")
-            elif name in run.journal.record.host_learners:
-                # Before a promotion, the host must configure etcd not to start without data.
+            elif name not in run.journal.record.learners:
+                # A deployment that adds its own learner reconfigures it before the promotion.
                 outcome = learner.remove("only its own deployment may promote it")
             else:
                 outcome = run_task(learner.promote_or_remove(), run.clock)

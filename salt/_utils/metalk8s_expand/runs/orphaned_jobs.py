@@ -172,7 +172,7 @@ def select_etcd_nodes(kube: Kube, record: JournalRecord, names: Collection[str])
     if not names:
         return []
     labeled = kube.nodes(roles.format_label_key(roles.ETCD))
-    etcd_names = {*map(get_name, labeled), *record.learners}
+    etcd_names = {*map(get_name, labeled), *record.all_learners}
     return sorted(etcd_names.intersection(names))
 
 

@@ -172,6 +172,12 @@ def find_remove_problems(members: Sequence[Member], member_id: int) -> list[Prob
     return problems
 
 
+def can_remove_node(members: Sequence[Member], member: Member) -> bool:
+    """Return whether ``remove_node``, which first cleans up learners, may remove this member."""
+    counted = [each for each in members if each == member or not each.learner]
+    return not find_remove_problems(counted, member.id)
+
+
 def find_restart_problems(members: Sequence[Member], member: Member) -> list[Problem]:
     """Return a message if etcd would lose quorum while this member restarts, or else nothing."""
     healthy_voters = list_healthy_voters(members)

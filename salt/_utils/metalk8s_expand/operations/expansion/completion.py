@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 
 from metalk8s_expand.cluster.nodes.roles import MASTER
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
@@ -49,7 +49,7 @@ def finish_run(
     changed by now, so errors are recorded in ``expansion`` instead of being raised.
     """
     run = expansion.run
-    clean_up_learners(expansion)
+    clean_up_learners(expansion, run.journal.record.learners)
     for name in run.journal.record.learners:
         message = (
             "its etcd member may still be a learner; run the same command again before you add"
@@ -110,11 +110,10 @@ def _fail_unverified_nodes(expansion: Expansion, plan: Plan) -> None:
         expansion.errors[name] = build_node_error(name, error)
 
 
-def clean_up_learners(expansion: Expansion) -> None:
-    """Clean up the recorded learners, except those whose deployment is still running."""
-    recorded = expansion.run.journal.record.learners
+def clean_up_learners(expansion: Expansion, peer_urls: Mapping[str, str]) -> None:
+    """Clean up the learners of these nodes, except those whose deployment is still running."""
     with expansion.attempt("the cleanup of the etcd learners"):
-        idle = {name: url for name, url in recorded.items() if not _is_deploying(expansion, name)}
+        idle = {name: url for name, url in peer_urls.items() if not _is_deploying(expansion, name)}
         learners.clean_up(expansion, idle)
 
 

@@ -138,10 +138,8 @@ def execute_expansion(prepared: PreparedExpansion) -> OperationResult:
         run.journal.clear_unfinished(name)
     changing = select_nodes_to_change(expansion, prepared.usable)
     ensure_no_other_operation(run, changing)
-    for name, peer_url in plan.learners.items():
-        if name not in run.busy:
-            run.journal.record_learner(name, peer_url)
-    clean_up_learners(expansion)
+    leftovers = {name: url for name, url in plan.learners.items() if name not in run.busy}
+    clean_up_learners(expansion, {**run.journal.record.learners, **leftovers})
     expansion.monitors_pod_network = plan.pod_network is not None
     take_snapshot_if_needed(expansion, changing)
     with expansion.phases.measure(PhaseName.SALT_SSH):

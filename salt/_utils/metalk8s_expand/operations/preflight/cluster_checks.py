@@ -22,6 +22,7 @@ from metalk8s_expand.cluster.nodes.node_addresses import collect_node_addresses
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.cluster_wide import running_operations
 from metalk8s_expand.deployments.health import verification, versions
+from metalk8s_expand.operations.learners import find_leftovers
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.errors import ConflictError, ExpandError, QuorumError
 from metalk8s_expand.platform.hints import Hint, Text, build_command, join_hints
@@ -32,7 +33,7 @@ from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.salt.file_server import FileServer
 from metalk8s_expand.platform.salt.master import get_master_node
 from metalk8s_expand.platform.salt.saltenv import ORCHESTRATION, format_saltenv
-from metalk8s_expand.runs.journal import record as journal_record
+from metalk8s_expand.runs.journal.reader import read_journal
 
 log = logging.getLogger(__name__)
 
@@ -192,9 +193,7 @@ def _build_health_hint(cluster: ClusterContext, settings: Settings) -> Hint:
         if member is None or (member.healthy and not member.learner):
             continue
         hint = Hint(f"check that etcd runs on {name} and that the master can reach its port 2379")
-        # A removal cleans up leftover learners first.
-        counted = [each for each in members if each == member or not each.learner]
-        can_leave = not quorum.find_remove_problems(counted, member.id)
+        can_leave = quorum.can_remove_node(members, member)
         if can_leave and name in settings.nodes:
             hint = Hint(hint, ", or replace its member: ", settings.nodes[name].replace_commands())
         elif can_leave and name != get_master_node(cluster.opts):
@@ -220,28 +219,18 @@ def _exclude_pending_members(
     they must not make etcd count as unhealthy.
     """
     # This run promotes or removes the learners that an interrupted run added.
-    managed_urls = {etcd_members.format_peer_url(node.address) for node in settings.nodes.values()}
-    if any(member.learner for member in members):
-        # Also consult that run's journal: the pillar may have changed since then, or may never have
-        # contained the node.
-        managed_urls.update(_read_recorded_learners(cluster))
+    record = read_journal(cluster.kube) if any(member.learner for member in members) else None
+    managed_urls = set(find_leftovers(settings, record, members).values())
     # A deployment may add a member as a voter. If such a member has never started, this run
     # completes the deployment of its node.
     selected_urls = {etcd_members.format_peer_url(node.address) for node in nodes if node.is_etcd}
     remaining = []
     for member in members:
-        is_managed_learner = member.learner and not managed_urls.isdisjoint(member.peer_urls)
+        is_managed_learner = not managed_urls.isdisjoint(member.peer_urls)
         is_unstarted = not member.name and not selected_urls.isdisjoint(member.peer_urls)
         if not is_managed_learner and not is_unstarted:
             remaining.append(member)
     return remaining
-
-
-def _read_recorded_learners(cluster: ClusterContext) -> Collection[str]:
-    """Return the peer URLs of the etcd learners that earlier runs recorded in the journal."""
-    config_map = cluster.kube.config_map(journal_record.NAMESPACE, journal_record.NAME)
-    record = journal_record.parse_config_map(config_map)
-    return record.all_learners.values() if record else ()
 
 
 def format_minion_hints(declared: Collection[str], unresponsive: Sequence[str]) -> list[Text]:

@@ -32,7 +32,7 @@ def add_pending_work(cluster: ClusterContext, settings: Settings, plan: Plan) ->
     work = _find_recorded_work(cluster, record, plan, blocking) if record else {}
     warnings = list(plan.warnings)
     if record:
-        warnings += _describe_abandoned_learners(settings, record)
+        warnings += _describe_abandoned_learners(settings, {**record.learners, **blocking})
         warnings += _describe_unfinished_roles(cluster, record, plan)
 
     try:
@@ -69,11 +69,11 @@ def _find_recorded_work(
     return work
 
 
-def _describe_abandoned_learners(settings: Settings, record: JournalRecord) -> list[Problem]:
+def _describe_abandoned_learners(settings: Settings, peer_urls: Mapping[str, str]) -> list[Problem]:
     message = "its etcd learner is no longer declared, so it must not become a voter"
     return [
         label_with_node("learner-abandoned", name, message)
-        for name, peer_url in record.learners.items()
+        for name, peer_url in peer_urls.items()
         if not learners.is_declared(settings, name, peer_url)
     ]
 

@@ -141,7 +141,7 @@ def format_repair_hint(node: NodeSpec, host: HostState, members: Sequence[Member
         if member is None:
             return Hint("replace its etcd member: ", node.replace_commands())
         if not member.healthy:
-            if quorum.find_remove_problems(members, member.id):
+            if not quorum.can_remove_node(members, member):
                 # remove_node would be rejected, so the member has to be repaired in place.
                 return find_cause
             return Hint(

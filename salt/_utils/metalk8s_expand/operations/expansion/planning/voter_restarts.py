@@ -45,7 +45,7 @@ def _choose_hint(members: Sequence[Member], name: str) -> Text | None:
         names = ", ".join(voter.display_name for voter in unhealthy)
         hint = Hint(f"first repair the unhealthy etcd members: {names}")
         first = unhealthy[0]
-        if first.name and not quorum.find_remove_problems(members, first.id):
+        if first.name and quorum.can_remove_node(members, first):
             return Hint(hint, "; if that is impossible: ", build_command("remove_node", first.name))
         return hint
     if 0 < len(voters) < MIN_VOTERS_FOR_RESTART:
