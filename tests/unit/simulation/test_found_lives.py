@@ -98,6 +98,17 @@ def test_proxy_of_a_deleted_node_is_updated_once_it_returns(operator, cluster):
     assert_recovers(operator)
 
 
+@pytest.mark.parametrize("has_restarted", [False, True])
+def test_proxy_of_a_deleted_node_is_updated_after_register(operator, cluster, has_restarted):
+    cluster.delete_node("w-1")
+    cluster.declare("cp-3")
+    assert operator.run("expand cp-3").exit_code == 0
+    if has_restarted:
+        cluster.power_on("w-1")
+    assert operator.run("register w-1").exit_code == 0
+    assert_recovers(operator)
+
+
 def test_health_notices_that_another_host_was_prepared(operator, cluster):
     cluster.declare("w-2")
     operator.reach("prepare")
@@ -147,6 +158,23 @@ def test_learner_of_an_edited_entry_does_not_block_a_removal(operator, cluster, 
     operator.wait_until_idle()
     assert operator.run("remove_node cp-2").exit_code == 0
     assert [member.name for member in cluster.etcd.listed.values()] == ["boot", "cp-1"]
+
+
+@pytest.mark.parametrize("command", ["expand cp-4", "remove_node cp-2"])
+def test_standalone_learner_is_not_promoted_by_a_run_for_another_node(tmp_path, command):
+    def has_started():
+        member = cluster.member("cp-3")
+        return member and member.learner and member.name
+
+    operator = situations.create_operator(tmp_path, STANDALONE)
+    cluster = operator.cluster
+    cluster.declare("cp-3")
+    cluster.run_until_killed("expand", has_started, with_jobs=True)
+    cluster.declare("cp-4")
+    operator.wait_until_idle()
+    assert operator.run(command).exit_code == 0
+    assert cluster.member("cp-3") is None
+    assert_recovers(operator)
 
 
 @pytest.mark.slow
