@@ -28,11 +28,12 @@ def kube() -> FakeKube:
 
 
 @pytest.fixture
-def module(kube: FakeKube, monkeypatch: pytest.MonkeyPatch) -> Any:
+def module(kube: FakeKube, monkeypatch: pytest.MonkeyPatch, tmp_path) -> Any:
     monkeypatch.setattr(CommandContext, "settings", lambda _: settings.parse(PILLAR))
     monkeypatch.setattr(ClusterContext, "from_opts", lambda opts: FakeCluster(opts, kube))
     plugin = extension.load("modules", "metalk8s_expand")
     plugin.__opts__ = {"__role": "master", "__cli": "salt-run", "id": "lab_master"}
+    plugin.__opts__["cachedir"] = str(tmp_path)
     plugin.__context__ = {}
     return plugin
 

@@ -210,6 +210,18 @@ def test_node_is_replaced_after_another_host_was_registered_for_it(operator, clu
     assert not old.installed
 
 
+@pytest.mark.parametrize("name", ["w-1", "cp-1"])
+def test_name_is_not_reused_until_its_old_host_is_wiped(operator, cluster, name):
+    old = cluster.machine(name)
+    cluster.run_until_killed(f"remove_node {name}", lambda: name not in cluster.keys.known)
+    cluster.delete_node(name)
+    cluster.declare_like(name, name, address=SPARE_ADDRESS)
+    operator.wait_until_idle()
+    assert operator.run("expand").exit_code == 5
+    assert_recovers(operator)
+    assert "wiped" in old.history
+
+
 def test_voter_of_a_forgotten_node_does_not_block_another_removal(operator, cluster):
     cluster.declare("cp-3")
     operator.reach("register cp-3")

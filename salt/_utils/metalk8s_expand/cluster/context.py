@@ -56,6 +56,8 @@ class ClusterContext:
     # Only in a ``ClusterWithoutNode``: the hidden Node, if a new node takes over its host. What
     # that Node has installed there is wiped before the deployment.
     wiped_node: NodeObject | None = None
+    # The node that a projection leaves out.
+    hidden_name: str | None = None
 
     def __init__(self, opts: Mapping[str, Any], kube: Kube | None = None) -> None:
         # The Salt master's configuration.

@@ -30,7 +30,7 @@ class ClusterWithoutNode(ClusterContext):
         self.files = cluster.files
         self.wiped_node = wiped_node
         self._cluster = cluster
-        self._name = name
+        self.hidden_name: str = name
         self._etcd = _FixedMembers(remaining_members)
 
     @property
@@ -41,10 +41,10 @@ class ClusterWithoutNode(ClusterContext):
         return cast(Etcd, self._etcd)
 
     def keys(self) -> Keys:
-        return cast(Keys, _KeysWithoutNode(self._cluster.keys(), self._name))
+        return cast(Keys, _KeysWithoutNode(self._cluster.keys(), self.hidden_name))
 
     def minions(self) -> Minions:
-        return cast(Minions, _MinionsWithoutNode(self._cluster.minions(), self._name))
+        return cast(Minions, _MinionsWithoutNode(self._cluster.minions(), self.hidden_name))
 
 
 class _KubeWithoutNode(Kube):

@@ -115,16 +115,17 @@ def find_unlabeled_member(
 
 def _describe_removed_roles(node: NodeSpec, difference: str, removed: Collection[str]) -> Problem:
     declaration = _format_declaration({*node.roles, *removed})
-    # ``replace_node`` needs an entry in the pillar.
-    command = (
-        node.replace_commands() if node.arguments else build_command("replace_node", node.name)
-    )
     message = Hint(
         f"{difference}. To keep it running, declare {declaration}. To take away"
         f" {', '.join(removed)}, which drains and wipes it: ",
-        command,
+        format_replacement(node),
     )
     return Problem("roles-need-replacement", message, node.name)
+
+
+def format_replacement(node: NodeSpec) -> Command:
+    """Return the command that replaces a node. ``replace_node`` needs an entry in the pillar."""
+    return node.replace_commands() if node.arguments else build_command("replace_node", node.name)
 
 
 def _format_declaration(node_roles: set[str]) -> str:

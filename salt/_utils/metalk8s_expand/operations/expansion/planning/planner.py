@@ -36,7 +36,10 @@ from metalk8s_expand.operations.expansion.step_reasons import NodeDiagnosis
 from metalk8s_expand.operations.preflight import cluster_checks
 from metalk8s_expand.operations.preflight.hosts import find_missing_files
 from metalk8s_expand.operations.registration import node_registration
-from metalk8s_expand.operations.registration.blockers import find_unlabeled_member
+from metalk8s_expand.operations.registration.blockers import (
+    find_unlabeled_member,
+    format_replacement,
+)
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.hints import Hint, Text
@@ -44,6 +47,7 @@ from metalk8s_expand.platform.kubernetes.metadata import get_name
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.salt import capacity
+from metalk8s_expand.runs.journal.reader import read_journal
 from metalk8s_expand.runs.steps import StepName
 
 log = logging.getLogger(__name__)
@@ -103,6 +107,7 @@ def compute_plan(
     for node in active:
         if problem := find_unlabeled_member(node, observed.nodes.get(node.name), members or ()):
             blockers[node.name] = problem
+    blockers |= _find_unwiped_hosts(cluster, active)
     if new:
         # If a single node was named, only its own Node has been read so far.
         has_read_one_node = len(selected) == 1 and bool(names)
@@ -139,6 +144,22 @@ def compute_plan(
     plan = limit_to_master_capacity(cluster, plan, plan.deploying)
     _log_plan(plan)
     return replace(plan, warnings=tuple(warnings))
+
+
+def _find_unwiped_hosts(cluster: ClusterContext, nodes: Sequence[NodeSpec]) -> dict[str, Problem]:
+    """Reject each node whose previous host can still run a kubelet under its name."""
+    record = read_journal(cluster.kube)
+    blockers = {}
+    for node in nodes:
+        address = record.get_unwiped_address(node.name) if record else None
+        if address and address != node.address and node.name != cluster.hidden_name:
+            message = Hint(
+                f"the removal of {node.name} has not wiped its previous host, {address}; finish it"
+                " first: ",
+                format_replacement(node),
+            )
+            blockers[node.name] = to_problem(message)
+    return blockers
 
 
 def _find_address_conflicts(
