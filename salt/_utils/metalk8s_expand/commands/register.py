@@ -15,14 +15,8 @@ from metalk8s_expand.cluster.config import settings as config_settings
 from metalk8s_expand.cluster.config.arguments import Names
 from metalk8s_expand.cluster.hosts import prepared_hosts
 from metalk8s_expand.cluster.nodes import termination
-from metalk8s_expand.cluster.nodes.manifest import (
-    STALE_PROXY_LABEL,
-    Change,
-    build_manifest,
-    is_self_registered,
-)
+from metalk8s_expand.cluster.nodes.manifest import build_manifest
 from metalk8s_expand.commands.context import CommandContext, Result
-from metalk8s_expand.deployments.cluster_wide.stale_proxies import mark_stale
 from metalk8s_expand.operations.expansion.request import build_single_node_request
 from metalk8s_expand.operations.registration import node_registration
 from metalk8s_expand.operations.registration.blockers import find_blocker, find_unlabeled_member
@@ -33,7 +27,6 @@ from metalk8s_expand.operations.registration.description import (
 )
 from metalk8s_expand.platform.errors import ConflictError, raise_if_error
 from metalk8s_expand.platform.hints import Hint, build_command
-from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import label_with_node, serialize_details, serialize_texts
 from metalk8s_expand.platform.salt.master import get_pillar_id
 from metalk8s_expand.platform.salt.pillar.compilation import PILLAR_KEY, read_declared_pillar
@@ -80,16 +73,10 @@ def register(
         blocker = find_unlabeled_member(node, node_obj, ctx.cluster.list_members() or ())
     if blocker:
         raise build_rejection(EXPANSION_PLAN_COMMAND, ConflictError, name, [blocker])
-    is_prepared = bool(prepared_hosts.read(ctx.cluster, observation.nodes, [name]))
-    was_deleted = not is_prepared and _was_deleted(ctx, name, node_obj)
-    changes = node_registration.register(kube, node, test=dry_run)
-    if was_deleted:
-        # Without its Node, the host's API proxy has missed any change of the masters.
-        changes.append(Change(f"metadata.labels[{STALE_PROXY_LABEL}]", None, "true").as_dict())
-        if not dry_run:
-            mark_stale(kube, [name])
+    is_returning = node_registration.is_returning(ctx.cluster, name, node_obj)
+    changes = node_registration.register(kube, node, test=dry_run, is_proxy_stale=is_returning)
     result: Result = {"node": name, "changes": changes}
-    if node.is_master and is_prepared:
+    if node.is_master and prepared_hosts.read(ctx.cluster, observation.nodes, [name]):
         message = Hint(
             "with a Node, this prepared host gets the secrets of an API server, and other nodes may"
             " list it as one; deploy it now: ",
@@ -101,13 +88,6 @@ def register(
     if dry_run:
         result["dry_run"] = True
     return result
-
-
-def _was_deleted(ctx: CommandContext, name: str, node_obj: NodeObject | None) -> bool:
-    """Return whether this node has lost the Node that it was deployed with."""
-    if node_obj is not None:
-        return is_self_registered(node_obj)
-    return ctx.cluster.keys().public_key(name) is not None
 
 
 def declare(ctx: CommandContext, nodes: Names = None) -> Result | str:

@@ -46,6 +46,8 @@ class Expansion(Operation):
     heartbeats: HeartbeatWatch = field(kw_only=True)
     # Nodes created by this run, or by the run that it resumes, whose kubelet has not reported yet.
     created: set[str] = field(default_factory=set)
+    # The nodes whose API proxy counts as outdated until their deployment has rewritten it.
+    returning: set[str] = field(default_factory=set)
     # Nodes whose prepare step has succeeded in this run.
     prepared: set[str] = field(default_factory=set)
     # Hosts on which the preflight found a kubelet or credentials of an earlier deployment.

@@ -9,6 +9,7 @@ from __future__ import annotations
 from metalk8s_expand.cluster.etcd import members as etcd_members
 from metalk8s_expand.cluster.hosts import minion_key, prepared_hosts, roster
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.deployments.cluster_wide.stale_proxies import unmark_stale
 from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.deployments.interface.traits import EtcdJoin
 from metalk8s_expand.operations.expansion.deploy.orchestration import run_orchestration
@@ -71,11 +72,14 @@ def register_node(expansion: Expansion, node: NodeSpec) -> Task[None]:
     A new Node is first recorded as created by this run, so that a rollback may delete it.
     """
     kube = expansion.run.cluster.kube
-    if kube.node(node.name) is None:
+    node_obj = kube.node(node.name)
+    if node_registration.is_returning(expansion.run.cluster, node.name, node_obj):
+        expansion.returning.add(node.name)
+    if node_obj is None:
         yield from wait_for_orphaned_pods(expansion.run, node.name)
         expansion.run.journal.node_created(node.name)
         expansion.created.add(node.name)
-    node_registration.register(kube, node)
+    node_registration.register(kube, node, is_proxy_stale=node.name in expansion.returning)
 
 
 def reconnect_minion(expansion: Expansion, node: NodeSpec) -> Task[None]:
@@ -162,9 +166,16 @@ def deploy_node(expansion: Expansion, node: NodeSpec) -> Task[None]:
         yield from learner.wait_for_promotion()
     elif node.name in journal.record.host_learners:
         journal.forget_learner(node.name)
+    _record_success(expansion, node)
+
+
+def _record_success(expansion: Expansion, node: NodeSpec) -> None:
+    journal = expansion.run.journal
     expansion.created.discard(node.name)
     journal.forget_created_node(node.name)
     journal.clear_unfinished(node.name)
+    if node.name in expansion.returning:
+        unmark_stale(expansion.run.cluster.kube, [node.name])
 
 
 def _prepare_etcd_member(expansion: Expansion, node: NodeSpec, etcd_join: EtcdJoin) -> Task[None]:

@@ -14,7 +14,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
-from metalk8s_expand.cluster.nodes import manifest, roles, termination
+from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.cluster.hosts import prepared_hosts
+from metalk8s_expand.cluster.nodes import health, manifest, roles, termination
 from metalk8s_expand.cluster.nodes.cordon import (
     CORDON_ANNOTATION,
     POD_TEST_ANNOTATION,
@@ -26,6 +28,7 @@ from metalk8s_expand.cluster.nodes.cordon import (
 )
 from metalk8s_expand.cluster.nodes.manifest import NOTHING_OWNED, OwnedFields
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.deployments.cluster_wide.stale_proxies import mark_stale
 from metalk8s_expand.deployments.health import versions
 from metalk8s_expand.operations.registration import ownership_record
 from metalk8s_expand.operations.registration.blockers import find_blocker
@@ -92,20 +95,34 @@ def observe(kube: Kube, names: Sequence[str] | None = None) -> Observation:
     return Observation(nodes, owned, record_errors)
 
 
+def is_returning(cluster: ClusterContext, name: str, node_obj: NodeObject | None) -> bool:
+    """Return whether a host may have run without its Node, and so missed updates of its proxy."""
+    if node_obj is not None:
+        return health.is_deployed(node_obj) and manifest.is_self_registered(node_obj)
+    has_key = cluster.keys().public_key(name) is not None
+    return has_key and not prepared_hosts.read(cluster, {}, [name])
+
+
 def register(
-    kube: Kube, node: NodeSpec, test: bool = False, added_roles: Collection[str] = ()
+    kube: Kube,
+    node: NodeSpec,
+    test: bool = False,
+    added_roles: Collection[str] = (),
+    is_proxy_stale: bool = False,
 ) -> Changes:
     """Create or patch the Node object so that it matches ``node``, and return the changes.
 
     A new Node is created cordoned. Its ownership record is updated too. With ``test``, nothing is
-    written. The list is empty if the Node is up to date.
+    written. The list is empty if the Node is up to date. ``is_proxy_stale`` also labels the Node
+    for an update of its API proxy.
 
     Raises ConflictError if the Node is terminating, if the version or roles of a deployed Node
     would change, or if other clients keep writing it. Only ``added_roles``, which the caller is
     about to deploy, may be new.
     """
     changes, blocker = retry_on_conflict(
-        lambda: _try_register(kube, node, test, added_roles), _limit_attempts(node.name)
+        lambda: _try_register(kube, node, test, added_roles, is_proxy_stale),
+        _limit_attempts(node.name),
     )
     # Raised outside the retry loop, because another attempt would not help.
     if blocker is not None:
@@ -116,7 +133,7 @@ def register(
 
 
 def _try_register(
-    kube: Kube, node: NodeSpec, test: bool, added_roles: Collection[str]
+    kube: Kube, node: NodeSpec, test: bool, added_roles: Collection[str], is_proxy_stale: bool
 ) -> tuple[Changes, Problem | None]:
     """Make one attempt to create or patch the Node. With ``test``, only compare.
 
@@ -138,9 +155,12 @@ def _try_register(
         changes = [change.as_dict() for change in manifest.find_drift(node, node_obj, owned)]
         is_record_outdated = ownership_record.is_outdated(node, node_obj, owned)
         blocker = _find_patch_blocker(node, node_obj, changes, added_roles)
+    if is_proxy_stale:
+        label = manifest.Change(f"metadata.labels[{manifest.STALE_PROXY_LABEL}]", None, "true")
+        changes.append(label.as_dict())
     log.debug("Node %s: %d changes needed (dry run: %s)", node.name, len(changes), test)
     if (changes or is_record_outdated) and blocker is None and not test:
-        _apply(kube, node, node_obj, owned, shared)
+        _apply(kube, node, node_obj, owned, shared, is_proxy_stale)
     return changes, blocker
 
 
@@ -255,6 +275,7 @@ def _apply(
     node_obj: NodeObject | None,
     owned: OwnedFields,
     shared: JsonObject | None,
+    is_proxy_stale: bool,
 ) -> None:
     """Create or patch the Node, and update its ownership record.
 
@@ -273,9 +294,14 @@ def _apply(
             raise
     write_record(kube, node.name, owned, interim)
     if node_obj is None:
-        created = kube.create_node(manifest.build_new_node_object(node))
+        new_node = manifest.build_new_node_object(node)
+        if is_proxy_stale:
+            new_node["metadata"]["labels"][manifest.STALE_PROXY_LABEL] = "true"
+        created = kube.create_node(new_node)
         final = ownership_record.bind_to_uid(final, created)
     else:
+        if is_proxy_stale:
+            mark_stale(kube, [node.name])
         _patch_node(kube, node, node_obj, owned)
     # A conflict here is harmless. Either another command has taken the cluster-wide lock, or the
     # record keeps listing labels or taints that the Node no longer has, which the next command
