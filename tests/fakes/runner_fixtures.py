@@ -21,7 +21,7 @@ from metalk8s_expand.commands.status import DEPLOY_NODE_SLS_PATH
 from metalk8s_expand.deployments.cluster_wide import saltenv_inspector
 from metalk8s_expand.deployments.metalk8s.adjustments.inspection import Inspection
 from metalk8s_expand.operations.expansion import operation
-from metalk8s_expand.operations.expansion.planning import node_diagnosis, planner
+from metalk8s_expand.operations.expansion.planning import host_conflicts, node_diagnosis
 from metalk8s_expand.operations.preflight import hosts as preflight_hosts
 from metalk8s_expand.operations.preflight.findings import PreflightResult
 from metalk8s_expand.operations.removal import host_reset
@@ -72,7 +72,7 @@ def missing_files() -> Iterator[dict[str, Any]]:
         return {name: responses.get(name, []) for name in files}
 
     with (
-        mock.patch.object(planner, "find_missing_files", find_missing_files),
+        mock.patch.object(host_conflicts, "find_missing_files", find_missing_files),
         mock.patch.object(node_diagnosis, "find_missing_files", find_missing_files),
     ):
         yield responses

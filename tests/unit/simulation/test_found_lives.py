@@ -2,6 +2,8 @@
 
 import pytest
 
+from metalk8s_expand.cluster.nodes.manifest import VERSION_LABEL
+from metalk8s_expand.platform.kubernetes.metadata import get_labels
 from tests.simulation import situations
 from tests.simulation.cluster import METALK8S, SPARE_ADDRESS, STANDALONE
 from tests.simulation.machines import MINION, Machine
@@ -98,14 +100,23 @@ def test_proxy_of_a_deleted_node_is_updated_once_it_returns(operator, cluster):
     assert_recovers(operator)
 
 
+@pytest.mark.parametrize("command", ["register", "expand"])
 @pytest.mark.parametrize("has_restarted", [False, True])
-def test_proxy_of_a_deleted_node_is_updated_after_register(operator, cluster, has_restarted):
+def test_proxy_of_a_deleted_node_is_updated_after_its_registration(
+    operator, cluster, command, has_restarted
+):
+    def is_registered():
+        return VERSION_LABEL in get_labels(cluster.kube.nodes_by_name.get("w-1", {}))
+
     cluster.delete_node("w-1")
     cluster.declare("cp-3")
     assert operator.run("expand cp-3").exit_code == 0
     if has_restarted:
         cluster.power_on("w-1")
-    assert operator.run("register w-1").exit_code == 0
+    if command == "register":
+        assert operator.run("register w-1").exit_code == 0
+    else:
+        cluster.run_until_killed("expand w-1", is_registered, with_jobs=True)
     assert_recovers(operator)
 
 
@@ -247,3 +258,12 @@ def test_voter_of_a_deleted_node_is_removed_although_its_address_is_reused(opera
     assert operator.run("remove_node cp-1 force=True").exit_code == 0
     assert cluster.member("cp-1") is None
     assert_recovers(operator)
+
+
+def test_worker_does_not_join_at_the_address_of_a_voter(operator, cluster):
+    cluster.reinstall("cp-1")
+    cluster.delete_node("cp-1")
+    cluster.declare_like("cp-1", "w-2", profile="worker")
+    assert operator.run("expand").exit_code == 5
+    assert_recovers(operator)
+    assert [member.name for member in cluster.etcd.listed.values()] == ["boot", "cp-2"]

@@ -14,7 +14,7 @@ import pytest
 import salt.config
 
 from metalk8s_expand.commands.status import DEPLOY_NODE_SLS_PATH
-from metalk8s_expand.operations.expansion.planning import node_diagnosis, planner
+from metalk8s_expand.operations.expansion.planning import host_conflicts, node_diagnosis
 from metalk8s_expand.operations.preflight import hosts as preflight_hosts
 from metalk8s_expand.operations.preflight.checks.context import ClusterFacts
 from metalk8s_expand.operations.registration.ownership_record import KEY, NAMESPACE
@@ -79,7 +79,7 @@ def make(tmp_path: Path, clock: FakeClock) -> Iterator[Make]:
 
     with (
         mock.patch.object(running_jobs, "list_runners", return_value=[]),
-        mock.patch.object(planner, "find_missing_files", return_value={"w-1": []}),
+        mock.patch.object(host_conflicts, "find_missing_files", return_value={"w-1": []}),
         mock.patch.object(node_diagnosis, "find_missing_files", return_value={"w-1": []}),
     ):
         yield made

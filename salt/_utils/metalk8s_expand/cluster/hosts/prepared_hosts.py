@@ -30,6 +30,10 @@ def list_names(cluster: ClusterContext) -> set[str]:
     return {path.stem for path in _locate_directory(cluster).glob("*.json")}
 
 
+def has_record(cluster: ClusterContext, name: str) -> bool:
+    return _locate_record(cluster, name).exists()
+
+
 def read(
     cluster: ClusterContext,
     node_objects: Mapping[str, NodeObject],

@@ -100,7 +100,7 @@ def is_returning(cluster: ClusterContext, name: str, node_obj: NodeObject | None
     if node_obj is not None:
         return health.is_deployed(node_obj) and manifest.is_self_registered(node_obj)
     has_key = cluster.keys().public_key(name) is not None
-    return has_key and not prepared_hosts.read(cluster, {}, [name])
+    return has_key and not prepared_hosts.has_record(cluster, name)
 
 
 def register(

@@ -8,8 +8,7 @@ from dataclasses import replace
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.cluster.nodes import address_conflicts, health, termination
-from metalk8s_expand.cluster.nodes.node_addresses import list_internal_ips
+from metalk8s_expand.cluster.nodes import health, termination
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.cluster_wide.optional_roles import find_role_blockers
 from metalk8s_expand.deployments.health import pod_network, pod_subnets, verification
@@ -18,6 +17,7 @@ from metalk8s_expand.deployments.interface.installer import AdjustmentPlan
 from metalk8s_expand.deployments.interface.traits import Adjustments, Traits
 from metalk8s_expand.deployments.resolver import resolve_deployment
 from metalk8s_expand.operations.expansion.installers import get_installer, group_by_installer
+from metalk8s_expand.operations.expansion.planning import host_conflicts
 from metalk8s_expand.operations.expansion.planning.builder import build_plan
 from metalk8s_expand.operations.expansion.planning.host_preparation import inspect_new_hosts
 from metalk8s_expand.operations.expansion.planning.node_diagnosis import (
@@ -27,33 +27,21 @@ from metalk8s_expand.operations.expansion.planning.node_diagnosis import (
     read_unfinished_deployments,
 )
 from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan
-from metalk8s_expand.operations.expansion.planning.repair_rules import (
-    KUBELET_KUBECONFIG,
-    LastDeployment,
-)
+from metalk8s_expand.operations.expansion.planning.repair_rules import LastDeployment
 from metalk8s_expand.operations.expansion.roles.planning import RolePlanner
 from metalk8s_expand.operations.expansion.step_reasons import NodeDiagnosis
 from metalk8s_expand.operations.preflight import cluster_checks
-from metalk8s_expand.operations.preflight.hosts import find_missing_files
 from metalk8s_expand.operations.registration import node_registration
-from metalk8s_expand.operations.registration.blockers import (
-    find_unlabeled_member,
-    format_replacement,
-)
+from metalk8s_expand.operations.registration.blockers import find_unlabeled_member
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.hints import Hint, Text
-from metalk8s_expand.platform.kubernetes.metadata import get_name
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.salt import capacity
-from metalk8s_expand.runs.journal.reader import read_journal
 from metalk8s_expand.runs.steps import StepName
 
 log = logging.getLogger(__name__)
-
-# Skipping this preflight check also lets the plan accept the address of an existing Node.
-ADDRESS_CHECK = "address"
 
 
 def compute_plan(
@@ -107,12 +95,13 @@ def compute_plan(
     for node in active:
         if problem := find_unlabeled_member(node, observed.nodes.get(node.name), members or ()):
             blockers[node.name] = problem
-    blockers |= _find_unwiped_hosts(cluster, active)
+    blockers |= host_conflicts.find_unwiped_hosts(cluster, active)
     if new:
         # If a single node was named, only its own Node has been read so far.
         has_read_one_node = len(selected) == 1 and bool(names)
         all_nodes = cluster.kube.nodes() if has_read_one_node else observed.nodes.values()
-        blockers |= _find_address_conflicts(cluster, settings, new, all_nodes)
+        blockers |= host_conflicts.find_voter_conflicts(new, members or ())
+        blockers |= host_conflicts.find_address_conflicts(cluster, settings, new, all_nodes)
     blockers |= {name: observed.describe_record_error(name) for name in observed.record_errors}
     for name, blocker in blockers.items():
         conditions[name] = replace(conditions.get(name, NodeDiagnosis()), blocker=blocker)
@@ -144,59 +133,6 @@ def compute_plan(
     plan = limit_to_master_capacity(cluster, plan, plan.deploying)
     _log_plan(plan)
     return replace(plan, warnings=tuple(warnings))
-
-
-def _find_unwiped_hosts(cluster: ClusterContext, nodes: Sequence[NodeSpec]) -> dict[str, Problem]:
-    """Reject each node whose previous host can still run a kubelet under its name."""
-    record = read_journal(cluster.kube)
-    blockers = {}
-    for node in nodes:
-        address = record.get_unwiped_address(node.name) if record else None
-        if address and address != node.address and node.name != cluster.hidden_name:
-            message = Hint(
-                f"the removal of {node.name} has not wiped its previous host, {address}; finish it"
-                " first: ",
-                format_replacement(node),
-            )
-            blockers[node.name] = to_problem(message)
-    return blockers
-
-
-def _find_address_conflicts(
-    cluster: ClusterContext,
-    settings: Settings,
-    new_nodes: Sequence[NodeSpec],
-    existing_nodes: Iterable[NodeObject],
-) -> dict[str, Problem]:
-    """Return an error message, by node name, for each new node whose IP another Node already has.
-
-    This may connect to the host over SSH, to tell whether it has been reinstalled.
-    """
-    nodes_by_address = {}
-    for existing in existing_nodes:
-        for address in list_internal_ips(existing):
-            nodes_by_address[address] = existing
-
-    owners = {}
-    for node in new_nodes:
-        node_obj = nodes_by_address.get(node.address)
-        if node_obj is None or get_name(node_obj) == node.name:
-            continue
-        if ADDRESS_CHECK not in settings.get_skipped_checks(node.name):
-            owners[node.name] = address_conflicts.ConflictingNode.from_node(
-                node_obj, settings.nodes
-            )
-
-    # A reinstalled host and a stopped kubelet look the same in the API, so check the host.
-    files = {name: [KUBELET_KUBECONFIG] for name, owner in owners.items() if owner.may_be_replaced}
-    responses = find_missing_files(cluster, settings, files) if files else {}
-    blockers = {}
-    for name, owner in owners.items():
-        missing_files = responses.get(name)
-        is_blank = bool(missing_files) if isinstance(missing_files, list) else None
-        conflict = address_conflicts.explain_conflict(settings.nodes[name], owner, is_blank)
-        blockers[name] = to_problem(conflict)
-    return blockers
 
 
 def _plan_deployments(

@@ -1,0 +1,94 @@
+"""Find the nodes whose name or address another host still has in the cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from metalk8s_expand.cluster.config.settings import Settings
+from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.cluster.etcd.members import Member, find_by_peer_url, format_peer_url
+from metalk8s_expand.cluster.nodes import address_conflicts
+from metalk8s_expand.cluster.nodes.node_addresses import list_internal_ips
+from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.operations.expansion.planning.repair_rules import KUBELET_KUBECONFIG
+from metalk8s_expand.operations.preflight.hosts import find_missing_files
+from metalk8s_expand.operations.registration.blockers import format_replacement
+from metalk8s_expand.platform.hints import Hint, build_command
+from metalk8s_expand.platform.kubernetes.metadata import get_name
+from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.problems import Problem, to_problem
+from metalk8s_expand.runs.journal.reader import read_journal
+
+# Skipping this preflight check also lets the plan accept the address of an existing Node.
+ADDRESS_CHECK = "address"
+
+
+def find_unwiped_hosts(cluster: ClusterContext, nodes: Sequence[NodeSpec]) -> dict[str, Problem]:
+    """Reject each node whose previous host can still run a kubelet under its name."""
+    record = read_journal(cluster.kube)
+    blockers = {}
+    for node in nodes:
+        address = record.get_unwiped_address(node.name) if record else None
+        if address and address != node.address and node.name != cluster.hidden_name:
+            message = Hint(
+                f"the removal of {node.name} has not wiped its previous host, {address}; finish it"
+                " first: ",
+                format_replacement(node),
+            )
+            blockers[node.name] = to_problem(message)
+    return blockers
+
+
+def find_voter_conflicts(
+    new_nodes: Sequence[NodeSpec], members: Sequence[Member]
+) -> dict[str, Problem]:
+    """Reject each node without the etcd role that would seem to own another node's voter."""
+    voters = [member for member in members if member.name and not member.learner]
+    blockers = {}
+    for node in new_nodes:
+        voter = find_by_peer_url(voters, format_peer_url(node.address))
+        if voter and voter.name != node.name and not node.is_etcd:
+            message = Hint(
+                f"the etcd member {voter.display_name} has the address of {node.name}; correct the"
+                " address, or remove that node first: ",
+                build_command("remove_node", voter.name),
+            )
+            blockers[node.name] = to_problem(message)
+    return blockers
+
+
+def find_address_conflicts(
+    cluster: ClusterContext,
+    settings: Settings,
+    new_nodes: Sequence[NodeSpec],
+    existing_nodes: Iterable[NodeObject],
+) -> dict[str, Problem]:
+    """Return an error message, by node name, for each new node whose IP another Node already has.
+
+    This may connect to the host over SSH, to tell whether it has been reinstalled.
+    """
+    nodes_by_address = {}
+    for existing in existing_nodes:
+        for address in list_internal_ips(existing):
+            nodes_by_address[address] = existing
+
+    owners = {}
+    for node in new_nodes:
+        node_obj = nodes_by_address.get(node.address)
+        if node_obj is None or get_name(node_obj) == node.name:
+            continue
+        if ADDRESS_CHECK not in settings.get_skipped_checks(node.name):
+            owners[node.name] = address_conflicts.ConflictingNode.from_node(
+                node_obj, settings.nodes
+            )
+
+    # A reinstalled host and a stopped kubelet look the same in the API, so check the host.
+    files = {name: [KUBELET_KUBECONFIG] for name, owner in owners.items() if owner.may_be_replaced}
+    responses = find_missing_files(cluster, settings, files) if files else {}
+    blockers = {}
+    for name, owner in owners.items():
+        missing_files = responses.get(name)
+        is_blank = bool(missing_files) if isinstance(missing_files, list) else None
+        conflict = address_conflicts.explain_conflict(settings.nodes[name], owner, is_blank)
+        blockers[name] = to_problem(conflict)
+    return blockers
