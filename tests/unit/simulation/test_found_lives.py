@@ -1,8 +1,10 @@
 """Lives that once violated an invariant. A seed would not reproduce them after any change."""
 
+import mock
 import pytest
 
 from metalk8s_expand.cluster.nodes.manifest import VERSION_LABEL
+from metalk8s_expand.platform.errors import ConflictError
 from metalk8s_expand.platform.kubernetes.metadata import get_labels
 from tests.simulation import situations
 from tests.simulation.cluster import METALK8S, SPARE_ADDRESS, STANDALONE
@@ -171,6 +173,17 @@ def test_learner_of_an_edited_entry_does_not_block_a_removal(operator, cluster, 
     assert [member.name for member in cluster.etcd.listed.values()] == ["boot", "cp-1"]
 
 
+def test_run_fails_while_a_leftover_learner_cannot_be_removed(operator, cluster):
+    cluster.declare("cp-3", etcd_starts=False)
+    cluster.run_until_killed("expand", lambda: cluster.member("cp-3"), with_jobs=True)
+    del cluster.pillar["nodes"]["cp-3"]
+    operator.wait_until_idle()
+    with mock.patch.object(type(cluster.etcd), "_remove", side_effect=ConflictError("rejected")):
+        assert operator.run("expand").exit_code != 0
+    assert operator.run("expand").exit_code == 0
+    assert cluster.member("cp-3") is None
+
+
 @pytest.mark.parametrize("command", ["expand cp-4", "remove_node cp-2"])
 def test_standalone_learner_is_not_promoted_by_a_run_for_another_node(tmp_path, command):
     def has_started():
@@ -229,6 +242,7 @@ def test_name_is_not_reused_until_its_old_host_is_wiped(operator, cluster, name)
     cluster.declare_like(name, name, address=SPARE_ADDRESS)
     operator.wait_until_idle()
     assert operator.run("expand").exit_code == 5
+    assert operator.run(f"register {name}").exit_code == 5
     assert_recovers(operator)
     assert "wiped" in old.history
 

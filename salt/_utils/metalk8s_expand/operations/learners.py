@@ -71,12 +71,14 @@ def find_leftovers(
     return {owners[url]: url for url in sorted(urls) if url in owners}
 
 
-def clean_up(operation: Operation, peer_urls: Mapping[str, str]) -> None:
+def clean_up(operation: Operation, peer_urls: Mapping[str, str]) -> list[str]:
     """Promote or remove the learners of these nodes, whose deployments must have ended.
 
     A learner blocks every other change of etcd's members. After an error, it stays in the journal.
+    Return the nodes that no longer have one.
     """
     run = operation.run
+    cleaned = []
     for name, peer_url in peer_urls.items():
         with operation.attempt(f"the cleanup of the etcd learner of {name}"):
             learner = Learner(run, name, peer_url)
@@ -89,6 +91,8 @@ def clean_up(operation: Operation, peer_urls: Mapping[str, str]) -> None:
                 outcome = run_task(learner.promote_or_remove(), run.clock)
             if outcome:
                 operation.notes.append(label_with_node("learner-cleaned-up", name, outcome))
+            cleaned.append(name)
+    return cleaned
 
 
 class Learner:

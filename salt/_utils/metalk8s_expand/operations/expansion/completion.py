@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Sequence
 
 from metalk8s_expand.cluster.nodes.roles import MASTER
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
@@ -49,8 +49,8 @@ def finish_run(
     changed by now, so errors are recorded in ``expansion`` instead of being raised.
     """
     run = expansion.run
-    clean_up_learners(expansion, run.journal.record.learners)
-    for name in run.journal.record.learners:
+    clean_up_learners(expansion)
+    for name in {**expansion.leftover_learners, **run.journal.record.learners}:
         message = (
             "its etcd member may still be a learner; run the same command again before you add"
             " another etcd node, even from MetalK8s's UI"
@@ -110,11 +110,13 @@ def _fail_unverified_nodes(expansion: Expansion, plan: Plan) -> None:
         expansion.errors[name] = build_node_error(name, error)
 
 
-def clean_up_learners(expansion: Expansion, peer_urls: Mapping[str, str]) -> None:
-    """Clean up the learners of these nodes, except those whose deployment is still running."""
+def clean_up_learners(expansion: Expansion) -> None:
+    """Clean up the recorded and leftover learners, unless their deployment is still running."""
+    peer_urls = {**expansion.run.journal.record.learners, **expansion.leftover_learners}
     with expansion.attempt("the cleanup of the etcd learners"):
         idle = {name: url for name, url in peer_urls.items() if not _is_deploying(expansion, name)}
-        learners.clean_up(expansion, idle)
+        for name in learners.clean_up(expansion, idle):
+            expansion.leftover_learners.pop(name, None)
 
 
 def _is_deploying(expansion: Expansion, name: str) -> bool:

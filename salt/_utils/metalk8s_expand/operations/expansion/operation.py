@@ -46,6 +46,8 @@ class Expansion(Operation):
     heartbeats: HeartbeatWatch = field(kw_only=True)
     # Nodes created by this run, or by the run that it resumes, whose kubelet has not reported yet.
     created: set[str] = field(default_factory=set)
+    # The peer URLs of the plan's learners that have yet to be cleaned up, by node.
+    leftover_learners: dict[str, str] = field(default_factory=dict)
     # The nodes whose API proxy counts as outdated until their deployment has rewritten it.
     returning: set[str] = field(default_factory=set)
     # Nodes whose prepare step has succeeded in this run.

@@ -138,8 +138,10 @@ def execute_expansion(prepared: PreparedExpansion) -> OperationResult:
         run.journal.clear_unfinished(name)
     changing = select_nodes_to_change(expansion, prepared.usable)
     ensure_no_other_operation(run, changing)
-    leftovers = {name: url for name, url in plan.learners.items() if name not in run.busy}
-    clean_up_learners(expansion, {**run.journal.record.learners, **leftovers})
+    expansion.leftover_learners = {
+        name: url for name, url in plan.learners.items() if name not in run.busy
+    }
+    clean_up_learners(expansion)
     expansion.monitors_pod_network = plan.pod_network is not None
     take_snapshot_if_needed(expansion, changing)
     with expansion.phases.measure(PhaseName.SALT_SSH):
