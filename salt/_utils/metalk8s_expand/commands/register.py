@@ -17,6 +17,7 @@ from metalk8s_expand.cluster.hosts import prepared_hosts
 from metalk8s_expand.cluster.nodes import termination
 from metalk8s_expand.cluster.nodes.manifest import build_manifest
 from metalk8s_expand.commands.context import CommandContext, Result
+from metalk8s_expand.operations.expansion.planning.host_conflicts import find_unwiped_hosts
 from metalk8s_expand.operations.expansion.request import build_single_node_request
 from metalk8s_expand.operations.registration import node_registration
 from metalk8s_expand.operations.registration.blockers import find_blocker, find_unlabeled_member
@@ -69,6 +70,7 @@ def register(
     node = settings.node(name)
     node_obj = observation.nodes.get(name)
     blocker = find_blocker(node, node_obj) if node_obj is not None else None
+    blocker = blocker or find_unwiped_hosts(ctx.cluster, [node]).get(name)
     if not blocker and not node.is_etcd:
         blocker = find_unlabeled_member(node, node_obj, ctx.cluster.list_members() or ())
     if blocker:

@@ -175,7 +175,8 @@ def _record_success(expansion: Expansion, node: NodeSpec) -> None:
     journal.forget_created_node(node.name)
     journal.clear_unfinished(node.name)
     if node.name in expansion.returning:
-        unmark_stale(expansion.run.cluster.kube, [node.name])
+        with expansion.attempt(f"the removal of the API proxy label of {node.name}"):
+            unmark_stale(expansion.run.cluster.kube, [node.name])
 
 
 def _prepare_etcd_member(expansion: Expansion, node: NodeSpec, etcd_join: EtcdJoin) -> Task[None]:

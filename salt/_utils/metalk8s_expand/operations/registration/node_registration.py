@@ -51,6 +51,7 @@ from metalk8s_expand.platform.kubernetes.conflicts import AttemptLimit, retry_on
 from metalk8s_expand.platform.kubernetes.metadata import get_labels
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import Problem, to_problem
+from metalk8s_expand.platform.salt.keys import ACCEPTED
 
 log = logging.getLogger(__name__)
 
@@ -99,8 +100,9 @@ def is_returning(cluster: ClusterContext, name: str, node_obj: NodeObject | None
     """Return whether a host may have run without its Node, and so missed updates of its proxy."""
     if node_obj is not None:
         return health.is_deployed(node_obj) and manifest.is_self_registered(node_obj)
-    has_key = cluster.keys().public_key(name) is not None
-    return has_key and not prepared_hosts.has_record(cluster, name)
+    key = cluster.keys().public_key(name)
+    is_accepted = key is not None and key[0] == ACCEPTED
+    return is_accepted and not prepared_hosts.has_record(cluster, name)
 
 
 def register(
