@@ -36,6 +36,14 @@ def test_master_is_demoted_beside_a_dead_member(operator, cluster):
     assert_recovers(operator)
 
 
+def test_master_is_removed_beside_a_dead_member(operator, cluster):
+    cluster.reinstall("cp-1")
+    for name in ("cp-1", "cp-2"):
+        del cluster.pillar["nodes"][name]
+    assert operator.run("remove_node cp-2").exit_code == 6
+    assert_recovers(operator, "remove_node cp-2")
+
+
 def test_node_takes_a_name_whose_preparation_has_begun_elsewhere(operator, cluster):
     cluster.declare("w-2")
     cluster.run_until_killed("prepare", lambda: cluster.preparations, with_jobs=True)

@@ -16,7 +16,7 @@ from metalk8s_expand.cluster.nodes.roles import ETCD
 from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.operations.expansion.planning.plan import NodePlan
 from metalk8s_expand.platform.errors import QuorumError
-from metalk8s_expand.platform.hints import Hint, Text, build_command
+from metalk8s_expand.platform.hints import Hint, Text
 from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE
 from metalk8s_expand.platform.problems import Problem, label_with_node
 
@@ -42,12 +42,7 @@ def _choose_hint(members: Sequence[Member], name: str) -> Text | None:
     """Return how to give etcd a voter to spare."""
     voters = quorum.list_voters(members)
     if unhealthy := [voter for voter in voters if not voter.healthy]:
-        names = ", ".join(voter.display_name for voter in unhealthy)
-        hint = Hint(f"first repair the unhealthy etcd members: {names}")
-        first = unhealthy[0]
-        if first.name and quorum.can_remove_node(members, first):
-            return Hint(hint, "; if that is impossible: ", build_command("remove_node", first.name))
-        return hint
+        return quorum.format_repair_hint(members, unhealthy)
     if 0 < len(voters) < MIN_VOTERS_FOR_RESTART:
         return Hint(
             f"etcd needs {MIN_VOTERS_FOR_RESTART} voters to restart one: first add a node with the"

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from metalk8s_expand.cluster.etcd import quorum
 from metalk8s_expand.deployments.interface.traits import CLEAN_UP_LEARNER
 from metalk8s_expand.operations.removal.planning.blockers import Blocker, BlockerCode
 from metalk8s_expand.operations.removal.planning.node_plan import NodePlan, serialize_findings
@@ -18,7 +19,7 @@ from metalk8s_expand.operations.removal.planning.schema import (
 from metalk8s_expand.operations.removal.request import RemovalRequest
 from metalk8s_expand.platform.console.names import format_names
 from metalk8s_expand.platform.errors import ExpandError
-from metalk8s_expand.platform.hints import Command, Hint, chain_commands
+from metalk8s_expand.platform.hints import Command, Hint, chain_commands, join_hints
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.runs.plans import RESTART_PROXIES, build_rejection, compute_digest
 
@@ -111,7 +112,22 @@ class RemovalPlan:
             else:
                 nodes = "the node" if self.request.single else "the reachable nodes"
                 error.hint = Hint(f"remove {nodes} without force: ", command)
+        elif most_serious.code == BlockerCode.QUORUM and (repair := self._format_repair_hint()):
+            error.hint = join_hints([repair, error.hint])
         return error
+
+    def _format_repair_hint(self) -> Hint | None:
+        """Return what to do about the unhealthy etcd voters of other removable nodes."""
+        inventory = self.nodes[0].inventory
+        leaving = {node.inventory.member.id for node in self.nodes if node.inventory.member}
+        unhealthy = [
+            voter
+            for voter in quorum.list_voters(inventory.members)
+            if not voter.healthy
+            and voter.id not in leaving
+            and set(voter.addresses).isdisjoint(inventory.master_addresses)
+        ]
+        return quorum.format_repair_hint(inventory.members, unhealthy) if unhealthy else None
 
     def differences(self, before: Mapping[str, Any]) -> list[Problem]:
         """Describe how this plan differs from the result of an earlier plan's ``as_dict``."""
