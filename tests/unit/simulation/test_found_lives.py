@@ -282,8 +282,10 @@ def test_voter_of_a_deleted_node_is_removed_although_its_address_is_reused(opera
     assert_recovers(operator)
 
 
-def test_worker_does_not_join_at_the_address_of_a_voter(operator, cluster):
-    cluster.reinstall("cp-1")
+@pytest.mark.parametrize("is_reinstalled", [False, True])
+def test_worker_does_not_join_at_the_address_of_a_voter(operator, cluster, is_reinstalled):
+    if is_reinstalled:
+        cluster.reinstall("cp-1")
     cluster.delete_node("cp-1")
     cluster.declare_like("cp-1", "w-2", profile="worker")
     assert operator.run("expand").exit_code == 5

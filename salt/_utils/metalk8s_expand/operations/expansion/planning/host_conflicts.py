@@ -53,6 +53,10 @@ def find_voter_conflicts(
                 " address, or remove that node first: ",
                 build_command("remove_node", voter.name),
             )
+            if not node.arguments:
+                # Without the old Node, only the new entry tells how to reach the host.
+                replacement = build_command("replace_node", voter.name, new=node.name)
+                message = Hint(message, "; or replace it: ", replacement)
             blockers[node.name] = to_problem(message)
     return blockers
 
