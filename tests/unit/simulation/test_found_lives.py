@@ -282,6 +282,16 @@ def test_voter_of_a_deleted_node_is_removed_although_its_address_is_reused(opera
     assert_recovers(operator)
 
 
+def test_voter_of_a_deleted_node_stays_if_another_name_is_removed(operator, cluster):
+    cluster.reinstall("cp-1")
+    cluster.delete_node("cp-1")
+    cluster.declare("cp-4")
+    cluster.declare_like("cp-1", "cp-3")
+    operator.run("remove_node cp-3")
+    assert "cp-1" in [member.name for member in cluster.etcd.voters]
+    assert_recovers(operator)
+
+
 @pytest.mark.parametrize("is_reinstalled", [False, True])
 def test_worker_does_not_join_at_the_address_of_a_voter(operator, cluster, is_reinstalled):
     if is_reinstalled:

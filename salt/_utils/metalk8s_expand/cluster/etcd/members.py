@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from metalk8s_expand.platform.parsing.addresses import format_url, parse_address
@@ -139,6 +139,24 @@ def find_by_node(members: Sequence[Member], name: str, addresses: NodeAddresses)
             return member
     # Rule 5.
     return next((member for member in unclaimed if member.name == name), None)
+
+
+def add_deleted_nodes(
+    addresses: NodeAddresses, members: Iterable[Member], minions: Container[str]
+) -> dict[str, Sequence[str]]:
+    """Return ``addresses`` with the nodes that have a member and a minion key, but no Node.
+
+    Such a node keeps its member, even if another name is declared at that address.
+    """
+    completed = dict(addresses)
+    for member in members:
+        declared, *reported = addresses.get(member.name) or ("",)
+        if member.name not in minions or reported:
+            continue
+        member_addresses = set(member.addresses)
+        if all(member_addresses.isdisjoint(each[1:]) for each in addresses.values()):
+            completed[member.name] = [declared, *member.addresses]
+    return completed
 
 
 def find_unclaimed(members: Iterable[Member], addresses: NodeAddresses) -> list[Member]:

@@ -15,7 +15,7 @@ from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd import members as etcd_members
 from metalk8s_expand.cluster.etcd import quorum
-from metalk8s_expand.cluster.etcd.members import Member, find_by_node
+from metalk8s_expand.cluster.etcd.members import Member, add_deleted_nodes, find_by_node
 from metalk8s_expand.cluster.nodes import health, roles, termination
 from metalk8s_expand.cluster.nodes.manifest import VERSION_LABEL
 from metalk8s_expand.cluster.nodes.node_addresses import collect_node_addresses
@@ -187,9 +187,11 @@ def _build_health_hint(cluster: ClusterContext, settings: Settings) -> Hint:
     members = cluster.list_members() or []
     etcd_nodes = cluster.kube.nodes(roles.format_label_key(roles.ETCD))
     addresses = collect_node_addresses(settings.nodes, etcd_nodes)
+    member_names = [member.name for member in members if member.name]
+    owners = add_deleted_nodes(addresses, members, cluster.keys().public_keys(member_names))
     hints: list[Text] = ["solve these problems first"]
-    for name in dict.fromkeys([*addresses, *(each.name for each in members if each.name)]):
-        member = find_by_node(members, name, addresses)
+    for name in dict.fromkeys([*owners, *member_names]):
+        member = find_by_node(members, name, owners)
         if member is None or (member.healthy and not member.learner):
             continue
         hint = Hint(f"check that etcd runs on {name} and that the master can reach its port 2379")

@@ -10,7 +10,12 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 
-from metalk8s_expand.cluster.etcd.members import Member, find_by_node, find_unclaimed
+from metalk8s_expand.cluster.etcd.members import (
+    Member,
+    add_deleted_nodes,
+    find_by_node,
+    find_unclaimed,
+)
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.cluster.nodes.drain_rules import Claim
 from metalk8s_expand.cluster.nodes.node_addresses import list_internal_ips
@@ -230,7 +235,7 @@ class NodeInventory:
             if not is_rename:
                 addresses_by_node[name] = addresses
         addresses_by_node[self.name] = [declared, *reported]
-        return addresses_by_node
+        return add_deleted_nodes(addresses_by_node, self.members, self.member_minions - {self.name})
 
     def as_departing_node(self, force: bool) -> DepartingNode:
         released = {address for address in self.addresses[self.name] if address}
