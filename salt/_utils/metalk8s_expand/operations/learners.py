@@ -238,7 +238,7 @@ class Learner:
                 hint=GUARD_HINT,
             )
         self._run.lock.check()
-        self._etcd.remove(member.id)
+        etcd_learner.remove_and_confirm(self._etcd, member.id, self._run.clock)
         self._is_removed = True
         cause = join_hints(self._reasons) or "it has not started"
         return Hint(f"its etcd learner {member.display_name} was removed: ", cause)

@@ -1,8 +1,8 @@
 """Add and promote etcd learners, but only when ``etcd.quorum`` finds the change safe.
 
-Each function makes one attempt, and returns ``Pending`` if the caller should retry. Every attempt
-starts by reading the members: an earlier command may have been killed at any point, and etcd may
-have applied a change whose response was lost.
+Each ``try_`` function makes one attempt, and returns ``Pending`` if the caller should retry. Every
+attempt starts by reading the members: an earlier command may have been killed at any point, and
+etcd may have applied a change whose response was lost.
 
 ``before_change`` is called immediately before the change is sent to etcd. It should raise if the
 caller is no longer allowed to make the change, for example because it has lost the lock.
@@ -15,10 +15,11 @@ from collections.abc import Callable, Sequence
 from metalk8s_expand.cluster.etcd import quorum
 from metalk8s_expand.cluster.etcd.client import Etcd
 from metalk8s_expand.cluster.etcd.members import Member, find_by_peer_url
-from metalk8s_expand.platform.clock import Pending
+from metalk8s_expand.platform.clock import Clock, Pending, Wait, retry_until
 from metalk8s_expand.platform.errors import ConflictError, UnreachableError
 from metalk8s_expand.platform.problems import to_problem
 
+REMOVAL_TIMEOUT_S = 30.0
 LOG_LOCATION = "/var/log/pods/kube-system_etcd-*/etcd/*.log on the node"
 # The problems name their own fixes: an alarm or a leftover learner is not a matter of health.
 GUARD_HINT = "fix these problems with etcd, then run the same command again"
@@ -77,3 +78,22 @@ def try_promote(
     except (ConflictError, UnreachableError) as error:
         return Pending((to_problem(error.message),))
     return Pending((to_problem("the promotion was requested and is not visible yet"),))
+
+
+def remove_and_confirm(etcd: Etcd, member_id: int, clock: Clock) -> None:
+    """Remove a member. If the request times out, block until the removal has taken effect.
+
+    etcd responds only once it has closed its connections to the member, which a slow link delays.
+    """
+    try:
+        etcd.remove(member_id)
+    except (UnreachableError, ConflictError) as error:
+        # After a timeout, the next endpoint rejects the request if the member is already gone.
+        timeout_s = REMOVAL_TIMEOUT_S if isinstance(error, UnreachableError) else 0.0
+        still_listed = Pending((), error)
+
+        def check() -> Pending | None:
+            is_listed = any(member.id == member_id for member in etcd.list_members())
+            return still_listed if is_listed else None
+
+        retry_until(Wait("etcd to remove the member", timeout_s), check, clock)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -185,6 +185,24 @@ def test_stalled_learner_is_restarted(one: Scenario) -> None:
     changes = one.promoted(server)
     assert set(changes) == {"promoted", "restarted", "sealed"}
     assert set(requests) == {1}
+
+
+@pytest.mark.parametrize(("bytes_per_s", "is_promoted"), [(60_000, True), (1000, False)])
+def test_log_entries_count_as_progress_across_a_restart(one, bytes_per_s, is_promoted):
+    one.added()
+    server, start = FakeServer(), one.clock.monotonic()
+
+    def read_status():
+        elapsed = one.clock.monotonic() - start
+        if elapsed > 600:
+            one.started()
+            server.read_status = StartupStatus
+        received = 10**9 if elapsed < 5 else int(elapsed * bytes_per_s)
+        return StartupStatus(starting=True, received_bytes=received)
+
+    server.read_status = read_status
+    with nullcontext() if is_promoted else pytest.raises(QuorumError):
+        assert "promoted" in one.promoted(server)
 
 
 def test_voter_that_has_no_leader_for_a_moment_is_unchanged(one: Scenario) -> None:

@@ -215,7 +215,7 @@ def promote_learner(
         log=LOG_LOCATION,
         error=QuorumError,
         code="etcd-promotion-timeout",
-        has_progressed=_watch_copy(files, desired.start_timeout),
+        has_progressed=_watch_copy(files, monitor, desired.start_timeout),
     )
     try:
         retry_until(wait, try_promote_once, clock)
@@ -236,16 +236,22 @@ def promote_learner(
     return changes
 
 
-def _watch_copy(files: MemberFiles, timeout_s: float) -> Callable[[], bool]:
-    """Return a function that tells whether the learner has received more of the database.
+def _watch_copy(
+    files: MemberFiles, monitor: StartupMonitor | None, timeout_s: float
+) -> Callable[[], bool]:
+    """Return a function that tells whether the learner has received more of the database or log.
 
     Only a new maximum counts, so a transfer that keeps starting over still times out.
     """
-    largest_size = files.measure_database()
+
+    def measure() -> int:
+        return files.measure_database() + (monitor.catch_up_bytes if monitor else 0)
+
+    largest_size = measure()
 
     def has_grown() -> bool:
         nonlocal largest_size
-        size = files.measure_database()
+        size = measure()
         if size <= largest_size + MIN_COPY_BYTES_PER_S * timeout_s:
             return False
         largest_size = size

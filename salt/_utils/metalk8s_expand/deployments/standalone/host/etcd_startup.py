@@ -33,6 +33,8 @@ PROC = Path("/proc")
 STALL_THRESHOLD_S = 0.25
 # A startup that takes longer has a problem, which the other members may be able to report.
 GRACE_PERIOD_S = 10.0
+# A learner whose link is slower than the cluster's writes would receive data forever.
+MAX_CATCH_UP_S = 3600.0
 
 _METRIC_PREFIX = "etcd_"
 
@@ -46,6 +48,8 @@ class StartupStatus:
     starting: bool = False
     # The member is a learner that waits for an entry that it has already received in a snapshot.
     stalled: bool = False
+    # The size of the Raft messages that the process has received.
+    received_bytes: int = 0
 
 
 class LocalServer:
@@ -96,6 +100,9 @@ class StartupMonitor:
     ensure_not_superseded: Callable[[], object]
     # Whether this monitor has restarted the learner.
     restarted: bool = False
+    # What the member has received while it was catching up. It starts only after that.
+    catch_up_bytes: int = field(default=0, init=False)
+    _received_bytes: int = field(default=0, init=False)
     _starting_since: float | None = field(default=None, init=False)
     _stalled_since: float | None = field(default=None, init=False)
 
@@ -120,6 +127,10 @@ class StartupMonitor:
             return False
         if self._starting_since is None:
             self._starting_since = now
+        if status.received_bytes and now - self._starting_since < MAX_CATCH_UP_S:
+            # A restart resets the counter.
+            self.catch_up_bytes += max(0, status.received_bytes - self._received_bytes)
+            self._received_bytes = status.received_bytes
         return now - self._starting_since < GRACE_PERIOD_S
 
 
@@ -139,6 +150,7 @@ def parse_startup_status(text: str) -> StartupStatus:
     return StartupStatus(
         starting=awaits_proposal or not has_leader,
         stalled=is_learner and awaits_proposal and has_applied_snapshot,
+        received_bytes=int(metrics.get("network_peer_received_bytes_total", 0)),
     )
 
 
