@@ -33,13 +33,16 @@ RESPONSE_BODY = "metalk8s-expand-probe"
 # Longer event messages are cut at the start, because the kubelet puts the cause last.
 MAX_EVENT_LENGTH = 400
 # Use whichever server the image has: nginx on MetalK8s, httpd in busybox, socat in metalk8s-utils.
+# nginx's default paths are only writable by root.
 SERVER_SCRIPT = f"""\
 set -e
 mkdir /tmp/www
 cd /tmp/www
 echo {RESPONSE_BODY} > index.html
 if command -v nginx; then
-  echo 'user root; events {{}} http {{ server {{ listen {PORT}; root /tmp/www; }} }}' > nginx.conf
+  paths=$(printf '%s_temp_path /tmp/nginx; ' client_body proxy fastcgi uwsgi scgi)
+  server='server {{ listen {PORT}; root /tmp/www; }}'
+  echo "error_log stderr; events {{}} http {{ access_log off; $paths $server }}" > nginx.conf
   exec nginx -c /tmp/www/nginx.conf -g 'daemon off; pid /tmp/nginx.pid;'
 elif command -v httpd; then
   exec httpd -f -p {PORT} -h /tmp/www
@@ -66,6 +69,20 @@ done
 POD_LIFETIME_S = 600
 # The resolver's own retries would hide lost queries.
 DNS_OPTIONS = [{"name": "attempts", "value": "1"}, {"name": "timeout", "value": "2"}]
+# These meet the Pod Security Standard "restricted". The user is "nobody".
+POD_SECURITY = {
+    "runAsNonRoot": True,
+    "runAsUser": 65534,
+    "runAsGroup": 65534,
+    "seccompProfile": {"type": "RuntimeDefault"},
+}
+CONTAINER_SECURITY = {
+    # Some policies look only at the containers.
+    **POD_SECURITY,
+    "allowPrivilegeEscalation": False,
+    "capabilities": {"drop": ["ALL"]},
+    "readOnlyRootFilesystem": True,
+}
 IMAGE_ERRORS = ("ErrImagePull", "ImagePullBackOff", "ErrImageNeverPull", "InvalidImageName")
 # Other Normal events, such as SandboxChanged and Pulled, also accompany each failed attempt.
 PROGRESS_EVENTS = ("Pulling", "Created", "Started")
@@ -260,6 +277,8 @@ def build_pod(metadata: JsonObject, node: str, image: str, checks: Mapping[str, 
             "imagePullPolicy": "IfNotPresent",
             "command": command,
             "resources": {"requests": {"cpu": "10m", "memory": "16Mi"}},
+            "securityContext": CONTAINER_SECURITY,
+            "volumeMounts": [{"name": "tmp", "mountPath": "/tmp"}],
         }
         for name, command in commands.items()
     ]
@@ -273,6 +292,8 @@ def build_pod(metadata: JsonObject, node: str, image: str, checks: Mapping[str, 
         "automountServiceAccountToken": False,
         "enableServiceLinks": False,
         "dnsConfig": {"options": DNS_OPTIONS},
+        "securityContext": POD_SECURITY,
+        "volumes": [{"name": "tmp", "emptyDir": {}}],
         "containers": containers,
     }
     return {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec}

@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import secrets
 from collections import deque
-from collections.abc import Callable, Container, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import cached_property, partial
 from itertools import chain, islice
@@ -21,6 +21,7 @@ from metalk8s_expand.deployments.health import pod_network
 from metalk8s_expand.operations.pod_test import pods
 from metalk8s_expand.operations.pod_test.pods import PodPair, Stage
 from metalk8s_expand.platform.clock import NEXT_TURN, Clock, Task, Wait, retry_until
+from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.errors import (
     ConflictError,
     DeadlineError,
@@ -37,6 +38,7 @@ from metalk8s_expand.platform.kubernetes.readiness import KUBELET_PORT
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.parsing.addresses import join_host_port
 from metalk8s_expand.platform.problems import to_problem
+from metalk8s_expand.runs.output.progress import Progress
 from metalk8s_expand.runs.scheduler import run_tasks
 
 log = logging.getLogger(__name__)
@@ -64,6 +66,7 @@ SYMPTOMS = {
     Stage.TRAFFIC: "Pods on {node} and {peer} do not reliably reach each other through Services",
     Stage.DNS: "a Pod on {node} does not reliably resolve the name of a Service",
 }
+INCONCLUSIVE_HINT = "fix these problems, then run the same command again"
 START_HINT = "repair the node's container runtime or network Pod, then run the same command again"
 NETWORK_HINT = (
     "check that the host forwards IP packets, that no other host has its address, that no firewall"
@@ -78,6 +81,11 @@ NodeTest = Task[DeployError | None]
 def is_node_at_fault(error: DeployError) -> bool:
     """Return whether a test's error is a verdict on the node, rather than inconclusive."""
     return error.code == "probe-failed"
+
+
+def announce_passed(progress: Progress, results: Mapping[str, DeployError | None]) -> None:
+    if passed := [name for name, error in results.items() if error is None]:
+        progress("", "probe", f"Pod test passed on {format_first_names(passed)}")
 
 
 class PodTest:
@@ -340,6 +348,6 @@ def _build_inconclusive(
         code="probe-inconclusive",
         node=name,
         problems=[to_problem(reason) for reason in reasons],
-        hint=hint or "fix these problems, then run the same command again",
+        hint=hint or INCONCLUSIVE_HINT,
         retry=retry,
     )

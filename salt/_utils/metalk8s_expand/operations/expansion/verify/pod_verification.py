@@ -24,15 +24,20 @@ from metalk8s_expand.deployments.health import pod_subnets
 from metalk8s_expand.operations.expansion.operation import RETRY_HINT, Expansion
 from metalk8s_expand.operations.expansion.planning.plan import Plan
 from metalk8s_expand.operations.expansion.rollback import describe_final_state
-from metalk8s_expand.operations.pod_test.runner import is_node_at_fault
+from metalk8s_expand.operations.pod_test.runner import (
+    INCONCLUSIVE_HINT,
+    announce_passed,
+    is_node_at_fault,
+)
 from metalk8s_expand.operations.registration import node_registration
 from metalk8s_expand.platform.clock import Task, Wait, poll_problems, run_task
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.errors import DeployError
-from metalk8s_expand.platform.hints import Hint, Text, join_hints
+from metalk8s_expand.platform.hints import Hint, Text, build_command, join_hints
 from metalk8s_expand.platform.kubernetes.metadata import get_name
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.runs.output.wait_notice import WaitNotice
+from metalk8s_expand.runs.steps import StepName
 
 # The API may be unavailable for a while, because a control-plane node joins at the same time.
 WRITE_TIMEOUT_S = 120.0
@@ -88,6 +93,8 @@ def _test_node(expansion: Expansion, name: str) -> Task[None]:
     yield from _read_earlier_failure(expansion, name)
     test = expansion.pod_test.test_node(name, _is_optional(expansion, name))
     expansion.pod_test_results[name] = yield from test
+    if expansion.pod_test_results[name] is None:
+        expansion.run.progress(name, StepName.VERIFY, "Pod test passed")
 
 
 def _is_optional(expansion: Expansion, name: str) -> bool:
@@ -150,6 +157,7 @@ def verify_remaining_nodes(expansion: Expansion, plan: Plan, names: Sequence[str
     optional = {name for name in selected if _is_optional(expansion, name)}
     results = expansion.pod_test.test_nodes(selected, run.stoppable_clock, optional)
     expansion.pod_test_results.update(results)
+    announce_passed(run.progress, results)
     for name, error in results.items():
         if error is None:
             continue
@@ -188,9 +196,12 @@ def list_untested(expansion: Expansion, plan: Plan) -> list[Problem]:
     names_by_reason: dict[Hint, list[str]] = {}
     for name, error in expansion.pod_test_results.items():
         if error and not is_node_at_fault(error):
-            names_by_reason.setdefault(error.summary, []).append(name)
+            # A repeated run does not test a node that is in service.
+            hint = None if str(error.hint) == INCONCLUSIVE_HINT else error.hint
+            names_by_reason.setdefault(join_hints([error.summary, hint]), []).append(name)
+    advice = Hint("; to test again: ", build_command("health", probe=True))
     return [
-        to_problem(Hint(f"whether Pods work on {format_first_names(names)}: ", reason))
+        to_problem(Hint(f"whether Pods work on {format_first_names(names)}: ", reason, advice))
         for reason, names in names_by_reason.items()
     ]
 
