@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import unicodedata
 from collections.abc import Mapping
 from typing import Any
@@ -14,6 +15,9 @@ MAX_INTEGER = 2**63
 MAX_DEPTH = 50
 # Unicode's control and format characters, line and paragraph separators, and surrogates.
 _ESCAPED_CATEGORIES = ("Cc", "Cf", "Zl", "Zp", "Cs")
+# A text is shortened between words, unless a word is unusually long.
+_PARTIAL_LAST_WORD = re.compile(r" \S{0,60}\Z")
+_PARTIAL_FIRST_WORD = re.compile(r"\A\S{0,60} ")
 
 
 def escape_control_chars(value: object) -> str:
@@ -49,7 +53,9 @@ def sanitize(value: object, max_length: int = MAX_TEXT_LENGTH) -> str:
     text = str(value)
     if len(text) > max_length:
         half = max_length // 2
-        text = f"{text[:half]} [{len(text) - 2 * half} characters left out] {text[-half:]}"
+        head = _PARTIAL_LAST_WORD.sub("", text[: half + 1])[:half]
+        tail = _PARTIAL_FIRST_WORD.sub("", text[-half - 1 :])[-half:]
+        text = f"{head} [{len(text) - len(head) - len(tail)} characters left out] {tail}"
     return escape_control_chars(text)
 
 

@@ -12,7 +12,7 @@ import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import cache
-from typing import Any
+from typing import Any, cast
 
 from metalk8s_expand.cluster.config import cluster_values
 from metalk8s_expand.cluster.config.cluster_values import ClusterConfiguration
@@ -22,18 +22,18 @@ from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd import quorum
 from metalk8s_expand.cluster.etcd.members import Member, find_by_node, find_unclaimed
 from metalk8s_expand.cluster.hosts import prepared_hosts, roster
-from metalk8s_expand.cluster.nodes import health, roles, termination
+from metalk8s_expand.cluster.nodes import drain_rules, health, roles, termination
 from metalk8s_expand.cluster.nodes.address_conflicts import ConflictingNode
 from metalk8s_expand.cluster.nodes.manifest import VERSION_LABEL
 from metalk8s_expand.cluster.nodes.node_addresses import collect_node_addresses
 from metalk8s_expand.deployments.cluster_wide.known_profiles import ALL_PROFILES
 from metalk8s_expand.deployments.interface.host_profile import HostProfile
 from metalk8s_expand.deployments.resolver import resolve_deployment
-from metalk8s_expand.operations.preflight.checks.context import ClusterFacts, ExistingNode
+from metalk8s_expand.operations.preflight.checks.context import ClusterFacts, ExistingNode, HostPort
 from metalk8s_expand.operations.preflight.endpoints import collect_role_addresses, list_endpoints
 from metalk8s_expand.platform.errors import SettingsError, UnreachableError
 from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_name
-from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.kubernetes.types import NodeObject, PodObject
 from metalk8s_expand.platform.parsing.addresses import canonicalize
 from metalk8s_expand.platform.salt.fingerprint import compute_fingerprint
 from metalk8s_expand.platform.salt.master import read_master_key
@@ -76,6 +76,7 @@ def collect_cluster_facts(
     )
     members = cluster.list_members() if needs_etcd else None
     kubelet_options = cluster_pillar.get("kubelet") or {}
+    added_roles = _find_added_roles(cluster, settings, names, nodes)
     facts = ClusterFacts(
         nodes=_describe_nodes(cluster, nodes, settings.nodes),
         endpoints=list_endpoints(cluster, cluster_pillar, active_nodes, profiles.values()),
@@ -99,7 +100,8 @@ def collect_cluster_facts(
         lacks_dns_upstream=bool(cluster_pillar) and not cluster_pillar.get("dns_upstream"),
         resolv_conf=kubelet_options.get("resolvConf"),
         has_proxy=any(config.items(cluster_values.PROXIES[key]) for key in ("http", "https")),
-        added_roles=_find_added_roles(cluster, settings, names, nodes),
+        added_roles=added_roles,
+        host_ports={name: _list_host_ports(cluster, name) for name in added_roles},
         wiped_node=get_name(cluster.wiped_node) if cluster.wiped_node else None,
         preparations=prepared_hosts.read(cluster, {get_name(node): node for node in nodes}),
     )
@@ -148,6 +150,20 @@ def _find_added_roles(
             addition = record.get_role_addition(node_obj) if record else None
             added_roles[name] = roles.subtract_core_roles(added, addition.roles if addition else ())
     return added_roles
+
+
+def _list_host_ports(cluster: ClusterContext, name: str) -> list[HostPort]:
+    query = {"fieldSelector": f"spec.nodeName={name}", "resourceVersion": "0"}
+    pods = cast("list[PodObject]", cluster.kube.list_all("/api/v1/pods", query))
+    return [
+        HostPort(port.get("hostIP", ""), port["hostPort"], drain_rules.format_pod_name(pod))
+        for pod in pods
+        # A Pod in the host's network has real sockets.
+        if not drain_rules.has_finished(pod) and not pod["spec"].get("hostNetwork")
+        for container in pod["spec"].get("containers") or ()
+        for port in container.get("ports") or ()
+        if port.get("hostPort") and port.get("protocol", "TCP") == "TCP"
+    ]
 
 
 def _find_bootstrap_node(nodes: Iterable[NodeObject]) -> NodeObject | None:

@@ -116,7 +116,7 @@ class Finding:
     @property
     def as_problem(self) -> Problem:
         """The failed check as a one-line message, for use in a list of errors or warnings."""
-        message = Hint(f"{self.check}: found {self.found}, wanted {self.wanted}; ", self.hint)
+        message = Hint(f"{self.check}: {self.found} (expected: {self.wanted}); ", self.hint)
         return Problem(self.code, message, self.node, f"node {self.node}: ")
 
     def as_dict(self) -> FindingData:
@@ -252,7 +252,7 @@ class PreflightResult:
         """A one-line explanation for each failed node, by node name."""
         reasons = {name: error.message for name, error in self.unreachable.items()}
         for finding in select_errors(self.findings):
-            reason = f"{finding.check}: found {finding.found}"
+            reason = f"{finding.check}: {finding.found}"
             earlier = reasons.get(finding.node)
             reasons[finding.node] = f"{earlier}; {reason}" if earlier else reason
         return reasons

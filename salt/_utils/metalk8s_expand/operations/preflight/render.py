@@ -137,13 +137,13 @@ def _render_findings(findings: Iterable[FindingData], severity: Severity) -> lis
         first = group[0]
         details = []
         if first["found"]:
-            details.append(f"found {first['found']}")
+            details.append(first["found"])
         if first["wanted"]:
-            details.append(f"expected {first['wanted']}")
+            details.append(f"(expected: {first['wanted']})")
         headline = build_paragraph(
             Segment(f"{severity} ", STYLE_BY_SEVERITY[severity]),
             Segment(f"{label} {first['check']}", "title"),
-            f": {', '.join(details)}",
+            f": {' '.join(details)}",
         )
         hint = build_paragraph(Segment("do next:", "title"), " ", _load_hint(first), indent=2)
         entries.append((headline, hint) if first["remedy"] else (headline,))

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from metalk8s_expand.operations.expansion.planning.render import render_refusal
 from metalk8s_expand.operations.expansion.planning.schema import NodePlanData, PreviewData
 from metalk8s_expand.operations.preflight.render import render_preflight
-from metalk8s_expand.platform.console.error_text import render_error
 from metalk8s_expand.platform.console.formatting import format_count
 from metalk8s_expand.platform.console.grouping import group_rows, render_warnings
 from metalk8s_expand.platform.console.text import Block, Segment, build_text_block
@@ -17,11 +17,8 @@ TABLE_HEADER = ("host", "roles", "version", "reason")
 
 
 def render_dry_run(plan: PreviewData, apply_command: Command) -> list[Block]:
-    blocks: list[Block] = []
     error = plan.get("refusal")
-    if error:
-        blocks += render_error(error, f"prepare would fail (exit code {error['retcode']})")
-    blocks += render_plan(plan)
+    blocks = render_refusal(plan, "prepare") + render_plan(plan)
     blocks.append(build_text_block("Dry run: nothing was changed.", joined=True))
     if plan["waves"] and not error:
         blocks.append(
@@ -48,7 +45,7 @@ def render_plan(plan: PreviewData) -> list[Block]:
         blocks += render_warnings(blockers, Segment("REFUSED: ", "bad"))
         summary += f" (up to {plan['waves'][0]['at_once']} at a time)"
     blocks += render_warnings(load_problems(plan["warnings"], plan["warning_details"]))
-    if hosts and "preflight" in plan:
+    if "preflight" in plan and plan["preflight"]["hosts"]:
         blocks += render_preflight(plan["preflight"])
     summary += f", {len(plan['unchanged'])} unchanged"
     if blockers:

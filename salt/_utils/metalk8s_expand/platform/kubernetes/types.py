@@ -156,10 +156,17 @@ class ResourceRequirements(TypedDict, total=False):
     requests: dict[str, str]
 
 
+class ContainerPort(TypedDict, total=False):
+    hostIP: str
+    hostPort: int
+    protocol: str
+
+
 class Container(TypedDict, total=False):
     name: str
     command: list[str]
     args: list[str]
+    ports: list[ContainerPort]
     resources: ResourceRequirements
     restartPolicy: str
 

@@ -45,11 +45,11 @@ def test_errors_come_first_and_hosts_of_one_cause_are_together() -> None:
     assert render(result).splitlines() == [
         "Preflight of 2 hosts: 3 errors, 1 warning",
         "",
-        "error a, b (2 nodes) ports: found in use: 10250, expected free",
+        "error a, b (2 nodes) ports: in use: 10250 (expected: free)",
         "  do next: ss --listening --tcp",
-        "error a disk: found in use: 10250, expected free",
+        "error a disk: in use: 10250 (expected: free)",
         "  do next: ss --listening --tcp",
-        "warning a swap: found in use: 10250, expected free",
+        "warning a swap: in use: 10250 (expected: free)",
         "  do next: ss --listening --tcp",
     ]
 
@@ -57,7 +57,7 @@ def test_errors_come_first_and_hosts_of_one_cause_are_together() -> None:
 def test_hosts_whose_numbers_differ_show_one_example() -> None:
     result = data(*(finding(f"w-{n}", "memory", found=f"{n} GiB", remedy="") for n in range(1, 9)))
     assert render(result).splitlines()[2] == (
-        "error w-[1-8] (8 nodes), such as w-1 memory: found 1 GiB, expected free"
+        "error w-[1-8] (8 nodes), such as w-1 memory: 1 GiB (expected: free)"
     )
 
 
@@ -118,7 +118,7 @@ def test_unresponsive_fleet_is_one_cause() -> None:
 
 
 def test_line_breaks_in_facts_do_not_break_lines() -> None:
-    assert "found a b c, expected" in render(data(finding(found="a\n\tb\r\nc")))
+    assert "a b c (expected" in render(data(finding(found="a\n\tb\r\nc")))
 
 
 @pytest.mark.parametrize("length", [10, 40, 200])

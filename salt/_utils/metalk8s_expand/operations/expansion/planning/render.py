@@ -56,6 +56,7 @@ from metalk8s_expand.platform.console.text import (
     build_text_block,
     strip_styles,
 )
+from metalk8s_expand.platform.errors import PreflightError
 from metalk8s_expand.platform.hints import load_hint
 from metalk8s_expand.platform.problems import load_problems
 from metalk8s_expand.runs.steps import StepName
@@ -106,10 +107,8 @@ def render_plan(plan: PreviewData, options: ExpandOptions | None = None) -> list
     command that applies the plan comes last.
     """
     options = options or ExpandOptions()
-    blocks: list[Block] = []
     error = plan.get("refusal")
-    if error:
-        blocks += render_error(error, f"expand would fail (exit code {error['retcode']})")
+    blocks = render_refusal(plan, "expand")
     blocks += render_confirmation(plan, options.verbose)
 
     notes = []
@@ -123,6 +122,16 @@ def render_plan(plan: PreviewData, options: ExpandOptions | None = None) -> list
         command = build_apply_command(plan["digest"], options)
         blocks.append(build_text_block(Segment("To apply it: ", "title"), command, joined=True))
     return _keep_all_entries(blocks) if options.verbose else blocks
+
+
+def render_refusal(plan: PreviewData, function: str) -> list[Block]:
+    """Render the error that would stop a run, without the problems that the preflight lists."""
+    error = plan.get("refusal")
+    if not error:
+        return []
+    if "preflight" in plan and error["code"] in ("hosts-unreachable", PreflightError.code):
+        error = {**error, "problems": []}
+    return render_error(error, f"{function} would fail (exit code {error['retcode']})")
 
 
 def render_confirmation(plan: PreviewData, verbose: bool = False) -> list[Block]:

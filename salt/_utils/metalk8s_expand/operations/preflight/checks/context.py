@@ -174,6 +174,16 @@ class ExistingNode:
 
 
 @dataclass(frozen=True)
+class HostPort:
+    """A TCP port that a NAT rule forwards to a Pod, so that no socket shows it as used."""
+
+    # Empty for all addresses.
+    address: str
+    port: int
+    pod: str
+
+
+@dataclass(frozen=True)
 class ClusterFacts:
     """What the checks need to know about the existing cluster. Unknown values are empty or None."""
 
@@ -219,6 +229,8 @@ class ClusterFacts:
     resolv_conf: str | None = None
     # The declared roles that no deployment has brought to a node's running host, by node name.
     added_roles: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    # The host ports of the Pods on those nodes, by node name.
+    host_ports: Mapping[str, Sequence[HostPort]] = field(default_factory=dict)
     # The node that still runs on the host being checked, and is wiped before the deployment.
     wiped_node: str | None = None
     # All fully or partly prepared hosts, by node name.

@@ -87,7 +87,7 @@ def list_ports_to_query(
 
 @check(CheckName.PORTS)
 def check_ports(host: CheckContext) -> CheckFailure | None:
-    """Check that no other process listens on the ports that the node's roles need."""
+    """Check that no other process or Pod uses the ports that the node's roles need."""
     # The saltenv's rules permit a specific process on each port. All other ports must be free.
     requirements = host.profile.requirements
     required = _list_required_ports(requirements, host.node.roles)
@@ -108,7 +108,7 @@ def check_ports(host: CheckContext) -> CheckFailure | None:
                     in_use.append(f"{port} ({process or 'an unknown process'})")
                     ports.append(rule.port)
     if not in_use:
-        return None
+        return _check_host_ports(host)
     port_filter = " or ".join(f"sport = :{port}" for port in dict.fromkeys(ports))
     return CheckFailure(
         f"in use: {', '.join(dict.fromkeys(in_use))}",
@@ -118,6 +118,25 @@ def check_ports(host: CheckContext) -> CheckFailure | None:
             " host: ",
             Command(f"ss -ltnp '{port_filter}'"),
         ),
+    )
+
+
+def _check_host_ports(host: CheckContext) -> CheckFailure | None:
+    # The saltenv's list is not used, because its add-ons have host ports of their own.
+    required = {port for role in host.new_roles for port in PORTS_BY_ROLE.get(role, ())}
+    addresses = ("", *WILDCARD_ADDRESSES, "127.0.0.1", host.node.address)
+    in_use = [
+        f"{each.port} (a host port of the Pod {each.pod})"
+        for each in host.cluster.host_ports.get(host.name, ())
+        if each.port in required and each.address in addresses
+    ]
+    if not in_use:
+        return None
+    return CheckFailure(
+        f"in use: {', '.join(in_use)}",
+        "free",
+        "move that workload to another node, or change its hostPort",
+        code="ports-host-port",
     )
 
 

@@ -69,7 +69,7 @@ def test_fault_is_found_by_its_own_check_only(
     assert finding.hint.text
     assert (
         str(finding)
-        == f"node {NAME}: {check}: found {finding.found}, wanted {finding.wanted}; {finding.hint.text}"
+        == f"node {NAME}: {check}: {finding.found} (expected: {finding.wanted}); {finding.hint.text}"
     )
 
 
