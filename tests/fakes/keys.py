@@ -19,6 +19,20 @@ class FakeKeys:
     arrives_at: float = 0.0
     accepted: list[str] = field(default_factory=list)
     added: list[str] = field(default_factory=list)
+    denied: dict[str, str] = field(default_factory=dict)
+
+    def is_accepted(self, minion: str) -> bool:
+        return (self.public_key(minion) or [None])[0] == ACCEPTED
+
+    def read_unaccepted(self, minion: str) -> list[str]:
+        directory, key = self.public_key(minion) or (ACCEPTED, "")
+        return list(filter(None, [directory != ACCEPTED and key, self.denied.get(minion)]))
+
+    def list_denied(self) -> set[str]:
+        return set(self.denied)
+
+    def locate_denied(self, minion: str) -> str:
+        return f"/etc/salt/pki/master/minions_denied/{minion}"
 
     def public_key(self, minion: str) -> tuple[str, str] | None:
         return self.known.get(minion) if self.clock.monotonic() >= self.arrives_at else None
@@ -39,6 +53,7 @@ class FakeKeys:
         self.known[minion] = (ACCEPTED, public_key)
 
     def delete(self, minion: str) -> bool:
+        self.denied.pop(minion, None)
         return self.known.pop(minion, None) is not None
 
     def move(self, minion: str, directory: str) -> None:

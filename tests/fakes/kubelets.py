@@ -41,7 +41,10 @@ class KubeWithKubelets(FakeKube):
         name = body["metadata"]["name"]
         if not query:
             self.eviction_requests.append(name)
-        if name in self.rejections:
+        metadata = self.pods_by_name.get(name, {}).get("metadata", {})
+        # A budget does not protect a Pod that is already terminating.
+        is_exempt = "deletionTimestamp" in metadata and self.rejections.get(name, [0])[0] == 429
+        if name in self.rejections and not is_exempt:
             return self.rejections[name]
         response = super().request_status(method, path, body, query)
         if not query:

@@ -90,6 +90,9 @@ class _KeysWithoutNode:
         self._keys = keys
         self._name = name
 
+    def is_accepted(self, minion: str) -> bool:
+        return minion != self._name and self._keys.is_accepted(minion)
+
     def public_keys(self, minions: Iterable[str]) -> dict[str, str]:
         return self._keys.public_keys(name for name in minions if name != self._name)
 

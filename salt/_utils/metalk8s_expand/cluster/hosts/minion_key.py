@@ -73,8 +73,7 @@ def predict_change(keys: Keys, name: str) -> str | None:
 
     Return None if the master has already accepted a key for this name.
     """
-    stored_key = keys.public_key(name)
-    if stored_key is not None and stored_key[0] == ACCEPTED:
+    if keys.is_accepted(name):
         return None
     return "the key will be accepted if its fingerprint matches the key on the host, read over SSH"
 

@@ -17,7 +17,10 @@ log = logging.getLogger(__name__)
 
 # The key directories, in order of precedence.
 ACCEPTED = "minions"
-KEY_DIRECTORIES = (ACCEPTED, "minions_pre", "minions_rejected", "minions_denied")
+# Salt denies a key if it already has another one for that minion ID.
+DENIED = "minions_denied"
+UNACCEPTED = ("minions_pre", "minions_rejected", DENIED)
+KEY_DIRECTORIES = (ACCEPTED, *UNACCEPTED)
 
 # Salt compares every key with every name, so for more names it is faster to read all keys.
 MAX_NAMES_PER_MATCH = 50
@@ -44,6 +47,25 @@ class Keys:
             if minion in keys:
                 return str(directory), str(keys[minion])
         return None
+
+    def is_accepted(self, minion: str) -> bool:
+        key = self.public_key(minion)
+        return key is not None and key[0] == ACCEPTED
+
+    def read_unaccepted(self, minion: str) -> list[str]:
+        """Return the PEM text of each pending, rejected or denied key of a minion."""
+        if self._stores_files():
+            files = [self._read_key_file(minion, [directory]) for directory in UNACCEPTED]
+            return [file[1] for file in files if file]
+        by_directory = KeyManager(self._opts).read(minion)
+        keys = [by_directory.get(directory, {}).get(minion) for directory in UNACCEPTED]
+        return [_get_first_key(key) for key in keys if key]
+
+    def list_denied(self) -> set[str]:
+        return set(self._list_names(DENIED))
+
+    def locate_denied(self, minion: str) -> Path:
+        return Path(str(self._opts["pki_dir"])) / DENIED / minion
 
     def public_keys(self, minions: Iterable[str]) -> dict[str, str]:
         """Map each of these minions to the PEM text of its key, whether accepted or not.
@@ -101,27 +123,33 @@ class Keys:
         return bool(matches)
 
     def accepted(self) -> list[str]:
-        """Return the names of all accepted minions.
+        """Return the names of all accepted minions."""
+        return self._list_names(ACCEPTED)
+
+    def _list_names(self, directory: str) -> list[str]:
+        """Return the names of the minions in a key directory.
 
         The directory is listed directly: Salt 3008 reads every key to list them, which takes
         over a second for thousands.
         """
         if not self._stores_files():
-            return list(KeyManager(self._opts).list_names().get(ACCEPTED, ()))
+            return list(KeyManager(self._opts).list_names().get(directory, ()))
         # Like Salt, treat a missing or unreadable directory as empty.
         with suppress(OSError):
-            files = os.scandir(Path(str(self._opts["pki_dir"])) / ACCEPTED)
+            files = os.scandir(Path(str(self._opts["pki_dir"])) / directory)
             with files:
                 return sorted(
                     file.name for file in files if file.is_file() and not file.name.startswith(".")
                 )
         return []
 
-    def _read_key_file(self, minion: str) -> tuple[str, str] | None:
+    def _read_key_file(
+        self, minion: str, directories: Iterable[str] = KEY_DIRECTORIES
+    ) -> tuple[str, str] | None:
         """Return the directory name and the PEM text of a minion's key file, or None."""
         if "/" in minion or minion.startswith("."):
             return None
-        for directory in KEY_DIRECTORIES:
+        for directory in directories:
             path = Path(str(self._opts["pki_dir"])) / directory / minion
             with suppress(OSError):
                 return directory, path.read_text(encoding="utf-8", errors="replace")

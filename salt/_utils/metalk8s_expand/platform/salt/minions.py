@@ -15,7 +15,7 @@ from metalk8s_expand.platform.console.names import format_names
 from metalk8s_expand.platform.errors import DeadlineError, UnreachableError
 from metalk8s_expand.platform.parsing.addresses import parse_address
 from metalk8s_expand.platform.salt.keys import Keys
-from metalk8s_expand.platform.salt_calls.minions import MinionCache, MinionJob, ping
+from metalk8s_expand.platform.salt_calls.minions import JobReturns, MinionCache, MinionJob, ping
 from metalk8s_expand.platform.sanitize import sanitize, sanitize_json
 
 log = logging.getLogger(__name__)
@@ -35,6 +35,9 @@ PING = "test.ping"
 BATCH_SIZE = 1_000
 # A busy minion may miss one job.
 MAX_PING_ATTEMPTS = 2
+# How much later than the first machine a second one with the same minion ID may return.
+SECOND_RETURN_TIMEOUT_S = 2.0
+MAX_RETURNS_PER_MINION = 20
 
 
 class Minions:
@@ -130,6 +133,21 @@ class Minions:
         )
         return dict(sanitize_json(returns))
 
+    def collect_all_returns(self, minions: Sequence[str], function: str) -> dict[str, list[Any]]:
+        """Run a quick function on accepted minions, and return every machine's result by minion ID.
+
+        Raises UnreachableError if the master cannot publish the job.
+        """
+        returns: dict[str, list[Any]] = {}
+        for start in range(0, len(minions), BATCH_SIZE):
+            batch = list(minions[start : start + BATCH_SIZE])
+            try:
+                with closing(JobReturns(str(self._opts["conf_file"]), batch, function)) as job:
+                    returns |= _read_all_returns(job, set(batch))
+            except SaltException as exc:
+                raise _build_publish_error(batch, exc) from exc
+        return returns
+
     def grains(self, minions: Iterable[str]) -> Iterator[tuple[str, Mapping[str, Any]]]:
         """Yield (name, grains) for each of these minions whose grains are in the master's cache.
 
@@ -142,6 +160,24 @@ class Minions:
             grains = cache.read_grains(minion)
             if isinstance(grains, dict) and grains:
                 yield minion, grains
+
+
+def _read_all_returns(job: JobReturns, minions: set[str]) -> dict[str, list[Any]]:
+    returns: dict[str, list[Any]] = {}
+    progressed_at = time.monotonic()
+    while True:
+        for minion, value in job.read():
+            if minion in minions and minion not in returns:
+                returns[minion] = []
+                progressed_at = time.monotonic()
+            if minion in returns and len(returns[minion]) < MAX_RETURNS_PER_MINION:
+                returns[minion].append(sanitize_json(value))
+        timeout_s = SECOND_RETURN_TIMEOUT_S
+        if len(returns) < len(minions):
+            timeout_s = RESPONSE_TIMEOUT_S + GATHER_JOB_TIMEOUT_S
+        if time.monotonic() - progressed_at > timeout_s:
+            return returns
+        time.sleep(POLL_INTERVAL_S)
 
 
 def list_grain_addresses(grains: Mapping[str, Any]) -> tuple[str, ...]:

@@ -62,6 +62,29 @@ class MinionJob:
         self._resources.close()
 
 
+@runs_in_salt
+class JobReturns:
+    """Publishes a job, and reads its returns. The caller must ``close`` it.
+
+    Salt's own iterators stop once each minion ID has returned, which would hide a second machine.
+    """
+
+    def __init__(self, conf_file: str, minions: List[str], function: str) -> None:
+        with ExitStack() as resources:
+            client = resources.enter_context(_open_client(conf_file))
+            job = client.run_job(minions, function, tgt_type="list", listen=True)
+            self._events = client.get_returns_no_block("salt/job/{}/ret/".format(job.get("jid")))
+            self._resources = resources.pop_all()
+
+    def read(self) -> List[Tuple[str, Any]]:
+        """Return the minion ID and the value of each return since the last call."""
+        events = iter(lambda: next(self._events), None)
+        return [(str(event["data"].get("id")), event["data"].get("return")) for event in events]
+
+    def close(self) -> None:
+        self._resources.close()
+
+
 @contextmanager
 def _open_client(conf_file: str) -> Iterator[Any]:
     import salt.client
