@@ -34,6 +34,7 @@ class StepName(StrEnum):
     LEAVE_REGISTRY = "leave_registry"
     CORDON = "cordon"
     DRAIN = "drain"
+    OUT_OF_SERVICE = "out_of_service"
     LEADERSHIP = "leadership"
     API_SERVER = "api_server"
     MEMBER = "member"

@@ -39,6 +39,9 @@ HOSTNAME_LABEL = "kubernetes.io/hostname"
 ATTACH_DETACH_ANNOTATION = "volumes.kubernetes.io/controller-managed-attach-detach"
 # The label that excludes a Node from the node controller's count of unhealthy Nodes.
 EXCLUDE_DISRUPTION_LABEL = "node.kubernetes.io/exclude-disruption"
+# Tells Kubernetes that a node's host is off. Our value marks the taint as that of a removal, so
+# registering the node again takes it away.
+OUT_OF_SERVICE_TAINT = Taint("node.kubernetes.io/out-of-service", "NoExecute", "metalk8s-expand")
 
 # A taint's key and effect, which together identify it on a Node.
 TaintIdentity = tuple[str, str]
@@ -221,6 +224,17 @@ def replace_role_taints(node_obj: NodeObject, tainted_roles: Collection[str]) ->
     return taints
 
 
+def build_out_of_service_patch(node_obj: NodeObject) -> dict[str, object] | None:
+    """Return the merge patch that adds the taint, or None if the Node has it from anyone."""
+    taints = _get_taints(node_obj) or []
+    if (OUT_OF_SERVICE_TAINT.key, OUT_OF_SERVICE_TAINT.effect) in map(_identify_taint, taints):
+        return None
+    return {
+        "metadata": {"resourceVersion": node_obj["metadata"].get("resourceVersion")},
+        "spec": {"taints": [*taints, OUT_OF_SERVICE_TAINT.as_dict()]},
+    }
+
+
 def is_self_registered(node_obj: NodeObject) -> bool:
     """Return whether a kubelet created this Node by itself, so it has no version or role label.
 
@@ -325,6 +339,8 @@ def _is_owned_taint(
     taint: TaintData, declared: Mapping[TaintIdentity, str], owned: OwnedFields
 ) -> bool:
     identity = _identify_taint(taint)
+    if Taint(*identity, taint.get("value") or "") == OUT_OF_SERVICE_TAINT:
+        return True
     return identity in _ROLE_TAINTS or identity in declared or identity in owned.taints
 
 

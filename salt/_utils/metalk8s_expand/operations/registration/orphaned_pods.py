@@ -64,4 +64,11 @@ def wait_for_orphaned_pods(run: RunContext, name: str) -> Task[None]:
 def _list_workloads(kube: Kube, name: str) -> list[PodObject]:
     # The API server's cache is indexed by node. A read from etcd would scan all Pods for each node.
     query = {"fieldSelector": f"spec.nodeName={name}", "resourceVersion": "0"}
-    return select_pods_to_evict(cast("list[PodObject]", kube.list_all("/api/v1/pods", query)))
+    pods = select_pods_to_evict(cast("list[PodObject]", kube.list_all("/api/v1/pods", query)))
+    return [pod for pod in pods if _has_started(pod)]
+
+
+def _has_started(pod: PodObject) -> bool:
+    """A Pod that was bound after the old node died has no data, and MetalK8s does not drain it."""
+    status = pod.get("status") or {}
+    return status.get("phase") != "Pending" or "startTime" in status

@@ -28,6 +28,8 @@ def schedule(batch: Batch, removals: Sequence[Removal]) -> None:
     opening = list_opening_steps(request)
     guard = [step for step in REMOVAL_STEPS if step.name == StepName.GUARD]
     early_steps = [step for step in REMOVAL_STEPS if step.name in opening and step not in guard]
+    release = [step for step in early_steps if step.name == StepName.OUT_OF_SERVICE]
+    early_steps = [step for step in early_steps if step not in release]
     late_steps = [step for step in REMOVAL_STEPS if step.name not in opening]
     workers = [removal for removal in removals if not removal.inventory.is_control_plane]
     control_plane = [removal for removal in removals if removal.inventory.is_control_plane]
@@ -35,11 +37,17 @@ def schedule(batch: Batch, removals: Sequence[Removal]) -> None:
     # Hosts are changed from threads.
     with forbid_forks(), nullcontext() if request.single else run.journal.batch_writes():
         for removal in removals:
-            if not _run_and_pause(removal, guard):
+            if not run_task(_run_and_pause(removal, guard), run.clock):
                 _skip_after(removal, removals)
                 return
         for removal in removals:
-            _run_and_pause(removal, early_steps)
+            run_task(_run_and_pause(removal, early_steps), run.clock)
+        releases = {
+            removal.name: _run_and_pause(removal, release)
+            for removal in removals
+            if removal.plan.has_step(StepName.OUT_OF_SERVICE) and removal.name not in batch.errors
+        }
+        run_tasks(releases, run.clock, batch.plan.max_parallel)
         tasks = {worker.name: _finish(worker, late_steps) for worker in workers}
         run_tasks(tasks, run.clock, batch.plan.max_parallel)
         _remove_control_plane(batch, control_plane, late_steps)
@@ -71,9 +79,9 @@ def _choose_next(batch: Batch, waiting: Sequence[Removal]) -> str:
         return first
 
 
-def _run_and_pause(removal: Removal, steps: Sequence[Step]) -> bool:
+def _run_and_pause(removal: Removal, steps: Sequence[Step]) -> Task[bool]:
     """Run steps after which the node waits for the others. Return whether they succeeded."""
-    has_succeeded = run_task(_run_steps(removal, steps), removal.run.clock)
+    has_succeeded = yield from _run_steps(removal, steps)
     if has_succeeded and not removal.request.single:
         removal.run.journal.node_stopped(removal.name)
     return has_succeeded

@@ -46,6 +46,13 @@ def reason_to_drain(inventory: NodeInventory) -> str | None:
     return "Pods may arrive before the cordon"
 
 
+def reason_to_mark_out_of_service(inventory: NodeInventory) -> str | None:
+    if not inventory.presence.is_deployed or not (inventory.host_abandoned or inventory.is_blank):
+        return None
+    pods = format_count(len(select_pods_to_evict(inventory.pods)), "Pod")
+    return f"no kubelet will release its {pods} and any attached volumes, so the Node is tainted"
+
+
 def reason_to_transfer_leadership(inventory: NodeInventory) -> str | None:
     return "its member is etcd's leader" if inventory.is_leader else None
 

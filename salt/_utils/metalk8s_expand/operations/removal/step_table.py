@@ -12,6 +12,7 @@ For several nodes, ``planning/order.py`` moves the cordon ahead of ``leave_regis
 from __future__ import annotations
 
 from metalk8s_expand.operations.removal import etcd_steps, safety_checks, step_reasons, steps
+from metalk8s_expand.operations.removal.drain.out_of_service import mark_out_of_service
 from metalk8s_expand.operations.removal.drain.steps import cordon_node, drain_node
 from metalk8s_expand.runs.steps import Step, StepName
 
@@ -47,6 +48,13 @@ REMOVAL_STEPS = (
         purpose="its Pods move to other nodes, as their disruption budgets allow",
         reason=step_reasons.reason_to_drain,
         run=drain_node,
+    ),
+    Step(
+        name=StepName.OUT_OF_SERVICE,
+        purpose="the Pods of a dead node are deleted, and its volumes are detached",
+        reason=step_reasons.reason_to_mark_out_of_service,
+        run=mark_out_of_service,
+        disables_node=True,
     ),
     Step(
         name=StepName.LEADERSHIP,

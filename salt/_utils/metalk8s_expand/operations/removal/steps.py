@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 from functools import partial
 
-from metalk8s_expand.cluster.hosts import undeclared_nodes
+from metalk8s_expand.cluster.hosts import abandoned_hosts, undeclared_nodes
 from metalk8s_expand.cluster.nodes import roles, termination
 from metalk8s_expand.cluster.nodes.cordon import is_cordoned
 from metalk8s_expand.deployments.cluster_wide import proxy_update
@@ -123,6 +123,7 @@ def delete_minion_key(removal: Removal) -> str:
     """Delete the minion key, so that the master no longer trusts the minion if it starts again."""
     name = removal.name
     ensure_safe_to_continue(removal)
+    _remember_host(removal)
     master_keys = removal.run.cluster.keys()
     # The reset has usually deleted the key, and each deletion lists the keys of all minions.
     was_deleted = has_minion_key(removal) and master_keys.delete(name)
@@ -160,6 +161,7 @@ def delete_node(removal: Removal) -> Task[str]:
     ):
         # Save the address, so that a later removal can reset the host if it comes back.
         undeclared_nodes.save_manifest(removal.run.cluster.opts, removal.inventory.contact)
+    _remember_host(removal)
     delete_record(kube, name)
     node = kube.node(name)
     if node is None:
@@ -170,6 +172,12 @@ def delete_node(removal: Removal) -> Task[str]:
     yield from _wait_for_deletion(removal, uid)
     yield from evict_daemon_set_pods(removal)
     return "deleted"
+
+
+def _remember_host(removal: Removal) -> None:
+    if removal.options.force and (address := removal.inventory.last_address):
+        with removal.batch.attempt(f"the record of the old host of {removal.name}"):
+            abandoned_hosts.add(removal.run.cluster, removal.name, address)
 
 
 def _wait_for_deletion(removal: Removal, uid: str) -> Task[None]:

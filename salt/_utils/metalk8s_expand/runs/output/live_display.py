@@ -39,6 +39,7 @@ DEFAULT_DETAILS: Mapping[str, str] = {
     StepName.VERIFY: "checking the node's health",
     StepName.LEAVE_REGISTRY: "waiting for the registry agent to release its archives",
     StepName.DRAIN: "evicting Pods",
+    StepName.OUT_OF_SERVICE: "releasing its Pods and volumes",
     StepName.API_SERVER: "stopping the API server",
     StepName.MEMBER: "removing the etcd member",
     StepName.RESET: "stopping services and wiping the host",

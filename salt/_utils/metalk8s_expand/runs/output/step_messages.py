@@ -10,13 +10,12 @@ from collections.abc import Mapping
 
 from metalk8s_expand.platform.console.formatting import format_duration
 from metalk8s_expand.platform.errors import ExpandError, StoppedError
+from metalk8s_expand.platform.hints import join_hints
 from metalk8s_expand.platform.sanitize import sanitize
 from metalk8s_expand.runs.steps import StepName
 
 # The result of a step that found nothing to change.
 NOTHING_TO_DO = "already done"
-# The report has the full error.
-MAX_ERROR_LENGTH = 200
 # A duration below this is not worth reading.
 MIN_DURATION_S = 1.0
 
@@ -26,6 +25,7 @@ START_MESSAGES: Mapping[str, str] = {
     StepName.DEPLOY: "deploying the node",
     StepName.LEAVE_REGISTRY: "releasing the registry's archives",
     StepName.DRAIN: "evicting Pods",
+    StepName.OUT_OF_SERVICE: "releasing its Pods and volumes",
     StepName.RESET: "stopping services and wiping the host",
 }
 # ``{result}`` is the summary that the step returns.
@@ -37,6 +37,7 @@ END_MESSAGES: Mapping[str, str] = {
     StepName.LEAVE_REGISTRY: "archives released",
     StepName.CORDON: "Node cordoned",
     StepName.DRAIN: "{result}",
+    StepName.OUT_OF_SERVICE: "{result}",
     StepName.LEADERSHIP: "etcd leadership moved to another member",
     StepName.API_SERVER: "API server stopped",
     StepName.MEMBER: "etcd member removed",
@@ -61,8 +62,13 @@ def describe_failure(error: Exception, seconds: float) -> str:
     duration = format_duration(round(seconds))
     if isinstance(error, StoppedError):
         return f"stopped after {duration}"
-    cause = error.summary if isinstance(error, ExpandError) else type(error).__name__
-    return f"FAILED after {duration}: {sanitize(cause, MAX_ERROR_LENGTH)}"
+    if not isinstance(error, ExpandError):
+        return f"FAILED after {duration}: {type(error).__name__}"
+    # The first problem is usually the cause of the others, which the report lists.
+    cause = sanitize(join_hints([error.headline, *error.problems[:1]], ": "))
+    if len(error.problems) > 1:
+        cause += f" (and {len(error.problems) - 1} more)"
+    return f"FAILED after {duration}: {cause}"
 
 
 def append_duration(message: str, seconds: float) -> str:

@@ -82,6 +82,8 @@ def check_run_against_plan(cluster, name, force):
     report = cluster.remove(name, force=force)
 
     planned = {(step["name"], name) for step in plan["steps"]}
+    if ("out_of_service", name) in planned:
+        planned.add(("drain", name))
     planned |= {(kind, each) for kind, names in plan["pending_work"].items() for each in names}
     assert find_changed(before, read_state(cluster)) <= planned
     assert find_changed(nodes, cluster.kube.nodes_by_name) <= {each for _, each in planned}

@@ -113,7 +113,7 @@ def build_plan(inventory: NodeInventory, options: RemovalOptions | None = None) 
 CONTROL_PLANE_STEPS = [
     step.name
     for step in REMOVAL_STEPS
-    if step.name not in (StepName.DEQUEUE, StepName.LEAVE_REGISTRY)
+    if step.name not in (StepName.DEQUEUE, StepName.LEAVE_REGISTRY, StepName.OUT_OF_SERVICE)
 ]
 
 

@@ -25,6 +25,13 @@ UPGRADE = RunnerProcess(("state.orchestrate", "metalk8s.orchestrate.upgrade"), 7
 DESTRUCTIVE_STEPS = [step.name.value for step in REMOVAL_STEPS if step.disables_node]
 
 
+def remove_with_step(cluster, step):
+    is_dead = step == "out_of_service"
+    if is_dead:
+        cluster.power_off("cp-1")
+    return cluster.remove("cp-1", force=is_dead)
+
+
 def assert_refused(cluster, name, retcode, code, **arguments):
     assert code in cluster.remove(name, dry_run=True, **arguments)["refusal_codes"]
     assert cluster.remove(name, **arguments)["retcode"] == retcode
@@ -340,11 +347,18 @@ class TestChangeDuringTheRun:
     def test_destructive_step_marks_the_node_as_partly_removed(self, cluster, step, before_step):
         before_step(step, lambda: cluster.master.other_runners.append(UPGRADE))
 
-        assert cluster.remove("cp-1")["retcode"] == 9
+        assert remove_with_step(cluster, step)["retcode"] == 9
         assert "cp-1" in read_journal(cluster.kube).unfinished
 
     def test_destructive_steps_are_those_that_break_the_node(self):
-        assert DESTRUCTIVE_STEPS == ["api_server", "member", "retire", "key", "node"]
+        assert DESTRUCTIVE_STEPS == [
+            "out_of_service",
+            "api_server",
+            "member",
+            "retire",
+            "key",
+            "node",
+        ]
 
     @pytest.mark.parametrize("step", DESTRUCTIVE_STEPS)
     def test_metalk8s_starts_an_operation(self, cluster, step, before_step):
@@ -356,7 +370,7 @@ class TestChangeDuringTheRun:
 
         before_step(step, start_upgrade)
 
-        assert cluster.remove("cp-1")["retcode"] == 9
+        assert remove_with_step(cluster, step)["retcode"] == 9
         assert cluster.changes == changes
 
     @pytest.mark.parametrize(

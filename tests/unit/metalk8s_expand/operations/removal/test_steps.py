@@ -28,7 +28,7 @@ pytestmark = pytest.mark.heavy
 ALL_STEPS = [
     step.name
     for step in REMOVAL_STEPS
-    if step.name not in (StepName.DEQUEUE, StepName.LEAVE_REGISTRY)
+    if step.name not in (StepName.DEQUEUE, StepName.LEAVE_REGISTRY, StepName.OUT_OF_SERVICE)
 ]
 
 
@@ -250,7 +250,7 @@ class TestForce:
 
         assert refusal["retcode"] == 4
         assert error_of(refusal)["hint"].endswith("remove_node cp-1 force=True")
-        assert step_names(report) == ["guard", "cordon", "member", "key", "node"]
+        assert step_names(report) == ["guard", "cordon", "out_of_service", "member", "key", "node"]
         assert cluster.is_removed("cp-1")
         assert_one_snapshot_came_first(cluster)
         notes = "\n".join(report["notes"])

@@ -56,6 +56,17 @@ def list_pods(kube: Kube, node: str) -> list[PodObject]:
     return cast("list[PodObject]", pods)
 
 
+def list_unscheduled_pods(kube: Kube, namespace: str) -> list[PodObject]:
+    """Return the Pods that have no node. They only add detail, so an error yields none."""
+    # A read from etcd would scan the whole namespace.
+    query = {"fieldSelector": "spec.nodeName=", "resourceVersion": "0"}
+    try:
+        return kube.pods(namespace, query)
+    except UnreachableError as error:
+        log.debug("cannot list the unscheduled Pods: %s", error.message)
+        return []
+
+
 def evict(
     kube: Kube, pod: PodObject, dry_run: bool = False, grace_s: int | None = None
 ) -> EvictionResult:

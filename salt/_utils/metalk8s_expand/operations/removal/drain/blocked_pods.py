@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
 from typing import TypedDict
 
-from metalk8s_expand.cluster.nodes.drain_rules import format_pod_name, has_finished
+from metalk8s_expand.cluster.nodes.drain_rules import describe_owner, format_pod_name, has_finished
 from metalk8s_expand.cluster.nodes.termination import CLEAR_FINALIZERS
 from metalk8s_expand.platform.enums import StrEnum
 from metalk8s_expand.platform.hints import Command, Hint, Text, serialize_commands
+from metalk8s_expand.platform.kubernetes.metadata import get_labels
 from metalk8s_expand.platform.kubernetes.types import PodObject
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.sanitize import sanitize
@@ -106,6 +108,30 @@ def explain_rejection(pod: PodObject, status: int | None, message: str) -> Block
     if status is not None:
         detail = f"its eviction failed with status {status}: {detail}"
     return BlockedPod(format_pod_name(pod), cause, detail, hints[cause])
+
+
+def add_scheduler_reason(
+    blocked: BlockedPod, pod: PodObject, unscheduled: Iterable[PodObject]
+) -> BlockedPod:
+    """If the budget waits for a replica that has no node, quote why. More would not help."""
+    for replica in unscheduled:
+        if _identify_workload(replica) != _identify_workload(pod):
+            continue
+        for condition in (replica.get("status") or {}).get("conditions") or ():
+            if condition.get("type") == "PodScheduled" and condition.get("message"):
+                reason = sanitize(condition["message"]).rstrip(".")
+                detail = f"{blocked.detail}. Its replica {format_pod_name(replica)} is Pending"
+                hint = Hint(
+                    "make that replica schedulable, or relax the budget; on the bootstrap node: ",
+                    _build_command("get", replica, "--output=yaml"),
+                )
+                return replace(blocked, detail=f"{detail}: {reason}", hint=hint)
+    return blocked
+
+
+def _identify_workload(pod: PodObject) -> str:
+    # During a rollout, a Deployment's ReplicaSets differ only in this suffix.
+    return describe_owner(pod).removesuffix(get_labels(pod).get("pod-template-hash", ""))
 
 
 def _classify_rejection(message: str) -> Cause:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Sequence
 from contextlib import closing
-from functools import partial
+from functools import cache, partial
 
 from metalk8s_expand.cluster.nodes import health
 from metalk8s_expand.cluster.nodes.cordon import CORDON_ANNOTATION, is_cordoned
@@ -52,7 +52,7 @@ TERMINATION_MARGIN_S = 30.0
 # stays attached as long as its Node exists.
 DETACH_TIMEOUT_S = 90.0
 # Garbage collection would soon do the same, so a slow webhook is not worth waiting for.
-DAEMON_EVICTION_TIMEOUT_S = 10.0
+FORCED_EVICTION_TIMEOUT_S = 10.0
 RETRY_HINT = "resolve what blocks the Pods and run the same command again; the node stays cordoned"
 
 
@@ -106,7 +106,7 @@ def drain_node(removal: Removal) -> Task[str]:
     removal.batch.notes += drain.describe_remaining_pods()
     # If the kubelet could not stop some Pods, their volumes stay mounted until the host is reset.
     if not drain.abandoned:
-        yield from _wait_for_volumes(removal)
+        yield from wait_for_volumes(removal, StepName.DRAIN)
     evicted_count = len(drain.selected) - len(drain.abandoned)
     return f"{format_count(evicted_count, 'Pod')} evicted"
 
@@ -118,25 +118,31 @@ def evict_daemon_set_pods(removal: Removal) -> Task[None]:
     node-problem-detector would count them as unreachable peers for long enough to taint healthy
     nodes. A failure only adds a note, because garbage collection finishes the work.
     """
-    run = removal.run
     batch = removal.batch
     with batch.attempt(f"the eviction of the DaemonSet Pods of {removal.name}"):
-        pods = select_daemon_set_pods(list_pods(run.cluster.kube, removal.name))
-        if not pods:
-            return
-        run.lock.check()
-        deadline = run.clock.monotonic() + DAEMON_EVICTION_TIMEOUT_S
-        with closing(Evictions(run.cluster.kube, pods, grace_s=0)) as evictions:
-            batch.unfinished_evictions.append(evictions)
-            wait = partial(evictions.wait, lambda: run.clock.monotonic() < deadline)
-            yield from batch.host_calls.call(wait)
-            remaining = [format_pod_name(pod) for pod, result in evictions.results if result.failed]
-        if remaining:
-            message = (
-                "these DaemonSet Pods could not be evicted, so they stay until Kubernetes deletes"
-                f" them in about a minute: {format_first_names(remaining)}"
-            )
-            batch.notes.append(to_problem(f"{removal.name}: {message}"))
+        pods = select_daemon_set_pods(list_pods(removal.run.cluster.kube, removal.name))
+        if pods and (remaining := (yield from evict_without_grace(removal, pods))):
+            batch.notes.append(describe_unevicted(removal.name, remaining))
+
+
+def evict_without_grace(removal: Removal, pods: Sequence[PodObject]) -> Task[list[PodObject]]:
+    """Evict Pods that no longer run, and return those whose eviction has failed."""
+    run = removal.run
+    run.lock.check()
+    deadline = run.clock.monotonic() + FORCED_EVICTION_TIMEOUT_S
+    with closing(Evictions(run.cluster.kube, pods, grace_s=0)) as evictions:
+        removal.batch.unfinished_evictions.append(evictions)
+        wait = partial(evictions.wait, lambda: run.clock.monotonic() < deadline)
+        yield from removal.batch.host_calls.call(wait)
+        return [pod for pod, result in evictions.results if result.failed]
+
+
+def describe_unevicted(node: str, pods: Sequence[PodObject]) -> Problem:
+    names = format_first_names([format_pod_name(pod) for pod in pods])
+    return to_problem(
+        f"{node}: these Pods could not be evicted, so Kubernetes deletes them about a minute after"
+        f" the Node: {names}"
+    )
 
 
 def predict_blocked_pods(
@@ -147,10 +153,7 @@ def predict_blocked_pods(
     running = [pod for pod in pods if not is_terminating(pod)]
     with closing(Evictions(kube, running, dry_run=True)) as evictions:
         evictions.wait()
-    rejected = []
-    for pod, result in evictions.results:
-        if result.failed:
-            rejected.append(blocked_pods.explain_rejection(pod, result.status, result.message))
+    rejected = list(_explain_rejections(kube, evictions.results).values())
 
     rejected_names = {blocked.pod for blocked in rejected}
     slow = []
@@ -168,6 +171,23 @@ def predict_blocked_pods(
     if health.find_ready_problems(inventory.node or {}):
         slow = [blocked for blocked in slow if blocked.cause is Cause.GRACE_PERIOD]
     return [*rejected, *slow]
+
+
+def _explain_rejections(
+    kube: Kube, results: Sequence[tuple[PodObject, api.EvictionResult]]
+) -> dict[str, BlockedPod]:
+    """Explain each failed eviction, by the Pod's UID."""
+    list_unscheduled = cache(partial(api.list_unscheduled_pods, kube))
+    rejections = {}
+    for pod, result in results:
+        if not result.failed:
+            continue
+        blocked = blocked_pods.explain_rejection(pod, result.status, result.message)
+        if blocked.cause is Cause.DISRUPTION_BUDGET:
+            unscheduled = list_unscheduled(pod["metadata"]["namespace"])
+            blocked = blocked_pods.add_scheduler_reason(blocked, pod, unscheduled)
+        rejections[get_pod_identity(pod)] = blocked
+    return rejections
 
 
 def _predict_termination(pod: PodObject, timeout_s: float, now: float) -> BlockedPod | None:
@@ -348,21 +368,14 @@ class _Drain:
             return self._clock.monotonic() < block_until
 
         is_complete = self._evictions.wait(may_wait)
-        for pod, result in self._evictions.results:
-            self._record_eviction(pod, result)
+        results = [each for each in self._evictions.results if each[1] is not api.UNFINISHED]
+        for pod, _ in results:
+            self._rejections.pop(get_pod_identity(pod), None)
+        self._rejections |= _explain_rejections(self._kube, results)
         if is_complete:
             self._evictions.close()
             self._evictions = None
             self._next_eviction = self._clock.monotonic() + EVICTION_RETRY_INTERVAL_S
-
-    def _record_eviction(self, pod: PodObject, result: api.EvictionResult) -> None:
-        uid = get_pod_identity(pod)
-        if result.accepted:
-            self._rejections.pop(uid, None)
-        elif result is not api.UNFINISHED:
-            self._rejections[uid] = blocked_pods.explain_rejection(
-                pod, result.status, result.message
-            )
 
     def _ensure_may_evict(self) -> None:
         """Raise an error if the operator has asked the run to stop, or if it has lost its lock."""
@@ -414,9 +427,10 @@ def _ensure_evictable(removal: Removal, pods: Sequence[PodObject]) -> None:
         )
 
 
-def _wait_for_volumes(removal: Removal) -> Task[None]:
-    """Wait for the Node's volumes to detach. A timeout only adds a note to the report."""
+def wait_for_volumes(removal: Removal, step: StepName) -> Task[bool]:
+    """Return whether the Node's volumes detach. A timeout only adds a note to the report."""
     run = removal.run
+    notice = WaitNotice(run.progress, run.clock, removal.name, step)
 
     def find_attached() -> list[Problem]:
         volumes = removal.batch.attachments.read().get(removal.name, ())
@@ -427,11 +441,13 @@ def _wait_for_volumes(removal: Removal) -> Task[None]:
         if not attached:
             return True
         run.ensure_not_stopped()
+        notice.update(f"waiting for {format_count(len(attached), 'volume')} to detach")
         return Pending(attached)
 
     try:
         wait = Wait("its volumes to detach", DETACH_TIMEOUT_S, interval=POLL_INTERVAL_S)
-        yield from poll(wait, attempt, run.clock)
+        return (yield from poll(wait, attempt, run.clock))
     except DeadlineError as error:
         note = f"volumes are still attached to {removal.name} after {DETACH_TIMEOUT_S:.0f} s: "
         removal.batch.notes.append(to_problem(Hint(note, join_hints(error.problems, ", "))))
+        return False

@@ -237,6 +237,18 @@ class NodeInventory:
         addresses_by_node[self.name] = [declared, *reported]
         return add_deleted_nodes(addresses_by_node, self.members, self.member_minions - {self.name})
 
+    @property
+    def last_address(self) -> str | None:
+        """Where the node's host last ran, which the declaration may no longer say."""
+        declared = [self.contact.address] if self.contact else []
+        candidates = [
+            *list_internal_ips(self.node or {}),
+            *(self.member.addresses if self.member else ()),
+            *([self.preparation.address] if self.preparation else ()),
+            *declared,
+        ]
+        return next(filter(None, candidates), None)
+
     def as_departing_node(self, force: bool) -> DepartingNode:
         released = {address for address in self.addresses[self.name] if address}
         for _declared, *reported in self.other_addresses.values():

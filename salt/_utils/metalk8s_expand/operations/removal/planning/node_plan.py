@@ -125,9 +125,10 @@ def _select_decisions(reasons: Mapping[str, str]) -> dict[str, str]:
 
     etcd can elect another leader at any time, and most reasons describe a passing state, such as a
     number of Pods. Only the reason that names the etcd member to remove is kept.
+    ``out_of_service`` only speeds up what deleting the Node does, and older plans lack it.
     """
     return {
         name: reason if name == StepName.MEMBER else ""
         for name, reason in reasons.items()
-        if name != StepName.LEADERSHIP
+        if name not in (StepName.LEADERSHIP, StepName.OUT_OF_SERVICE)
     }

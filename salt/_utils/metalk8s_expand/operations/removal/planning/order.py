@@ -50,8 +50,9 @@ def _rank_node(inventory: NodeInventory) -> Rank:
 def list_opening_steps(request: RemovalRequest) -> tuple[StepName, ...]:
     """Return the steps that finish on all nodes before any other step starts.
 
-    Several nodes are all cordoned first, so that no evicted Pod moves to one of them.
+    Several nodes are all cordoned first, so that no evicted Pod moves to one of them. The
+    workloads of a dead node do not wait for the removal of the others.
     """
     if request.single:
         return (StepName.GUARD,)
-    return (StepName.GUARD, StepName.DEQUEUE, StepName.CORDON)
+    return (StepName.GUARD, StepName.DEQUEUE, StepName.CORDON, StepName.OUT_OF_SERVICE)

@@ -1,0 +1,79 @@
+"""Release the Pods and volumes of a dead node, with Kubernetes's non-graceful node shutdown.
+
+Without the taint, Kubernetes waits six minutes for the kubelet to unmount a volume. The taint only
+works while the Node exists, so the removal must not continue before the volumes are detached.
+"""
+
+from __future__ import annotations
+
+from metalk8s_expand.cluster.nodes import drain_rules, manifest
+from metalk8s_expand.operations.removal import safety_checks
+from metalk8s_expand.operations.removal.drain import api, steps
+from metalk8s_expand.operations.removal.operation import Removal
+from metalk8s_expand.platform.clock import Task
+from metalk8s_expand.platform.console.formatting import format_count
+from metalk8s_expand.platform.kubernetes import conflicts
+from metalk8s_expand.platform.kubernetes.metadata import get_uid
+from metalk8s_expand.platform.kubernetes.types import PodObject
+from metalk8s_expand.runs.output.step_messages import NOTHING_TO_DO
+from metalk8s_expand.runs.output.wait_notice import WaitNotice
+from metalk8s_expand.runs.steps import StepName
+
+# If their eviction fails, the Pods wait for garbage collection, which runs every 20 seconds.
+PODS_TIMEOUT_S = 45.0
+
+
+def mark_out_of_service(removal: Removal) -> Task[str]:
+    """Taint the Node, and wait until its workloads can start elsewhere."""
+    volumes = removal.batch.attachments.read().get(removal.name, [])
+    limit = conflicts.TimeLimit(safety_checks.CHECK_TIMEOUT_S, removal.run.clock)
+    safety_checks.ensure_safe_to_continue(removal)
+    if not conflicts.retry_on_conflict(lambda: _add_taint(removal), limit):
+        return NOTHING_TO_DO
+    pod_count = yield from _delete_pods(removal)
+    summary = f"{format_count(pod_count, 'Pod')} deleted"
+    if (yield from steps.wait_for_volumes(removal, StepName.OUT_OF_SERVICE)) and volumes:
+        summary += f", {format_count(len(volumes), 'volume')} detached"
+    return summary
+
+
+def _add_taint(removal: Removal) -> bool:
+    """Return whether the planned Node still exists."""
+    kube = removal.run.cluster.kube
+    node = kube.node(removal.name)
+    if node is None or get_uid(node) != get_uid(removal.inventory.node or {}):
+        return False
+    if patch := manifest.build_out_of_service_patch(node):
+        return kube.merge_patch_node(removal.name, patch) is not None
+    return True
+
+
+def _delete_pods(removal: Removal) -> Task[int]:
+    """Delete the workloads without waiting for garbage collection, and return their number.
+
+    The taint starts their termination, after which no disruption budget blocks an eviction.
+    """
+    run = removal.run
+    deadline = run.clock.monotonic() + PODS_TIMEOUT_S
+    notice = WaitNotice(run.progress, run.clock, removal.name, StepName.OUT_OF_SERVICE)
+    pods = _list_workloads(removal)
+    # A controller may keep binding new Pods to the node.
+    selected = set(map(drain_rules.get_pod_identity, pods))
+    while pods and run.clock.monotonic() < deadline:
+        run.ensure_not_stopped()
+        safety_checks.ensure_safe_to_continue(removal)
+        if (yield from steps.evict_without_grace(removal, pods)):
+            notice.update(f"waiting for Kubernetes to delete {format_count(len(pods), 'Pod')}")
+        yield steps.POLL_INTERVAL_S
+        pods = [
+            pod for pod in _list_workloads(removal) if drain_rules.get_pod_identity(pod) in selected
+        ]
+    if pods:
+        removal.batch.notes.append(steps.describe_unevicted(removal.name, pods))
+    return len(selected) - len(pods)
+
+
+def _list_workloads(removal: Removal) -> list[PodObject]:
+    pods = drain_rules.select_pods_to_evict(api.list_pods(removal.run.cluster.kube, removal.name))
+    # A Pod that only waits for its finalizers has been deleted as far as possible.
+    return [pod for pod in pods if pod["metadata"].get("deletionGracePeriodSeconds") != 0]
