@@ -29,9 +29,9 @@ def registered(name):
         Name of a node that the pillar declares.
     """
     cluster = context.ClusterContext.from_opts(__opts__)
-    changes = node_registration.register(
-        cluster.kube, cluster.settings().node(name), test=__opts__["test"]
-    )
+    node = cluster.settings().node(name)
+    node_registration.ensure_only_host(cluster, node, cluster.kube.node(name))
+    changes = node_registration.register(cluster.kube, node, test=__opts__["test"])
     return {change["path"]: {"old": change["found"], "new": change["wanted"]} for change in changes}
 
 

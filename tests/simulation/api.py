@@ -12,6 +12,7 @@ from metalk8s_expand.platform.kubernetes.client import NODES_PATH
 from tests.fakes.kubelets import KubeWithKubelets
 from tests.fakes.leases import LEASES
 from tests.fakes.pod_network import FakePodNetwork
+from tests.simulation.storage import is_out_of_service
 
 
 class Api(KubeWithKubelets):
@@ -54,6 +55,7 @@ class Api(KubeWithKubelets):
             self._node_counts[name] += 1
             created["metadata"]["uid"] = f"uid-{name}-{self._node_counts[name]}"
             self._cluster.record("node created", name)
+            self._cluster.minions.give_secrets(name)
         return created
 
     def _write(self, method, path, body, content_type):
@@ -78,6 +80,7 @@ class Api(KubeWithKubelets):
 def _summarize(node):
     return {
         "cordon changed": cordon.is_cordoned(node),
+        "out-of-service changed": is_out_of_service(node),
         "roles changed": roles.parse_roles(node["metadata"].get("labels") or {}),
     }
 

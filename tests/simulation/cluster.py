@@ -37,6 +37,7 @@ from tests.simulation.machines import API_SERVER, ETCD, KUBELET, MINION, Machine
 from tests.simulation.master import Master
 from tests.simulation.minions import Keys, Minions
 from tests.simulation.ssh import Ssh
+from tests.simulation.storage import Storage
 
 METALK8S = "metalk8s"
 STANDALONE = "standalone"
@@ -46,6 +47,7 @@ PREFIX = "salt-run metalk8s_expand."
 PROFILES = {"cp": "control-plane", "infra": "infra", "w": "worker"}
 # Each cluster has a blank machine here.
 SPARE_ADDRESS = "192.0.2.250"
+COPY_ADDRESS = "192.0.2.251"
 # The shortest pause where the exact timing does not matter.
 LONG_PAUSE_S = 4.0
 # A command that takes longer than this hangs.
@@ -103,6 +105,7 @@ class Cluster:
         self.kube = Api(self)
         self.etcd = Etcd(self)
         self.controllers = Controllers(self)
+        self.storage = Storage(self)
         self.keys = Keys(self)
         self.minions = Minions(self)
         self.ssh = Ssh(self)
@@ -188,6 +191,18 @@ class Cluster:
     def power_on(self, name):
         self.machine(name).boot()
         self.settle()
+
+    def boot_removed(self, machine):
+        """Start a machine whose node was removed by force."""
+        machine.boot()
+        self.keys.receive(machine)
+        # Its kubelet takes the Node from a replacement.
+        self.machines = {machine.address: machine, **self.machines}
+        self.settle()
+
+    def clone(self, machine):
+        self.machines[COPY_ADDRESS] = machine.copy_to(COPY_ADDRESS)
+        return self.machines[COPY_ADDRESS]
 
     def reinstall(self, name, machine_id=None):
         """Make a node's machine blank. It keeps its machine ID unless it gets a new one."""
@@ -406,6 +421,7 @@ class Cluster:
         with self.kube._lock:
             self.etcd.settle()
             self.controllers.settle()
+            self.storage.settle()
 
     def _tick(self):
         if self.process:
@@ -440,6 +456,12 @@ class Cluster:
         except UnreachableError:
             is_ready = False
         return [] if is_ready else [to_problem(f"the API server at {address} does not respond")]
+
+    def find_unreachable_kubelets(self, addresses):
+        running = {address for address, machine in self.machines.items() if machine.runs(KUBELET)}
+        return {
+            name: "no response" for name, address in addresses.items() if address not in running
+        }
 
     def take_snapshot(self, *arguments):
         self.send("etcd snapshot", lambda: self.record("snapshot", ""))

@@ -103,7 +103,8 @@ class Controllers:
         for machine in self._cluster.machines.values():
             if not machine.runs(KUBELET) or servers.isdisjoint(machine.proxy):
                 continue
-            if node := self._register(machine):
+            # Of two kubelets with one name, the first has the last word.
+            if machine.name not in reports and (node := self._register(machine)):
                 programs = self._check_static_pods(machine)
                 reports[machine.name] = (node["metadata"]["uid"], machine.address, programs)
                 if reports[machine.name] != self._reports.get(machine.name):

@@ -5,6 +5,7 @@ from __future__ import annotations
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.deployments.metalk8s import releases
 from tests.simulation.machines import API_SERVER, ETCD, KUBELET
+from tests.simulation.storage import is_out_of_service
 
 
 def check_added(cluster, spec):
@@ -19,6 +20,8 @@ def check_added(cluster, spec):
         yield f"{name} is labeled with {_read_roles(node)}"
     if node["spec"].get("unschedulable"):
         yield f"{name} is cordoned"
+    if is_out_of_service(node):
+        yield f"{name} is out of service"
     yield from _check_running(cluster, machine, spec.roles)
 
 
@@ -86,6 +89,8 @@ def check_health(cluster):
         if not is_prepared or KUBELET in machine.installed:
             yield from check_added(cluster, spec)
     for name, node in nodes.items():
+        if "status" in node and any(each.copied_key for each in cluster.minions.find_all(name)):
+            yield f"{name} has a copy"
         if name not in declared and "status" in node:
             yield from _check_running(cluster, cluster.machine(name), _read_roles(node))
     for member in cluster.etcd.listed.values():

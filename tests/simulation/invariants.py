@@ -6,7 +6,7 @@ from tests.simulation import goals
 from tests.simulation.events import Event, select_destructive
 from tests.simulation.faults import HOST_DIES, TRANSIENT
 
-DAMAGE = ("quorum lost", "quorum risked", "API lost", "overwritten")
+DAMAGE = ("quorum lost", "quorum risked", "API lost", "overwritten", "secrets copied")
 # The events that each step of a plan announces.
 STEP_EVENTS = {
     "prepare": {"preparation started"},
@@ -17,11 +17,11 @@ STEP_EVENTS = {
         "etcd cleared",
         "learner removed",
     },
-    "register": {"node created", "roles changed", "cordon changed"},
+    "register": {"node created", "roles changed", "cordon changed", "out-of-service changed"},
     "reconnect": {"minion restarted"},
     "deploy": {
         *("preparation started", "deployment started", "learner added", "learner promoted"),
-        *("etcd cleared", "roles changed", "cordon changed"),
+        *("etcd cleared", "roles changed", "cordon changed", "out-of-service changed"),
         # Its rollback.
         *("node withdrawn", "learner removed", "manifest removed"),
     },
@@ -29,6 +29,7 @@ STEP_EVENTS = {
     "uncordon": {"cordon changed"},
     "cordon": {"cordon changed"},
     "drain": {"pod evicted"},
+    "out_of_service": {"out-of-service changed", "pod evicted"},
     "api_server": {"api server stopped"},
     "member": {"leadership moved", "voter removed", "learner removed"},
     "retire": {"wiped", "key deleted"},
@@ -125,7 +126,14 @@ def keeps_working_masters_in_the_proxies(cluster, outcome):
             yield f"the proxy of {name} lacks the working API servers {sorted(missing)}"
 
 
+def releases_the_volumes_of_dead_nodes(cluster, outcome):
+    for event in outcome.own_events if outcome.keywords.get("force") else ():
+        if event.kind == "node deleted" and cluster.storage.list_attached(event.node):
+            yield f"{event} with an attached volume"
+
+
 AFTER_EVERY_COMMAND = (
+    releases_the_volumes_of_dead_nodes,
     keeps_the_control_plane,
     destroys_only_named_nodes,
     changes_nothing_unless_it_runs,

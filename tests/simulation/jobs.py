@@ -45,6 +45,10 @@ class Behavior:
     preferred_address: str = ""
 
 
+class _NoResponseError(DeployError):
+    """Salt takes minutes to give up on a minion."""
+
+
 class Job:
     """An orchestration for one node."""
 
@@ -80,6 +84,10 @@ class Job:
                 if self.cluster.change(finish) == WAIT:
                     fail_if(now > self._stage_started + WAIT_TIMEOUT_S, "timed out")
                     return
+            except _NoResponseError as error:
+                if now > self._stage_started + WAIT_TIMEOUT_S:
+                    self._end(state, error.message)
+                return
             except ExpandError as error:
                 self._end(state, error.message)
                 return
@@ -97,7 +105,8 @@ class Job:
     @property
     def machine(self):
         machine = self.cluster.minions.find(self.node)
-        fail_if(machine is None, "Minion did not return. [No response]")
+        if machine is None:
+            raise _NoResponseError("Minion did not return. [No response]")
         return machine
 
     def read_node(self):
@@ -109,7 +118,9 @@ class Job:
         if cluster.minions.find(self.node):
             return
         machine = cluster.machines[self.address]
-        fail_if(not machine.is_on or machine.ssh_failure, "SSH failed")
+        if not machine.is_on:
+            raise _NoResponseError("SSH timed out")
+        fail_if(machine.ssh_failure, "SSH failed")
         if machine.name not in (None, self.node):
             cluster.record("overwritten", machine.name)
         machine.install_minion(self.node)
@@ -125,6 +136,7 @@ class Job:
 
     def start_kubelet(self):
         self.cluster.minions.configure_proxy(self.machine)
+        self.cluster.minions.give_secrets(self.node)
         self.machine.start(KUBELET)
         self.cluster.record("kubelet started", self.node)
 

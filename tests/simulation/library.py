@@ -24,13 +24,16 @@ from metalk8s_expand.cluster import context, etcd_snapshot
 from metalk8s_expand.cluster.config import sources
 from metalk8s_expand.cluster.etcd import client, responses
 from metalk8s_expand.cluster.hosts import minion_key
+from metalk8s_expand.deployments.cluster_wide import saltenv_inspector
 from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.deployments.metalk8s.adjustments import inspection, stale_etcd
-from metalk8s_expand.operations.expansion import operation
+from metalk8s_expand.deployments.metalk8s.adjustments.inspection import Inspection
+from metalk8s_expand.operations.expansion import host_watch, operation
 from metalk8s_expand.operations.expansion.planning import node_diagnosis
 from metalk8s_expand.operations.preflight import findings, hosts, peer_ports
 from metalk8s_expand.operations.removal import host_reset, sharing
 from metalk8s_expand.operations.removal.planning import discovery
+from metalk8s_expand.platform.kubernetes import readiness
 from metalk8s_expand.platform.salt import capacity, file_server, running_jobs, salt_ssh
 from metalk8s_expand.platform.salt.pillar import compilation
 from metalk8s_expand.platform.salt.states import orchestrations, sls_renderer
@@ -44,6 +47,10 @@ current = SimpleNamespace(cluster=None)
 # Rendering an SLS takes seconds, so all clusters share the results.
 _INSPECTIONS = {}
 _RealInspector = inspection._Inspector
+# What ``status`` gets instead of a child process that renders the deployment.
+_NO_INSPECTION = SimpleNamespace(
+    is_done=lambda wait_s: True, result=Inspection, cancel=lambda: None
+)
 # Copying clusters creates many objects, and each full collection also visits all of Salt's.
 GC_THRESHOLD = 50_000
 
@@ -73,6 +80,7 @@ def connect_for_search():
             salt_loaders.cache_module_searches(),
             mock.patch.object(storage, "save_html_report", lambda *arguments: "report.html"),
             mock.patch.object(orchestrations, "ensure_job_cache_has_space", lambda opts: None),
+            mock.patch.object(saltenv_inspector, "ChildCall", lambda *_, **__: _NO_INSPECTION),
             mock.patch.object(ipaddress, "ip_address", cache(ipaddress.ip_address)),
         ):
             yield
@@ -100,6 +108,8 @@ def _list_clients():
     yield file_server, "Fileserver", _provide("master")
     yield running_jobs, "list_runners", _forward("master.list_runners")
     yield running_jobs, "kill", _forward("master.kill_runner")
+    yield host_watch, "ssh_command", SimpleNamespace(run=_forward("ssh.run"))
+    yield readiness, "find_unreachable_kubelets", _forward("find_unreachable_kubelets")
     yield minion_key, "restart", _forward("ssh.restart_minion")
     yield minion_key, "read_fingerprint", _forward("ssh.read_fingerprint")
     yield holder, "_read_pid_scope", lambda: ("boot", "pids")

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from tests.simulation import faults, situations
 from tests.simulation.cluster import METALK8S, PROFILES, STANDALONE
-from tests.simulation.machines import MINION, Machine
+from tests.simulation.machines import KUBELET, MINION, Machine
 
 STEPS = 20
 NAMES = ("w-1", "cp-1", "cp-2", "cp-3", "w-2", "infra-1", "cp-4")
@@ -32,6 +32,7 @@ COMMANDS = (
     "health",
 )
 
+COMMANDS_WITH_A_COPY = ("expand", "expand {0} redeploy=True", "register {0}", "prepare", "health")
 # Picks one of whatever exists at that moment.
 choices = st.integers(0, 11)
 # The seed of a command's fault, or 0 for none. Drawing a position would favor the first requests.
@@ -159,6 +160,37 @@ class Life(stateful.RuleBasedStateMachine):
         if is_noticed:
             self._tell("a while passes")
             self.operator.wait_until_idle()
+
+    @stateful.rule(choice=choices, template=st.sampled_from(COMMANDS_WITH_A_COPY), mishap=mishaps)
+    def run_beside_a_copy(self, choice, template, mishap):
+        # No check can stop a copy that starts during a job.
+        self.operator.wait_until_idle()
+        original = pick(filter(None, map(self.cluster.minions.find, self.declared)), choice)
+        if original and self.cluster.is_idle:
+            self._tell(f"{original.name} is copied for the next command")
+            copy = self.cluster.clone(original)
+            self._run(template.format(original.name), mishap)
+            del self.cluster.machines[copy.address]
+
+    @stateful.rule(choice=choices, is_replaced=st.booleans())
+    def lose_host_that_returns(self, choice, is_replaced):
+        cluster = self.cluster
+        nodes = [name for name in self.declared if name in cluster.kube.nodes_by_name]
+        machine = pick(filter(None, map(cluster.minions.find, nodes)), choice)
+        if not machine or not machine.runs(KUBELET) or not self._survives_loss_of(machine):
+            return
+        name = machine.name
+        self._tell(f"{name} goes off")
+        machine.is_on = False
+        if is_replaced:
+            self._edit(name, {**self.declared[name], "address": self._find_blank_address()})
+        function = "replace_node" if is_replaced else "remove_node"
+        if self._run(f"{function} {name} force=True", mishap=0).exit_code == 0:
+            self._tell(f"the old {name} boots, and is then powered off")
+            cluster.boot_removed(machine)
+            self.operator.check_is_named(machine, "health", "status", "plan")
+            machine.is_on = False
+            cluster.settle()
 
     def _bring_back(self, machine):
         if machine in self._abandoned:

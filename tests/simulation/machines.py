@@ -52,6 +52,13 @@ class Machine:
     failed: list[str] = field(default_factory=list)
     # Overrides what the script finds, until a reset.
     facts: dict = field(default_factory=dict)
+    copied_key: str | None = None
+
+    def copy_to(self, address):
+        """Return a running copy of its minion. A copied kubelet would not find its address."""
+        copy = Machine(address, self.machine_id, copied_key=self.minion_key)
+        copy.install_minion(self.name)
+        return copy
 
     def runs(self, program):
         return self.is_on and program in self.installed and program not in self.stopped
@@ -73,7 +80,7 @@ class Machine:
 
     def wipe(self):
         self.history.append("wiped")
-        self.name = self.member_id = None
+        self.name = self.member_id = self.copied_key = None
         self.installed.clear()
         self.proxy = []
         self.facts = {}
@@ -81,6 +88,8 @@ class Machine:
 
     @property
     def minion_key(self):
+        if self.copied_key:
+            return self.copied_key
         return f"key {self.history.count('wiped')} of {self.machine_id} at {self.address}"
 
     @property

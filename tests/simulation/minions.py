@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 from metalk8s_expand.cluster.certificates import collection
+from metalk8s_expand.cluster.hosts.minion_key import PENDING
 from metalk8s_expand.cluster.nodes import health, roles
 from metalk8s_expand.deployments.metalk8s import proxies, proxy_reload
 from metalk8s_expand.deployments.standalone import node_pillar, pillar_hosts, sls_names
@@ -32,6 +33,12 @@ class Keys(FakeKeys):
 
         return self._cluster.send(f"salt-key -d {minion}", delete, is_change=True, is_remote=False)
 
+    def receive(self, machine):
+        """Do what the master does when a minion starts."""
+        _, key = self.known.setdefault(machine.name, (PENDING, machine.minion_key))
+        if key != machine.minion_key:
+            self.denied[machine.name] = machine.minion_key
+
 
 class Minions:
     def __init__(self, cluster):
@@ -51,13 +58,20 @@ class Minions:
         self.on_proxy_reload = lambda name: None
 
     def find(self, name):
-        """Return the machine that responds under a minion ID, or None."""
+        """Return the first machine that responds under a minion ID, or None."""
+        return next(self.find_all(name), None)
+
+    def find_all(self, name):
         key = self._cluster.keys.known.get(name)
         for machine in self._cluster.machines.values():
             is_running = machine.name == name and machine.runs(MINION)
             if is_running and key == (ACCEPTED, machine.minion_key):
-                return machine
-        return None
+                yield machine
+
+    def give_secrets(self, name):
+        """The pillar and the states of a node reach every machine that has its key."""
+        if any(machine.copied_key for machine in self.find_all(name)):
+            self._cluster.record("secrets copied", name)
 
     def configure_proxy(self, machine):
         """Do what the proxy's state of the cluster's deployment does."""
@@ -111,6 +125,14 @@ class Minions:
             if waits_if_silent or not self._is_slow(name, function):
                 returns[name] = value
         return returns
+
+    def collect_all_returns(self, minions, function):
+        def collect():
+            addresses = {name: [[each.address] for each in self.find_all(name)] for name in minions}
+            return {name: values for name, values in addresses.items() if values}
+
+        self.asked.append((list(minions), function, []))
+        return self._cluster.send(f"salt {function}", collect)
 
     def _is_slow(self, name, function):
         if function == "state.sls":

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import json
 import re
 from collections import Counter
 from itertools import groupby
 
 from tests.simulation import goals, invariants
-from tests.simulation.cluster import parse_command
+from tests.simulation.cluster import COPY_ADDRESS, parse_command
 from tests.simulation.faults import Process
 from tests.simulation.machines import Machine
 from tests.simulation.outcomes import RUNS, Outcome
@@ -101,8 +102,11 @@ class Operator:
         return outcomes
 
     def _work_by_hand(self, outcome):
-        """Scrap a host that is to go and whose address nothing records, as the error says."""
+        """Scrap a copy, or a host that is to go and whose address nothing records."""
         for error in outcome.errors:
+            if COPY_ADDRESS in error["text"]:
+                self.story.append("the copy is scrapped")
+                self.cluster.machines.pop(COPY_ADDRESS, None)
             if error["code"] == "node-is-alive":
                 machine = self.cluster.minions.find(error["node"])
                 self.story.append(f"{machine.name} is scrapped")
@@ -124,6 +128,13 @@ class Operator:
         self.require("updates_every_proxy", goals.check_proxies(self.cluster))
         if self.execute("health").exit_code and not any(goals.check_health(self.cluster)):
             self.require("reports_health_truthfully", ["the cluster is healthy"])
+
+    def check_is_named(self, machine, *commands):
+        """Each command must mention a machine that should not be running."""
+        for command in commands:
+            result = self.run(command).result
+            if f"{machine.address}, which was removed" not in json.dumps(result):
+                self.require("names_returned_hosts", [f"{command} omits {machine.address}"])
 
     def wait_until_idle(self):
         # Nothing happens without the API.

@@ -19,6 +19,7 @@ def create_operator(directory, deployment, nodes=("cp-1", "cp-2", "w-1")):
     cluster.add(*nodes)
     for name in nodes:
         cluster.kube.put_pod(pod(f"web-{name}"), name)
+        cluster.storage.attach(f"web-{name}", name)
     return Operator(cluster, directory, [f"{deployment}: {', '.join(['boot', *nodes])}"])
 
 
@@ -62,6 +63,23 @@ def add_prepared_master(cluster):
     cluster.declare("cp-3")
     assert cluster.prepare()["ok"]
     return "expand"
+
+
+@situation
+def add_copied_worker(cluster):
+    cluster.declare("w-2")
+    assert cluster.prepare()["ok"]
+    cluster.clone(cluster.machine("w-2"))
+    return "expand"
+
+
+@situation
+def remove_returned_master(cluster):
+    cluster.power_off("cp-1")
+    del cluster.pillar["nodes"]["cp-1"]
+    assert cluster.remove("cp-1", force=True)["ok"]
+    cluster.boot_removed(cluster.machine("cp-1"))
+    return "remove_node cp-1"
 
 
 @situation

@@ -14,7 +14,7 @@ from tests.fakes.scripts import build_script_result
 from tests.simulation.machines import API_SERVER, ETCD, MASTER_KEY, MINION
 
 # The preflight checks for which a machine has the facts.
-CHECKS = ("address", "etcd-peers", "leftovers", "machine-id", "stale-node", "systemd")
+CHECKS = ("address", "etcd-peers", "leftovers", "machine-id", "ports", "stale-node", "systemd")
 
 
 class Ssh:
@@ -33,6 +33,10 @@ class Ssh:
             response = self._run(target, request["mode"], self._reset, request)
         return build_script_result(target.name, script, response)
 
+    def run(self, target, command, timeout):
+        assert command == ["true"]
+        self._run(target, "true", lambda machine: None)
+
     def restart_minion(self, target):
         self._run(target, "restart", self._restart_minion)
 
@@ -43,7 +47,7 @@ class Ssh:
         return self._cluster.send(
             f"ssh {target.host} {command}",
             lambda: function(self._log_in(target), *arguments),
-            is_change=command not in ("cat", "facts", "look"),
+            is_change=command not in ("cat", "facts", "look", "true"),
         )
 
     def _log_in(self, target):
@@ -93,6 +97,8 @@ class Ssh:
             "machine_id": found["machine_id"],
             "addresses": [machine.address, *filter(None, [other_address])],
             "address_conflicts": {},
+            "ports": [],
+            "listeners": [],
             "systemd": not machine.lacks_systemd,
             "leftovers": [path for path in machine.list_files() if path in request["leftovers"]],
             "minion_id": next(iter(found["names"]), None),

@@ -7,20 +7,10 @@ from metalk8s_expand.cluster.nodes.manifest import VERSION_LABEL
 from metalk8s_expand.platform.errors import ConflictError
 from metalk8s_expand.platform.kubernetes.metadata import get_labels
 from tests.simulation import situations
-from tests.simulation.cluster import METALK8S, SPARE_ADDRESS, STANDALONE
+from tests.simulation.cluster import SPARE_ADDRESS, STANDALONE
 from tests.simulation.machines import MINION, Machine
 
 pytestmark = pytest.mark.heavy
-
-
-@pytest.fixture(params=[METALK8S, STANDALONE])
-def operator(request, tmp_path):
-    return situations.create_operator(tmp_path, request.param)
-
-
-@pytest.fixture
-def cluster(operator):
-    return operator.cluster
 
 
 def assert_recovers(operator, command="expand"):

@@ -14,7 +14,7 @@ from metalk8s_expand.cluster.config.arguments import Names, parse_all, validate_
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd.members import Member, find_unclaimed
-from metalk8s_expand.cluster.hosts import prepared_hosts
+from metalk8s_expand.cluster.hosts import duplicates, prepared_hosts
 from metalk8s_expand.cluster.nodes import health as nodes_health
 from metalk8s_expand.cluster.nodes import roles, termination
 from metalk8s_expand.cluster.nodes.health import (
@@ -37,7 +37,7 @@ from metalk8s_expand.operations.expansion.planning.node_diagnosis import (
 )
 from metalk8s_expand.operations.expansion.request import ExpandRequest
 from metalk8s_expand.operations.pod_test.image import PodTestImages
-from metalk8s_expand.operations.pod_test.runner import PodTest, is_node_at_fault
+from metalk8s_expand.operations.pod_test.runner import PodTest, announce_passed, is_node_at_fault
 from metalk8s_expand.operations.preflight import cluster_checks
 from metalk8s_expand.operations.registration.blockers import find_blocker
 from metalk8s_expand.operations.status.overview import Overview, Unknown, summarize_api_servers
@@ -53,7 +53,7 @@ from metalk8s_expand.operations.status.render import render_health
 from metalk8s_expand.operations.status.schema import ApiServersSummary, HealthData
 from metalk8s_expand.platform.console.names import MAX_FIRST_NAMES, format_first_names
 from metalk8s_expand.platform.documentation import locate_document
-from metalk8s_expand.platform.errors import DeployError
+from metalk8s_expand.platform.errors import DeployError, UnreachableError
 from metalk8s_expand.platform.hints import Hint, Text, build_command, join_hints
 from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_name
 from metalk8s_expand.platform.kubernetes.types import NodeObject
@@ -98,9 +98,15 @@ def health(
     selected = [node for node in declared if node.name not in prepared]
     selected_names = {node.name for node in selected}
     deployed_names = list_deployed_nodes(observed, names)
-    log.debug("Checking %d declared and %d deployed nodes", len(selected), len(deployed_names))
 
-    problems = verification.find_cluster_problems(cluster, overview.members)
+    ready_names = [name for name in deployed_names if not find_ready_problems(observed[name])]
+    survey = _find_duplicates(cluster, settings, ready_names, observed)
+    problems = [each for each in survey.problems if names is None or each.node in names]
+    # The Node of a returned host has the wrong address or no roles, which needs no other fix.
+    returned = {each.node for each in problems if each.code == duplicates.RETURNED_CODE}
+    selected = [node for node in selected if node.name not in returned]
+    deployed_names = [name for name in deployed_names if name not in returned]
+    problems += verification.find_cluster_problems(cluster, overview.members)
     members = [each for each in overview.members or () if names is None or each.name in names]
     problems += _find_members_without_role(members, observed)
     problems += _find_terminating_nodes(settings, observed, names)
@@ -126,12 +132,11 @@ def health(
 
     # The API reports a dead host as Ready for a while, so wait for a heartbeat from each Ready
     # node. This comes last because most kubelets will have renewed their Leases by now.
-    ready_names = [name for name in deployed_names if not find_ready_problems(observed[name])]
     problems += heartbeats.wait(ready_names, ctx.clock).values()
     if probe:
         problems += _run_pod_test(ctx, settings, ready_names)
 
-    warnings = expiry.find_warnings(certificates, settings.certificates, renewal)
+    warnings = survey.warnings + expiry.find_warnings(certificates, settings.certificates, renewal)
     untested = [] if probe else [to_problem(nodes_health.UNTESTED_NOTE)]
     untested += _describe_unchecked_nodes(settings, observed, names)
     data: HealthData = {
@@ -149,21 +154,28 @@ def health(
     }
     _correct_api_servers(data["overview"]["api_servers"], problems)
     if problems:
+        unregistered = [node.name for node in selected if node.name not in observed]
         # Remove duplicates: an unhealthy etcd member is reported for etcd and for its node.
         problems = list(dict.fromkeys(problems))
-        unregistered = [node.name for node in selected if node.name not in observed]
-        error = DeployError(
-            "the cluster is unhealthy or does not match its declaration",
-            code="cluster-unhealthy",
-            problems=problems,
-            hint=_build_hint(settings, certificates, unregistered, len(problems)),
-            log=verification.LOG_LOCATION,
-        )
-        with hide_logs_from_terminal(ctx.opts):
-            log.error("health: %s", error)
-        data["retcode"] = error.retcode
-        data["error"] = error.as_dict()
+        hint = _build_hint(settings, certificates, unregistered, len(problems))
+        _add_error(ctx, data, problems, hint)
     return ctx.render(render_health, data)
+
+
+def _add_error(
+    ctx: CommandContext, data: HealthData, problems: Sequence[Problem], hint: Text
+) -> None:
+    error = DeployError(
+        "the cluster is unhealthy or does not match its declaration",
+        code="cluster-unhealthy",
+        problems=problems,
+        hint=hint,
+        log=verification.LOG_LOCATION,
+    )
+    with hide_logs_from_terminal(ctx.opts):
+        log.error("health: %s", error)
+    data["retcode"] = error.retcode
+    data["error"] = error.as_dict()
 
 
 def _resolve_names(
@@ -194,6 +206,25 @@ def _find_prepared_hosts(
         and preparation.address == addresses[name]
         and not Presence.in_cluster(name, observed.get(name), members).exists
     }
+
+
+def _find_duplicates(
+    cluster: ClusterContext,
+    settings: Settings,
+    names: Sequence[str],
+    observed: Mapping[str, NodeObject],
+) -> duplicates.Survey:
+    queried = {}
+    for name in names:
+        address = get_internal_ip(observed[name])
+        # Another check reports a node that is not at its declared address.
+        if address and (name not in settings.nodes or settings.nodes[name].address == address):
+            queried[name] = address
+    try:
+        return duplicates.find_duplicates(cluster, queried, observed)
+    except UnreachableError:
+        # The check of the certificates reports that the master is down.
+        return duplicates.find_duplicates(cluster, node_objects=observed)
 
 
 def _find_members_without_role(
@@ -229,7 +260,9 @@ def _run_pod_test(ctx: CommandContext, settings: Settings, names: Sequence[str])
     """Return a problem for each node that does not pass, starting with those that are at fault."""
     images = PodTestImages(ctx.cluster, settings)
     test = PodTest(ctx.cluster.kube, images.select, ctx.clock, deletes_leftovers=False)
-    errors = [error for error in test.test_nodes(names, ctx.clock).values() if error]
+    results = test.test_nodes(names, ctx.clock)
+    announce_passed(ctx.progress, results)
+    errors = [error for error in results.values() if error]
     test.clean_up(ctx.clock)
     errors.sort(key=is_node_at_fault, reverse=True)
     return [error.as_problem for error in errors]

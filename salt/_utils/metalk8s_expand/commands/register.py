@@ -75,6 +75,7 @@ def register(
         blocker = find_unlabeled_member(node, node_obj, ctx.cluster.list_members() or ())
     if blocker:
         raise build_rejection(EXPANSION_PLAN_COMMAND, ConflictError, name, [blocker])
+    node_registration.ensure_only_host(ctx.cluster, node, node_obj)
     is_returning = node_registration.is_returning(ctx.cluster, name, node_obj)
     changes = node_registration.register(kube, node, test=dry_run, is_proxy_stale=is_returning)
     result: Result = {"node": name, "changes": changes}

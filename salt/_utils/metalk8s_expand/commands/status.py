@@ -23,7 +23,7 @@ from metalk8s_expand.cluster.config.sources import (
     read_cluster_configuration,
     read_valid_declaration,
 )
-from metalk8s_expand.cluster.hosts import prepared_hosts, unverified_hosts
+from metalk8s_expand.cluster.hosts import duplicates, prepared_hosts, unverified_hosts
 from metalk8s_expand.cluster.nodes import health, roles, termination
 from metalk8s_expand.cluster.nodes.preparation import Preparation
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
@@ -107,6 +107,8 @@ def status(ctx: CommandContext, follow: bool = False, with_certificates: bool = 
         overview = read_overview(ctx.cluster, list(observed.values()), ctx.clock.now())
         report_paths = cache.index_reports(ctx.opts)
         _add_problems(configuration, find_queue_problems(ctx.opts, kube, ctx.clock.now()))
+        survey = duplicates.find_duplicates(ctx.cluster, node_objects=observed)
+        _add_problems(configuration, survey.problems + survey.warnings)
         current_run = describe_current_run(kube, leases, ctx.clock.now())
         certificates = {}
         outdated_proxies: set[str] = set()

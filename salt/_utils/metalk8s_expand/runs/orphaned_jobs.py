@@ -212,7 +212,7 @@ def kill_jobs(run: RunContext, node: str) -> Problem:
     run.lock.check()
     run.progress(node, "resume", f"stopping the jobs of an interrupted run: {run.busy[node]}")
     if step and step.job:
-        _kill_orchestration(run, node, step.job)
+        kill_orchestration(run, node, step.job)
     for job_id in JobWatch(run).query([node]).get(node, ()):
         log.debug("node %s: killing state job %s", node, sanitize(job_id, MAX_DESCRIPTION_LENGTH))
         with run.keep_alive():
@@ -222,7 +222,7 @@ def kill_jobs(run: RunContext, node: str) -> Problem:
     return to_problem(f"the removal stopped a job of an earlier run: {job}")
 
 
-def _kill_orchestration(run: RunContext, node: str, job_id: str) -> None:
+def kill_orchestration(run: RunContext, node: str, job_id: str) -> None:
     def kill_processes() -> bool | Pending:
         # Each of a job's processes is listed only after the previous one has exited.
         survivors = []

@@ -11,6 +11,7 @@ from metalk8s_expand.cluster.nodes.heartbeats import HeartbeatWatch, watch_heart
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.health import pod_subnets
 from metalk8s_expand.operations.expansion.deferred.work import DeferredWorkRunner
+from metalk8s_expand.operations.expansion.host_watch import HostWatch
 from metalk8s_expand.operations.expansion.options import ExpandOptions
 from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan
 from metalk8s_expand.operations.learners import Learner
@@ -94,6 +95,10 @@ class Expansion(Operation):
         return DeferredWorkRunner(self.run, self.notes, self.phases)
 
     @cached_property
+    def hosts(self) -> HostWatch:
+        return HostWatch(self.run, self.settings)
+
+    @cached_property
     def pod_test(self) -> PodTest:
         cluster = self.run.cluster
         images = PodTestImages(cluster, self.settings)
@@ -102,6 +107,9 @@ class Expansion(Operation):
     @cached_property
     def uses_pod_subnets(self) -> bool:
         return pod_subnets.are_used(self.run.cluster.kube)
+
+    def is_prepared(self, name: str) -> bool:
+        return self.plans[name].is_prepared or name in self.prepared
 
     def is_unsuccessful(self, name: str) -> bool:
         return name in self.errors or name in self.skipped

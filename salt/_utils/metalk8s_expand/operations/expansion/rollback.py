@@ -18,6 +18,7 @@ from dataclasses import dataclass
 
 from metalk8s_expand.cluster.etcd import members as etcd_members
 from metalk8s_expand.cluster.etcd import quorum
+from metalk8s_expand.cluster.etcd.learner import remove_and_confirm
 from metalk8s_expand.cluster.etcd.members import find_by_peer_url
 from metalk8s_expand.cluster.hosts import undeclared_nodes
 from metalk8s_expand.cluster.nodes import health, termination
@@ -29,6 +30,7 @@ from metalk8s_expand.cluster.nodes.cordon import (
 )
 from metalk8s_expand.cluster.nodes.roles import ETCD
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.operations.expansion.host_watch import HOST_DOWN_CODE
 from metalk8s_expand.operations.expansion.operation import Expansion
 from metalk8s_expand.operations.expansion.roles.withdrawal import withdraw_roles
 from metalk8s_expand.operations.registration.ownership_store import delete_record
@@ -130,6 +132,10 @@ def _find_active_job(expansion: Expansion, node: NodeSpec) -> Task[ActiveJob | N
     if not job_ids or isinstance(expansion.errors[name], LockLostError):
         return None
     last_job = job_ids[-1]
+    if expansion.errors[name].code == HOST_DOWN_CODE:
+        has_minion = expansion.run.cluster.keys().is_accepted(name)
+        # A host that is only cut off from the network continues its job.
+        return ActiveJob("it cannot be reached", is_confirmed=False) if has_minion else None
     watch = JobWatch(expansion.run)
     while True:
         if expansion.orchestrations.is_running(last_job):
@@ -209,7 +215,7 @@ def remove_unstarted_member(run: RunContext, node: NodeSpec) -> Task[Text | None
     if problems := quorum.find_remove_problems(members, member.id):
         return Hint(f"{label} is kept: ", join_hints(problems))
     run.lock.check()
-    etcd.remove(member.id)
+    remove_and_confirm(etcd, member.id, run.clock)
     return f"{label} was removed: {member.error or 'it did not respond'}"
 
 

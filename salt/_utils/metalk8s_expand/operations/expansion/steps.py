@@ -7,7 +7,7 @@ results so far.
 from __future__ import annotations
 
 from metalk8s_expand.cluster.etcd import members as etcd_members
-from metalk8s_expand.cluster.hosts import minion_key, prepared_hosts, roster
+from metalk8s_expand.cluster.hosts import abandoned_hosts, minion_key, prepared_hosts, roster
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.cluster_wide.stale_proxies import unmark_stale
 from metalk8s_expand.deployments.health import verification
@@ -77,6 +77,10 @@ def register_node(expansion: Expansion, node: NodeSpec) -> Task[None]:
         expansion.returning.add(node.name)
     if node_obj is None:
         yield from wait_for_orphaned_pods(expansion.run, node.name)
+    if expansion.plans[node.name].has_step(StepName.DEPLOY):
+        is_prepared = expansion.is_prepared(node.name)
+        yield from expansion.hosts.ensure_only_host(node, StepName.REGISTER, is_prepared)
+    if node_obj is None:
         expansion.run.journal.node_created(node.name)
         expansion.created.add(node.name)
     node_registration.register(kube, node, is_proxy_stale=node.name in expansion.returning)
@@ -142,7 +146,8 @@ def deploy_node(expansion: Expansion, node: NodeSpec) -> Task[None]:
     node_plan = expansion.plans[node.name]
     adjustments = node_plan.adjustments
     no_ops = adjustments.no_ops
-    is_prepared = node_plan.is_prepared or node.name in expansion.prepared
+    is_prepared = expansion.is_prepared(node.name)
+    yield from expansion.hosts.ensure_only_host(node, StepName.DEPLOY, is_prepared)
     if is_prepared and (preparation := adjustments.preparation):
         no_ops += preparation.repeated
         if preparation.overrides:
@@ -174,6 +179,8 @@ def _record_success(expansion: Expansion, node: NodeSpec) -> None:
     expansion.created.discard(node.name)
     journal.forget_created_node(node.name)
     journal.clear_unfinished(node.name)
+    with expansion.attempt(f"the update of the former hosts of {node.name}"):
+        abandoned_hosts.forget_current(expansion.run.cluster, node.name)
     if node.name in expansion.returning:
         with expansion.attempt(f"the removal of the API proxy label of {node.name}"):
             unmark_stale(expansion.run.cluster.kube, [node.name])

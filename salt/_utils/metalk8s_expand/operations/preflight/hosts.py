@@ -14,7 +14,7 @@ from typing import cast
 from metalk8s_expand.cluster.config.check_names import CheckName
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.cluster.hosts import roster
+from metalk8s_expand.cluster.hosts import duplicates, roster
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.operations.preflight import findings, ssh
 from metalk8s_expand.operations.preflight.checks.context import CheckContext, ClusterFacts
@@ -91,13 +91,35 @@ def run_host_preflight(
     # host that has already failed, they would mostly repeat the findings.
     failed = set(result.failed)
     passed = [node for node in nodes if node.name not in failed]
-    rejections = run_deployment_checks(cluster, passed, cluster_facts.preparations)
+    copies = _find_duplicates(cluster, passed)
+    # A copy would respond to the deployment's checks too.
+    unique = [node for node in passed if node.name not in copies]
+    rejections = run_deployment_checks(cluster, unique, cluster_facts.preparations)
     return replace(
         result,
-        findings=(*terminating.values(), *result.findings, *rejections),
+        findings=(*terminating.values(), *result.findings, *copies.values(), *rejections),
         started=started,
         elapsed=clock.monotonic() - started_monotonic,
     )
+
+
+def _find_duplicates(
+    cluster: ClusterContext, nodes: Sequence[NodeSpec]
+) -> dict[str, findings.Finding]:
+    """Return an error, which cannot be skipped, for each name that another machine uses."""
+    survey = duplicates.find_duplicates(cluster, {node.name: node.address for node in nodes})
+    return {
+        node.name: findings.Finding(
+            node.name,
+            CheckName.STALE_NODE.value,
+            found=conflict.description,
+            wanted="one machine with this name",
+            hint=conflict.hint,
+            code=conflict.code,
+        )
+        for node in nodes
+        if (conflict := survey.find_conflict(node))
+    }
 
 
 def find_missing_files(

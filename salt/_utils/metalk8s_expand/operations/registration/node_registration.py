@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.cluster.hosts import prepared_hosts
+from metalk8s_expand.cluster.hosts import duplicates, prepared_hosts
 from metalk8s_expand.cluster.nodes import health, manifest, roles, termination
 from metalk8s_expand.cluster.nodes.cordon import (
     CORDON_ANNOTATION,
@@ -51,7 +51,6 @@ from metalk8s_expand.platform.kubernetes.conflicts import AttemptLimit, retry_on
 from metalk8s_expand.platform.kubernetes.metadata import get_labels
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import Problem, to_problem
-from metalk8s_expand.platform.salt.keys import ACCEPTED
 
 log = logging.getLogger(__name__)
 
@@ -100,9 +99,18 @@ def is_returning(cluster: ClusterContext, name: str, node_obj: NodeObject | None
     """Return whether a host may have run without its Node, and so missed updates of its proxy."""
     if node_obj is not None:
         return health.is_deployed(node_obj) and manifest.is_self_registered(node_obj)
-    key = cluster.keys().public_key(name)
-    is_accepted = key is not None and key[0] == ACCEPTED
-    return is_accepted and not prepared_hosts.has_record(cluster, name)
+    return cluster.keys().is_accepted(name) and not prepared_hosts.has_record(cluster, name)
+
+
+def ensure_only_host(cluster: ClusterContext, node: NodeSpec, node_obj: NodeObject | None) -> None:
+    """Raise ConflictError if a new Node would give its secrets to another machine."""
+    if (
+        node_obj is None
+        or not health.is_deployed(node_obj)
+        or manifest.is_self_registered(node_obj)
+    ):
+        survey = duplicates.find_duplicates(cluster, {node.name: node.address})
+        survey.ensure_no_conflict(node, "register")
 
 
 def register(

@@ -10,7 +10,7 @@ from typing import Any, cast
 from metalk8s_expand.cluster.config.check_names import CheckName
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.cluster.hosts import prepared_hosts
+from metalk8s_expand.cluster.hosts import duplicates, prepared_hosts
 from metalk8s_expand.cluster.nodes.manifest import NOTHING_OWNED
 from metalk8s_expand.cluster.nodes.node_addresses import collect_node_addresses
 from metalk8s_expand.cluster.projection import ClusterWithoutNode
@@ -248,7 +248,11 @@ class Planner:
         data["warnings"] = serialize_texts(warnings)
         data["warning_details"] = serialize_details(warnings)
         if preview.error:
-            if observed.has_moved and order is Order.ADD_ONLY and preview.plan.rejected:
+            is_rejected = any(
+                each.blocker and each.blocker.code != duplicates.RETURNED_CODE
+                for each in preview.plan.rejected
+            )
+            if observed.has_moved and order is Order.ADD_ONLY and is_rejected:
                 # The expansion's own message would suggest this very replacement.
                 preview.error.problems = (_describe_moved_node(observed),)
             if preview.error.code in CODES_WITH_EXPAND_HINTS:

@@ -227,7 +227,8 @@ def test_states_of_metalk8s_add_only_reminders(metalk8s, capsys):
         "deploy: waiting for the minion to respond with its pillar (2 min 00 s so far)",
         "etcd: promoted to a voter",
         "deploy: node deployed in 2 min 22 s",
-        "ready in 2 min 22 s",
+        "verify: Pod test passed",
+        "ready in 2 min 23 s",
     ]
 
 

@@ -149,7 +149,9 @@ class Setting:
 
 
 @pytest.fixture
-def setting(clock: FakeClock, patches: ExitStack, tmp_path: Path) -> Callable[..., Setting]:
+def setting(
+    clock: FakeClock, patches: ExitStack, tmp_path: Path, child_processes
+) -> Callable[..., Setting]:
     def make(*nodes: NodeSpec, **limits: Any) -> Setting:
         scenario = Setting(clock, tmp_path, *nodes, **limits)
         patches.enter_context(

@@ -3,7 +3,7 @@
 import mock
 import pytest
 
-from metalk8s_expand.operations.expansion.deploy.job_activity import UNRESPONSIVE_MINION
+from metalk8s_expand.operations.expansion.host_watch import UNRESPONSIVE_MINION
 from metalk8s_expand.platform.salt.states.orchestration_result import NO_RESPONSE
 from metalk8s_expand.runs.output.progress import Progress
 from tests.simulation.machines import ETCD, MINION
@@ -46,7 +46,7 @@ def test_silent_minion_is_reported_early_and_does_not_fail(metalk8s, silence_s, 
     assert progress.mock_calls.count(mock.call("w-1", "deploy", UNRESPONSIVE_MINION)) == reports
 
 
-def test_dead_host_fails_when_salt_gives_up_and_the_same_command_resumes(metalk8s):
+def test_dead_minion_fails_when_salt_gives_up_and_the_same_command_resumes(metalk8s):
     metalk8s.declare("w-1", install_s=270, fails_in_highstate="Run failed on minions: w-1")
 
     def lose_host():

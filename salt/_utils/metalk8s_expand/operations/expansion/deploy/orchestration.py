@@ -33,7 +33,7 @@ from metalk8s_expand.platform.problems import Problem, label_with_node, to_probl
 from metalk8s_expand.platform.salt.saltenv import format_saltenv
 from metalk8s_expand.platform.salt.states import orchestration_result
 from metalk8s_expand.platform.sanitize import sanitize
-from metalk8s_expand.runs.orphaned_jobs import JobWatch
+from metalk8s_expand.runs.orphaned_jobs import JobWatch, kill_orchestration
 from metalk8s_expand.runs.output.events import StepState
 from metalk8s_expand.runs.output.wait_notice import WaitNotice
 from metalk8s_expand.runs.reports.report import StepResult
@@ -100,6 +100,7 @@ def run_orchestration(
         if conflict is None:
             break
         yield from _wait_for_conflicting_job(expansion, node, step, conflict, deadline)
+        yield from expansion.hosts.ensure_only_host(node, step, must_respond=False)
 
     _record_states(expansion, node, step, result, started_at, no_ops)
     if problems:
@@ -152,15 +153,27 @@ def _wait_for_result(
 ) -> Task[object]:
     """Wait for the step's job to return, and report what it is doing meanwhile."""
     job = expansion.jobs[node.name, step]
+    hosts = expansion.hosts
     activity = JobActivity(expansion.run, node, step, expansion.plans[node.name].traits)
-    try:
+
+    def wait() -> Task[object]:
         while (result := expansion.orchestrations.result(job)) is None:
             _ensure_job_is_running(expansion, node, sls, job, deadline)
-            activity.update(expansion.orchestrations.pop_started_states(job))
+            states = expansion.orchestrations.pop_started_states(job)
+            activity.update(states, hosts.is_minion_unresponsive(node.name))
             yield JOB_POLL_INTERVAL_S
+        return result
+
+    try:
+        return (yield from hosts.run_while_up(node.name, step, wait()))
+    except DeployError as error:
+        if hosts.is_down(node.name):
+            error.job = job
+            # It would wait minutes for the minion, and hold up the rollback and the next run.
+            kill_orchestration(expansion.run, node.name, job)
+        raise
     finally:
         expansion.orchestrations.forget_states(job)
-    return result
 
 
 def _ensure_job_is_running(

@@ -8,6 +8,7 @@ from dataclasses import replace
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.cluster.hosts import duplicates
 from metalk8s_expand.cluster.nodes import health, termination
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.cluster_wide.optional_roles import find_role_blockers
@@ -103,6 +104,11 @@ def compute_plan(
         blockers |= host_conflicts.find_voter_conflicts(new, members or ())
         blockers |= host_conflicts.find_address_conflicts(cluster, settings, new, all_nodes)
     blockers |= {name: observed.describe_record_error(name) for name in observed.record_errors}
+    # The preflight looks for copies, together with the other faults of a host.
+    survey = duplicates.find_duplicates(cluster, node_objects=observed.nodes)
+    for node in active:
+        if conflict := survey.find_conflict(node):
+            blockers[node.name] = conflict.problem
     for name, blocker in blockers.items():
         conditions[name] = replace(conditions.get(name, NodeDiagnosis()), blocker=blocker)
 
@@ -111,6 +117,8 @@ def compute_plan(
 
     draft = build_plan(settings, observed.nodes, names, conditions, observed.owned, get_traits)
     nodes, warnings = _plan_deployments(cluster, settings, draft.nodes, observed.nodes, undeclared)
+    warnings += [each for each in survey.problems if each != blockers.get(each.node or "")]
+    warnings += survey.warnings
     is_monitored = any(each.traits.network_monitor for each in nodes)
     verified = {name: each.role_change.verified for name, each in conditions.items()}
     plan = Plan(

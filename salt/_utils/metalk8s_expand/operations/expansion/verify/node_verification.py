@@ -33,6 +33,13 @@ def verify_node(expansion: Expansion, node: NodeSpec) -> Task[None]:
     The controller manager is not checked, because the deployment may just have killed it. The run
     waits for it once, at the end, so that it does not hold up the next node.
     """
+    task = _wait_until_healthy(expansion, node)
+    if expansion.plans[node.name].has_step(StepName.DEPLOY):
+        return expansion.hosts.run_while_up(node.name, StepName.VERIFY, task)
+    return task
+
+
+def _wait_until_healthy(expansion: Expansion, node: NodeSpec) -> Task[None]:
     run = expansion.run
     node_plan = expansion.plans[node.name]
     notice = WaitNotice(run.progress, run.clock, node.name, StepName.VERIFY)

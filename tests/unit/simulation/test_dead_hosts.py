@@ -1,0 +1,117 @@
+"""Hosts that are dead before a removal, or that die during an expansion."""
+
+import pytest
+
+from tests.fakes.pods import pod
+from tests.simulation.cluster import SPARE_ADDRESS
+from tests.simulation.machines import MINION
+from tests.simulation.storage import OUT_OF_SERVICE, is_out_of_service
+
+pytestmark = pytest.mark.heavy
+
+BUDGET = (429, "Cannot evict pod as it would violate the pod's disruption budget.")
+
+
+def sum_steps(report, *names):
+    steps = [step for node in report["nodes"] for step in node["steps"]]
+    return sum(step["elapsed"] for step in steps if step["name"] in names)
+
+
+def test_replacement_waits_for_neither_budgets_nor_garbage_collection(operator, cluster):
+    cluster.kube.rejections["web-w-1"] = BUDGET
+    tolerant = pod("tolerant")
+    tolerant["spec"]["tolerations"] = [{"operator": "Exists"}]
+    cluster.kube.put_pod(tolerant, "w-1")
+    cluster.when(
+        lambda: cluster.nodes_with("node deleted"),
+        lambda: cluster.kube.put_pod(pod("bound-again", phase="Pending"), "w-1"),
+    )
+    cluster.power_off("w-1")
+    cluster.declare_like("w-1", "w-1", address=SPARE_ADDRESS)
+
+    report = operator.run("replace_node w-1 force=True").report
+
+    assert report["ok"]
+    assert {"tolerant", "web-w-1"} <= set(cluster.kube.evicted)
+    assert sum_steps(report, "out_of_service", "register") < 15
+
+
+def test_all_dead_nodes_release_their_pods_before_any_leaves(operator, cluster):
+    for name in ("w-1", "cp-1"):
+        cluster.power_off(name)
+
+    kinds = [event.kind for event in operator.run("remove_node w-1,cp-1 force=True").events]
+
+    assert kinds[: kinds.index("key deleted")].count("pod evicted") == 2
+
+
+def test_pod_that_cannot_be_evicted_only_adds_a_note(cluster):
+    cluster.kube.rejections["web-w-1"] = (500, "failed calling webhook")
+    cluster.power_off("w-1")
+
+    report = cluster.remove("w-1", force=True)
+
+    assert report["ok"]
+    assert any("ns/web-w-1" in note for note in report["notes"])
+
+
+def test_host_that_starts_after_the_checks_is_not_tainted(cluster):
+    cluster.power_off("w-1")
+    cluster.when(lambda: cluster.nodes_with("cordon changed"), lambda: cluster.power_on("w-1"))
+
+    assert cluster.remove("w-1", force=True)["nodes"][0]["error"]["code"] == "node-is-alive"
+    assert not is_out_of_service(cluster.node("w-1"))
+
+
+def test_expand_removes_the_taint_of_a_killed_removal(operator, cluster):
+    cluster.power_off("w-1")
+    cluster.run_until_killed(
+        "remove_node w-1 force=True", lambda: is_out_of_service(cluster.node("w-1"))
+    )
+    cluster.power_on("w-1")
+
+    assert operator.run("expand").exit_code == 0
+    assert not is_out_of_service(cluster.node("w-1"))
+
+
+def test_taint_of_an_operator_is_neither_removed_nor_repeated(cluster):
+    taints = [{"key": OUT_OF_SERVICE, "effect": "NoExecute", "value": "nodeshutdown"}]
+    node = cluster.node("w-1")
+    node["spec"]["taints"] = list(taints)
+    cluster.power_off("w-1")
+
+    cluster.run("register w-1")
+
+    assert cluster.remove("w-1", force=True)["ok"]
+    assert node["spec"]["taints"] == taints
+
+
+@pytest.mark.parametrize("name", ["w-2", "cp-3"])
+@pytest.mark.parametrize("event", ["minion installed", "deployment started", "kubelet started"])
+def test_host_that_dies_fails_before_salt_gives_up(operator, cluster, name, event):
+    cluster.declare(name)
+    cluster.when(lambda: cluster.nodes_with(event), lambda: cluster.power_off(name))
+
+    [node] = cluster.expand()["nodes"]
+
+    assert node["error"]["code"] == "host-down"
+    assert not cluster.master.running_jobs
+    cluster.power_on(name)
+    operator.reach("expand")
+
+
+@pytest.mark.parametrize("cause", [None, "connection-refused", "banner-time-out", "login-time-out"])
+def test_host_that_reacts_at_all_is_not_failed(cluster, cause):
+    cluster.declare("w-2")
+
+    def stall():
+        cluster.stop("w-2", MINION)
+        cluster.machine("w-2").ssh_failure = cause
+        cluster.after(200, lambda: cluster.start("w-2", MINION))
+
+    cluster.when(lambda: cluster.nodes_with("minion installed"), stall)
+
+    report = cluster.prepare()
+
+    assert report["ok"]
+    assert sum_steps(report, "prepare") > 200
