@@ -13,7 +13,7 @@ from bench.rows import Row, format_table
 PARTS = ("api", "ssh", "preflight")
 # These run only when named: "fleet" and "sync" take minutes, and the others need the lab and up to
 # an hour.
-OPTIONAL_PARTS = ("expansion", "fleet", "old_salt", "sync")
+OPTIONAL_PARTS = ("dead_host", "expansion", "fleet", "old_salt", "sync")
 
 
 def main(arguments: Sequence[str]) -> int:

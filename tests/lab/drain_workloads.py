@@ -108,6 +108,11 @@ def blocking():
     ]
 
 
+def create(*objects):
+    object_list = {"apiVersion": "v1", "kind": "List", "items": objects}
+    kubectl("create", "--filename=-", stdin=json.dumps(object_list))
+
+
 def list_pods():
     return get("pods", f"--selector={LABEL}")["items"]
 
@@ -131,8 +136,7 @@ def running(objects):
     kubectl("uncordon", NODE)
     mirror = api_object("v1", "Pod", "mirror", pod_template("mirror", nodeSelector=None)["spec"])
     on(NODE, "tee", STATIC_POD, stdin=json.dumps(mirror))
-    object_list = {"apiVersion": "v1", "kind": "List", "items": objects}
-    kubectl("create", "--filename=-", stdin=json.dumps(object_list))
+    create(*objects)
     kinds_with_pods = ("Deployment", "DaemonSet", "Job", "Pod")
     expected = {obj["metadata"]["name"] for obj in objects if obj["kind"] in kinds_with_pods}
 

@@ -1,0 +1,123 @@
+"""Checks and advice name the real cause on a cluster with workloads, policies and slow links."""
+
+import json
+
+import pytest
+
+from tests import manifests
+from tests.lab import drain_workloads as workloads
+from tests.lab import faults
+from tests.lab.hosts import get, kubectl, on, run_successfully, runner
+from tests.lab.imitation import members
+from tests.lab.snapshots import changes, keeps, new_cluster, snapshot
+from tests.lab.test_node_changes import declare, write_declaration
+
+pytestmark = pytest.mark.full
+
+NODE = workloads.NODE
+
+
+@snapshot(new_cluster)
+def workers(cluster):
+    write_declaration({})
+    declare(NODE, profile="worker")
+    declare("infra-1", profile="worker")
+    run_successfully("expand")
+
+
+def roll_out(deployment):
+    workloads.create(deployment)
+    kubectl("rollout", "status", f"deployment/{deployment['metadata']['name']}", "--timeout=120s")
+
+
+@keeps(workers)
+def test_host_ports_keep_a_worker_from_joining_the_control_plane():
+    deployment = workloads.workload("squatter")
+    [container] = deployment["spec"]["template"]["spec"]["containers"]
+    container["ports"] = [{"containerPort": port, "hostPort": port} for port in (2379, 6443)]
+    roll_out(deployment)
+    declare(NODE, profile="control-plane-worker")
+    arguments = (NODE, "redeploy=True", "dry_run=True")
+
+    code, plan, _ = runner("expand", *arguments)
+    text = on("bootstrap", "salt-run", "metalk8s_expand.expand", *arguments, check=False).stdout
+
+    assert code == 3
+    assert "ports-host-port" in [each["code"] for each in plan["preflight"]["findings"]]
+    assert text.count("default/squatter-") == 2, "once for each port"
+    declare(NODE, profile="worker")
+    workloads.delete_all()
+
+
+@keeps(workers)
+def test_blocked_drain_quotes_the_scheduler():
+    constraint = {
+        "maxSkew": 1,
+        "topologyKey": "kubernetes.io/hostname",
+        "whenUnsatisfiable": "DoNotSchedule",
+        "labelSelector": {"matchLabels": {workloads.LABEL: "spread"}},
+    }
+    deployment = workloads.workload(
+        "spread",
+        nodeSelector={"node-role.kubernetes.io/node": ""},
+        topologySpreadConstraints=[constraint],
+    )
+    deployment["spec"]["replicas"] = 4
+    workloads.create(workloads.budget("spread", "spread", 3))
+    roll_out(deployment)
+
+    code, report, _ = runner("remove_node", NODE, "drain_timeout_s=20")
+
+    [blocked] = report["blocked_pods"]
+    assert (code, blocked["cause"]) == (7, "disruption-budget")
+    assert "didn't match pod topology spread constraints" in blocked["detail"]
+    workloads.delete_all()
+    run_successfully("expand", NODE)
+
+
+@keeps(workers)
+def test_pod_test_meets_the_restricted_standard_and_says_that_it_passed():
+    label = ("label", "--overwrite", "namespace", "metalk8s-expand-probe")
+    kubectl(*label, "pod-security.kubernetes.io/enforce=restricted")
+
+    process = on("bootstrap", "salt-run", "metalk8s_expand.health", NODE, "probe=True")
+
+    assert "Pod test passed" in process.stderr
+    kubectl(*label, "pod-security.kubernetes.io/enforce=baseline")
+
+
+@keeps(workers)
+def test_failed_cordon_is_not_reported_as_a_change():
+    configuration = manifests.eviction_webhook("nodes", "https://127.0.0.1:1/")
+    configuration["webhooks"][0]["rules"][0] |= {"operations": ["UPDATE"], "resources": ["nodes"]}
+    workloads.create(configuration)
+
+    code, report, process = runner("remove_node", NODE)
+
+    kubectl("delete", "validatingwebhookconfiguration", "nodes")
+    assert code == 4
+    assert not get("node", NODE)["spec"].get("unschedulable")
+    assert "node-partly-removed" not in [note["code"] for note in report["note_details"]]
+    [line] = [line for line in process.stderr.splitlines() if "FAILED" in line]
+    assert "failed calling webhook" in line
+
+
+@changes(workers)
+def test_learner_catches_up_over_a_slow_link():
+    declare("cp-1", profile="control-plane")
+    run_successfully("prepare")
+    for number in range(8):
+        config_map = {"apiVersion": "v1", "kind": "ConfigMap", "data": {"data": "x" * 900_000}}
+        workloads.create({**config_map, "metadata": {"name": f"large-{number}"}})
+    limit = """
+        tc qdisc add dev host0 root handle 1: htb
+        tc class add dev host0 parent 1: classid 1:1 htb rate 500kbit
+        tc filter add dev host0 parent 1: u32 match ip dst 10.200.0.11 flowid 1:1
+    """
+
+    with faults.shell("bootstrap", limit, "tc qdisc delete dev host0 root")():
+        code, report, process = runner("expand", "cp-1", timeout=1800)
+
+    assert code == 0, json.dumps(report)
+    assert "etcd learner" in process.stderr
+    assert [member.get("isLearner") for member in members()] == [None, None]
