@@ -1,13 +1,14 @@
 """Checks and advice name the real cause on a cluster with workloads, policies and slow links."""
 
 import json
+import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from tests import manifests
 from tests.lab import drain_workloads as workloads
-from tests.lab import faults
-from tests.lab.hosts import get, kubectl, on, run_successfully, runner
+from tests.lab.hosts import get, kubectl, on, run_successfully, runner, until
 from tests.lab.imitation import members
 from tests.lab.snapshots import changes, keeps, new_cluster, snapshot
 from tests.lab.test_node_changes import declare, write_declaration
@@ -102,21 +103,35 @@ def test_failed_cordon_is_not_reported_as_a_change():
     assert "failed calling webhook" in line
 
 
-@changes(workers)
-def test_learner_catches_up_over_a_slow_link():
-    declare("cp-1", profile="control-plane")
-    run_successfully("prepare")
-    for number in range(8):
-        config_map = {"apiVersion": "v1", "kind": "ConfigMap", "data": {"data": "x" * 900_000}}
-        workloads.create({**config_map, "metadata": {"name": f"large-{number}"}})
+def write_large_objects(count):
+    config_map = {"apiVersion": "v1", "kind": "ConfigMap", "data": {"data": "x" * 900_000}}
+    workloads.create(*[{**config_map, "metadata": {"generateName": "large-"}}] * count)
+
+
+@changes(new_cluster)
+@pytest.mark.parametrize("location", ["snapshot", "log"])
+def test_learner_receives_minutes_of_data_over_a_slow_link(location):
+    run_successfully("prepare", "cp-1")
+    if location == "snapshot":
+        write_large_objects(8)
     limit = """
         tc qdisc add dev host0 root handle 1: htb
         tc class add dev host0 parent 1: classid 1:1 htb rate 500kbit
         tc filter add dev host0 parent 1: u32 match ip dst 10.200.0.11 flowid 1:1
     """
+    on("bootstrap", "sh", "-ec", limit)
 
-    with faults.shell("bootstrap", limit, "tc qdisc delete dev host0 root")():
-        code, report, process = runner("expand", "cp-1", timeout=1800)
+    with ThreadPoolExecutor(1) as pool:
+        expansion = pool.submit(runner, "expand", "cp-1", timeout=1800)
+        if location == "log":
+            find = ("find", "/var/lib/etcd/member/snap", "-name", "tmp*")
+            until("the snapshot to start", lambda: on("cp-1", *find, check=False).stdout)
+            write_large_objects(9)
+            until("the snapshot to end", lambda: not on("cp-1", *find).stdout)
+            # The leader now resends one large entry for a long time, so the database does not grow.
+            time.sleep(190)
+            on("bootstrap", "tc", "qdisc", "delete", "dev", "host0", "root")
+    code, report, process = expansion.result()
 
     assert code == 0, json.dumps(report)
     assert "etcd learner" in process.stderr
