@@ -35,7 +35,7 @@ from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.deployments.metalk8s.proxies import READ_FUNCTION
 from metalk8s_expand.deployments.metalk8s.proxy_reload import RELOAD_FUNCTION
 from metalk8s_expand.operations.expansion import operation
-from metalk8s_expand.operations.expansion.planning import node_diagnosis, planner
+from metalk8s_expand.operations.expansion.planning import host_conflicts, node_diagnosis
 from metalk8s_expand.operations.preflight import hosts
 from metalk8s_expand.operations.preflight.findings import PreflightResult
 from metalk8s_expand.operations.removal import host_reset
@@ -278,7 +278,7 @@ def _measure_slow_planning(calls: RunnerCalls) -> CommandCosts:
         _fake_hosts(),
         mock.patch.object(minions, "run_job", run_job),
         mock.patch.object(BenchmarkContext, "minions", return_value=minions),
-        mock.patch.object(planner, "find_missing_files", find_missing_files),
+        mock.patch.object(host_conflicts, "find_missing_files", find_missing_files),
         mock.patch.object(node_diagnosis, "find_missing_files", find_missing_files),
         mock.patch.object(
             hosts, "run_host_preflight", side_effect=StoppedError("the plan is complete")
@@ -351,7 +351,7 @@ def _fake_hosts() -> Iterator[None]:
                     {node.name: {"leftovers": []} for node in nodes}
                 ),
             ),
-            (planner, "find_missing_files", _fail_on_unhealthy_nodes),
+            (host_conflicts, "find_missing_files", _fail_on_unhealthy_nodes),
             (node_diagnosis, "find_missing_files", _fail_on_unhealthy_nodes),
             (host_reset, "run_script", _respond_to_removal),
             (discovery, "read_master_key", lambda opts: LIVES["master_key"]),
