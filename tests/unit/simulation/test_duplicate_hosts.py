@@ -6,6 +6,7 @@ import shutil
 import mock
 import pytest
 
+from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.salt import cache
 from tests.simulation.cluster import COPY_ADDRESS, SPARE_ADDRESS
 from tests.simulation.machines import MINION, Machine
@@ -79,6 +80,12 @@ def test_only_the_minions_to_deploy_are_queried(cluster, prepared):
 def test_health_names_the_copy_of_a_node(cluster):
     cluster.clone(cluster.machine("w-1"))
     assert list_codes(cluster.run("health")["error"]["problem_details"]) == ["duplicate-host"]
+
+
+def test_health_fails_if_it_cannot_look_for_copies(cluster):
+    error = UnreachableError("the master is busy", code="salt-master-unreachable")
+    with mock.patch.object(cluster.minions, "collect_all_returns", side_effect=error):
+        assert list_codes(cluster.run("health")["error"]["problem_details"]) == [error.code]
 
 
 @pytest.mark.parametrize("name", ["w-1", "cp-1"])

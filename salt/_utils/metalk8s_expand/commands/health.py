@@ -100,8 +100,8 @@ def health(
     deployed_names = list_deployed_nodes(observed, names)
 
     ready_names = [name for name in deployed_names if not find_ready_problems(observed[name])]
-    survey = _find_duplicates(cluster, settings, ready_names, observed)
-    problems = [each for each in survey.problems if names is None or each.node in names]
+    survey, problems = _find_duplicates(cluster, settings, ready_names, observed)
+    problems += [each for each in survey.problems if names is None or each.node in names]
     # The Node of a returned host has the wrong address or no roles, which needs no other fix.
     returned = {each.node for each in problems if each.code == duplicates.RETURNED_CODE}
     selected = [node for node in selected if node.name not in returned]
@@ -213,7 +213,8 @@ def _find_duplicates(
     settings: Settings,
     names: Sequence[str],
     observed: Mapping[str, NodeObject],
-) -> duplicates.Survey:
+) -> tuple[duplicates.Survey, list[Problem]]:
+    """Return the survey, and a problem if the minions could not be queried."""
     queried = {}
     for name in names:
         address = get_internal_ip(observed[name])
@@ -221,10 +222,10 @@ def _find_duplicates(
         if address and (name not in settings.nodes or settings.nodes[name].address == address):
             queried[name] = address
     try:
-        return duplicates.find_duplicates(cluster, queried, observed)
-    except UnreachableError:
-        # The check of the certificates reports that the master is down.
-        return duplicates.find_duplicates(cluster, node_objects=observed)
+        return duplicates.find_duplicates(cluster, queried, observed), []
+    except UnreachableError as error:
+        failure = error.as_problem.prepend("cannot look for copies of the hosts: ")
+        return duplicates.find_duplicates(cluster, node_objects=observed), [failure]
 
 
 def _find_members_without_role(
