@@ -203,7 +203,10 @@ def _list_suspects(
 def _find_running(
     cluster: ClusterContext, suspects: Mapping[str, Iterable[str]]
 ) -> set[tuple[str, str]]:
-    """Return the name and address of each suspect that runs a kubelet. A key outlasts its host."""
+    """Return the name and address of each suspect that runs a kubelet.
+
+    A denied key alone proves nothing: it stays on the master after its host is shut down.
+    """
     probed = {address: address for addresses in suspects.values() for address in addresses}
     if not probed:
         return set()

@@ -12,7 +12,7 @@ import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import cache
-from typing import Any, cast
+from typing import Any
 
 from metalk8s_expand.cluster.config import cluster_values
 from metalk8s_expand.cluster.config.cluster_values import ClusterConfiguration
@@ -33,7 +33,7 @@ from metalk8s_expand.operations.preflight.checks.context import ClusterFacts, Ex
 from metalk8s_expand.operations.preflight.endpoints import collect_role_addresses, list_endpoints
 from metalk8s_expand.platform.errors import SettingsError, UnreachableError
 from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_name
-from metalk8s_expand.platform.kubernetes.types import NodeObject, PodObject
+from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.parsing.addresses import canonicalize
 from metalk8s_expand.platform.salt.fingerprint import compute_fingerprint
 from metalk8s_expand.platform.salt.master import read_master_key
@@ -153,8 +153,7 @@ def _find_added_roles(
 
 
 def _list_host_ports(cluster: ClusterContext, name: str) -> list[HostPort]:
-    query = {"fieldSelector": f"spec.nodeName={name}", "resourceVersion": "0"}
-    pods = cast("list[PodObject]", cluster.kube.list_all("/api/v1/pods", query))
+    pods = cluster.kube.list_cached_pods(name)
     return [
         HostPort(port.get("hostIP", ""), port["hostPort"], drain_rules.format_pod_name(pod))
         for pod in pods

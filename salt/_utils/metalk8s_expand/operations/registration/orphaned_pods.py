@@ -7,8 +7,6 @@ could terminate them, or the new kubelet would start them without their local da
 
 from __future__ import annotations
 
-from typing import cast
-
 from metalk8s_expand.cluster.nodes.drain_rules import (
     format_pod_name,
     get_pod_identity,
@@ -62,9 +60,7 @@ def wait_for_orphaned_pods(run: RunContext, name: str) -> Task[None]:
 
 
 def _list_workloads(kube: Kube, name: str) -> list[PodObject]:
-    # The API server's cache is indexed by node. A read from etcd would scan all Pods for each node.
-    query = {"fieldSelector": f"spec.nodeName={name}", "resourceVersion": "0"}
-    pods = select_pods_to_evict(cast("list[PodObject]", kube.list_all("/api/v1/pods", query)))
+    pods = select_pods_to_evict(kube.list_cached_pods(name))
     return [pod for pod in pods if _has_started(pod)]
 
 

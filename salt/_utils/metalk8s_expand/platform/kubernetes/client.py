@@ -105,6 +105,14 @@ class Kube(KubeApi):
         pods = self.list_all(f"/api/v1/namespaces/{namespace}/pods", query, _trim_pod)
         return cast("list[PodObject]", pods)
 
+    def list_cached_pods(self, node: str) -> list[PodObject]:
+        """Return the Pods that are bound to a Node, from the API server's cache.
+
+        The cache is indexed by node. A read from etcd would scan all Pods for each node.
+        """
+        query = {"fieldSelector": f"spec.nodeName={node}", "resourceVersion": "0"}
+        return cast("list[PodObject]", self.list_all("/api/v1/pods", query))
+
     def list_system_pods(self, node: str) -> list[PodObject]:
         """Return the kube-system Pods that are bound to a Node."""
         return self.pods(SYSTEM_NAMESPACE, {"fieldSelector": f"spec.nodeName={node}"})

@@ -97,8 +97,7 @@ class Keys:
         """Accept a minion's pending key, and return whether the master then has it as accepted."""
         log.debug("accepting the pending key of minion %s", sanitize(minion))
         KeyManager(self._opts).accept(minion)
-        key = self.public_key(minion)
-        return key is not None and key[0] == ACCEPTED
+        return self.is_accepted(minion)
 
     def add(self, minion: str, public_key: str) -> None:
         """Store an accepted key for a minion that has not contacted the master yet.

@@ -100,7 +100,7 @@ class StartupMonitor:
     ensure_not_superseded: Callable[[], object]
     # Whether this monitor has restarted the learner.
     restarted: bool = False
-    # What the member has received while it was catching up. It starts only after that.
+    # Bytes received while catching up. The member serves clients only once it has caught up.
     catch_up_bytes: int = field(default=0, init=False)
     _received_bytes: int = field(default=0, init=False)
     _starting_since: float | None = field(default=None, init=False)

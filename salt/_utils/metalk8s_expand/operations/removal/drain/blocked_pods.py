@@ -113,7 +113,7 @@ def explain_rejection(pod: PodObject, status: int | None, message: str) -> Block
 def add_scheduler_reason(
     blocked: BlockedPod, pod: PodObject, unscheduled: Iterable[PodObject]
 ) -> BlockedPod:
-    """If the budget waits for a replica that has no node, quote why. More would not help."""
+    """Add the scheduler's message if another replica of the Pod cannot be scheduled."""
     for replica in unscheduled:
         if _identify_workload(replica) != _identify_workload(pod):
             continue

@@ -38,7 +38,7 @@ def mark_out_of_service(removal: Removal) -> Task[str]:
 
 
 def _add_taint(removal: Removal) -> bool:
-    """Return whether the planned Node still exists."""
+    """Add the out-of-service taint, and return whether the planned Node still exists."""
     kube = removal.run.cluster.kube
     node = kube.node(removal.name)
     if node is None or get_uid(node) != get_uid(removal.inventory.node or {}):
