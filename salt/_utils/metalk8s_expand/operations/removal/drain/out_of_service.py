@@ -27,7 +27,6 @@ def mark_out_of_service(removal: Removal) -> Task[str]:
     """Taint the Node, and wait until its workloads can start elsewhere."""
     volumes = removal.batch.attachments.read().get(removal.name, [])
     limit = conflicts.TimeLimit(safety_checks.CHECK_TIMEOUT_S, removal.run.clock)
-    safety_checks.ensure_safe_to_continue(removal)
     if not conflicts.retry_on_conflict(lambda: _add_taint(removal), limit):
         return NOTHING_TO_DO
     pod_count = yield from _delete_pods(removal)
@@ -43,6 +42,7 @@ def _add_taint(removal: Removal) -> bool:
     node = kube.node(removal.name)
     if node is None or get_uid(node) != get_uid(removal.inventory.node or {}):
         return False
+    safety_checks.ensure_safe_to_continue(removal)
     if patch := manifest.build_out_of_service_patch(node):
         return kube.merge_patch_node(removal.name, patch) is not None
     return True
