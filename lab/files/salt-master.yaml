@@ -27,11 +27,7 @@ spec:
       ports:
         - {name: publisher, containerPort: 4505}
         - {name: requestserver, containerPort: 4506}
-      # Without requests, the master would have the lowest CPU priority on a busy machine.
-      resources: {requests: {cpu: 500m, memory: 256Mi}}
-      readinessProbe:
-        tcpSocket: {port: 4506}
-        periodSeconds: 5
+      @MASTER_FIELDS@
       volumeMounts:
         - {name: config, mountPath: /etc/salt}
         - {name: cache, mountPath: /var/cache/salt}
@@ -48,9 +44,7 @@ spec:
         - {name: LANG, value: C.UTF-8}
       ports:
         - {name: api, containerPort: 4507}
-      readinessProbe:
-        tcpSocket: {port: 4507}
-        periodSeconds: 5
+      @API_FIELDS@
       volumeMounts:
         - {name: config, mountPath: /etc/salt, readOnly: true}
         - {name: run, mountPath: /var/run/salt}

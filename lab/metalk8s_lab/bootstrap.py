@@ -96,11 +96,30 @@ NODE_PATCHES = (
         'set node = pillar.metalk8s.get("node") or {"name": grains.id, "roles": []}',
     ),
 )
+# MetalK8s takes the master's address from the ready endpoints of its Service.
+MINION_PATCHES = (("cluster.bootstrap.address", 'pillar.metalk8s.endpoints["salt-master"][0].ip'),)
 # This project's SLS for the API server proxy. The imitation has one at another path instead.
 API_PROXY_SLS = "node/apiserver_proxy.sls"
-PROBLEM_DETECTOR_SLS = "metalk8s.addons.node-problem-detector.deployed.chart"
+ADD_ONS_SLS = "metalk8s.salt.master.deployed,metalk8s.addons.node-problem-detector.deployed.chart"
+# Fields of the two containers in the master's Pod. Like MetalK8s's, the imitation's Pod has strict
+# probes and no CPU request, so it can become unready under load.
+IMITATION_CONTAINERS = {
+    "MASTER_FIELDS": """readinessProbe:
+        exec: {command: [salt-run, event.send, test]}
+        initialDelaySeconds: 10
+        periodSeconds: 20
+        timeoutSeconds: 10""",
+    "API_FIELDS": "readinessProbe: {httpGet: {scheme: HTTPS, host: '@ADDRESS@', port: api}}",
+}
+STANDALONE_CONTAINERS = {
+    "MASTER_FIELDS": """readinessProbe: {tcpSocket: {port: 4506}, periodSeconds: 5}
+      resources: {requests: {cpu: 500m, memory: 256Mi}}""",
+    "API_FIELDS": "readinessProbe: {tcpSocket: {port: 4507}, periodSeconds: 5}",
+}
 IMITATION_EXT_PILLARS = """  - metalk8s: /etc/metalk8s/bootstrap.yaml
+  - metalk8s_endpoints: /etc/salt/master-kubeconfig.conf
   - metalk8s_nodes: /etc/salt/master-kubeconfig.conf
+  - metalk8s_solutions: {}
   - metalk8s_etcd: {}
 """
 # Allow starting jobs through salt-api, as MetalK8s's UI does. The lab authenticates with a shared
@@ -237,6 +256,7 @@ def _overlay_imitation(tree: Path) -> None:
 
     _patch_role_file(roles, "master/init.sls", MASTER_ROLE_PATCHES)
     _patch_role_file(roles, "map.jinja", KUBECONFIG_PATCHES + NODE_PATCHES)
+    _patch_role_file(roles, "minion.sls", MINION_PATCHES)
 
 
 def _patch_role_file(roles: Path, name: str, patches: tuple[tuple[str, str], ...]) -> None:
@@ -299,6 +319,7 @@ def render_template(lab: Lab, filename: str) -> str:
     networks = NETWORKS[lab.bootstrap.address.version]
     uses_imitation = lab.settings.tree != "own"
     values = {
+        **(IMITATION_CONTAINERS if uses_imitation else STANDALONE_CONTAINERS),
         "ARCHIVE": lab.settings.archive,
         "VERSION": lab.settings.metalk8s_version,
         "SALTENV": lab.settings.saltenv,
@@ -310,6 +331,7 @@ def render_template(lab: Lab, filename: str) -> str:
         # Without this option, Salt resolves only IPv4 addresses.
         "IPV6": "ipv6: true\n" if lab.bootstrap.address.version == 6 else "",
         "PILLARS": IMITATION_EXT_PILLARS if uses_imitation else "",
+        "GATHER_JOB_TIMEOUT": "10" if uses_imitation else "15",
         "LOGIN": IMITATION_API_AUTH if uses_imitation else "",
     }
     text = (FILES / filename).read_text()
@@ -525,7 +547,7 @@ exit 1
         # The API proxies of all nodes read the address of each master from the mine.
         jobs.append(["state.apply", "metalk8s.node.grains", f"saltenv={saltenv}"])
         jobs.append(["mine.update"])
-        jobs.append(["state.apply", PROBLEM_DETECTOR_SLS, f"saltenv={saltenv}"])
+        jobs.append(["state.apply", ADD_ONS_SLS, f"saltenv={saltenv}"])
     for job in jobs:
         lab.exec(BOOTSTRAP, ["salt", "bootstrap", *job], timeout=COMMAND_TIMEOUT_S)
 

@@ -3,7 +3,6 @@
 import subprocess
 
 CTR_IMAGES = ["ctr", "--namespace", "k8s.io", "images"]
-STAND_INS = {"calico-cni": "flannel", "calico-node": "flannel", "metalk8s-utils": "busybox"}
 TIMEOUT_S = 600
 
 
@@ -29,5 +28,4 @@ def pull_image(image):
 
 
 def _find_artifact(image):
-    name = image.rpartition("/")[2].partition(":")[0]
-    return STAND_INS.get(name, name)
+    return image.rpartition("/")[2].partition(":")[0]

@@ -1,6 +1,7 @@
 """Query the MetalK8s pillar."""
 
 from salt.exceptions import CommandExecutionError
+from salt.utils.data import traverse_dict_and_list
 
 
 def minions_by_role(role, nodes=None):
@@ -11,11 +12,12 @@ def minions_by_role(role, nodes=None):
 
 
 def check_pillar_keys(keys, raise_error=True):
-    """Return whether the pillar has all these keys.
+    """Return whether a newly compiled pillar has a value for all these keys.
 
     If any is missing and ``raise_error`` is true, raise CommandExecutionError instead.
     """
-    missing = [key for key in keys if __salt__["pillar.get"](key, delimiter=".") in ("", None)]
+    pillar = __salt__["pillar.items"]()
+    missing = [key for key in keys if not traverse_dict_and_list(pillar, key, delimiter=".")]
     if missing and raise_error:
         raise CommandExecutionError(f"the pillar has no {', '.join(missing)}")
     return not missing
