@@ -89,7 +89,7 @@ def _parse_arguments(argv: Sequence[str]) -> argparse.Namespace:
         type=int,
         default=DEFAULT_RESTART_TIMEOUT_S,
         metavar="S",
-        help="seconds to wait for a restart (default: %(default)s)",
+        help="seconds to wait for a restart or a Ready Pod (default: %(default)s)",
     )
     parser.add_argument("--root", default="", help=argparse.SUPPRESS)
     arguments = parser.parse_args(list(argv))

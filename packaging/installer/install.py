@@ -1,6 +1,6 @@
 """Install or upgrade the extension, or complete an interrupted installation."""
 
-from . import command, config_file, paths, pillar, requirements, restart, sync, tree
+from . import command, config_file, paths, pillar, readiness, requirements, restart, sync, tree
 from .activity import check_master_idle
 from .archive import Archive, read_archive
 from .backups import back_up_file
@@ -48,6 +48,7 @@ def install(host: Host, options: Options, archive_directory: str) -> ExitCode:
 
     if options.dry_run:
         return ExitCode.SUCCESS
+    readiness.wait_for_ready_pod(host, options.restart_timeout_s)
     exit_code = report_status(host, master)
     declaration = f"{pillar.find_pillar_directory(host)}/{pillar.DECLARATION_FILE}"
     if exit_code == ExitCode.SUCCESS and host.read_text(declaration) == pillar.EMPTY_DECLARATION:

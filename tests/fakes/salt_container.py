@@ -61,6 +61,8 @@ class FakeSaltContainer:
         self.unresponsive_minions: set[str] = set()
         # How many jobs a minion misses before it reconnects.
         self.jobs_until_reconnect: dict[str, int] = {}
+        # What the next queries of the Pod find, "stale" or "unready", before it is Ready.
+        self.pod_states: list[str] = []
         # Whether a stopped master container is replaced.
         self.can_start = True
         # The container exits during the nth ``crictl exec`` from now. 0 means never.
@@ -121,9 +123,7 @@ class FakeSaltContainer:
 
     def _run(self, argv: list[str]) -> tuple[int, str, str]:
         if argv[0] == "kubectl":
-            [selector] = [argument for argument in argv if argument.startswith("--selector=")]
-            names = self.nodes.get(selector.rpartition("=")[2], [])
-            return 0, "".join(f"node/{name}\n" for name in names), ""
+            return 0, self._run_kubectl(argv), ""
         if argv[:2] == ["crictl", "ps"]:
             return 0, f"c{self.number}\n" if self.number else "", ""
         if argv[:2] == ["crictl", "stop"]:
@@ -135,6 +135,22 @@ class FakeSaltContainer:
         if argv[:2] == ["crictl", "inspect"]:
             return 0, json.dumps({"info": {"pid": MASTER_PID}}), ""
         return self._exec(argv)
+
+    def _run_kubectl(self, argv):
+        if "pods" in argv:
+            return json.dumps({"items": [{"status": self._report_pod_status()}]})
+        [selector] = [argument for argument in argv if argument.startswith("--selector=")]
+        names = self.nodes.get(selector.rpartition("=")[2], [])
+        return "".join(f"node/{name}\n" for name in names)
+
+    def _report_pod_status(self):
+        state = self.pod_states.pop(0) if self.pod_states else "ready"
+        ids = ["stopped" if state == "stale" else f"c{self.number}"]
+        ids += self._control_api("ps")[1].split()
+        return {
+            "conditions": [{"type": "Ready", "status": str(state != "unready")}],
+            "containerStatuses": [{"containerID": f"containerd://{each}"} for each in ids],
+        }
 
     def _control_api(self, command: str) -> tuple[int, str, str]:
         if command == "stop":

@@ -326,6 +326,14 @@ def _main() -> int:
     if name == "crictl":
         is_api = sys.argv[-1].endswith("=salt-api") or sys.argv[-1].startswith("api-")
         return (_control_api if is_api else _crictl)(sys.argv[1:])
+    if name == "kubectl" and "pods" in sys.argv:
+        ids = filter(None, [(STATE / file).read_text() for file in ("container", "api")])
+        status = {
+            "conditions": [{"type": "Ready", "status": "True"}],
+            "containerStatuses": [{"containerID": f"containerd://{each}"} for each in ids],
+        }
+        print(json.dumps({"items": [{"status": status}]}))
+        return 0
     if name == "kubectl":
         version = (STATE / "version").read_text()
         print("node/boot" if f"={version}" in " ".join(sys.argv) else "")

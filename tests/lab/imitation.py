@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from bundle import build_3002
-from tests.lab import archive, disruption, proxies
+from tests.lab import archive, disruption, master_faults, proxies
 from tests.lab.clusters import Cluster
 from tests.lab.hosts import (
     ETCDCTL,
@@ -70,7 +70,9 @@ class Imitation(Cluster):
         build = archive.built if self.is_134 else build_3002.build
         with tempfile.TemporaryDirectory() as directory:
             archive.put(build(Path(directory)))
-        return archive.install()
+        output = archive.install()
+        assert master_faults.is_master_ready()
+        return output
 
 
 METALK8S_133 = Imitation(

@@ -753,6 +753,20 @@ def test_master_that_does_not_restart_times_out(
     assert "stop" not in host.calls
 
 
+def test_installer_waits_for_the_new_containers_to_be_ready(host, archive):
+    host.pod_states = ["stale", "unready", "unready"]
+
+    assert (run(archive, host), host.pod_states) == (0, [])
+
+
+def test_pod_that_stays_unready_times_out_in_every_run(host, archive):
+    host.pod_states = ["unready"] * 1000
+    assert [run(archive, host, "--timeout", "10") for _ in range(2)] == [7, 7]
+
+    host.pod_states = []
+    assert run(archive, host) == 0
+
+
 def test_unresponsive_minion_is_reported(
     host: FakeSaltContainer, archive: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
