@@ -42,6 +42,10 @@ _KNOWN_PURPOSES = {
     *_CA_PURPOSES,
     *_KUBECONFIG_PURPOSES,
 }
+# MetalK8s uses and renews the certificates of its add-ons only on the bootstrap node. Its guide to
+# virtual IPs leaves copies on all nodes.
+_NODE_PURPOSES = _KNOWN_PURPOSES.difference(files.METALK8S_CERTIFICATES)
+_SALT_MASTER_PURPOSES = (signing_policies.SALT_API, "master-kubeconfig.conf")
 # Every deployed node has one of these: the first without MetalK8s, the second with it.
 _KUBELET_CLIENT_PURPOSES = ("kubelet-client", files.KUBELET_KUBECONFIG)
 
@@ -220,7 +224,9 @@ def find_stale_ports(certificates: NodeCertificates) -> list[Problem]:
 
 
 def _select_known(certificates: NodeCertificates) -> NodeCertificates:
-    return {purpose: entry for purpose, entry in certificates.items() if purpose in _KNOWN_PURPOSES}
+    is_bootstrap = any(purpose in certificates for purpose in _SALT_MASTER_PURPOSES)
+    known = _KNOWN_PURPOSES if is_bootstrap else _NODE_PURPOSES
+    return {purpose: entry for purpose, entry in certificates.items() if purpose in known}
 
 
 def _describe_missing_kubelet(

@@ -103,12 +103,16 @@ def test_embedded_certificate_is_checked_and_its_key_stays_secret(host: Host, na
         "metalk8s/pki/nginx-ingress/workload-plane-server",
     ],
 )
-def test_other_certificate_of_metalk8s_is_checked(host: Host, name: str) -> None:
+def test_other_certificate_of_metalk8s_counts_only_on_the_bootstrap_node(
+    host: Host, name: str
+) -> None:
     host.authority.sign(host.etc / name, "server")
 
     answer = host.inspect()
+    bootstrap = {**answer, "salt-api": {"path": "salt-api.crt", "seconds_left": 1e9}}
 
-    assert len(answer) == len(expiry.find_problems({"boot": answer}, TWO_DAYS)) == 2
+    assert len(answer) == len(expiry.find_problems({"boot": bootstrap}, TWO_DAYS)) == 2
+    assert len(expiry.find_problems({"w-1": answer}, TWO_DAYS)) == 1
 
 
 def test_ca_of_an_addon_needs_no_key(host: Host) -> None:
