@@ -154,6 +154,11 @@ ARP_PROBE_INTERVAL_S = 0.1
 
 # Calico listens on this port of every node.
 BGP_PORT = 179
+API_SERVER_PORT = 6443
+# The IP and TCP headers together, without options.
+TCP_HEADER_BYTES = {socket.AF_INET: 40, socket.AF_INET6: 60}
+TCP_TIMESTAMP_BYTES = 12
+TCPI_OPT_TIMESTAMPS = 1
 REPOSITORY_DIRECTORIES = "/etc/yum.repos.d /etc/yum/repos.d /etc/distro.repos.d"
 # These plugins of dnf neither add repositories nor change requests.
 PASSIVE_DNF_PLUGINS = (
@@ -802,9 +807,25 @@ def measure_network_paths(host):
     def probe(address):
         index, gateway = query_netlink_route(address)
         mtu = read_link(socket.if_indextoname(index))["mtu"]
-        return {"gateway": gateway, "mtu": mtu, "passes": probe_packet_size(address, mtu)}
+        path = {"gateway": gateway, "mtu": mtu, "passes": probe_packet_size(address, mtu)}
+        if path["passes"] is False:
+            size = call_or_none(read_tcp_packet_size, address, API_SERVER_PORT) or mtu
+            path["tcp_passes"] = size < mtu and bool(call_or_none(ping, address, size))
+        return path
 
     return map_in_parallel(probe, host.get_requested("paths"), host.compute_deadline(6))
+
+
+def read_tcp_packet_size(address: str, port: int) -> int:
+    """Return the size of the largest packets that TCP sends to a server, after negotiating it."""
+    family = get_address_family(address)
+    with socket.socket(family) as sock:
+        sock.settimeout(1)
+        sock.connect((address, port))
+        segment_size = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG)
+        [options] = struct.unpack("5xB", sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 6))
+    option_bytes = TCP_TIMESTAMP_BYTES if options & TCPI_OPT_TIMESTAMPS else 0
+    return segment_size + option_bytes + TCP_HEADER_BYTES[family]
 
 
 def probe_workload_plane(host):

@@ -356,6 +356,14 @@ class CheckContext:
         return self.is_already_deployed and not self.cluster.wiped_node
 
     @property
+    def kept_addresses(self) -> tuple[str, ...]:
+        """The addresses that the node's earlier deployment has chosen, and the next one keeps."""
+        existing = self.cluster.nodes.get(self.name)
+        if not (self.keeps_installation and existing and existing.deployed):
+            return ()
+        return (existing.workload_address, *existing.addresses)
+
+    @property
     def roles_to_install(self) -> tuple[str, ...]:
         """The roles that the deployment sets up from scratch."""
         return self.new_roles if self.keeps_installation else self.node.roles
@@ -398,6 +406,7 @@ class CheckContext:
         """Return the host's IP addresses in a plane, the one that the deployment uses first.
 
         They follow the order of ``cidrs``, and the lowest address of each network comes first.
+        But a deployed node keeps its address when it gains a lower one, such as a virtual IP.
         """
         host_addresses: set[ipaddress.IPv4Address | ipaddress.IPv6Address] = set()
         for interface in (self.facts.get("interfaces") or {}).values():
@@ -406,4 +415,5 @@ class CheckContext:
         for network in map(ipaddress.ip_network, cidrs):
             matching = [address for address in host_addresses if address in network]
             ordered.extend(str(address) for address in sorted(matching, key=int))
-        return list(dict.fromkeys(ordered))
+        kept = [address for address in self.kept_addresses if address in ordered]
+        return list(dict.fromkeys([*kept, *ordered]))

@@ -101,7 +101,12 @@ class ServiceState(TypedDict):
     enabled: bool
 
 
-class PathFacts(TypedDict):
+class _LossyPath(TypedDict, total=False):
+    # Whether the largest packets that TCP sends to this server arrive.
+    tcp_passes: bool
+
+
+class PathFacts(_LossyPath):
     """The gateway and MTU of the host's route to an API server, and whether large pings arrive."""
 
     # Empty if the API server is on the same subnet.

@@ -39,6 +39,9 @@ DEPLOYED_OPTIONS = ("id", "master", "saltenv")
 POD_NETWORK_INTERFACES = ("cni0", "flannel.1", "kube-ipvs0")
 SYSFS_NET = "/sys/class/net/"
 MANIFESTS = "/etc/kubernetes/manifests"
+CNI_DIRECTORY = "/etc/cni/net.d"
+# The container runtime ignores all other files there, such as Podman's cni.lock.
+CNI_EXTENSIONS = (".conf", ".conflist", ".json")
 ETCD_DATA = "/var/lib/etcd/member"
 POD_DIRECTORIES = "/var/lib/kubelet/pods"
 # Where the operator is advised to move leftovers. They may be the only copy of some data.
@@ -55,7 +58,7 @@ LEFTOVERS = (
     "/etc/kubernetes/bootstrap-kubelet.conf",
     "/etc/kubernetes/controller-manager.conf",
     "/etc/kubernetes/scheduler.conf",
-    "/etc/cni/net.d/*",
+    f"{CNI_DIRECTORY}/*",
     ETCD_DATA,
     "/var/lib/kubelet/config.yaml",
     "/var/lib/kubelet/pki",
@@ -80,11 +83,10 @@ def check_leftovers(host: CheckContext) -> CheckFailure | None:
             Hint("run as root on the host: ", Command(delete_commands)),
             code="leftovers-interfaces",
         )
-    # The OS ships Podman's CNI configuration, which is harmless: it sorts after the cluster's.
     paths = [
         path
         for path in leftovers
-        if "podman" not in path and not path.startswith((SYSFS_NET, f"{MANIFESTS}/"))
+        if not _is_harmless_cni_file(path) and not path.startswith((SYSFS_NET, f"{MANIFESTS}/"))
     ]
     # If this master knows the minion's key, the key is from a failed attempt to add this node.
     minion_key = host.facts.get("minion_key")
@@ -121,6 +123,12 @@ def check_leftovers(host: CheckContext) -> CheckFailure | None:
         renaming = build_command("replace_node", minion_id, new=host.name)
         hint = Hint(hint, "; if it is a node of this cluster that you have renamed: ", renaming)
     return CheckFailure(", ".join(descriptions), "none", hint, code="leftovers-files")
+
+
+def _is_harmless_cni_file(path: str) -> bool:
+    # The OS ships Podman's configuration, which sorts after the cluster's.
+    is_unused = "podman" in path or not path.endswith(CNI_EXTENSIONS)
+    return dirname(path) == CNI_DIRECTORY and is_unused
 
 
 def _find_undeclared_master(host: CheckContext, leftovers: Sequence[str]) -> CheckFailure | None:

@@ -108,7 +108,7 @@ def check_planes(host: CheckContext) -> CheckFailure | None:
         )
     if config is None:
         return None
-    if len(control_addresses) > 1:
+    if len(control_addresses) > 1 and declared not in host.kept_addresses:
         # The etcd member is added as a learner with the declared address, and could never start if
         # the deployment picked another one.
         is_fatal = (
@@ -218,7 +218,8 @@ def check_subnet(host: CheckContext) -> CheckFailure | None:
 def check_mtu(host: CheckContext) -> CheckFailure | None:
     """Check that packets as large as the interface's MTU reach the API servers.
 
-    If large packets are lost, TCP connections open normally and then hang.
+    If large packets are lost, TCP connections open normally and then hang. But TCP adapts to a
+    server that announces a smaller MTU, so that is only a warning.
     """
     paths = require_fact(host.facts.get("paths"), "paths")
     losses = [
@@ -227,11 +228,14 @@ def check_mtu(host: CheckContext) -> CheckFailure | None:
         if path and path["passes"] is False
     ]
     if losses:
+        lossy = [path for path in paths.values() if path and path["passes"] is False]
+        tcp_works = all(path.get("tcp_passes") for path in lossy)
         return CheckFailure(
-            f"{'; '.join(losses)}, but small ones do",
+            f"{'; '.join(losses)}, but {'those of TCP' if tcp_works else 'small ones'} do",
             "packets of the interface's MTU arrive",
             "lower the interface's MTU in the host's network configuration to what the network"
             " carries, or raise the MTU of the switches and routers on the way",
+            Severity.WARNING if tcp_works else Severity.ERROR,
         )
     _require_all_paths(paths)
     untested = [address for address, path in paths.items() if path and not path["passes"]]

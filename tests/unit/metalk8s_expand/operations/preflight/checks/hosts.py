@@ -391,6 +391,7 @@ FAULTS: list[tuple[str, str, str, CheckContext]] = [
     ("route", E, "none to 10.96.0.0/12: no route to the network", host({"route": "no route to the network"})),
     ("subnet", E, "10.200.0.10 is behind the gateway 10.7.0.1", host({"paths|10.200.0.10|gateway": "10.7.0.1"})),
     ("mtu", E, "packets of 9000 bytes do not arrive at 10.200.0.10", host({"paths|10.200.0.10": {"gateway": "", "mtu": 9000, "passes": False}})),
+    ("mtu", W, "those of TCP do", host({"paths|10.200.0.10": {"gateway": "", "mtu": 9000, "passes": False, "tcp_passes": True}})),
     ("links", E, "host0 (10.200.0.11, control plane) has no carrier", host({"interfaces|host0|carrier": False})),
     ("links", E, "has no carrier", host({"system": ROCKY["system"], "interfaces|host0|carrier": False}, cluster=replace(METALK8S, workload_mtu=None))),
     ("firewall", E, "the chain inet site base drops TCP 10250, TCP 6443", host({"filters": FILTERS["nft: input, reject"]})),

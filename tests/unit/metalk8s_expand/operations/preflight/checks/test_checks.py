@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import dataclasses
 from collections import UserDict
+from dataclasses import replace
 from typing import Any
 
 import mock
@@ -135,6 +136,14 @@ GOOD: list[Any] = [
     pytest.param(host({"sysctl_files": [["/etc/sysctl.d/99-x.conf", "net.ipv4.ip_forward", "1"]]}), id="set twice"),
     pytest.param(host({"interfaces|cni0": interface("10.233.1.1")}), id="a Pod network's own interface"),
     pytest.param(host({"leftovers": ["/etc/cni/net.d/87-podman-bridge.conflist"]}), id="podman's network"),
+    pytest.param(host({"leftovers": ["/etc/cni/net.d/cni.lock"]}), id="podman's lock"),
+    pytest.param(
+        replace(
+            hosts.metalk8s({"interfaces|eth1": interface("10.200.0.9"), "minion_id": NAME}),
+            cluster=replace(hosts.METALK8S, added_roles={NAME: (roles.ETCD,)}, nodes={NAME: ExistingNode(NAME, (hosts.ADDRESS,), hosts.FACTS["machine_id"], deployed=True)}),
+        ),
+        id="a lower virtual IP on a node that gets the etcd role",
+    ),
     pytest.param(hosts.metalk8s({"leftovers": ["/sys/class/net/kube-ipvs0"], "minion_id": NAME}), id="an interface of a resumed node"),
     pytest.param(host({"leftovers": ["/sys/class/net/cni0"]}), id="an interface that the deployment removes"),
     pytest.param(host({"cgroups|version": 1}), id="cgroup v1 before Kubernetes 1.35"),
