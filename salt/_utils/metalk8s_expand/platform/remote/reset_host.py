@@ -64,6 +64,11 @@ SALT_SSH_DIRECTORIES = "/var/tmp/.*_??????_salt"
 GRAINS = "/etc/salt/grains"
 FLANNEL_SUBNET_FILE = "/run/flannel/subnet.env"
 BACKUPS = "/var/lib/metalk8s/backups"
+FSTAB = "/etc/fstab"
+# A node that serves a copy of the registry has its nginx configuration here, and mounts the ISOs
+# of MetalK8s and of its Solutions in the other directory.
+REGISTRY_CONFIG = "/var/lib/metalk8s/repositories"
+ARCHIVE_MOUNTS = "/srv/scality"
 DPKG_FILE_LISTS = "/var/lib/dpkg/info/*.list"
 
 # In the order in which they are stopped. The kubelet is first, or it would restart the containers.
@@ -80,6 +85,8 @@ IMAGE_CACHE_UNITS = (
 # kubelet or minion is configured with the node's name.
 AMBIGUOUS_PATHS = (
     BACKUPS,
+    REGISTRY_CONFIG,
+    "/etc/salt/minion.d/99-metalk8s-local.conf",
     "/var/lib/image-cache",
     "/etc/sysconfig/containerd-image-preload",
     "/etc/systemd/system/containerd-image-preload-boot.service",
@@ -195,6 +202,8 @@ RULE_PATTERN = re.compile(r'(-j|-g) (cali-|KUBE-)|--comment "?cali:')
 # A jump to a chain of the portmap CNI plugin. Podman has such chains too, so this matches the
 # names of the cluster's networks.
 PORTMAP_RULE_PATTERN = re.compile(r'name: \\?"(?:k8s-pod-network|cbr0)\\?" .*-j (CNI-[\w-]+)')
+# iptables-save prints this instead of a table that it cannot parse, and still exits with 0.
+SKIPPED_TABLE_PATTERN = re.compile(r"^# Table `(\w+)' (?:is|contains) incompatible", re.M)
 # The IP sets of Calico and kube-proxy.
 IPSET_PATTERN = re.compile(r"^(?:cali|KUBE-)\S*$", re.M)
 # Flags that ``ip route show`` prints but ``ip route delete`` does not accept.
@@ -629,7 +638,7 @@ def find_missing_mount(host, path, record_file):
     ``record_file``. Return an empty string if none is missing.
     """
     expected_points = [host.read(record_file)]
-    for line in host.read("/etc/fstab").splitlines():
+    for line in host.read(FSTAB).splitlines():
         fields = line.split()
         if len(fields) > 1 and not fields[0].startswith("#"):
             expected_points.append(unescape_mount_path(fields[1]).rstrip("/"))
@@ -865,6 +874,8 @@ def reset(host):
     if not stop_cluster(host):
         return
     unmount_pod_mounts(host)
+    if is_node:
+        remove_archive_mounts(host)
 
     remove_pod_network(host, networks)
     if uses_calico:
@@ -975,17 +986,50 @@ def unmount_pod_mounts(host):
             points.append(point)
 
     for point in sorted(points, key=len, reverse=True):
-        # Without --no-canonicalize, umount would stat the path and hang if a server is gone.
-        code, output = host.run("umount", "--no-canonicalize", point)
-        if code:
-            code, output = host.run("umount", "--no-canonicalize", "--lazy", point)
-        if code and point in host.list_mounts():
-            host.failed.append(f"{point} is still mounted: {truncate_output(output)}")
-        elif NETNS_PATTERN.fullmatch(point):
+        if unmount(host, point) and NETNS_PATTERN.fullmatch(point):
             with contextlib.suppress(OSError):
                 os.unlink(host.add_root(point))
     if points:
         host.changes.append("unmounted " + format_count(len(points), "file system"))
+
+
+def unmount(host: Host, point: str) -> bool:
+    """Unmount a file system, even if it is busy. Record a failure, and return False then."""
+    # Without --no-canonicalize, umount would stat the path and hang if a server is gone.
+    code, output = host.run("umount", "--no-canonicalize", point)
+    if code:
+        code, output = host.run("umount", "--no-canonicalize", "--lazy", point)
+    if code and point in host.list_mounts():
+        host.failed.append(f"{point} is still mounted: {truncate_output(output)}")
+        return False
+    return True
+
+
+def remove_archive_mounts(host: Host) -> None:
+    """Unmount the ISOs of a copy of the registry, and remove them from fstab. The files stay."""
+    remaining_lines = []
+    removed = []
+    for line in read_lines(host, FSTAB):
+        point = parse_archive_mount(host, line)
+        if point and unmount(host, point):
+            removed.append(point)
+        else:
+            remaining_lines.append(line)
+    if removed and replace_lines(host, FSTAB, remaining_lines):
+        host.changes.append(f"unmounted and removed from {FSTAB}: {', '.join(removed)}")
+
+
+def parse_archive_mount(host: Host, line: str) -> str:
+    """Return the mount point in a line of fstab if MetalK8s has added it, or an empty string."""
+    fields = line.split()
+    if fields[2:3] != ["iso9660"] or fields[0].startswith("#"):
+        return ""
+    point = unescape_mount_path(fields[1]).rstrip("/")
+    parent, name = os.path.split(point)
+    # Other products mount their ISOs there too.
+    is_solution = host.exists(f"{REGISTRY_CONFIG}/conf.d/{name}-registry-config.inc")
+    is_archive = parent == ARCHIVE_MOUNTS and (is_solution or name.startswith("metalk8s-"))
+    return point if is_archive else ""
 
 
 def read_network_namespace(host, pid):
@@ -1135,8 +1179,13 @@ def remove_iptables_rules(host):
     Rules are deleted one by one, so that all others keep their place and their counters.
     """
     for program in ("iptables", "ip6tables"):
-        saved_rules = host.list_objects(program + "-save").splitlines()
-        deletions, count = build_iptables_deletions(saved_rules)
+        saved_rules = host.list_objects(program + "-save")
+        for table in SKIPPED_TABLE_PATTERN.findall(saved_rules):
+            host.left.append(
+                f"any rules of the cluster in the table {table}, which {program}-save cannot read;"
+                " a reboot removes them"
+            )
+        deletions, count = build_iptables_deletions(saved_rules.splitlines())
         if not count:
             continue
         batch = "\n".join(deletions) + "\n"
@@ -1365,9 +1414,14 @@ def delete_cluster_files(host, include_ambiguous: bool):
 def is_needed_for_retry(host, path):
     """Return whether to keep a path after deleting others has failed, so that a retry can finish.
 
-    That applies to the files that identify the node or its Pod network.
+    That applies to the files that identify the node, its Pod network or its Solutions.
     """
-    if path in (*IDENTITY_FILES, CALICO_CONFIG, os.path.dirname(FLANNEL_SUBNET_FILE)):
+    if path in (
+        *IDENTITY_FILES,
+        REGISTRY_CONFIG,
+        CALICO_CONFIG,
+        os.path.dirname(FLANNEL_SUBNET_FILE),
+    ):
         return True
     # Volumes may still be mounted below a link's target, so do not advise emptying it yet.
     return is_data_link(host, path)

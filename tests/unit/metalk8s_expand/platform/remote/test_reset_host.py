@@ -534,6 +534,26 @@ class TestNodeOfMetalk8s:
             "ipset list -name",
         ]
 
+    def test_table_that_iptables_skips_is_reported(self, rocky: HostFiles) -> None:
+        host = rocky.host({"iptables-save": (0, "# Table `nat' is incompatible, use 'nft' tool.")})
+
+        assert any("table nat" in line for line in reset_host.handle_request(host)["left"])
+
+    def test_only_the_archives_of_a_registry_copy_are_unmounted(self, rocky: HostFiles) -> None:
+        host = rocky.host({"umount": (0, "")})
+        names = ["metalk8s-134.0.5", "solution-1.0", "other-product"]
+        lines = [f"/root/{name}.iso /srv/scality/{name} iso9660 ro,nofail 0 0\n" for name in names]
+        fstab = Path(host.add_root("/etc/fstab"))
+        fstab.write_text("".join(lines))
+        config = Path(host.add_root("/var/lib/metalk8s/repositories/conf.d"))
+        config.mkdir(parents=True)
+        (config / "solution-1.0-registry-config.inc").touch()
+
+        assert reset_host.handle_request(host)["failed"] == []
+
+        unmounted = [line.rpartition("/")[2] for line in host.commands if "/srv/scality" in line]
+        assert (unmounted, fstab.read_text(), config.exists()) == (names[:2], lines[2], False)
+
     def test_tunnel_of_a_host_without_calico_stays(self, node: HostFiles) -> None:
         host = node.host({"ip ": (0, "something")}, pod_networks=["10.233.0.0/16"])
         reset_host.handle_request(host)
