@@ -26,7 +26,7 @@ from tests.fakes.minions import FakeMinions, live_minions
 class FakeMinionsContext(ClusterContext):
     """A cluster context whose fake minions respond instantly, so only API work is measured."""
 
-    def minions(self) -> FakeMinions:  # type: ignore[override]
+    def minions(self, resends: bool = True) -> FakeMinions:  # type: ignore[override]
         """Return a fake Salt client for which every minion responds."""
         return live_minions()
 

@@ -20,6 +20,14 @@ SALTENV = "metalk8s-134.0.0"
 HOSTS = (BOOTSTRAP, *(node.name for node in NODES))
 # MetalK8s's deployment ends by killing the controller managers, and ``expand`` waits for them to
 # come back. The manual deployment must therefore wait too.
+WAIT_FOR_SALT_MASTER = (
+    "kubectl",
+    "wait",
+    "pod/salt-master-bootstrap",
+    "--namespace=kube-system",
+    "--for=condition=Ready",
+    "--timeout=5m",
+)
 WAIT_FOR_CONTROLLER_MANAGERS = (
     *("kubectl", "wait", "--for=condition=Ready", "pod", "--namespace=kube-system"),
     *("--selector=component=kube-controller-manager", "--timeout=600s"),
@@ -83,6 +91,7 @@ def deploy_by_hand(nodes: Sequence[Node] = NODES) -> Run:
         run_on(BOOTSTRAP, "kubectl", "apply", "--filename=-", data=manifest)
     with measure_run(*_list_hosts(nodes)) as run:
         for node in nodes:
+            run_on(BOOTSTRAP, *WAIT_FOR_SALT_MASTER, timeout=TIMEOUT_S)
             pillar = json.dumps({"orchestrate": {"node_name": node.name}})
             command = _build_runner_command(
                 "state.orchestrate",

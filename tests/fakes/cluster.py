@@ -17,7 +17,7 @@ from tests.fakes.minions import FakeMinions, live_minions
 from tests.fakes.nodes import READY
 
 
-@dataclass(frozen=True)
+@dataclass
 class FakeCluster(ClusterContext):
     """A cluster with one etcd member, unless it gets another etcd or none. All minions answer."""
 
@@ -34,7 +34,7 @@ class FakeCluster(ClusterContext):
     def connect_etcd(self, nodes: object = None) -> FakeEtcd | None:  # type: ignore[override]
         return self.etcd
 
-    def minions(self) -> FakeMinions:  # type: ignore[override]
+    def minions(self, resends: bool = True) -> FakeMinions:  # type: ignore[override]
         """Return the minions of the master."""
         return self.salt
 

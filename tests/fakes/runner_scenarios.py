@@ -39,7 +39,7 @@ def unreachable(opts: Any, error: Exception | None = None) -> ClusterContext:
         def kube(self) -> Any:
             raise error or AssertionError("the API was contacted")
 
-        def minions(self) -> Any:
+        def minions(self, resends: bool = True) -> Any:
             return minions
 
     return WithoutApi(opts)

@@ -11,7 +11,7 @@ import pytest
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.nodes import manifest
 from metalk8s_expand.cluster.nodes.cordon import is_cordoned, is_cordoned_by_us
-from metalk8s_expand.deployments.metalk8s.volumes import STORAGE_VOLUMES
+from metalk8s_expand.deployments.metalk8s import dependents
 from metalk8s_expand.operations.removal.drain import api as drain_api
 from metalk8s_expand.operations.removal.drain.api import PERSISTENT_VOLUMES
 from metalk8s_expand.platform.errors import ConflictError
@@ -212,10 +212,10 @@ def test_volume_is_deleted_after_the_removal_by_the_suggested_commands(cluster, 
     finalizers = ["storage.metalk8s.scality.com/volume-protection"]
     definitions = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"
     kube.create(definitions, manifests.VOLUME_DEFINITION)
-    eventually("the Volume resource", lambda: kube.get(STORAGE_VOLUMES))
+    eventually("the Volume resource", lambda: kube.get(dependents.VOLUMES.path))
     volume = manifests.operator_volume("logs", "w-1")
     volume["metadata"]["finalizers"] = finalizers
-    kube.create(STORAGE_VOLUMES, volume)
+    kube.create(dependents.VOLUMES.path, volume)
     on_node = {"key": manifest.HOSTNAME_LABEL, "operator": "In", "values": ["w-1"]}
     spec = {
         "capacity": {"storage": "1Gi"},
@@ -232,7 +232,7 @@ def test_volume_is_deleted_after_the_removal_by_the_suggested_commands(cluster, 
 
     assert (plan["refusal_codes"], report["retcode"]) == (["operator-volumes"], 0)
     run_kubectl_commands(server, ";".join(report["notes"]), "delete|patch")
-    assert kube.list_all(STORAGE_VOLUMES) == kube.list_all(PERSISTENT_VOLUMES) == []
+    assert kube.list_all(dependents.VOLUMES.path) == kube.list_all(PERSISTENT_VOLUMES) == []
 
 
 def test_objects_with_another_uid_are_left_alone(cluster, kube):

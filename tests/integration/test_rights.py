@@ -21,9 +21,8 @@ from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.hosts import roster
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.deployments.health import verification
-from metalk8s_expand.deployments.metalk8s import references
+from metalk8s_expand.deployments.metalk8s import dependents, references
 from metalk8s_expand.deployments.metalk8s.registry import list_archives
-from metalk8s_expand.deployments.metalk8s.volumes import list_storage_volumes
 from metalk8s_expand.deployments.standalone import orchestration_data
 from metalk8s_expand.operations.pod_test import pods
 from metalk8s_expand.operations.pod_test.runner import PodTest
@@ -310,7 +309,7 @@ def empty(admin: Kube, kube: Kube) -> None:
     [pod] = list_pods(kube, "leaving")
     assert drain_api.evict(kube, pod).accepted
     assert list_attachments(kube) == {}
-    assert list_storage_volumes(kube) == {}
+    assert [kind.list_objects(kube) for kind in dependents.DEPENDENTS] == [[], [], []]
     assert list_archives(kube) == {}
     assert kube.daemon_sets("kube-system") == []
     assert kube.delete_node("leaving", uid)

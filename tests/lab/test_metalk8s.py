@@ -15,7 +15,7 @@ import pytest
 
 from metalk8s_expand.platform.salt.untitled_jobs import MIN_AGE_S
 from tests.advice import extract_command
-from tests.lab import disruption
+from tests.lab import disruption, master_faults
 from tests.lab.clusters import runs_on
 from tests.lab.hosts import (
     get,
@@ -313,6 +313,7 @@ def test_failed_metalk8s_host_check_reports_its_reason() -> None:
 @changes(four_nodes)
 def test_deployment_started_from_the_ui_is_reported_and_then_finished(imitation) -> None:
     """Interrupt a deployment that salt-api has started, and finish it."""
+    until("the master's Pod to be Ready", master_faults.is_master_ready)
     job = deploy_through_api("infra-1", imitation.saltenv)
     until("the node is cordoned", lambda: get("node", "infra-1")["spec"].get("unschedulable"))
     assert is_marked("infra-1")

@@ -20,6 +20,7 @@ from tests.simulation.machines import API_SERVER, ETCD, KUBELET
 KILL_CONTROLLER_MANAGER_STATE = "Kill kube-controller-manager on all master nodes"
 RESTART_COREDNS_STATE = "Restart CoreDNS pods"
 REGISTER_ETCD_STATE = "Register the node into etcd cluster"
+NO_ENDPOINT = "Rendering SLS failed: Jinja variable list object has no element 0"
 PREPARATION_S = 20
 WAIT_TIMEOUT_S = 300
 # A stage returns this to be run again.
@@ -115,6 +116,7 @@ class Job:
 
     def install_minion(self):
         cluster = self.cluster
+        fail_if(not cluster.master.is_ready, NO_ENDPOINT)
         if cluster.minions.find(self.node):
             return
         machine = cluster.machines[self.address]
@@ -147,6 +149,7 @@ class Job:
         self.cluster.record("etcd started", self.node)
 
     def run_highstate(self):
+        fail_if(not self.cluster.master.is_ready, NO_ENDPOINT)
         fail_if(self.behavior.fails_in_highstate, self.behavior.fails_in_highstate)
         self.read_node()
         self.start_kubelet()

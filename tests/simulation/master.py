@@ -19,6 +19,7 @@ from tests.simulation.machines import MASTER_KEY
 
 IMITATION = ROOT / "lab" / "metalk8s_134"
 DEFAULT_OPTIONS = salt.config.master_config(None)
+ENDPOINT_SLICES = "/apis/discovery.k8s.io/v1/namespaces/kube-system/endpointslices"
 PILLAR = {
     "networks": {"pod": "10.233.0.0/16", "service": "10.96.0.0/12"},
     "metalk8s": {"ca": {"minion": "boot"}},
@@ -30,6 +31,7 @@ class Master:
         self._cluster = cluster
         self.tree = directory / "tree"
         self.jobs = {}
+        self.is_ready = True
         # The pillar apart from the declaration.
         self.pillar = copy.deepcopy(PILLAR)
         # The processes of orchestrations that the runner has not started.
@@ -88,6 +90,16 @@ class Master:
     @property
     def _cache(self):
         return Path(self.opts["cachedir"], "metalk8s_expand")
+
+    def set_ready(self, is_ready):
+        """Set the readiness of the master's Pod, and of its endpoint."""
+        self.is_ready = is_ready
+        endpoint = {
+            "addresses": [self._cluster.addresses["boot"]],
+            "conditions": {"ready": is_ready},
+        }
+        metadata = {"name": "salt-master", "labels": {"kubernetes.io/service-name": "salt-master"}}
+        self._cluster.kube.put(ENDPOINT_SLICES, {"metadata": metadata, "endpoints": [endpoint]})
 
     @property
     def running_jobs(self):

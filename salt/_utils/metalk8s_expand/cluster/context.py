@@ -37,7 +37,7 @@ from metalk8s_expand.platform.kubernetes.repairs import Repairs
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.salt.file_server import FileServer
 from metalk8s_expand.platform.salt.keys import Keys
-from metalk8s_expand.platform.salt.minions import Minions
+from metalk8s_expand.platform.salt.minions import Minions, RetryPolicy
 from metalk8s_expand.platform.salt.pillar.compilation import PILLAR_KEY, read_master_pillar
 from metalk8s_expand.platform.sanitize import sanitize
 
@@ -58,6 +58,8 @@ class ClusterContext:
     wiped_node: NodeObject | None = None
     # The node that a projection leaves out.
     hidden_name: str | None = None
+    # Set during a run, which waits for a slow Salt master. Other commands report it at once.
+    salt_retries: RetryPolicy | None = None
 
     def __init__(self, opts: Mapping[str, Any], kube: Kube | None = None) -> None:
         # The Salt master's configuration.
@@ -149,8 +151,9 @@ class ClusterContext:
         """Return a client for the Lease of the lock."""
         return LeaseClient(self.kube)
 
-    def minions(self) -> Minions:
-        return Minions(self.opts)
+    def minions(self, resends: bool = True) -> Minions:
+        """Turn ``resends`` off for a job that is optional, or that must not run twice."""
+        return Minions(self.opts, self.salt_retries if resends else None)
 
     def keys(self) -> Keys:
         return Keys(self.opts)

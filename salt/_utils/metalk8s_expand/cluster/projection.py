@@ -43,8 +43,8 @@ class ClusterWithoutNode(ClusterContext):
     def keys(self) -> Keys:
         return cast(Keys, _KeysWithoutNode(self._cluster.keys(), self.hidden_name))
 
-    def minions(self) -> Minions:
-        return cast(Minions, _MinionsWithoutNode(self._cluster.minions(), self.hidden_name))
+    def minions(self, resends: bool = True) -> Minions:
+        return cast(Minions, _MinionsWithoutNode(self._cluster.minions(resends), self.hidden_name))
 
 
 class _KubeWithoutNode(Kube):

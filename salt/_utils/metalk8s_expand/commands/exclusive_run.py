@@ -14,7 +14,7 @@ from metalk8s_expand.platform import signals
 from metalk8s_expand.platform.errors import ExpandError, StoppedError
 from metalk8s_expand.platform.hints import Hint
 from metalk8s_expand.platform.signals import SignalFlag
-from metalk8s_expand.runs import orphaned_jobs
+from metalk8s_expand.runs import orphaned_jobs, slow_master
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.journal.record import JournalRecord
 from metalk8s_expand.runs.journal.writer import JournalWriter
@@ -93,6 +93,7 @@ def run_exclusively(
         retcode = ExpandError.retcode
         progress.start_display(lambda: journal.record)
         progress.event(events.build_start_event(progress.run, command, journal.record.host))
+        ctx.cluster.salt_retries = slow_master.WaitForMaster(run)
         try:
             journal.save()
             busy = _wait_for_earlier_jobs(run, scope)
@@ -109,6 +110,7 @@ def run_exclusively(
             outcome = "been interrupted"
             raise
         finally:
+            ctx.cluster.salt_retries = None
             log.debug("Run %s has %s", lock.run, outcome)
             progress.close()
             journal.close(outcome)

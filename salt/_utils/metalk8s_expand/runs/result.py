@@ -13,10 +13,10 @@ from metalk8s_expand.runs.reports.schema import ClusterStateData, FollowUpData, 
 
 
 class ReportDetails(TypedDict, total=False):
-    """The keys of a report that only one kind of operation has. See ``LoadedReport``."""
+    """The keys of a report that not every kind of operation has. See ``LoadedReport``."""
 
-    # Those of an expansion.
     follow_up: list[FollowUpData]
+    # Those of an expansion.
     untested: list[str]
     untested_details: list[ProblemData]
     unchanged_nodes: list[str]
@@ -51,7 +51,9 @@ class OperationResult:
 
         A node that both worked on has two entries. The first failure sets the exit code.
         """
-        assert not self.details.keys() & later.details.keys(), "details would be overwritten"
+        shared_keys = self.details.keys() & later.details.keys()
+        assert shared_keys <= {"follow_up"}, "details would be overwritten"
+        follow_up = [*self.details.get("follow_up", ()), *later.details.get("follow_up", ())]
         report = replace(
             later.report,
             nodes=self.report.nodes + later.report.nodes,
@@ -65,7 +67,7 @@ class OperationResult:
             report,
             is_unchanged=self.is_unchanged and later.is_unchanged,
             phases=[*self.phases, *later.phases],
-            details={**self.details, **later.details},
+            details={**self.details, **later.details, "follow_up": follow_up},
             cluster_before=self.cluster_before,
         )
 

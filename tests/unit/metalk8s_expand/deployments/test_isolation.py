@@ -42,6 +42,7 @@ EXCEPTIONS = {
     ("platform/remote/nginx_proxy.py", "/var/lib/metalk8s/"),
     # This script reaches a host as one file, and resets what either deployment has left there.
     ("platform/remote/reset_host.py", "/var/lib/metalk8s/"),
+    ("platform/remote/reset_host.py", "/srv/scality"),
 }
 
 

@@ -141,6 +141,12 @@ def build_new_node_object(node: NodeSpec) -> NodeObject:
     return node_obj
 
 
+def predict_labels(node: NodeSpec, node_obj: NodeObject) -> dict[str, str]:
+    """Return the labels that a Node will have once it is deployed, as far as they are known."""
+    from_kubelet = {HOSTNAME_LABEL: node.name, "kubernetes.io/os": "linux"}
+    return {**from_kubelet, **get_labels(node_obj), **build_desired_labels(node)}
+
+
 def build_desired_labels(node: NodeSpec) -> dict[str, str]:
     """Return the version label, the role labels and the custom labels of a declared node."""
     role_labels = dict.fromkeys(roles.format_label_keys(node.roles), "")

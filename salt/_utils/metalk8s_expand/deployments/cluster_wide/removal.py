@@ -9,12 +9,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.deployments.interface.departure import AddOnInventory, DepartingNode
-from metalk8s_expand.deployments.metalk8s import references, registry, volumes
+from metalk8s_expand.deployments import detection
+from metalk8s_expand.deployments.interface.departure import AddOnInventory, DepartingNode, Outcome
+from metalk8s_expand.deployments.metalk8s import dependents, references, registry
 from metalk8s_expand.deployments.metalk8s.host_profile import HOST_FILES
 from metalk8s_expand.deployments.metalk8s.references import plan_list_updates, update_node_lists
 from metalk8s_expand.deployments.metalk8s.registry import leave_registry
 from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.salt.saltenv import format_saltenv
 
 __all__ = [
     "HOST_FILES",
@@ -29,24 +31,33 @@ def inspect_add_ons(
     cluster: ClusterContext,
     nodes: Sequence[DepartingNode],
     remaining_nodes: Sequence[NodeObject],
-    keeps_volumes: bool,
+    outcome: Outcome,
 ) -> dict[str, AddOnInventory]:
     """Find what the add-ons keep on each departing node."""
-    volume_names = volumes.list_storage_volumes(cluster.kube)
+    found = dependents.Dependents(cluster.kube)
+    sourced = cluster.version(remaining_nodes)
+    version = sourced.items[0] if sourced else "VERSION"
+    unlisted = found.warn_about_unlisted()
+    if unlisted and not detection.is_metalk8s(cluster, version):
+        # RBAC also forbids resources that do not exist.
+        unlisted = []
     # Archives may outlast the role's label, so they are listed for any node.
     all_archives = registry.list_archives(cluster.kube)
     ingress_warnings = references.find_ingress_address_warnings(cluster, nodes)
     inventories = {}
     for node in nodes:
         archives = None if all_archives is None else all_archives.get(node.name, [])
+        volumes = found.select(dependents.VOLUMES, node)
+        warnings = found.warn(node, outcome, format_saltenv(version))
         inventories[node.name] = AddOnInventory(
-            volumes=volumes.describe_volumes(
-                node.name, volume_names.get(node.name, ()), keeps_volumes
-            ),
+            volumes=dependents.describe_volumes(node.name, volumes, outcome),
+            follow_up=tuple(warning for warning in warnings if warning.commands),
             archives=tuple(archives or ()),
             warnings=(
                 *ingress_warnings.get(node.name, ()),
                 *registry.find_warnings(node, archives, remaining_nodes),
+                *warnings,
+                *unlisted,
             ),
         )
     return inventories

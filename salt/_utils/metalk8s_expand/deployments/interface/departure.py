@@ -3,10 +3,22 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from enum import Enum, auto
 
 from metalk8s_expand.platform.hints import Text
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import Problem
+
+# The code of the follow-up for a Node whose volumes may be on an earlier host's disks.
+NEW_DISKS_CODE = "volumes-need-preparing"
+
+
+class Outcome(Enum):
+    """What becomes of a departing node's name."""
+
+    REMOVED = auto()
+    SAME_HOST = auto()
+    NEW_HOST = auto()
 
 
 @dataclass(frozen=True)
@@ -29,8 +41,6 @@ class ManagedVolumes:
     names: tuple[str, ...] = ()
     # Why they block the removal, and how to delete them first.
     blocker: Text = ""
-    # What is left to do if the operator removes the node anyway.
-    warning: Text = ""
 
 
 @dataclass(frozen=True)
@@ -41,6 +51,8 @@ class AddOnInventory:
     # The names of the image registry's archives on the node, as far as they could be listed.
     archives: tuple[str, ...] = ()
     warnings: tuple[Problem, ...] = ()
+    # The warnings that leave work to the operator once the node is removed.
+    follow_up: tuple[Problem, ...] = ()
 
 
 @dataclass(frozen=True)

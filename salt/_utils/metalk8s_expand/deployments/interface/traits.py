@@ -50,6 +50,8 @@ class PreparationStates:
     # The states that the deployment of a prepared host skips, and those that get other arguments.
     repeated: tuple[str, ...] = ()
     overrides: Mapping[str, Mapping[str, object]] = field(default_factory=dict)
+    # The names of the images to pull.
+    images: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -68,6 +70,8 @@ class Adjustments:
     etcd_join: EtcdJoin | None = None
     # IDs of the states that can fail while the node's etcd member is still a learner.
     registration: tuple[str, ...] = ()
+    # The timeout in seconds for each state that would give up on a slow job too early, by ID.
+    timeouts: Mapping[str, int] = field(default_factory=dict)
     # None if the host cannot be prepared ahead of its deployment.
     preparation: PreparationStates | None = None
     # Whether the saltenv has its own SLS for the prepare step, which works for any registered node.
@@ -85,6 +89,15 @@ class Adjustments:
         """The follow-up work that replaces those states, such as ``"restart-coredns"``."""
         replaced_states = {VERIFY_DAEMON_SETS: self.skipped, RESTART_COREDNS: self.deferred}
         return tuple(work for work, states in replaced_states.items() if states)
+
+    def build_overrides(self, is_prepared: bool) -> dict[str, dict[str, object]]:
+        """Return the arguments that replace those of the states, by state ID."""
+        overrides: dict[str, dict[str, object]] = {}
+        if is_prepared and self.preparation:
+            overrides = {key: dict(value) for key, value in self.preparation.overrides.items()}
+        for state_id, timeout in self.timeouts.items():
+            overrides.setdefault(state_id, {})["timeout"] = timeout
+        return overrides
 
     def as_dict(self) -> AdjustmentsData:
         return {
@@ -138,5 +151,9 @@ class Traits:
     # What to show while a state runs, by its ID or the function that it calls.
     activities: Mapping[str, str] = field(default_factory=dict)
     failure_rules: tuple[FailureRule, ...] = ()
+    # The Services in kube-system from whose ready endpoints they take addresses.
+    required_services: tuple[str, ...] = ()
+    # Matches the failure of a state that was rendered while one of those had no ready endpoint.
+    no_endpoint_pattern: str = ""
     # What else limits the time in which a learner has to copy the database.
     slow_learner_hint: str = ""

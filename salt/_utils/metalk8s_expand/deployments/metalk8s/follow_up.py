@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import logging
+from collections import Counter
 from collections.abc import Mapping, Sequence
 
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
-from metalk8s_expand.deployments.metalk8s.volumes import STORAGE_VOLUMES
+from metalk8s_expand.deployments.metalk8s import dependents
 from metalk8s_expand.platform.errors import UnreachableError
-from metalk8s_expand.platform.hints import Command, Hint, Text, serialize_commands
+from metalk8s_expand.platform.hints import Command, Hint
+from metalk8s_expand.platform.kubernetes.api import JsonObject
 from metalk8s_expand.platform.kubernetes.client import Kube
-from metalk8s_expand.runs.reports.schema import FollowUpData
+from metalk8s_expand.platform.salt.saltenv import format_saltenv
+from metalk8s_expand.runs.reports.schema import FollowUpData, build_follow_up
 
 log = logging.getLogger(__name__)
 
@@ -27,26 +30,41 @@ ISO_MOUNT_POINT = "/srv/scality/metalk8s-{version}"
 def find_follow_up(
     cluster: ClusterContext, nodes_by_role: Mapping[str, Sequence[NodeSpec]]
 ) -> list[FollowUpData]:
-    """Return what the operator should do for the masters and infra nodes that MetalK8s added."""
+    """Return what the operator should do for the nodes that have taken on these roles."""
     tasks = []
     if masters := nodes_by_role.get(roles.MASTER):
         tasks.append(_build_backup_task(cluster, masters))
-    if infra_nodes := nodes_by_role.get(roles.INFRA):
-        equipped = _find_nodes_with_volumes(cluster.kube)
-        if without_volumes := [node for node in infra_nodes if node.name not in equipped]:
-            tasks.append(_build_volumes_task(cluster, without_volumes))
+    volumes = _list_volumes(cluster.kube)
+    infra_nodes = nodes_by_role.get(roles.INFRA, ())
+    if without_volumes := [node for node in infra_nodes if not _select(volumes, node)]:
+        tasks.append(_build_volumes_task(cluster, without_volumes))
+    for node in _list_new_nodes(nodes_by_role):
+        if names := _select(volumes, node):
+            task = dependents.VOLUME_PREPARATION.render(
+                node.name, names, format_saltenv(node.version)
+            )
+            tasks.append(build_follow_up(task.code, [node.name], task.message))
     return tasks
 
 
-def _find_nodes_with_volumes(kube: Kube) -> set[str]:
-    """Return the names of the nodes that have a Volume, such as one that is being added again."""
+def _list_new_nodes(nodes_by_role: Mapping[str, Sequence[NodeSpec]]) -> list[NodeSpec]:
+    """Return the nodes for which every role is new."""
+    nodes = {node.name: node for group in nodes_by_role.values() for node in group}
+    role_counts = Counter(node.name for group in nodes_by_role.values() for node in group)
+    return [node for name, node in nodes.items() if role_counts[name] == len(node.roles)]
+
+
+def _list_volumes(kube: Kube) -> list[JsonObject]:
     try:
-        volumes = kube.list_all(STORAGE_VOLUMES)
+        return dependents.VOLUMES.list_objects(kube) or []
     except UnreachableError as error:
-        # A new node rarely has any, so the hint is better given than withheld.
+        # A new node rarely has any, so the other hints are better given than withheld.
         log.debug("cannot list the Volumes: %s", error)
-        return set()
-    return {str((volume.get("spec") or {}).get("nodeName")) for volume in volumes}
+        return []
+
+
+def _select(volumes: Sequence[JsonObject], node: NodeSpec) -> list[str]:
+    return dependents.VOLUMES.select(volumes, {"metadata": {"name": node.name}})
 
 
 def _build_backup_task(cluster: ClusterContext, masters: Sequence[NodeSpec]) -> FollowUpData:
@@ -55,7 +73,7 @@ def _build_backup_task(cluster: ClusterContext, masters: Sequence[NodeSpec]) -> 
         " to create one and copy it to all masters, run on the bootstrap node: ",
         Command(f"{_locate_iso(cluster, masters[0])}/backup.sh"),
     )
-    return _build_task(BACKUP_CODE, masters, message)
+    return build_follow_up(BACKUP_CODE, [node.name for node in masters], message)
 
 
 def _build_volumes_task(cluster: ClusterContext, nodes: Sequence[NodeSpec]) -> FollowUpData:
@@ -66,16 +84,7 @@ def _build_volumes_task(cluster: ClusterContext, nodes: Sequence[NodeSpec]) -> F
         f" the bootstrap node has the examples {examples}/prometheus-sparse.yaml and"
         f" {examples}/loki-sparse.yaml"
     )
-    return _build_task(VOLUMES_CODE, nodes, message)
-
-
-def _build_task(code: str, nodes: Sequence[NodeSpec], message: Text) -> FollowUpData:
-    return {
-        "code": code,
-        "nodes": [node.name for node in nodes],
-        "message": str(message),
-        "commands": serialize_commands(message),
-    }
+    return build_follow_up(VOLUMES_CODE, [node.name for node in nodes], message)
 
 
 def _locate_iso(cluster: ClusterContext, node: NodeSpec) -> str:

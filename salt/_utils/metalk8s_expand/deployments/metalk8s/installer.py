@@ -9,12 +9,13 @@ from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.interface.installer import AdjustmentPlan, Installer
 from metalk8s_expand.deployments.interface.traits import FailureRule, PreparationStates, Traits
-from metalk8s_expand.deployments.metalk8s import follow_up, preparation
+from metalk8s_expand.deployments.metalk8s import dependents, follow_up, host_profile, preparation
 from metalk8s_expand.deployments.metalk8s.adjustments import inspection, stale_etcd
 from metalk8s_expand.deployments.metalk8s.releases import IN_PROGRESS_ANNOTATION, NETWORK_MONITOR
 from metalk8s_expand.platform.hints import Command
 from metalk8s_expand.platform.kubernetes.metadata import get_annotations
 from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.problems import Problem
 from metalk8s_expand.platform.sanitize import sanitize
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.reports.schema import FollowUpData
@@ -26,7 +27,15 @@ _REPOSITORY_HINT = (
 _REPOSITORY_COMMAND = Command(
     "kubectl get pods --namespace=kube-system --selector=app=repositories"
 )
+# Jinja's error when a state takes the first address of a Service that has none.
+_NO_ENDPOINT_PATTERN = "list object has no element 0"
 _FAILURE_RULES = (
+    FailureRule(
+        _NO_ENDPOINT_PATTERN,
+        "MetalK8s's states fail like this while the salt-master or the repositories Pod is not"
+        " Ready; to see whether their probes keep failing, on the bootstrap node",
+        Command("kubectl get events --namespace=kube-system --field-selector=reason=Unhealthy"),
+    ),
     FailureRule(
         r"metadata for repo(?:sitory)? ['\"]metalk8s-", _REPOSITORY_HINT, _REPOSITORY_COMMAND
     ),
@@ -76,6 +85,8 @@ TRAITS = Traits(
         "ps.pkill": "restarting the controller managers",
     },
     failure_rules=_FAILURE_RULES,
+    required_services=tuple(host_profile.PROFILE.endpoint_services.values()),
+    no_endpoint_pattern=_NO_ENDPOINT_PATTERN,
     slow_learner_hint=(
         "a copy that takes over four minutes needs a faster link or a smaller database, because"
         " MetalK8s's startup probe restarts it"
@@ -90,6 +101,11 @@ class MetalK8sInstaller(Installer):
         self, cluster: ClusterContext, settings: Settings, nodes: Sequence[NodeSpec]
     ) -> AdjustmentPlan:
         return inspection.plan_adjustments(cluster, settings, nodes)
+
+    def predict_side_effects(
+        self, cluster: ClusterContext, nodes: Sequence[NodeSpec], current: Mapping[str, NodeObject]
+    ) -> list[Problem]:
+        return dependents.warn_about_arrivals(cluster.kube, nodes, current)
 
     def set_up_preparation(
         self, run: RunContext, node: NodeSpec, states: PreparationStates

@@ -14,6 +14,7 @@ from metalk8s_expand.deployments.interface.traits import PreparationStates
 from metalk8s_expand.deployments.metalk8s import releases
 from metalk8s_expand.deployments.metalk8s.adjustments.host_states import (
     CHECK_FUNCTION,
+    JOB_TIMEOUT_S,
     chain_states,
     omit_host_check,
 )
@@ -25,12 +26,10 @@ from metalk8s_expand.platform.salt.states.orchestration_result import summarize_
 from metalk8s_expand.runs.context import RunContext
 
 INSTALL_STATE_ID = "Install the packages"
-# How long a busy minion may take to confirm that its job is still running.
-JOB_TIMEOUT_S = 300
 CHECK_TIMEOUT_S = 120.0
 
-# Only the release's macro knows the names of the images. One job pulls them all, because each state
-# job makes the master compile a pillar.
+# Only the release's macro knows the references of the images. One job pulls them all, because each
+# state job makes the master compile a pillar.
 _SOURCE = """#!jinja|yaml
 {%- set options = pillar.orchestrate %}
 {%- from "metalk8s/map.jinja" import repo with context %}
@@ -71,21 +70,22 @@ def set_up(run: RunContext, node: NodeSpec, found: PreparationStates) -> Mapping
         "metalk8s_expand_key.accepted", name=node.name, timeout=RESPONSE_TIMEOUT_S
     )
     states.update(_insert_name(found.on_minion, node))
-    job = {"tgt": node.name, "timeout": JOB_TIMEOUT_S}
     states[INSTALL_STATE_ID] = _declare(
-        "salt.state", sls=_list_sls(cluster, node), saltenv=format_saltenv(node.version), **job
+        "salt.state",
+        sls=_list_sls(cluster, node),
+        saltenv=format_saltenv(node.version),
+        tgt=node.name,
     )
     if has_minion:
         # This comes last, because the packages of the previous version may count as conflicts.
         states["Check the host"] = _declare(
-            "salt.function", name=CHECK_FUNCTION, kwarg=_build_check_arguments(node), **job
+            "salt.function", name=CHECK_FUNCTION, kwarg=_build_check_arguments(node), tgt=node.name
         )
 
-    role_images = [image for role in node.roles for image in releases.ROLE_IMAGES.get(role, ())]
     macro = releases.IMAGE_MACRO.resolve(cluster.files.has_sls, node.version)
     return {
         "states": chain_states(states),
-        "images": [*releases.COMMON_IMAGES, *role_images],
+        "images": list(found.images),
         "image_macro": f"{macro.replace('.', '/')}.sls",
         "job_timeout": JOB_TIMEOUT_S,
     }

@@ -335,7 +335,7 @@ def restart(cluster: ClusterContext, node_obj: NodeObject, clock: Clock) -> obje
     sls = _resolve_sls(cluster, node_obj)
     arguments = [sls, {"__kwarg__": True, "saltenv": get_saltenv(node_obj)}]
     # A busy minion can miss Salt's query for the running job, although the state goes on.
-    returns = cluster.minions().run_job(
+    returns = cluster.minions(resends=False).run_job(
         [name], "state.sls", arguments, RESTART_TIMEOUT_S, waits_if_silent=True
     )
     job_return = returns.get(name)

@@ -105,7 +105,7 @@ class _Reloads:
         run.clock.tick()
         synced = self._sync_modules(names, saltenv)
         request = self._build_request(saltenv)
-        returns = run.cluster.minions().run_job(
+        returns = run.cluster.minions(resends=False).run_job(
             names, RELOAD_FUNCTION, [request], RELOAD_TIMEOUT_S, waits_if_silent=True
         )
         if any(metalk8s_proxies.is_bootstrap(self._proxies.nodes[name]) for name in names):

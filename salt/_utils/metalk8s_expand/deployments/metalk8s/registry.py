@@ -15,10 +15,8 @@ from metalk8s_expand.cluster.nodes import health, roles, termination
 from metalk8s_expand.deployments.interface.departure import DepartingNode
 from metalk8s_expand.platform.clock import Task, Wait, poll_problems
 from metalk8s_expand.platform.documentation import locate_document
-from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.hints import Command, Hint, chain_commands
-from metalk8s_expand.platform.kubernetes.api import FORBIDDEN
-from metalk8s_expand.platform.kubernetes.client import Kube
+from metalk8s_expand.platform.kubernetes.client import Kube, read_if_allowed
 from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_name, get_uid
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import Problem, to_problem
@@ -41,12 +39,9 @@ def list_archives(kube: Kube) -> dict[str, list[str]] | None:
     Return None if RBAC forbids listing them. A cluster without MetalK8s's registry operator has
     none. There is only one per archive and registry node, so the response stays small.
     """
-    try:
-        archives = kube.list_all(ARCHIVES)
-    except UnreachableError as error:
-        # The RBAC role of an earlier release lacks this permission, and removals must keep working.
-        if error.cause != FORBIDDEN:
-            raise
+    # The RBAC role of an earlier release lacks this permission, and removals must keep working.
+    archives = read_if_allowed(lambda: kube.list_all(ARCHIVES))
+    if archives is None:
         return None
     names: dict[str, list[str]] = {}
     for archive in sorted(archives, key=get_name):

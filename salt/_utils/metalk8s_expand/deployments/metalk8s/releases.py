@@ -61,13 +61,6 @@ M2CRYPTO = Sls("metalk8s.internal.m2crypto")
 KUBECTL = Sls("metalk8s.kubectl.installed")
 # This has the Jinja macro that names an image.
 IMAGE_MACRO = Sls("metalk8s.repo.macro")
-# The images that a node needs in order to become Ready. Those that a release lacks are ignored.
-COMMON_IMAGES = ("pause", "nginx", "kube-proxy", "metalk8s-utils", "calico-cni", "calico-node")
-ROLE_IMAGES = {
-    roles.ETCD: ("etcd",),
-    roles.MASTER: ("kube-apiserver", "kube-controller-manager", "kube-scheduler"),
-    roles.INFRA: ("coredns",),
-}
 
 # State functions that only call another function: on minions, and locally.
 REMOTE_WRAPPERS = ("metalk8s.saltutil_cmd",)

@@ -67,7 +67,7 @@ def update(
     Raises UnreachableError if the Salt master or the API is unavailable.
     """
     nodes = [node_obj for node_obj in nodes if not termination.is_terminating(node_obj)]
-    client = cluster.minions()
+    client = cluster.minions(resends=False)
     names_by_saltenv: dict[str, list[str]] = {}
     stale: list[str] = []
     for node_obj in sorted(nodes, key=rank_node):

@@ -156,7 +156,8 @@ class HostWatch:
         accepted = sorted(filter(run.cluster.keys().is_accepted, names))
         if not accepted:
             return set()
-        returns = run.cluster.minions().run_job(accepted, salt_minions.PING, [], PING_TIMEOUT_S)
+        minions = run.cluster.minions(resends=False)
+        returns = minions.run_job(accepted, salt_minions.PING, [], PING_TIMEOUT_S)
         for name in accepted:
             was_unresponsive = self.is_minion_unresponsive(name)
             self._missed_pings[name] = 0 if name in returns else self._missed_pings[name] + 1

@@ -6,12 +6,15 @@ results so far.
 
 from __future__ import annotations
 
+from functools import partial
+
 from metalk8s_expand.cluster.etcd import members as etcd_members
 from metalk8s_expand.cluster.hosts import abandoned_hosts, minion_key, prepared_hosts, roster
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.cluster_wide.stale_proxies import unmark_stale
 from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.deployments.interface.traits import EtcdJoin
+from metalk8s_expand.operations.expansion.deploy import master_delays
 from metalk8s_expand.operations.expansion.deploy.orchestration import run_orchestration
 from metalk8s_expand.operations.expansion.installers import get_installer
 from metalk8s_expand.operations.expansion.operation import (
@@ -110,7 +113,7 @@ def prepare_host(expansion: Expansion, node: NodeSpec) -> Task[None]:
     if expansion.plans[node.name].prepares_ahead:
         yield from _prepare_ahead(expansion, node)
     else:
-        yield from run_orchestration(expansion, node, StepName.PREPARE, PREPARATION, {})
+        yield from run_orchestration(expansion, node, StepName.PREPARE, PREPARATION, dict)
     expansion.prepared.add(node.name)
 
 
@@ -119,14 +122,17 @@ def _prepare_ahead(expansion: Expansion, node: NodeSpec) -> Task[None]:
     run = expansion.run
     states = expansion.plans[node.name].adjustments.preparation
     assert states is not None, "the step is only planned if the deployment supports it"
-    options = get_installer(run.cluster, node).set_up_preparation(run, node, states)
+    traits = expansion.plans[node.name].traits
+    yield from master_delays.wait_for_services(run, node, StepName.PREPARE, traits)
     # A host that has the cluster's secrets never counts as prepared.
     is_new = node.name not in expansion.former_nodes
     if is_new:
         prepared_hosts.mark_started(run.cluster, node)
-    if expansion.plans[node.name].traits.uses_salt_ssh:
+    if traits.uses_salt_ssh:
         roster.store_entry(run.cluster.opts, expansion.settings, node)
-    yield from run_orchestration(expansion, node, StepName.PREPARE, PREPARATION, options)
+    # The states depend on whether an earlier attempt has installed the minion.
+    set_up = partial(get_installer(run.cluster, node).set_up_preparation, run, node, states)
+    yield from run_orchestration(expansion, node, StepName.PREPARE, PREPARATION, set_up)
     # After a failure, the job may still be running and need the entry.
     roster.delete_entry(run.cluster.opts, node.name)
     if is_new:
@@ -147,11 +153,14 @@ def deploy_node(expansion: Expansion, node: NodeSpec) -> Task[None]:
     adjustments = node_plan.adjustments
     no_ops = adjustments.no_ops
     is_prepared = expansion.is_prepared(node.name)
+    yield from master_delays.wait_for_services(
+        expansion.run, node, StepName.DEPLOY, node_plan.traits
+    )
     yield from expansion.hosts.ensure_only_host(node, StepName.DEPLOY, is_prepared)
+    if overrides := adjustments.build_overrides(is_prepared):
+        options[OVERRIDES_KEY] = overrides
     if is_prepared and (preparation := adjustments.preparation):
         no_ops += preparation.repeated
-        if preparation.overrides:
-            options[OVERRIDES_KEY] = preparation.overrides
     if adjustments.etcd_join:
         yield from _prepare_etcd_member(expansion, node, adjustments.etcd_join)
     if node.is_etcd and node_plan.traits.manages_etcd_member:
@@ -165,7 +174,9 @@ def deploy_node(expansion: Expansion, node: NodeSpec) -> Task[None]:
     journal.work_deferred(node.name, adjustments.deferred_work)
     # From here on, the host may have the cluster's secrets.
     prepared_hosts.forget(expansion.run.cluster, node.name)
-    yield from run_orchestration(expansion, node, StepName.DEPLOY, ORCHESTRATION, options, no_ops)
+    yield from run_orchestration(
+        expansion, node, StepName.DEPLOY, ORCHESTRATION, lambda: options, no_ops
+    )
     if learner := expansion.learners.get(node.name):
         # The deployment has normally waited for the promotion, so this returns immediately.
         yield from learner.wait_for_promotion()

@@ -83,7 +83,7 @@ def run_host_preflight(
     nodes = [node for node in nodes if node.name not in terminating]
     targets = roster.build_ssh_targets(nodes, roster.build_settings(cluster.opts, settings))
     sources = _read_source_overrides(cluster)
-    minions = cluster.minions()
+    minions = cluster.minions(resends=False)
     result = gather_facts_and_check_hosts(
         nodes, settings, cluster_facts, targets, clock, minions, sources
     )

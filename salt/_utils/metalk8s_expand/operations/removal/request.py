@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.deployments.interface.departure import Outcome
 from metalk8s_expand.operations.removal.options import RemovalOptions
 from metalk8s_expand.platform.hints import Command
 
@@ -57,9 +58,10 @@ class RemovalRequest:
         return self.replacement is not None and self.replacement.new.name in self.names
 
     @property
-    def keeps_volumes(self) -> bool:
-        """Whether the node comes back with the same name and disks."""
-        return self.reuses_name and self.replacement is not None and self.replacement.keeps_host
+    def outcome(self) -> Outcome:
+        if not self.replacement or not self.reuses_name:
+            return Outcome.REMOVED
+        return Outcome.SAME_HOST if self.replacement.keeps_host else Outcome.NEW_HOST
 
     def without_arrival(self) -> RemovalRequest:
         """Return the request for the steps, which count only the nodes that really work."""

@@ -34,7 +34,7 @@ from metalk8s_expand.runs.journal.record import REMOVAL_STARTED
 from metalk8s_expand.runs.plans import find_plan_change
 from metalk8s_expand.runs.reports.phases import PhaseName
 from metalk8s_expand.runs.reports.report import NodeReport
-from metalk8s_expand.runs.reports.schema import ClusterStateData
+from metalk8s_expand.runs.reports.schema import ClusterStateData, build_follow_up
 from metalk8s_expand.runs.reports.storage import read_cluster_state
 from metalk8s_expand.runs.result import OperationResult, ReportDetails
 from metalk8s_expand.runs.steps import StepName
@@ -145,6 +145,11 @@ def execute_removal(prepared: PreparedRemoval) -> OperationResult:
 
     details: ReportDetails = {
         "plan": plan.as_dict(),
+        "follow_up": [
+            build_follow_up(task.code, [node.name], task.message)
+            for node in removed
+            for task in node.inventory.add_ons.follow_up
+        ],
         "blocked_pods": [pod.as_dict() for removal in removals for pod in removal.blocked_pods],
     }
     if not single:

@@ -13,7 +13,10 @@ from typing import Any
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.nodes import health
 from metalk8s_expand.deployments.cluster_wide import running_operations
+from metalk8s_expand.deployments.interface.departure import NEW_DISKS_CODE
+from metalk8s_expand.operations.expansion import installers
 from metalk8s_expand.operations.expansion import workflow as expansion_workflow
+from metalk8s_expand.operations.expansion.deploy import master_delays
 from metalk8s_expand.operations.expansion.options import ExpandOptions
 from metalk8s_expand.operations.removal import workflow as removal_workflow
 from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
@@ -23,7 +26,7 @@ from metalk8s_expand.operations.replacement import planner
 from metalk8s_expand.operations.replacement.plan import ReplacementPlan
 from metalk8s_expand.operations.replacement.request import ReplacementRequest
 from metalk8s_expand.operations.replacement.rules import Observation, Order
-from metalk8s_expand.platform.clock import Wait, retry_until
+from metalk8s_expand.platform.clock import Wait, retry_until, run_task
 from metalk8s_expand.platform.errors import (
     ConflictError,
     DeployError,
@@ -55,6 +58,10 @@ def prepare_replacement(
 ) -> ReplacementPlan:
     """Plan the replacement, and raise if either half must not start."""
     _ensure_not_busy(run, request.new)
+    # The old node must not leave while the new one cannot be deployed.
+    new = settings.node(request.new)
+    traits = installers.get_installer(run.cluster, new).traits
+    run_task(master_delays.wait_for_services(run, new, "plan", traits), run.clock)
     with run.keep_alive(interruptible=True):
         run.progress(request.old, "plan", "checking the old node and the new host")
         plan = planner.Planner(
@@ -115,7 +122,11 @@ def _add(
     adopt = partial(expansion_workflow.adopt_preview, run, settings, options, plan.addition)
     prepared = retry_until(_build_wait(plan), adopt, run.clock)
     prepared.expansion.snapshot = snapshot
-    return expansion_workflow.execute_expansion(prepared)
+    result = expansion_workflow.execute_expansion(prepared)
+    if plan.order is Order.REMOVE_FIRST and plan.request.keeps_name and plan.observed.keeps_host:
+        tasks = [task for task in result.details["follow_up"] if task["code"] != NEW_DISKS_CODE]
+        return result.with_details({"follow_up": tasks})
+    return result
 
 
 def _remove(run: RunContext, settings: Settings, plan: ReplacementPlan) -> OperationResult:

@@ -157,10 +157,13 @@ class Kube(KubeApi):
     def namespace(self, name: str) -> JsonObject | None:
         return self.get(f"/api/v1/namespaces/{name}")
 
+    def endpoint_slices(self, namespace: str, service: str) -> list[JsonObject]:
+        """Return a Service's EndpointSlices. A Service with a selector has at least one."""
+        path = f"/apis/discovery.k8s.io/v1/namespaces/{namespace}/endpointslices"
+        return self.list_all(path, {"labelSelector": f"kubernetes.io/service-name={service}"})
+
     def kubernetes_endpoints(self) -> list[JsonObject]:
-        """Return the EndpointSlices of the ``kubernetes`` Service."""
-        query = {"labelSelector": "kubernetes.io/service-name=kubernetes"}
-        return self.list_all("/apis/discovery.k8s.io/v1/namespaces/default/endpointslices", query)
+        return self.endpoint_slices("default", "kubernetes")
 
 
 def store_config_map(
@@ -262,6 +265,16 @@ def _trim_node(node: JsonObject) -> None:
 def _is_cordon_manager(entry: ManagedFieldsEntry) -> bool:
     fields = entry.get("fieldsV1") or {}
     return "f:unschedulable" in (fields.get("f:spec") or {})
+
+
+def read_if_allowed(request: Callable[[], Result]) -> Result | None:
+    """Call ``request``, a function that uses the API. Return None if RBAC forbids it."""
+    try:
+        return request()
+    except UnreachableError as error:
+        if error.cause != FORBIDDEN:
+            raise
+        return None
 
 
 def explain_forbidden(what: str, request: Callable[[], Result]) -> Result:

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
-from typing import Any
+from functools import partial
+from typing import Any, TypeVar
 
 from salt.exceptions import SaltException
 
@@ -38,25 +39,39 @@ MAX_PING_ATTEMPTS = 2
 # How much later than the first machine a second one with the same minion ID may return.
 SECOND_RETURN_TIMEOUT_S = 2.0
 MAX_RETURNS_PER_MINION = 20
+# Salt's client wraps all errors in one class, so only the text identifies a timeout.
+REQUEST_TIMEOUT = "Salt request timed out"
+
+Result = TypeVar("Result")
+
+
+class RetryPolicy:
+    """Decides whether to resend a job after a timeout of the master. This one never does."""
+
+    def should_retry(self) -> bool:
+        return False
+
+    def record_response(self) -> None:
+        """Note that the master has responded."""
 
 
 class Minions:
     """Runs jobs on the minions of this master."""
 
-    def __init__(self, opts: Mapping[str, Any]) -> None:
+    def __init__(self, opts: Mapping[str, Any], retries: RetryPolicy | None = None) -> None:
         self._opts = dict(opts)
+        self._retries = retries or RetryPolicy()
 
     def ping(self, minion: str) -> bool:
         """Return whether the minion responds within about four seconds.
 
         Raises UnreachableError if the master cannot publish the job.
         """
-        try:
-            # By default, Salt would spend another ten seconds asking a minion that is not
-            # connected yet whether the job is still running.
-            return ping(str(self._opts["conf_file"]), minion, timeout_s=2, gather_job_timeout_s=1)
-        except SaltException as exc:
-            raise _build_publish_error([minion], exc) from exc
+        # By default, Salt would spend another ten seconds asking a minion that is not connected
+        # yet whether the job is still running.
+        conf_file = str(self._opts["conf_file"])
+        send = partial(ping, conf_file, minion, timeout_s=2, gather_job_timeout_s=1)
+        return self._publish([minion], send)
 
     def accepted(self, names: Iterable[str] | None = None) -> set[str]:
         """Return the minions with an accepted key, optionally restricted to ``names``."""
@@ -110,10 +125,11 @@ class Minions:
         log.debug("Salt: running %s on %s", function, sanitize(format_names(targets)))
         started = time.monotonic()
         wait = Wait(f"the returns of {function}", limit_s, interval=POLL_INTERVAL_S)
-        try:
+
+        def send() -> None:
             job = MinionJob(
                 str(self._opts["conf_file"]),
-                targets,
+                [minion for minion in targets if minion not in returns],
                 function,
                 list(arguments),
                 int(limit_s) if waits_if_silent else RESPONSE_TIMEOUT_S,
@@ -121,8 +137,8 @@ class Minions:
             )
             with closing(job), suppress(DeadlineError):
                 poll_until(wait, lambda: receive(job), Clock())
-        except SaltException as exc:
-            raise _build_publish_error(targets, exc) from exc
+
+        self._publish(targets, send)
         log.debug(
             "Salt: %s (job %s): %d of %d minions returned in %.1f s",
             function,
@@ -138,14 +154,15 @@ class Minions:
 
         Raises UnreachableError if the master cannot publish the job.
         """
+
+        def send(batch: list[str]) -> dict[str, list[Any]]:
+            with closing(JobReturns(str(self._opts["conf_file"]), batch, function)) as job:
+                return _read_all_returns(job, set(batch))
+
         returns: dict[str, list[Any]] = {}
         for start in range(0, len(minions), BATCH_SIZE):
             batch = list(minions[start : start + BATCH_SIZE])
-            try:
-                with closing(JobReturns(str(self._opts["conf_file"]), batch, function)) as job:
-                    returns |= _read_all_returns(job, set(batch))
-            except SaltException as exc:
-                raise _build_publish_error(batch, exc) from exc
+            returns |= self._publish(batch, partial(send, batch))
         return returns
 
     def grains(self, minions: Iterable[str]) -> Iterator[tuple[str, Mapping[str, Any]]]:
@@ -160,6 +177,17 @@ class Minions:
             grains = cache.read_grains(minion)
             if isinstance(grains, dict) and grains:
                 yield minion, grains
+
+    def _publish(self, minions: Sequence[str], send: Callable[[], Result]) -> Result:
+        while True:
+            try:
+                result = send()
+            except SaltException as exc:
+                if REQUEST_TIMEOUT not in str(exc) or not self._retries.should_retry():
+                    raise _build_publish_error(minions, exc) from exc
+            else:
+                self._retries.record_response()
+                return result
 
 
 def _read_all_returns(job: JobReturns, minions: set[str]) -> dict[str, list[Any]]:

@@ -26,8 +26,9 @@ EVEN_MEMBERS_CODE = "etcd-even-members"
 FINALIZERS_CODE = "node-has-finalizers"
 LAST_REGISTRY_CODE = "last-registry-node"
 UNSCHEDULABLE_CODE = "pods-unschedulable"
+VIRTUAL_IPS_CODE = "virtual-ips-move"
 # These announce what the run itself is about to do, so they are over however it ends.
-ANNOUNCEMENT_CODES = (DRAIN_CODE, PROXY_RESTART_CODE)
+ANNOUNCEMENT_CODES = (DRAIN_CODE, PROXY_RESTART_CODE, VIRTUAL_IPS_CODE)
 
 
 def describe_quorum(report: Report, cluster: ClusterChangeData) -> list[Problem]:
@@ -58,7 +59,8 @@ def list_current_notes(report: LoadedReport) -> list[Problem]:
 
 def _update_note(note: Problem, report: LoadedReport) -> Problem | None:
     """Return the note as it applies after the run, or None if it no longer does."""
-    if note.code in ANNOUNCEMENT_CODES:
+    follow_up_codes = [task["code"] for task in report["follow_up"] if note.node in task["nodes"]]
+    if note.code in (*ANNOUNCEMENT_CODES, *follow_up_codes):
         return None
     if note.code == EVEN_MEMBERS_CODE:
         return _restate_even_members(note, report)

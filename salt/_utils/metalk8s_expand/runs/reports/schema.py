@@ -7,11 +7,12 @@ Renderers call ``load_report``, which fills in the keys that reports of earlier 
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any, TypedDict
 
 from metalk8s_expand.platform.console.error_text import format_problems
 from metalk8s_expand.platform.errors import ErrorData, ExpandError
+from metalk8s_expand.platform.hints import Text, serialize_commands
 from metalk8s_expand.platform.problems import (
     GENERAL_CODE,
     Problem,
@@ -374,3 +375,12 @@ def _load_removal_plan(stored: Mapping[str, Any]) -> Mapping[str, Any] | None:
 
 def _parse_number(value: object) -> float | None:
     return value if isinstance(value, (int, float)) else None
+
+
+def build_follow_up(code: str, nodes: Iterable[str], message: Text) -> FollowUpData:
+    return {
+        "code": code,
+        "nodes": list(nodes),
+        "message": str(message),
+        "commands": serialize_commands(message),
+    }

@@ -48,6 +48,27 @@ def list_preparations(site, name):
     return [job for job in site.preparations if job.node == name]
 
 
+def test_images_are_those_that_the_cluster_runs(site):
+    def build_spec(*images):
+        return {"containers": [{"image": f"registry.invalid:5000/env/{each}"} for each in images]}
+
+    spec = {**build_spec("calico-node:1"), "initContainers": [{"image": "alpine@sha256:0"}]}
+    daemon_set = {"metadata": {"name": "calico"}, "spec": {"template": {"spec": spec}}}
+    site.kube.put("/apis/apps/v1/namespaces/kube-system/daemonsets", daemon_set)
+    pods = [
+        {"metadata": {"name": f"{name}-boot"}, "spec": build_spec(f"{name}-image:1")}
+        for name in ("apiserver-proxy", "etcd", "salt-master")
+    ]
+    site.declare("cp-1", "w-1")
+
+    with mock.patch.object(site.kube, "list_cached_pods", return_value=pods):
+        site.prepare()
+
+    common = {"alpine", "apiserver-proxy-image", "calico-node", "pause"}
+    images = {job.node: set(job.options["images"]) for job in site.preparations}
+    assert images == {"w-1": common, "cp-1": {*common, "etcd-image"}}
+
+
 def list_codes(error):
     return [problem["code"] for problem in error["problem_details"]]
 
@@ -102,7 +123,8 @@ def test_expand_does_not_repeat_the_preparation(site):
     [deployment] = site.deployments_of("w-1")
     assert "Reconfigure salt-minion" in deployment.no_ops
     assert not {"Set grains", "Check pillar before highstate"} & set(deployment.no_ops)
-    assert list(deployment.options[OVERRIDES_KEY]) == ["Sync module on the node"]
+    overrides = deployment.options[OVERRIDES_KEY]
+    assert [key for key in overrides if "name" in overrides[key]] == ["Sync module on the node"]
 
 
 def test_deployed_node_is_never_prepared(site):

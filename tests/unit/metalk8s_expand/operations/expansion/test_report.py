@@ -7,7 +7,7 @@ import pytest
 
 from metalk8s_expand.cluster import etcd_snapshot
 from metalk8s_expand.deployments.cluster_wide import proxy_update
-from metalk8s_expand.deployments.metalk8s import follow_up
+from metalk8s_expand.deployments.metalk8s import dependents
 from metalk8s_expand.operations.expansion.planning import planner
 from metalk8s_expand.operations.preflight import hosts
 from metalk8s_expand.platform.console.text import render_text
@@ -161,12 +161,15 @@ class TestFollowUp:
         metalk8s.on_tick = lambda: None
         assert list_follow_up(metalk8s.expand()) == {"bootstrap-backup": ["cp-1"]}
 
-    def test_node_that_has_volumes_needs_none(self, metalk8s):
+    def test_node_that_has_volumes_must_prepare_them(self, metalk8s):
         metalk8s.declare("infra-1", "infra-2")
         volume = {"metadata": {"name": "prometheus"}, "spec": {"nodeName": "infra-1"}}
-        metalk8s.kube.put(follow_up.STORAGE_VOLUMES, volume)
+        metalk8s.kube.put(dependents.VOLUMES.path, volume)
 
-        assert list_follow_up(metalk8s.expand()) == {"monitoring-volumes": ["infra-2"]}
+        assert list_follow_up(metalk8s.expand()) == {
+            "monitoring-volumes": ["infra-2"],
+            "volumes-need-preparing": ["infra-1"],
+        }
 
     def test_standalone_deployment_has_none(self, tmp_path, simulation):
         cluster = Cluster(tmp_path, STANDALONE)

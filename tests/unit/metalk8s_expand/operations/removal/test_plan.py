@@ -12,8 +12,8 @@ from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.cluster.nodes.drain_rules import AllowedLosses
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.cluster_wide.removal import HOST_FILES
-from metalk8s_expand.deployments.interface.departure import AddOnInventory
-from metalk8s_expand.deployments.metalk8s.volumes import describe_volumes
+from metalk8s_expand.deployments.interface.departure import AddOnInventory, Outcome
+from metalk8s_expand.deployments.metalk8s.dependents import describe_volumes
 from metalk8s_expand.operations.removal.host_reset import parse_host_report
 from metalk8s_expand.operations.removal.options import RemovalOptions
 from metalk8s_expand.operations.removal.planning.blockers import BlockerCode
@@ -97,7 +97,7 @@ def powered_off(**changes: Any) -> NodeInventory:
 
 
 def with_volumes(*names: str) -> AddOnInventory:
-    return AddOnInventory(describe_volumes("w-1", names, keeps_volumes=False))
+    return AddOnInventory(describe_volumes("w-1", names, Outcome.REMOVED))
 
 
 def step_names(plan: RemovalPlan) -> list[str]:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from metalk8s_expand.deployments.metalk8s.volumes import STORAGE_VOLUMES
+from metalk8s_expand.deployments.metalk8s import dependents
 from metalk8s_expand.operations.removal.drain.api import PERSISTENT_VOLUMES
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.kubernetes.api import FORBIDDEN
@@ -34,7 +34,9 @@ def add_volume(cluster, *terms, name="pv", phase="Bound", source=CSI):
 
 
 def add_operator_volume(cluster, name, node="w-1"):
-    cluster.kube.put(STORAGE_VOLUMES, {"metadata": {"name": name}, "spec": {"nodeName": node}})
+    cluster.kube.put(
+        dependents.VOLUMES.path, {"metadata": {"name": name}, "spec": {"nodeName": node}}
+    )
 
 
 def refusal_codes(cluster, **arguments):
@@ -189,7 +191,7 @@ class TestStorageOperator:
 
         report = cluster.remove("w-1", volumes=True)
         assert report["command"] == "salt-run metalk8s_expand.remove_node w-1 volumes=True"
-        assert (report["retcode"], len(cluster.kube.objects[STORAGE_VOLUMES])) == (0, 3)
+        assert (report["retcode"], len(cluster.kube.objects[dependents.VOLUMES.path])) == (0, 3)
 
     def test_operator_learns_beforehand_how_to_delete_them_afterwards(self, cluster):
         add_operator_volume(cluster, "logs")
@@ -205,21 +207,19 @@ class TestStorageOperator:
 
     def test_outage_is_not_blamed_on_permissions(self, cluster):
         def fail(request):
-            if request == f"GET {STORAGE_VOLUMES}":
+            if request == f"GET {dependents.VOLUMES.path}":
                 raise UnreachableError("connection refused", hint="check the API server")
 
         cluster.kube.fail = fail
 
         assert error_of(cluster.remove("w-1"))["hint"] == "check the API server"
 
-    def test_missing_permission_stops_the_removal(self, cluster):
-        forbid(cluster, f"GET {STORAGE_VOLUMES}")
+    def test_bound_volume_still_blocks_without_the_permission(self, cluster):
+        add_operator_volume(cluster, "logs")
+        add_volume(cluster, ON_WORKER, name="logs")
+        forbid(cluster, f"GET {dependents.VOLUMES.path}")
 
-        error = error_of(cluster.remove("w-1"))
-
-        assert error["retcode"] == 4
-        assert "to list volumes.storage.metalk8s.scality.com; see the role" in error["hint"]
-        assert cluster.changes == []
+        assert refusal_codes(cluster) == ["local-volumes"]
 
 
 def test_volume_that_only_departing_nodes_serve_blocks_them(cluster):

@@ -4,7 +4,7 @@ import mock
 import pytest
 
 from metalk8s_expand.cluster.nodes.manifest import HOSTNAME_LABEL
-from metalk8s_expand.deployments.metalk8s.volumes import STORAGE_VOLUMES
+from metalk8s_expand.deployments.metalk8s import dependents
 from metalk8s_expand.operations.replacement import rules
 from tests.fakes.kube import DOWN
 from tests.fakes.pods import pod
@@ -16,8 +16,10 @@ pytestmark = pytest.mark.heavy
 
 @pytest.mark.parametrize("moves", [False, True])
 @pytest.mark.parametrize("resumes", [False, True])
-def test_deleting_volumes_is_only_advised_if_their_disks_leave(cluster, moves, resumes):
-    cluster.kube.put(STORAGE_VOLUMES, {"metadata": {"name": "data"}, "spec": {"nodeName": "cp-1"}})
+def test_deleting_volumes_is_not_advised_if_the_name_stays(cluster, moves, resumes):
+    cluster.kube.put(
+        dependents.VOLUMES.path, {"metadata": {"name": "data"}, "spec": {"nodeName": "cp-1"}}
+    )
     changes = {"address": SPARE_ADDRESS} if moves else {"profile": "worker"}
     cluster.declare_like("cp-1", "cp-1", **changes)
     if resumes:
@@ -29,7 +31,7 @@ def test_deleting_volumes_is_only_advised_if_their_disks_leave(cluster, moves, r
 
     commands = [command for note in report["note_details"] for command in note["commands"]]
     assert report["retcode"] == 0
-    assert any("kubectl delete" in command for command in commands) == moves
+    assert not any("kubectl delete" in command for command in commands)
 
 
 def test_addition_waits_for_an_api_that_is_briefly_not_ready(cluster):
@@ -156,7 +158,9 @@ def test_plan_of_an_earlier_release_keeps_its_order(cluster):
 def test_volume_that_arrives_during_the_addition_blocks_the_removal(cluster):
     volume = {"metadata": {"name": "data"}, "spec": {"nodeName": "w-1"}}
     cluster.declare_like("w-1", "w-9", address=SPARE_ADDRESS)
-    cluster.when(lambda: cluster.deployments, lambda: cluster.kube.put(STORAGE_VOLUMES, volume))
+    cluster.when(
+        lambda: cluster.deployments, lambda: cluster.kube.put(dependents.VOLUMES.path, volume)
+    )
 
     report = cluster.replace("w-1", new="w-9")
 

@@ -5,6 +5,7 @@ Their arguments differ between releases, so a preparation runs them as the relea
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any
 
 from metalk8s_expand.deployments.interface.traits import PreparationStates
@@ -26,6 +27,10 @@ WAIT_FUNCTION = "metalk8s_saltutil.wait_minions"
 RAW_SHELL = "raw_shell"
 # MetalK8s's roster only has hosts with a Node.
 ROSTER = "metalk8s_expand_preparing"
+# How long a job may take before Salt asks its minion whether it is still running. While the master
+# is slow, the response comes too late, and Salt takes the job for lost.
+JOB_TIMEOUT_S = 300
+_JOB_FUNCTIONS = ("salt.state", "salt.function")
 
 # An action is a function that a state calls, or an SLS that it applies.
 _SSH_ACTIONS = {
@@ -111,12 +116,32 @@ def chain_states(states: States) -> list[list[Any]]:
             if arguments.get("name") == SYNC_FUNCTION:
                 # A new minion restarts in the background, and can lose its first job.
                 arguments.setdefault("retry", {"attempts": 3, "interval": 5})
+            if _needs_longer_timeout(function, arguments):
+                arguments["timeout"] = JOB_TIMEOUT_S
             if previous:
                 arguments["require"] = previous
             declarations[function] = [{key: value} for key, value in arguments.items()]
             previous = [{function.partition(".")[0]: state_id}]
         chained.append([state_id, declarations])
     return chained
+
+
+def find_short_timeouts(states: States, node: str) -> list[str]:
+    """Return the IDs of the states that would give up too early on a job of this node."""
+    return [
+        state_id
+        for state_id, state in states.items()
+        if _has_only_target(state, node)
+        and all(_needs_longer_timeout(*declaration) for declaration in list_declarations(state))
+    ]
+
+
+def _needs_longer_timeout(function: str, arguments: Mapping[str, Any]) -> bool:
+    # Retries would multiply the timeout for a minion that is really down.
+    if function not in _JOB_FUNCTIONS or arguments.get("ssh") or arguments.get("retry"):
+        return False
+    timeout = arguments.get("timeout") or 0
+    return isinstance(timeout, (int, float)) and timeout < JOB_TIMEOUT_S
 
 
 def _list_actions(state_id: str, state: object) -> set[str]:

@@ -20,7 +20,7 @@ from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.interface.installer import AdjustmentPlan
 from metalk8s_expand.deployments.interface.traits import Adjustments, EtcdJoin, PreparationStates
-from metalk8s_expand.deployments.metalk8s import releases
+from metalk8s_expand.deployments.metalk8s import images, releases
 from metalk8s_expand.deployments.metalk8s.adjustments import host_states, rules, state_calls
 from metalk8s_expand.deployments.metalk8s.adjustments.state_calls import Call, States
 from metalk8s_expand.platform.console.names import format_first_names
@@ -61,6 +61,8 @@ class Inspection:
     accepts_learner: bool = False
     # The IDs of the states that add and check the etcd member.
     registration: tuple[str, ...] = ()
+    # The IDs of the states that would give up on a slow job too early.
+    short_timeouts: tuple[str, ...] = ()
     # None if the host cannot be prepared beforehand.
     preparation: PreparationStates | None = None
     # Whether the deployment may still kill the controller managers, despite the adjustments.
@@ -85,6 +87,8 @@ def plan_adjustments(
     members = cluster.list_members() if any(node.is_etcd for node in nodes) else None
     voters = quorum.list_voters(members or ())
 
+    cluster_images = images.ClusterImages(cluster.kube)
+
     adjustments = {}
     blockers = {}
     for node in nodes:
@@ -99,12 +103,17 @@ def plan_adjustments(
                 f" {PILLAR}:adjust_deployment to false"
             )
         else:
+            preparation = inspection.preparation
+            if preparation:
+                preparation = replace(preparation, images=cluster_images.select(node.roles))
+            short_timeouts = _insert_name(inspection.short_timeouts, node)
             adjustments[node.name] = Adjustments(
                 skipped=_insert_name(inspection.skipped, node),
                 deferred=_insert_name(inspection.deferred, node),
                 etcd_join=etcd_join,
                 registration=_insert_name(inspection.registration, node),
-                preparation=inspection.preparation,
+                timeouts=dict.fromkeys(short_timeouts, host_states.JOB_TIMEOUT_S),
+                preparation=preparation,
                 inspection_error=inspection.reason if inspection.has_failed else "",
             )
 
@@ -215,6 +224,7 @@ class _Inspector:
             deferred=deferred,
             accepts_learner=accepts_learner,
             registration=registration,
+            short_timeouts=tuple(host_states.find_short_timeouts(variants[0], SAMPLE_NAME)),
             preparation=self._find_preparation(*variants),
             kills_controller_manager=bool(kills),
             restarts_dns=bool(restarts),

@@ -35,7 +35,7 @@ def restart_all(
         if restart_count is None:
             continue
         before_restart(master)
-        responses = cluster.minions().run_job(
+        responses = cluster.minions(resends=False).run_job(
             [master], "ps.pkill", [CONTROLLER_MANAGER], KILL_TIMEOUT_S
         )
         if not isinstance(responses.get(master), Mapping):

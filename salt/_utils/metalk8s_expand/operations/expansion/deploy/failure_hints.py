@@ -18,6 +18,10 @@ from metalk8s_expand.platform.problems import Problem
 from metalk8s_expand.platform.salt.states import orchestration_result
 from metalk8s_expand.platform.salt.states.orchestration_result import Failure
 
+NO_RESPONSE_PATTERN = (
+    r"failed to respond after \d+ retries|Minion did not return|No minions (responded|returned)|"
+    + re.escape(orchestration_result.NO_RESPONSE)
+)
 # These come first, because a full disk also causes the errors that other rules match.
 _FILE_SYSTEM_RULES = (
     FailureRule(
@@ -58,8 +62,7 @@ _GENERAL_RULES = (
         Command("journalctl --unit salt-minion --lines 30"),
     ),
     FailureRule(
-        r"failed to respond after \d+ retries|Minion did not return|No minions responded|"
-        + re.escape(orchestration_result.NO_RESPONSE),
+        NO_RESPONSE_PATTERN,
         "check that {host} is powered on, and that its minion is running and reaches TCP 4505 and"
         " 4506 on the Salt master; then run the same command again; to see what the minion"
         " reports, run as root on its host",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache
 
@@ -12,6 +12,7 @@ from metalk8s_expand.cluster.hosts import prepared_hosts
 from metalk8s_expand.cluster.nodes import termination
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.cluster_wide.stale_proxies import mark_stale
+from metalk8s_expand.operations.expansion.deploy import master_delays
 from metalk8s_expand.operations.expansion.deploy.failure_hints import explain_failure
 from metalk8s_expand.operations.expansion.deploy.job_activity import JobActivity
 from metalk8s_expand.operations.expansion.operation import (
@@ -41,6 +42,7 @@ from metalk8s_expand.runs.reports.report import StepResult
 log = logging.getLogger(__name__)
 
 JOB_POLL_INTERVAL_S = 0.2
+MAX_MASTER_RETRIES = 3
 # Salt's error for a minion that is already applying states for another job.
 CONFLICTING_JOB_PATTERN = re.compile(
     r'on (?P<minion>\S+): The function "(?P<function>state\.\w+)" is running as PID \d+ and was'
@@ -66,24 +68,26 @@ def run_orchestration(
     node: NodeSpec,
     step: str,
     sls: str,
-    options: Mapping[str, object],
+    build_options: Callable[[], Mapping[str, object]],
     no_ops: Sequence[str] = (),
 ) -> Task[None]:
     """Run an orchestration as one of a node's steps. Raise DeployError if a state fails.
 
-    ``options`` are passed to the SLS in the ``orchestrate`` pillar. ``no_ops`` has the IDs of the
-    states to skip.
+    ``build_options`` returns the ``orchestrate`` pillar for an attempt. ``no_ops`` has the IDs of
+    the states to skip.
 
     A minion applies one state job at a time, and rejects a second one before making any change. If
     that happens, for example because of a scheduled highstate, the step waits for the other job and
     starts again. The orchestration is also retried once if it failed only because the node's etcd
-    member was still a learner.
+    member was still a learner, and a few times if the Salt master was unready or slow.
     """
     run = expansion.run
     deadline = run.clock.monotonic() + expansion.settings.deploy_timeout
     has_retried_for_learner = False
+    master_retries = 0
     while True:
         ensure_not_terminating(expansion, node, step)
+        options = build_options()
         started_at = run.clock.now()
         job = _start_job(expansion, node, step, sls, options, no_ops)
         result = yield from _wait_for_result(expansion, node, step, sls, deadline)
@@ -96,10 +100,23 @@ def run_orchestration(
             continue
         problems = orchestration_result.find_problems(result)
         log.debug("node %s: job %s returned with %d problems", node.name, job, len(problems))
-        conflict = _find_conflicting_job(problems)
-        if conflict is None:
+        if not problems:
             break
-        yield from _wait_for_conflicting_job(expansion, node, step, conflict, deadline)
+        try:
+            was_delayed = master_retries < MAX_MASTER_RETRIES and (
+                yield from _recover_from_master_delay(expansion, node, step, result, deadline)
+            )
+        except ExpandError as error:
+            error.job = job
+            _record_states(expansion, node, step, result, started_at, no_ops)
+            raise
+        if was_delayed:
+            master_retries += 1
+            deadline = run.clock.monotonic() + expansion.settings.deploy_timeout
+        elif conflict := _find_conflicting_job(problems):
+            yield from _wait_for_conflicting_job(expansion, node, step, conflict, deadline)
+        else:
+            break
         yield from expansion.hosts.ensure_only_host(node, step, must_respond=False)
 
     _record_states(expansion, node, step, result, started_at, no_ops)
@@ -209,6 +226,19 @@ def _ensure_job_is_running(
             ),
             job=job,
         )
+
+
+def _recover_from_master_delay(
+    expansion: Expansion, node: NodeSpec, step: str, result: object, deadline: float
+) -> Task[bool]:
+    """Return whether the job should be retried, after waiting for the master and the minion."""
+    run = expansion.run
+    recovery = master_delays.recover(expansion, node, step, result, deadline)
+    reason = yield from expansion.hosts.run_while_up(node.name, step, recovery)
+    if reason:
+        run.ensure_step_can_start(step)
+        run.progress(node.name, step, f"retrying, because {reason}")
+    return reason is not None
 
 
 def _recover_from_learner_race(

@@ -180,7 +180,11 @@ def _plan_deployments(
         return hosts.add_preparation(adjusted, is_in_pillar=name not in undeclared)
 
     node_plans = tuple(map(complete, drafts))
-    return node_plans, [*planned.warnings, *hosts.list_warnings(node_plans)]
+    warnings = [*planned.warnings, *hosts.list_warnings(node_plans)]
+    registering = [each.node for each in node_plans if each.changes_node]
+    for installer, group in group_by_installer(cluster, registering).items():
+        warnings += installer.predict_side_effects(cluster, group, node_objects)
+    return node_plans, warnings
 
 
 def _plan_adjustments(

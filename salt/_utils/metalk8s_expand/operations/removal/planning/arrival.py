@@ -20,10 +20,7 @@ def add_node(nodes: Sequence[NodeObject], arriving: NodeSpec | None) -> list[Nod
     if arriving is None:
         return list(nodes)
     node = manifest.build_manifest(arriving)
-    node["metadata"]["labels"] |= {
-        manifest.HOSTNAME_LABEL: arriving.name,
-        "kubernetes.io/os": "linux",
-    }
+    node["metadata"]["labels"] = manifest.predict_labels(arriving, node)
     node["status"] = {"conditions": [{"type": "Ready", "status": "True"}]}
     return [*(other for other in nodes if get_name(other) != arriving.name), node]
 

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 
 from metalk8s_expand.cluster.etcd import quorum
+from metalk8s_expand.deployments.interface.departure import Outcome
 from metalk8s_expand.operations.removal.drain.placement import CAUSES
 from metalk8s_expand.operations.removal.planning.blockers import (
     find_blockers,
@@ -118,14 +119,16 @@ def _collect_warnings(inventory: NodeInventory, request: RemovalRequest) -> Iter
             current_notes.FINALIZERS_CODE,
             f"the deletion of Node {name} waits for its finalizers: {finalizers}",
         )
-    if inventory.pinned_volumes and not request.keeps_volumes:
-        claims = format_first_names(["/".join(volume.claim) for volume in inventory.pinned_volumes])
+    pinned = inventory.pinned_volumes
+    if request.reuses_name:
+        # The add-on's own warning says how these come back.
+        pinned = tuple(each for each in pinned if each.name not in inventory.add_ons.volumes.names)
+    if pinned and request.outcome is not Outcome.SAME_HOST:
+        claims = format_first_names(["/".join(volume.claim) for volume in pinned])
         yield to_problem(
             f"these claims stay bound to volumes on {name} that no remaining node can serve:"
             f" {claims}. Their Pods stay Pending until you add the node again or delete the claims"
         )
-    if inventory.add_ons.volumes.names:
-        yield to_problem(inventory.add_ons.volumes.warning)
 
 
 def _warn_about_other_prepared_host(inventory: NodeInventory) -> Iterator[Problem]:

@@ -79,7 +79,7 @@ def discover_nodes(
         known = _add_pods(cluster.kube, request, known, remaining_nodes)
         known = storage.add_pinned_volumes(cluster.kube, known, remaining_nodes)
         departing = [inventory.as_departing_node(request.options.force) for inventory in known]
-        add_ons = inspect_add_ons(cluster, departing, remaining_nodes, request.keeps_volumes)
+        add_ons = inspect_add_ons(cluster, departing, remaining_nodes, request.outcome)
         known = [replace(each, add_ons=add_ons[each.name]) for each in known]
         known = [_add_snapshot_problem(settings, inventory) for inventory in known]
         known = _ping_minions(cluster, known)

@@ -123,11 +123,12 @@ class Orchestrations:
             "orchestration_jid": jid,
         }
         mods: str | list[str] = sls
-        if no_ops:
+        extends_states = bool(no_ops) or no_op_states.OVERRIDES_KEY in orchestrate
+        if extends_states:
             mods = [sls, no_op_states.SLS]
             generated_sls.store(self._opts, no_op_states.SLS, no_op_states.SOURCE)
             keywords["pillar"][no_op_states.PILLAR_KEY] = list(no_ops)
-        if no_ops or generated_sls.exists(self._opts, sls):
+        if extends_states or generated_sls.exists(self._opts, sls):
             options.update(generated_sls.build_options(self._opts, saltenv))
         low = {"arg": [mods], "kwarg": keywords}
         job = RunnerJob(options, jid, "state.orchestrate", low, user=PILLAR_KEY)

@@ -1,0 +1,218 @@
+"""What else on a complete MetalK8s depends on a node. A run only reports these things."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from metalk8s_expand.cluster.nodes import manifest, selectors
+from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.cluster.nodes.termination import CLEAR_FINALIZERS
+from metalk8s_expand.deployments.interface.departure import (
+    NEW_DISKS_CODE,
+    DepartingNode,
+    ManagedVolumes,
+    Outcome,
+)
+from metalk8s_expand.platform.console.names import format_first_names
+from metalk8s_expand.platform.documentation import locate_document
+from metalk8s_expand.platform.hints import Command, Hint
+from metalk8s_expand.platform.kubernetes.api import JsonObject
+from metalk8s_expand.platform.kubernetes.client import Kube, read_if_allowed
+from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_name
+from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.problems import Problem
+from metalk8s_expand.platform.sanitize import sanitize
+from metalk8s_expand.runs.reports import current_notes
+
+
+@dataclass(frozen=True)
+class Advice:
+    """A message, and the command that follows it. Both are templates for ``render``."""
+
+    code: str
+    text: str
+    command: Command | None = None
+
+    def render(self, node: str, names: Sequence[str], saltenv: str = "") -> Problem:
+        message = Hint(self.text.format(node=node, names=format_first_names(names)))
+        if self.command:
+            command = self.command.text.format(node=node, names=shlex.join(names), saltenv=saltenv)
+            message = Hint(message, ": ", Command(command))
+        return Problem(self.code, message, node)
+
+
+@dataclass(frozen=True)
+class Dependent:
+    """A kind of object: how to find those of a node, the plan's warning, and the follow-up."""
+
+    resource: str
+    path: str
+    # Takes an object's spec and a Node.
+    depends_on: Callable[[Any, NodeObject], bool]
+    # The warning for each outcome of a removal. One with a command is also the follow-up.
+    warnings: Mapping[Outcome, Advice]
+    query: Mapping[str, str] = field(default_factory=dict)
+
+    def list_objects(self, kube: Kube) -> list[JsonObject] | None:
+        """Return None if RBAC forbids the list. A cluster without the resource has no objects."""
+        return read_if_allowed(lambda: kube.list_all(self.path, self.query))
+
+    def select(self, objects: Iterable[JsonObject] | None, node: NodeObject) -> list[str]:
+        """Return the names of the objects that depend on a Node."""
+        matches = [obj for obj in objects or () if self.depends_on(obj.get("spec") or {}, node)]
+        return sorted(sanitize(get_name(obj)) for obj in matches)
+
+
+def _is_bound(spec: Mapping[str, Any], node: NodeObject) -> bool:
+    return spec.get("nodeName") == get_name(node)
+
+
+def _is_selected(spec: Any, node: NodeObject) -> bool:
+    return bool(get_labels(node)) and selectors.selects_node(spec, node)
+
+
+_VOLUME_OBJECTS = "volumes.storage.metalk8s.scality.com,persistentvolumes {names}"
+VOLUMES = Dependent(
+    "volumes.storage.metalk8s.scality.com",
+    "/apis/storage.metalk8s.scality.com/v1alpha1/volumes",
+    _is_bound,
+    {
+        Outcome.REMOVED: Advice(
+            "volumes-orphaned",
+            "the Volumes {names} keep referring to {node}, and the storage operator cannot delete"
+            " them without its Node. After the removal, delete their claims, and then run on the"
+            " bootstrap node",
+            Command(
+                f"kubectl delete --wait=false --ignore-not-found {_VOLUME_OBJECTS}"
+                f" && kubectl patch {_VOLUME_OBJECTS} "
+                + CLEAR_FINALIZERS.replace("{", "{{").replace("}", "}}")
+            ),
+        ),
+        Outcome.SAME_HOST: Advice(
+            "volumes-unavailable", "the Volumes {names} work again once {node} has rejoined"
+        ),
+        Outcome.NEW_HOST: Advice(
+            NEW_DISKS_CODE,
+            "the data of the Volumes {names} does not move to the new host of {node}, and their"
+            " Pods cannot start until you prepare them again; the report has the command",
+        ),
+    },
+)
+VIRTUAL_IPS = Dependent(
+    "virtualippools.metalk8s.scality.com",
+    "/apis/metalk8s.scality.com/v1alpha1/virtualippools",
+    _is_selected,
+    dict.fromkeys(
+        Outcome,
+        Advice(
+            current_notes.VIRTUAL_IPS_CODE,
+            "{node} leaves the VirtualIPPools {names}: virtual IPs move, which cuts their"
+            " connections, and are down while a pool has no node",
+        ),
+    ),
+)
+_REGISTRY_REPLACED = Advice(
+    "registry-copy-lost",
+    "the new {node} does not serve the old one's copy of the registry. To restore it, follow"
+    " 'Registry HA' in the MetalK8s documentation. In either case, update the mirrors of all"
+    " nodes afterwards, which restarts containerd where they change",
+    Command("salt '*' state.sls metalk8s.container-engine saltenv={saltenv}"),
+)
+REGISTRY_COPIES = Dependent(
+    "pods",
+    "/api/v1/namespaces/kube-system/pods",
+    _is_bound,
+    {
+        Outcome.REMOVED: Advice(
+            _REGISTRY_REPLACED.code,
+            "the other nodes keep using the copy of the registry on {node} as a mirror. After the"
+            " removal, update their mirrors, which restarts containerd",
+            _REGISTRY_REPLACED.command,
+        ),
+        Outcome.SAME_HOST: _REGISTRY_REPLACED,
+        Outcome.NEW_HOST: _REGISTRY_REPLACED,
+    },
+    query={"labelSelector": "app=repositories"},
+)
+DEPENDENTS = (VOLUMES, VIRTUAL_IPS, REGISTRY_COPIES)
+
+# The storage operator only prepares a Volume that has no PersistentVolume yet.
+VOLUME_PREPARATION = Advice(
+    NEW_DISKS_CODE,
+    "the Volumes {names} are older than this Node, and have no storage unless its host has kept"
+    " their disks. Check that their devices and volume groups exist there. Then prepare them, which"
+    " formats blank devices",
+    Command("salt {node} state.sls metalk8s.volumes saltenv={saltenv}"),
+)
+
+
+class Dependents:
+    """The cluster's dependent objects, listed once for all departing nodes."""
+
+    def __init__(self, kube: Kube) -> None:
+        self._objects = {kind.path: kind.list_objects(kube) for kind in DEPENDENTS}
+
+    def select(self, kind: Dependent, node: DepartingNode) -> list[str]:
+        node_obj: NodeObject = node.node_obj or {"metadata": {"name": node.name}}
+        return kind.select(self._objects[kind.path], node_obj)
+
+    def warn(self, node: DepartingNode, outcome: Outcome, saltenv: str) -> list[Problem]:
+        return [
+            kind.warnings[outcome].render(node.name, names, saltenv)
+            for kind in DEPENDENTS
+            if (names := self.select(kind, node))
+        ]
+
+    def warn_about_unlisted(self) -> list[Problem]:
+        return [_describe_unlisted(kind) for kind in DEPENDENTS if self._objects[kind.path] is None]
+
+
+def describe_volumes(node: str, names: Sequence[str], outcome: Outcome) -> ManagedVolumes:
+    """Return these Volumes of a node, with the reason why they block its removal."""
+    blocker = Hint(
+        f"the storage operator has the Volumes {format_first_names(names)} on its disks: move their"
+        " data, then delete them on the bootstrap node: ",
+        Command(f"kubectl delete {VOLUMES.resource} {shlex.join(names)}"),
+        "; or use volumes=True, which keeps the Volumes and their disks as they are. Then ",
+        VOLUMES.warnings[outcome].render(node, names),
+    )
+    return ManagedVolumes(tuple(names), blocker)
+
+
+def warn_about_arrivals(
+    kube: Kube, nodes: Sequence[NodeSpec], current: Mapping[str, NodeObject]
+) -> list[Problem]:
+    """Warn if registering these nodes, or changing their labels, changes the nodes of a pool."""
+    pools = VIRTUAL_IPS.list_objects(kube)
+    if pools is None:
+        return [_describe_unlisted(VIRTUAL_IPS)]
+    changed_pools: set[str] = set()
+    names = []
+    for node in nodes:
+        before = current.get(node.name, {})
+        after: NodeObject = {"metadata": {"labels": manifest.predict_labels(node, before)}}
+        if changed := set(VIRTUAL_IPS.select(pools, before)) ^ set(
+            VIRTUAL_IPS.select(pools, after)
+        ):
+            changed_pools |= changed
+            names.append(node.name)
+    if not names:
+        return []
+    message = (
+        f"the VirtualIPPools {format_first_names(sorted(changed_pools))} are spread again because"
+        f" of {format_first_names(names)}: virtual IPs can move, even to a cordoned node, which"
+        " restarts keepalived and cuts their connections"
+    )
+    return [Problem(current_notes.VIRTUAL_IPS_CODE, message)]
+
+
+def _describe_unlisted(kind: Dependent) -> Problem:
+    message = Hint(
+        f"the master may not list {kind.resource}, so the plan cannot say whether any are affected;"
+        " to allow it, on the bootstrap node: ",
+        Command(f"kubectl apply -f {locate_document('expand-rbac.yaml.j2')}"),
+    )
+    return Problem("dependents-unknown", message)

@@ -1,0 +1,132 @@
+"""Wait for an unready or slow Salt master, and recognize the failures that it causes."""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+
+from metalk8s_expand.cluster.hosts import minion_key
+from metalk8s_expand.cluster.nodes import health
+from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.deployments.interface.traits import Traits
+from metalk8s_expand.operations.expansion.deploy import failure_hints
+from metalk8s_expand.operations.expansion.operation import Expansion
+from metalk8s_expand.platform.clock import Task, Wait, poll_problems
+from metalk8s_expand.platform.errors import DeadlineError, UnreachableError
+from metalk8s_expand.platform.hints import Command, Hint
+from metalk8s_expand.platform.kubernetes.client import Kube
+from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE
+from metalk8s_expand.platform.problems import Problem, to_problem
+from metalk8s_expand.platform.salt import minions
+from metalk8s_expand.platform.salt.states import orchestration_result
+from metalk8s_expand.runs import orphaned_jobs, slow_master
+from metalk8s_expand.runs.context import RunContext
+from metalk8s_expand.runs.output.wait_notice import WaitNotice, describe_problems
+
+POLL_INTERVAL_S = 2.0
+# How a state fails if a request or a return was queued to a stalled worker of the master.
+TIMEOUT_PATTERN = "|".join(
+    [
+        failure_hints.NO_RESPONSE_PATTERN,
+        minions.REQUEST_TIMEOUT,
+        "SaltReqTimeoutError",
+        "(Message|Pillar|File client) timed out",
+        "ca_server did not respond",
+    ]
+)
+
+
+def wait_for_services(run: RunContext, node: NodeSpec, step: str, traits: Traits) -> Task[bool]:
+    """Wait for the endpoints that the node's states need. Return whether any were missing."""
+    was_unready = False
+
+    def find_problems() -> list[Problem]:
+        nonlocal was_unready
+        if was_unready:
+            run.ensure_step_can_start(step)
+        problems = _find_unready_services(run.cluster.kube, traits)
+        if problems and not was_unready:
+            was_unready = True
+            run.progress(node.name, step, describe_problems(problems))
+        return problems
+
+    wait = Wait(
+        "the endpoints of the Salt master and the repositories",
+        slow_master.TIMEOUT_S,
+        POLL_INTERVAL_S,
+        node=node.name,
+        code="service-not-ready",
+        hint="run the same command again once the Pod is Ready",
+    )
+    notice = WaitNotice(run.progress, run.clock, node.name, step)
+    yield from poll_problems(wait, notice.watch(find_problems), run.clock)
+    return was_unready
+
+
+def _find_unready_services(kube: Kube, traits: Traits) -> list[Problem]:
+    problems = []
+    for service in traits.required_services:
+        try:
+            slices = kube.endpoint_slices(SYSTEM_NAMESPACE, service)
+        except UnreachableError:
+            # That is no evidence against the Pod. A step that then fails for it is repeated.
+            continue
+        if slices and not any(health.list_ready_addresses({"items": slices})):
+            message = Hint(
+                f"the {service} Pod is not Ready, and the states need its endpoint; to see why, on"
+                " the bootstrap node: ",
+                Command(
+                    f"kubectl describe pods --namespace={SYSTEM_NAMESPACE} --selector=app={service}"
+                ),
+            )
+            problems.append(Problem("service-not-ready", message))
+    return problems
+
+
+def recover(
+    expansion: Expansion, node: NodeSpec, step: str, result: object, deadline: float
+) -> Task[str | None]:
+    """If the master may have caused an orchestration's failure, wait until a retry can work.
+
+    Return the reason for the retry, or None if the failure stands. Only the first failure counts,
+    because states without requisites go on to fail in other ways.
+    """
+    run = expansion.run
+    failure = orchestration_result.find_first_failure(result)
+    text = failure.text if failure else orchestration_result.find_problems(result)[0].text
+    traits = expansion.plans[node.name].traits
+    if traits.no_endpoint_pattern and re.search(traits.no_endpoint_pattern, text):
+        yield from wait_for_services(run, node, step, traits)
+        return "the salt-master or the repositories Pod was not Ready"
+    if not re.search(TIMEOUT_PATTERN, text):
+        return None
+    # A check of the pillar returns False, which looks like a minion that does not respond.
+    was_unready = yield from wait_for_services(run, node, step, traits)
+    involved = {node.name, expansion.settings.ca_minion, failure.minion if failure else None}
+    with suppress(DeadlineError):
+        yield from _wait_for_minions(run, node, step, set(filter(None, involved)), deadline)
+        return "the Salt master was not Ready" if was_unready else "Salt was slow to respond"
+    return None
+
+
+def _wait_for_minions(
+    run: RunContext, node: NodeSpec, step: str, names: set[str], deadline: float
+) -> Task[None]:
+    """Wait until each of these minions that has a key confirms that it runs no state job."""
+    watch = orphaned_jobs.JobWatch(run)
+
+    def find_problems() -> list[Problem]:
+        run.ensure_step_can_start(step)
+        jobs = [job for each in watch.query(names).values() for job in each.values()]
+        reasons = [f"{job} is still running" for job in jobs]
+        reasons += [f"the minion {name} does not respond" for name in sorted(watch.unresponsive)]
+        return list(map(to_problem, reasons))
+
+    wait = Wait(
+        "the minions to finish their jobs",
+        minion_key.RECONNECT_TIMEOUT_S,
+        orphaned_jobs.MINION_POLL_INTERVAL_S,
+        has_progressed=lambda: bool(watch.jobs) and run.clock.monotonic() < deadline,
+    )
+    notice = WaitNotice(run.progress, run.clock, node.name, step)
+    yield from poll_problems(wait, notice.watch(find_problems), run.clock)

@@ -1,0 +1,123 @@
+"""An unready or slow Salt master delays a run, and does not fail it."""
+
+import mock
+import pytest
+from salt.exceptions import SaltClientError
+
+from metalk8s_expand.platform.salt import minions
+from metalk8s_expand.platform.salt.states.no_op_states import OVERRIDES_KEY
+from tests.results import error_of
+from tests.simulation.cluster import SPARE_ADDRESS, Cluster
+from tests.simulation.machines import MINION
+
+pytestmark = pytest.mark.heavy
+
+NO_RETURN = "Minion did not return. [No response]"
+JOB_KINDS = [("prepare", "preparations"), ("expand", "deployments")]
+
+
+@pytest.fixture
+def site(tmp_path, child_processes, simulation):
+    cluster = Cluster(tmp_path)
+    cluster.declare("w-1")
+    return cluster
+
+
+def make_unready(site, seconds):
+    site.master.set_ready(False)
+    end = site.clock.time + seconds
+    site.when(lambda: site.clock.time >= end, lambda: site.master.set_ready(True))
+
+
+@pytest.mark.parametrize(("function", "jobs"), JOB_KINDS)
+class TestUnreadyPod:
+    def test_no_job_starts_before_it_is_ready(self, site, function, jobs):
+        make_unready(site, 200)
+
+        assert site.call(function)["retcode"] == 0
+        assert len(getattr(site, jobs)) == 1
+
+    def test_job_that_it_has_failed_is_repeated(self, site, function, jobs):
+        site.when(lambda: getattr(site, jobs), lambda: make_unready(site, 200))
+
+        assert site.call(function)["retcode"] == 0
+        assert len(getattr(site, jobs)) == 2
+
+    def test_error_names_the_pod_if_it_stays_unready(self, site, function, jobs):
+        site.when(lambda: getattr(site, jobs), lambda: site.master.set_ready(False))
+
+        [node] = site.call(function)["nodes"]
+
+        assert node["error"]["code"] == "service-not-ready"
+        assert "Jinja" not in str(node)
+        site.master.set_ready(True)
+        assert site.call(function)["retcode"] == 0
+
+
+def test_replacement_removes_nothing_while_the_master_is_unready(site):
+    site.add("w-1")
+    site.declare_like("w-1", "w-1", address=SPARE_ADDRESS)
+    site.master.set_ready(False)
+
+    assert error_of(site.replace("w-1"))["code"] == "service-not-ready"
+    assert site.changes == []
+
+
+def test_step_waits_for_a_job_that_salt_has_given_up_on(site):
+    site.behaviors["w-1"].fails_in_preparation = NO_RETURN
+    site.minions.answers["w-1", "saltutil.running"] = [{"fun": "state.sls", "jid": "1"}]
+
+    def finish_job():
+        site.behaviors["w-1"].fails_in_preparation = ""
+        site.minions.answers.clear()
+
+    site.after(250, finish_job)
+
+    assert site.prepare()["retcode"] == 0
+    assert len(site.preparations) == 2
+
+
+@pytest.mark.parametrize(("failure", "attempts"), [(NO_RETURN, 4), ("No space left on device", 1)])
+def test_only_timeouts_are_retried_and_only_a_few_times(site, failure, attempts):
+    site.behaviors["w-1"].fails_in_preparation = failure
+
+    assert (site.prepare()["retcode"], len(site.preparations)) == (8, attempts)
+
+
+def test_minion_that_stays_down_is_not_retried(site):
+    site.when(lambda: site.nodes_with("minion installed"), lambda: site.stop("w-1", MINION))
+
+    assert (site.prepare()["retcode"], len(site.preparations)) == (8, 1)
+
+
+def test_jobs_of_the_node_get_a_long_timeout(site):
+    site.prepare()
+    site.expand()
+
+    states = dict(site.preparations[0].options["states"])
+    overrides = site.deployments[0].options[OVERRIDES_KEY]
+    assert {"timeout": 300} in states["Set grains"]["salt.state"]
+    assert overrides["Set grains"] == {"timeout": 300}
+    assert "Refresh the mine" not in overrides
+
+
+@pytest.mark.parametrize(("timeouts", "retcode"), [(20, 0), (1000, 4)])
+def test_own_job_is_published_again_while_the_workers_are_stalled(site, timeouts, retcode):
+    responses = [*[SaltClientError("Salt request timed out.")] * timeouts, *[True] * 100]
+
+    def connect(opts, retries):
+        minions.Minions(opts, retries).ping("boot")
+        return site.minions
+
+    with (
+        mock.patch.object(minions, "ping", side_effect=responses),
+        mock.patch("metalk8s_expand.cluster.context.Minions", connect),
+    ):
+        assert site.prepare()["retcode"] == retcode
+
+
+def test_dead_ca_minion_is_not_taken_for_a_slow_master(site):
+    site.behaviors["w-1"].fails_in_highstate = "ca_server did not respond"
+    site.when(lambda: site.deployments, lambda: site.stop("boot", MINION))
+
+    assert (site.expand()["retcode"], len(site.deployments)) == (8, 1)

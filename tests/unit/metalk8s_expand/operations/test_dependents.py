@@ -1,0 +1,93 @@
+"""Plans and reports name the Volumes, virtual IPs and registry copies that depend on a node."""
+
+import pytest
+
+from metalk8s_expand.deployments.metalk8s import dependents
+from metalk8s_expand.platform.errors import UnreachableError
+from metalk8s_expand.platform.kubernetes.api import FORBIDDEN
+from tests.simulation.cluster import SPARE_ADDRESS, Cluster
+
+pytestmark = pytest.mark.heavy
+
+INFRA = "node-role.kubernetes.io/infra"
+
+
+@pytest.fixture
+def site(tmp_path, child_processes, simulation):
+    cluster = Cluster(tmp_path)
+    cluster.add("infra-1", "w-1")
+    bound = {"nodeName": "infra-1"}
+    mirror = {"kubernetes.io/config.mirror": "1"}
+    pod = {"namespace": "kube-system", "labels": {"app": "repositories"}, "annotations": mirror}
+    for kind, metadata, spec in (
+        (dependents.VOLUMES, {"name": "prometheus"}, bound),
+        (dependents.VIRTUAL_IPS, {"name": "ingress"}, {"nodeSelector": {INFRA: ""}}),
+        (dependents.REGISTRY_COPIES, {"name": "repositories-infra-1", **pod}, bound),
+    ):
+        cluster.kube.put(kind.path, {"metadata": metadata, "spec": spec})
+    return cluster
+
+
+def list_warnings(plan):
+    return {warning["code"] for warning in plan["warning_details"]}
+
+
+def list_follow_up(report):
+    assert report["retcode"] == 0, report
+    return {task["code"]: task["commands"] for task in report["follow_up"]}
+
+
+def test_removal_names_what_depends_on_the_node(site):
+    codes = {"volumes-orphaned", "registry-copy-lost", "virtual-ips-move"}
+
+    assert codes <= list_warnings(site.remove("infra-1", volumes=True, dry_run=True))
+    assert not codes & list_warnings(site.remove("w-1", dry_run=True))
+    assert list_follow_up(site.remove("infra-1", volumes=True)).keys() == codes - {
+        "virtual-ips-move"
+    }
+
+
+@pytest.mark.parametrize("resumes", [False, True])
+def test_new_host_gets_the_command_that_prepares_the_volumes(site, resumes):
+    site.declare_like("infra-1", "infra-1", address=SPARE_ADDRESS)
+    if resumes:
+        site.run_until_killed(
+            "replace_node infra-1 volumes=True", lambda: site.nodes_with("kubelet started")
+        )
+
+    follow_up = list_follow_up(site.replace("infra-1", volumes=True))
+
+    command = f"salt infra-1 state.sls metalk8s.volumes saltenv={site.saltenv}"
+    assert follow_up["volumes-need-preparing"] == [command]
+
+
+def test_same_host_keeps_its_volumes_but_not_its_registry(site):
+    site.declare_like("infra-1", "infra-1", profile="worker")
+
+    assert list(list_follow_up(site.replace("infra-1", volumes=True))) == ["registry-copy-lost"]
+
+
+@pytest.mark.parametrize(("name", "moves"), [("infra-2", True), ("w-2", False), ("infra-1", False)])
+def test_virtual_ips_move_if_a_node_enters_a_pool(site, name, moves):
+    site.declare(name)
+
+    assert ("virtual-ips-move" in list_warnings(site.plan(name, redeploy=True))) == moves
+
+
+def test_virtual_ips_move_if_a_new_role_selects_the_node(site):
+    site.pillar["nodes"]["w-1"] = {"address": site.addresses["w-1"], "roles": ["node", "infra"]}
+
+    assert "virtual-ips-move" in list_warnings(site.plan("w-1", redeploy=True))
+
+
+def test_missing_permissions_only_cause_a_warning(site):
+    def forbid(request):
+        if request.endswith(("/volumes", "/virtualippools", "kube-system/endpointslices")):
+            raise UnreachableError("403", cause=FORBIDDEN)
+
+    site.kube.fail = forbid
+    site.declare("w-2")
+
+    for report in (site.expand(), site.remove("w-1")):
+        assert report["retcode"] == 0
+        assert "dependents-unknown" in [note["code"] for note in report["note_details"]]
