@@ -65,6 +65,9 @@ def test_preparation_renders_with_the_images_of_the_release(cluster):
     macro = "{% macro build_image_name(name) %}{{ saltenv }}/{{ name }}{% endmacro %}"
     (cluster.master.tree / "metalk8s/repo/macro.sls").write_text(macro)
     cluster.declare("cp-1")
+    spec = {"containers": [{"image": "old/etcd:1"}, {"image": "elsewhere/agent:1"}]}
+    daemon_set = {"metadata": {"name": "agent"}, "spec": {"template": {"spec": spec}}}
+    cluster.kube.put("/apis/apps/v1/namespaces/kube-system/daemonsets", daemon_set)
     cluster.prepare()
     saltenv = f"metalk8s-{VERSION}"
     opts = {**cluster.opts, **generated_sls.build_options(cluster.opts, saltenv)}
@@ -77,3 +80,4 @@ def test_preparation_renders_with_the_images_of_the_release(cluster):
     assert first == "Install python36"
     pulled = [name for name in images if f"{saltenv}/{name}" in json.dumps(states[last])]
     assert pulled == ["pause", "etcd"]
+    assert "agent" not in json.dumps(states[last])

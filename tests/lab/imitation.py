@@ -187,7 +187,7 @@ def expand_and_check_adjustments(imitation, workers):
     wait_for_used_servers("bootstrap", ["10.200.0.10", "10.200.0.11"])
 
     jobs = json.loads(inside("salt-run", "--out=json", "jobs.list_jobs").stdout)
-    functions = {job["Function"] for job in jobs.values()}
+    functions = [job["Function"] for job in jobs.values()]
     assert "state.highstate" in functions
     assert "ps.pkill" not in functions
     assert count_dns_rollouts() == rollouts + ("infra-1" in added)

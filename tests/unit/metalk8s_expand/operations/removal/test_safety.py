@@ -7,7 +7,7 @@ import pytest
 
 from metalk8s_expand.cluster import etcd_snapshot
 from metalk8s_expand.operations.removal.step_table import REMOVAL_STEPS
-from metalk8s_expand.platform.errors import PreflightError
+from metalk8s_expand.platform.errors import ConflictError, PreflightError
 from metalk8s_expand.platform.salt import running_jobs
 from metalk8s_expand.platform.salt.running_jobs import RunnerProcess
 from metalk8s_expand.runs.journal.reader import read_journal
@@ -581,3 +581,20 @@ class TestOrphanedDeployment:
             self.leave_deployment(cluster, "cp-2", lock.run)
 
             assert cluster.remove("cp-1", dry_run=True)["retcode"] == 0
+
+
+def test_host_that_starts_between_two_attempts_is_not_tainted(cluster):
+    cluster.power_off("w-1")
+
+    def start_host(request):
+        is_taint = request == "PATCH /api/v1/nodes/w-1" and cluster.nodes_with("cordon changed")
+        if is_taint and not cluster.machine("w-1").is_on:
+            cluster.power_on("w-1")
+            raise ConflictError("the object has been modified", code="api-conflict")
+
+    cluster.kube.fail = start_host
+
+    [node] = cluster.remove("w-1", force=True)["nodes"]
+
+    assert node["error"]["code"] == "node-is-alive"
+    assert not cluster.nodes_with("out-of-service changed")
