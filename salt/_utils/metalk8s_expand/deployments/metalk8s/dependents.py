@@ -71,6 +71,7 @@ def _is_bound(spec: Mapping[str, Any], node: NodeObject) -> bool:
 
 
 def _is_selected(spec: Any, node: NodeObject) -> bool:
+    # A Node that does not exist has no labels, but an empty selector would match it.
     return bool(get_labels(node)) and selectors.selects_node(spec, node)
 
 
@@ -194,9 +195,9 @@ def warn_about_arrivals(
     for node in nodes:
         before = current.get(node.name, {})
         after: NodeObject = {"metadata": {"labels": manifest.predict_labels(node, before)}}
-        if changed := set(VIRTUAL_IPS.select(pools, before)) ^ set(
-            VIRTUAL_IPS.select(pools, after)
-        ):
+        old_pools = set(VIRTUAL_IPS.select(pools, before))
+        new_pools = set(VIRTUAL_IPS.select(pools, after))
+        if changed := old_pools ^ new_pools:
             changed_pools |= changed
             names.append(node.name)
     if not names:

@@ -222,14 +222,13 @@ def check_mtu(host: CheckContext) -> CheckFailure | None:
     server that announces a smaller MTU, so that is only a warning.
     """
     paths = require_fact(host.facts.get("paths"), "paths")
-    losses = [
-        f"packets of {path['mtu']} bytes do not arrive at {address}"
-        for address, path in paths.items()
-        if path and path["passes"] is False
-    ]
-    if losses:
-        lossy = [path for path in paths.values() if path and path["passes"] is False]
-        tcp_works = all(path.get("tcp_passes") for path in lossy)
+    lossy = {address: path for address, path in paths.items() if path and path["passes"] is False}
+    if lossy:
+        losses = [
+            f"packets of {path['mtu']} bytes do not arrive at {address}"
+            for address, path in lossy.items()
+        ]
+        tcp_works = all(path.get("tcp_passes") for path in lossy.values())
         return CheckFailure(
             f"{'; '.join(losses)}, but {'those of TCP' if tcp_works else 'small ones'} do",
             "packets of the interface's MTU arrive",
