@@ -181,15 +181,19 @@ def test_concurrent_builds_of_one_cache_entry_run_once(tmp_path):
 
 
 def test_interrupted_parallel_build_is_not_cached(tmp_path):
+    builders = []
+
     def build(_directory):
+        builders.append(threading.current_thread())
         signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
         assert parallel._interrupted.wait(GENEROUS_S)
 
-    with (
-        mock.patch.object(parallel, "_interrupted", threading.Event()),
-        pytest.raises(KeyboardInterrupt),
-    ):
-        parallel.run_all(lambda: get_or_build(tmp_path / "thing", "a thing", build))
+    with mock.patch.object(parallel, "_interrupted", threading.Event()):
+        with pytest.raises(KeyboardInterrupt):
+            parallel.run_all(lambda: get_or_build(tmp_path / "thing", "a thing", build))
+        # A pool does not wait for a thread whose start was interrupted.
+        builders[0].join(GENEROUS_S)
+        assert not builders[0].is_alive()
 
     assert not (tmp_path / "thing").exists()
 
