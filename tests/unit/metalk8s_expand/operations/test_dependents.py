@@ -61,6 +61,18 @@ def test_new_host_gets_the_command_that_prepares_the_volumes(site, resumes):
     assert follow_up["volumes-need-preparing"] == [command]
 
 
+@pytest.mark.parametrize("details", [{"cause": FORBIDDEN}, {}], ids=["forbidden", "failed"])
+def test_unlisted_volumes_are_left_to_check(site, details):
+    def reject(request):
+        if request.endswith("/volumes"):
+            raise UnreachableError("no list", **details)
+
+    site.kube.fail = reject
+    site.declare("w-2")
+
+    assert list(list_follow_up(site.expand())) == ["dependents-unknown"]
+
+
 def test_same_host_keeps_its_volumes_but_not_its_registry(site):
     site.declare_like("infra-1", "infra-1", profile="worker")
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -19,13 +19,17 @@ from metalk8s_expand.deployments.interface.departure import (
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.documentation import locate_document
 from metalk8s_expand.platform.hints import Command, Hint
-from metalk8s_expand.platform.kubernetes.api import JsonObject
 from metalk8s_expand.platform.kubernetes.client import Kube, read_if_allowed
 from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_name
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import Problem
 from metalk8s_expand.platform.sanitize import sanitize
 from metalk8s_expand.runs.reports import current_notes
+
+UNKNOWN_CODE = "dependents-unknown"
+
+# Returns the names of the objects that depend on a Node.
+Lookup = Callable[[NodeObject], Sequence[str]]
 
 
 @dataclass(frozen=True)
@@ -50,36 +54,45 @@ class Dependent:
 
     resource: str
     path: str
-    # Takes an object's spec and a Node.
-    depends_on: Callable[[Any, NodeObject], bool]
+    # Takes the name and the spec of each object.
+    build_lookup: Callable[[Sequence[tuple[str, Any]]], Lookup]
     # The warning for each outcome of a removal. One with a command is also the follow-up.
     warnings: Mapping[Outcome, Advice]
     query: Mapping[str, str] = field(default_factory=dict)
 
-    def list_objects(self, kube: Kube) -> list[JsonObject] | None:
+    def load(self, kube: Kube) -> Lookup | None:
         """Return None if RBAC forbids the list. A cluster without the resource has no objects."""
-        return read_if_allowed(lambda: kube.list_all(self.path, self.query))
-
-    def select(self, objects: Iterable[JsonObject] | None, node: NodeObject) -> list[str]:
-        """Return the names of the objects that depend on a Node."""
-        matches = [obj for obj in objects or () if self.depends_on(obj.get("spec") or {}, node)]
-        return sorted(sanitize(get_name(obj)) for obj in matches)
-
-
-def _is_bound(spec: Mapping[str, Any], node: NodeObject) -> bool:
-    return spec.get("nodeName") == get_name(node)
+        objects = read_if_allowed(lambda: kube.list_all(self.path, self.query))
+        if objects is None:
+            return None
+        ordered = sorted(objects, key=get_name)
+        return self.build_lookup(
+            [(sanitize(get_name(obj)), obj.get("spec") or {}) for obj in ordered]
+        )
 
 
-def _is_selected(spec: Any, node: NodeObject) -> bool:
-    # A Node that does not exist has no labels, but an empty selector would match it.
-    return bool(get_labels(node)) and selectors.selects_node(spec, node)
+def _index_by_node(specs: Sequence[tuple[str, Any]]) -> Lookup:
+    names_by_node: dict[str, list[str]] = {}
+    for name, spec in specs:
+        names_by_node.setdefault(spec.get("nodeName"), []).append(name)
+    return lambda node: names_by_node.get(get_name(node), [])
+
+
+def _match_by_selector(specs: Sequence[tuple[str, Any]]) -> Lookup:
+    def select(node: NodeObject) -> list[str]:
+        # A Node that does not exist has no labels, but an empty selector would match it.
+        if not get_labels(node):
+            return []
+        return [name for name, spec in specs if selectors.selects_node(spec, node)]
+
+    return select
 
 
 _VOLUME_OBJECTS = "volumes.storage.metalk8s.scality.com,persistentvolumes {names}"
 VOLUMES = Dependent(
     "volumes.storage.metalk8s.scality.com",
     "/apis/storage.metalk8s.scality.com/v1alpha1/volumes",
-    _is_bound,
+    _index_by_node,
     {
         Outcome.REMOVED: Advice(
             "volumes-orphaned",
@@ -105,7 +118,7 @@ VOLUMES = Dependent(
 VIRTUAL_IPS = Dependent(
     "virtualippools.metalk8s.scality.com",
     "/apis/metalk8s.scality.com/v1alpha1/virtualippools",
-    _is_selected,
+    _match_by_selector,
     dict.fromkeys(
         Outcome,
         Advice(
@@ -125,7 +138,7 @@ _REGISTRY_REPLACED = Advice(
 REGISTRY_COPIES = Dependent(
     "pods",
     "/api/v1/namespaces/kube-system/pods",
-    _is_bound,
+    _index_by_node,
     {
         Outcome.REMOVED: Advice(
             _REGISTRY_REPLACED.code,
@@ -154,11 +167,12 @@ class Dependents:
     """The cluster's dependent objects, listed once for all departing nodes."""
 
     def __init__(self, kube: Kube) -> None:
-        self._objects = {kind.path: kind.list_objects(kube) for kind in DEPENDENTS}
+        self._lookups = {kind.path: kind.load(kube) for kind in DEPENDENTS}
 
-    def select(self, kind: Dependent, node: DepartingNode) -> list[str]:
+    def select(self, kind: Dependent, node: DepartingNode) -> Sequence[str]:
         node_obj: NodeObject = node.node_obj or {"metadata": {"name": node.name}}
-        return kind.select(self._objects[kind.path], node_obj)
+        lookup = self._lookups[kind.path]
+        return lookup(node_obj) if lookup else []
 
     def warn(self, node: DepartingNode, outcome: Outcome, saltenv: str) -> list[Problem]:
         return [
@@ -168,7 +182,7 @@ class Dependents:
         ]
 
     def warn_about_unlisted(self) -> list[Problem]:
-        return [_describe_unlisted(kind) for kind in DEPENDENTS if self._objects[kind.path] is None]
+        return [_describe_unlisted(kind) for kind in DEPENDENTS if self._lookups[kind.path] is None]
 
 
 def describe_volumes(node: str, names: Sequence[str], outcome: Outcome) -> ManagedVolumes:
@@ -187,16 +201,16 @@ def warn_about_arrivals(
     kube: Kube, nodes: Sequence[NodeSpec], current: Mapping[str, NodeObject]
 ) -> list[Problem]:
     """Warn if registering these nodes, or changing their labels, changes the nodes of a pool."""
-    pools = VIRTUAL_IPS.list_objects(kube)
-    if pools is None:
+    select_pools = VIRTUAL_IPS.load(kube)
+    if select_pools is None:
         return [_describe_unlisted(VIRTUAL_IPS)]
     changed_pools: set[str] = set()
     names = []
     for node in nodes:
         before = current.get(node.name, {})
         after: NodeObject = {"metadata": {"labels": manifest.predict_labels(node, before)}}
-        old_pools = set(VIRTUAL_IPS.select(pools, before))
-        new_pools = set(VIRTUAL_IPS.select(pools, after))
+        old_pools = set(select_pools(before))
+        new_pools = set(select_pools(after))
         if changed := old_pools ^ new_pools:
             changed_pools |= changed
             names.append(node.name)
@@ -216,4 +230,4 @@ def _describe_unlisted(kind: Dependent) -> Problem:
         " to allow it, on the bootstrap node: ",
         Command(f"kubectl apply -f {locate_document('expand-rbac.yaml.j2')}"),
     )
-    return Problem("dependents-unknown", message)
+    return Problem(UNKNOWN_CODE, message)

@@ -12,7 +12,6 @@ from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.metalk8s import dependents
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.hints import Command, Hint
-from metalk8s_expand.platform.kubernetes.api import JsonObject
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.salt.saltenv import format_saltenv
 from metalk8s_expand.runs.reports.schema import FollowUpData, build_follow_up
@@ -34,11 +33,14 @@ def find_follow_up(
     tasks = []
     if masters := nodes_by_role.get(roles.MASTER):
         tasks.append(_build_backup_task(cluster, masters))
-    volumes = _list_volumes(cluster.kube)
+    volumes = _load_volumes(cluster.kube)
     infra_nodes = nodes_by_role.get(roles.INFRA, ())
     if without_volumes := [node for node in infra_nodes if not _select(volumes, node)]:
         tasks.append(_build_volumes_task(cluster, without_volumes))
-    for node in _list_new_nodes(nodes_by_role):
+    new_nodes = _list_new_nodes(nodes_by_role)
+    if new_nodes and volumes is None:
+        tasks.append(_build_volume_check(new_nodes))
+    for node in new_nodes:
         if names := _select(volumes, node):
             task = dependents.VOLUME_PREPARATION.render(
                 node.name, names, format_saltenv(node.version)
@@ -54,17 +56,25 @@ def _list_new_nodes(nodes_by_role: Mapping[str, Sequence[NodeSpec]]) -> list[Nod
     return [node for name, node in nodes.items() if role_counts[name] == len(node.roles)]
 
 
-def _list_volumes(kube: Kube) -> list[JsonObject]:
+def _load_volumes(kube: Kube) -> dependents.Lookup | None:
     try:
-        return dependents.VOLUMES.list_objects(kube) or []
+        return dependents.VOLUMES.load(kube)
     except UnreachableError as error:
-        # A new node rarely has any, so the other hints are better given than withheld.
-        log.debug("cannot list the Volumes: %s", error)
-        return []
+        log.warning("cannot list the Volumes: %s", error)
+        return None
 
 
-def _select(volumes: Sequence[JsonObject], node: NodeSpec) -> list[str]:
-    return dependents.VOLUMES.select(volumes, {"metadata": {"name": node.name}})
+def _select(volumes: dependents.Lookup | None, node: NodeSpec) -> Sequence[str]:
+    return volumes({"metadata": {"name": node.name}}) if volumes else []
+
+
+def _build_volume_check(nodes: Sequence[NodeSpec]) -> FollowUpData:
+    message = Hint(
+        "the Volumes could not be listed. If a new host has taken the name of a node that had any,"
+        " apply the state metalk8s.volumes to it; to find out, run on the bootstrap node: ",
+        Command(f"kubectl get {dependents.VOLUMES.resource}"),
+    )
+    return build_follow_up(dependents.UNKNOWN_CODE, [node.name for node in nodes], message)
 
 
 def _build_backup_task(cluster: ClusterContext, masters: Sequence[NodeSpec]) -> FollowUpData:
