@@ -46,6 +46,7 @@ def main(
         dry_run=arguments.check,
         overwrite=arguments.overwrite,
         restart_timeout_s=arguments.timeout,
+        reactor=arguments.reactor,
     )
     host = create_host(arguments.root)
     os.umask(0o077)
@@ -78,7 +79,17 @@ def _parse_arguments(argv: Sequence[str]) -> argparse.Namespace:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("--check", action="store_true", help="show what would be done")
-    parser.add_argument("--uninstall", action="store_true", help="remove what was installed")
+    modes = parser.add_mutually_exclusive_group()
+    modes.add_argument("--uninstall", action="store_true", help="remove what was installed")
+    modes.add_argument(
+        "--reactor",
+        action="store_const",
+        const=True,
+        help="let events from any minion add declared nodes; later runs keep this setting",
+    )
+    modes.add_argument(
+        "--no-reactor", dest="reactor", action="store_const", const=False, help="undo --reactor"
+    )
     parser.add_argument(
         "--overwrite",
         action="store_true",

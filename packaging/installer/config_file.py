@@ -1,9 +1,9 @@
 """Generate the master configuration file that adds the extension to MetalK8s's saltenvs."""
 
 import json
-from typing import List, Sequence
+from typing import List, Optional, Sequence
 
-from . import paths
+from . import paths, reactor
 from .archive import Archive
 from .errors import ExitCode, InstallError
 from .host import Host
@@ -46,7 +46,9 @@ def check_file_roots(master: Master) -> None:
         )
 
 
-def render_config(archive: Archive, master: Master) -> bytes:
+def render_config(
+    archive: Archive, master: Master, reactor_setup: Optional[reactor.Setup]
+) -> bytes:
     """Return the content of the file in master.d that makes the Salt master load the extension.
 
     It adds the extension's directories to ``file_roots``, ``pillar_roots`` and ``runner_dirs``.
@@ -56,7 +58,10 @@ def render_config(archive: Archive, master: Master) -> bytes:
     pillar_guard = paths.get_tree_path(archive.tree_name, paths.PILLAR_GUARD)
     api_runners = paths.get_tree_path(archive.tree_name, paths.API_RUNNERS)
 
-    lines = [*HEADER, "file_roots:"]
+    lines = list(HEADER)
+    if reactor_setup:
+        lines.append(reactor.MARKER)
+    lines.append("file_roots:")
     for saltenv in saltenvs:
         salt_tree = paths.get_tree_path(archive.tree_name, choose_salt_tree(saltenv))
         lines += render_saltenv(saltenv, [salt_tree])
@@ -66,6 +71,8 @@ def render_config(archive: Archive, master: Master) -> bytes:
     lines.append(f"  - {json.dumps(api_runners)}")
     if any(has_salt_3002(saltenv) for saltenv in saltenvs):
         lines.append(f"{TREE_OPTION}: {json.dumps(paths.get_tree_path(archive.tree_name))}")
+    if reactor_setup:
+        lines += reactor.render_options(reactor_setup.added)
     return ("\n".join(lines) + "\n").encode("utf-8")
 
 
@@ -78,9 +85,14 @@ def render_saltenv(saltenv: str, directories: Sequence[str]) -> List[str]:
 
 
 def check_merged_config(
-    host: Host, archive: Archive, master: Master, config: bytes, operator_settings: bytes
+    host: Host,
+    archive: Archive,
+    master: Master,
+    config: bytes,
+    operator_settings: bytes,
+    reactor_setup: Optional[reactor.Setup],
 ) -> None:
-    """Raise InstallError unless the new master.d files would give the intended ``file_roots``.
+    """Raise InstallError unless the new master.d files would give the intended options.
 
     ``config`` is the generated configuration file, and ``operator_settings`` is the file for
     settings that an operator added, or empty. Salt reads both from a temporary copy of its
@@ -92,6 +104,8 @@ def check_merged_config(
         new_files[paths.OPERATOR_SETTINGS_FILE] = operator_settings
     with preview_config(host, new_files) as config_dir:
         merged_roots = read_roots(host, "file_roots", config_dir)
+        if reactor_setup:
+            reactor.check_merged_options(host, reactor_setup, config_dir)
 
     supported_saltenvs = master.list_supported_saltenvs()
     for saltenv, directories in sorted(master.file_roots.items()):

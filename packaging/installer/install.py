@@ -32,8 +32,12 @@ def install(host: Host, options: Options, archive_directory: str) -> ExitCode:
     config_file.check_file_roots(master)
 
     plan = build_plan(host, options, archive, master, record, container_id)
-    if plan.needs_config_write:
-        config_file.check_merged_config(host, archive, master, plan.config, plan.operator_settings)
+    if plan.needs_config_write or plan.reactor_setup:
+        config_file.check_merged_config(
+            host, archive, master, plan.config, plan.operator_settings, plan.reactor_setup
+        )
+    for note in plan.notes:
+        print_info(note)
 
     changes = describe_changes(plan, archive)
     if not changes:

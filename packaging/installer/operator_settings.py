@@ -12,7 +12,7 @@ import json
 import re
 from typing import Dict, List, Optional
 
-from . import paths
+from . import paths, reactor
 from .config_file import TREE_OPTION, render_saltenv
 from .errors import ExitCode, InstallError
 from .host import Host
@@ -38,6 +38,7 @@ def extract_operator_settings(host: Host, master: Master) -> bytes:
     """
     sections = _split_sections(host, paths.CONFIG_FILE)
     sections.pop(TREE_OPTION, None)
+    sections = {key: text for key, text in sections.items() if not reactor.is_generated(text)}
     with preview_config(host, {}) as config_dir:
         other_pillar_roots = read_roots(host, "pillar_roots", config_dir)
 

@@ -1,6 +1,6 @@
 """The command-line options that installing and uninstalling share."""
 
-from typing import NamedTuple
+from typing import NamedTuple, Optional
 
 
 class Options(NamedTuple):
@@ -12,3 +12,5 @@ class Options(NamedTuple):
     overwrite: bool
     # --timeout: how long to wait for a restarted container.
     restart_timeout_s: int
+    # --reactor or --no-reactor. None keeps the installed setting.
+    reactor: Optional[bool]

@@ -1,9 +1,9 @@
 """Compare the host with the archive, and work out what an installation has to change."""
 
 import hashlib
-from typing import Dict, List, NamedTuple
+from typing import Dict, List, NamedTuple, Optional
 
-from . import command, paths
+from . import command, paths, reactor
 from .archive import Archive
 from .backups import check_overwrite_allowed
 from .config_file import render_config
@@ -28,6 +28,9 @@ class Plan(NamedTuple):
     modified_files: List[str]
     # The new content of the operator's settings file. Empty if that file stays as it is.
     operator_settings: bytes
+    # None if --reactor is off.
+    reactor_setup: Optional[reactor.Setup]
+    notes: List[str]
     # A description of each change to the pillar directory.
     pillar_changes: List[str]
     # The recorded files of other versions, including those that a killed run has already removed.
@@ -61,7 +64,17 @@ def build_plan(
     salt-master container. Raise InstallError if a file that was modified outside the installer
     would be replaced without --overwrite.
     """
-    config = render_config(archive, master)
+    operator_settings = b""
+    if options.overwrite and select_modified(host, record, [paths.CONFIG_FILE]):
+        operator_settings = extract_operator_settings(host, master)
+    reactor_setup = None
+    notes = []
+    has_reactor = reactor.is_enabled(host, options)
+    if has_reactor or options.reactor is False:
+        setup = reactor.plan_setup(host, master, operator_settings)
+        notes = reactor.describe_handwritten(setup)
+        reactor_setup = setup if has_reactor else None
+    config = render_config(archive, master, reactor_setup)
     outdated_modules = list_outdated_modules(host, archive, master)
     is_config_outdated = host.read_bytes(paths.CONFIG_FILE) != config
     desired_digests = _collect_desired_digests(archive, config)
@@ -71,9 +84,6 @@ def build_plan(
     ]
     modified_files = select_modified(host, record, differing_files)
     check_overwrite_allowed(modified_files, options)
-    operator_settings = b""
-    if paths.CONFIG_FILE in modified_files:
-        operator_settings = extract_operator_settings(host, master)
 
     other_versions_files = [
         path
@@ -86,6 +96,8 @@ def build_plan(
         desired_digests=desired_digests,
         modified_files=modified_files,
         operator_settings=operator_settings,
+        reactor_setup=reactor_setup,
+        notes=notes,
         pillar_changes=plan_pillar(host, master),
         other_versions_files=other_versions_files,
         obsolete_files=select_unmodified(host, record, other_versions_files),

@@ -110,7 +110,10 @@ class FakeSaltContainer:
         merged: dict[str, Any] = {}
         for path in sorted(self.path(f"{directory}/master.d").glob("*.conf")):
             _merge(merged, _parse_yaml(path.read_text()))
-        return {**merged, "id": "boot_master", "extension_modules": PLUGINS}
+        # The main file is not merged: an option in master.d replaces its value.
+        main = self.path(f"{directory}/master")
+        defaults = _parse_yaml(main.read_text()) if main.exists() else {}
+        return {**defaults, **merged, "id": "boot_master", "extension_modules": PLUGINS}
 
     def run(self, argv: Sequence[str], timeout_s: int) -> tuple[int, str, str]:
         """Run a command, and return its exit code, stdout and stderr."""

@@ -279,6 +279,24 @@ def test_upgrade_replaces_the_library_of_a_running_minion(
 
 
 @pytest.mark.full
+def test_previous_release_can_be_installed_again(host: BootstrapHost, tmp_path: Path) -> None:
+    assert "is installed" in host.run(INSTALL, "--reactor", timeout=900).stdout
+    assert option(host, "schedule:metalk8s_expand_work:seconds") == 60
+    host.path(f"{PILLAR}/metalk8s_expand.sls").write_text(VALID)
+    pillar = read_master_pillar(host)
+    [_, current] = roots(host)[f"metalk8s-{VERSION}"]
+
+    previous = extract_release(host, tmp_path, "9143b68a")
+    assert "is installed" in host.run(previous, timeout=900).stdout
+
+    assert not host.path(current).exists()
+    assert not option(host, "schedule:metalk8s_expand_work")
+    assert read_master_pillar(host) == pillar
+    assert "library" in host.call_api(client="runner", fun="metalk8s_expand.trees")
+    install(host, "--uninstall")
+
+
+@pytest.mark.full
 def test_upgrade_repairs_a_pillar_that_the_declaration_has_broken(
     host: BootstrapHost, tmp_path: Path
 ) -> None:

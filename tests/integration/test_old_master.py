@@ -408,6 +408,30 @@ def test_killed_interpreter_is_reported_and_the_run_is_resumed(master: OldMaster
     assert master.is_in_service("w-7")
 
 
+@pytest.mark.full
+def test_first_install_with_reactor_adds_a_requested_worker(master: OldMaster) -> None:
+    def install(option):
+        result = master.host.run(master.installer, option, timeout=900)
+        assert result.returncode == 0, result.stdout + result.stderr
+
+    def is_added():
+        # The reactor starts some time after the master responds.
+        master.run("event.send", "metalk8s/expand/add", json.dumps({"node": NEVER_ADDED}))
+        return master.run("metalk8s_expand.plan")[1].get("unchanged") == [NEVER_ADDED]
+
+    options = {**old_master.OPTIONS, "reactor": [{"other/tag": ["salt://other.sls"]}]}
+    master.host.path("/etc/salt/master.d/99-test.conf").write_text(json.dumps(options))
+    install("--uninstall")
+    install("--reactor")
+
+    eventually("the schedule has added the node", is_added, 300)
+    eventually("the run has ended", lambda: not master.run("metalk8s_expand.status")[1]["now"])
+    assert master.is_in_service(NEVER_ADDED)
+    assert len(master.run("config.get", "reactor")[1]) == 2
+    install("--no-reactor")
+    assert master.run("config.get", "reactor")[1] == options["reactor"]
+
+
 def test_uninstall_leaves_only_metalk8s(master: OldMaster) -> None:
     """This test must be the last."""
     result = master.host.run(master.installer, "--uninstall", timeout=900)

@@ -13,6 +13,7 @@ from typing import Any
 
 import mock
 import pytest
+import yaml
 
 from bundle import build
 from installer import cli
@@ -983,3 +984,84 @@ def test_record_names_every_file_with_its_digest(host: FakeSaltContainer, archiv
         if not path.endswith("installed.json"):
             assert record["files"][path] == [digest(text)], path
     assert (record["restart"], record["minions"]) == ("", False)
+
+
+class TestReactor:
+    OWN_FILE = "/etc/salt/master.d/own.conf"
+
+    @staticmethod
+    def build_options(version=VERSION, job="metalk8s_expand_work"):
+        url = f"salt://metalk8s/reactor/metalk8s_expand_add.sls?saltenv=metalk8s-{version}"
+        return {
+            "reactor": [{"metalk8s/expand/add": [url]}],
+            "schedule": {job: {"function": "metalk8s_expand.work", "seconds": 60, "maxrunning": 1}},
+        }
+
+    @staticmethod
+    def get_options(host):
+        loaded = host.started_with
+        return {key: loaded[key] for key in ("reactor", "schedule") if key in loaded}
+
+    def test_setting_stays_until_it_is_changed(self, host, archive, newer):
+        assert (run(archive, host), self.get_options(host)) == (0, {})
+        assert (run(archive, host, "--reactor", "--check"), host.calls) == (0, [])
+        assert (run(archive, host, "--reactor"), self.get_options(host)) == (
+            0,
+            self.build_options(),
+        )
+        assert (run(archive, host), host.calls) == (0, ["status"])
+
+        host.set_archives(VERSION, "134.1.0")
+        assert (run(newer, host), self.get_options(host)) == (0, self.build_options("134.1.0"))
+
+        assert (run(newer, host, "--no-reactor"), self.get_options(host)) == (0, {})
+        assert (run(newer, host), host.calls) == (0, ["status"])
+
+    def test_other_reactors_and_jobs_stay(self, host, archive):
+        host.write(self.OWN_FILE, "reactor: [{'*': [log.sls]}]\nschedule: {backup: {days: 1}}")
+
+        assert run(archive, host, "--reactor") == 0
+
+        assert [len(value) for value in self.get_options(host).values()] == [2, 2]
+
+    @pytest.mark.parametrize("path", [OWN_FILE, CONFIGURATION])
+    @pytest.mark.parametrize("arguments", [[], ["--reactor"], ["--no-reactor"]])
+    def test_handwritten_setup_stays_as_it_is(self, host, archive, path, arguments):
+        own = self.build_options(job="mine")
+        host.write(path, yaml.safe_dump(own))
+
+        assert (run(archive, host, "--overwrite", *arguments), self.get_options(host)) == (0, own)
+        assert (run(archive, host), host.calls) == (0, ["status"])
+
+    @pytest.mark.parametrize("option", ["--reactor", "--no-reactor"])
+    def test_own_reaction_is_reported_and_not_bypassed(self, host, archive, capsys, option):
+        own = [{"metalk8s/expand/*": ["/etc/salt/only_trusted_minions.sls"]}]
+        host.write(self.OWN_FILE, yaml.safe_dump({"reactor": own}))
+
+        assert (run(archive, host, option), self.get_options(host)["reactor"]) == (0, own)
+        assert "note:" in capsys.readouterr().out
+
+    def test_installer_takes_over_once_the_handwritten_setup_is_deleted(self, host, archive):
+        host.write(self.OWN_FILE, yaml.safe_dump(self.build_options(job="mine")))
+        run(archive, host, "--reactor")
+        host.path(self.OWN_FILE).unlink()
+
+        assert (run(archive, host), self.get_options(host)) == (0, self.build_options())
+
+    def test_overwrite_moves_only_the_edited_option(self, host, archive):
+        run(archive, host, "--reactor")
+        host.write(CONFIGURATION, host.path(CONFIGURATION).read_text().replace(": 60", ": 600"))
+
+        assert run(archive, host, "--overwrite") == 0
+
+        expected = self.build_options()
+        expected["schedule"]["metalk8s_expand_work"]["seconds"] = 600
+        assert self.get_options(host) == expected
+        assert list(yaml.safe_load(host.path(SETTINGS).read_text())) == ["schedule"]
+
+    @pytest.mark.parametrize("text", ["schedule: {backup: {days: 1}}", "reactor: /etc/salt/map"])
+    def test_option_that_salt_would_drop_is_a_conflict(self, host, archive, text):
+        host.write("/etc/salt/master", text)
+        before = snapshot(host)
+
+        assert (run(archive, host, "--reactor"), snapshot(host)) == (5, before)

@@ -49,7 +49,7 @@ def find_queue_problems(opts: Mapping[str, Any], kube: Kube, now: float) -> list
             f"nothing processes the queued requests for {format_first_names(overdue)}; process them"
             " now: ",
             build_command("work"),
-            "; then add that function to the master's schedule, as"
+            "; then schedule that function, with install --reactor or as"
             f" {locate_document('docs/automate.md')} shows",
         )
         problems.append(message)
