@@ -20,22 +20,25 @@ import ctypes
 import difflib
 import json
 import os
+import re
 import resource
 import signal
 import subprocess
 import sys
-from typing import Dict, List, NamedTuple, NoReturn, Optional, Sequence
+from typing import Dict, List, NamedTuple, NoReturn, Optional, Sequence, Tuple
 
 # The build fills these in: see launcher_files.py.
 VERSION = ""
 OVERVIEW = ""
 FUNCTION_HELP: Dict[str, str] = {}
-FUNCTION_ARGUMENTS: Dict[str, List[str]] = {}
+# For each argument of a function, whether it is a flag.
+FUNCTION_ARGUMENTS: Dict[str, Dict[str, bool]] = {}
 
 NAME = "metalk8s-expand"
 RUNNER = "metalk8s_expand"
 SALT_PROGRAMS = ("salt", "salt-key", "salt-run", "salt-ssh")
 HELP_OPTIONS = ("-h", "--help")
+BOOLEANS = ("true", "yes", "on", "false", "no", "off")
 # This tells the library to suggest commands in this launcher's form.
 LAUNCHER_VARIABLE = "METALK8S_EXPAND_LAUNCHER"
 PASSED_VARIABLES = ("TERM", "NO_COLOR", "METALK8S_EXPAND_TRACE")
@@ -71,7 +74,7 @@ def main(arguments: Sequence[str]) -> int:
         return run_in_master(arguments)
     if arguments and arguments[0] == "help":
         arguments = [*arguments[1:], "--help"]
-    if "--version" in arguments:
+    if asks_for_version(arguments):
         print(NAME, VERSION)
         return 0
 
@@ -82,10 +85,16 @@ def main(arguments: Sequence[str]) -> int:
     if position is None:
         print(OVERVIEW, file=sys.stderr)
         return EXIT_INVALID
-    reject_arguments_as_options(arguments[position], arguments)
-    words = list(arguments)
-    words[position] = f"{RUNNER}.{words[position]}"
-    return run_in_master(["salt-run", *words])
+    return run_in_master(build_runner_command(arguments, position))
+
+
+def asks_for_version(arguments: Sequence[str]) -> bool:
+    """Tell ``--version`` from ``--version 134.0.0``, which describes an undeclared node."""
+    if "--version" not in arguments:
+        return False
+    position = arguments.index("--version")
+    follows_function = any(word in FUNCTION_HELP for word in arguments[:position])
+    return not (follows_function and starts_with_value(arguments[position + 1 :]))
 
 
 def find_function(arguments: Sequence[str]) -> Optional[int]:
@@ -107,16 +116,61 @@ def find_function(arguments: Sequence[str]) -> Optional[int]:
     return None
 
 
-def reject_arguments_as_options(function: str, arguments: Sequence[str]) -> None:
-    """Reject ``--force`` and the like, which salt-run would take for its own ``--force-color``."""
-    for word in arguments:
-        name = word[2:].partition("=")[0].replace("-", "_")
-        if word.startswith("--") and name in FUNCTION_ARGUMENTS[function]:
-            raise LaunchError(
-                EXIT_INVALID,
-                f"{function}: write {name}=VALUE instead of {word}; for a flag, the value is True",
-                f"show its arguments: {NAME} {function} --help",
-            )
+def build_runner_command(arguments: Sequence[str], position: int) -> List[str]:
+    """Return the salt-run command, with ``--dry-run`` and the like turned into ``name=value``."""
+    function = arguments[position]
+    before, leading = extract_arguments(function, arguments[:position])
+    after, trailing = extract_arguments(function, arguments[position + 1 :])
+    converted = leading + trailing
+    for argument in converted:
+        name = argument.partition("=")[0]
+        # Salt would silently use the last value.
+        if sum(word.startswith(f"{name}=") for word in converted + after) > 1:
+            raise describe_misuse(function, f"{name} is given more than once")
+    # At the end, an option that lacks its value, such as --out-file, would swallow dry_run=True.
+    return ["salt-run", *before, f"{RUNNER}.{function}", *converted, *after]
+
+
+def extract_arguments(function: str, words: Sequence[str]) -> Tuple[List[str], List[str]]:
+    """Return the words that stay as they are, and the function's options as ``name=value``."""
+    is_flag = {"test": True}
+    # The runner explains another function's argument. salt-run takes --force for --force-color.
+    for table in (*FUNCTION_ARGUMENTS.values(), FUNCTION_ARGUMENTS[function]):
+        is_flag.update(table)
+
+    remaining = list(words)
+    unchanged, converted = [], []
+    while remaining:
+        word = remaining.pop(0)
+        option, equals, value = word.partition("=")
+        name = option[2:].replace("-", "_") if option.startswith("--") else ""
+        # On its own, such a word would set the next positional argument, which can be force.
+        precedes_boolean = bool(remaining) and remaining[0].lower() in BOOLEANS
+        if name.startswith("no_") and is_flag.get(name[3:]):
+            if equals or precedes_boolean:
+                raise describe_misuse(function, f"{option} takes no value")
+            converted.append(f"{name[3:]}=False")
+        elif name not in is_flag:
+            unchanged.append(word)
+        elif equals:
+            converted.append(f"{name}={value}")
+        elif is_flag[name] and not precedes_boolean:
+            converted.append(f"{name}=True")
+        elif starts_with_value(remaining):
+            converted.append(f"{name}={remaining.pop(0)}")
+        else:
+            raise describe_misuse(function, f"{option} needs a value")
+    return unchanged, converted
+
+
+def starts_with_value(words: Sequence[str]) -> bool:
+    """Return whether the first word is neither an option nor a named argument."""
+    return bool(words) and not re.match(r"-|\w+=", words[0])
+
+
+def describe_misuse(function: str, problem: str) -> LaunchError:
+    hint = f"show its arguments: {NAME} {function} --help"
+    return LaunchError(EXIT_INVALID, f"{function}: {problem}", hint)
 
 
 def find_master() -> Container:

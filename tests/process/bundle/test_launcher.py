@@ -1,5 +1,6 @@
 """Test the ``metalk8s-expand`` command against a container whose ``salt-run`` is a script."""
 
+import importlib
 import json
 import os
 import pty
@@ -13,6 +14,8 @@ import pytest
 
 from bundle import api_runner, build, launcher_files
 from installer import paths
+from metalk8s_expand.cluster.config.node_entry import NODE_KEYS
+from metalk8s_expand.runs.options import list_optional_flags
 from tests import old_python
 from tests.timing import GENEROUS_S
 
@@ -84,6 +87,7 @@ def test_version_and_overview_need_no_master(host):
     code, overview, _ = host.run("--help")
     assert code == 0
     assert [name for name in api_runner.FUNCTIONS if f"\n  {name}  " not in overview] == []
+    assert max(map(len, overview.splitlines())) <= 80
     assert host.run() == (2, "", overview)
 
 
@@ -92,7 +96,7 @@ def test_help_of_a_function_has_its_arguments_and_examples(host, words):
     code, text, _ = host.run(*words.split())
 
     assert code == 0
-    assert "\ndrain_timeout_s\n" in text
+    assert "\n--drain-timeout-s VALUE, drain_timeout_s=VALUE\n" in text
     assert "metalk8s-expand remove_node worker-1 dry_run=True" in text
     assert "salt-run" not in text
 
@@ -104,11 +108,29 @@ def test_unknown_function_is_rejected_with_a_suggestion(host, word):
     assert (code, stdout, " remove_node?" in stderr) == (2, "", True)
 
 
-@pytest.mark.parametrize(("option", "argument"), [("--force", "force="), ("--wait-s=5", "wait_s=")])
-def test_argument_written_as_an_option_is_rejected(host, option, argument):
-    code, _, stderr = host.run("remove_node", "w-1", option)
+@pytest.mark.parametrize(
+    "options",
+    [
+        "--plan",
+        "--plan --force",
+        "--plan dry_run=True",
+        "--no-force=1",
+        "--no-confirm yes",
+        "--force force=False",
+        "--plan a --plan b",
+    ],
+)
+def test_incomplete_or_ambiguous_option_is_rejected(host, options):
+    code, _, stderr = host.run("remove_node", "w-1", *options.split())
 
-    assert (code, argument in stderr) == (2, True)
+    assert (code, "metalk8s-expand remove_node --help" in stderr) == (2, True)
+
+
+def test_build_knows_the_arguments_that_signatures_do_not_show():
+    importlib.import_module("metalk8s_expand.commands.replace_node")
+
+    assert launcher_files.NODE_ARGUMENTS == NODE_KEYS
+    assert set(launcher_files.OPTIONAL_FLAGS) == set(list_optional_flags())
 
 
 @requires_root
@@ -147,6 +169,24 @@ class TestInTheContainer:
     def test_arguments_arrive_unchanged(self, host, typed, passed):
         host.add_program("salt-run", PRINT_ARGUMENTS)
         assert host.run(*typed)[1].splitlines() == passed
+
+    @pytest.mark.parametrize(
+        ("typed", "passed"),
+        [
+            ("expand --dry-run w-1 --max-parallel 3", "expand dry_run=True max_parallel=3 w-1"),
+            ("expand --dry-run --out-file", "expand dry_run=True --out-file"),
+            ("--wait_s=5 --test expand --probe", "expand wait_s=5 test=True probe=True"),
+            ("expand --no-probe --no-color -l info", "expand probe=False --no-color -l info"),
+            ("remove_node w-1 --force --force-color", "remove_node force=True w-1 --force-color"),
+            ("remove_node w-1 --confirm true", "remove_node confirm=true w-1"),
+            ("add_node w-1 --version 134.0.0 wait_s=1", "add_node version=134.0.0 w-1 wait_s=1"),
+            ("plan --preflight w-1 --profile worker", "plan preflight=True profile=worker w-1"),
+            ("expand --force --plan=", "expand force=True plan="),
+        ],
+    )
+    def test_options_become_arguments(self, host, typed, passed):
+        host.add_program("salt-run", PRINT_ARGUMENTS)
+        assert host.run(*typed.split())[1].splitlines() == f"metalk8s_expand.{passed}".split()
 
     @pytest.mark.parametrize("code", [0, 8, 10])
     def test_streams_and_exit_code_pass_through(self, host, code):
@@ -233,6 +273,8 @@ class TestInTheContainer:
         ("expand confirm=", ["True"]),
         ("--out=json remove_node force=True dr", ["drain_timeout_s=", "dry_run=True"]),
         ("add_node w-1 add", ["address="]),
+        ("remove_node w-1 --dr", ["--drain-timeout-s", "--dry-run"]),
+        ("status --no", ["--no-certificates"]),
         ("salt-key rep", []),
     ],
 )
