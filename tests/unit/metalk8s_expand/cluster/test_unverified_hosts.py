@@ -8,6 +8,7 @@ import pytest
 
 from metalk8s_expand.cluster.config import settings
 from metalk8s_expand.cluster.hosts.unverified_hosts import find_warnings
+from tests.simulation.cluster import Cluster
 
 KEY = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIOMqqnkVzrm0SdG6UOoqKLsabgH5C9okWi0dh2l9GKJl"
 NODES = {
@@ -49,3 +50,18 @@ def test_warning_names_the_nodes_without_any_key(known_hosts: Path) -> None:
 def test_no_warning_if_every_key_is_known(known_hosts: Path) -> None:
     known_hosts.write_text(f"192.0.2.2 {KEY}\n@cert-authority [192.0.2.*]:2222 {KEY}\n|1|x {KEY}\n")
     assert warn(known_hosts) == []
+
+
+@pytest.mark.parametrize("source", [None, "pillar", "known_hosts", "accept-new"])
+def test_plain_plan_warns_about_an_unknown_key(tmp_path, simulation, known_hosts, source):
+    cluster = Cluster(tmp_path)
+    cluster.declare("w-1")
+    cluster.opts["known_hosts_file"] = str(known_hosts)
+    cluster.pillar["host_keys"] = "accept-new" if source == "accept-new" else "known"
+    cluster.pillar["nodes"]["w-1"]["ssh"] = {"host_key": KEY} if source == "pillar" else {}
+    known_hosts.write_text(f"{cluster.addresses['w-1']} {KEY}" if source == "known_hosts" else "")
+
+    warnings = {each["code"]: each["commands"] for each in cluster.plan()["warning_details"]}
+
+    expected = None if source else ["salt-run metalk8s_expand.host_keys w-1"]
+    assert warnings.get("host-key-unknown") == expected

@@ -1,4 +1,4 @@
-"""Find the hosts whose SSH key nothing verifies.
+"""Find the hosts whose SSH key is neither declared nor known.
 
 MetalK8s sets ``no_host_keys`` on its master, which overrides the roster, so salt-ssh accepts any
 key. That alone needs no warning: before salt-ssh runs, ``check_ssh`` logs in with the roster's
@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import base64
 import hmac
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from fnmatch import fnmatchcase
 from pathlib import Path
@@ -24,10 +24,16 @@ from metalk8s_expand.platform.hints import Hint, build_command
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.ssh.host_keys import REVOKED_MARKER, format_known_name
 
+# OpenSSH reads this file unless the roster names another GlobalKnownHostsFile.
+SYSTEM_KNOWN_HOSTS = "/etc/ssh/ssh_known_hosts"
 HASHED_NAME_PREFIX = "|1|"
 # A hashed name or a wildcard has to be compared with every host. Beyond this many comparisons, the
 # warning is not worth its time.
 MAX_COMPARISONS = 100_000
+# ``host_keys`` only accepts declared nodes.
+UNDECLARED_ADVICE = (
+    "Pass ssh='{host_key: KEY}', where KEY is the line in its /etc/ssh/ssh_host_ed25519_key.pub"
+)
 
 
 def find_warnings(
@@ -38,22 +44,48 @@ def find_warnings(
     if not option or settings.host_keys != HOST_KEYS_ACCEPT_NEW:
         return []
     shared = roster.build_settings(opts, settings)
-    known_names = _read_host_names(filter(None, (shared.known_hosts, shared.accepted_keys)))
-    names = _list_unknown([node for node in nodes if not node.ssh.host_key], known_names)
+    names = _list_unknown(nodes, shared)
     if not names:
         return []
-    selection = [",".join(names)] if len(names) <= MAX_FIRST_NAMES else []
     return [
         to_problem(
             Hint(
                 f"nothing verifies the SSH host key of {format_names(names)}: it is not in"
                 f" {shared.known_hosts}, the pillar has host_keys: {HOST_KEYS_ACCEPT_NEW}, and the"
-                f" master has {option}. Check the fingerprints, and declare ssh:host_key as shown"
-                " by: ",
-                build_command("host_keys", *selection),
+                f" master has {option}. ",
+                _advise_declaring(names),
             )
         )
     ]
+
+
+def predict_rejections(
+    opts: Mapping[str, Any], settings: Settings, nodes: Iterable[NodeSpec], is_declared: bool
+) -> list[Problem]:
+    """Return a warning that names the ``nodes`` whose login would fail for lack of a host key.
+
+    This is no proof, because the master's SSH configuration can look a host up under an alias.
+    """
+    if settings.host_keys == HOST_KEYS_ACCEPT_NEW:
+        return []
+    shared = roster.build_settings(opts, settings)
+    names = _list_unknown(nodes, shared)
+    if not names:
+        return []
+    message = Hint(
+        f"the SSH host key of {format_names(names)} is neither declared nor in"
+        f" {shared.known_hosts}, and a run rejects an unknown host. ",
+        _advise_declaring(names) if is_declared else UNDECLARED_ADVICE,
+    )
+    return [Problem("host-key-unknown", message)]
+
+
+def _advise_declaring(names: Sequence[str]) -> Hint:
+    selection = [",".join(names)] if len(names) <= MAX_FIRST_NAMES else []
+    return Hint(
+        "Check the fingerprints, and declare ssh:host_key as shown by: ",
+        build_command("host_keys", *selection),
+    )
 
 
 def _read_host_names(paths: Iterable[str]) -> set[str]:
@@ -70,9 +102,14 @@ def _read_host_names(paths: Iterable[str]) -> set[str]:
     return names
 
 
-def _list_unknown(nodes: Iterable[NodeSpec], known_names: set[str]) -> list[str]:
-    """Return the names of the nodes whose hosts match none of ``known_names``."""
-    hosts = {node.name: format_known_name(node.ssh.host, node.ssh.port) for node in nodes}
+def _list_unknown(nodes: Iterable[NodeSpec], shared: roster.RosterSettings) -> list[str]:
+    """Return the names of the nodes that have no key in the pillar or in a known_hosts file."""
+    known_names = _read_host_names([shared.known_hosts, shared.accepted_keys or SYSTEM_KNOWN_HOSTS])
+    hosts = {
+        node.name: format_known_name(node.ssh.host, node.ssh.port)
+        for node in nodes
+        if not node.ssh.host_key
+    }
     unlisted = [name for name, host in hosts.items() if host not in known_names]
     patterns = [name for name in known_names if set(name) & set("|*?")]
     if len(unlisted) * len(patterns) > MAX_COMPARISONS:

@@ -9,6 +9,7 @@ from typing import Any, cast
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd.snapshots.backup import predict_failure
+from metalk8s_expand.cluster.hosts import unverified_hosts
 from metalk8s_expand.operations.expansion.options import ExpandOptions
 from metalk8s_expand.operations.expansion.planning import planner, voter_restarts
 from metalk8s_expand.operations.expansion.planning.minion_checks import (
@@ -63,6 +64,10 @@ def preview_expansion(
         errors.append(find_plan_change(plan, options.plan, request.saved))
         errors.append(check_plan(cluster, settings, plan))
         warnings = list_warnings(cluster, settings, plan)
+        if not preflight:
+            warnings += unverified_hosts.predict_rejections(
+                cluster.opts, settings, plan.hosts_to_check, is_declared=not request.overrides
+            )
         data = cast(PreviewData, {**plan.as_dict(), **request.to_saved(names)})
         data["warnings"] = serialize_texts(warnings)
         data["warning_details"] = serialize_details(warnings)
