@@ -12,9 +12,7 @@ holds a cluster-wide lock, so only one run is active at a time. A plan lists the
 would take, and its digest is a hash that identifies it. Preflight checks test a host before it is
 changed. A node's API proxy is the local load balancer through which it reaches the API servers.
 
-Exit codes: 0 success, 2 invalid declaration or argument, 3 a host does not meet the requirements, 4
-a host or the API is unreachable, 5 conflict, 6 etcd quorum at risk, 7 timeout, 8 deployment failed,
-9 another run holds the lock, 10 stopped on request, 1 any other error.
+docs/recover.md lists the exit codes.
 
 The ``problems`` of an error, the ``notes`` of a report and ``warnings`` are lists of messages. For
 programs, ``problem_details``, ``note_details`` and ``warning_details`` have one entry for each
@@ -627,7 +625,7 @@ def work():
 
 
 @runner_boundary(lambda: __context__, lambda: __opts__, read_only=True)
-def status(follow=False, certificates=True):
+def status(follow=False, certificates=True, verbose=False):
     """
     Show the state of the cluster, its nodes and recent runs.
 
@@ -655,6 +653,9 @@ def status(follow=False, certificates=True):
         First stream the progress of the active run until it finishes.
     certificates
         Also query the minions for their certificates.
+    verbose
+        Also print the kubeconfig and the cluster's settings, with their sources. The JSON always
+        has them.
 
     CLI Example:
 
@@ -663,7 +664,7 @@ def status(follow=False, certificates=True):
         salt-run metalk8s_expand.status
         salt-run metalk8s_expand.status follow=True
     """
-    return status_command.status(_context(), follow, certificates)
+    return status_command.status(_context(), follow, certificates, verbose)
 
 
 @runner_boundary(lambda: __context__, lambda: __opts__)

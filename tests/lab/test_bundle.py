@@ -91,7 +91,7 @@ def test_install_ends_with_status_of_declared_nodes() -> None:
     # The declaration was there before, and the top file of ./install assigns it to the master.
     assert "bootstrap" in status
     assert "worker-1" in status
-    assert "Kubeconfig: " in status
+    assert "API servers" in status
     roots = json.loads(inside("salt-run", "--out=json", "config.get", "file_roots").stdout)
     assert [path.partition(VERSION)[0] for path in roots[SALTENV]] == [THEIRS, f"{BASE}/"]
     probe = on("bootstrap", "salt", "--out=json", "bootstrap", "metalk8s_expand_host.probe")

@@ -129,6 +129,8 @@ def test_first_commands_of_readme_run_on_the_bootstrap_node() -> None:
     commands = re.findall(r"^ +(metalk8s-expand \w+)", introduction, re.MULTILINE)
     assert [command.split()[1] for command in commands] == ["plan", "prepare", "expand"]
     previews = [f"{command} test=True" for command in commands]
-    process = on("bootstrap", "bash", "-ec", "; ".join([*previews, "metalk8s-expand status"]))
+    process = on(
+        "bootstrap", "bash", "-ec", "; ".join([*previews, "metalk8s-expand status --verbose"])
+    )
     assert "Plan: " in process.stdout, process.stdout + process.stderr
     assert f"networks.pod: 10.233.0.0/16, from {FILE}" in process.stdout

@@ -85,12 +85,14 @@ class StatusResult(StatusData):
     now: CurrentRunData | None
 
 
-def status(ctx: CommandContext, follow: bool = False, with_certificates: bool = True) -> Result:
+def status(
+    ctx: CommandContext, follow: bool = False, with_certificates: bool = True, verbose: bool = False
+) -> Result:
     """Return the state of the cluster, its nodes and recent runs as a ``StatusResult``.
 
     With ``follow``, first show the progress of the active run until it finishes.
     """
-    arguments.validate_flags(follow=follow, certificates=with_certificates)
+    arguments.validate_flags(follow=follow, certificates=with_certificates, verbose=verbose)
     kube = ctx.cluster.kube
     leases = ctx.cluster.leases()
     if follow:
@@ -149,7 +151,7 @@ def status(ctx: CommandContext, follow: bool = False, with_certificates: bool = 
     if declaration_error:
         data["retcode"] = declaration_error.retcode
         data["error"] = declaration_error.as_dict()
-    return ctx.render(lambda _: render_status(data, render_current_run(current_run)), data)
+    return ctx.render(lambda _: render_status(data, render_current_run(current_run), verbose), data)
 
 
 def _read_configuration(

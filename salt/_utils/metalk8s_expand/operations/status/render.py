@@ -81,7 +81,7 @@ class _NodeCells(NamedTuple):
     remarks: tuple[str, ...]
 
 
-def render_status(data: StatusData, current_run: MessageList | None) -> list[Block]:
+def render_status(data: StatusData, current_run: MessageList | None, verbose: bool) -> list[Block]:
     """Render the result of ``status``. ``current_run`` describes the active run, if any."""
     node_names = [*data["nodes"], *data["undeclared"]]
     blocks = []
@@ -108,7 +108,8 @@ def render_status(data: StatusData, current_run: MessageList | None) -> list[Blo
     if data["saltenvs"]:
         blocks.append(_render_saltenvs(data["saltenvs"]))
     configuration = data["configuration"]
-    blocks.append(_render_configuration(configuration))
+    if verbose:
+        blocks.append(_render_configuration(configuration))
     warnings = load_problems(configuration["problems"], configuration["problem_details"])
     return blocks + render_warnings(warnings)
 

@@ -121,14 +121,13 @@ class TestStatus:
         text = make_runner(node("w-1"), __cli="salt-run").status()["text"]
         assert "not registered" in text
         assert "Earlier runs: none" in text
-        assert "Kubeconfig: /etc/kubernetes/admin.conf, from the default" in text
         assert "w-1 kubelet-client 2027-01-01T00:00:00Z 300" in " ".join(text.split())
 
     def test_status_shows_configuration_of_cluster_with_sources(
         self, make_runner: MakeRunner, tmp_path: Path
     ) -> None:
         runner = on_metalk8s(make_runner, tmp_path, NAMES_ONLY, __cli="salt-run")
-        output = "".join(runner.status()["text"].split())
+        output = "".join(runner.status(verbose=True)["text"].split())
         file = tmp_path / "bootstrap.yaml"
         assert f"networks.control_plane:192.0.2.0/24,from{file}" in output
         assert f"networks.pod:10.244.0.0/16,from{file}" in output
@@ -295,3 +294,11 @@ def test_run_that_was_killed_two_days_ago_is_not_in_progress(make_runner: MakeRu
         True,
         False,
     )
+
+
+def test_sources_are_printed_only_on_request(make_runner):
+    line = "Kubeconfig: /etc/kubernetes/admin.conf, from the default"
+    runner = make_runner(__cli="salt-run")
+
+    assert line not in runner.status()["text"]
+    assert line in runner.status(verbose=True)["text"]
