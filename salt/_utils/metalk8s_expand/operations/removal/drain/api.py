@@ -68,7 +68,11 @@ def list_unscheduled_pods(kube: Kube, namespace: str) -> list[PodObject]:
 
 
 def evict(
-    kube: Kube, pod: PodObject, dry_run: bool = False, grace_s: int | None = None
+    kube: Kube,
+    pod: PodObject,
+    dry_run: bool = False,
+    grace_s: int | None = None,
+    timeout_s: float = EVICTION_TIMEOUT_S,
 ) -> EvictionResult:
     """Request the eviction of a Pod, and return the API server's response instead of raising.
 
@@ -95,7 +99,7 @@ def evict(
     }
     path = f"/api/v1/namespaces/{namespace}/pods/{name}/eviction"
     try:
-        status, message = kube.request_status("POST", path, body, query, EVICTION_TIMEOUT_S)
+        status, message = kube.request_status("POST", path, body, query, timeout_s)
     except UnreachableError as error:
         return EvictionResult(None, error.message)
     return EvictionResult(status, message)
@@ -113,11 +117,14 @@ class Evictions:
         pods: Sequence[PodObject],
         dry_run: bool = False,
         grace_s: int | None = None,
+        timeout_s: float = EVICTION_TIMEOUT_S,
     ) -> None:
         log.debug("requesting %d evictions (dry run: %s)", len(pods), dry_run)
         self._pods = pods
         self._pool = futures.ThreadPoolExecutor(MAX_PARALLEL_EVICTIONS, thread_name_prefix="evict")
-        self._requests = [self._pool.submit(evict, kube, pod, dry_run, grace_s) for pod in pods]
+        self._requests = [
+            self._pool.submit(evict, kube, pod, dry_run, grace_s, timeout_s) for pod in pods
+        ]
 
     def wait(self, may_wait: Callable[[], bool] = lambda: True) -> bool:
         """Block for as long as ``may_wait`` allows. Return whether all requests have completed."""

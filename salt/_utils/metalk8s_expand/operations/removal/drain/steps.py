@@ -34,7 +34,7 @@ from metalk8s_expand.platform.hints import Hint, join_hints
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.metadata import get_uid
 from metalk8s_expand.platform.kubernetes.types import PodObject
-from metalk8s_expand.platform.problems import Problem, to_problem
+from metalk8s_expand.platform.problems import GENERAL_CODE, Problem, label_with_node, to_problem
 from metalk8s_expand.runs.output.step_messages import NOTHING_TO_DO
 from metalk8s_expand.runs.output.wait_notice import WaitNotice
 from metalk8s_expand.runs.steps import StepName
@@ -129,20 +129,24 @@ def evict_without_grace(removal: Removal, pods: Sequence[PodObject]) -> Task[lis
     """Evict Pods that no longer run, and return those whose eviction has failed."""
     run = removal.run
     run.lock.check()
-    deadline = run.clock.monotonic() + FORCED_EVICTION_TIMEOUT_S
-    with closing(Evictions(run.cluster.kube, pods, grace_s=0)) as evictions:
-        removal.batch.unfinished_evictions.append(evictions)
-        wait = partial(evictions.wait, lambda: run.clock.monotonic() < deadline)
-        yield from removal.batch.host_calls.call(wait)
+    started = run.clock.monotonic()
+    evictions = Evictions(run.cluster.kube, pods, grace_s=0, timeout_s=FORCED_EVICTION_TIMEOUT_S)
+    removal.batch.unfinished_evictions.append(evictions)
+    with closing(evictions):
+        while not evictions.wait(lambda: run.clock.monotonic() < started + MAX_EVICTION_BLOCK_S):
+            if run.clock.monotonic() >= started + FORCED_EVICTION_TIMEOUT_S:
+                break
+            yield POLL_INTERVAL_S
         return [pod for pod, result in evictions.results if result.failed]
 
 
 def describe_unevicted(node: str, pods: Sequence[PodObject]) -> Problem:
     names = format_first_names([format_pod_name(pod) for pod in pods])
-    return to_problem(
-        f"{node}: these Pods could not be evicted, so Kubernetes deletes them about a minute after"
-        f" the Node: {names}"
+    message = (
+        "these Pods could not be evicted, so Kubernetes deletes them about a minute after the"
+        f" Node: {names}"
     )
+    return label_with_node(GENERAL_CODE, node, message)
 
 
 def predict_blocked_pods(

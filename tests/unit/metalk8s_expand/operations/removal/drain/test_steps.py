@@ -90,7 +90,9 @@ def test_protected_daemon_set_pod_is_left_to_garbage_collection(cluster):
     report = cluster.remove("w-1")
 
     assert (report["retcode"], cluster.kube.eviction_requests.count("ds")) == (0, 1)
-    assert any("ns/ds" in note for note in report["notes"])
+    assert [note["node"] for note in report["note_details"] if "ns/ds" in note["message"]] == [
+        "w-1"
+    ]
 
 
 @pytest.mark.parametrize(("rejection", "cause"), REJECTIONS)
