@@ -29,6 +29,7 @@ from metalk8s_expand.operations.preflight.render import (
     render_ssh,
 )
 from metalk8s_expand.operations.preflight.results import CheckSshData, HostKeysData, ScannedHostData
+from metalk8s_expand.platform.console.launcher_form import adapt_text
 from metalk8s_expand.platform.errors import ExpandError, UnreachableError
 from metalk8s_expand.platform.hints import Hint, build_command
 from metalk8s_expand.platform.problems import serialize_details, serialize_texts, to_problem
@@ -103,7 +104,7 @@ def host_keys(ctx: CommandContext, nodes: Names = None, profiles: Names = None) 
         "unreachable": unreachable,
         "retcode": UnreachableError.retcode if unreachable else 0,
     }
-    return ctx.render(render_host_keys, data)
+    return ctx.render(lambda _: adapt_text(render_host_keys(data)), data)
 
 
 def _select_hosts(

@@ -24,6 +24,8 @@ from metalk8s_expand.platform.hints import (
 
 LAUNCHER_VARIABLE = "METALK8S_EXPAND_LAUNCHER"
 LAUNCHER_PREFIX = "metalk8s-expand "
+# The keys of a ``LogPart`` that quote the node.
+_LOG_KEYS = ("lines", "state")
 _HELP_COMMAND = re.compile(r"salt-run -d metalk8s_expand\.(\w+)")
 # Where a command calls one of the Salt programs that the launcher can run.
 _SALT_PROGRAM = re.compile(r"(^| && )(?=salt(-key|-run|-ssh)? )")
@@ -43,7 +45,7 @@ def adapt_document(document: Document) -> Document:
 
 
 def adapt_result(result: Any) -> Any:
-    """Adapt every string in a runner function's result."""
+    """Adapt every string in a runner function's result, except for the logs of a node."""
     if not _is_launched():
         return result
     # The runner's commands need no list, and there may be one for each node.
@@ -57,7 +59,11 @@ def adapt_result(result: Any) -> Any:
         if isinstance(value, str):
             return adapt_text(value, commands)
         if isinstance(value, Mapping):
-            return {key: adapt(item) for key, item in value.items()}
+            is_log = "part" in value
+            return {
+                key: item if is_log and key in _LOG_KEYS else adapt(item)
+                for key, item in value.items()
+            }
         if isinstance(value, (list, tuple)):
             return list(map(adapt, value))
         return value

@@ -6,7 +6,7 @@ import logging
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from metalk8s_expand.platform.console.launcher_form import adapt_document, adapt_text
+from metalk8s_expand.platform.console.launcher_form import adapt_document
 from metalk8s_expand.platform.console.terminal import get_width
 from metalk8s_expand.platform.console.text import Block, lay_out, locate_styles, strip_styles
 from metalk8s_expand.platform.salt_calls.master import has_outputter, run_outputter
@@ -55,12 +55,11 @@ def build_printable_result(
 
     The plain text is stored under ``key``. If this extension's Salt outputter module is installed,
     the key ``outputter`` selects it, and ``styles`` tells it which parts of the text to color; see
-    ``locate_styles``.
+    ``locate_styles``. A string is printed as it is, because it may be a log.
     """
     # An upgrade may have synced the runner and the library, but not yet the outputter.
     is_installed = has_outputter(opts, OUTPUTTER)
     if isinstance(content, str):
-        content = adapt_text(content)
         if is_installed:
             return {key: content, "outputter": OUTPUTTER}
         return {key: content}

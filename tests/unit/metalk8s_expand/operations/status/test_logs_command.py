@@ -66,6 +66,15 @@ def test_logs_are_text_on_a_terminal(make_runner: MakeRunner) -> None:
     assert "== minion: /var/log/salt/minion\nup" in runner.logs("w-1", 5)["text"]
 
 
+@pytest.mark.parametrize("output", ["", "json"])
+def test_launcher_does_not_rewrite_log_lines(make_runner, monkeypatch, output):
+    monkeypatch.setenv("METALK8S_EXPAND_LAUNCHER", "1")
+    line = "started by salt-run metalk8s_expand.expand"
+    runner = make_runner(__cli="salt-run", output=output)
+    runner.minions.answers["w-1"] = [{**PART, "lines": [line]}]
+    assert line in str(runner.logs("w-1", 5))
+
+
 def test_logs_of_undeclared_minion(make_runner: MakeRunner) -> None:
     runner = make_runner(connect=unreachable)
     runner.minions.answers["bootstrap"] = [PART]
