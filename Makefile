@@ -229,7 +229,7 @@ docs: $(VENV_DOCS)/.done ## Build the manual as HTML and check its spelling
 	git ls-files docs '*.md' pillar salt packaging lab/metalk8s_lab | xargs $(VENV_DOCS)/bin/codespell
 	@echo docs/_build/html/add-nodes.html
 
-samples: $(VENV)/.done chromium lab-build ## Record the README's output samples and screenshot in a lab (root)
+samples: $(VENV)/.done chromium lab-build ## Record the manual's output samples and screenshot in a lab (root)
 	$(BIN)/python -m docs.samples
 
 # This needs no virtual environment, so that it works on an operator's machine.

@@ -291,11 +291,28 @@ def _checks() -> str:
         )
         limited.append((f"`{key}`", shown, f"{least} to {most}", DESCRIPTIONS[key]))
     lines += [
+        "A finding's `code` is the name of its check, `CHECK-internal-error` after a bug, or one of"
+        " these, which start with that name:",
+        ", ".join(f"`{code}`" for code in _list_finding_codes()) + ".",
+        "",
         "Set these thresholds under `preflight:thresholds`.",
         "",
         _table(("Threshold", "Default", "Range", "Meaning"), limited),
     ]
     return "\n".join(lines)
+
+
+def _list_finding_codes() -> list[str]:
+    arguments = [
+        keyword.value
+        for path in (LIBRARY / "operations" / "preflight").rglob("*.py")
+        for item in ast.walk(_tree(path))
+        if isinstance(item, ast.Call) and ast.unparse(item.func) in ("CheckFailure", "Finding")
+        for keyword in item.keywords
+        if keyword.arg == "code" and not isinstance(keyword.value, ast.JoinedStr)
+    ]
+    parts = (part for argument in arguments for part in ast.walk(argument))
+    return sorted({str(part.value) for part in parts if isinstance(part, ast.Constant)})
 
 
 def _escape_markdown(text: str) -> str:
@@ -411,16 +428,15 @@ def _errors() -> str:
             retries[item.name] = {"True": "yes", "False": "no"}.get(
                 values.get("retry", ""), retries[base]
             )
-            text = " ".join((ast.get_docstring(item) or "").split("\n\n")[0].split())
             code = f"`{ast.literal_eval(values['code'])}`" if "code" in values else ""
-            rows.append((codes[item.name], f"`{item.name}`", code, retries[item.name], text))
+            rows.append((codes[item.name], f"`{item.name}`", code, retries[item.name]))
     rows.sort(key=lambda row: int(row[0]))
     introduction = (
         "An error's `type` is its class, and its `code` identifies the cause. Programs should use"
         " these, because the wording of messages can change. *Retry* says whether the same command"
         " may succeed later without any change."
     )
-    table = _table(("Exit code", "Class", "General code", "Retry", "Meaning"), rows)
+    table = _table(("[Exit code](recover.md#exit-codes)", "Class", "General code", "Retry"), rows)
     specific = ", ".join(f"`{code}`" for code in list_error_codes())
     return (
         f"## Errors\n\n{introduction}\n\n{table}\n\nMost errors have a more specific code:"

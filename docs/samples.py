@@ -1,6 +1,6 @@
-"""Regenerate the README's output samples and its screenshot from real runs: ``make samples``.
+"""Regenerate the manual's output samples and screenshot from real runs: ``make samples``.
 
-This creates a lab of its own and runs the expansion of ``make demo`` in it. In the README, the
+This creates a lab of its own and runs the expansion of ``make demo`` in it. In a page, the
 comment ``<!-- sample: NAME -->`` marks the block of text that receives a sample.
 """
 
@@ -23,11 +23,11 @@ SCREENSHOT_HEIGHT = 1640
 LAB_NAME = "metalk8s-samples"
 LAB_START_TIMEOUT_S = 3600
 COMMAND_TIMEOUT_S = 1800
-# The runner function behind each sample, in the order in which they run.
-SAMPLES = ("plan", "expand")
+# The runner function behind each sample, with its page, in the order in which they run.
+SAMPLES = {"plan": README, "expand": DOCS / "recover.md"}
 
 _SAMPLE_BLOCK = re.compile(
-    r"(?P<opening><!-- sample: (?P<name>\S+) -->\n```console\n).*?^(?=```$)",
+    r"(?P<opening><!-- sample: (?P<name>\S+) -->\n```text\n).*?^(?=```$)",
     re.DOTALL | re.MULTILINE,
 )
 
@@ -63,7 +63,7 @@ def save_screenshot() -> None:
 
 
 def main() -> None:
-    """Run the commands in a new lab, and update the README and the screenshot."""
+    """Run the commands in a new lab, and update the pages and the screenshot."""
     ENVIRONMENT["METALK8S_LAB_NAME"] = LAB_NAME
     lab("destroy")
     try:
@@ -74,9 +74,9 @@ def main() -> None:
         save_screenshot()
     finally:
         lab("destroy")
-    README.write_text(
-        replace_samples(README.read_text(encoding="utf-8"), samples), encoding="utf-8"
-    )
+    for name, page in SAMPLES.items():
+        updated = replace_samples(page.read_text(encoding="utf-8"), {name: samples[name]})
+        page.write_text(updated, encoding="utf-8")
 
 
 if __name__ == "__main__":

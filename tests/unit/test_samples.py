@@ -1,4 +1,4 @@
-"""``make samples`` replaces the marked blocks of the README, and nothing else."""
+"""``make samples`` replaces the marked blocks of a page, and nothing else."""
 
 import pytest
 
@@ -8,7 +8,7 @@ PAGE = """\
 Before
 
 <!-- sample: plan -->
-```console
+```text
 old
 ```
 
@@ -29,9 +29,8 @@ def test_sample_without_a_block_is_an_error():
         samples.replace_samples(PAGE, {"plan": "", "expand": ""})
 
 
-def test_readme_has_a_block_for_each_sample():
-    readme = samples.README.read_text(encoding="utf-8")
+@pytest.mark.parametrize("name", samples.SAMPLES)
+def test_page_has_a_block_for_its_sample(name):
+    page = samples.SAMPLES[name].read_text(encoding="utf-8")
 
-    updated = samples.replace_samples(readme, dict.fromkeys(samples.SAMPLES, "replaced\n"))
-
-    assert updated.count("```console\nreplaced\n```") == len(samples.SAMPLES)
+    assert "```text\nreplaced\n```" in samples.replace_samples(page, {name: "replaced\n"})
