@@ -104,8 +104,10 @@ def make_runner(
         values = {"id": "lab_master", "cachedir": str(tmp_path / "cache"), "extension_modules": str(tmp_path / "ext"),
                   "file_roots": {"metalk8s-2.0": [str(tmp_path / "tree")]},
                   "pillar_roots": {"base": [str(tmp_path / "pillar")]}, **more}  # fmt: skip
-        (tmp_path / "known_hosts").write_text("* ssh-ed25519 AAAA\n")
-        opts["known_hosts_file"] = str(tmp_path / "known_hosts")
+        # The fake hosts are known. A test with a real sshd has its own key directory.
+        if "key_directory" not in (pillar or {}):
+            (tmp_path / "known_hosts").write_text("* ssh-ed25519 AAAA\n")
+            opts["known_hosts_file"] = str(tmp_path / "known_hosts")
         opts.update(values)
         kube = FakeKube(*nodes)
         kube.coredns = {

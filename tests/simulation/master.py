@@ -42,12 +42,15 @@ class Master:
             "conf_file": str(directory / "master"),
             "cachedir": str(directory / "cache"),
             "pki_dir": str(directory),
+            "known_hosts_file": str(directory / "known_hosts"),
             "extension_modules": str(directory / "ext"),
             "file_roots": {cluster.saltenv: [str(self.tree)]},
             "pillar_roots": {"base": [str(directory / "pillar")]},
         }
         (directory / "cache").mkdir(parents=True)
         (directory / "master.pub").write_text(MASTER_KEY)
+        # Logins to the simulated machines need no declared key.
+        (directory / "known_hosts").write_text("* ssh-ed25519 AAAA\n")
         if cluster.is_metalk8s:
             self._lay_out_metalk8s(directory)
         else:
