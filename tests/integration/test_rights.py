@@ -309,7 +309,7 @@ def empty(admin: Kube, kube: Kube) -> None:
     [pod] = list_pods(kube, "leaving")
     assert drain_api.evict(kube, pod).accepted
     assert list_attachments(kube) == {}
-    assert [kind.list_objects(kube) for kind in dependents.DEPENDENTS] == [[], [], []]
+    assert dependents.Dependents(kube).warn_about_unlisted() == []
     assert list_archives(kube) == {}
     assert kube.daemon_sets("kube-system") == []
     assert kube.delete_node("leaving", uid)
