@@ -309,10 +309,9 @@ def _list_finding_codes() -> list[str]:
         for item in ast.walk(_tree(path))
         if isinstance(item, ast.Call) and ast.unparse(item.func) in ("CheckFailure", "Finding")
         for keyword in item.keywords
-        if keyword.arg == "code" and not isinstance(keyword.value, ast.JoinedStr)
+        if keyword.arg == "code"
     ]
-    parts = (part for argument in arguments for part in ast.walk(argument))
-    return sorted({str(part.value) for part in parts if isinstance(part, ast.Constant)})
+    return sorted({code for argument in arguments for code in _list_literals(argument)})
 
 
 def _escape_markdown(text: str) -> str:

@@ -89,7 +89,7 @@ def main(arguments: Sequence[str]) -> int:
 
 
 def asks_for_version(arguments: Sequence[str]) -> bool:
-    """Tell ``--version`` from ``--version 134.0.0``, which describes an undeclared node."""
+    """Return whether to print the version. ``add_node --version X`` sets a node's instead."""
     if "--version" not in arguments:
         return False
     position = arguments.index("--version")
@@ -127,14 +127,16 @@ def build_runner_command(arguments: Sequence[str], position: int) -> List[str]:
         # Salt would silently use the last value.
         if sum(word.startswith(f"{name}=") for word in converted + after) > 1:
             raise describe_misuse(function, f"{name} is given more than once")
-    # At the end, an option that lacks its value, such as --out-file, would swallow dry_run=True.
+    # The converted arguments come first. Otherwise a trailing --out-file without a value would
+    # take dry_run=True as its file name.
     return ["salt-run", *before, f"{RUNNER}.{function}", *converted, *after]
 
 
 def extract_arguments(function: str, words: Sequence[str]) -> Tuple[List[str], List[str]]:
     """Return the words that stay as they are, and the function's options as ``name=value``."""
     is_flag = {"test": True}
-    # The runner explains another function's argument. salt-run takes --force for --force-color.
+    # Convert the options of all functions, so that the runner rejects those that do not apply.
+    # salt-run would read --force as an abbreviation of --force-color.
     for table in (*FUNCTION_ARGUMENTS.values(), FUNCTION_ARGUMENTS[function]):
         is_flag.update(table)
 
@@ -144,7 +146,7 @@ def extract_arguments(function: str, words: Sequence[str]) -> Tuple[List[str], L
         word = remaining.pop(0)
         option, equals, value = word.partition("=")
         name = option[2:].replace("-", "_") if option.startswith("--") else ""
-        # On its own, such a word would set the next positional argument, which can be force.
+        # In "remove_node NODE --confirm true", Salt would pass a leftover "true" as force.
         precedes_boolean = bool(remaining) and remaining[0].lower() in BOOLEANS
         if name.startswith("no_") and is_flag.get(name[3:]):
             if equals or precedes_boolean:

@@ -136,7 +136,7 @@ def _format_help(function: ast.FunctionDef) -> str:
 
 
 def _list_arguments(function: ast.FunctionDef) -> dict[str, list[bool]]:
-    """Return the arguments by name. A flag has the values that differ from its default."""
+    """Map each flag to its non-default values, and every other argument to an empty list."""
     required = _list_required(function)
     arguments: dict[str, list[bool]] = {argument.arg: [] for argument in required}
     for position, argument in enumerate(function.args.args[len(required) :]):
@@ -181,6 +181,6 @@ def _wrap(text: str, prefix: str) -> str:
         " ".join(text.split()),
         WIDTH,
         initial_indent=prefix,
-        subsequent_indent=" " * len(prefix),
+        subsequent_indent=prefix,
         break_on_hyphens=False,
     )

@@ -68,9 +68,11 @@ def render_options(options: Dict[str, Any]) -> List[str]:
 
 
 def is_generated(section: str) -> bool:
-    """Return whether a section of the configuration file is an unmodified option of this module."""
+    """Return whether the installer wrote this ``reactor`` or ``schedule`` section as it is."""
     last_line = section.strip().rpartition("\n")[2]
-    return re.sub(r'(?<=saltenv=)[^"]+', "", last_line) in render_options(_build_options(""))
+    # An earlier installation may have used another saltenv.
+    without_saltenv = re.sub(r'(?<=saltenv=)[^"]+', "", last_line)
+    return without_saltenv in render_options(_build_options(saltenv=""))
 
 
 def check_merged_options(host: Host, setup: Setup, config_dir: str) -> None:

@@ -654,8 +654,8 @@ def status(follow=False, certificates=True, verbose=False):
     certificates
         Also query the minions for their certificates.
     verbose
-        Also print the kubeconfig and the cluster's settings, with their sources. The JSON always
-        has them.
+        Also print the kubeconfig's path and the cluster's settings, with their sources. The JSON
+        always has them.
 
     CLI Example:
 

@@ -24,7 +24,7 @@ from metalk8s_expand.platform.hints import (
 
 LAUNCHER_VARIABLE = "METALK8S_EXPAND_LAUNCHER"
 LAUNCHER_PREFIX = "metalk8s-expand "
-# The keys of a ``LogPart`` that quote the node.
+# The keys of a ``LogPart`` that hold the node's own output.
 _LOG_KEYS = ("lines", "state")
 _HELP_COMMAND = re.compile(r"salt-run -d metalk8s_expand\.(\w+)")
 # Where a command calls one of the Salt programs that the launcher can run.
