@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import ipaddress
 import re
-from functools import lru_cache
 from typing import TypeAlias
 
 Address: TypeAlias = "ipaddress.IPv4Address | ipaddress.IPv6Address"
@@ -26,16 +25,11 @@ def parse_address(text: object) -> Address | None:
     An IPv4-mapped address (``::ffff:10.0.0.1``) is returned as IPv4, because TLS clients and the
     kernel treat the two as the same.
     """
-    return _parse_address_text(str(text))
-
-
-# A plan parses each node's address seven times. This holds those of the largest supported cluster.
-@lru_cache(maxsize=16_384)
-def _parse_address_text(text: str) -> Address | None:
-    if text.startswith("[") and text.endswith("]"):
-        text = text[1:-1]
+    bare = str(text)
+    if bare.startswith("[") and bare.endswith("]"):
+        bare = bare[1:-1]
     try:
-        address = ipaddress.ip_address(text)
+        address = ipaddress.ip_address(bare)
     except ValueError:
         return None
     return getattr(address, "ipv4_mapped", None) or address
