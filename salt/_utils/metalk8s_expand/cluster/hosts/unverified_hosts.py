@@ -64,7 +64,7 @@ def predict_rejections(
 ) -> list[Problem]:
     """Return a warning that names the ``nodes`` whose login would fail for lack of a host key.
 
-    This is no proof, because the master's SSH configuration can look a host up under an alias.
+    The login can still succeed if the master's SSH configuration gives the host an alias.
     """
     if settings.host_keys == HOST_KEYS_ACCEPT_NEW:
         return []
@@ -104,12 +104,14 @@ def _read_host_names(paths: Iterable[str]) -> set[str]:
 
 def _list_unknown(nodes: Iterable[NodeSpec], shared: roster.RosterSettings) -> list[str]:
     """Return the names of the nodes that have no key in the pillar or in a known_hosts file."""
-    known_names = _read_host_names([shared.known_hosts, shared.accepted_keys or SYSTEM_KNOWN_HOSTS])
     hosts = {
         node.name: format_known_name(node.ssh.host, node.ssh.port)
         for node in nodes
         if not node.ssh.host_key
     }
+    if not hosts:
+        return []
+    known_names = _read_host_names([shared.known_hosts, shared.accepted_keys or SYSTEM_KNOWN_HOSTS])
     unlisted = [name for name, host in hosts.items() if host not in known_names]
     patterns = [name for name in known_names if set(name) & set("|*?")]
     if len(unlisted) * len(patterns) > MAX_COMPARISONS:
