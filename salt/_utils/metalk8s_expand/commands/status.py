@@ -49,6 +49,7 @@ from metalk8s_expand.operations.status.schema import (
     PreparedHostData,
     StatusData,
 )
+from metalk8s_expand.platform.console.launcher_form import adapt_text
 from metalk8s_expand.platform.errors import SettingsError
 from metalk8s_expand.platform.hints import Hint
 from metalk8s_expand.platform.kubernetes.kubeconfig import find_kubeconfig
@@ -296,7 +297,7 @@ def stop(ctx: CommandContext, wait_s: float = 0) -> Result:
         arguments.parse_seconds("wait_s", wait_s),
         clock=ctx.clock,
     )
-    return ctx.render(render_stop, result)
+    return ctx.render(lambda _: adapt_text(render_stop(result)), result)
 
 
 def trees(ctx: CommandContext) -> Result:

@@ -10,7 +10,6 @@ from collections.abc import Mapping
 from typing import Any, TypedDict, cast
 
 from metalk8s_expand.platform.clock import Clock, Wait, wait_until
-from metalk8s_expand.platform.console.launcher_form import adapt_text
 from metalk8s_expand.platform.errors import ConflictError, DeadlineError
 from metalk8s_expand.platform.hints import Hint
 from metalk8s_expand.platform.kubernetes.client import LeaseClient
@@ -63,7 +62,7 @@ def render_stop(data: Mapping[str, Any]) -> str:
         return "No run is active."
     if result["ended"]:
         return f"Stopped: {result['holder']}"
-    return adapt_text(
+    return (
         f"It will stop after its current steps: {result['holder']}\nFollow it: {FOLLOW_HINT.text}"
     )
 
