@@ -310,6 +310,7 @@ def empty(admin: Kube, kube: Kube) -> None:
     assert drain_api.evict(kube, pod).accepted
     assert list_attachments(kube) == {}
     assert dependents.Dependents(kube).warn_about_unlisted() == []
+    assert [kube.list_all(kind.path, kind.query) for kind in dependents.DEPENDENTS] == [[], [], []]
     assert list_archives(kube) == {}
     assert kube.daemon_sets("kube-system") == []
     assert kube.delete_node("leaving", uid)
