@@ -30,7 +30,6 @@ from metalk8s_expand.runs.operation import build_node_error
 from metalk8s_expand.runs.plans import RESTART_PROXIES, UPDATE_PROXIES
 from metalk8s_expand.runs.reports.phases import PhaseName
 from metalk8s_expand.runs.reports.schema import FollowUpData
-from metalk8s_expand.runs.steps import StepName
 
 
 def finish_run(
@@ -168,8 +167,11 @@ def _unlist_masters(expansion: Expansion) -> None:
         run.journal.clear_deferred_work(UNLIST_MASTER, names)
 
 
-def find_follow_up(expansion: Expansion, plan: Plan) -> list[FollowUpData]:
-    """Return what the deployments leave to the operator for the nodes that have new roles."""
+def collect_follow_up(expansion: Expansion, plan: Plan) -> list[FollowUpData]:
+    """Return what the deployments leave to the operator for the nodes that have new roles.
+
+    Later runs no longer count these nodes as new.
+    """
     cluster = expansion.run.cluster
     new_roles = _find_new_roles(expansion, plan)
     changed = [expansion.settings.nodes[name] for name in new_roles]
@@ -180,20 +182,17 @@ def find_follow_up(expansion: Expansion, plan: Plan) -> list[FollowUpData]:
             for role in new_roles[node.name]:
                 nodes_by_role.setdefault(role, []).append(node)
         tasks += installer.find_follow_up(cluster, nodes_by_role)
+    expansion.run.journal.forget_joining(new_roles)
     return tasks
 
 
 def _find_new_roles(expansion: Expansion, plan: Plan) -> dict[str, Sequence[str]]:
     """Return the roles that nodes have successfully taken on, by node name."""
     new_roles = {node_plan.name: node_plan.new_roles for node_plan in plan.nodes}
-    # The run that deployed these nodes was interrupted, so it could not report their follow-up.
-    for name in plan.unrecorded_successes:
-        new_roles[name] = new_roles.get(name) or expansion.settings.nodes[name].roles
+    # The runs that began to add these roles and nodes could not report their follow-up.
     for name, verified in plan.verified_roles.items():
         new_roles[name] = new_roles.get(name) or verified
-    # An earlier run deployed these nodes, but did not put them into service.
-    for node_plan in plan.without(plan.deploying).nodes:
-        if node_plan.has_step(StepName.UNCORDON):
-            new_roles[node_plan.name] = new_roles[node_plan.name] or node_plan.node.roles
+    for name in sorted(expansion.resumed.intersection([*new_roles, *plan.unchanged])):
+        new_roles[name] = expansion.settings.nodes[name].roles
     unsuccessful = expansion.errors.keys() | expansion.skipped.keys()
     return {name: roles for name, roles in new_roles.items() if roles and name not in unsuccessful}

@@ -47,6 +47,8 @@ class Expansion(Operation):
     heartbeats: HeartbeatWatch = field(kw_only=True)
     # Nodes created by this run, or by the run that it resumes, whose kubelet has not reported yet.
     created: set[str] = field(default_factory=set)
+    # Nodes that an earlier run has begun to add, but has not put into service.
+    resumed: frozenset[str] = frozenset()
     # The peer URLs of the plan's learners that have yet to be cleaned up, by node.
     leftover_learners: dict[str, str] = field(default_factory=dict)
     # The nodes whose API proxy counts as outdated until their deployment has rewritten it.
@@ -83,6 +85,7 @@ class Expansion(Operation):
             orchestrations=Orchestrations(run.cluster.opts, declared=len(settings.nodes)),
             heartbeats=watch_heartbeats(run.cluster.kube),
             created=set(run.journal.record.created),
+            resumed=frozenset(run.journal.record.joining),
             options=options,
         )
 

@@ -169,6 +169,8 @@ def deploy_node(expansion: Expansion, node: NodeSpec) -> Task[None]:
         label_node(expansion, node)
     if node_plan.role_change.new_roles:
         options.update(node_plan.traits.no_drain_options)
+    elif not node_plan.is_requested_redeploy:
+        journal.record_joining(node.name)
     if expansion.options.probe is not False:
         yield from pod_verification.mark_pending(expansion, node.name)
     journal.work_deferred(node.name, adjustments.deferred_work)

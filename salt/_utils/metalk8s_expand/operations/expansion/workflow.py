@@ -16,7 +16,7 @@ from metalk8s_expand.deployments.cluster_wide import running_operations
 from metalk8s_expand.deployments.health.verification import COREDNS
 from metalk8s_expand.operations.expansion.completion import (
     clean_up_learners,
-    find_follow_up,
+    collect_follow_up,
     finish_run,
 )
 from metalk8s_expand.operations.expansion.operation import MINION_LOG, Expansion
@@ -170,7 +170,7 @@ def _build_result(prepared: PreparedExpansion) -> OperationResult:
     is_stopped = bool(expansion.run.stop_requested())
     follow_up: list[FollowUpData] = []
     with expansion.attempt("the check for follow-up work"):
-        follow_up = find_follow_up(expansion, plan)
+        follow_up = collect_follow_up(expansion, plan)
     report = expansion.build_report(expansion.build_node_reports(plan), is_stopped)
     untested = [*expansion.untested, *list_untested(expansion, plan)]
     summary = plan.summarize()

@@ -210,3 +210,4 @@ def _forget_node(run: RunContext, request: RemovalRequest, node: NodePlan) -> No
         or run.journal.record.unfinished.get(node.name) == REMOVAL_STARTED
     ):
         run.journal.clear_unfinished(node.name)
+        run.journal.forget_joining([node.name])

@@ -119,6 +119,9 @@ class JournalRecord:
     pending_checks: tuple[str, ...] = ()
     # The roles being added, by node. Labels do not show this: they are set before the deployment.
     role_additions: Mapping[str, RoleAddition] = field(default_factory=dict)
+    # The nodes that a deployment has begun to add, and that no run has put into service yet. A
+    # cordon does not show this, because a removal or a redeployment leaves the same one.
+    joining: tuple[str, ...] = ()
     # The address of each host that a removal has yet to wipe. Nothing else may be left of its node.
     unwiped: Mapping[str, str] = field(default_factory=dict)
 
@@ -178,6 +181,7 @@ def build_next_record(previous: JournalRecord | None, new: JournalRecord) -> Jou
         deferred=previous.deferred,
         pending_checks=previous.pending_checks,
         role_additions=previous.role_additions,
+        joining=previous.joining,
         unwiped={
             name: address
             for name, address in previous.unwiped.items()
@@ -225,6 +229,7 @@ def _dump_json(record: JournalRecord) -> str:
         "deferred": dict(record.deferred),
         "pending_checks": record.pending_checks,
         "role_additions": {name: asdict(entry) for name, entry in record.role_additions.items()},
+        "joining": record.joining,
     }
     return json.dumps(fields, separators=(",", ":"), sort_keys=True)
 
@@ -249,7 +254,11 @@ def parse(text: str) -> JournalRecord | None:
     except (ValueError, TypeError, KeyError, AttributeError, OverflowError, RecursionError):
         return None
     if "unfinished" not in fields:
-        return replace(record, unfinished=_infer_unfinished_deployments(record))
+        record = replace(record, unfinished=_infer_unfinished_deployments(record))
+    if "joining" not in fields:
+        # Older releases did not record this, so any node that they left unfinished may be new.
+        names = {*record.nodes, *record.failed, *record.unfinished}
+        record = replace(record, joining=tuple(sorted(names)))
     return record
 
 
@@ -289,6 +298,7 @@ def _parse_fields(fields: Mapping[str, Any]) -> JournalRecord:
             str(name): _parse_role_addition(entry)
             for name, entry in fields.get("role_additions", {}).items()
         },
+        joining=tuple(map(str, fields.get("joining", ()))),
     )
 
 

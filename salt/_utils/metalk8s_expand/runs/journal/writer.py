@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Container, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any, TypeVar
@@ -169,6 +169,14 @@ class JournalWriter:
     def forget_role_addition(self, node: str) -> None:
         """Record that a node's new roles need no further work."""
         self._put("role_additions", node, None)
+
+    def record_joining(self, node: str) -> None:
+        """Record that the deployment that is about to start adds the node to the cluster."""
+        self._update(joining=tuple(sorted({*self.record.joining, node})))
+
+    def forget_joining(self, nodes: Container[str]) -> None:
+        """Record that these nodes are in service or removed, so that no later run counts them."""
+        self._update(joining=tuple(name for name in self.record.joining if name not in nodes))
 
     def work_deferred(self, node: str, kinds: Collection[str]) -> None:
         """Record the follow-up tasks, such as restarting CoreDNS, due after a node's deployment.

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+
 import mock
 import pytest
 
@@ -11,6 +13,8 @@ from metalk8s_expand.deployments.metalk8s import dependents
 from metalk8s_expand.operations.expansion.planning import planner
 from metalk8s_expand.operations.preflight import hosts
 from metalk8s_expand.platform.console.text import render_text
+from metalk8s_expand.platform.kubernetes.client import store_config_map
+from metalk8s_expand.runs.journal import record
 from metalk8s_expand.runs.reports.render import render_report
 from tests.results import read_deployment
 from tests.simulation.cluster import STANDALONE, VERSION, Cluster
@@ -160,6 +164,44 @@ class TestFollowUp:
 
         metalk8s.on_tick = lambda: None
         assert list_follow_up(metalk8s.expand()) == {"bootstrap-backup": ["cp-1"]}
+
+    def test_node_is_listed_only_once(self, metalk8s):
+        metalk8s.declare("infra-1")
+        metalk8s.run_until_killed("expand probe=False", lambda: metalk8s.deployments)
+        metalk8s.wait(120)
+
+        assert metalk8s.expand(probe=False)["follow_up"]
+        assert metalk8s.expand(probe=False)["follow_up"] == []
+
+    def test_node_that_a_removal_has_only_cordoned_needs_none(self, metalk8s):
+        metalk8s.add("cp-1")
+        metalk8s.run_until_killed("remove_node cp-1", lambda: metalk8s.nodes_with("cordon changed"))
+
+        report = metalk8s.expand()
+
+        assert "uncordon" in [step["name"] for step in report["nodes"][0]["steps"]]
+        assert (report["retcode"], report["follow_up"]) == (0, [])
+
+    def test_node_whose_redeployment_was_killed_needs_none(self, metalk8s):
+        metalk8s.add("infra-1")
+        metalk8s.run_until_killed("expand infra-1 redeploy=True", lambda: metalk8s.deployments)
+        metalk8s.wait(120)
+
+        report = metalk8s.expand()
+
+        assert (report["retcode"], report["follow_up"]) == (0, [])
+
+    def test_node_of_an_older_releases_journal_is_listed(self, metalk8s):
+        metalk8s.declare("infra-1")
+        metalk8s.run_until_killed("expand", lambda: metalk8s.deployments)
+        metalk8s.wait(120)
+        config_map = metalk8s.kube.config_map(record.NAMESPACE, record.NAME)
+        fields = json.loads(config_map["data"][record.DATA_KEY])
+        del fields["joining"]
+        data = {record.DATA_KEY: json.dumps(fields)}
+        store_config_map(metalk8s.kube, record.NAMESPACE, record.NAME, data, config_map)
+
+        assert list_follow_up(metalk8s.expand()) == {"monitoring-volumes": ["infra-1"]}
 
     def test_node_that_has_volumes_must_prepare_them(self, metalk8s):
         metalk8s.declare("infra-1", "infra-2")
