@@ -94,7 +94,7 @@ REMOVAL_STEPS = (
     ),
     Step(
         name=StepName.NODE,
-        purpose="its Node, ownership record and DaemonSet Pods are deleted",
+        purpose="its DaemonSet Pods, ownership record and Node are deleted",
         reason=step_reasons.reason_to_delete_node,
         is_needed_now=steps.has_node,
         run=steps.delete_node,

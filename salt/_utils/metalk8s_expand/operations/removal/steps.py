@@ -146,13 +146,15 @@ def has_node(removal: Removal) -> bool:
 
 
 def delete_node(removal: Removal) -> Task[str]:
-    """Delete the ownership record and the Node, and then the DaemonSet Pods that it leaves.
+    """Delete the DaemonSet Pods, the ownership record and the Node.
 
-    The record is deleted first, because no later run would look for it without the Node.
+    The Node comes last, because no later run would look for the others without it.
     If the host is permanently off, its address is saved on the Salt master for a later reset.
     """
     kube = removal.run.cluster.kube
     name = removal.name
+    ensure_safe_to_continue(removal)
+    yield from evict_daemon_set_pods(removal)
     ensure_safe_to_continue(removal)
     if (
         removal.plan.host_abandoned
@@ -170,7 +172,6 @@ def delete_node(removal: Removal) -> Task[str]:
     removal.run.lock.check()
     kube.delete_node(name, uid)
     yield from _wait_for_deletion(removal, uid)
-    yield from evict_daemon_set_pods(removal)
     return "deleted"
 
 

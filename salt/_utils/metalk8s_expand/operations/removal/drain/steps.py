@@ -112,11 +112,13 @@ def drain_node(removal: Removal) -> Task[str]:
 
 
 def evict_daemon_set_pods(removal: Removal) -> Task[None]:
-    """Evict the DaemonSet Pods of a deleted Node, without a grace period.
+    """Evict the DaemonSet Pods of a node whose kubelet has stopped, without a grace period.
 
-    They would stay Ready, and so in their Services, until garbage collection a minute later.
-    node-problem-detector would count them as unreachable peers for long enough to taint healthy
-    nodes. A failure only adds a note, because garbage collection finishes the work.
+    They would stay Ready, and so in their Services, until garbage collection a minute after the
+    Node's deletion. node-problem-detector would count them as unreachable peers for long enough to
+    taint healthy nodes. Their replacements never start, so they join no Service.
+
+    A failure only adds a note, because garbage collection finishes the work.
     """
     batch = removal.batch
     with batch.attempt(f"the eviction of the DaemonSet Pods of {removal.name}"):

@@ -72,7 +72,7 @@ def test_every_pod_is_evicted_once_and_awaited(cluster):
     assert len(report["notes"]) == 1, "only that the node is still declared"
 
 
-def test_daemon_set_pods_go_right_after_their_node(cluster, before_step):
+def test_daemon_set_pods_go_before_their_node(cluster, before_step):
     cluster.kube.shutdown_s["ds"] = 3600
     before_step("retire", lambda: add_pod(cluster, "late", "DaemonSet"))
     had_node = {}
@@ -80,7 +80,13 @@ def test_daemon_set_pods_go_right_after_their_node(cluster, before_step):
 
     assert cluster.remove("w-1")["retcode"] == 0
 
-    assert had_node == {"web": True, "ds": False, "late": False}
+    assert had_node == {"web": True, "ds": True, "late": True}
+    assert "ds" not in cluster.kube.pods_by_name
+
+
+def test_kill_after_the_deletion_of_the_node_leaves_no_daemon_set_pod(cluster):
+    cluster.run_until_killed("remove_node w-1", lambda: cluster.nodes_with("node deleted"))
+
     assert "ds" not in cluster.kube.pods_by_name
 
 
