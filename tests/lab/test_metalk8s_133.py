@@ -187,9 +187,12 @@ def test_two_workers_and_a_master_are_removed_in_one_run() -> None:
         run_successfully("remove_node", ",".join(REMOVED))
         # Only DaemonSet Pods have this label. List them before garbage collection can hide any.
         daemons = get("pods", "--all-namespaces", "--selector=pod-template-generation")["items"]
+        assert not is_true(get("node", "bootstrap"), "PodNetworkUnavailable")
 
     disruption.assert_unnoticed(observed)
-    assert {pod["spec"].get("nodeName") for pod in daemons} - {None} == {"bootstrap"}
+    # The replacement of an evicted Pod may be bound to the old Node, but never starts.
+    started = [pod for pod in daemons if "startTime" in pod["status"]]
+    assert {pod["spec"]["nodeName"] for pod in started} == {"bootstrap"}
     assert names(get("nodes")) == list_minion_keys() == ["bootstrap"]
     assert [member["name"] for member in members()] == ["bootstrap"]
     assert list_proxied_servers("bootstrap") == read_ingress_addresses() == ["10.200.0.10"]

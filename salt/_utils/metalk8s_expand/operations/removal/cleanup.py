@@ -9,13 +9,23 @@ from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.deployments.cluster_wide import proxy_update
 from metalk8s_expand.deployments.cluster_wide.removal import plan_list_updates, update_node_lists
+from metalk8s_expand.deployments.health import pod_network
 from metalk8s_expand.deployments.interface.departure import DepartingNode
 from metalk8s_expand.deployments.interface.traits import CLEAN_UP_LEARNER
 from metalk8s_expand.operations.removal.operation import Batch
 from metalk8s_expand.operations.removal.planning.node_plan import NodePlan
 from metalk8s_expand.operations.removal.planning.plan import RemovalPlan
+from metalk8s_expand.platform.clock import Wait, wait_until
+from metalk8s_expand.platform.hints import Hint, build_command
+from metalk8s_expand.platform.problems import Problem
+from metalk8s_expand.runs.output.wait_notice import WaitNotice
 from metalk8s_expand.runs.plans import RESTART_PROXIES, UPDATE_PROXIES
 from metalk8s_expand.runs.reports.phases import PhaseName
+from metalk8s_expand.runs.steps import StepName
+
+# MetalK8s's monitor checks the Pod network every 30 s.
+POD_NETWORK_TIMEOUT_S = 60.0
+POD_NETWORK_INTERVAL_S = 2.0
 
 
 def add_pending_work(cluster: ClusterContext, settings: Settings, plan: RemovalPlan) -> RemovalPlan:
@@ -66,6 +76,33 @@ def clean_up(batch: Batch, removed: Sequence[NodePlan]) -> None:
             batch = replace(batch, run=replace(batch.run, stop_requested=lambda: ""))
             restartable = []
         proxy_update.update_after_removal(batch, outdated, planned, restartable)
+    if removed:
+        _wait_for_pod_network(batch, len(removed))
+
+
+def _wait_for_pod_network(batch: Batch, removed_count: int) -> None:
+    """Wait until the remaining nodes stop reporting the removed ones as a broken Pod network.
+
+    Their monitor may have checked between the reset of a host and the eviction of its Pods.
+    """
+    run = batch.run
+
+    def find_problems() -> list[Problem]:
+        network = pod_network.observe(run.cluster.kube.nodes())
+        # With fewer unreachable peers, the removal cannot be the cause of a report.
+        if network and network.is_outnumbered_by(removed_count):
+            return list(network.problems.values())
+        return []
+
+    wait = Wait(
+        "the remaining nodes to report a working Pod network",
+        POD_NETWORK_TIMEOUT_S,
+        interval=POD_NETWORK_INTERVAL_S,
+        hint=Hint("check them again: ", build_command("health")),
+    )
+    notice = WaitNotice(run.progress, run.clock, "", StepName.VERIFY)
+    with batch.attempt("the check of the Pod network"):
+        wait_until(wait, notice.watch(find_problems), run.stoppable_clock)
 
 
 def _select_joined(nodes: Sequence[NodePlan]) -> list[NodePlan]:
