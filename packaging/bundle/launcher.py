@@ -160,8 +160,10 @@ def extract_arguments(function: str, words: Sequence[str]) -> Tuple[List[str], L
             converted.append(f"{name}=True")
         elif starts_with_value(remaining):
             converted.append(f"{name}={remaining.pop(0)}")
-        else:
+        elif name in FUNCTION_ARGUMENTS[function]:
             raise describe_misuse(function, f"{option} needs a value")
+        else:
+            converted.append(f"{name}=True")
     return unchanged, converted
 
 

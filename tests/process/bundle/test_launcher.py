@@ -182,6 +182,7 @@ class TestInTheContainer:
             ("add_node w-1 --version 134.0.0 wait_s=1", "add_node version=134.0.0 w-1 wait_s=1"),
             ("plan --preflight w-1 --profile worker", "plan preflight=True profile=worker w-1"),
             ("expand --force --plan=", "expand force=True plan="),
+            ("expand --preflight", "expand preflight=True"),
         ],
     )
     def test_options_become_arguments(self, host, typed, passed):
