@@ -28,9 +28,10 @@ sys.path.insert(0, str(SALT / "_utils"))
 
 from metalk8s_expand.cluster.config.check_names import CHECK_NAMES
 from metalk8s_expand.cluster.config.thresholds import DESCRIPTIONS, RANGES, Thresholds
+from metalk8s_expand.cluster.hosts import duplicates
 from metalk8s_expand.cluster.nodes.roles import PROFILES, format_label_key
 from metalk8s_expand.operations.expansion.step_table import EXPANSION_STEPS
-from metalk8s_expand.operations.preflight import findings
+from metalk8s_expand.operations.preflight import deployment_checks, findings
 from metalk8s_expand.operations.removal.step_table import REMOVAL_STEPS
 from metalk8s_expand.platform.hints import Command, Hint, build_command, chain_commands
 from metalk8s_expand.platform.remote import reset_host
@@ -291,8 +292,8 @@ def _checks() -> str:
         )
         limited.append((f"`{key}`", shown, f"{least} to {most}", DESCRIPTIONS[key]))
     lines += [
-        "A finding's `code` is the name of its check, `CHECK-internal-error` after a bug, or one of"
-        " these, which start with that name:",
+        "A finding's `code` is the name of its check, `CHECK-internal-error` after a bug,"
+        f" `{deployment_checks.CHECK}` if a prepared host fails MetalK8s's own checks, or one of these:",
         ", ".join(f"`{code}`" for code in _list_finding_codes()) + ".",
         "",
         "Set these thresholds under `preflight:thresholds`.",
@@ -311,7 +312,8 @@ def _list_finding_codes() -> list[str]:
         for keyword in item.keywords
         if keyword.arg == "code"
     ]
-    return sorted({code for argument in arguments for code in _list_literals(argument)})
+    literals = {code for argument in arguments for code in _list_literals(argument)}
+    return sorted({*literals, duplicates.COPY_CODE, duplicates.RETURNED_CODE})
 
 
 def _escape_markdown(text: str) -> str:
