@@ -7,12 +7,14 @@ client does not know.
 
 from __future__ import annotations
 
+import gc
 import json
 import logging
 import re
 import ssl
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any, TypeVar
 from urllib.parse import urlencode, urlsplit
 
@@ -253,7 +255,8 @@ class KubeApi:
         """
         for _ in range(MAX_LIST_ATTEMPTS):
             try:
-                return list(self._iterate_items(path, query or {}, slim))
+                with _pause_garbage_collection():
+                    return list(self._iterate_items(path, query or {}, slim))
             except _Expired as error:
                 log.debug("Kubernetes API: the continue token for %s expired", sanitize(path))
                 expired = error
@@ -367,6 +370,21 @@ def _is_conflict(method: str, response: Any) -> bool:
     except (ValueError, AttributeError, TypeError):
         return True
     return not fields or "metadata.uid" in fields
+
+
+@contextmanager
+def _pause_garbage_collection() -> Iterator[None]:
+    """Keep Python from searching for reference cycles, which parsed JSON cannot have.
+
+    It would scan all earlier pages again and again while a long list grows.
+    """
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if was_enabled:
+            gc.enable()
 
 
 def _parse_json(text: bytes) -> JsonObject:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import gc
 import http.client
 import json
 import socket
@@ -141,6 +142,16 @@ def test_list_follows_pagination(api: Api, kube: Kube) -> None:
     assert [item["n"] for item in kube.nodes("a=b,c")] == [1, 2, 3, 4]
     assert [request.query["limit"] for request in api.requests] == [str(PAGE_SIZE)] * 3
     assert {request.query["labelSelector"] for request in api.requests} == {"a=b,c"}
+
+
+def test_garbage_collection_resumes_after_a_failed_list(api: Api, kube: Kube) -> None:
+    states = []
+    api.respond = lambda request: states.append(gc.isenabled()) or (200, "not JSON")
+
+    with pytest.raises(UnreachableError):
+        kube.nodes()
+
+    assert (states, gc.isenabled()) == ([False], True)
 
 
 def test_list_restarts_when_continue_token_expires(api: Api, kube: Kube) -> None:
