@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
@@ -12,6 +13,15 @@ import pytest
 
 # This variable identifies a descendant of the test process after its parent has exited.
 MARKER = "STARTED_BY_TEST_PROCESS"
+EXEC_TIMEOUT_S = 2.0
+
+
+def _read_marker(process: psutil.Process) -> str | None:
+    # Linux shows an empty environment while a process executes another program.
+    deadline = time.monotonic() + EXEC_TIMEOUT_S
+    while not (environment := process.environ()) and time.monotonic() < deadline:
+        time.sleep(0.01)
+    return environment.get(MARKER)
 
 
 def _is_foreign(pid: int, test_process: psutil.Process) -> bool:
@@ -19,7 +29,7 @@ def _is_foreign(pid: int, test_process: psutil.Process) -> bool:
         process = psutil.Process(pid)
         if test_process in (process, *process.parents()):
             return False
-        if process.environ().get(MARKER) == str(test_process.pid):
+        if _read_marker(process) == str(test_process.pid):
             return False
         return process.status() != psutil.STATUS_ZOMBIE
     except psutil.AccessDenied:
