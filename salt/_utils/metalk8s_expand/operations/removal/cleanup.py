@@ -76,8 +76,8 @@ def clean_up(batch: Batch, removed: Sequence[NodePlan]) -> None:
             batch = replace(batch, run=replace(batch.run, stop_requested=lambda: ""))
             restartable = []
         proxy_update.update_after_removal(batch, outdated, planned, restartable)
-    if removed:
-        _wait_for_pod_network(batch, len(removed))
+    if removed_count := sum(bool(node.steps) for node in removed):
+        _wait_for_pod_network(batch, removed_count)
 
 
 def _wait_for_pod_network(batch: Batch, removed_count: int) -> None:
@@ -89,8 +89,8 @@ def _wait_for_pod_network(batch: Batch, removed_count: int) -> None:
 
     def find_problems() -> list[Problem]:
         network = pod_network.observe(run.cluster.kube.nodes())
-        # With fewer unreachable peers, the removal cannot be the cause of a report.
-        if network and network.is_outnumbered_by(removed_count):
+        # A node only reports a problem if it reaches fewer than half of its peers.
+        if network and removed_count >= len(network.connected) + len(network.problems):
             return list(network.problems.values())
         return []
 

@@ -42,10 +42,12 @@ def test_health_passes_after_the_removal_of_half_of_the_nodes(cluster):
     assert cluster.call("health")["healthy"] is True
 
 
-def test_lasting_report_adds_a_note(cluster):
+def test_lasting_report_adds_a_note_once(cluster):
     report, _ = remove_while_broken(cluster, "w-1", "w-2")
+    repeated = cluster.remove("w-1,w-2")
 
     assert (report["retcode"], len(list_timeouts(report))) == (0, 1)
+    assert (repeated["retcode"], list_timeouts(repeated)) == (0, [])
 
 
 def test_report_that_the_removal_cannot_have_caused_is_not_awaited(cluster):

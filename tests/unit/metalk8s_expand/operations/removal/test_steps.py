@@ -68,7 +68,7 @@ def test_worker_is_drained_before_its_removal(cluster):
     report = cluster.remove("w-1")
 
     assert (report["retcode"], report["unchanged"], report["removed"]) == (0, False, "w-1")
-    assert cluster.changes[:5] == ["metadata", "evict web", "delete w-1", "evict ds", "retire"]
+    assert cluster.changes[:5] == ["metadata", "evict web", "evict ds", "delete w-1", "retire"]
     assert cluster.is_removed("w-1")
     assert list(cluster.kube.lines) == ["w-2"]
     assert cluster.nodes_with("snapshot") == []
