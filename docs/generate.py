@@ -293,7 +293,8 @@ def _checks() -> str:
         limited.append((f"`{key}`", shown, f"{least} to {most}", DESCRIPTIONS[key]))
     lines += [
         "A finding's `code` is the name of its check, `CHECK-internal-error` after a bug,"
-        f" `{deployment_checks.CHECK}` if a prepared host fails MetalK8s's own checks, or one of these:",
+        f" `{deployment_checks.CHECK}` if a prepared host fails MetalK8s's own checks,"
+        " or one of these:",
         ", ".join(f"`{code}`" for code in _list_finding_codes()) + ".",
         "",
         "Set these thresholds under `preflight:thresholds`.",

@@ -47,7 +47,7 @@ class Expansion(Operation):
     heartbeats: HeartbeatWatch = field(kw_only=True)
     # Nodes created by this run, or by the run that it resumes, whose kubelet has not reported yet.
     created: set[str] = field(default_factory=set)
-    # Nodes that an earlier run has begun to add, but has not put into service.
+    # Nodes that an earlier run has begun to add, without reporting their follow-up.
     resumed: frozenset[str] = frozenset()
     # The peer URLs of the plan's learners that have yet to be cleaned up, by node.
     leftover_learners: dict[str, str] = field(default_factory=dict)

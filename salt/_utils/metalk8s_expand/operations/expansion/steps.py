@@ -169,11 +169,9 @@ def deploy_node(expansion: Expansion, node: NodeSpec) -> Task[None]:
         label_node(expansion, node)
     if node_plan.role_change.new_roles:
         options.update(node_plan.traits.no_drain_options)
-    elif not node_plan.is_requested_redeploy:
-        journal.record_joining(node.name)
     if expansion.options.probe is not False:
         yield from pod_verification.mark_pending(expansion, node.name)
-    journal.work_deferred(node.name, adjustments.deferred_work)
+    _record_start(expansion, node)
     # From here on, the host may have the cluster's secrets.
     prepared_hosts.forget(expansion.run.cluster, node.name)
     yield from run_orchestration(
@@ -185,6 +183,15 @@ def deploy_node(expansion: Expansion, node: NodeSpec) -> Task[None]:
     elif node.name in journal.record.host_learners:
         journal.forget_learner(node.name)
     _record_success(expansion, node)
+
+
+def _record_start(expansion: Expansion, node: NodeSpec) -> None:
+    """Record what a later run has to finish if this one is interrupted during the deployment."""
+    journal = expansion.run.journal
+    node_plan = expansion.plans[node.name]
+    journal.work_deferred(node.name, node_plan.adjustments.deferred_work)
+    if not node_plan.role_change.new_roles and not node_plan.is_requested_redeploy:
+        journal.record_joining(node.name)
 
 
 def _record_success(expansion: Expansion, node: NodeSpec) -> None:

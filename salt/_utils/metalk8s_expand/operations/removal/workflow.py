@@ -199,6 +199,9 @@ def _build_node_report(batch: Batch, node: NodePlan) -> NodeReport:
 def _forget_node(run: RunContext, request: RemovalRequest, node: NodePlan) -> None:
     """Delete the records with which a killed run would have been resumed for an undeclared node."""
     run.journal.record_unwiped_host(node.name, None)
+    # After the old node of a replacement has gone, its name may stand for the new one.
+    if not (request.is_cleanup_only and request.reuses_name):
+        run.journal.forget_joining([node.name])
     if node.inventory.host_report:
         undeclared_nodes.delete_manifest(run.cluster.opts, node.name)
     if request.replacement and not request.reuses_name:
@@ -210,4 +213,3 @@ def _forget_node(run: RunContext, request: RemovalRequest, node: NodePlan) -> No
         or run.journal.record.unfinished.get(node.name) == REMOVAL_STARTED
     ):
         run.journal.clear_unfinished(node.name)
-        run.journal.forget_joining([node.name])

@@ -119,7 +119,7 @@ class JournalRecord:
     pending_checks: tuple[str, ...] = ()
     # The roles being added, by node. Labels do not show this: they are set before the deployment.
     role_additions: Mapping[str, RoleAddition] = field(default_factory=dict)
-    # The nodes that a deployment has begun to add, and that no run has put into service yet. A
+    # The nodes that a deployment has begun to add, and whose follow-up no run has reported. A
     # cordon does not show this, because a removal or a redeployment leaves the same one.
     joining: tuple[str, ...] = ()
     # The address of each host that a removal has yet to wipe. Nothing else may be left of its node.

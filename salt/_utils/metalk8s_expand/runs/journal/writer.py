@@ -175,7 +175,7 @@ class JournalWriter:
         self._update(joining=tuple(sorted({*self.record.joining, node})))
 
     def forget_joining(self, nodes: Container[str]) -> None:
-        """Record that these nodes are in service or removed, so that no later run counts them."""
+        """Record that later runs need not count these nodes as new."""
         self._update(joining=tuple(name for name in self.record.joining if name not in nodes))
 
     def work_deferred(self, node: str, kinds: Collection[str]) -> None:

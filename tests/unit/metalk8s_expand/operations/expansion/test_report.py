@@ -165,6 +165,12 @@ class TestFollowUp:
         metalk8s.on_tick = lambda: None
         assert list_follow_up(metalk8s.expand()) == {"bootstrap-backup": ["cp-1"]}
 
+    def test_master_that_finished_before_a_kill_is_listed(self, metalk8s):
+        metalk8s.declare("cp-1", "cp-2")
+        metalk8s.run_until_killed("expand", lambda: metalk8s.deployments_of("cp-2"))
+
+        assert sorted(list_follow_up(metalk8s.expand())["bootstrap-backup"]) == ["cp-1", "cp-2"]
+
     def test_node_is_listed_only_once(self, metalk8s):
         metalk8s.declare("infra-1")
         metalk8s.run_until_killed("expand probe=False", lambda: metalk8s.deployments)

@@ -241,8 +241,9 @@ def _finish_node(expansion: Expansion, node: NodeSpec, steps: Iterable[Step]) ->
     if not expansion.is_unsuccessful(node.name):
         expansion.finished.add(node.name)
         expansion.announce_success(node.name, "ready")
-        # Waiting for the end of the run would make each write of the journal grow with the batch.
-        expansion.run.journal.forget_joining([node.name])
+        # Keeping workers until the report would make each write of the journal grow with the batch.
+        if not node.is_control_plane:
+            expansion.run.journal.forget_joining([node.name])
         expansion.run.journal.node_finished(node.name)
 
 
