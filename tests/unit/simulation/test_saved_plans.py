@@ -22,6 +22,7 @@ CORRECTED = {
         "replace_deleted_worker",
         "replace_master_without_kubelet",
     },
+    "604795ca": set(),
 }
 
 
