@@ -6,13 +6,10 @@ import errno
 import http.client
 import logging
 import os
-import selectors
-import socket
 import ssl
-import time
-from collections.abc import Mapping, Sequence
-from typing import cast
+from collections.abc import Mapping
 
+from metalk8s_expand.platform import tcp
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.parsing.addresses import join_host_port, parse_address
 from metalk8s_expand.platform.problems import Problem, to_problem
@@ -25,7 +22,6 @@ KUBELET_PORT = 10250
 # The timeout for one batch of kubelet connections. It leaves room for the kernel to retransmit a
 # lost SYN, which happens after one second.
 KUBELET_TIMEOUT_S = 2.5
-MAX_OPEN_SOCKETS = 500
 
 
 def find_api_problems(kube: Kube) -> list[Problem]:
@@ -76,40 +72,13 @@ def find_unreachable_kubelets(addresses: Mapping[str, str]) -> dict[str, str]:
     for name, address in addresses.items():
         if parse_address(address) is None or "%" in address:
             problems[name] = f"{address}: not an IP address"
-    names = [name for name in addresses if name not in problems]
-    for start in range(0, len(names), MAX_OPEN_SOCKETS):
-        batch = names[start : start + MAX_OPEN_SOCKETS]
-        for name, reason in _probe_kubelets(batch, addresses).items():
-            problems[name] = f"{join_host_port(addresses[name], KUBELET_PORT)}: {reason}"
+    endpoints = {
+        name: (addresses[name], KUBELET_PORT) for name in addresses if name not in problems
+    }
+    results = tcp.try_connections(endpoints.values(), KUBELET_TIMEOUT_S)
+    for name, endpoint in endpoints.items():
+        if error_number := results[endpoint]:
+            reason = "no response" if error_number == errno.ETIMEDOUT else os.strerror(error_number)
+            problems[name] = f"{join_host_port(*endpoint)}: {reason}"
     log.debug("probed %d kubelets, %d unreachable", len(addresses), len(problems))
     return problems
-
-
-def _probe_kubelets(names: Sequence[str], addresses: Mapping[str, str]) -> dict[str, str]:
-    """Connect to these kubelets concurrently, and return the failures by node name."""
-    failures = dict.fromkeys(names, "no response")
-    deadline = time.monotonic() + KUBELET_TIMEOUT_S
-    with selectors.DefaultSelector() as selector:
-        for name in names:
-            family = socket.AF_INET6 if ":" in addresses[name] else socket.AF_INET
-            connection = socket.socket(family, socket.SOCK_STREAM)
-            connection.setblocking(False)
-            error_number = connection.connect_ex((addresses[name], KUBELET_PORT))
-            if error_number in (0, errno.EINPROGRESS):
-                selector.register(connection, selectors.EVENT_WRITE, name)
-            else:
-                failures[name] = os.strerror(error_number)
-                connection.close()
-        while selector.get_map() and (remaining := deadline - time.monotonic()) > 0:
-            for key, _ in selector.select(remaining):
-                connection = cast(socket.socket, key.fileobj)
-                error_number = connection.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
-                if error_number:
-                    failures[key.data] = os.strerror(error_number)
-                else:
-                    del failures[key.data]
-                selector.unregister(connection)
-                connection.close()
-        for key in list(selector.get_map().values()):
-            cast(socket.socket, key.fileobj).close()
-    return failures
