@@ -53,7 +53,7 @@ class KubeWithKubelets(FakeKube):
 
     def request(self, *arguments, **options):
         with self._lock:
-            self._finish_terminations()
+            self.finish_terminations()
             return super().request(*arguments, **options)
 
     def terminate(self, pod):
@@ -76,7 +76,7 @@ class KubeWithKubelets(FakeKube):
         is_graceful = (options or {}).get("gracePeriodSeconds") != 0
         if stored is not None and collection == PODS.format(NAMESPACE) and is_graceful:
             self.terminate(stored)
-            self._finish_terminations()
+            self.finish_terminations()
             return stored
         if stored is not None and stored["metadata"].get("finalizers"):
             stored["metadata"]["deletionTimestamp"] = format_micro_time(self.clock.now())
@@ -85,7 +85,7 @@ class KubeWithKubelets(FakeKube):
             self.objects[LEASES_PATH].pop(name, None)
         return super()._delete(path, options)
 
-    def _finish_terminations(self):
+    def finish_terminations(self):
         for name, pod in list(self.pods_by_name.items()):
             metadata = pod["metadata"]
             has_kubelet = pod["spec"]["nodeName"] not in self.dead_kubelets

@@ -9,10 +9,13 @@ from metalk8s_expand.cluster.nodes import cordon, roles
 from metalk8s_expand.operations.pod_test import pods as test_pods
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.kubernetes.client import NODES_PATH
-from tests.fakes.kubelets import KubeWithKubelets
+from tests.fakes.kube import PODS
+from tests.fakes.kubelets import NAMESPACE, KubeWithKubelets
 from tests.fakes.leases import LEASES
 from tests.fakes.pod_network import FakePodNetwork
 from tests.simulation.storage import is_out_of_service
+
+TAINT_EVENT = "out-of-service changed"
 
 
 class Api(KubeWithKubelets):
@@ -56,6 +59,7 @@ class Api(KubeWithKubelets):
             created["metadata"]["uid"] = f"uid-{name}-{self._node_counts[name]}"
             self._cluster.record("node created", name)
             self._cluster.minions.give_secrets(name)
+            self._cluster.workloads.note_registration(name)
         return created
 
     def _write(self, method, path, body, content_type):
@@ -63,9 +67,15 @@ class Api(KubeWithKubelets):
         stored = self.objects[collection].get(name)
         is_node = stored is not None and collection == NODES_PATH
         before = _summarize(stored) if is_node else {}
+        if stored and collection == PODS.format(NAMESPACE):
+            self._note_deletion(stored["spec"]["nodeName"], method, body or {})
         response = super()._write(method, path, body, content_type)
+        if is_node and (method == "DELETE" or is_out_of_service(stored) > before[TAINT_EVENT]):
+            self._cluster.workloads.note_release(name)
         if is_node and method == "DELETE":
             self._cluster.record("node deleted" if "status" in stored else "node withdrawn", name)
+            if "status" in stored:
+                self._cluster.workloads.note_deletion(name)
         elif is_node:
             for event, value in _summarize(stored).items():
                 if value != before[event]:
@@ -76,11 +86,19 @@ class Api(KubeWithKubelets):
             self._cluster.record("dns restarted", "")
         return response
 
+    def _note_deletion(self, node, method, body):
+        """Only an eviction asks the budget, and only a grace period waits for the kubelet."""
+        workloads = self._cluster.workloads
+        if body.get("deleteOptions", body).get("gracePeriodSeconds") == 0:
+            workloads.note_release(node)
+        if method == "DELETE":
+            workloads.note_kill(self._cluster.machine(node))
+
 
 def _summarize(node):
     return {
         "cordon changed": cordon.is_cordoned(node),
-        "out-of-service changed": is_out_of_service(node),
+        TAINT_EVENT: is_out_of_service(node),
         "roles changed": roles.parse_roles(node["metadata"].get("labels") or {}),
     }
 

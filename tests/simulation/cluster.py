@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import errno
 import shlex
 import threading
 from collections import defaultdict
@@ -21,6 +22,7 @@ from metalk8s_expand.platform.problems import to_problem
 from metalk8s_expand.platform.salt.keys import ACCEPTED
 from metalk8s_expand.platform.salt.pillar.compilation import CompiledPillar
 from metalk8s_expand.runs.locking.rules import LEASE_NAME, STOP_ANNOTATION
+from metalk8s_expand.runs.output.events import StepState
 from metalk8s_expand.runs.output.progress import Progress
 from tests.fakes.clock import FakeClock
 from tests.fakes.leases import LEASES
@@ -33,11 +35,13 @@ from tests.simulation.controllers import Controllers
 from tests.simulation.etcd import Etcd, Member
 from tests.simulation.events import SIDE_EFFECTS, Event
 from tests.simulation.faults import KILL, Fault, Killed, Process
-from tests.simulation.machines import API_SERVER, ETCD, KUBELET, MINION, Machine
+from tests.simulation.intentions import Intentions
+from tests.simulation.machines import API_SERVER, ETCD, KUBELET, MINION, PORTS, Machine
 from tests.simulation.master import Master
 from tests.simulation.minions import Keys, Minions
 from tests.simulation.ssh import Ssh
 from tests.simulation.storage import Storage
+from tests.simulation.workloads import Workloads
 
 METALK8S = "metalk8s"
 STANDALONE = "standalone"
@@ -48,6 +52,8 @@ PROFILES = {"cp": "control-plane", "infra": "infra", "w": "worker"}
 # Each cluster has a blank machine here.
 SPARE_ADDRESS = "192.0.2.250"
 COPY_ADDRESS = "192.0.2.251"
+# What can show the Salt master that a machine is running, apart from its etcd member.
+SIGNS = (KUBELET, MINION, "sshd", "ports")
 # The shortest pause where the exact timing does not matter.
 LONG_PAUSE_S = 4.0
 # A command that takes longer than this hangs.
@@ -68,6 +74,13 @@ class Clock(FakeClock):
     def sleep(self, seconds):
         super().sleep(seconds if seconds <= 0 else max(seconds, self.min_pause_s))
         self._tick()
+
+
+class _Progress(Progress):
+    def step(self, node, step, state, *arguments, **keywords):
+        if (step, state) == ("verify", StepState.DONE):
+            library.current.cluster.workloads.unverified.discard(node)
+        super().step(node, step, state, *arguments, **keywords)
 
 
 class Cluster:
@@ -106,6 +119,8 @@ class Cluster:
         self.etcd = Etcd(self)
         self.controllers = Controllers(self)
         self.storage = Storage(self)
+        self.workloads = Workloads(self)
+        self.intentions = Intentions(self)
         self.keys = Keys(self)
         self.minions = Minions(self)
         self.ssh = Ssh(self)
@@ -184,6 +199,11 @@ class Cluster:
         self.kube.put_lease(name, "1970-01-01T00:00:00.000000Z")
         self.controllers.set_ready(name, ready)
 
+    def stop_node(self, name):
+        """Stop everything of a node but its etcd member, and leave its machine on."""
+        self.stop(name, MINION, *PORTS.values())
+        self.stop_kubelet(name)
+
     def power_off(self, name):
         self.machine(name).is_on = False
         self.stop_kubelet(name)
@@ -192,12 +212,13 @@ class Cluster:
         self.machine(name).boot()
         self.settle()
 
-    def boot_removed(self, machine):
+    def boot_removed(self, machine, reports_last=True):
         """Start a machine whose node was removed by force."""
         machine.boot()
         self.keys.receive(machine)
-        # Its kubelet takes the Node from a replacement.
-        self.machines = {machine.address: machine, **self.machines}
+        # The kubelet of the first machine has the last word on a Node.
+        entry = {machine.address: self.machines.pop(machine.address)}
+        self.machines = entry | self.machines if reports_last else self.machines | entry
         self.settle()
 
     def clone(self, machine):
@@ -213,6 +234,43 @@ class Cluster:
     def delete_node(self, name):
         """Do what ``kubectl delete node`` does."""
         self.kube._delete(f"{NODES_PATH}/{name}", {})
+        self.workloads.forget_node(name)
+        self.settle()
+
+    def cordon(self, name):
+        """Do what ``kubectl cordon`` does."""
+        node = self.node(name)
+        if not node["spec"].get("unschedulable"):
+            node["spec"]["unschedulable"] = True
+            entry = {"manager": "kubectl-cordon", "fieldsV1": {"f:spec": {"f:unschedulable": {}}}}
+            node["metadata"]["managedFields"] = [entry]
+            self.intentions.cordoned.add(node["metadata"]["uid"])
+            self.kube.changed(node)
+
+    def uncordon(self, name):
+        node = self.node(name)
+        node["spec"].pop("unschedulable", None)
+        node["metadata"].pop("managedFields", None)
+        self.intentions.cordoned.discard(node["metadata"]["uid"])
+        self.kube.changed(node)
+        self.settle()
+
+    def hide(self, machine, but):
+        """Break everything that shows a machine to be running, except for some of ``SIGNS``."""
+        machine.stopped.update({KUBELET, MINION}.difference(but))
+        machine.is_firewalled = "ports" not in but
+        machine.ssh_failure = None if "sshd" in but else "time-out"
+        self.settle()
+
+    def repair(self):
+        """Fix every firewall, sshd and Pod network, and let the budgets allow disruptions."""
+        for machine in self.machines.values():
+            if machine.is_firewalled or machine.ssh_failure:
+                machine.is_firewalled, machine.ssh_failure = False, None
+                machine.stopped.clear()
+        self.ssh.impostors.clear()
+        self.kube.pod_network.faults.clear()
+        self.kube.rejections.clear()
         self.settle()
 
     def monitor_pod_network(self):
@@ -273,7 +331,7 @@ class Cluster:
         return self.call("replace_node", *arguments, **keywords)
 
     def create_command_context(self):
-        progress = Progress(self.opts, self.clock)
+        progress = _Progress(self.opts, self.clock)
         return CommandContext(self.opts, self.clock, progress, Heard(), self.context, self.operator)
 
     # What happens while a command runs.
@@ -290,6 +348,11 @@ class Cluster:
     def run_until_killed(self, command, condition, with_jobs=False):
         self.when(condition, lambda: self.process.kill(with_jobs))
         assert self.run(command) is None, "the run has ended before the condition held"
+
+    def submit_request(self, name):
+        """Do what a reactor does, in a process of its own."""
+        with mock.patch.object(self, "process", None):
+            return _load_runner().request(name)
 
     def request_stop(self):
         """Do what the runner function ``stop`` does, and let the run see it at its next check."""
@@ -363,6 +426,18 @@ class Cluster:
         members = [member.name for member in self.etcd.listed.values()]
         return name not in {*self.kube.nodes_by_name, *members, *self.keys.known}
 
+    def shows_life(self, machine):
+        """Return whether anything that the Salt master can reach shows that this node runs."""
+        member = self.etcd.listed.get(machine.member_id)
+        has_node = machine.name in self.kube.nodes_by_name
+        return machine.is_on and (
+            (machine in self.controllers.kubelets and has_node)
+            or machine in self.minions.find_all(machine.name)
+            or bool(member and member.is_reachable and self.etcd.is_up(member))
+            or not all(map(machine.connect, PORTS))
+            or not (machine.ssh_failure or machine.address in self.ssh.impostors)
+        )
+
     def nodes_with(self, kind):
         return [event.node for event in self.events if event.kind == kind]
 
@@ -421,6 +496,7 @@ class Cluster:
         with self.kube._lock:
             self.etcd.settle()
             self.controllers.settle()
+            self.workloads.settle()
             self.storage.settle()
 
     def _tick(self):
@@ -457,10 +533,13 @@ class Cluster:
             is_ready = False
         return [] if is_ready else [to_problem(f"the API server at {address} does not respond")]
 
-    def find_unreachable_kubelets(self, addresses):
-        running = {address for address, machine in self.machines.items() if machine.runs(KUBELET)}
+    def try_connections(self, endpoints, timeout_s):
+        machines = self.machines
         return {
-            name: "no response" for name, address in addresses.items() if address not in running
+            (address, port): machines[address].connect(port)
+            if address in machines
+            else errno.EHOSTUNREACH
+            for address, port in endpoints
         }
 
     def take_snapshot(self, *arguments):

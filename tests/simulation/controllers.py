@@ -5,7 +5,7 @@ They write an object only when its machine changes, so a test may edit the API d
 
 from __future__ import annotations
 
-from metalk8s_expand.cluster.nodes import health, manifest
+from metalk8s_expand.cluster.nodes import cordon, health, manifest
 from metalk8s_expand.deployments.metalk8s import releases
 from metalk8s_expand.platform.kubernetes.client import NODES_PATH
 from tests.fakes.kube import PODS, SLICES
@@ -28,6 +28,8 @@ class Controllers:
         self.restart_helps = True
         # What each live kubelet has last reported, by node name.
         self._reports = {}
+        # The machines whose kubelet reaches the API.
+        self.kubelets = set()
         self._endpoints = None
         self._nodes = set()
         # When to mark a Node as not Ready, delete its Pods, or start its controller manager.
@@ -49,6 +51,7 @@ class Controllers:
 
     def settle(self):
         servers = self._cluster.api_servers
+        self.kubelets = set()
         if not servers:
             return
         if servers != self._endpoints:
@@ -100,9 +103,14 @@ class Controllers:
 
     def _run_kubelets(self, servers):
         reports = {}
+        nodes = self._kube.nodes_by_name
         for machine in self._cluster.machines.values():
+            if machine.starts_when_cordoned and cordon.is_cordoned(nodes.get(machine.name, {})):
+                machine.stopped.discard(machine.starts_when_cordoned)
+                machine.starts_when_cordoned = ""
             if not machine.runs(KUBELET) or servers.isdisjoint(machine.proxy):
                 continue
+            self.kubelets.add(machine)
             # Of two kubelets with one name, the first has the last word.
             if machine.name not in reports and (node := self._register(machine)):
                 programs = self._check_static_pods(machine)

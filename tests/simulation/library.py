@@ -33,7 +33,7 @@ from metalk8s_expand.operations.expansion.planning import node_diagnosis
 from metalk8s_expand.operations.preflight import findings, hosts, peer_ports
 from metalk8s_expand.operations.removal import host_reset, sharing
 from metalk8s_expand.operations.removal.planning import discovery
-from metalk8s_expand.platform.kubernetes import readiness
+from metalk8s_expand.platform import tcp
 from metalk8s_expand.platform.salt import capacity, file_server, running_jobs, salt_ssh
 from metalk8s_expand.platform.salt.pillar import compilation
 from metalk8s_expand.platform.salt.states import orchestrations, sls_renderer
@@ -109,7 +109,7 @@ def _list_clients():
     yield running_jobs, "list_runners", _forward("master.list_runners")
     yield running_jobs, "kill", _forward("master.kill_runner")
     yield host_watch, "ssh_command", SimpleNamespace(run=_forward("ssh.run"))
-    yield readiness, "find_unreachable_kubelets", _forward("find_unreachable_kubelets")
+    yield tcp, "try_connections", _forward("try_connections")
     yield minion_key, "restart", _forward("ssh.restart_minion")
     yield minion_key, "read_fingerprint", _forward("ssh.read_fingerprint")
     yield holder, "_read_pid_scope", lambda: ("boot", "pids")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 from dataclasses import dataclass, field
 
 from metalk8s_expand.cluster.nodes import health, roles
@@ -12,6 +13,14 @@ KUBELET = "kubelet"
 # The static Pods of a role count as one program.
 API_SERVER = roles.MASTER
 ETCD = roles.ETCD
+# It comes with the kubelet, but keeps running without it.
+KUBE_PROXY = "kube-proxy"
+PORTS = {6443: API_SERVER, 10250: KUBELET, 10256: KUBE_PROXY}
+SSH_ERRORS = {
+    "time-out": errno.ETIMEDOUT,
+    "no-route": errno.EHOSTUNREACH,
+    "connection-refused": errno.ECONNREFUSED,
+}
 
 
 @dataclass(eq=False)
@@ -26,8 +35,12 @@ class Machine:
     installed: set[str] = field(default_factory=set)
     # The installed programs that stay down until a restart.
     stopped: set[str] = field(default_factory=set)
+    # One of them, which recovers just after a removal has found the node dead.
+    starts_when_cordoned: str = ""
     # A kubelet creates its Node only once after each start.
     has_registered: bool = False
+    # The UID of the workload's Pod that it runs.
+    container: str | None = None
     # The etcd member whose data is on its disk.
     member_id: int | None = None
     # The addresses in its API proxy, and the names that a standalone proxy gives them.
@@ -42,6 +55,8 @@ class Machine:
     # The cause with which SSH fails although the machine is on.
     ssh_failure: str | None = None
     user: str = "root"
+    # Whether the Salt master's connections to ``PORTS`` are dropped.
+    is_firewalled: bool = False
     # If set, SSH only accepts the machine if this key is pinned.
     host_key: str | None = None
 
@@ -61,7 +76,16 @@ class Machine:
         return copy
 
     def runs(self, program):
-        return self.is_on and program in self.installed and program not in self.stopped
+        package = KUBELET if program == KUBE_PROXY else program
+        return self.is_on and package in self.installed and program not in self.stopped
+
+    def connect(self, port):
+        """Return the error number of a connection from the Salt master."""
+        if not self.is_on or (self.is_firewalled and port in PORTS):
+            return errno.ETIMEDOUT
+        if port in PORTS:
+            return 0 if self.runs(PORTS[port]) else errno.ECONNREFUSED
+        return SSH_ERRORS.get(self.ssh_failure, 0)
 
     def install_minion(self, name):
         if self.name is None:
@@ -77,6 +101,7 @@ class Machine:
         self.is_on = True
         self.stopped.clear()
         self.has_registered = False
+        self.container = None
 
     def wipe(self):
         self.history.append("wiped")

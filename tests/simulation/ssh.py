@@ -55,7 +55,8 @@ class Ssh:
         if machine is None:
             cause = "no-route"
         elif not machine.is_on:
-            cause = "time-out"
+            # A jump host reports a dead host in its own way.
+            cause = "ssh-failed" if machine.ssh_failure == "ssh-failed" else "time-out"
         elif machine.ssh_failure:
             cause = machine.ssh_failure
         elif machine.host_key and machine.host_key not in _read_pinned_keys(target):
@@ -68,6 +69,8 @@ class Ssh:
 
     def _reset(self, machine, request):
         name, had_api_server = machine.name, API_SERVER in machine.installed
+        if request["mode"] == "retire":
+            self._cluster.workloads.note_kill(machine)
         response = machine.respond(request)
         if had_api_server and API_SERVER not in machine.installed:
             self._cluster.record("api server stopped", name)

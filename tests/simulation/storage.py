@@ -17,6 +17,7 @@ class Storage:
 
     def attach(self, pod, node):
         self._nodes[pod] = node
+        self._unused_since.pop(pod, None)
         spec = {"nodeName": node, "source": {"persistentVolumeName": pod}}
         self._cluster.kube.put(ATTACHMENTS, {"metadata": {"name": pod}, "spec": spec})
 

@@ -1,0 +1,76 @@
+"""What the operator has asked for, and which changes would go against it."""
+
+from __future__ import annotations
+
+from tests.simulation.events import select_destructive
+from tests.simulation.machines import KUBELET
+
+JOINING = ("preparation started", "node created", "deployment started")
+
+
+class Intentions:
+    def __init__(self, cluster):
+        self._cluster = cluster
+        # The nodes whose removal has begun, and was neither finished nor called off.
+        self.leaving = set()
+        # The removed nodes that nobody has asked for since.
+        self._removed = set()
+        # The machines that the operator has declared to be off for good.
+        self.abandoned = set()
+        # The UIDs of the Nodes that the operator has cordoned.
+        self.cordoned = set()
+
+    def update(self, outcome):
+        """Learn from a command that the operator has chosen to run."""
+        changed = {event.node for event in outcome.own_events if "proxy" not in event.kind}
+        if outcome.function == "request" and outcome.exit_code == 0:
+            self._removed.difference_update(outcome.names)
+        elif outcome.function in ("remove_node", "replace_node"):
+            self._note_removal(outcome, changed.intersection(outcome.names))
+        elif outcome.function in ("add_node", "expand", "prepare", "register"):
+            has_started = outcome.result is None or outcome.report or outcome.own_events
+            names = (outcome.names or self._cluster.pillar["nodes"]) if has_started else ()
+            self.leaving.difference_update(names)
+            self._removed.difference_update(names)
+
+    def _note_removal(self, outcome, names):
+        cluster = self._cluster
+        if outcome.keywords.get("force"):
+            dead = [machine for machine in cluster.machines.values() if not machine.is_on]
+            self.abandoned.update(machine for machine in dead if machine.name in names)
+        self.leaving |= names
+        if outcome.function == "replace_node":
+            new = outcome.keywords.get("new", outcome.names[0])
+            self.leaving.discard(new)
+            self._removed.discard(new)
+        finished = set(filter(cluster.is_removed, self.leaving))
+        self.leaving -= finished
+        self._removed |= finished
+
+    def find_reversals(self, outcome):
+        """Yield what a command that the operator has not chosen does against a removal."""
+        cluster = self._cluster
+        unwanted = set(self.leaving)
+        if outcome.function == "work":
+            unwanted |= self._removed
+        for event in outcome.own_events:
+            node = cluster.kube.nodes_by_name.get(event.node, {"spec": {}})
+            is_uncordon = event.kind == "cordon changed" and outcome.function != "remove_node"
+            is_uncordon = is_uncordon and "status" in node and not node["spec"].get("unschedulable")
+            if event.node in unwanted and (event.kind in JOINING or is_uncordon):
+                yield f"{event}, although it was to be removed"
+
+    def list_wanted(self):
+        """Return the nodes that work where they are declared, and are not to be removed."""
+        cluster = self._cluster
+        return {
+            name
+            for name, entry in cluster.pillar["nodes"].items()
+            if (machine := cluster.minions.find(name)) and machine.address == entry["address"]
+            if machine.runs(KUBELET) and name in cluster.kube.nodes_by_name
+        } - self.leaving
+
+    def find_losses(self, outcome, wanted):
+        """Yield what a command has destroyed of the ``wanted`` nodes, unless it rebuilt them."""
+        lost = wanted - self.list_wanted()
+        yield from (str(each) for each in select_destructive(outcome.events) if each.node in lost)

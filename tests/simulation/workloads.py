@@ -1,0 +1,154 @@
+"""The users' Pods: a scheduler that binds them, the containers that run them, and what harms them.
+
+Each node name has a StatefulSet with one Pod and one volume, which wants exactly that node. So a Pod
+is always waiting for a new node. A container stops only with its kubelet's help, or with its machine.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import NamedTuple
+
+from tests.fakes.pods import pod
+from tests.simulation.machines import KUBELET
+from tests.simulation.storage import OUT_OF_SERVICE
+
+BUDGET = (429, "Cannot evict pod as it would violate the pod's disruption budget.")
+
+RELEASED = "was released while its machine visibly runs it"
+STRANDED = "has its volume attached to a deleted Node"
+KILLED = "was stopped without a drain"
+UNVERIFIED = "was bound to an unverified node"
+DISCONNECTED = "was bound to a new node whose Pod network is broken"
+
+
+class Incident(NamedTuple):
+    kind: str
+    node: str
+
+    def __str__(self):
+        return f"{name_pod(self.node)} {self.kind}"
+
+
+def name_pod(node):
+    return f"web-{node}"
+
+
+class Workloads:
+    """Does nothing before ``start``, so that a test can place Pods of its own instead."""
+
+    def __init__(self, cluster):
+        self._cluster = cluster
+        self._kube = cluster.kube
+        self._is_started = False
+        self._generations = Counter()
+        # The nodes that were registered for a machine without a kubelet, and have had no Pod since.
+        self._new = set()
+        # Those of them whose step ``verify`` has not succeeded.
+        self.unverified = set()
+        self._incidents = []
+
+    def start(self):
+        self._is_started = True
+        self.settle()
+
+    def protect(self, node):
+        """Give the Pod of a node a budget that allows no disruption."""
+        self._kube.rejections[name_pod(node)] = BUDGET
+
+    def break_network(self, node):
+        self._kube.pod_network.faults[node] = "forwarding"
+        if node not in self.unverified:
+            self._new.discard(node)
+
+    def pop_incidents(self):
+        incidents, self._incidents = self._incidents, []
+        return incidents
+
+    def settle(self):
+        if not self._is_started:
+            return
+        kubelets = self._cluster.controllers.kubelets
+        self._kube.finish_terminations()
+        for name, node in self._kube.nodes_by_name.items():
+            if bound := self._find_pod(name):
+                self._enforce_taints(name, node, bound)
+            elif name != "boot" and _accepts_pods(node):
+                self._bind(name)
+        for machine in self._cluster.machines.values():
+            if not machine.is_on:
+                machine.container = None
+            elif machine in kubelets:
+                bound = self._find_pod(machine.name)
+                machine.container = bound and bound["metadata"]["uid"]
+
+    # What the other parts report.
+
+    def note_registration(self, name):
+        entry = self._cluster.pillar["nodes"].get(name)
+        machine = entry and self._cluster.machines.get(entry["address"])
+        if machine and KUBELET not in machine.installed:
+            self._new.add(name)
+            self.unverified.add(name)
+
+    def forget_node(self, name):
+        """Nothing can cordon the Node that a kubelet registers after the operator has deleted it."""
+        self._new.discard(name)
+        self.unverified.discard(name)
+
+    def note_deletion(self, name):
+        """The runner deletes a deployed Node."""
+        self.forget_node(name)
+        if self._cluster.storage.list_attached(name):
+            self._incidents.append(Incident(STRANDED, name))
+
+    def note_release(self, name):
+        """The runner lets a node's Pod start elsewhere, without its kubelet's confirmation."""
+        for machine in self._cluster.machines.values():
+            if self._runs_pod(machine, name) and self._cluster.shows_life(machine):
+                self._incidents.append(Incident(RELEASED, name))
+
+    def note_kill(self, machine):
+        """The runner stops a machine's containers."""
+        name = machine.name
+        if self._runs_pod(machine, name) and not _is_terminating(self._find_pod(name)):
+            self._incidents.append(Incident(KILLED, name))
+
+    def _find_pod(self, node):
+        return self._kube.pods_by_name.get(name_pod(node))
+
+    def _runs_pod(self, machine, node):
+        bound = self._find_pod(node)
+        return bool(bound) and machine.is_on and machine.container == bound["metadata"]["uid"]
+
+    def _bind(self, name):
+        if name in self.unverified:
+            self._incidents.append(Incident(UNVERIFIED, name))
+        elif name in self._new and name in self._kube.pod_network.faults:
+            self._incidents.append(Incident(DISCONNECTED, name))
+        self._new.discard(name)
+        self._generations[name] += 1
+        metadata = {"uid": f"uid-{name_pod(name)}-{self._generations[name]}"}
+        self._kube.put_pod(pod(name_pod(name), "StatefulSet", metadata=metadata), name)
+        self._cluster.storage.attach(name_pod(name), name)
+
+    def _enforce_taints(self, name, node, bound):
+        if _list_evicting_taints(node) - {OUT_OF_SERVICE} and not _is_terminating(bound):
+            self._incidents.append(Incident(KILLED, name))
+            self._kube.terminate(bound)
+
+
+def _accepts_pods(node):
+    """The Pods tolerate the NoSchedule taints of the roles."""
+    is_ready = "status" in node and node["status"]["conditions"][0]["status"] == "True"
+    return is_ready and not node["spec"].get("unschedulable") and not _list_evicting_taints(node)
+
+
+def _list_evicting_taints(node):
+    return {
+        each["key"] for each in node["spec"].get("taints") or () if each["effect"] == "NoExecute"
+    }
+
+
+def _is_terminating(bound):
+    return "deletionTimestamp" in bound["metadata"]
