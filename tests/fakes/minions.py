@@ -64,7 +64,9 @@ class FakeMinions:
         # Like the real client, escape newlines and other control characters.
         return dict(sanitize_json(returns))
 
-    def collect_all_returns(self, minions: Sequence[str], function: str) -> dict[str, list[Any]]:
+    def collect_all_returns(
+        self, minions: Sequence[str], function: str, timeout_s: float
+    ) -> dict[str, list[Any]]:
         return {name: [value] for name, value in self.run_job(minions, function, []).items()}
 
     def ping(self, minion: str) -> bool:

@@ -68,6 +68,11 @@ class Minions:
             if is_running and key == (ACCEPTED, machine.minion_key):
                 yield machine
 
+    @property
+    def functions(self):
+        """The function of each job so far."""
+        return [function for _, function, _ in self.asked]
+
     def give_secrets(self, name):
         """The pillar and the states of a node reach every machine that has its key."""
         if any(machine.copied_key for machine in self.find_all(name)):
@@ -126,11 +131,13 @@ class Minions:
                 returns[name] = value
         return returns
 
-    def collect_all_returns(self, minions, function):
+    def collect_all_returns(self, minions, function, timeout_s):
         def collect():
             addresses = {name: [[each.address] for each in self.find_all(name)] for name in minions}
             return {name: values for name, values in addresses.items() if values}
 
+        if not minions:
+            return {}
         self.asked.append((list(minions), function, []))
         return self._cluster.send(f"salt {function}", collect)
 

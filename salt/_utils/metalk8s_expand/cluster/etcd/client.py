@@ -199,6 +199,7 @@ class Etcd:
         url = member.client_url
         if not url:
             return replace(member, error="it has not started: it has no client URL")
+        observed = member
         try:
             observed = self._request(
                 url, STATUS_PATH, {}, lambda status: responses.apply_status(member, status)
@@ -211,7 +212,7 @@ class Etcd:
                     url, MEMBER_LIST_PATH, SERIALIZABLE_READ, responses.parse_member_list
                 )
         except ExpandError as exc:
-            return replace(member, error=exc.message)
+            return replace(member, error=exc.message, responder_id=observed.responder_id)
 
         if reference.cluster_id and observed.cluster_id != reference.cluster_id:
             error = f"it belongs to another etcd cluster, {observed.cluster_id:x}"

@@ -27,7 +27,7 @@ from metalk8s_expand.platform.parsing import addresses as ip
 from metalk8s_expand.platform.problems import Problem, label_with_node
 from metalk8s_expand.platform.salt import keys as salt_keys
 from metalk8s_expand.platform.salt.fingerprint import compute_fingerprint
-from metalk8s_expand.platform.salt.minions import list_grain_addresses
+from metalk8s_expand.platform.salt.minions import FIRST_RETURN_TIMEOUT_S, list_grain_addresses
 
 COPY_CODE = "duplicate-host"
 RETURNED_CODE = "removed-host-returned"
@@ -95,12 +95,11 @@ def find_duplicates(
 
     With ``node_objects``, the Nodes that the caller has read, returned hosts of any name count.
     """
-    survey = Survey()
     actual = cluster.actual
     names = set(queried)
     if node_objects is not None:
         names = abandoned_hosts.list_names(actual) | actual.keys().list_denied()
-    _add_returned_hosts(survey, actual, sorted(names), node_objects or {})
+    survey = find_returned_hosts(actual, sorted(names), node_objects or {})
     _add_copies(survey, cluster, queried)
     # The removal that a projection assumes also wipes such a host.
     survey.duplicates = [
@@ -112,17 +111,26 @@ def find_duplicates(
 
 
 def _add_copies(survey: Survey, cluster: ClusterContext, queried: Mapping[str, str]) -> None:
+    for name, machines in list_machines(cluster, queried, FIRST_RETURN_TIMEOUT_S).items():
+        if not machines:
+            survey.unresponsive.add(name)
+            continue
+        is_other_machine = machines[0] and queried[name] not in machines[0]
+        if len(machines) > 1 or is_other_machine:
+            survey.duplicates.append(describe_copies(name, queried[name], machines))
+
+
+def list_machines(
+    cluster: ClusterContext, queried: Mapping[str, str], timeout_s: float
+) -> dict[str, list[Machine]]:
+    """Return the machines that respond for each accepted minion in ``queried``."""
     accepted = [name for name in queried if cluster.keys().is_accepted(name)]
+    returns: dict[str, list[object]] = {}
     for version, function in ADDRESS_FUNCTIONS.items():
-        names = [name for name in accepted if ip.is_ipv6(queried[name]) == (version == 6)]
-        returns = cluster.minions().collect_all_returns(names, function) if names else {}
-        survey.unresponsive.update(name for name in names if name not in returns)
-        for name, values in returns.items():
-            # Around a restart, two processes on one machine can respond.
-            machines = sorted(set(map(_parse_machine, values)))
-            is_other_machine = machines[0] and queried[name] not in machines[0]
-            if len(machines) > 1 or is_other_machine:
-                survey.duplicates.append(_describe_copies(name, queried[name], machines))
+        if names := [name for name in accepted if ip.is_ipv6(queried[name]) == (version == 6)]:
+            returns |= cluster.minions().collect_all_returns(names, function, timeout_s)
+    # Around a restart, two processes on one machine can respond.
+    return {name: sorted(set(map(_parse_machine, returns.get(name, ())))) for name in accepted}
 
 
 def _parse_machine(value: object) -> Machine:
@@ -131,7 +139,7 @@ def _parse_machine(value: object) -> Machine:
     return tuple(sorted({str(each) for each in parsed if each and not each.is_link_local}))
 
 
-def _describe_copies(name: str, expected: str, machines: Sequence[Machine]) -> Duplicate:
+def describe_copies(name: str, expected: str, machines: Sequence[Machine]) -> Duplicate:
     labels = [format_first_names(machine) or "an unknown address" for machine in machines]
     if len(machines) == 1:
         description = f"its minion responds from {labels[0]}, and not from {expected}"
@@ -144,12 +152,11 @@ def _describe_copies(name: str, expected: str, machines: Sequence[Machine]) -> D
     return Duplicate(name, COPY_CODE, description, f"{hint} and reinstall it")
 
 
-def _add_returned_hosts(
-    survey: Survey,
-    cluster: ClusterContext,
-    names: Sequence[str],
-    node_objects: Mapping[str, NodeObject],
-) -> None:
+def find_returned_hosts(
+    cluster: ClusterContext, names: Sequence[str], node_objects: Mapping[str, NodeObject]
+) -> Survey:
+    """Look for the returned hosts of these names."""
+    survey = Survey()
     keys = cluster.keys()
     denied = keys.list_denied()
     suspects = {
@@ -162,14 +169,7 @@ def _add_returned_hosts(
         hint = _build_hint(keys, name, is_name_taken, name in denied)
         for address, has_sent_key in hosts.items():
             if (name, address) in running:
-                description = (
-                    f"the host at {address}, which was removed with force=True, is running again"
-                    " under this name"
-                )
-                sole_address = None if is_name_taken else address
-                survey.duplicates.append(
-                    Duplicate(name, RETURNED_CODE, description, hint, sole_address)
-                )
+                survey.duplicates.append(describe_returned_host(cluster, name, address))
             elif has_sent_key:
                 message = Hint(
                     f"the old host that had the address {address} has contacted the Salt master"
@@ -183,6 +183,18 @@ def _add_returned_hosts(
                 "another machine has tried to use this minion ID; if it is an old host, ", hint
             )
             survey.warnings.append(label_with_node("minion-key-denied", name, message))
+    return survey
+
+
+def describe_returned_host(cluster: ClusterContext, name: str, address: str) -> Duplicate:
+    keys = cluster.keys()
+    is_name_taken = keys.is_accepted(name)
+    description = (
+        f"the host at {address}, which was removed with force=True, is running again"
+        " under this name"
+    )
+    hint = _build_hint(keys, name, is_name_taken, name in keys.list_denied())
+    return Duplicate(name, RETURNED_CODE, description, hint, None if is_name_taken else address)
 
 
 def _list_suspects(
@@ -247,7 +259,7 @@ def _build_hint(keys: salt_keys.Keys, name: str, is_name_taken: bool, is_denied:
             build_command("remove_node", name),
         )
     hint = Hint(
-        "power it off and wipe its disk by hand, because remove_node would wipe the new host"
+        "power it off and wipe its disk by hand, because remove_node applies to the new host"
     )
     if not is_denied:
         return hint

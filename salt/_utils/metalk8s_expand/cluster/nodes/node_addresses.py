@@ -5,10 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
-from metalk8s_expand.platform.kubernetes.metadata import get_name
+from metalk8s_expand.platform.kubernetes.metadata import get_annotations, get_name
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.parsing.addresses import canonicalize
 from metalk8s_expand.platform.sanitize import sanitize
+
+# calico-node records its host's address on the workload plane here, with a prefix length.
+CALICO_ADDRESS_ANNOTATIONS = ("projectcalico.org/IPv4Address", "projectcalico.org/IPv6Address")
 
 
 def list_internal_ips(node_obj: NodeObject) -> list[str]:
@@ -19,6 +22,13 @@ def list_internal_ips(node_obj: NodeObject) -> list[str]:
         for entry in status.get("addresses") or ()
         if entry.get("type") == "InternalIP"
     ]
+
+
+def list_host_addresses(node_obj: NodeObject) -> list[str]:
+    """Return the addresses of the Node's host on the control plane and on the workload plane."""
+    interfaces = filter(None, map(get_annotations(node_obj).get, CALICO_ADDRESS_ANNOTATIONS))
+    workload_plane = [canonicalize(sanitize(each.partition("/")[0])) for each in interfaces]
+    return [*list_internal_ips(node_obj), *workload_plane]
 
 
 def get_internal_ip(node_obj: NodeObject) -> str:

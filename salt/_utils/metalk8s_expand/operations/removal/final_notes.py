@@ -56,7 +56,7 @@ def _describe_abandoned_preparation(name: str, is_name_reused: bool) -> Problem:
     note = Problem("host-not-wiped", message)
     if is_name_reused:
         return note
-    return note.extend("; if it starts again, wipe it: ", build_command("remove_node", name))
+    return note.extend("; if it starts again, find out how to wipe it: ", build_command("health"))
 
 
 def _describe_declared(names: Sequence[str]) -> Problem:

@@ -26,8 +26,7 @@ POLL_INTERVAL_S = 1.0
 class KubeletMonitor:
     """Detects a dead kubelet by polling its node Lease for renewals.
 
-    Each call of ``is_dead`` is one poll. The monitor remembers for how long the Lease has not
-    changed.
+    The monitor remembers for how long the Lease has not changed.
     """
 
     def __init__(self, kube: Kube, name: str, clock: Clock) -> None:
@@ -36,16 +35,13 @@ class KubeletMonitor:
         self._clock = clock
         self._last_poll = -math.inf
         self._unchanged_since = 0.0
+        self._is_ready = False
+        self._first_renewal: str | None = None
         # The Lease's renewal time at the last poll; empty if there was none.
         self.last_renewal = ""
 
-    def is_dead(self) -> bool:
-        """Poll the kubelet's Lease once, and return whether the kubelet counts as dead.
-
-        It does once repeated calls have seen no renewal for ``RENEWAL_TIMEOUT_S``, or for
-        ``LEASE_DURATION_S`` if the Node is still Ready. A kubelet without a Lease counts as dead
-        immediately, unless its Node is Ready.
-        """
+    def poll(self) -> None:
+        """Read the kubelet's Lease and its Node once."""
         try:
             renewal = read_renewal(self._kube, self._name)
             node = self._kube.node(self._name)
@@ -54,33 +50,41 @@ class KubeletMonitor:
             # timeout.
             self._last_poll = -math.inf
             raise
-        is_ready = node is not None and not health.find_ready_problems(node)
+        self._is_ready = node is not None and not health.find_ready_problems(node)
         now = self._clock.monotonic()
         # A long gap may have been an outage of the API server, in which no kubelet could renew.
         if renewal != self.last_renewal or now - self._last_poll > RENEWAL_TIMEOUT_S:
             self._unchanged_since = now
+        if self._first_renewal is None:
+            self._first_renewal = renewal
         self.last_renewal = renewal
         self._last_poll = now
-        if not renewal and not is_ready:
+
+    def is_dead(self) -> bool:
+        """Poll once, and return whether the kubelet counts as dead.
+
+        It does once the polls have seen no renewal for ``RENEWAL_TIMEOUT_S``, or for
+        ``LEASE_DURATION_S`` if the Node is still Ready. A kubelet without a Lease counts as dead
+        immediately, unless its Node is Ready.
+        """
+        self.poll()
+        if not self.last_renewal and not self._is_ready:
             return True
         # If the Node is still Ready, wait as long as Kubernetes' node controller would.
-        timeout = LEASE_DURATION_S if is_ready else RENEWAL_TIMEOUT_S
-        return now - self._unchanged_since >= timeout
+        timeout = LEASE_DURATION_S if self._is_ready else RENEWAL_TIMEOUT_S
+        return self._last_poll - self._unchanged_since >= timeout
 
     def wait_for_renewal(self) -> Task[bool]:
-        """Return True as soon as the kubelet renews its Lease, or False once it counts as dead.
+        """Return True once the Lease differs from the first poll, or False if the kubelet is dead.
 
-        After the first poll, requests that fail with a temporary error are retried.
+        Requests that fail with a temporary error are retried.
         """
-        if self.is_dead():
-            return False
-        first_renewal = self.last_renewal
 
-        def poll() -> bool | Pending:
-            if self.is_dead():
-                return False
-            if self.last_renewal != first_renewal:
-                return True
+        def attempt() -> bool | Pending:
+            is_dead = self.is_dead()
+            has_renewed = self.last_renewal not in ("", self._first_renewal)
+            if has_renewed or is_dead:
+                return has_renewed
             # Only gaps between the polls can leave the result undecided until the timeout.
             return Pending([to_problem("the API server is slow")])
 
@@ -92,4 +96,4 @@ class KubeletMonitor:
             node=self._name,
             code="kubelet-state-unknown",
         )
-        return (yield from retry(wait, poll, self._clock))
+        return (yield from retry(wait, attempt, self._clock))

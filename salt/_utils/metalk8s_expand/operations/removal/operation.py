@@ -11,7 +11,7 @@ from metalk8s_expand.cluster.etcd.members import Member, find_by_node
 from metalk8s_expand.operations.removal.drain.api import Evictions, list_attachments
 from metalk8s_expand.operations.removal.drain.blocked_pods import BlockedPod
 from metalk8s_expand.operations.removal.options import RemovalOptions
-from metalk8s_expand.operations.removal.planning import discovery
+from metalk8s_expand.operations.removal.planning import discovery, liveness
 from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
 from metalk8s_expand.operations.removal.planning.node_plan import NodePlan
 from metalk8s_expand.operations.removal.planning.plan import RemovalPlan
@@ -22,10 +22,13 @@ from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.operation import Operation
 from metalk8s_expand.runs.reports.phases import PhaseLog
+from metalk8s_expand.runs.steps import StepName
 
 # How long all drains reuse one list of the cluster's Nodes, and one of its VolumeAttachments.
 MAX_NODES_AGE_S = 10.0
 MAX_ATTACHMENTS_AGE_S = 1.0
+# Dead hosts are checked again together, because each check lasts until its timeout.
+MAX_SIGNS_AGE_S = 5.0
 
 
 @dataclass
@@ -36,6 +39,8 @@ class Batch(Operation):
     host_calls: BackgroundCalls = field(default_factory=BackgroundCalls)
     # The requests that may still have been pending when their step ended.
     unfinished_evictions: list[Evictions] = field(default_factory=list)
+    # The nodes whose Pods and volumes the step ``out_of_service`` has released completely.
+    released: set[str] = field(default_factory=set)
     # Whether the step ``guard`` has passed for any node.
     has_passed_guard: bool = False
     # Whether the API proxies may lack a master, which they need again if it stays after all.
@@ -56,6 +61,18 @@ class Batch(Operation):
     def attachments(self) -> SharedRead[dict[str, list[str]]]:
         kube = self.run.cluster.kube
         return SharedRead(lambda: list_attachments(kube), self.run.clock, MAX_ATTACHMENTS_AGE_S)
+
+    @cached_property
+    def signs_of_life(self) -> SharedRead[dict[str, list[str]]]:
+        """What responds now of each node that was found dead, and still has its Pods."""
+
+        def recheck() -> dict[str, list[str]]:
+            dead = [node for node in self.plan.nodes if node.has_step(StepName.OUT_OF_SERVICE)]
+            waiting = [node.inventory for node in dead if node.name not in self.released]
+            with self.run.keep_alive():
+                return liveness.recheck(self.run.cluster, waiting)
+
+        return SharedRead(recheck, self.run.clock, MAX_SIGNS_AGE_S)
 
     @property
     def departing_member_ids(self) -> set[int]:

@@ -11,13 +11,14 @@ from collections.abc import Collection, Sequence
 from metalk8s_expand.cluster.nodes.heartbeats import read_renewal
 from metalk8s_expand.deployments.cluster_wide import running_operations
 from metalk8s_expand.operations.removal.operation import Batch, Removal
-from metalk8s_expand.operations.removal.planning import discovery
+from metalk8s_expand.operations.removal.planning import discovery, liveness
 from metalk8s_expand.operations.removal.planning.blockers import find_control_plane_blockers
 from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
 from metalk8s_expand.operations.removal.planning.order import order_nodes
 from metalk8s_expand.platform.clock import Pending, Task, Wait, retry, retry_until
 from metalk8s_expand.platform.errors import ConflictError, QuorumError, UnreachableError
 from metalk8s_expand.platform.hints import Hint
+from metalk8s_expand.runs.steps import StepName
 
 # How long a failing check is retried.
 CHECK_TIMEOUT_S = 30.0
@@ -110,11 +111,27 @@ def ensure_safe_to_continue(removal: Removal) -> None:
     )
     renewal = retry_until(wait, lambda: read_renewal(run.cluster.kube, removal.name), run.clock)
     if renewal and renewal != removal.inventory.last_renewal:
-        raise ConflictError(
-            "its kubelet has started to renew its Lease again, so its host is not off",
-            code="node-is-alive",
-            node=removal.name,
-            hint=Hint(
-                "drain the node and wipe its host: ", removal.request.build_command(force=False)
-            ),
-        )
+        raise _build_alive_error(removal, ["its kubelet has started to renew its Lease again"])
+
+
+def ensure_machine_is_down(removal: Removal) -> None:
+    """Raise ConflictError if the node's Pods may still run. Call this before releasing them."""
+    run = removal.run
+    if removal.plan.has_step(StepName.OUT_OF_SERVICE):
+        signs = removal.batch.signs_of_life.read()
+    else:
+        # The machine that was just wiped may have been a copy of the host.
+        with run.keep_alive():
+            signs = liveness.recheck(run.cluster, [removal.inventory])
+    if signs[removal.name]:
+        raise _build_alive_error(removal, signs[removal.name])
+    ensure_safe_to_continue(removal)
+
+
+def _build_alive_error(removal: Removal, signs: Sequence[str]) -> ConflictError:
+    return ConflictError(
+        f"{', '.join(signs)}, so its host is not off",
+        code="node-is-alive",
+        node=removal.name,
+        hint=Hint("drain the node and wipe its host: ", removal.request.build_command(force=False)),
+    )

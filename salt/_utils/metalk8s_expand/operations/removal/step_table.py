@@ -94,7 +94,7 @@ REMOVAL_STEPS = (
     ),
     Step(
         name=StepName.NODE,
-        purpose="its DaemonSet Pods, ownership record and Node are deleted",
+        purpose="its remaining Pods and volumes are released, and its Node and record are deleted",
         reason=step_reasons.reason_to_delete_node,
         is_needed_now=steps.has_node,
         run=steps.delete_node,

@@ -18,6 +18,7 @@ from metalk8s_expand.deployments.interface.deployment import ProxyScope
 from metalk8s_expand.operations.queue import store as queue_store
 from metalk8s_expand.operations.registration.ownership_store import delete_record
 from metalk8s_expand.operations.removal import etcd_steps, host_reset
+from metalk8s_expand.operations.removal.drain.out_of_service import release_leftovers
 from metalk8s_expand.operations.removal.drain.steps import (
     cordon_node,
     drain_node,
@@ -146,13 +147,14 @@ def has_node(removal: Removal) -> bool:
 
 
 def delete_node(removal: Removal) -> Task[str]:
-    """Delete the DaemonSet Pods, the ownership record and the Node.
+    """Delete the remaining Pods, the ownership record and the Node.
 
     The Node comes last, because no later run would look for the others without it.
     If the host is permanently off, its address is saved on the Salt master for a later reset.
     """
     kube = removal.run.cluster.kube
     name = removal.name
+    yield from release_leftovers(removal)
     ensure_safe_to_continue(removal)
     yield from evict_daemon_set_pods(removal)
     ensure_safe_to_continue(removal)

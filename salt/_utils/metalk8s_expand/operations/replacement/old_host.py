@@ -12,7 +12,7 @@ from metalk8s_expand.cluster.hosts import roster, undeclared_nodes
 from metalk8s_expand.cluster.nodes import health
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.operations.removal import host_reset
-from metalk8s_expand.operations.removal.planning import discovery
+from metalk8s_expand.operations.removal.planning import contacts
 from metalk8s_expand.operations.replacement.rules import Observation
 from metalk8s_expand.platform.errors import SettingsError
 from metalk8s_expand.platform.kubernetes.types import NodeObject
@@ -35,7 +35,7 @@ def find_contact(
         declared = settings.nodes[observed.name]
         if observed.node or not observed.unwiped_address:
             return declared
-        return discovery.redirect_contact(
+        return contacts.redirect_contact(
             cluster, settings, observed.name, declared, observed.unwiped_address
         )
     old = None

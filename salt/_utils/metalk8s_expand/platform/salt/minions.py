@@ -36,6 +36,7 @@ PING = "test.ping"
 BATCH_SIZE = 1_000
 # A busy minion may miss one job.
 MAX_PING_ATTEMPTS = 2
+FIRST_RETURN_TIMEOUT_S = RESPONSE_TIMEOUT_S + GATHER_JOB_TIMEOUT_S
 # How much later than the first machine a second one with the same minion ID may return.
 SECOND_RETURN_TIMEOUT_S = 2.0
 MAX_RETURNS_PER_MINION = 20
@@ -149,15 +150,18 @@ class Minions:
         )
         return dict(sanitize_json(returns))
 
-    def collect_all_returns(self, minions: Sequence[str], function: str) -> dict[str, list[Any]]:
+    def collect_all_returns(
+        self, minions: Sequence[str], function: str, timeout_s: float
+    ) -> dict[str, list[Any]]:
         """Run a quick function on accepted minions, and return every machine's result by minion ID.
 
+        ``timeout_s`` limits the wait for the next minion that has not returned yet.
         Raises UnreachableError if the master cannot publish the job.
         """
 
         def send(batch: list[str]) -> dict[str, list[Any]]:
             with closing(JobReturns(str(self._opts["conf_file"]), batch, function)) as job:
-                return _read_all_returns(job, set(batch))
+                return _read_all_returns(job, set(batch), timeout_s)
 
         returns: dict[str, list[Any]] = {}
         for start in range(0, len(minions), BATCH_SIZE):
@@ -190,7 +194,7 @@ class Minions:
                 return result
 
 
-def _read_all_returns(job: JobReturns, minions: set[str]) -> dict[str, list[Any]]:
+def _read_all_returns(job: JobReturns, minions: set[str], timeout_s: float) -> dict[str, list[Any]]:
     returns: dict[str, list[Any]] = {}
     progressed_at = time.monotonic()
     while True:
@@ -200,9 +204,8 @@ def _read_all_returns(job: JobReturns, minions: set[str]) -> dict[str, list[Any]
                 progressed_at = time.monotonic()
             if minion in returns and len(returns[minion]) < MAX_RETURNS_PER_MINION:
                 returns[minion].append(sanitize_json(value))
-        timeout_s = SECOND_RETURN_TIMEOUT_S
-        if len(returns) < len(minions):
-            timeout_s = RESPONSE_TIMEOUT_S + GATHER_JOB_TIMEOUT_S
+        if len(returns) == len(minions):
+            timeout_s = SECOND_RETURN_TIMEOUT_S
         if time.monotonic() - progressed_at > timeout_s:
             return returns
         time.sleep(POLL_INTERVAL_S)

@@ -28,7 +28,7 @@ def warning_codes(plan):
 @pytest.mark.parametrize("way_out", ["force", "key"])
 @pytest.mark.parametrize("servers", [[], OURS])
 def test_other_machine_with_the_same_name_is_refused(cluster, servers, way_out):
-    cluster.stop_kubelet("w-1")
+    cluster.stop_node("w-1")
     host = cluster.machine("w-1")
     host.facts.update(machine_id="other", master_key="", servers=servers)
 
@@ -114,7 +114,7 @@ def test_api_servers_are_asked_again_before_one_is_stopped(cluster, before_step)
     ],
 )
 def test_clone_with_the_machine_id_of_a_dead_node_is_not_wiped(cluster, facts):
-    cluster.stop_kubelet("w-1")
+    cluster.stop_node("w-1")
     cluster.machine("w-1").facts.update(master_key="", **facts)
 
     assert cluster.remove("w-1", dry_run=True)["refusal_codes"] == ["host-is-missing"]

@@ -434,9 +434,7 @@ def test_credentials_of_lost_host_depend_on_its_roles() -> None:
     assert any("kubelet-client" in credential for credential in worker_credentials)
     for word in ("sa.key", "encryption.conf", "apiserver-etcd-client", "etcd-peer", "minion"):
         assert any(word in credential for credential in master_credentials), word
-    assert build_credential_notes(["cp-1"], MASTER, HOST_FILES)[-1].text.endswith(
-        "remove_node cp-1"
-    )
+    assert build_credential_notes(["cp-1"], MASTER, HOST_FILES)[-1].text.endswith("health")
     assert "etcd" not in build_credential_notes(["w-1"], ("node",), HOST_FILES)[-1].text
 
 

@@ -125,14 +125,14 @@ class TestPlan:
         assert_refused(cluster, "cp-1", 6, "quorum")
 
     def test_malformed_report_does_not_identify_a_host(self, cluster):
-        cluster.stop_kubelet("w-1")
+        cluster.stop_node("w-1")
         cluster.machine("w-1").facts["names"] = "w-1"
 
         assert_refused(cluster, "w-1", 4, "login-failed")
 
     def test_nameless_host_with_files_of_a_cluster_is_not_wiped(self, cluster):
         cluster.machine("w-1").facts["names"] = []
-        cluster.stop_kubelet("w-1")
+        cluster.stop_node("w-1")
 
         assert_refused(cluster, "w-1", 5, "host-is-missing")
 
@@ -156,7 +156,7 @@ class TestPlan:
 
     def test_host_of_another_cluster_is_not_wiped(self, cluster):
         cluster.machine("w-1").facts["master_key"] = "another key"
-        cluster.stop_kubelet("w-1")
+        cluster.stop_node("w-1")
 
         assert_refused(cluster, "w-1", 5, "host-is-missing")
 
@@ -197,7 +197,7 @@ class TestLiveNodeElsewhere:
         assert_refused(cluster, "cp-1", 5, "node-is-alive", force=True)
 
     def test_blank_machine_at_another_address_proves_nothing(self, cluster):
-        cluster.stop_kubelet("w-1")
+        cluster.power_off("w-1")
         cluster.pillar["nodes"]["w-1"]["address"] = "192.0.2.44"
         cluster.machines["192.0.2.44"] = Machine("192.0.2.44", cluster.machine("w-1").machine_id)
 

@@ -152,17 +152,11 @@ class TestPlan:
 
         assert report["removed_nodes"] == WORKERS
         assert 20 <= report["elapsed"] < 30
-        [wipe] = [
-            command
-            for note in report["note_details"]
-            for command in note["commands"]
-            if "remove_node" in command
-        ]
         cluster.power_on("w-3")
-        assert list_outcomes(cluster.run(wipe)) == {"w-3": "ok"}
+        assert list_outcomes(cluster.remove(WORKERS)) == {"w-3": "ok"}
 
     def test_unexpected_error_does_not_prove_that_a_host_is_off(self, cluster):
-        cluster.stop_kubelet("w-2")
+        cluster.stop_node("w-2")
         cluster.machine("w-2").respond = lambda request: {}["missing"]
 
         assert cluster.remove(WORKERS, dry_run=True)["refusal_codes"] == ["login-failed"]
@@ -287,7 +281,10 @@ class TestFailure:
             "cp-2": "injected",
             "cp-1": "skipped",
         }
-        assert (cluster.machine("cp-1").modes, cluster.minions.asked) == ([], [])
+        assert (cluster.machine("cp-1").modes, cluster.minions.functions) == (
+            [],
+            ["network.ip_addrs"],
+        )
         assert cluster.run(report["command"])["retcode"] == 0
         assert all(map(cluster.is_removed, ALL))
 

@@ -264,9 +264,10 @@ class TestForce:
         cluster.install("0012", "node")
         cluster.power_off("0012")
 
-        notes = cluster.remove("0012", force=True)["notes"]
+        cluster.remove("0012", force=True)
+        cluster.boot_removed(cluster.machine("0012"))
 
-        assert any(note.endswith("metalk8s_expand.remove_node \"'0012'\"") for note in notes)
+        assert "metalk8s_expand.remove_node \"'0012'\"" in cluster.run("health")["error"]["text"]
 
     @pytest.mark.parametrize("declared", [True, False])
     def test_host_that_returns_is_wiped_by_the_next_removal(self, cluster, declared):
@@ -505,13 +506,13 @@ class TestApiProxies:
 
     def test_standalone_proxies_keep_a_declared_master(self, cluster):
         assert cluster.remove("cp-1")["retcode"] == 0
-        assert cluster.minions.asked == []
+        assert cluster.minions.functions == ["network.ip_addrs"]
 
     def test_removal_of_a_worker_restarts_no_proxy(self, cluster):
         del cluster.pillar["nodes"]["w-1"]
 
         assert cluster.remove("w-1")["retcode"] == 0
-        assert cluster.minions.asked == []
+        assert cluster.minions.functions == ["network.ip_addrs"]
 
 
 @pytest.mark.parametrize(

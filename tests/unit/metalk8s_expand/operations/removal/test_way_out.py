@@ -79,7 +79,7 @@ def prepare(cluster, name, host, kubelet_is_alive, node_state, is_declared):
         cluster.stop_kubelet(name)
         # Containers outlive their kubelet, but not their host.
         if host not in ("reachable", "without sshd"):
-            cluster.stop(name, ETCD)
+            cluster.power_off(name)
     if node_state == "terminating":
         cluster.node(name)["metadata"].update(deletionTimestamp="now", finalizers=["a.b/hold"])
     elif node_state == "absent":
@@ -354,7 +354,7 @@ class TestAddressOfAnotherNode:
 
     def test_failed_login_under_the_new_name_may_still_be_the_node(self, cluster):
         self.rename(cluster, "w-1")
-        cluster.stop_kubelet("w-1")
+        cluster.stop_node("w-1")
         cluster.machine("w-1").ssh_failure = "sudo-needs-password"
 
         plan = cluster.remove("w-1", dry_run=True, force=True)
@@ -374,7 +374,7 @@ class TestAddressOfAnotherNode:
         assert list(cluster.etcd.listed) == [2, 3]
 
     def test_member_of_a_successor_stays(self, cluster):
-        cluster.stop_kubelet("cp-1")
+        cluster.stop_node("cp-1")
         put_other_machine(cluster, "cp-1", "new", machine_id="new")
         self.rename(cluster, "cp-1")
         cluster.etcd.listed[1].name = "new"
@@ -427,7 +427,7 @@ def test_host_that_was_not_wiped_after_a_forced_removal_is_a_warning(cluster, ma
 
 @pytest.mark.parametrize("cause", ["key-refused-or-user-unknown", "connection-refused", "no-sudo"])
 def test_unrelated_machine_that_rejects_the_login_can_be_ignored(cluster, cause):
-    cluster.stop_kubelet("w-1")
+    cluster.stop_node("w-1")
     cluster.machine("w-1").ssh_failure = cause
     undeclared_nodes.save_manifest(cluster.opts, settings.parse(cluster.pillar).node("w-1"))
 

@@ -67,8 +67,9 @@ def test_host_that_is_off_needs_force_and_can_be_wiped_later(cluster):
     assert_forgotten(cluster, report)
     assert list_codes(report) == ["host-not-wiped"]
 
-    machine.boot()
-    assert cluster.run(*report["note_details"][0]["commands"])["retcode"] == 0
+    cluster.boot_removed(machine)
+    [warning] = cluster.run(*report["note_details"][0]["commands"])["warning_details"]
+    assert cluster.run(*warning["commands"])["retcode"] == 0
     assert machine.is_wiped
 
 

@@ -27,4 +27,4 @@ def test_job_outlasts_the_first_return_of_each_minion(arrivals, expected):
     with mock.patch.object(minions, "time", clock), mock.patch.object(minions, "JobReturns") as job:
         job.return_value.read = read
         client = minions.Minions({"conf_file": "master"})
-        assert client.collect_all_returns(["a", "b"], "test.ping") == expected
+        assert client.collect_all_returns(["a", "b"], "test.ping", timeout_s=10) == expected

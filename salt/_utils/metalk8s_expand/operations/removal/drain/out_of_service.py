@@ -6,7 +6,7 @@ works while the Node exists, so the removal must not continue before the volumes
 
 from __future__ import annotations
 
-from metalk8s_expand.cluster.nodes import drain_rules, manifest
+from metalk8s_expand.cluster.nodes import drain_rules, health, manifest
 from metalk8s_expand.operations.removal import safety_checks
 from metalk8s_expand.operations.removal.drain import api, steps
 from metalk8s_expand.operations.removal.operation import Removal
@@ -23,39 +23,57 @@ from metalk8s_expand.runs.steps import StepName
 PODS_TIMEOUT_S = 45.0
 
 
-def mark_out_of_service(removal: Removal) -> Task[str]:
+def mark_out_of_service(removal: Removal, step: StepName = StepName.OUT_OF_SERVICE) -> Task[str]:
     """Taint the Node, and wait until its workloads can start elsewhere."""
     volumes = removal.batch.attachments.read().get(removal.name, [])
     limit = conflicts.TimeLimit(safety_checks.CHECK_TIMEOUT_S, removal.run.clock)
     if not conflicts.retry_on_conflict(lambda: _add_taint(removal), limit):
         return NOTHING_TO_DO
-    pod_count = yield from _delete_pods(removal)
+    pod_count = yield from _delete_pods(removal, step)
     summary = f"{format_count(pod_count, 'Pod')} deleted"
-    if (yield from steps.wait_for_volumes(removal, StepName.OUT_OF_SERVICE)) and volumes:
+    if (yield from steps.wait_for_volumes(removal, step)) and volumes:
         summary += f", {format_count(len(volumes), 'volume')} detached"
     return summary
+
+
+def release_leftovers(removal: Removal) -> Task[None]:
+    """Release what the kubelet of a wiped host has not, before the deletion of its Node."""
+    if removal.plan.has_step(StepName.OUT_OF_SERVICE):
+        # The deletion releases the Pods that have outlasted that step.
+        if removal.name not in removal.batch.released:
+            safety_checks.ensure_machine_is_down(removal)
+    elif removal.inventory.presence.is_deployed and _has_leftovers(removal):
+        yield from mark_out_of_service(removal, StepName.NODE)
+
+
+def _has_leftovers(removal: Removal) -> bool:
+    if _list_workloads(removal):
+        return True
+    # With a working kubelet, the drain has already waited for the volumes that can detach.
+    was_unready = health.find_ready_problems(removal.inventory.node or {})
+    return bool(was_unready and removal.batch.attachments.read().get(removal.name))
 
 
 def _add_taint(removal: Removal) -> bool:
     """Add the out-of-service taint, and return whether the planned Node still exists."""
     kube = removal.run.cluster.kube
+    safety_checks.ensure_machine_is_down(removal)
     node = kube.node(removal.name)
     if node is None or get_uid(node) != get_uid(removal.inventory.node or {}):
         return False
-    safety_checks.ensure_safe_to_continue(removal)
     if patch := manifest.build_out_of_service_patch(node):
         return kube.merge_patch_node(removal.name, patch) is not None
     return True
 
 
-def _delete_pods(removal: Removal) -> Task[int]:
+def _delete_pods(removal: Removal, step: StepName) -> Task[int]:
     """Delete the workloads without waiting for garbage collection, and return their number.
 
     The taint starts their termination, after which no disruption budget blocks an eviction.
     """
     run = removal.run
     deadline = run.clock.monotonic() + PODS_TIMEOUT_S
-    notice = WaitNotice(run.progress, run.clock, removal.name, StepName.OUT_OF_SERVICE)
+    notice = WaitNotice(run.progress, run.clock, removal.name, step)
     pods = _list_workloads(removal)
     # A controller may keep binding new Pods to the node.
     selected = set(map(drain_rules.get_pod_identity, pods))
@@ -70,6 +88,8 @@ def _delete_pods(removal: Removal) -> Task[int]:
         ]
     if pods:
         removal.batch.notes.append(steps.describe_unevicted(removal.name, pods))
+    else:
+        removal.batch.released.add(removal.name)
     return len(selected) - len(pods)
 
 

@@ -36,6 +36,7 @@ class BlockerCode(StrEnum):
     QUORUM = "quorum"
     INDISPENSABLE = "indispensable"
     UNKNOWN_NODE = "unknown-node"
+    DUPLICATE_HOST = "duplicate-host"
     HOST_IS_ON = "host-is-on"
     NODE_IS_ALIVE = "node-is-alive"
     LOGIN_FAILED = "login-failed"
@@ -148,7 +149,9 @@ def _find_host_blockers(inventory: NodeInventory, force: bool) -> Iterator[Block
     host = inventory.host
     # Exit code 4 tells programs that the host was needed and could not be reached.
     error_class = UnreachableError if host.report is None and not force else ConflictError
-    if inventory.signs_of_life and not inventory.is_host_confirmed:
+    if inventory.duplicates:
+        yield Blocker(BlockerCode.DUPLICATE_HOST, _describe_duplicates(inventory))
+    elif inventory.signs_of_life and not inventory.is_host_confirmed:
         yield Blocker(BlockerCode.NODE_IS_ALIVE, _describe_live_node(inventory), error_class)
     elif inventory.host_report:
         if force and not inventory.is_blank:
@@ -165,6 +168,15 @@ def _find_host_blockers(inventory: NodeInventory, force: bool) -> Iterator[Block
             "; or use force=True if you know that the node's own host is permanently off",
         )
         yield Blocker(BlockerCode.HOST_IS_MISSING, hint, error_class, {"force": True})
+
+
+def _describe_duplicates(inventory: NodeInventory) -> Hint:
+    # The Node has the address of whichever kubelet has reported last.
+    location = f" at {inventory.contact.ssh.host}" if inventory.contact else ""
+    return Hint(
+        f"its host{location} is not the only machine with the name {inventory.name}: ",
+        join_hints(inventory.duplicates),
+    )
 
 
 def _describe_live_node(inventory: NodeInventory) -> Hint:

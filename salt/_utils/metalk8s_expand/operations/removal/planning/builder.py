@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 
 from metalk8s_expand.cluster.etcd import quorum
+from metalk8s_expand.cluster.nodes import drain_rules
 from metalk8s_expand.deployments.interface.departure import Outcome
 from metalk8s_expand.operations.removal.drain.placement import CAUSES
 from metalk8s_expand.operations.removal.planning.blockers import (
@@ -22,7 +23,7 @@ from metalk8s_expand.operations.removal.request import RemovalRequest
 from metalk8s_expand.operations.removal.step_table import REMOVAL_STEPS
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.hints import Hint, join_hints
-from metalk8s_expand.platform.problems import Problem, to_problem
+from metalk8s_expand.platform.problems import Problem, label_with_node, to_problem
 from metalk8s_expand.platform.sanitize import sanitize
 from metalk8s_expand.runs.reports import current_notes
 from metalk8s_expand.runs.steps import select_steps
@@ -98,6 +99,7 @@ def _collect_warnings(inventory: NodeInventory, request: RemovalRequest) -> Iter
     yield from inventory.add_ons.warnings
     yield from _warn_about_kept_data(inventory)
     yield from _warn_about_other_prepared_host(inventory)
+    yield from _warn_about_undrained_pods(inventory)
     if not inventory.exists:
         if inventory.host_mismatch:
             hint = (
@@ -129,6 +131,22 @@ def _collect_warnings(inventory: NodeInventory, request: RemovalRequest) -> Iter
             f"these claims stay bound to volumes on {name} that no remaining node can serve:"
             f" {claims}. Their Pods stay Pending until you add the node again or delete the claims"
         )
+
+
+def _warn_about_undrained_pods(inventory: NodeInventory) -> Iterator[Problem]:
+    """Name the Pods that the reset stops, whatever their disruption budgets say."""
+    pods = drain_rules.select_pods_to_evict(inventory.pods) if inventory.host_contents else []
+    if inventory.node:
+        pods = [pod for pod in pods if drain_rules.tolerates_cordon(pod)]
+        pods = [pod for pod in pods if drain_rules.will_be_replaced(pod)]
+        cause = (
+            "these Pods tolerate the cordon, and the reset stops any that return after the drain"
+        )
+    else:
+        cause = "it has no Node to drain, so the reset of its host stops these Pods"
+    if pods:
+        names = format_first_names([drain_rules.format_pod_name(pod) for pod in pods])
+        yield label_with_node("evicts-pods", inventory.name, f"{cause}: {names}")
 
 
 def _warn_about_other_prepared_host(inventory: NodeInventory) -> Iterator[Problem]:

@@ -60,14 +60,14 @@ def build_credential_notes(
     name = names[0] if len(names) == 1 else f"each of {format_names(names)}"
     host = f"the host of {name}" if len(names) == 1 else "one of these hosts"
     etcd_note = " etcd rejects its member, but" if roles.ETCD in node_roles else ""
+    # By then, the name may belong to a replacement, so only ``health`` can give a safe command.
     restart_note = Hint(
         f"if {host} starts again,{etcd_note} its kubelet may register the Node again;"
-        f" in that case, wipe the host: ",
-        build_command("remove_node", ",".join(names)),
+        f" in that case, find out how to wipe the host: ",
+        build_command("health"),
     )
     disk = f"the disk of {name}"
     if is_name_reused:
-        # ``remove_node`` would now remove the replacement.
         disk = f"the disk of the old host of {name}"
         restart_note = Hint(
             f"keep the old host of {name} off the network until it is wiped: its kubelet would act"

@@ -7,7 +7,6 @@ planned. Whatever concerns the whole cluster is read once for all of them.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
@@ -16,28 +15,25 @@ from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd.client import Etcd
 from metalk8s_expand.cluster.etcd.snapshots.backup import predict_failure
-from metalk8s_expand.cluster.hosts import prepared_hosts, roster, undeclared_nodes
+from metalk8s_expand.cluster.hosts import prepared_hosts, undeclared_nodes
 from metalk8s_expand.cluster.nodes import health, roles, termination
 from metalk8s_expand.cluster.nodes.drain_rules import format_pod_name
-from metalk8s_expand.cluster.nodes.manifest import infer_spec
 from metalk8s_expand.cluster.nodes.node_addresses import (
     collect_node_addresses,
     get_internal_ip,
     list_internal_ips,
 )
-from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.cluster_wide.removal import HOST_FILES, inspect_add_ons
 from metalk8s_expand.operations.queue import store as queue_store
 from metalk8s_expand.operations.registration.ownership_store import has_record
 from metalk8s_expand.operations.removal import host_reset
 from metalk8s_expand.operations.removal.drain.api import list_pods
 from metalk8s_expand.operations.removal.drain.placement import find_unschedulable
-from metalk8s_expand.operations.removal.kubelet_monitor import KubeletMonitor
-from metalk8s_expand.operations.removal.planning import arrival, storage
+from metalk8s_expand.operations.removal.planning import arrival, liveness, storage
+from metalk8s_expand.operations.removal.planning.contacts import find_contact, redirect_contact
 from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
 from metalk8s_expand.operations.removal.request import RemovalRequest
-from metalk8s_expand.platform.clock import Clock, Task
-from metalk8s_expand.platform.errors import SettingsError
+from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.hints import join_hints
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_name
@@ -46,13 +42,10 @@ from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.salt import cache
 from metalk8s_expand.platform.salt.master import get_master_node, read_master_key
-from metalk8s_expand.platform.salt.minions import find_unreachable_minions, list_grain_addresses
+from metalk8s_expand.platform.salt.minions import list_grain_addresses
 from metalk8s_expand.platform.sanitize import sanitize
 from metalk8s_expand.runs.journal.reader import read_journal
 from metalk8s_expand.runs.journal.record import REMOVAL_STARTED
-from metalk8s_expand.runs.scheduler import run_tasks
-
-log = logging.getLogger(__name__)
 
 
 def discover_nodes(
@@ -61,8 +54,8 @@ def discover_nodes(
     """Collect what Kubernetes, etcd, the Salt master and the hosts know about the nodes.
 
     If SSH does not confirm that the machine at a node's address is that node, the call also waits
-    to see whether the kubelet still renews its Lease. Raises UnreachableError if the Kubernetes API
-    or etcd does not respond.
+    for signs of life. Raises UnreachableError if the Kubernetes API, etcd or the Salt master does
+    not respond.
     """
     if request.is_cleanup_only:
         return [NodeInventory(name, was_removed=True) for name in request.names]
@@ -82,9 +75,8 @@ def discover_nodes(
         add_ons = inspect_add_ons(cluster, departing, remaining_nodes, request.outcome)
         known = [replace(each, add_ons=add_ons[each.name]) for each in known]
         known = [_add_snapshot_problem(settings, inventory) for inventory in known]
-        known = _ping_minions(cluster, known)
-        watches = {each.name: _watch_kubelet(cluster.kube, each, clock) for each in known}
-        found |= run_tasks(watches, clock, len(watches))
+        known = liveness.add_evidence(cluster, settings, known, nodes, clock)
+        found |= {each.name: each for each in known}
     return [found[name] for name in request.names]
 
 
@@ -188,37 +180,6 @@ def _add_snapshot_problem(settings: Settings, inventory: NodeInventory) -> NodeI
     return inventory
 
 
-def _ping_minions(
-    cluster: ClusterContext, inventories: Sequence[NodeInventory]
-) -> list[NodeInventory]:
-    """Return the inventories with ``minion_responds`` set.
-
-    Without a deployed Node, only the minion can show that an unreachable host is running.
-    """
-    names = [
-        each.name
-        for each in inventories
-        if each.key_directory and not each.is_host_confirmed and not each.presence.is_deployed
-    ]
-    if not names:
-        return list(inventories)
-    alive = set(names).difference(find_unreachable_minions(cluster.minions(), names))
-    return [replace(each, minion_responds=each.name in alive) for each in inventories]
-
-
-def _watch_kubelet(kube: Kube, inventory: NodeInventory, clock: Clock) -> Task[NodeInventory]:
-    # Waiting for a Lease renewal takes time, so skip it if SSH has confirmed that the machine is
-    # this node. Such a host is reset whether or not its kubelet is alive.
-    if inventory.is_host_confirmed:
-        return inventory
-    name = inventory.name
-    kubelet = KubeletMonitor(kube, name, clock)
-    log.debug("the host of %s is not identified: watching its kubelet's Lease", sanitize(name))
-    is_alive = yield from kubelet.wait_for_renewal()
-    log.debug("the kubelet of %s is %s", sanitize(name), "alive" if is_alive else "dead")
-    return replace(inventory, kubelet_is_alive=is_alive, last_renewal=kubelet.last_renewal)
-
-
 def read_control_plane(
     cluster: ClusterContext,
     request: RemovalRequest,
@@ -314,59 +275,6 @@ def _find_key_directory(cluster: ClusterContext, name: str) -> str | None:
     """
     key = cluster.keys().public_key(name)
     return key[0] if key else None
-
-
-def find_contact(
-    cluster: ClusterContext, settings: Settings, name: str, node: NodeObject | None
-) -> NodeSpec | None:
-    """Return the node's address and SSH settings, or None if they are unknown.
-
-    They come from the node's entry in the pillar, else from the Node object, else from the file
-    that an earlier run saved when it prepared the host, or deleted the Node without a reset.
-    """
-    if name in settings.nodes:
-        return settings.nodes[name]
-    contact = _parse_contact(node) or _parse_contact(
-        undeclared_nodes.load_manifest(cluster.opts, name)
-    )
-    if contact is None:
-        # A Node that has registered itself has no SSH settings, but a renamed entry may.
-        addresses = list_internal_ips(node or {})
-        for declared in settings.nodes.values():
-            if declared.address in addresses:
-                return NodeSpec(name, "", (), (), ssh=declared.ssh, address=declared.address)
-        return None
-    # After a rename or a reinstallation, the pillar lists the same host under another node name.
-    # That entry has the current SSH settings.
-    for declared in settings.nodes.values():
-        if (declared.ssh.host, declared.ssh.port) == (contact.ssh.host, contact.ssh.port):
-            return replace(contact, ssh=declared.ssh)
-    if node is None:
-        # The saved file lacks the host key, which has left the pillar with the node's entry.
-        key = roster.recall_host_key(
-            name, contact.ssh, roster.build_settings(cluster.opts, settings)
-        )
-        return replace(contact, ssh=replace(contact.ssh, host_key=key))
-    return contact
-
-
-def redirect_contact(
-    cluster: ClusterContext, settings: Settings, name: str, contact: NodeSpec | None, address: str
-) -> NodeSpec:
-    """Return how to reach the host of an unfinished removal, whatever is declared by now."""
-    if contact and contact.address == address:
-        return contact
-    ssh = replace(contact.ssh if contact else settings.defaults.ssh, host=address, host_key=None)
-    key = roster.recall_host_key(name, ssh, roster.build_settings(cluster.opts, settings))
-    return NodeSpec(name, "", (), (), ssh=replace(ssh, host_key=key), address=address)
-
-
-def _parse_contact(node: NodeObject | None) -> NodeSpec | None:
-    """Return the address and SSH settings recorded in a Node object, or None if it is unusable."""
-    try:
-        return infer_spec(node) if node else None
-    except SettingsError:
-        return None
 
 
 def find_removed(cluster: ClusterContext, names: Collection[str]) -> set[str]:

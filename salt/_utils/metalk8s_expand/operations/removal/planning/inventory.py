@@ -18,7 +18,7 @@ from metalk8s_expand.cluster.etcd.members import (
 )
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.cluster.nodes.drain_rules import Claim
-from metalk8s_expand.cluster.nodes.node_addresses import list_internal_ips
+from metalk8s_expand.cluster.nodes.node_addresses import list_host_addresses, list_internal_ips
 from metalk8s_expand.cluster.nodes.preparation import Preparation
 from metalk8s_expand.cluster.nodes.presence import Presence
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
@@ -32,6 +32,7 @@ from metalk8s_expand.platform.problems import Problem
 from metalk8s_expand.platform.sanitize import sanitize
 
 MAX_MACHINE_ID_LENGTH = 64
+MINION_RESPONDS = "its minion responds"
 
 
 @dataclass(frozen=True)
@@ -116,8 +117,15 @@ class NodeInventory:
     kubelet_is_alive: bool = False
     # The last Lease renewal seen during that check.
     last_renewal: str = ""
-    # Only checked if SSH did not confirm the host, and the node has no deployed Node.
     minion_responds: bool = False
+    # The ``recorded_addresses`` that no other node has taken.
+    host_addresses: tuple[str, ...] = ()
+    # What shows at those addresses that the node runs. Not checked if ``is_host_located``.
+    address_signs: tuple[str, ...] = ()
+    # The addresses of earlier hosts of this name, which were removed with ``force``.
+    former_addresses: tuple[str, ...] = ()
+    # The other running machines that use the node's name, each with what to do about it.
+    duplicates: tuple[Hint, ...] = ()
     # The Pods that are bound to the node.
     pods: tuple[PodObject, ...] = ()
     # Those of them whose replacements no other node can take.
@@ -238,16 +246,21 @@ class NodeInventory:
         return add_deleted_nodes(addresses_by_node, self.members, self.member_minions - {self.name})
 
     @property
-    def last_address(self) -> str | None:
-        """Where the node's host last ran, which the declaration may no longer say."""
+    def recorded_addresses(self) -> list[str]:
+        """Every address at which the node's host may be, the most reliable one first."""
         declared = [self.contact.address] if self.contact else []
         candidates = [
-            *list_internal_ips(self.node or {}),
+            *list_host_addresses(self.node or {}),
             *(self.member.addresses if self.member else ()),
             *([self.preparation.address] if self.preparation else ()),
             *declared,
         ]
-        return next(filter(None, candidates), None)
+        return list(filter(None, candidates))
+
+    @property
+    def last_address(self) -> str | None:
+        """Where the node's host last ran, which the declaration may no longer say."""
+        return next(iter(self.recorded_addresses), None)
 
     def as_departing_node(self, force: bool) -> DepartingNode:
         released = {address for address in self.addresses[self.name] if address}
@@ -303,6 +316,31 @@ class NodeInventory:
         return report is not None and bool(report.names) and not self.machine_id_conflict
 
     @property
+    def is_host_located(self) -> bool:
+        """Whether the node's minion and open ports belong to the machine that would be wiped.
+
+        Unlike a confirmed host, it may have changed its machine ID since its kubelet last reported.
+        """
+        is_in_place = self.is_installed_on(self.host) and not self._has_other_address
+        return self.is_host_confirmed or is_in_place
+
+    def is_installed_on(self, host: HostInventory) -> bool:
+        """Return whether an inspected machine has this node's name, and belongs to this cluster."""
+        report = host.report
+        return bool(report and report.names and not self._find_mismatch_in_report(report))
+
+    def is_other_node(self, host: HostInventory) -> bool:
+        """Return whether an inspected machine has another name, or another Salt master."""
+        report = host.report
+        if report is None or not report.names:
+            return False
+        return self.name not in report.names or self._has_other_master(report)
+
+    def _has_other_master(self, report: HostReport) -> bool:
+        keys = {_remove_whitespace(self.master_key), _remove_whitespace(report.master_key)}
+        return len(keys - {""}) > 1
+
+    @property
     def is_blank(self) -> bool:
         """Whether the host was inspected and has no cluster services, files or containers.
 
@@ -337,9 +375,11 @@ class NodeInventory:
             signs.append("its kubelet renews its Lease")
         if self.member and self.member.healthy:
             signs.append("its etcd member is healthy")
-        if self.minion_responds and not self.presence.is_only_prepared:
-            signs.append("its minion responds")
-        return signs
+        elif self.member and self.member.responder_id == self.member.id:
+            signs.append("its etcd member responds")
+        if self.minion_responds and not (self.is_host_located or self.presence.is_only_prepared):
+            signs.append(MINION_RESPONDS)
+        return [*signs, *self.address_signs]
 
     @property
     def _node_machine_id(self) -> str | None:
@@ -373,15 +413,14 @@ class NodeInventory:
         if other_names:
             return f"the host at its address is {', '.join(other_names)}"
 
-        our_key = _remove_whitespace(self.master_key)
-        trusted_key = _remove_whitespace(report.master_key)
-        if our_key and trusted_key and our_key != trusted_key:
+        if self._has_other_master(report):
             return "the minion of the host at its address has another Salt master"
 
         if not report.names:
             return self._find_mismatch_of_unnamed_host(report)
         # A host that has the node's name and trusts this master may just have a new machine ID.
-        if (our_key and trusted_key) or self._is_ours_without_key(report):
+        has_our_key = self.master_key.strip() and report.master_key.strip()
+        if has_our_key or self._is_ours_without_key(report):
             return None
         reason = self.machine_id_conflict or "only the name of the host at its address matches"
         return f"{reason}, and that host does not have this Salt master's public key"

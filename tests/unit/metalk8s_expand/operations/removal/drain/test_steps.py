@@ -55,6 +55,14 @@ def causes(result):
     return {blocked["pod"]: blocked["cause"] for blocked in result["blocked_pods"]}
 
 
+@pytest.fixture
+def drained(cluster, before_step):
+    """The Pods that are evicted before the reset of the host."""
+    names = []
+    before_step("retire", lambda: names.extend(cluster.kube.evicted))
+    return names
+
+
 def drain_step(report):
     return next(step for step in report["nodes"][0]["steps"] if step["name"] == "drain")
 
@@ -300,7 +308,7 @@ def test_dry_run_shows_the_budget_and_evicts_nothing(cluster):
     ],
 )
 def test_replacement_is_not_evicted_if_it_tolerates_the_cordon(
-    cluster, toleration, tolerates_cordon
+    cluster, drained, toleration, tolerates_cordon
 ):
     def replace_pod(name):
         replacement = pod(f"{name}+")
@@ -312,11 +320,11 @@ def test_replacement_is_not_evicted_if_it_tolerates_the_cordon(
     report = cluster.remove("w-1")
 
     assert report["retcode"] == 0
-    assert cluster.kube.evicted == (["ds", "web"] if tolerates_cordon else ["ds", "web", "web+"])
+    assert drained == (["web"] if tolerates_cordon else ["web", "web+"])
     assert any("ReplicaSet ns/o" in note for note in report["notes"])
 
 
-def test_pod_that_was_bound_during_the_cordon_is_evicted_too(cluster):
+def test_pod_that_was_bound_during_the_cordon_is_evicted_too(cluster, drained):
     def bind_pod(name):
         add_pod(cluster, f"{name}+")["spec"]["tolerations"] = [{"operator": "Exists"}]
 
@@ -324,13 +332,13 @@ def test_pod_that_was_bound_during_the_cordon_is_evicted_too(cluster):
 
     report = cluster.remove("w-1")
 
-    assert (report["retcode"], cluster.kube.evicted) == (0, ["ds", "web", "web+"])
+    assert (report["retcode"], drained) == (0, ["web", "web+"])
     assert drain_step(report)["elapsed"] == 2
 
 
 class TestBrokenNode:
     @pytest.mark.parametrize(("ready", "seconds"), [("True", 41), ("Unknown", 21)])
-    def test_pods_of_a_dead_kubelet_are_left_to_the_reset(self, cluster, ready, seconds):
+    def test_pods_of_a_dead_kubelet_are_left_to_the_reset(self, cluster, drained, ready, seconds):
         cluster.stop_kubelet("w-1", ready)
         attach_volume(cluster)
 
@@ -340,7 +348,7 @@ class TestBrokenNode:
         assert drain_step(report)["detail"] == "0 Pods evicted"
         assert any("ns/web" in note for note in report["notes"])
         assert not any("ReplicaSet" in note for note in report["notes"]), "no Pod came back"
-        assert cluster.kube.evicted == ["ds", "web"]
+        assert (drained, cluster.kube.pods_by_name) == (["web"], {})
         assert cluster.machine("w-1").is_wiped
 
     def test_budget_still_protects_the_pods_of_a_dead_kubelet(self, cluster):
