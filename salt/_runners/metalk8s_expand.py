@@ -469,8 +469,8 @@ def remove_node(
         Name of the node, or up to 500 names as a list or separated by commas. Globs are not
         accepted. If any node is refused, nothing changes.
     force
-        Confirm that the host is permanently powered off. The host is not contacted, its Pods are
-        deleted along with the Node, and the report lists the credentials that remain on it. This is
+        Confirm that the host is permanently powered off. It is neither drained nor wiped, its Pods
+        and volumes are released, and the report lists the credentials that remain on it. This is
         rejected while the node shows any sign of life, and it never puts etcd's quorum at risk.
         It applies to every named node.
     dry_run

@@ -38,6 +38,7 @@ from metalk8s_expand.runs.output.step_messages import NOTHING_TO_DO
 from tests.fakes.journal import watch_writer
 from tests.fakes.keys import FakeKeys
 from tests.fakes.lock import FakeLock
+from tests.fakes.minions import FakeMinions
 from tests.fakes.removal import removal_of, run_step
 from tests.integration.apiserver import ApiServer
 from tests.integration.etcd_host import Host, is_up, voters
@@ -198,6 +199,7 @@ def test_removal_executes_all_steps_and_second_removal_is_empty(
         with (
             mock.patch.object(ClusterContext, "files", no_files),
             mock.patch.object(ClusterContext, "keys", return_value=master_keys),
+            mock.patch.object(ClusterContext, "minions", return_value=FakeMinions()),
             mock.patch.object(discovery, "find_api_server_problems", return_value=[]),
             mock.patch.object(
                 discovery,

@@ -31,6 +31,8 @@ class Ssh:
         else:
             request = json.loads(argument)
             response = self._run(target, request["mode"], self._reset, request)
+            if request["mode"] == "look":
+                response["uid"] = 0 if target.user == "root" or target.sudo else 1000
         return build_script_result(target.name, script, response)
 
     def run(self, target, command, timeout):

@@ -293,11 +293,13 @@ def _diff_annotations(node: NodeSpec, node_obj: NodeObject) -> _Updates:
         for key, value in differences.items()
         if not ssh_annotations.are_equivalent(key, current.get(key), value)
     }
+    if node.ssh.sudo and ssh_annotations.implies_sudo(current):
+        updates.pop(ssh_annotations.SUDO, None)
     # Earlier releases wrote ssh-sudo: "false", which MetalK8s treats as true. Remove it before the
     # deployment or along with another change, but do not modify a healthy node just for this.
     may_clean_up = is_created_by_us(node_obj) and (updates or has_our_cordon_mark(node_obj))
     if may_clean_up and ssh_annotations.SUDO in differences:
-        updates[ssh_annotations.SUDO] = None
+        updates[ssh_annotations.SUDO] = differences[ssh_annotations.SUDO]
     return updates
 
 

@@ -72,6 +72,14 @@ def are_equivalent(key: str, current: object, desired: object) -> bool:
     return current_value == desired_value
 
 
+def implies_sudo(annotations: Mapping[str, object]) -> bool:
+    """Return whether MetalK8s's roster logs in as an ordinary user, and becomes root with sudo.
+
+    It does for any non-empty value, even "false". root is left out, because it needs no sudo.
+    """
+    return bool(annotations.get(SUDO)) and annotations.get(USER, SshSpec.user) != SshSpec.user
+
+
 def parse_annotations(
     name: str, annotations: object, key_directory: str = DEFAULT_KEY_DIRECTORY
 ) -> SshSpec:
@@ -105,7 +113,7 @@ def parse_annotations(
         key_path=parse_value(
             KEY_PATH, scalars.key_path(key_directory), f"{key_directory}/{KEY_NAME}"
         ),
-        sudo=parse_value(SUDO, scalars.boolean, False),
+        sudo=implies_sudo(values) or parse_value(SUDO, scalars.boolean, False),
         host_key=parse_value(HOST_KEY, scalars.host_key, None),
     )
     if problems:

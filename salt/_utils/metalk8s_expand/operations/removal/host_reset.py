@@ -65,6 +65,8 @@ NO_RESPONSE_CAUSES = (
 
 
 class _OptionalInspection(TypedDict, total=False):
+    uid: int
+    read_only: list[str]
     servers: list[str]
     identity: str
     salt_ssh: list[str]
@@ -177,6 +179,8 @@ def parse_host_report(response: InspectionResponse) -> HostReport:
         salt_ssh_paths=tuple(response.get("salt_ssh", ())),
         kept=tuple(response.get("kept", ())),
         kept_links=tuple(response.get("kept_links", ())),
+        uid=response.get("uid", 0),
+        read_only_paths=tuple(response.get("read_only", ())),
     )
 
 

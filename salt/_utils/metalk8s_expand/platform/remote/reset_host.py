@@ -44,6 +44,8 @@ CA_KEY = "/etc/kubernetes/pki/ca.key"
 EPOCH_FILE = "/etc/metalk8s/expand-epoch"
 # Serializes the calls that change this host.
 LOCK_FILE = "/run/metalk8s-expand-retire.lock"
+# A reset cannot succeed unless it can write to these.
+WRITTEN_DIRECTORIES = ("/etc", "/run", "/var/lib/kubelet", "/var/lib/etcd")
 MANIFESTS = "/etc/kubernetes/manifests"
 API_SERVER_MANIFEST = MANIFESTS + "/kube-apiserver.yaml"
 API_SERVER_PORT = 6443
@@ -425,6 +427,8 @@ def truncate_output(output):
 def inspect_host(host):
     """Return the identity of this host, and which parts of a node are present on it."""
     return {
+        "uid": os.geteuid(),
+        "read_only": [path for path in WRITTEN_DIRECTORIES if is_read_only(host, path)],
         "machine_id": host.read("/etc/machine-id"),
         "names": read_node_names(host),
         "master_key": host.read(MASTER_KEY),
@@ -441,6 +445,14 @@ def inspect_host(host):
             path for path in expand_paths(host, include_ambiguous=True) if is_data_link(host, path)
         ],
     }
+
+
+def is_read_only(host: Host, path: str) -> bool:
+    """Return whether a path is on a read-only filesystem, as it may be after a disk error."""
+    try:
+        return bool(os.statvfs(host.add_root(path)).f_flag & os.ST_RDONLY)
+    except OSError:
+        return False
 
 
 def find_salt_ssh_directories(host):

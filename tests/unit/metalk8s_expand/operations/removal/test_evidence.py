@@ -2,6 +2,7 @@
 
 import pytest
 
+from metalk8s_expand.cluster.nodes import ssh_annotations
 from tests.results import step_names
 from tests.simulation.machines import API_SERVER, MASTER_KEY
 from tests.simulation.removal import ADDRESSES
@@ -128,3 +129,52 @@ def test_host_is_told_the_directory_of_this_masters_salt_ssh(cluster, monkeypatc
     cluster.remove("w-1")
 
     assert cluster.machine("w-1").requests[0]["thin_directories"] == ["/var/tmp/.root_a49e20_salt"]
+
+
+def use_ordinary_user(cluster, annotations):
+    del cluster.pillar["nodes"]["w-1"]
+    cluster.machine("w-1").user = "deploy"
+    cluster.node("w-1")["metadata"]["annotations"] |= {
+        ssh_annotations.USER: "deploy",
+        ssh_annotations.KEY_PATH: "/etc/metalk8s/pki/salt-bootstrap",
+        **annotations,
+    }
+
+
+@pytest.mark.parametrize("value", ["true", "false", "False", "0"])
+def test_sudo_is_used_whenever_metalk8s_would_use_it(cluster, value):
+    use_ordinary_user(cluster, {ssh_annotations.SUDO: value})
+
+    assert "sudo: true" in cluster.run("declare w-1")["yaml"]
+    assert cluster.remove("w-1")["ok"]
+    assert cluster.machine("w-1").is_wiped
+
+
+@pytest.mark.parametrize("readable", [{}, {"names": [], "master_key": ""}])
+def test_node_is_not_drained_without_root(cluster, readable):
+    use_ordinary_user(cluster, {})
+    cluster.machine("w-1").facts.update(readable)
+
+    assert cluster.remove("w-1", dry_run=True)["refusal_codes"] == ["cannot-wipe"]
+    assert (cluster.remove("w-1")["retcode"], cluster.changes) == (5, [])
+
+
+def test_node_with_a_read_only_disk_is_not_drained(cluster):
+    cluster.machine("w-1").facts["read_only"] = ["/etc"]
+
+    assert cluster.remove("w-1", dry_run=True)["refusal_codes"] == ["cannot-wipe"]
+
+
+@pytest.mark.parametrize(("before", "after"), [(None, "true"), ("false", "false")])
+def test_declared_sudo_reaches_the_node_unless_it_is_implied(cluster, before, after):
+    cluster.declare("w-2")
+    ssh = cluster.pillar["nodes"]["w-2"]["ssh"] = {"user": "deploy", "sudo": True}
+    cluster.machine("w-2").user = ssh["user"]
+    assert cluster.expand("w-2")["ok"]
+    cluster.kube.merge_patch_node(
+        "w-2", {"metadata": {"annotations": {ssh_annotations.SUDO: before}}}
+    )
+
+    cluster.run("register w-2")
+
+    assert cluster.node("w-2")["metadata"]["annotations"][ssh_annotations.SUDO] == after

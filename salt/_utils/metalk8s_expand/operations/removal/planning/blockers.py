@@ -37,6 +37,7 @@ class BlockerCode(StrEnum):
     INDISPENSABLE = "indispensable"
     UNKNOWN_NODE = "unknown-node"
     DUPLICATE_HOST = "duplicate-host"
+    CANNOT_WIPE = "cannot-wipe"
     HOST_IS_ON = "host-is-on"
     NODE_IS_ALIVE = "node-is-alive"
     LOGIN_FAILED = "login-failed"
@@ -151,6 +152,8 @@ def _find_host_blockers(inventory: NodeInventory, force: bool) -> Iterator[Block
     error_class = UnreachableError if host.report is None and not force else ConflictError
     if inventory.duplicates:
         yield Blocker(BlockerCode.DUPLICATE_HOST, _describe_duplicates(inventory))
+    elif obstacle := _find_wipe_obstacle(inventory):
+        yield Blocker(BlockerCode.CANNOT_WIPE, obstacle)
     elif inventory.signs_of_life and not inventory.is_host_confirmed:
         yield Blocker(BlockerCode.NODE_IS_ALIVE, _describe_live_node(inventory), error_class)
     elif inventory.host_report:
@@ -168,6 +171,32 @@ def _find_host_blockers(inventory: NodeInventory, force: bool) -> Iterator[Block
             "; or use force=True if you know that the node's own host is permanently off",
         )
         yield Blocker(BlockerCode.HOST_IS_MISSING, hint, error_class, {"force": True})
+
+
+def _find_wipe_obstacle(inventory: NodeInventory) -> Text | None:
+    """Return why the reset would fail, which must be known before the node is drained."""
+    report, contact = inventory.host.report, inventory.contact
+    if report is None or contact is None:
+        return None
+    # An ordinary user may be unable to read the files that identify the host.
+    may_be_host = inventory.exists and not inventory.machine_id_conflict
+    if report.uid and (inventory.host_contents or may_be_host):
+        fix: Text = "set ssh:sudo to true, or ssh:user to root, in the declaration"
+        if inventory.node and not inventory.declared:
+            command = (
+                f"kubectl annotate --overwrite node {inventory.name} {ssh_annotations.SUDO}=true"
+            )
+            fix = Hint(
+                fix, "; if that host is not declared, run on the bootstrap node: ", Command(command)
+            )
+        return Hint(f"its host cannot be wiped, because {contact.ssh.user} is not root: ", fix)
+    if report.read_only_paths and inventory.host_contents:
+        return (
+            f"its host cannot be wiped, because of a read-only filesystem at"
+            f" {format_first_names(report.read_only_paths)}: repair and remount it; or switch the"
+            " node's host off, and then use force=True"
+        )
+    return None
 
 
 def _describe_duplicates(inventory: NodeInventory) -> Hint:

@@ -65,6 +65,10 @@ class HostReport:
     kept: tuple[str, ...] = ()
     # The data directories that are links, whose targets a reset does not wipe.
     kept_links: tuple[str, ...] = ()
+    # The user that ran the inspection. Only root can see everything, and reset the host.
+    uid: int = 0
+    # The directories that a reset must change, but that are on a read-only filesystem.
+    read_only_paths: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
