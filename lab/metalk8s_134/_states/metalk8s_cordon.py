@@ -10,11 +10,11 @@ def _set_unschedulable(name, value):
     return {"name": name, "result": result, "changes": changes, "comment": ""}
 
 
-def node_cordoned(name):
+def node_cordoned(name, **kwargs):
     """Ensure that the Node is unschedulable."""
     return _set_unschedulable(name, True)
 
 
-def node_uncordoned(name):
+def node_uncordoned(name, **kwargs):
     """Ensure that the Node is schedulable, no matter who cordoned it."""
     return _set_unschedulable(name, False)
