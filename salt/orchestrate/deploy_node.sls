@@ -2,7 +2,7 @@
     expansion guide use: pillar='{"orchestrate": {"node_name": "NODE"}}'.
 
     The runner adds two keys: ``epoch``, with which hosts reject the jobs of a run that has lost the lock, and ``prepared``,
-    if it has already applied prepare_node. -#}
+    if it has already applied prepare_node. It skips the last state, and uncordons the node itself after the Pod test. -#}
 {%- set node = pillar.orchestrate.node_name %}
 {%- set epoch = pillar.orchestrate.get("epoch") %}
 {%- set job_pillar = {"orchestrate": {"phase": "join"}} %}

@@ -291,5 +291,6 @@ def test_plan_has_all_adjustments(host: BootstrapHost) -> None:
         "skipped": ["Kill kube-controller-manager on all master nodes"],
         "deferred": ["Restart CoreDNS pods"],
         "etcd_join": "learner",
+        "skipped_uncordon": ["Uncordon the node"],
     }, plan["warnings"]
     assert not [warning for warning in plan["warnings"] if "kube-controller-manager" in warning]

@@ -40,7 +40,12 @@ def test_plan_has_all_adjustments(cluster):
 
     assert "prepare" in [step["name"] for step in plan["steps"]]
     adjustments = plan["adjustments"]
-    assert adjustments == {"skipped": [KILL], "deferred": [RESTART_DNS], "etcd_join": "learner"}
+    assert adjustments == {
+        "skipped": [KILL],
+        "deferred": [RESTART_DNS],
+        "etcd_join": "learner",
+        "skipped_uncordon": ["Uncordon the node"],
+    }
 
 
 @pytest.mark.parametrize(("release", "expected"), [("134.0.5", LAST_STATES), ("133.0.13", [])])

@@ -20,6 +20,7 @@ from tests.simulation.machines import API_SERVER, ETCD, KUBELET
 KILL_CONTROLLER_MANAGER_STATE = "Kill kube-controller-manager on all master nodes"
 RESTART_COREDNS_STATE = "Restart CoreDNS pods"
 REGISTER_ETCD_STATE = "Register the node into etcd cluster"
+UNCORDON_STATE = "Uncordon the node"
 NO_ENDPOINT = "Rendering SLS failed: Jinja variable list object has no element 0"
 PREPARATION_S = 20
 WAIT_TIMEOUT_S = 300
@@ -35,7 +36,7 @@ class Behavior:
     fails_in_preparation: str = ""
     fails_early: str = ""
     fails_in_highstate: str = ""
-    # The comment with which a state fails after the node is back in service.
+    # The comment with which a state fails after the one that uncordons the node.
     fails_late: str = ""
     install_s: float = 20.0
     etcd_starts: bool = True
@@ -179,7 +180,8 @@ class MetalK8sDeployment(Job):
             yield "Install etcd", 2, self.start_etcd
             yield REGISTER_ETCD_STATE, 0, self._wait_for_voter
         yield "Run the highstate", 10, self.run_highstate
-        yield "Uncordon the node", 0, self._uncordon
+        if UNCORDON_STATE not in self.no_ops:
+            yield UNCORDON_STATE, 0, self._uncordon
         yield "Reconfigure Control Plane Ingress", 0, self._finish
 
     def _begin(self):
@@ -238,7 +240,8 @@ class StandaloneDeployment(Job):
         yield join, 10, self.run_highstate
         if roles.MASTER in self.roles:
             yield f"Let every API proxy know {self.node}", 0, self._update_proxies
-        yield f"Uncordon {self.node}", 0, self._uncordon
+        if (uncordon := f"Uncordon {self.node}") not in self.no_ops:
+            yield uncordon, 0, self._uncordon
 
     def _add_learner(self):
         machine = self.machine

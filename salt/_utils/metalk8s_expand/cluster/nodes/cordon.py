@@ -8,6 +8,9 @@ from metalk8s_expand.platform.sanitize import sanitize
 
 # Marks a Node that this project has cordoned.
 CORDON_ANNOTATION = "metalk8s-expand.scality.com/cordoned"
+# It has this value instead of "true" if a run also answers for the cordon that its deployment sets.
+# The run could only become that field's manager by uncordoning the Node first.
+UNTIL_VERIFIED = "until-verified"
 # Marks a Node that this project has deployed, until the Pod test no longer keeps it out of service.
 POD_TEST_ANNOTATION = "metalk8s-expand.scality.com/probe-pending"
 # Its value changes from "true" to this when the node fails the test.
@@ -29,7 +32,12 @@ def has_our_cordon_mark(node_obj: NodeObject) -> bool:
 
     The Node may be schedulable anyway, because ``kubectl uncordon`` does not remove the annotation.
     """
-    return get_annotations(node_obj).get(CORDON_ANNOTATION) == "true"
+    return get_annotations(node_obj).get(CORDON_ANNOTATION) in ("true", UNTIL_VERIFIED)
+
+
+def has_claimed_cordon(node_obj: NodeObject) -> bool:
+    """Return whether a run has yet to verify the Node and to remove its deployment's cordon."""
+    return get_annotations(node_obj).get(CORDON_ANNOTATION) == UNTIL_VERIFIED
 
 
 def awaits_pod_test(node_obj: NodeObject) -> bool:
@@ -43,7 +51,7 @@ def has_failed_pod_test(node_obj: NodeObject) -> bool:
 
 
 def is_cordoned_by_us(node_obj: NodeObject) -> bool:
-    """Return whether the Node's current cordon was set by this project.
+    """Return whether the Node's current cordon was set by this project, or on its behalf.
 
     The annotation alone is no proof: an operator may have uncordoned the Node and cordoned it again
     for another reason. The API server records who manages each field, so the cordon is ours only if
@@ -51,7 +59,8 @@ def is_cordoned_by_us(node_obj: NodeObject) -> bool:
     """
     if not is_cordoned(node_obj) or not has_our_cordon_mark(node_obj):
         return False
-    return not _find_other_managers(node_obj)
+    delegates = {METALK8S_MANAGER} if has_claimed_cordon(node_obj) else set()
+    return _find_other_managers(node_obj).keys() <= delegates
 
 
 def is_cordoned_by_deployment(node_obj: NodeObject) -> bool:

@@ -37,6 +37,7 @@ class AdjustmentsData(TypedDict):
     skipped: list[str]
     deferred: list[str]
     etcd_join: str | None
+    skipped_uncordon: list[str]
 
 
 @dataclass(frozen=True)
@@ -66,6 +67,8 @@ class Adjustments:
     skipped: tuple[str, ...] = ()
     # IDs of the states that restart CoreDNS, which the run does once, at its end.
     deferred: tuple[str, ...] = ()
+    # IDs of the states that uncordon the node, which the run does once it has verified the node.
+    skipped_uncordon: tuple[str, ...] = ()
     # How the node joins etcd, or None if the deployment adds no member.
     etcd_join: EtcdJoin | None = None
     # IDs of the states that can fail while the node's etcd member is still a learner.
@@ -82,7 +85,7 @@ class Adjustments:
     @property
     def no_ops(self) -> tuple[str, ...]:
         """The IDs of all states that succeed without doing anything."""
-        return (*self.skipped, *self.deferred)
+        return (*self.skipped, *self.deferred, *self.skipped_uncordon)
 
     @property
     def deferred_work(self) -> tuple[str, ...]:
@@ -104,6 +107,7 @@ class Adjustments:
             "skipped": list(self.skipped),
             "deferred": list(self.deferred),
             "etcd_join": self.etcd_join.value if self.etcd_join else None,
+            "skipped_uncordon": list(self.skipped_uncordon),
         }
 
 
@@ -148,6 +152,8 @@ class Traits:
     join_state: str = ""
     # The state that updates the API proxies of the other nodes, and tolerates their failures.
     proxy_state: str = ""
+    # The state that uncordons the node, if it is known without rendering the SLS. A run skips it.
+    uncordon_state: str = ""
     # What to show while a state runs, by its ID or the function that it calls.
     activities: Mapping[str, str] = field(default_factory=dict)
     failure_rules: tuple[FailureRule, ...] = ()

@@ -57,6 +57,8 @@ class Expansion(Operation):
     prepared: set[str] = field(default_factory=set)
     # Hosts on which the preflight found a kubelet or credentials of an earlier deployment.
     former_nodes: set[str] = field(default_factory=set)
+    # Nodes that have to be left cordoned if they fail, because their verification has not ended.
+    unverified: set[str] = field(default_factory=set)
     # Nodes whose last step has succeeded.
     finished: set[str] = field(default_factory=set)
     # The plans that have been passed to the scheduler so far.

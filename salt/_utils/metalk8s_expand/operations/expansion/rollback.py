@@ -14,6 +14,7 @@ A deployed node that was to get more roles loses those that it does not serve.
 from __future__ import annotations
 
 import logging
+from contextlib import suppress
 from dataclasses import dataclass
 
 from metalk8s_expand.cluster.etcd import members as etcd_members
@@ -30,6 +31,7 @@ from metalk8s_expand.cluster.nodes.cordon import (
 )
 from metalk8s_expand.cluster.nodes.roles import ETCD
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.operations.expansion import cordons
 from metalk8s_expand.operations.expansion.host_watch import HOST_DOWN_CODE
 from metalk8s_expand.operations.expansion.operation import Expansion
 from metalk8s_expand.operations.expansion.roles.withdrawal import withdraw_roles
@@ -81,6 +83,11 @@ def clean_up_failed(expansion: Expansion, node: NodeSpec) -> Task[None]:
     node_plan = expansion.plans[node.name]
     added_roles = node_plan.role_change.added
     may_have_joined = node.name in expansion.prepared or not node_plan.prepares_ahead
+    if node.name in expansion.unverified and not isinstance(error, LockLostError):
+        try:
+            yield from cordons.hold(expansion, node.name, cordons.FAILURE_TIMEOUT_S)
+        except ExpandError as cordon_error:
+            notes.append(f"its cordon could not be confirmed: {cordon_error.message}")
     job = None
     if isinstance(error, StoppedError):
         run.journal.node_stopped(node.name)
@@ -103,6 +110,11 @@ def clean_up_failed(expansion: Expansion, node: NodeSpec) -> Task[None]:
             run.journal.node_finished(node.name, error.message)
     if added_roles and not isinstance(error, LockLostError):
         yield from _roll_back_roles(expansion, node, job)
+    was_in_service = node_plan.traits.drains_node and node.name not in expansion.unverified
+    if was_in_service and job is None and not isinstance(error, ERRORS_WITHOUT_ROLLBACK):
+        # Otherwise the next run removes the mark.
+        with suppress(ExpandError):
+            yield from cordons.drop_unused_claim(expansion, node.name)
     expansion.states[node.name] = describe_final_state(run, node)
 
 

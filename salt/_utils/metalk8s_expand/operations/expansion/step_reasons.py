@@ -9,7 +9,11 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from metalk8s_expand.cluster.nodes import health
-from metalk8s_expand.cluster.nodes.cordon import awaits_pod_test, is_cordoned_by_us
+from metalk8s_expand.cluster.nodes.cordon import (
+    awaits_pod_test,
+    has_claimed_cordon,
+    is_cordoned_by_us,
+)
 from metalk8s_expand.platform.hints import Text
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import Problem
@@ -130,6 +134,8 @@ def reason_to_uncordon(node: DeclaredNode) -> str | None:
         return "a new Node is cordoned until it is verified"
     if awaits_pod_test(node.node_obj) and not reason_to_deploy(node):
         return "it has not passed the Pod test since its deployment"
+    if has_claimed_cordon(node.node_obj):
+        return "it has not been verified since its deployment"
     return (
         "it is still cordoned from its registration" if is_cordoned_by_us(node.node_obj) else None
     )

@@ -14,6 +14,7 @@ from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.cluster_wide.stale_proxies import unmark_stale
 from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.deployments.interface.traits import EtcdJoin
+from metalk8s_expand.operations.expansion import cordons
 from metalk8s_expand.operations.expansion.deploy import master_delays
 from metalk8s_expand.operations.expansion.deploy.orchestration import run_orchestration
 from metalk8s_expand.operations.expansion.installers import get_installer
@@ -86,6 +87,9 @@ def register_node(expansion: Expansion, node: NodeSpec) -> Task[None]:
     if node_obj is None:
         expansion.run.journal.node_created(node.name)
         expansion.created.add(node.name)
+    elif expansion.plans[node.name].is_joining:
+        # Its kubelet or an operator may have created it, and its labels attract workloads.
+        yield from cordons.hold(expansion, node.name)
     node_registration.register(kube, node, is_proxy_stale=node.name in expansion.returning)
 
 
@@ -151,7 +155,7 @@ def deploy_node(expansion: Expansion, node: NodeSpec) -> Task[None]:
     options: dict[str, object] = {"prepared": True} if node.name in expansion.prepared else {}
     node_plan = expansion.plans[node.name]
     adjustments = node_plan.adjustments
-    no_ops = adjustments.no_ops
+    no_ops = node_plan.no_ops
     is_prepared = expansion.is_prepared(node.name)
     yield from master_delays.wait_for_services(
         expansion.run, node, StepName.DEPLOY, node_plan.traits
@@ -169,6 +173,7 @@ def deploy_node(expansion: Expansion, node: NodeSpec) -> Task[None]:
         label_node(expansion, node)
     if node_plan.role_change.new_roles:
         options.update(node_plan.traits.no_drain_options)
+    yield from cordons.hold_for_deployment(expansion, node.name)
     if expansion.options.probe is not False:
         yield from pod_verification.mark_pending(expansion, node.name)
     _record_start(expansion, node)
@@ -190,7 +195,7 @@ def _record_start(expansion: Expansion, node: NodeSpec) -> None:
     journal = expansion.run.journal
     node_plan = expansion.plans[node.name]
     journal.work_deferred(node.name, node_plan.adjustments.deferred_work)
-    if not node_plan.role_change.new_roles and not node_plan.is_requested_redeploy:
+    if node_plan.is_joining:
         journal.record_joining(node.name)
 
 

@@ -142,6 +142,9 @@ def execute_expansion(prepared: PreparedExpansion) -> OperationResult:
         name: url for name, url in plan.learners.items() if name not in run.busy
     }
     clean_up_learners(expansion)
+    expansion.unverified = {
+        each.name for each in changing.nodes if each.has_step(StepName.UNCORDON)
+    }
     expansion.monitors_pod_network = plan.pod_network is not None
     take_snapshot_if_needed(expansion, changing)
     with expansion.phases.measure(PhaseName.SALT_SSH):

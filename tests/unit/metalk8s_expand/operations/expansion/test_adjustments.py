@@ -84,6 +84,7 @@ def test_plan_shows_what_is_skipped_and_deferred(metalk8s):
         "skipped": [KILL_CONTROLLER_MANAGER_STATE],
         "deferred": [RESTART_COREDNS_STATE],
         "etcd_join": None,
+        "skipped_uncordon": ["Uncordon the node"],
     }
     assert read_deployment(plan, "w-1")["adjustments"]["deferred"] == []
     assert metalk8s.kube.writes == []
@@ -156,7 +157,9 @@ def test_unfamiliar_deployment_runs_unchanged_with_a_warning(metalk8s, old, new)
     report = metalk8s.expand()
 
     assert read_deployment(plan, "w-1")["adjustments"]["skipped"] == []
-    assert len(plan["warnings"]) == len(familiar_warnings) + 1
+    uncordons = not read_deployment(plan, "w-1")["adjustments"]["skipped_uncordon"]
+    assert uncordons == (old == KILL_STATE)
+    assert len(plan["warnings"]) == len(familiar_warnings) + 1 + uncordons
     assert report["retcode"] == 0
     assert metalk8s.nodes_with(KILLED) == ["w-1"]
 
@@ -165,6 +168,7 @@ def test_restricted_role_leaves_the_dns_restart_to_metalk8s(metalk8s):
     metalk8s.declare("infra-1")
     forbid(metalk8s, "PATCH /apis/apps/v1/namespaces/kube-system/deployments")
 
+    assert "coredns-restarts-early" in [each["code"] for each in metalk8s.plan()["warning_details"]]
     assert metalk8s.expand()["retcode"] == 0
 
     assert metalk8s.side_effects == [("dns restarted", "infra-1")]

@@ -1093,12 +1093,12 @@ class TestMetalk8sCordon:
         [
             (
                 "OpenAPI-Generator",
-                "MetalK8s's deployment, so it takes no Pods; the next expand deploys it again",
+                "still cordoned, so it takes no Pods",
             ),
             (
                 "kubectl-cordon",
-                "kubectl cordon, so it takes no Pods; once it is healthy, run on the bootstrap node:"
-                " kubectl uncordon w-1",
+                "cordoned by kubectl cordon, so it takes no Pods; once it is healthy, run on the"
+                " bootstrap node: kubectl uncordon w-1",
             ),
         ],
     )
@@ -1108,21 +1108,7 @@ class TestMetalk8sCordon:
         theirs = [{"manager": manager, "fieldsV1": {"f:spec": {"f:unschedulable": {}}}}]
         scenario = self.failed(setting, managedFields=theirs)
         assert scenario.kube.nodes_by_name["w-1"]["spec"]["unschedulable"] is True
-        assert (
-            scenario.expansion.build_node_report("w-1").as_dict()["state"]
-            == f"Ready; cordoned by {words}"
-        )
-
-    def test_report_of_uncordoned_node_shows_no_cordon(self, setting: Any) -> None:
-        scenario = setting(node("w-1"))
-        scenario.kube.create_node(manifest.build_new_node_object(scenario.nodes[0]))
-        scenario.cluster.deployed("w-1")
-        scenario.kube.nodes_by_name["w-1"]["spec"]["unschedulable"] = None
-        scenario.jobs.returns = {"w-1": FAILURE}
-        scenario.execute(unfinished=["w-1"])
-        assert (
-            scenario.expansion.build_node_report("w-1").as_dict()["state"] == "Ready; not cordoned"
-        )
+        assert scenario.expansion.build_node_report("w-1").as_dict()["state"] == f"Ready; {words}"
 
     def test_our_cordon_is_kept_for_next_run(self, setting: Any) -> None:
         """MetalK8s does not change a cordoned Node, so the cordon remains this project's."""

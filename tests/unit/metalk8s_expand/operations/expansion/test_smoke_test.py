@@ -265,7 +265,7 @@ def test_deployment_that_outlives_its_run_is_tested(
     faults["w-1"] = "forwarding"
     cluster.run_until_killed("expand", lambda: cluster.deployments)
     cluster.wait(60)
-    assert not is_cordoned(cluster)
+    assert is_cordoned(cluster)
     assert list_failures(cluster.expand()) == {"w-1": "probe-failed"}
     assert is_cordoned(cluster)
 

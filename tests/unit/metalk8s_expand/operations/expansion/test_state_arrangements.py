@@ -76,14 +76,19 @@ def test_every_spelling_is_adjusted_without_a_warning(metalk8s):
 
     adjustments, warnings = plan_node(metalk8s, "infra-1", states, {"kill": KILL})
 
-    assert adjustments == {"skipped": list(KILLS), "deferred": list(RESTARTS), "etcd_join": None}
+    assert adjustments == {
+        "skipped": list(KILLS),
+        "deferred": list(RESTARTS),
+        "etcd_join": None,
+        "skipped_uncordon": [],
+    }
     assert warnings == 0
 
 
 def test_states_that_do_something_else_run_with_a_warning(metalk8s):
     adjustments, warnings = plan_node(metalk8s, "infra-1", UNKNOWN)
 
-    assert adjustments == {"skipped": [], "deferred": [], "etcd_join": None}
+    assert adjustments == {"skipped": [], "deferred": [], "etcd_join": None, "skipped_uncordon": []}
     assert warnings == 2
 
 
@@ -133,7 +138,12 @@ def test_registration_that_only_ensures_the_member_gets_a_learner(metalk8s, stat
 def test_unknown_registration_adds_a_voter_and_keeps_other_adjustments(metalk8s, inner):
     adjustments, warnings = plan_node(metalk8s, "cp-1", {"join etcd": NESTED, "kill": KILL}, inner)
 
-    assert adjustments == {"skipped": ["kill"], "deferred": [], "etcd_join": "voter"}
+    assert adjustments == {
+        "skipped": ["kill"],
+        "deferred": [],
+        "etcd_join": "voter",
+        "skipped_uncordon": [],
+    }
     assert warnings >= 1
 
 
@@ -144,3 +154,22 @@ def test_health_check_before_etcd_is_installed_rules_out_a_learner(metalk8s):
     adjustments, warnings = plan_node(metalk8s, "cp-1", states)
 
     assert (adjustments["etcd_join"], warnings) == ("voter", 1)
+
+
+@pytest.mark.parametrize(
+    ("state", "is_skipped"),
+    [
+        ("metalk8s_cordon.node_uncordoned: [name: NODE]", True),
+        ("module.run: [metalk8s_kubernetes.uncordon_node: [NODE]]", True),
+        ("metalk8s_cordon.node_uncordoned: [name: boot]", False),
+        ("cmd.run: [name: kubectl uncordon NODE]", False),
+    ],
+)
+def test_uncordon_is_skipped_or_runs_with_a_warning(metalk8s, state, is_skipped):
+    states = {"release": state.replace("NODE", "{{ pillar.orchestrate.node_name }}")}
+
+    adjustments, warnings = plan_node(metalk8s, "w-1", states)
+
+    assert (adjustments["skipped_uncordon"], warnings) == (
+        (["release"], 0) if is_skipped else ([], 1)
+    )

@@ -1,7 +1,8 @@
 """Render MetalK8s's ``deploy_node`` SLS to decide which of its disruptions a run can avoid.
 
-The possible adjustments are to skip the state that kills the controller managers, to postpone the
-restart of CoreDNS, to add the etcd member as a learner first, and to prepare the host beforehand.
+The possible adjustments are to skip the states that kill the controller managers and uncordon the
+node, to postpone the restart of CoreDNS, to add the etcd member as a learner first, and to prepare
+the host beforehand.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 
 from metalk8s_expand.cluster import coredns
 from metalk8s_expand.cluster.config.settings import PILLAR, Settings
@@ -25,6 +27,7 @@ from metalk8s_expand.deployments.metalk8s.adjustments import host_states, rules,
 from metalk8s_expand.deployments.metalk8s.adjustments.state_calls import Call, States
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.errors import DeployError, UnreachableError
+from metalk8s_expand.platform.hints import Command, Hint
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.salt import saltenv
 from metalk8s_expand.platform.salt.file_server import FileServer
@@ -57,6 +60,8 @@ class Inspection:
     skipped: tuple[str, ...] = ()
     # The IDs of the states whose work can be done once, at the end of the run.
     deferred: tuple[str, ...] = ()
+    # The IDs of the states that uncordon the node, and can be skipped.
+    skipped_uncordon: tuple[str, ...] = ()
     # Whether the deployment works if the node's etcd member already exists as a learner.
     accepts_learner: bool = False
     # The IDs of the states that add and check the etcd member.
@@ -69,6 +74,8 @@ class Inspection:
     kills_controller_manager: bool = False
     # Whether the deployment still restarts CoreDNS, despite the adjustments.
     restarts_dns: bool = False
+    # Whether the deployment may still uncordon the node, despite the adjustments.
+    uncordons: bool = False
     # Why the remaining disruptions cannot be avoided.
     reason: str = UNRECOGNIZED_STATES
     # Whether a fault on the master prevented rendering the SLS, so that a retry may succeed.
@@ -110,6 +117,7 @@ def plan_adjustments(
             adjustments[node.name] = Adjustments(
                 skipped=_insert_name(inspection.skipped, node),
                 deferred=_insert_name(inspection.deferred, node),
+                skipped_uncordon=_insert_name(inspection.skipped_uncordon, node),
                 etcd_join=etcd_join,
                 registration=_insert_name(inspection.registration, node),
                 timeouts=dict.fromkeys(short_timeouts, host_states.JOB_TIMEOUT_S),
@@ -154,11 +162,11 @@ def inspect_deployment(cluster: ClusterContext, settings: Settings, node: NodeSp
 
     If the SLS cannot be read or rendered, the result allows no changes to it and says why.
     """
-    restarts_dns = roles.INFRA in node.roles
+    unadjusted = Inspection(
+        kills_controller_manager=True, restarts_dns=roles.INFRA in node.roles, uncordons=True
+    )
     if not settings.adjust_deployment:
-        return Inspection(
-            kills_controller_manager=True, restarts_dns=restarts_dns, reason=SETTING_IS_OFF
-        )
+        return replace(unadjusted, reason=SETTING_IS_OFF)
     environment = saltenv.format_saltenv(node.version)
     pillar = {
         "orchestrate": {"node_name": SAMPLE_NAME},
@@ -175,11 +183,8 @@ def inspect_deployment(cluster: ClusterContext, settings: Settings, node: NodeSp
             inspection = _Inspector(cluster.files, renderer, node).inspect()
     except (DeployError, UnreachableError) as error:
         log.info("cannot inspect the deployment of %s: %s", node.name, error.message)
-        return Inspection(
-            kills_controller_manager=True,
-            restarts_dns=restarts_dns,
-            reason=error.message,
-            has_failed=isinstance(error, UnreachableError),
+        return replace(
+            unadjusted, reason=error.message, has_failed=isinstance(error, UnreachableError)
         )
     if inspection.deferred and not coredns.may_restart(cluster.kube):
         return replace(inspection, deferred=(), restarts_dns=True, reason=MAY_NOT_RESTART_DNS)
@@ -213,6 +218,10 @@ class _Inspector:
         }
         skipped = rules.find_states(adjustable, rules.is_controller_manager_kill)
         deferred = rules.find_states(adjustable, rules.is_dns_restart)
+        skipped_uncordon = rules.find_states(
+            adjustable, partial(rules.is_uncordon, node=SAMPLE_NAME)
+        )
+        uncordons = rules.find_unknown_states(deployment, rules.UNCORDON_PATTERN, skipped_uncordon)
         kills = rules.find_unknown_states(deployment, rules.CONTROLLER_MANAGER_PATTERN, skipped)
         restarts = rules.find_unknown_states(deployment, rules.DNS_PATTERN, deferred)
         registration = rules.find_registration(deployment)
@@ -222,13 +231,15 @@ class _Inspector:
         return Inspection(
             skipped=skipped,
             deferred=deferred,
+            skipped_uncordon=() if uncordons else skipped_uncordon,
             accepts_learner=accepts_learner,
             registration=registration,
             short_timeouts=tuple(host_states.find_short_timeouts(variants[0], SAMPLE_NAME)),
             preparation=self._find_preparation(*variants),
             kills_controller_manager=bool(kills),
             restarts_dns=bool(restarts),
-            reason=self._explain([*kills, *restarts, *unknown_registration]),
+            uncordons=bool(uncordons),
+            reason=self._explain([*kills, *restarts, *uncordons, *unknown_registration]),
         )
 
     def _find_preparation(self, minion_down: States, minion_up: States) -> PreparationStates | None:
@@ -300,8 +311,9 @@ def _build_warnings(
     """Return a warning for each disruption by MetalK8s's deployment that cannot be avoided.
 
     The possible disruptions are adding an etcd voter before it runs, killing the controller
-    managers, and restarting CoreDNS. Each warning names the nodes whose deployment causes it. Both
-    mappings are keyed by node name, and ``voter_count`` is the current number of etcd voters.
+    managers, restarting CoreDNS, and uncordoning the node early. Each warning names the nodes whose
+    deployment causes it. Both mappings are keyed by node name, and ``voter_count`` is the current
+    number of etcd voters.
     """
     voter_risk = "etcd tolerates one failure less until each member has started"
     if voter_count == 1:
@@ -331,4 +343,20 @@ def _build_warnings(
         [name for name in adjustments if inspections[name].restarts_dns],
         "may restart CoreDNS for each node",
     )
+    warn(
+        [name for name in adjustments if inspections[name].uncordons],
+        "may uncordon each node before it is verified, so that workloads can start there",
+    )
+    early_restarts = [
+        name
+        for name in adjustments
+        if inspections[name].restarts_dns and inspections[name].skipped_uncordon
+    ]
+    if early_restarts:
+        advice = Hint(
+            f"that restart cannot move CoreDNS to {format_first_names(early_restarts)}, because a"
+            " node is cordoned until it is verified; after the run, on the bootstrap node: ",
+            Command("kubectl --namespace kube-system rollout restart deployment coredns"),
+        )
+        warnings.append(Problem("coredns-restarts-early", advice))
     return warnings

@@ -2,7 +2,8 @@
 
 The deployment ends by killing every controller manager, restarts CoreDNS for each infra node, and
 adds an etcd member as a voter before that member is running. A run avoids this by skipping the
-kill, restarting CoreDNS once at its end, and adding a learner first.
+kill, restarting CoreDNS once at its end, and adding a learner first. It also skips the uncordon,
+which would let workloads onto the node before it is verified.
 
 States are recognized by the functions that they call. Their IDs, number and requisites change
 between MetalK8s's releases, and do not matter. A state that calls anything else runs unchanged.
@@ -24,6 +25,7 @@ StateCalls = Mapping[str, Sequence[Call]]
 CONTROLLER_MANAGER = "kube-controller-manager"
 
 KILL_FUNCTION = "ps.pkill"
+UNCORDON_FUNCTIONS = ("metalk8s_cordon.node_uncordoned", "metalk8s_kubernetes.uncordon_node")
 RESTART_FUNCTION = "metalk8s_kubernetes.rollout_restart"
 # This adds nothing if the peer URL is in the member list, even as a learner.
 ENSURE_MEMBER_FUNCTION = "metalk8s_etcd.member_present"
@@ -51,12 +53,13 @@ LEARNER_SAFE_FUNCTIONS = (*HARMLESS_FUNCTIONS, "metalk8s_kubernetes.")
 
 CONTROLLER_MANAGER_PATTERN = re.compile(r"controller.?manager|kube-controller\b", re.IGNORECASE)
 DNS_PATTERN = re.compile(r"coredns|kube-dns", re.IGNORECASE)
+UNCORDON_PATTERN = re.compile(r"uncordon", re.IGNORECASE)
 ETCD_CLIENT_PATTERN = re.compile(r"metalk8s_etcd\.|etcdctl")
 
 
 def mentions_subject(text: str) -> bool:
-    """Return whether the text mentions the controller manager, CoreDNS or etcd."""
-    patterns = (CONTROLLER_MANAGER_PATTERN, DNS_PATTERN)
+    """Return whether the text mentions the controller manager, CoreDNS, etcd or an uncordon."""
+    patterns = (CONTROLLER_MANAGER_PATTERN, DNS_PATTERN, UNCORDON_PATTERN)
     return "etcd" in text.lower() or any(pattern.search(text) for pattern in patterns)
 
 
@@ -77,6 +80,12 @@ def is_dns_restart(call: Call) -> bool:
         and arguments.get("namespace") == "kube-system"
         and arguments.get("kind", "Deployment") == "Deployment"
     )
+
+
+def is_uncordon(call: Call, node: str) -> bool:
+    arguments = call.bind("node_name")
+    target = arguments.get("node_name", arguments.get("name"))
+    return call.function in UNCORDON_FUNCTIONS and target == node
 
 
 def find_states(deployment: StateCalls, is_match: Callable[[Call], bool]) -> tuple[str, ...]:

@@ -10,6 +10,7 @@ change if the run would do something else, and only then. So it leaves out:
   is used instead.
 - ``api_proxies``, which follows from the nodes' steps and the pending work.
 - Whether a host is prepared, or has a step for that. Its deployment would do the same work.
+- Whether the deployment's uncordon is skipped, which earlier releases did not do.
 """
 
 from __future__ import annotations
@@ -123,6 +124,10 @@ def _compute_node_identity(node_plan: NodePlanData) -> NodeIdentity:
         step["name"] for step in node_plan["steps"] if step["name"] != StepName.PREPARE
     ]
     identity.pop("prepared", None)
+    if adjustments := node_plan.get("adjustments"):
+        identity["adjustments"] = {
+            key: value for key, value in adjustments.items() if key != "skipped_uncordon"
+        }
     # The key "ssh" already has the values of these annotations, regardless of their spelling.
     identity["changes"] = [
         change

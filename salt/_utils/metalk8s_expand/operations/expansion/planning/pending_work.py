@@ -121,8 +121,7 @@ def _find_affected_proxies(cluster: ClusterContext, plan: Plan) -> set[str]:
     masters = [
         node_plan
         for node_plan in plan.nodes
-        if node_plan.node.is_master
-        and (node_plan.has_step(StepName.DEPLOY) or node_plan.has_step(StepName.UNCORDON))
+        if node_plan.node.is_master and node_plan.enters_service
     ]
     masters += [node_plan for node_plan in plan.nodes if node_plan.reverts_master]
     if masters:

@@ -110,6 +110,23 @@ class NodePlan:
         return bool(self.steps) and not self.only_waits
 
     @property
+    def enters_service(self) -> bool:
+        """Whether the run verifies a deployment of the node: its own, or that of an earlier run."""
+        return self.has_step(StepName.DEPLOY) or self.has_step(StepName.UNCORDON)
+
+    @property
+    def is_joining(self) -> bool:
+        """Whether the run deploys a new or broken node, as opposed to one that is in service."""
+        is_in_service = self.is_requested_redeploy or self.role_change.new_roles
+        return self.has_step(StepName.DEPLOY) and not is_in_service
+
+    @property
+    def no_ops(self) -> tuple[str, ...]:
+        """The IDs of the deployment's states that succeed without doing anything."""
+        uncordon = self.traits.uncordon_state.format(node=self.name)
+        return self.adjustments.no_ops + ((uncordon,) if uncordon else ())
+
+    @property
     def deploys_etcd(self) -> bool:
         """Whether the run deploys this node, and the node has the etcd role."""
         return self.node.is_etcd and self.has_step(StepName.DEPLOY)

@@ -80,14 +80,18 @@ def _render_section(title: str, nodes_by_description: Mapping[str, list[str]]) -
 
 def _describe_adjustments(adjustments: AdjustmentsData, verbose: bool) -> list[str]:
     lines = []
+    # Plans from release 0.4.0 and earlier do not have this key.
+    uncordons = adjustments.get("skipped_uncordon", [])
     if verbose:
-        lines += [f'skip the state "{state}"' for state in adjustments["skipped"]]
+        lines += [f'skip the state "{state}"' for state in adjustments["skipped"] + uncordons]
         lines += [f'run the state "{state}" once, at the end' for state in adjustments["deferred"]]
     else:
         if adjustments["skipped"]:
             lines.append("do not kill the controller managers")
         if adjustments["deferred"]:
             lines.append("restart CoreDNS only once, at the end")
+        if uncordons:
+            lines.append("uncordon only after the verification")
     if adjustments["etcd_join"] == EtcdJoin.LEARNER:
         lines.append("join etcd as a learner, which votes once it has caught up")
     return lines

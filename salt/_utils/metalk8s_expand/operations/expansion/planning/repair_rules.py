@@ -74,9 +74,9 @@ def _explain_journal_entry(
     """Return why a deployment that is not known to have succeeded must be repeated, or None.
 
     It must be repeated if a removal of the node has started, if it has a Salt job and its states do
-    not drain the node, or if it has left the Node cordoned. States that drain a node uncordon it
-    near their end, so an uncordoned node got far enough to work. A cordon set by an operator does
-    not count.
+    not drain the node, or if it has left the Node cordoned. States that drain a node cordon it
+    before they change it, so an uncordoned node is untouched or got far enough to work. A cordon
+    set by an operator does not count.
     """
     if last.job == REMOVAL_STARTED:
         return "its removal has begun and not ended"

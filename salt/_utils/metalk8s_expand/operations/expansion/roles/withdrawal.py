@@ -12,7 +12,8 @@ from functools import partial
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd import quorum
 from metalk8s_expand.cluster.etcd.members import format_peer_url
-from metalk8s_expand.cluster.nodes import health, manifest, role_files, roles
+from metalk8s_expand.cluster.nodes import health, manifest, role_files, roles, termination
+from metalk8s_expand.cluster.nodes.cordon import has_claimed_cordon, has_failed_pod_test
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.deployments.interface.traits import UNLIST_MASTER
@@ -145,6 +146,9 @@ def _restore_node(
         traits = get_installer(run.cluster, node).traits
         annotations = () if remaining.roles else traits.progress_annotations
         node_registration.release_from_deployment(kube, node.name, annotations)
+        stays_cordoned = has_failed_pod_test(node_obj) or termination.is_terminating(node_obj)
+        if has_claimed_cordon(node_obj) and not stays_cordoned:
+            node_registration.uncordon(kube, node.name)
 
 
 def _clean_host(expansion: Expansion, node: NodeSpec, withdrawn: Collection[str]) -> list[Text]:

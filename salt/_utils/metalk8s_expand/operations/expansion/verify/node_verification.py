@@ -6,6 +6,7 @@ from metalk8s_expand.cluster.nodes import termination
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.health import pod_network, verification
 from metalk8s_expand.deployments.interface.traits import VERIFY_DAEMON_SETS
+from metalk8s_expand.operations.expansion import cordons
 from metalk8s_expand.operations.expansion.operation import RETRY_HINT, Expansion
 from metalk8s_expand.operations.expansion.roles.addition import mark_verified
 from metalk8s_expand.operations.expansion.verify import pod_verification
@@ -43,8 +44,8 @@ def _wait_until_healthy(expansion: Expansion, node: NodeSpec) -> Task[None]:
     run = expansion.run
     node_plan = expansion.plans[node.name]
     notice = WaitNotice(run.progress, run.clock, node.name, StepName.VERIFY)
-    enters_service = node_plan.has_step(StepName.DEPLOY) or node_plan.has_step(StepName.UNCORDON)
-    if enters_service:
+    if node_plan.enters_service:
+        yield from cordons.hold_for_verification(expansion, node.name)
         yield from pod_verification.wait_for_subnet(expansion, node.name)
     if VERIFY_DAEMON_SETS in node_plan.adjustments.deferred_work:
         for pause in expansion.deferred_work.verify_daemon_sets(node.name):
@@ -82,8 +83,9 @@ def _wait_until_healthy(expansion: Expansion, node: NodeSpec) -> Task[None]:
             f" node-problem-detector has not reported {pod_network.ANY_CONDITION} for it"
         )
         expansion.notes.append(label_with_node("pod-network-unverified", node.name, message))
-    if enters_service:
+    if node_plan.enters_service:
         yield from pod_verification.verify_pods(expansion, node.name, notice)
+        yield from cordons.end_hold(expansion, node.name)
 
 
 def _wait_for_pod_network(expansion: Expansion, node: NodeSpec, notice: WaitNotice) -> Task[None]:

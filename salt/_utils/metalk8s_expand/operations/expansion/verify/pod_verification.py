@@ -4,14 +4,14 @@ A node is tested before it is uncordoned. If that is inconclusive, for example b
 waiting for this very node, it is tested again at the end of the run.
 
 An annotation marks the Node from its deployment until the test is over, so that the next run tests
-it after a failure or a kill. The cordon cannot serve as that mark, because the deployment may
-remove it. The annotation also records a failure, which only a passed test or ``probe=False``
-clears.
+it after a failure or a kill. The cordon cannot serve as that mark, because a node that awaits
+its second test has none. The annotation also records a failure, which only a passed test or
+``probe=False`` clears.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.cluster.nodes.cordon import (
@@ -21,6 +21,7 @@ from metalk8s_expand.cluster.nodes.cordon import (
 )
 from metalk8s_expand.cluster.nodes.health import UNTESTED_NOTE
 from metalk8s_expand.deployments.health import pod_subnets
+from metalk8s_expand.operations.expansion import cordons
 from metalk8s_expand.operations.expansion.operation import RETRY_HINT, Expansion
 from metalk8s_expand.operations.expansion.planning.plan import Plan
 from metalk8s_expand.operations.expansion.rollback import describe_final_state
@@ -29,7 +30,6 @@ from metalk8s_expand.operations.pod_test.runner import (
     announce_passed,
     is_node_at_fault,
 )
-from metalk8s_expand.operations.registration import node_registration
 from metalk8s_expand.platform.clock import Task, Wait, poll_problems, run_task
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.errors import DeployError
@@ -39,8 +39,6 @@ from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.runs.output.wait_notice import WaitNotice
 from metalk8s_expand.runs.steps import StepName
 
-# The API may be unavailable for a while, because a control-plane node joins at the same time.
-WRITE_TIMEOUT_S = 120.0
 # The controller manager assigns a subnet within a second, unless it is restarting.
 SUBNET_TIMEOUT_S = 60.0
 
@@ -50,7 +48,7 @@ RELEASE_HINT = (
 
 
 def wait_for_subnet(expansion: Expansion, name: str) -> Task[None]:
-    """Wait for the podCIDR, if one is needed. On timeout, cordon the Node and raise DeployError."""
+    """Wait for the podCIDR, if one is needed. Raise DeployError on timeout."""
     kube = expansion.run.cluster.kube
 
     def find_problems() -> list[Problem]:
@@ -71,7 +69,6 @@ def wait_for_subnet(expansion: Expansion, name: str) -> Task[None]:
         if error.code not in codes:
             # The API is down, which says nothing about the subnet. The next check waits for it.
             return
-        yield from _cordon(expansion, name)
         raise
 
 
@@ -220,31 +217,23 @@ def _read_earlier_failure(expansion: Expansion, name: str) -> Task[None]:
         return []
 
     if expansion.plans[name].is_deployed:
-        wait = Wait("the API to return the Node", WRITE_TIMEOUT_S, hint=RETRY_HINT)
+        wait = Wait("the API to return the Node", cordons.WRITE_TIMEOUT_S, hint=RETRY_HINT)
         yield from poll_problems(wait, read, expansion.run.clock)
 
 
 def _hold(expansion: Expansion, name: str) -> Task[None]:
     """Keep a node that has failed the test out of service."""
     yield from _annotate(expansion, name, POD_TEST_FAILED)
-    yield from _cordon(expansion, name)
+    yield from cordons.hold(expansion, name)
 
 
 def _annotate(expansion: Expansion, name: str, value: str | None) -> Task[None]:
     patch = {"metadata": {"annotations": {POD_TEST_ANNOTATION: value}}}
-    return _update_node(expansion, lambda: expansion.run.cluster.kube.merge_patch_node(name, patch))
 
-
-def _cordon(expansion: Expansion, name: str) -> Task[None]:
-    kube = expansion.run.cluster.kube
-    return _update_node(expansion, lambda: node_registration.cordon(kube, name))
-
-
-def _update_node(expansion: Expansion, write: Callable[[], object]) -> Task[None]:
     def attempt() -> list[Problem]:
-        write()
+        expansion.run.cluster.kube.merge_patch_node(name, patch)
         return []
 
     expansion.run.lock.check()
-    wait = Wait("the API to update the Node", WRITE_TIMEOUT_S, hint=RETRY_HINT)
+    wait = Wait("the API to update the Node", cordons.WRITE_TIMEOUT_S, hint=RETRY_HINT)
     yield from poll_problems(wait, attempt, expansion.run.clock)
