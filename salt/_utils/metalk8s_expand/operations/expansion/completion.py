@@ -141,15 +141,11 @@ def do_deferred_work(expansion: Expansion, plan: Plan) -> None:
         return [name for name in nodes_by_kind.get(kind, ()) if name in planned]
 
     work = expansion.deferred_work
-    checks = {
-        VERIFY_DAEMON_SETS: work.verify_daemon_sets,
-        RECHECK_DAEMON_SETS: work.recheck_daemon_sets,
-    }
-    for kind, check in checks.items():
+    for kind in (VERIFY_DAEMON_SETS, RECHECK_DAEMON_SETS):
         for name in list_nodes(kind):
             run.ensure_can_continue(f"verifying {name}")
             with expansion.require(f"the verification of {name}"):
-                run_task(check(name), run.clock)
+                run_task(work.check_daemon_sets(name), run.clock)
     with expansion.require("the restart of CoreDNS"):
         work.restart_dns(list_nodes(RESTART_COREDNS))
     work.forget_deleted_nodes()

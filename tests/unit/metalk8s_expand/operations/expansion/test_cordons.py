@@ -151,3 +151,24 @@ def test_redeployment_that_fails_early_leaves_the_node_in_service(cluster):
 
     assert (cluster.expand("w-1", redeploy=True)["retcode"], is_schedulable(cluster)) == (8, True)
     assert not cordon.has_our_cordon_mark(cluster.node("w-1"))
+
+
+@only_metalk8s
+def test_resumed_run_waits_for_the_report_on_the_pod_network(cluster):
+    cluster.monitor_pod_network()
+    cluster.declare("w-1", pod_network=None)
+    seen = watch_cordon(cluster)
+    orphan_deployment(cluster)
+    cluster.after(60, lambda: cluster.controllers.report_pod_network("w-1", "True"))
+
+    assert (read_error(cluster.expand())["code"], seen) == ("pod-network-unavailable", [])
+
+
+@only_metalk8s
+def test_resumed_runs_check_the_daemon_sets_before_they_uncordon(cluster):
+    cluster.controllers.creates_daemon_set_pods = cluster.controllers.restart_helps = False
+    seen = watch_cordon(cluster)
+    orphan_deployment(cluster)
+
+    for _ in range(2):
+        assert (read_error(cluster.expand())["code"], seen) == ("daemon-set-pods-missing", [])

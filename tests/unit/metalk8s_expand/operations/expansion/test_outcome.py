@@ -36,7 +36,10 @@ def test_missing_daemon_set_pod_is_checked_again_without_another_restart(metalk8
     assert [metalk8s.expand()["retcode"] for _ in range(3)] == [8, 8, 8]
     assert metalk8s.nodes_with("controller manager stopped") == ["boot"]
     metalk8s.controllers.creates_daemon_set_pods = True
-    metalk8s.add("w-2")
+    # The simulated controller only acts when a kubelet's report changes.
+    metalk8s.power_off("w-1")
+    metalk8s.power_on("w-1")
+    assert metalk8s.expand()["retcode"] == 0
     assert metalk8s.plan()["pending_work"] == {}
 
 

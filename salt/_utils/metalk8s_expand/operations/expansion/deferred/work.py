@@ -93,7 +93,16 @@ class DeferredWorkRunner:
     _has_started_restart: bool = False
     _is_restarting: bool = False
 
-    def verify_daemon_sets(self, name: str) -> Task[None]:
+    def check_daemon_sets(self, name: str) -> Task[None]:
+        """Do the check that the node's last deployment has left due, whichever run started it."""
+        kinds = self.run.journal.record.deferred.get(name, ())
+        if VERIFY_DAEMON_SETS in kinds:
+            yield from self._verify_daemon_sets(name)
+        elif RECHECK_DAEMON_SETS in kinds:
+            yield from self._wait_for_pods(name, DeployError)
+            self.run.journal.clear_deferred_work(RECHECK_DAEMON_SETS, [name])
+
+    def _verify_daemon_sets(self, name: str) -> Task[None]:
         """Wait until the node has the Pods of the DaemonSets in kube-system.
 
         This replaces a state that kills the controller managers, because Kubernetes 1.11 did not
@@ -114,11 +123,6 @@ class DeferredWorkRunner:
                 journal.clear_deferred_work(VERIFY_DAEMON_SETS, [name])
                 raise
         self.run.journal.clear_deferred_work(VERIFY_DAEMON_SETS, [name])
-
-    def recheck_daemon_sets(self, name: str) -> Task[None]:
-        """Wait for DaemonSet Pods that an earlier run found missing, or raise DeployError."""
-        yield from self._wait_for_pods(name, DeployError)
-        self.run.journal.clear_deferred_work(RECHECK_DAEMON_SETS, [name])
 
     def restart_dns(self, names: Sequence[str]) -> None:
         """Restart CoreDNS once on behalf of all these new infra nodes, if there are any."""

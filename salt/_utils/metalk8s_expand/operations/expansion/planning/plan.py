@@ -211,7 +211,7 @@ class Plan:
     unrecorded_successes: tuple[str, ...] = ()
     # The roles that an unfinished command has already added, by node name.
     verified_roles: Mapping[str, Sequence[str]] = field(default_factory=dict)
-    # The state of the Pod network, if it is monitored and the plan deploys nodes.
+    # The state of the Pod network, if it is monitored and nodes are about to enter service.
     pod_network: PodNetworkStatus | None = None
     # The ``canary`` setting: whether one node may be deployed first to test the Pod network.
     allows_canary: bool = True

@@ -119,7 +119,9 @@ def compute_plan(
     nodes, warnings = _plan_deployments(cluster, settings, draft.nodes, observed.nodes, undeclared)
     warnings += [each for each in survey.problems if each != blockers.get(each.node or "")]
     warnings += survey.warnings
-    is_monitored = any(each.traits.network_monitor for each in nodes)
+    is_monitored = any(
+        get_traits(each.node).network_monitor for each in nodes if each.enters_service
+    )
     verified = {name: each.role_change.verified for name, each in conditions.items()}
     plan = Plan(
         nodes=nodes,

@@ -5,7 +5,6 @@ from __future__ import annotations
 from metalk8s_expand.cluster.nodes import termination
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.health import pod_network, verification
-from metalk8s_expand.deployments.interface.traits import VERIFY_DAEMON_SETS
 from metalk8s_expand.operations.expansion import cordons
 from metalk8s_expand.operations.expansion.operation import RETRY_HINT, Expansion
 from metalk8s_expand.operations.expansion.roles.addition import mark_verified
@@ -47,11 +46,10 @@ def _wait_until_healthy(expansion: Expansion, node: NodeSpec) -> Task[None]:
     if node_plan.enters_service:
         yield from cordons.hold_for_verification(expansion, node.name)
         yield from pod_verification.wait_for_subnet(expansion, node.name)
-    if VERIFY_DAEMON_SETS in node_plan.adjustments.deferred_work:
-        for pause in expansion.deferred_work.verify_daemon_sets(node.name):
+        for pause in expansion.deferred_work.check_daemon_sets(node.name):
             notice.update("waiting for the node's DaemonSet Pods")
             yield pause
-    checks_pod_network = expansion.monitors_pod_network and node_plan.has_step(StepName.DEPLOY)
+    checks_pod_network = expansion.monitors_pod_network and node_plan.enters_service
     if checks_pod_network:
         yield from _wait_for_pod_network(expansion, node, notice)
 
