@@ -347,7 +347,7 @@ def _matches(entry: Mapping[str, Any], query: Mapping[str, str]) -> bool:
     value: Any = entry
     for key in field.split(".") if field else ():
         value = (value or {}).get(key)
-    return not field or str("" if value is None else value).lower() == wanted
+    return not field or str("" if value is None else value).lower() == wanted.lower()
 
 
 def apply(target: JsonObject, patch: Sequence[Mapping[str, Any]]) -> JsonObject:

@@ -24,6 +24,7 @@ from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.deployments.metalk8s import dependents, references
 from metalk8s_expand.deployments.metalk8s.registry import list_archives
 from metalk8s_expand.deployments.standalone import orchestration_data
+from metalk8s_expand.operations.expansion.deferred import rejected_pods
 from metalk8s_expand.operations.pod_test import pods
 from metalk8s_expand.operations.pod_test.runner import PodTest
 from metalk8s_expand.operations.preflight import cluster_checks, cluster_facts
@@ -313,6 +314,7 @@ def empty(admin: Kube, kube: Kube) -> None:
     assert [kube.list_all(kind.path, kind.query) for kind in dependents.DEPENDENTS] == [[], [], []]
     assert list_archives(kube) == {}
     assert kube.daemon_sets("kube-system") == []
+    assert rejected_pods.read_reasons(kube, now=0) == {}
     assert kube.delete_node("leaving", uid)
 
 

@@ -38,6 +38,8 @@ class Behavior:
     fails_in_highstate: str = ""
     # The comment with which a state fails after the one that uncordons the node.
     fails_late: str = ""
+    # The comment with which the standalone deployment gives up waiting for the node.
+    fails_in_verification: str = ""
     install_s: float = 20.0
     etcd_starts: bool = True
     # Whether MetalK8s asks this node's learner for the members right after it has started.
@@ -240,6 +242,7 @@ class StandaloneDeployment(Job):
         yield join, 10, self.run_highstate
         if roles.MASTER in self.roles:
             yield f"Let every API proxy know {self.node}", 0, self._update_proxies
+        yield f"Verify {self.node}", 0, self._verify
         if (uncordon := f"Uncordon {self.node}") not in self.no_ops:
             yield uncordon, 0, self._uncordon
 
@@ -265,6 +268,9 @@ class StandaloneDeployment(Job):
     def _update_proxies(self):
         context = self.cluster.context
         proxies.add_api_server_to_proxies(context, context.node(self.node))
+
+    def _verify(self):
+        fail_if(self.behavior.fails_in_verification, self.behavior.fails_in_verification)
 
     def _uncordon(self):
         node_registration.uncordon(self.cluster.kube, self.node)

@@ -152,6 +152,8 @@ class Traits:
     join_state: str = ""
     # The state that updates the API proxies of the other nodes, and tolerates their failures.
     proxy_state: str = ""
+    # The state that waits for the node to be Ready, if there is one.
+    verify_state: str = ""
     # The state that uncordons the node, if it is known without rendering the SLS. A run skips it.
     uncordon_state: str = ""
     # What to show while a state runs, by its ID or the function that it calls.

@@ -24,6 +24,7 @@ TRAITS = Traits(
     manages_etcd_member=True,
     join_state=JOIN_STATE_ID,
     proxy_state="Let every API proxy know {node}",
+    verify_state="Verify {node}",
     uncordon_state="Uncordon {node}",
     activities=STATE_ACTIVITIES,
 )

@@ -5,6 +5,10 @@ from __future__ import annotations
 import pytest
 
 from metalk8s_expand.cluster.nodes import cordon
+from metalk8s_expand.operations.expansion.deferred.rejected_pods import EVENTS_PATH
+from metalk8s_expand.platform.errors import UnreachableError
+from metalk8s_expand.platform.kubernetes.api import FORBIDDEN
+from metalk8s_expand.platform.kubernetes.metadata import format_micro_time
 from tests.results import read_deployment
 from tests.simulation.cluster import LONG_PAUSE_S, METALK8S, STANDALONE, Cluster
 
@@ -172,3 +176,51 @@ def test_resumed_runs_check_the_daemon_sets_before_they_uncordon(cluster):
 
     for _ in range(2):
         assert (read_error(cluster.expand())["code"], seen) == ("daemon-set-pods-missing", [])
+
+
+def reject_daemon_set_pods(cluster, age_s=0, name="kube-proxy"):
+    cluster.controllers.creates_daemon_set_pods = False
+    event = {
+        "metadata": {"name": "rejection"},
+        "involvedObject": {"kind": "DaemonSet", "name": name},
+        "reason": "FailedCreate",
+        "message": 'failed calling webhook "pods.example.com": \x1b[2J' + "no backend " * 1000,
+        "lastTimestamp": format_micro_time(cluster.clock.now() - age_s),
+    }
+    cluster.kube.put(EVENTS_PATH, event)
+
+
+def test_rejected_pods_name_the_webhook_and_restart_nothing(cluster):
+    reject_daemon_set_pods(cluster)
+    seen = watch_cordon(cluster)
+
+    for _ in range(2):
+        error = read_error(cluster.expand())
+
+        assert (error["code"], seen, cluster.side_effects) == ("daemon-set-pods-missing", [], [])
+        [problem] = error["problems"]
+        assert "pods.example.com" in problem
+        assert problem.isprintable()
+        assert len(problem) < 1000
+
+
+@pytest.mark.parametrize("cluster", [STANDALONE], indirect=True)
+def test_rejected_pods_explain_a_failed_deployment(cluster):
+    reject_daemon_set_pods(cluster)
+    cluster.declare("w-1", fails_in_verification="w-1 is not Ready")
+
+    assert read_error(cluster.expand())["problem_details"][-1]["code"] == "daemon-set-pod-rejected"
+
+
+@only_metalk8s
+@pytest.mark.parametrize("event", [{"age_s": 3000}, {"name": "other"}, None])
+def test_controller_is_restarted_without_evidence_of_a_rejection(cluster, event):
+    def forbid_events(request):
+        if event is None and request == f"GET {EVENTS_PATH}":
+            raise UnreachableError("403", cause=FORBIDDEN)
+
+    reject_daemon_set_pods(cluster, **event or {})
+    cluster.kube.fail = forbid_events
+
+    assert_in_service(cluster, cluster.expand())
+    assert cluster.nodes_with("controller manager stopped") == ["boot"]

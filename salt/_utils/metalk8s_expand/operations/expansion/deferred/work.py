@@ -20,8 +20,12 @@ from metalk8s_expand.deployments.interface.traits import (
     UNLIST_MASTER,
     VERIFY_DAEMON_SETS,
 )
-from metalk8s_expand.operations.expansion.deferred import controller_manager, daemon_sets
-from metalk8s_expand.platform.clock import NEXT_TURN, Task, Wait, poll_problems
+from metalk8s_expand.operations.expansion.deferred import (
+    controller_manager,
+    daemon_sets,
+    rejected_pods,
+)
+from metalk8s_expand.platform.clock import NEXT_TURN, Task, Wait, poll_problems, retry
 from metalk8s_expand.platform.documentation import locate_document
 from metalk8s_expand.platform.errors import (
     DeadlineError,
@@ -45,7 +49,10 @@ from metalk8s_expand.runs.steps import StepName
 # A working controller creates the Pods within a second. This also covers a leader election.
 CREATION_TIMEOUT_S = 60.0
 POLL_INTERVAL_S = 1.0
+EVENT_POLL_INTERVAL_S = 5.0
 API_TIMEOUT_S = 20.0
+# The API may be unavailable for a while, because a control-plane node joins at the same time.
+API_OUTAGE_TIMEOUT_S = 120.0
 
 
 def find_deferred_work(
@@ -94,20 +101,27 @@ class DeferredWorkRunner:
     _is_restarting: bool = False
 
     def check_daemon_sets(self, name: str) -> Task[None]:
-        """Do the check that the node's last deployment has left due, whichever run started it."""
+        """Do the check that the node's last deployment has left due, whichever run started it.
+
+        Even if none is due, rejected Pods fail the node. The Pod test would be rejected too, which
+        is inconclusive.
+        """
         kinds = self.run.journal.record.deferred.get(name, ())
         if VERIFY_DAEMON_SETS in kinds:
             yield from self._verify_daemon_sets(name)
         elif RECHECK_DAEMON_SETS in kinds:
             yield from self._wait_for_pods(name, DeployError)
             self.run.journal.clear_deferred_work(RECHECK_DAEMON_SETS, [name])
+        else:
+            yield from self._wait_for_admission(name, CREATION_TIMEOUT_S)
 
     def _verify_daemon_sets(self, name: str) -> Task[None]:
         """Wait until the node has the Pods of the DaemonSets in kube-system.
 
         This replaces a state that kills the controller managers, because Kubernetes 1.11 did not
         create these Pods otherwise. If they are missing, the controller managers are restarted as a
-        fallback, once per run. Raises DeployError if that does not help.
+        fallback, once per run. Raises DeployError if that does not help, or if the API rejects the
+        Pods, which shows that the controller works.
         """
         try:
             yield from self._wait_for_pods(name, DeadlineError)
@@ -164,7 +178,31 @@ class DeferredWorkRunner:
         )
         run = self.run
         notice = WaitNotice(run.progress, run.clock, name, StepName.VERIFY)
-        yield from poll_problems(wait, notice.watch(lambda: self._find_problems(name)), run.clock)
+        find_problems = notice.watch(lambda: self._find_problems(name))
+        try:
+            yield from poll_problems(wait, find_problems, run.clock)
+        except (DeadlineError, DeployError):
+            yield from self._wait_for_admission(name, timeout=0.0)
+            raise
+
+    def _wait_for_admission(self, name: str, timeout: float) -> Task[None]:
+        """Raise DeployError if the API still rejects the node's Pods after ``timeout`` seconds."""
+        clock = self.run.clock
+        deadline = clock.monotonic() + timeout
+
+        def find_rejections() -> list[Problem]:
+            return rejected_pods.find_rejections(self.run.cluster.kube, name, clock.now())
+
+        wait = Wait("the API to list the node's DaemonSet Pods", API_OUTAGE_TIMEOUT_S)
+        while problems := (yield from retry(wait, find_rejections, clock)):
+            if clock.monotonic() >= deadline:
+                raise DeployError(
+                    "the API rejects the node's DaemonSet Pods",
+                    code="daemon-set-pods-missing",
+                    problems=problems,
+                    hint=rejected_pods.build_hint(clock.now()),
+                )
+            yield EVENT_POLL_INTERVAL_S
 
     def _find_problems(self, name: str) -> list[Problem]:
         """Return a message for each kube-system DaemonSet whose Pod is missing on this node.

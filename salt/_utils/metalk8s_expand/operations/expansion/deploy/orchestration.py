@@ -9,9 +9,10 @@ from dataclasses import dataclass
 from functools import cache
 
 from metalk8s_expand.cluster.hosts import prepared_hosts
-from metalk8s_expand.cluster.nodes import termination
+from metalk8s_expand.cluster.nodes import health, termination
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.cluster_wide.stale_proxies import mark_stale
+from metalk8s_expand.operations.expansion.deferred import rejected_pods
 from metalk8s_expand.operations.expansion.deploy import master_delays
 from metalk8s_expand.operations.expansion.deploy.failure_hints import explain_failure
 from metalk8s_expand.operations.expansion.deploy.job_activity import JobActivity
@@ -129,14 +130,30 @@ def run_orchestration(
             hint = join_hints(
                 [SLOW_LEARNER_HINT, traits.slow_learner_hint, Hint("otherwise, ", hint)]
             )
+        rejections = _find_rejected_pods(expansion, node, result)
         raise DeployError(
             f"{sls} failed",
             code="orchestration-failed",
             node=node.name,
-            problems=explanation.problems,
-            hint=hint,
+            problems=[*explanation.problems, *rejections],
+            hint=rejected_pods.build_hint(run.clock.now()) if rejections else hint,
             job=job,
         )
+
+
+def _find_rejected_pods(expansion: Expansion, node: NodeSpec, result: object) -> list[Problem]:
+    """If the job has waited in vain for a running node, return its Pods that the API rejects."""
+    run = expansion.run
+    waiting_state = expansion.plans[node.name].traits.verify_state.format(node=node.name)
+    states = orchestration_result.parse_states(result)
+    if not any(state.name == waiting_state and state.ran and not state.ok for state in states):
+        return []
+    try:
+        if health.is_deployed(run.cluster.kube.node(node.name) or {}):
+            return rejected_pods.find_rejections(run.cluster.kube, node.name, run.clock.now())
+    except UnreachableError as error:
+        log.debug("node %s: cannot check for rejected Pods: %s", node.name, error.message)
+    return []
 
 
 def _start_job(

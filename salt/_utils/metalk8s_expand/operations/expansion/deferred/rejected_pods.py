@@ -1,0 +1,68 @@
+"""Find out whether the API rejects a node's DaemonSet Pods, as an admission webhook can."""
+
+from __future__ import annotations
+
+from metalk8s_expand.operations.expansion.deferred import daemon_sets
+from metalk8s_expand.platform.hints import Command, Hint
+from metalk8s_expand.platform.kubernetes.api import JsonObject
+from metalk8s_expand.platform.kubernetes.client import Kube, read_if_allowed
+from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE, parse_timestamp
+from metalk8s_expand.platform.problems import Problem
+from metalk8s_expand.platform.sanitize import sanitize
+
+EVENTS_PATH = f"/api/v1/namespaces/{SYSTEM_NAMESPACE}/events"
+# The controller retries at least every 1000 seconds, so an older event is about something else.
+MAX_EVENT_AGE_S = 1200.0
+MAX_REASON_LENGTH = 500
+RETRY_ANNOTATION = "metalk8s-expand.scality.com/retried"
+
+
+def find_rejections(kube: Kube, name: str, now: float) -> list[Problem]:
+    """Quote the reason for each missing Pod that its DaemonSet has recently failed to create.
+
+    The list is empty if the master may not list DaemonSets or their events.
+    """
+    all_daemon_sets = read_if_allowed(lambda: kube.daemon_sets(SYSTEM_NAMESPACE))
+    if not all_daemon_sets or (node_obj := kube.node(name)) is None:
+        return []
+    missing = daemon_sets.find_missing(node_obj, all_daemon_sets, kube.list_system_pods(name))
+    reasons = read_reasons(kube, now) if missing else {}
+    return [
+        Problem(
+            "daemon-set-pod-rejected",
+            f"DaemonSet {SYSTEM_NAMESPACE}/{daemon_set} has no Pod on {name}: {reason}",
+            name,
+        )
+        for daemon_set in missing
+        if (reason := reasons.get(daemon_set))
+    ]
+
+
+def read_reasons(kube: Kube, now: float) -> dict[str, str]:
+    """Return the latest reason why each DaemonSet could not create a Pod, by its name."""
+    query = {"fieldSelector": "reason=FailedCreate"}
+    events = read_if_allowed(lambda: kube.list_all(EVENTS_PATH, query)) or []
+    reasons = {}
+    for event in sorted(events, key=_read_time):
+        subject = event.get("involvedObject") or {}
+        if subject.get("kind") == "DaemonSet" and now - _read_time(event) < MAX_EVENT_AGE_S:
+            reasons[subject.get("name", "")] = sanitize(event.get("message", ""), MAX_REASON_LENGTH)
+    return reasons
+
+
+def build_hint(now: float) -> Hint:
+    """Return the advice. Any change to a DaemonSet ends the back-off of its controller."""
+    return Hint(
+        "repair or remove what rejects these Pods. Kubernetes may wait many minutes before it tries"
+        " again; to have it try now, without restarting any Pod, on the bootstrap node: ",
+        Command(
+            f"kubectl --namespace {SYSTEM_NAMESPACE} annotate daemonsets --all --overwrite"
+            f" {RETRY_ANNOTATION}={now:.0f}"
+        ),
+        "; then run the same command again",
+    )
+
+
+def _read_time(event: JsonObject) -> float:
+    timestamp = event.get("lastTimestamp") or event.get("eventTime")
+    return parse_timestamp(timestamp) if timestamp else 0.0
