@@ -14,7 +14,7 @@ import pytest
 from tests.advice import extract_command
 from tests.lab import faults
 from tests.lab.clusters import Cluster, runs_on
-from tests.lab.hosts import lab, on, runner
+from tests.lab.hosts import get, lab, on, runner
 from tests.lab.snapshots import changes, keeps, new_cluster, snapshot
 
 pytestmark = [pytest.mark.full, runs_on(Cluster("one-host", blank_hosts=1)), changes(new_cluster)]
@@ -194,6 +194,8 @@ def test_kubelet_that_cannot_reach_the_api_is_not_blamed() -> None:
         error = fail_to_expand()
         assert error["hint"].startswith(f"allow TCP 6443 from {HOST} to the API servers")
         assert BOOTSTRAP in follow(error["hint"]) or "haproxy" in follow(error["hint"])
+    # The kubelet can reach the API now, and would register a deleted Node without a cordon.
+    assert get("node", HOST)["spec"]["unschedulable"]
 
 
 @keeps(failed_deployment)

@@ -1,8 +1,8 @@
 """Roll back a failed node where that is safer than leaving it, and describe its final state.
 
-The rollback deletes a Node that no kubelet has reported on: nothing else would delete it, and it
-blocks the controllers. It also removes an unresponsive etcd learner, which would block every other
-member from joining, and a voter that never started, which counts toward the quorum.
+The rollback deletes a Node whose host has no configured kubelet: nothing else would delete it, and
+it blocks the controllers. It also removes an unresponsive etcd learner, which would block every
+other member from joining, and a voter that never started, which counts toward the quorum.
 
 Everything else stays for the next run to resume: installed software, an accepted minion key, and
 the cordon that this tool has set. A replicating learner stays too if the deployment added it. One
@@ -34,7 +34,9 @@ from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.operations.expansion import cordons
 from metalk8s_expand.operations.expansion.host_watch import HOST_DOWN_CODE
 from metalk8s_expand.operations.expansion.operation import Expansion
+from metalk8s_expand.operations.expansion.planning.repair_rules import KUBELET_KUBECONFIG
 from metalk8s_expand.operations.expansion.roles.withdrawal import withdraw_roles
+from metalk8s_expand.operations.preflight.hosts import find_missing_files
 from metalk8s_expand.operations.registration.ownership_store import delete_record
 from metalk8s_expand.platform.clock import Task
 from metalk8s_expand.platform.errors import (
@@ -187,7 +189,7 @@ def roll_back(expansion: Expansion, node: NodeSpec, keeps_node: bool = False) ->
         if may_have_member and (outcome := (yield from remove_unstarted_member(run, node))):
             notes.append(outcome)
         may_delete_node = node.name in expansion.created and not keeps_node
-        if may_delete_node and (outcome := delete_node_without_kubelet(run, node)):
+        if may_delete_node and (outcome := delete_node_without_kubelet(expansion, node)):
             notes.append(outcome)
     except ExpandError as error:
         notes.append(f"the rollback could not be completed: {error.message}")
@@ -231,21 +233,26 @@ def remove_unstarted_member(run: RunContext, node: NodeSpec) -> Task[Text | None
     return f"{label} was removed: {member.error or 'it did not respond'}"
 
 
-def delete_node_without_kubelet(run: RunContext, node: NodeSpec) -> str | None:
-    """Delete a Node that this run created, unless a kubelet has reported on it.
+def delete_node_without_kubelet(expansion: Expansion, node: NodeSpec) -> str | None:
+    """Delete a Node that this run created, unless a kubelet has reported on it or still may.
 
     The Node is kept if it is modified concurrently. Return a note for the report, or None if
     deletion was not attempted.
 
     The node's manifest is first saved on the master, so that the host's address is not lost.
     """
+    run = expansion.run
     kube = run.cluster.kube
+    # Ask the host first, because any change to the Node after it is read prevents the deletion.
+    may_register = _may_register_itself(expansion, node)
     node_obj = kube.node(node.name)
     if node_obj is None or health.is_deployed(node_obj) or not has_our_cordon_mark(node_obj):
         return None
     undeclared_nodes.save_manifest(run.cluster.opts, node)
     if termination.is_terminating(node_obj):
         return None
+    if may_register:
+        return "its Node is kept: its kubelet could register it again, without the cordon"
     run.lock.check()
     metadata = node_obj["metadata"]
     try:
@@ -254,6 +261,17 @@ def delete_node_without_kubelet(run: RunContext, node: NodeSpec) -> str | None:
         return "its Node is kept: another client changed it at the same time"
     delete_record(kube, node.name)
     return "its Node was deleted: no kubelet has ever reported on it"
+
+
+def _may_register_itself(expansion: Expansion, node: NodeSpec) -> bool:
+    """Return whether the host has a kubelet's credentials, or may have and cannot be checked."""
+    run = expansion.run
+    if not run.cluster.keys().is_accepted(node.name):
+        return False
+    files = {node.name: [KUBELET_KUBECONFIG]}
+    with run.keep_alive():
+        missing = find_missing_files(run.cluster, expansion.settings, files)[node.name]
+    return isinstance(missing, UnreachableError) or not missing
 
 
 def describe_final_state(run: RunContext, node: NodeSpec) -> Text:

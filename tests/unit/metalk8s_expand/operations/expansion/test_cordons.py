@@ -11,6 +11,7 @@ from metalk8s_expand.platform.kubernetes.api import FORBIDDEN
 from metalk8s_expand.platform.kubernetes.metadata import format_micro_time
 from tests.results import read_deployment
 from tests.simulation.cluster import LONG_PAUSE_S, METALK8S, STANDALONE, Cluster
+from tests.simulation.machines import KUBELET
 
 pytestmark = pytest.mark.heavy
 
@@ -224,3 +225,22 @@ def test_controller_is_restarted_without_evidence_of_a_rejection(cluster, event)
 
     assert_in_service(cluster, cluster.expand())
     assert cluster.nodes_with("controller manager stopped") == ["boot"]
+
+
+def test_rollback_keeps_the_node_of_a_kubelet_that_may_still_register(cluster):
+    def install_broken_kubelet():
+        machine = cluster.machine("w-1")
+        cluster.minions.configure_proxy(machine)
+        machine.start(KUBELET)
+        machine.stopped.add(KUBELET)
+
+    cluster.declare("w-1", fails_early="the kubelet does not start")
+    cluster.when(lambda: cluster.deployments, install_broken_kubelet)
+    for _ in range(2):
+        assert cluster.expand()["retcode"] == 8
+
+    cluster.start("w-1", KUBELET)
+
+    assert cordon.is_cordoned_by_us(cluster.node("w-1"))
+    cluster.declare("w-1")
+    assert_in_service(cluster, cluster.expand())
