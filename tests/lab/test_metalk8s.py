@@ -2,7 +2,7 @@
 
 The Salt tree imitates MetalK8s 134 or 133: its ``deploy_node`` cordons, drains, registers an etcd member
 through an inner orchestration, applies the highstate, uncordons, and kills every controller manager
-unless that state is made a no-op.
+unless those last two states are made no-ops.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from contextlib import contextmanager
 
 import pytest
 
+from metalk8s_expand.platform.kubernetes.metadata import parse_timestamp
 from metalk8s_expand.platform.salt.untitled_jobs import MIN_AGE_S
 from tests.advice import extract_command
 from tests.lab import disruption, master_faults
@@ -49,6 +50,7 @@ from tests.lab.imitation import (
 )
 from tests.lab.preparation import prepare_and_check
 from tests.lab.snapshots import changes, keeps, new_cluster, snapshot
+from tests.results import read_deployment
 
 pytestmark = runs_on(*BOTH_VERSIONS)
 
@@ -67,8 +69,29 @@ STEPS = (
     "Install etcd node",
     "Register the node into etcd cluster",
     "Run the highstate",
-    "Uncordon the node",
 )
+WAITING_POD = """
+apiVersion: v1
+kind: Pod
+metadata: {name: waiting, namespace: default}
+spec:
+  nodeSelector: {kubernetes.io/hostname: worker-1}
+  terminationGracePeriodSeconds: 0
+  containers: [{name: sleep, image: "docker.io/library/busybox:1.37", command: [sleep, "9999"]}]
+"""
+# Its Service does not exist, so the API server rejects every new Pod.
+BROKEN_WEBHOOK = """
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingWebhookConfiguration
+metadata: {name: no-backend}
+webhooks:
+  - name: no-backend.example.com
+    admissionReviewVersions: [v1]
+    sideEffects: None
+    failurePolicy: Fail
+    clientConfig: {service: {namespace: default, name: no-backend}}
+    rules: [{apiGroups: [""], apiVersions: [v1], operations: [CREATE], resources: [pods]}]
+"""
 
 
 @snapshot(installed)
@@ -98,6 +121,23 @@ def stopped_minion(name):
     on(name, "systemctl", "stop", "salt-minion")
     yield
     on(name, "systemctl", "start", "salt-minion")
+
+
+@contextmanager
+def applied(manifest):
+    kubectl("apply", "--filename=-", stdin=manifest)
+    try:
+        yield
+    finally:
+        kubectl("delete", "--filename=-", stdin=manifest)
+
+
+def wait_for_binding(pod: str) -> float:
+    """Return when the scheduler bound a Pod, rounded down to a second."""
+    arguments = ("pod", pod, "--namespace=default")
+    until("the Pod to be bound", lambda: get(*arguments)["spec"].get("nodeName"), timeout=60)
+    conditions = {each["type"]: each for each in get(*arguments)["status"]["conditions"]}
+    return parse_timestamp(conditions["PodScheduled"]["lastTransitionTime"])
 
 
 def deploy_through_api(name: str, saltenv: str) -> str:
@@ -151,10 +191,41 @@ def test_prepared_master_is_invisible_to_metalk8s(imitation) -> None:
 
 @changes(prepared, into=expanded)
 def test_expand_calls_the_metalk8s_deployment_and_verifies_nodes(imitation) -> None:
-    report = expand_and_check_adjustments(imitation, ["worker-1"])
+    with applied(WAITING_POD):
+        report = expand_and_check_adjustments(imitation, ["worker-1"])
+        bound_at = wait_for_binding("waiting")
 
+    steps = {step["name"]: step for step in read_deployment(report, "worker-1")["steps"]}
+    # The Pod test is the last part of this step.
+    assert bound_at >= int(steps["verify"]["started"] + steps["verify"]["elapsed"]), steps
     assert "Kill kube-controller-manager" not in json.dumps(report["nodes"])
     assert_steps_are_reported(report, STEPS)
+
+
+@pytest.mark.slow
+@changes(prepared)
+def test_webhook_that_rejects_pods_is_named_and_the_node_stays_cordoned() -> None:
+    rollouts = count_dns_rollouts()
+
+    with applied(BROKEN_WEBHOOK), disruption.observe(["bootstrap"]) as observed:
+        code, report, _ = runner("expand", "infra-1")
+
+    assert code == 8, report
+    error = read_deployment(report, "infra-1")["error"]
+    assert error["code"] == "daemon-set-pods-missing", error
+    assert "no-backend.example.com" in error["problems"][0]
+    assert (observed.restarts, count_dns_rollouts()) == ([], rollouts)
+    assert "coredns-unavailable" not in json.dumps(report)
+    assert get("node", "infra-1")["spec"]["unschedulable"]
+    dns_pods = get("pods", "--namespace=kube-system", "--selector=k8s-app=kube-dns")["items"]
+    assert "infra-1" not in [pod["spec"].get("nodeName") for pod in dns_pods]
+
+    on("bootstrap", "sh", "-c", extract_command(error["hint"]))
+    retry = run_successfully("expand", "infra-1")
+
+    assert "deploy" not in [step["name"] for step in read_deployment(retry, "infra-1")["steps"]]
+    assert not get("node", "infra-1")["spec"].get("unschedulable")
+    assert count_dns_rollouts() == rollouts + 1
 
 
 @changes(expanded, into=four_nodes)

@@ -43,38 +43,6 @@ ISOLATION = """table inet isolation {
     chain forward { type filter hook forward priority 0; tcp dport 20257 drop; }
 }
 """
-# The API server rejects the Pods that this DaemonSet should have on worker-1.
-BLOCKED_DAEMON_SET = """
-apiVersion: admissionregistration.k8s.io/v1
-kind: ValidatingAdmissionPolicy
-metadata: {name: blocked}
-spec:
-  matchConstraints:
-    objectSelector: {matchLabels: {app: blocked}}
-    resourceRules: [{apiGroups: [""], apiVersions: [v1], operations: [CREATE], resources: [pods]}]
-  validations:
-    - expression: >-
-        object.spec.affinity.nodeAffinity.requiredDuringSchedulingIgnoredDuringExecution
-        .nodeSelectorTerms[0].matchFields[0].values[0] != 'worker-1'
----
-apiVersion: admissionregistration.k8s.io/v1
-kind: ValidatingAdmissionPolicyBinding
-metadata: {name: blocked}
-spec: {policyName: blocked, validationActions: [Deny]}
-"""
-DAEMON_SET = """
-apiVersion: apps/v1
-kind: DaemonSet
-metadata: {name: blocked, namespace: kube-system}
-spec:
-  selector: {matchLabels: {app: blocked}}
-  template:
-    metadata: {labels: {app: blocked}}
-    spec:
-      tolerations: [{operator: Exists}]
-      terminationGracePeriodSeconds: 1
-      containers: [{name: sleep, image: "docker.io/library/busybox:1.37", command: [sleep, "9999"]}]
-"""
 
 
 def send_signal(name, pattern):
@@ -110,23 +78,6 @@ def test_isolated_canary_keeps_the_rest_of_the_batch_out():
         on("bootstrap", "nft", "delete", "table", "inet", "isolation")
     run_successfully("expand", "infra-1")
     assert count_restarts(CONTROLLER_MANAGER) == restarts
-
-
-@changes(infra_added)
-def test_missing_daemon_set_pod_restarts_the_controller_manager_once():
-    restarts = count_restarts(CONTROLLER_MANAGER)
-    kubectl("apply", "--filename=-", stdin=f"{BLOCKED_DAEMON_SET}---{DAEMON_SET}")
-    with ThreadPoolExecutor(1) as pool:
-        expansion = pool.submit(run_successfully, "expand", "worker-1")
-        until(
-            "the restart of the controller manager",
-            lambda: expansion.done() or count_restarts(CONTROLLER_MANAGER) > restarts,
-            timeout=900,
-        )
-        kubectl("delete", "--filename=-", stdin=BLOCKED_DAEMON_SET)
-        expansion.result()
-
-    assert count_restarts(CONTROLLER_MANAGER) == restarts + 1
 
 
 @changes(infra_added)
