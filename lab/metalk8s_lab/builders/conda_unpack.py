@@ -8,6 +8,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import hashlib
+import os
 import sys
 import tempfile
 from pathlib import Path
@@ -44,4 +45,9 @@ def main() -> str | None:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    failure = main()
+    if failure is not None:
+        print(failure, file=sys.stderr, flush=True)
+    # Skip Python's shutdown. py-rattler's threads cannot be stopped, and crash the process if they
+    # call into Python during it: https://github.com/PyO3/pyo3-async-runtimes/issues/40
+    os._exit(0 if failure is None else 1)

@@ -13,6 +13,8 @@ from metalk8s_lab import settings
 from metalk8s_lab.builders import binaries, conda, pypi
 from metalk8s_lab.errors import LabError
 
+from tests.fakes import exit_crash
+
 # Every download fails until the file "online" exists. A build creates the program "pause".
 FAKE_GO = """#!/bin/sh
 case $1 in
@@ -97,6 +99,13 @@ def test_package_is_downloaded_once(mirror):
     assert collect("kubectl") == {"kubectl": "original"}
     assert collect("kubectl") == {"kubectl": "original"}
     assert mirror.requests == ["kubectl-1.0-0.tar.bz2"]
+
+
+def test_download_avoids_the_crash_of_rattler_at_exit(mirror, tmp_path):
+    exit_crash.install(tmp_path)
+
+    with mock.patch.object(pypi, "install", return_value=tmp_path):
+        assert collect("kubectl") == {"kubectl": "original"}
 
 
 def test_package_with_another_checksum_is_rejected_and_not_cached(mirror, tmp_path):
