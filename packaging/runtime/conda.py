@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
-import os
 import shutil
+import subprocess
+import sys
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -12,7 +12,7 @@ from runtime.cache import get_path, lock
 from runtime.errors import RuntimeBuildError
 from runtime.packages import CondaPackage
 
-_TIMEOUT_S = 900
+_DOWNLOAD_SCRIPT = Path(__file__).with_name("conda_download.py")
 
 
 def fetch(package: CondaPackage, cache: Path) -> Path:
@@ -41,19 +41,21 @@ def unpack(packages: Sequence[CondaPackage], target: Path, cache: Path) -> None:
 def _download(package: CondaPackage, scratch: Path) -> Path:
     """Download, verify and unpack a package in ``scratch``. Return the unpacked directory."""
     # A build whose packages are all cached needs only the standard library.
-    from rattler import Channel, Client
-    from rattler.package_streaming import download_to_path, extract
+    from rattler.package_streaming import extract
 
-    channel = Channel(os.environ.get("CONDA_FORGE_MIRROR") or "conda-forge")
-    url = f"{channel.base_url}{package.subdirectory}/{package.filename}"
     archive = scratch / package.filename
-    try:
-        asyncio.run(download_to_path(Client.default_client(timeout=_TIMEOUT_S), url, archive))
-    except Exception as error:  # py-rattler's exceptions have no common base class.
+    # The script has its own timeout.
+    result = subprocess.run(
+        [sys.executable, _DOWNLOAD_SCRIPT, f"{package.subdirectory}/{package.filename}", archive],
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    if result.returncode != 0:
         raise RuntimeBuildError(
-            f"cannot download {package.filename} from conda-forge: {error};"
+            f"cannot download {package.filename} from conda-forge: {result.stderr.strip()};"
             " to use a mirror, set CONDA_FORGE_MIRROR to its URL"
-        ) from error
+        )
     # py-rattler 0.30 accepts an expected checksum but does not enforce it.
     package.verify(archive)
     extract(archive, scratch / "unpacked")
