@@ -727,14 +727,15 @@ def list_listeners(host):
     ports = set(host.get_requested("ports"))
     if not ports:
         return []
-    sockets = []
+    # The kernel may repeat a line if other sockets are opened while its table is read.
+    sockets = set()
     for table in read_socket_tables(host):
         for line in table.splitlines():
             fields = line.split()
             hex_address, _, hex_port = fields[1].partition(":")
             if fields[3] == TCP_LISTEN and int(hex_port, 16) in ports:
                 inode = fields[9]
-                sockets.append((parse_proc_address(hex_address), int(hex_port, 16), inode))
+                sockets.add((parse_proc_address(hex_address), int(hex_port, 16), inode))
     if not sockets:
         return []
     processes = find_socket_owners(host, {inode for _, _, inode in sockets})

@@ -217,12 +217,20 @@ def test_listeners_of_requested_ports_with_their_processes(make_host: Any, tmp_p
     assert host_facts.list_listeners(make_host(files)) == []
 
 
+def test_listener_that_the_kernel_repeats_is_listed_once(make_host: Any) -> None:
+    repeated = TCP.splitlines()[1].replace(" 0:", "13:")
+    host = make_host({"/proc/net/tcp": TCP + repeated, "/proc/net/tcp6": ""}, ports=[22])
+    assert host_facts.list_listeners(host) == [["0.0.0.0", 22, ""]]
+
+
 @pytest.mark.parametrize("address", [LOCAL, "::1"])
 def test_a_listener_of_this_machine(address: str) -> None:
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     with socket.create_server((address, 0), family=family) as server:
         port = server.getsockname()[1]
-        [result] = host_facts.list_listeners(host_facts.InspectedHost({"ports": [port]}))
+        listeners = host_facts.list_listeners(host_facts.InspectedHost({"ports": [port]}))
+    # The kernel picks a port that is free on this address. It may be in use on another.
+    [result] = [listener for listener in listeners if listener[0] == address]
     assert result[:2] == [address, port]
     assert result[2]
 
