@@ -12,7 +12,8 @@ import sys
 import tempfile
 from pathlib import Path
 
-from tests.integration.sshd import FIRST_UID, SSHD, free_port, keygen, wait_for_port
+from tests.integration.sshd import FIRST_UID, SSHD, keygen, wait_for_port
+from tests.ports import free_port
 from tests.timing import GENEROUS_S
 
 USER = "deploy"

@@ -22,6 +22,7 @@ from typing import Any
 import pytest
 
 from metalk8s_expand.platform.ssh.target import Target
+from tests.ports import free_port
 from tests.timing import GENEROUS_S
 
 SSHD = "/usr/sbin/sshd"
@@ -146,14 +147,6 @@ def keygen(path: Path, kind: str = "ed25519", passphrase: str = "") -> Path:
     command = ["ssh-keygen", "-q", "-t", kind, "-N", passphrase, "-f", str(path)]
     subprocess.run(command, check=True, stdin=subprocess.DEVNULL, timeout=60)
     return path
-
-
-def free_port() -> int:
-    """Return a port that is free on all IPv4 and IPv6 addresses."""
-    with socket.socket(socket.AF_INET6) as probe:
-        probe.bind(("::", 0))
-        port: int = probe.getsockname()[1]
-        return port
 
 
 def wait_for_port(port: int, process: subprocess.Popen[bytes], log: Path) -> None:

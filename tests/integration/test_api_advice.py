@@ -27,7 +27,7 @@ from tests.extension import ROOT
 from tests.integration.advice import SALTENV, Operator, extract_command
 from tests.integration.apiserver import ApiServer
 from tests.integration.pki import Authority
-from tests.integration.sshd import free_port
+from tests.ports import free_port
 from tests.timing import eventually
 
 pytestmark = pytest.mark.slow

@@ -19,7 +19,8 @@ from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.ssh import command, process
 from metalk8s_expand.platform.ssh.failures import HINTS
 from metalk8s_expand.platform.ssh.target import Target
-from tests.integration.sshd import Server, free_port, in_namespace, keygen, trusting
+from tests.integration.sshd import Server, in_namespace, keygen, trusting
+from tests.ports import free_port
 from tests.timing import GENEROUS_S, HANG_S, does_not_hang
 
 TIMEOUT = GENEROUS_S

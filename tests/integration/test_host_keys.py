@@ -13,8 +13,9 @@ import pytest
 
 from metalk8s_expand.cluster.config import settings
 from metalk8s_expand.commands.preflight import host_keys
-from tests.integration.sshd import free_port, keygen
+from tests.integration.sshd import keygen
 from tests.integration.test_ssh_proxy import JumpHost, jump, server, silent_port
+from tests.ports import free_port
 from tests.timing import GENEROUS_S
 
 __all__ = ["jump", "server", "silent_port"]

@@ -18,7 +18,8 @@ from saltfactories.manager import FactoriesManager
 
 from tests.integration.advice import Operator, extract_command
 from tests.integration.ssh_host import USER, SshHost
-from tests.integration.sshd import free_port, keygen
+from tests.integration.sshd import keygen
+from tests.ports import free_port
 from tests.timing import GENEROUS_S, eventually
 
 pytestmark = pytest.mark.slow

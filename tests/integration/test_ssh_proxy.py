@@ -23,7 +23,8 @@ from metalk8s_expand.operations.preflight.ssh import ReachableHost, check_ssh
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.ssh import command
 from metalk8s_expand.platform.ssh.target import Target
-from tests.integration.sshd import Server, free_port, keygen, trusting
+from tests.integration.sshd import Server, keygen, trusting
+from tests.ports import free_port
 from tests.timing import GENEROUS_S
 
 SHORT_TIMEOUT_S = 5.0

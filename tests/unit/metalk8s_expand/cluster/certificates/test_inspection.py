@@ -47,7 +47,8 @@ class Host:
     def start(self, address: str = "127.0.0.1") -> None:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.load_cert_chain(f"{self.path}.crt", f"{self.path}.key")
-        self._server = HTTPServer((address, 0), BaseHTTPRequestHandler)
+        # The inspection finds the address by the port, so no other address may use that port.
+        self._server = HTTPServer((address, free_port()), BaseHTTPRequestHandler)
         self._server.socket = context.wrap_socket(self._server.socket, server_side=True)
         threading.Thread(
             target=self._server.serve_forever, kwargs={"poll_interval": 0.02}, daemon=True
