@@ -67,6 +67,7 @@ from metalk8s_expand.platform.problems import (
 from metalk8s_expand.platform.salt import cache, minions
 from metalk8s_expand.platform.salt.master import get_master_node
 from metalk8s_expand.platform.salt_calls.terminal_logs import hide_logs_from_terminal
+from metalk8s_expand.runs import unfinished_removals
 
 log = logging.getLogger(__name__)
 
@@ -106,17 +107,16 @@ def health(
     returned = {each.node for each in problems if each.code == duplicates.RETURNED_CODE}
     selected = [node for node in selected if node.name not in returned]
     deployed_names = [name for name in deployed_names if name not in returned]
-    problems += verification.find_cluster_problems(cluster, overview.members)
-    members = [each for each in overview.members or () if names is None or each.name in names]
-    problems += _find_members_without_role(members, observed)
-    problems += _find_terminating_nodes(settings, observed, names)
-    problems += verification.find_addon_problems(cluster, observed.values())
+    problems += _check_cluster(cluster, settings, observed, overview, names)
     # Check the Pods of other nodes too: the bootstrap node is not declared, but its controllers
     # serve all nodes.
     restarting_pods = verification.find_unready_control_plane_pods(cluster.kube, selected_names)
     problems += chain.from_iterable(restarting_pods.values())
     unfinished = _read_unfinished_deployments(ctx, selected, deployed_names, observed)
-    problems += _check_declared_nodes(cluster, selected, observed, overview.members, unfinished)
+    removals = unfinished_removals.read(cluster.kube, settings.nodes)
+    problems += _check_declared_nodes(
+        cluster, selected, observed, overview.members, unfinished, removals
+    )
     problems += _check_deployed_nodes(cluster, settings, deployed_names, observed)
     problems += _check_other_api_servers(overview, selected_names)
     proxies, proxy_problems = read_proxies(ctx.cluster)
@@ -137,6 +137,8 @@ def health(
         problems += _run_pod_test(ctx, settings, ready_names)
 
     warnings = survey.warnings + expiry.find_warnings(certificates, settings.certificates, renewal)
+    problems = _add_removals(problems, removals, selected_names)
+    warnings = _add_removals(warnings, removals, removals.keys() - selected_names)
     untested = [] if probe else [to_problem(nodes_health.UNTESTED_NOTE)]
     untested += _describe_unchecked_nodes(settings, observed, names)
     data: HealthData = {
@@ -154,12 +156,36 @@ def health(
     }
     _correct_api_servers(data["overview"]["api_servers"], problems)
     if problems:
-        unregistered = [node.name for node in selected if node.name not in observed]
-        # Remove duplicates: an unhealthy etcd member is reported for etcd and for its node.
-        problems = list(dict.fromkeys(problems))
+        known = {*observed, *removals}
+        unregistered = [node.name for node in selected if node.name not in known]
         hint = _build_hint(settings, certificates, unregistered, len(problems))
-        _add_error(ctx, data, problems, hint)
+        _add_error(ctx, data, problems, unfinished_removals.correct_hint(removals, hint))
     return ctx.render(render_health, data)
+
+
+def _check_cluster(
+    cluster: ClusterContext,
+    settings: Settings,
+    observed: Mapping[str, NodeObject],
+    overview: Overview,
+    names: Sequence[str] | None,
+) -> list[Problem]:
+    members = [each for each in overview.members or () if names is None or each.name in names]
+    return [
+        *verification.find_cluster_problems(cluster, overview.members),
+        *_find_members_without_role(members, observed),
+        *_find_terminating_nodes(settings, observed, names),
+        *verification.find_addon_problems(cluster, observed.values()),
+    ]
+
+
+def _add_removals(
+    problems: Sequence[Problem], removals: unfinished_removals.Removals, names: Collection[str]
+) -> list[Problem]:
+    """Put the named nodes' unfinished removals first, because they explain other problems."""
+    listed = [removal.problem for name, removal in removals.items() if name in names]
+    # Remove duplicates: an unhealthy etcd member is reported for etcd and for its node.
+    return listed + unfinished_removals.correct_problems(removals, dict.fromkeys(problems))
 
 
 def _add_error(
@@ -303,6 +329,7 @@ def _check_declared_nodes(
     observed: Mapping[str, NodeObject],
     members: Sequence[Member] | None,
     unfinished: Mapping[str, Text],
+    leaving: Collection[str],
 ) -> list[Problem]:
     """Check that each node exists, is healthy and matches the pillar, and return the problems.
 
@@ -315,8 +342,8 @@ def _check_declared_nodes(
             predicate = "is declared and not registered"
             problems.append(describe_node("node-not-registered", node.name, predicate))
             continue
-        if termination.is_terminating(node_obj):
-            # It has already been reported, and no other hint applies to it.
+        if termination.is_terminating(node_obj) or node.name in leaving:
+            # It is reported elsewhere, and no other hint applies to it.
             continue
         # This comes first, because it explains the missing labels and Pods.
         if blocker := find_blocker(node, node_obj):

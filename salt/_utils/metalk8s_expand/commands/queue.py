@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 
 from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.commands.expand import Expand
@@ -11,6 +12,7 @@ from metalk8s_expand.operations.expansion.options import ExpandOptions
 from metalk8s_expand.operations.expansion.planning import planner
 from metalk8s_expand.operations.expansion.planning.plan import SelectPlan
 from metalk8s_expand.operations.expansion.request import ExpandRequest
+from metalk8s_expand.operations.queue.holds import find_holds
 from metalk8s_expand.operations.queue.render import render_requests
 from metalk8s_expand.operations.queue.store import submit_request
 from metalk8s_expand.operations.queue.worker import QueueWorker
@@ -40,6 +42,7 @@ def work(ctx: CommandContext) -> Result:
         ctx.cluster.leases(),
         ctx.settings,
         lambda settings, names: planner.compute_plan(ctx.cluster, settings, names, ctx.clock),
+        partial(find_holds, ctx.cluster),
         expand_nodes,
         ctx.clock,
     )

@@ -44,6 +44,7 @@ from metalk8s_expand.operations.status.render import render_status
 from metalk8s_expand.operations.status.schema import (
     ConfigurationData,
     DeclaredNodeStatusData,
+    EtcdSummary,
     NodeState,
     NodeStatusData,
     PreparedHostData,
@@ -57,6 +58,7 @@ from metalk8s_expand.platform.kubernetes.metadata import get_labels
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import (
     Problem,
+    load_problems,
     serialize_details,
     serialize_texts,
     to_problem,
@@ -64,6 +66,7 @@ from metalk8s_expand.platform.problems import (
 from metalk8s_expand.platform.salt import cache
 from metalk8s_expand.platform.salt.pillar.compilation import PILLAR_KEY, read_master_pillar
 from metalk8s_expand.platform.salt.saltenv import ORCHESTRATION
+from metalk8s_expand.runs import unfinished_removals
 from metalk8s_expand.runs.journal.reader import (
     CurrentRunData,
     describe_current_run,
@@ -149,6 +152,8 @@ def status(
         "configuration": configuration,
         "saltenvs": inspected_saltenvs,
     }
+    if removals := unfinished_removals.read(kube, settings.nodes):
+        _add_removals(data, removals)
     if declaration_error:
         data["retcode"] = declaration_error.retcode
         data["error"] = declaration_error.as_dict()
@@ -188,9 +193,28 @@ def _read_configuration(
     return fill_defaults(declared, cluster_values), configuration, error
 
 
-def _add_problems(configuration: ConfigurationData, problems: Sequence[Problem]) -> None:
-    configuration["problems"] += serialize_texts(problems)
-    configuration["problem_details"] += serialize_details(problems)
+def _add_problems(section: ConfigurationData | NodeStatusData, problems: Sequence[Problem]) -> None:
+    section["problems"] += serialize_texts(problems)
+    section["problem_details"] += serialize_details(problems)
+
+
+def _add_removals(data: StatusResult, removals: unfinished_removals.Removals) -> None:
+    """List the unfinished removals, and correct all advice that would undo them."""
+    nodes: dict[str, NodeStatusData] = {**data["nodes"], **data["undeclared"]}
+    sections: list[NodeStatusData | ConfigurationData | EtcdSummary] = [
+        *nodes.values(),
+        data["configuration"],
+        data["overview"]["etcd"],
+    ]
+    for section in sections:
+        problems = load_problems(section["problems"], section["problem_details"])
+        problems = unfinished_removals.correct_problems(removals, problems)
+        section["problems"] = serialize_texts(problems)
+        section["problem_details"] = serialize_details(problems)
+    in_progress = _find_nodes_in_progress(data["now"])
+    for name, removal in removals.items():
+        if name not in in_progress:
+            _add_problems(nodes.get(name) or data["configuration"], [removal.problem])
 
 
 def _describe_declared_nodes(

@@ -121,7 +121,7 @@ def find_cordon_problems(node_obj: NodeObject, declared: bool = True) -> list[Pr
             Command(f"kubectl uncordon {name}"),
         )
     elif cordoned_by is None:
-        cordoned_by = "this project until its deployment has succeeded"
+        cordoned_by = "this project until its deployment or removal has ended"
         hint = build_command("expand", name)
     elif is_cordoned_by_deployment(node_obj):
         prerequisite = "" if declared else "declare the node and "

@@ -94,6 +94,9 @@ def prepare_expansion(
         run.progress("", "plan", "checking the cluster")
         raise_if_error(preview.check_cluster(run.cluster, settings, request, run.earlier_jobs))
         plan = preview.plan_request(run.cluster, settings, request, run.base_clock)
+        # Otherwise a cordon by this run would revive a removal that the operator has withdrawn.
+        for name in run.journal.record.removals.keys() - plan.removals.keys():
+            run.journal.record_removal(name, None)
         raise_if_error(find_plan_change(plan, options.plan, request.saved))
         if select_plan:
             plan = select_plan(plan)

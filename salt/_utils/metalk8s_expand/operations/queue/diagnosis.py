@@ -42,7 +42,7 @@ def find_queue_problems(opts: Mapping[str, Any], kube: Kube, now: float) -> list
     overdue = [
         node
         for node, request in read_requests(kube).items()
-        if not request.attempts and now - request.since > MAX_PICKUP_DELAY_S
+        if not (request.attempts or request.error) and now - request.since > MAX_PICKUP_DELAY_S
     ]
     if overdue:
         message = Hint(

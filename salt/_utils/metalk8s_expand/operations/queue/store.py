@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import random
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import TypedDict
 
 from metalk8s_expand.cluster.config.settings import Settings
@@ -108,16 +108,14 @@ def has_request(kube: Kube, node: str) -> bool:
     return node in (config_map.get("data") or {})
 
 
-def delete_request(kube: Kube, node: str, clock: Clock) -> None:
-    """Delete the node's request, without losing one that arrives for another node meanwhile."""
+def delete_requests(kube: Kube, names: Collection[str], clock: Clock) -> None:
+    """Delete these nodes' requests, without losing one that arrives for another node meanwhile."""
 
-    def attempt() -> None:
-        config_map = kube.config_map(NAMESPACE, CONFIG_MAP_NAME) or {}
-        entries = dict(config_map.get("data") or {})
-        if entries.pop(node, None) is not None:
-            store_config_map(kube, NAMESPACE, CONFIG_MAP_NAME, entries, config_map)
+    def delete(requests: Requests) -> Requests:
+        return {name: request for name, request in requests.items() if name not in names}
 
-    retry_on_conflict(attempt, TimeLimit(WRITE_TIMEOUT_S, clock, _choose_retry_delay))
+    if names:
+        change_requests(kube, delete, clock)
 
 
 def _parse_entries(entries: Mapping[str, str] | None) -> dict[str, Request]:

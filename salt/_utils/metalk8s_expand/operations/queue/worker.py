@@ -17,6 +17,7 @@ from metalk8s_expand.operations.queue.rules import Request, RequestData
 from metalk8s_expand.operations.queue.store import (
     Requests,
     change_requests,
+    delete_requests,
     list_requests,
     read_requests,
 )
@@ -72,6 +73,8 @@ class QueueWorker:
     # Renders the pillar. It is only called if there are requests.
     load_settings: Callable[[], Settings]
     compute_plan: Callable[[Settings, Sequence[str]], Plan]
+    # Returns why some of the named nodes must not be added now.
+    find_holds: Callable[[Settings, Sequence[str]], Mapping[str, str]]
     expand: Expand
     clock: Clock
     # The nodes for which this pass has recorded the start of an attempt.
@@ -95,9 +98,11 @@ class QueueWorker:
             completed = self.compute_plan(settings, list(requests)).unchanged
             self._remove(completed)
             due = [name for name in due if name not in completed]
+            held = self._hold(settings, due)
+            due = [name for name in due if name not in held]
             if not due:
                 return self._build_result(done=completed)
-            return self._expand_nodes(due, requests)
+            return self._expand_nodes(settings, due, requests)
         except LockedError as error:
             if not self._attempted:
                 return self._build_result(locked=error.message)
@@ -118,11 +123,24 @@ class QueueWorker:
             self._remove(undeclared)
         return {name: request for name, request in requests.items() if name in settings.nodes}
 
-    def _expand_nodes(self, names: Sequence[str], requests_before: Requests) -> WorkerResult:
+    def _hold(self, settings: Settings, names: Sequence[str]) -> Collection[str]:
+        """Return the requests that have to wait, and store why. This does not use an attempt."""
+        holds = self.find_holds(settings, names) if names else {}
+        self._update(holds, lambda request: request.with_error(holds[request.node]))
+        return holds
+
+    def _expand_nodes(
+        self, settings: Settings, names: Sequence[str], requests_before: Requests
+    ) -> WorkerResult:
         """Run the expansion, and update the queue with the outcome for each node."""
 
         def select_nodes(plan: Plan) -> Plan:
-            return _put_failed_last(self._record_attempts_and_select_nodes(plan), requests_before)
+            # A removal may have run before this run took the lock.
+            plan = plan.without(self._hold(settings, names))
+            plan = self._record_attempts_and_select_nodes(plan)
+            omitted = set(names).difference(plan.unchanged, self._attempted)
+            warnings = tuple(each for each in plan.warnings if each.node not in omitted)
+            return _put_failed_last(replace(plan, warnings=warnings), requests_before)
 
         report = self.expand(names, self._choose_lock_timeout(), select_nodes)
         held_back = {node["name"] for node in report.get("nodes", ()) if _was_held_back(node)}
@@ -193,11 +211,7 @@ class QueueWorker:
         return remaining
 
     def _remove(self, names: Sequence[str]) -> None:
-        def remove(requests: Requests) -> Requests:
-            return {name: request for name, request in requests.items() if name not in names}
-
-        if names:
-            change_requests(self.kube, remove, self.clock)
+        delete_requests(self.kube, names, self.clock)
 
     def _update(self, names: Collection[str], transform: Callable[[Request], Request]) -> None:
         """Apply ``transform`` to those of the named requests that are still in the queue."""

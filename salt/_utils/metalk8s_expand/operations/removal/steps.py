@@ -47,7 +47,7 @@ def dequeue(removal: Removal) -> str:
     """Delete the queued request to add the node."""
     run = removal.run
     run.lock.check()
-    queue_store.delete_request(run.cluster.kube, removal.name, run.clock)
+    queue_store.delete_requests(run.cluster.kube, [removal.name], run.clock)
     return "deleted"
 
 

@@ -6,7 +6,7 @@ saved list: after an interruption, the next run detects them from the state of t
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any
@@ -17,6 +17,7 @@ from metalk8s_expand.cluster.hosts import prepared_hosts, undeclared_nodes
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.deployments.cluster_wide import running_operations
 from metalk8s_expand.operations import learners
+from metalk8s_expand.operations.queue.store import delete_requests
 from metalk8s_expand.operations.removal import cleanup
 from metalk8s_expand.operations.removal.final_notes import build_notes
 from metalk8s_expand.operations.removal.operation import Batch, Removal
@@ -28,9 +29,11 @@ from metalk8s_expand.operations.removal.scheduler import schedule
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import raise_if_error
 from metalk8s_expand.platform.salt import cache
-from metalk8s_expand.runs import orphaned_jobs
+from metalk8s_expand.runs import orphaned_jobs, unfinished_removals
 from metalk8s_expand.runs.context import RunContext
-from metalk8s_expand.runs.journal.record import REMOVAL_STARTED
+from metalk8s_expand.runs.journal.record import REMOVAL_STARTED, RemovalIntent
+from metalk8s_expand.runs.journal.writer import JournalWriter
+from metalk8s_expand.runs.options import collect_arguments
 from metalk8s_expand.runs.plans import find_plan_change
 from metalk8s_expand.runs.reports.phases import PhaseName
 from metalk8s_expand.runs.reports.report import NodeReport
@@ -126,9 +129,7 @@ def execute_removal(prepared: PreparedRemoval) -> OperationResult:
         batch.run.progress.set_node_count(len(plan.leaving))
 
     learners.clean_up(batch, plan.learners)
-    for node in plan.leaving:
-        if node.has_step(StepName.RESET) and node.inventory.contact:
-            batch.run.journal.record_unwiped_host(node.name, node.inventory.contact.address)
+    _record_nodes(batch.run.journal, plan)
     removals = [Removal(batch, node) for node in plan.leaving]
     schedule(batch, removals)
 
@@ -141,7 +142,8 @@ def execute_removal(prepared: PreparedRemoval) -> OperationResult:
         if node.inventory.preparation:
             with batch.require(f"the removal of the record of {node.name}"):
                 prepared_hosts.forget(batch.run.cluster, node.name, keeps_contact=True)
-        _forget_node(batch.run, plan.request, node)
+    with batch.require("the deletion of the queued requests"):
+        _forget_nodes(batch.run, plan.request, removed)
 
     details: ReportDetails = {
         "plan": plan.as_dict(),
@@ -196,6 +198,33 @@ def _build_node_report(batch: Batch, node: NodePlan) -> NodeReport:
     return replace(batch.build_node_report(node.name), planned_steps=planned_steps)
 
 
+def _record_nodes(journal: JournalWriter, plan: RemovalPlan) -> None:
+    """Record what later commands need to know if this run does not finish."""
+    for node in plan.leaving:
+        journal.record_removal(node.name, _describe_intent(plan.request, node))
+        if node.has_step(StepName.RESET) and node.inventory.contact:
+            journal.record_unwiped_host(node.name, node.inventory.contact.address)
+    if not plan.request.single:
+        # The steps of several nodes do not each wait for a write.
+        journal.save()
+
+
+def _describe_intent(request: RemovalRequest, node: NodePlan) -> RemovalIntent:
+    return RemovalIntent(
+        new=request.replacement.new.name if request.replacement else "",
+        arguments=collect_arguments(request.options, wait_s=0, max_parallel=None, confirm=False),
+        outage=unfinished_removals.describe_outage(node.inventory.node or {}),
+    )
+
+
+def _forget_nodes(run: RunContext, request: RemovalRequest, nodes: Sequence[NodePlan]) -> None:
+    # Requests may have arrived during the removal, and only its records hold them back.
+    if not request.reuses_name:
+        delete_requests(run.cluster.kube, {node.name for node in nodes}, run.clock)
+    for node in nodes:
+        _forget_node(run, request, node)
+
+
 def _forget_node(run: RunContext, request: RemovalRequest, node: NodePlan) -> None:
     """Delete the records with which a killed run would have been resumed for an undeclared node."""
     run.journal.record_unwiped_host(node.name, None)
@@ -207,6 +236,7 @@ def _forget_node(run: RunContext, request: RemovalRequest, node: NodePlan) -> No
     if request.replacement and not request.reuses_name:
         # The replacement is not complete, so a later run may still need to recognize the old name.
         return
+    run.journal.record_removal(node.name, None)
     # After the old node has gone, any other entry is about the deployment of its replacement.
     if (
         not request.is_cleanup_only

@@ -18,6 +18,7 @@ from metalk8s_expand.operations.expansion import installers
 from metalk8s_expand.operations.expansion import workflow as expansion_workflow
 from metalk8s_expand.operations.expansion.deploy import master_delays
 from metalk8s_expand.operations.expansion.options import ExpandOptions
+from metalk8s_expand.operations.queue.store import delete_requests
 from metalk8s_expand.operations.removal import workflow as removal_workflow
 from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
 from metalk8s_expand.operations.removal.planning.plan import RemovalPlan
@@ -30,6 +31,7 @@ from metalk8s_expand.platform.clock import Wait, retry_until, run_task
 from metalk8s_expand.platform.errors import (
     ConflictError,
     DeployError,
+    ExpandError,
     LockedError,
     UnreachableError,
     raise_if_error,
@@ -107,7 +109,10 @@ def execute_replacement(
         else _remove(run, settings, plan)
     )
     if first.report.ok and second.report.ok:
-        second = _finish(run, settings, plan, second)
+        try:
+            second = _finish(run, settings, plan, second)
+        except ExpandError as error:
+            second = second.with_failure(error)
     yield second
 
 
@@ -226,6 +231,8 @@ def _finish(
     """Record that the replacement is complete, and return the last result with closing notes."""
     old = plan.request.old
     if not plan.request.keeps_name:
+        delete_requests(run.cluster.kube, [old], run.clock)
+        run.journal.record_removal(old, None)
         # Until now, a killed run needed this record to tell the old name from a typo.
         run.journal.clear_unfinished(old)
         if old in settings.nodes:

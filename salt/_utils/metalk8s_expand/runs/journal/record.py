@@ -11,6 +11,7 @@ run created but no kubelet uses yet.
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any
@@ -72,6 +73,18 @@ class RoleAddition:
 
 
 @dataclass(frozen=True)
+class RemovalIntent:
+    """What an operator has asked a removal or a replacement to do with one node."""
+
+    # The name of its replacement, if it has one.
+    new: str = ""
+    # The options with which to repeat the command.
+    arguments: Mapping[str, object] = field(default_factory=dict)
+    # What already kept the node out of service, such as an operator's cordon.
+    outage: str = ""
+
+
+@dataclass(frozen=True)
 class JournalRecord:
     """The content of the journal: the progress of one run, and what earlier runs left unfinished.
 
@@ -124,6 +137,9 @@ class JournalRecord:
     joining: tuple[str, ...] = ()
     # The address of each host that a removal has yet to wipe. Nothing else may be left of its node.
     unwiped: Mapping[str, str] = field(default_factory=dict)
+    # The removals that no run has finished or undone. The cluster does not show these, because a
+    # half-removed node looks like a half-added one.
+    removals: Mapping[str, RemovalIntent] = field(default_factory=dict)
 
     @property
     def jobs(self) -> set[str]:
@@ -182,6 +198,7 @@ def build_next_record(previous: JournalRecord | None, new: JournalRecord) -> Jou
         pending_checks=previous.pending_checks,
         role_additions=previous.role_additions,
         joining=previous.joining,
+        removals=previous.removals,
         unwiped={
             name: address
             for name, address in previous.unwiped.items()
@@ -230,6 +247,7 @@ def _dump_json(record: JournalRecord) -> str:
         "pending_checks": record.pending_checks,
         "role_additions": {name: asdict(entry) for name, entry in record.role_additions.items()},
         "joining": record.joining,
+        "removals": {name: asdict(entry) for name, entry in record.removals.items()},
     }
     return json.dumps(fields, separators=(",", ":"), sort_keys=True)
 
@@ -259,6 +277,8 @@ def parse(text: str) -> JournalRecord | None:
         # Older releases did not record this, so any node that they left unfinished may be new.
         names = {*record.nodes, *record.failed, *record.unfinished}
         record = replace(record, joining=tuple(sorted(names)))
+    if "removals" not in fields:
+        record = replace(record, removals=_infer_removals(record))
     return record
 
 
@@ -299,6 +319,12 @@ def _parse_fields(fields: Mapping[str, Any]) -> JournalRecord:
             for name, entry in fields.get("role_additions", {}).items()
         },
         joining=tuple(map(str, fields.get("joining", ()))),
+        removals={
+            str(name): RemovalIntent(
+                str(entry["new"]), {**entry["arguments"]}, str(entry["outage"])
+            )
+            for name, entry in fields.get("removals", {}).items()
+        },
     )
 
 
@@ -344,6 +370,17 @@ def _infer_unfinished_deployments(record: JournalRecord) -> dict[str, str]:
         if step.step in LEGACY_DESTRUCTIVE_STEPS:
             unfinished[node] = REMOVAL_STARTED
     return unfinished
+
+
+def _infer_removals(record: JournalRecord) -> dict[str, RemovalIntent]:
+    """Return the removals that a journal of release 0.4.0 or older shows."""
+    match = re.fullmatch(r"replace_node (\S+)(?: new=(\S+))?", record.command)
+    replacements = {match[1]: match[2] or match[1]} if match else {}
+    return {
+        name: RemovalIntent(replacements.get(name, ""))
+        for name, job in record.unfinished.items()
+        if job == REMOVAL_STARTED
+    }
 
 
 def _parse_string_map(mapping: Mapping[object, object]) -> dict[str, str]:

@@ -52,6 +52,8 @@ UPDATE_INTERVAL_S = 1.0
 # A write to an unresponsive API server blocks until it times out. Pausing after a failure leaves
 # the run time to poll its jobs and to notice a stop request.
 FAILURE_PAUSE_S = 5.0
+# An operator who runs one of these steps on a node no longer wants it removed.
+ADDING_STEPS = (StepName.PREPARE, StepName.REGISTER, StepName.DEPLOY, StepName.UNCORDON)
 
 
 class JournalWriter:
@@ -129,7 +131,10 @@ class JournalWriter:
         if disables_node:
             self._put("unfinished", node, record.REMOVAL_STARTED)
             self.forget_role_addition(node)
-        if disables_node and not was_marked:
+        undoes_removal = step in ADDING_STEPS and node in self.record.removals
+        if undoes_removal:
+            self.record_removal(node, None)
+        if undoes_removal or (disables_node and not was_marked):
             self.save()
         else:
             self._write_or_batch(self.save)
@@ -208,6 +213,10 @@ class JournalWriter:
     def clear_unfinished(self, node: str) -> None:
         """Stop listing a node as partly deployed or partly removed, because that work completed."""
         self._put("unfinished", node, None)
+
+    def record_removal(self, node: str, intent: record.RemovalIntent | None) -> None:
+        """Record that a node is to be removed, or None once that is done or no longer wanted."""
+        self._put("removals", node, intent)
 
     def record_unwiped_host(self, node: str, address: str | None) -> None:
         """Record the host that a removal is going to wipe, or None once that is no longer due."""

@@ -115,7 +115,9 @@ class Site:
             submit_request(self.kube, self.settings, name, False, self.clock)
 
     def work(self) -> dict[str, Any]:
-        turn = QueueWorker(self.kube, self, self.settings, self.plan, self.expand, self.clock)
+        turn = QueueWorker(
+            self.kube, self, self.settings, self.plan, lambda *_: {}, self.expand, self.clock
+        )
         return turn.process()
 
     @property

@@ -18,8 +18,10 @@ from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.hints import Hint, build_command
 from metalk8s_expand.platform.kubernetes.metadata import get_name
 from metalk8s_expand.platform.problems import Problem, label_with_node
+from metalk8s_expand.runs import unfinished_removals
 from metalk8s_expand.runs.journal.reader import read_journal
 from metalk8s_expand.runs.journal.record import JournalRecord
+from metalk8s_expand.runs.journal.writer import ADDING_STEPS
 from metalk8s_expand.runs.plans import RESTART_PROXIES, UPDATE_PROXIES
 from metalk8s_expand.runs.reports.current_notes import PROXY_RESTART_CODE
 from metalk8s_expand.runs.steps import StepName
@@ -31,7 +33,10 @@ def add_pending_work(cluster: ClusterContext, settings: Settings, plan: Plan) ->
     blocking = _find_blocking_learners(cluster, settings, record, plan) if record else {}
     work = _find_recorded_work(cluster, record, plan, blocking) if record else {}
     warnings = list(plan.warnings)
+    removals: unfinished_removals.Removals = {}
     if record:
+        removals = unfinished_removals.select_wanted(cluster.kube, record, settings.nodes)
+        warnings += _describe_undone_removals(plan.without([cluster.hidden_name or ""]), removals)
         warnings += _describe_abandoned_learners(settings, {**record.learners, **blocking})
         warnings += _describe_unfinished_roles(cluster, record, plan)
 
@@ -53,7 +58,8 @@ def add_pending_work(cluster: ClusterContext, settings: Settings, plan: Plan) ->
         learners=blocking,
         api_proxies=tuple(proxies),
         pending_checks=record.pending_checks if record else (),
-        warnings=tuple(warnings),
+        removals=removals,
+        warnings=tuple(unfinished_removals.correct_problems(removals, warnings)),
     )
 
 
@@ -67,6 +73,17 @@ def _find_recorded_work(
     if reverted := {node.name for node in plan.nodes if node.reverts_master}:
         work[UNLIST_MASTER] = sorted(reverted.union(work.get(UNLIST_MASTER, ())))
     return work
+
+
+def _describe_undone_removals(
+    plan: Plan, removals: unfinished_removals.Removals
+) -> Iterator[Problem]:
+    for node_plan in plan.only(removals).nodes:
+        removal = removals[node_plan.name]
+        is_replacement = removal.new == node_plan.name and not node_plan.is_deployed
+        if any(map(node_plan.has_step, ADDING_STEPS)) and not is_replacement:
+            message = f"this run cancels its unfinished {removal.noun}, and keeps it in the cluster"
+            yield label_with_node("removal-undone", node_plan.name, message)
 
 
 def _describe_abandoned_learners(settings: Settings, peer_urls: Mapping[str, str]) -> list[Problem]:

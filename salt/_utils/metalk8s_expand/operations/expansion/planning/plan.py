@@ -45,6 +45,7 @@ from metalk8s_expand.platform.hints import Command, Hint, Text, build_command, s
 from metalk8s_expand.platform.problems import Problem, serialize_texts, to_problem
 from metalk8s_expand.runs.plans import EXPANSION_PLAN_COMMAND, build_rejection, compute_digest
 from metalk8s_expand.runs.steps import PlannedStep, Step, StepName
+from metalk8s_expand.runs.unfinished_removals import Removals
 
 
 @dataclass(frozen=True)
@@ -224,6 +225,8 @@ class Plan:
     api_proxies: tuple[str, ...] = ()
     # The final checks that earlier runs have not passed. They change nothing.
     pending_checks: tuple[str, ...] = ()
+    # The unfinished removals of all nodes, whether or not they are selected.
+    removals: Removals = field(default_factory=dict)
     # Risks that the run cannot avoid. They are also printed when it starts.
     warnings: tuple[Problem, ...] = ()
     # The command that prints this plan.

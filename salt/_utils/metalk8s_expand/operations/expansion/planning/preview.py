@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Collection, Mapping
+from contextlib import suppress
 from typing import Any, cast
 
 from metalk8s_expand.cluster.config.settings import Settings
@@ -29,9 +30,10 @@ from metalk8s_expand.operations.preflight import cluster_checks
 from metalk8s_expand.operations.preflight import hosts as preflight_hosts
 from metalk8s_expand.operations.preflight.findings import PreflightResult
 from metalk8s_expand.platform.clock import Clock
-from metalk8s_expand.platform.errors import ExpandError
+from metalk8s_expand.platform.errors import ExpandError, UnreachableError
 from metalk8s_expand.platform.problems import Problem, serialize_details, serialize_texts
 from metalk8s_expand.platform.salt import cache
+from metalk8s_expand.runs import unfinished_removals
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.output.progress import Progress
 from metalk8s_expand.runs.plans import find_plan_change
@@ -64,6 +66,9 @@ def preview_expansion(
         errors.append(find_plan_change(plan, options.plan, request.saved))
         errors.append(check_plan(cluster, settings, plan))
         warnings = list_warnings(cluster, settings, plan)
+        if save:
+            # A report must not have this advice, because its run may have undone the removal.
+            warnings += [removal.problem for removal in plan.removals.values()]
         if not preflight:
             warnings += unverified_hosts.predict_rejections(
                 cluster.opts, settings, plan.hosts_to_check, is_declared=not request.overrides
@@ -99,7 +104,14 @@ def check_cluster(
 ) -> ExpandError | None:
     """Return why the cluster cannot take the requested nodes now, or None."""
     nodes = settings.select_nodes(request.selection.resolve(settings))
-    return cluster_checks.check_cluster(cluster, settings, nodes, earlier_jobs)
+    error = cluster_checks.check_cluster(cluster, settings, nodes, earlier_jobs)
+    if error:
+        # The error may be the very reason why the journal cannot be read.
+        with suppress(UnreachableError):
+            removals = unfinished_removals.read(cluster.kube, settings.nodes)
+            error.problems = tuple(unfinished_removals.correct_problems(removals, error.problems))
+            error.hint = error.hint and unfinished_removals.correct_hint(removals, error.hint)
+    return error
 
 
 def plan_request(
@@ -124,10 +136,9 @@ def check_plan(cluster: ClusterContext, settings: Settings, plan: Plan) -> Expan
 
 
 def list_warnings(cluster: ClusterContext, settings: Settings, plan: Plan) -> list[Problem]:
-    return [
-        *find_warnings(cluster, settings, plan),
-        *describe_unresponsive_minions(cluster, settings, plan),
-    ]
+    warnings = find_warnings(cluster, settings, plan)
+    warnings += describe_unresponsive_minions(cluster, settings, plan)
+    return unfinished_removals.correct_problems(plan.removals, warnings)
 
 
 def apply_saved_plan(
