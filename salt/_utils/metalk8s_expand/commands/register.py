@@ -15,7 +15,7 @@ from metalk8s_expand.cluster.config import settings as config_settings
 from metalk8s_expand.cluster.config.arguments import Names
 from metalk8s_expand.cluster.hosts import prepared_hosts
 from metalk8s_expand.cluster.nodes import termination
-from metalk8s_expand.cluster.nodes.manifest import build_manifest
+from metalk8s_expand.cluster.nodes.manifest import NOTHING_OWNED, build_manifest, find_drift
 from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.operations.expansion.planning.host_conflicts import find_unwiped_hosts
 from metalk8s_expand.operations.expansion.request import build_single_node_request
@@ -26,6 +26,7 @@ from metalk8s_expand.operations.registration.description import (
     describe_nodes,
     select_names,
 )
+from metalk8s_expand.operations.registration.evictions import NodeUpdate, predict_evictions
 from metalk8s_expand.platform.errors import ConflictError, raise_if_error
 from metalk8s_expand.platform.hints import Hint, build_command
 from metalk8s_expand.platform.problems import label_with_node, serialize_details, serialize_texts
@@ -77,6 +78,10 @@ def register(
         raise build_rejection(EXPANSION_PLAN_COMMAND, ConflictError, name, [blocker])
     node_registration.ensure_only_host(ctx.cluster, node, node_obj)
     is_returning = node_registration.is_returning(ctx.cluster, name, node_obj)
+    warnings = []
+    if node_obj is not None:
+        drift = find_drift(node, node_obj, observation.owned.get(name, NOTHING_OWNED))
+        warnings = predict_evictions(kube, [NodeUpdate(node, drift)])
     changes = node_registration.register(kube, node, test=dry_run, is_proxy_stale=is_returning)
     result: Result = {"node": name, "changes": changes}
     if node.is_master and prepared_hosts.read(ctx.cluster, observation.nodes, [name]):
@@ -85,7 +90,8 @@ def register(
             " list it as one; deploy it now: ",
             node.command(),
         )
-        warnings = [label_with_node("prepared-master-registered", name, message)]
+        warnings.append(label_with_node("prepared-master-registered", name, message))
+    if warnings:
         result["warnings"] = serialize_texts(warnings)
         result["warning_details"] = serialize_details(warnings)
     if dry_run:

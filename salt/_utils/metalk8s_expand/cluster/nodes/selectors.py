@@ -46,6 +46,14 @@ def list_blocking_taints(pod_spec: PodSpec, node: NodeObject) -> list[TaintData]
     return [taint for taint in taints if not _is_tolerated(taint, tolerations)]
 
 
+def tolerates_forever(pod_spec: PodSpec, taint: TaintData) -> bool:
+    """Return whether a NoExecute taint never evicts the Pod. Only the first match counts."""
+    for toleration in pod_spec.get("tolerations") or ():
+        if _is_tolerated(taint, [toleration]):
+            return toleration.get("tolerationSeconds") is None
+    return False
+
+
 def compare_numbers(left: str, operator_name: str, right: str) -> bool:
     """Apply the operator ``Gt`` or ``Lt``. The result is False unless both sides are integers."""
     try:

@@ -139,6 +139,7 @@ class Toleration(TypedDict, total=False):
     operator: str
     value: str
     effect: str
+    tolerationSeconds: int
 
 
 class ClaimVolumeSource(TypedDict, total=False):

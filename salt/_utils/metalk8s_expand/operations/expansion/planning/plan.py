@@ -128,6 +128,11 @@ class NodePlan:
         return self.adjustments.no_ops + ((uncordon,) if uncordon else ())
 
     @property
+    def drains_node(self) -> bool:
+        """Whether its deployment drains a node that may run Pods."""
+        return self.traits.drains_node and self.is_deployed and not self.role_change.new_roles
+
+    @property
     def deploys_etcd(self) -> bool:
         """Whether the run deploys this node, and the node has the etcd role."""
         return self.node.is_etcd and self.has_step(StepName.DEPLOY)

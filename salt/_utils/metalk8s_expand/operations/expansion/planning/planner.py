@@ -34,6 +34,7 @@ from metalk8s_expand.operations.expansion.step_reasons import NodeDiagnosis
 from metalk8s_expand.operations.preflight import cluster_checks
 from metalk8s_expand.operations.registration import node_registration
 from metalk8s_expand.operations.registration.blockers import find_unlabeled_member
+from metalk8s_expand.operations.registration.evictions import NodeUpdate, predict_evictions
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.hints import Hint, Text
@@ -138,6 +139,10 @@ def compute_plan(
 
     # These depend on the plan as a whole.
     entering = [each.name for each in nodes if each.has_step(StepName.UNCORDON)]
+    updated = [each for each in nodes if each.is_deployed and each.changes_node]
+    warnings += predict_evictions(
+        cluster.kube, [NodeUpdate(each.node, each.changes, each.drains_node) for each in updated]
+    )
     warnings += _list_pod_network_warnings(cluster, plan)
     warnings += pod_subnets.predict_shortage(cluster.kube, entering)
     plan = limit_to_master_capacity(cluster, plan, plan.deploying)

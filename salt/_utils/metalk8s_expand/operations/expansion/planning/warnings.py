@@ -104,12 +104,7 @@ def _describe_late_failures(settings: Settings, plan: Plan) -> list[Problem]:
 
 def _describe_disruptions(plan: Plan) -> list[Problem]:
     """Warn about the ways in which the deployment disrupts running workloads."""
-    drained = []
-    for node_plan in plan.nodes:
-        traits = node_plan.traits
-        if traits.drains_node and node_plan.is_deployed and not node_plan.role_change.new_roles:
-            drained.append(node_plan.name)
-
+    drained = [node_plan.name for node_plan in plan.nodes if node_plan.drains_node]
     warnings: list[Problem] = []
     if drained:
         message = f"the deployment drains these nodes, which run Pods now: {format_names(drained)}"
