@@ -68,6 +68,7 @@ from metalk8s_expand.platform.salt import cache, minions
 from metalk8s_expand.platform.salt.master import get_master_node
 from metalk8s_expand.platform.salt_calls.terminal_logs import hide_logs_from_terminal
 from metalk8s_expand.runs import unfinished_removals
+from metalk8s_expand.runs.journal.reader import read_removals
 
 log = logging.getLogger(__name__)
 
@@ -113,7 +114,7 @@ def health(
     restarting_pods = verification.find_unready_control_plane_pods(cluster.kube, selected_names)
     problems += chain.from_iterable(restarting_pods.values())
     unfinished = _read_unfinished_deployments(ctx, selected, deployed_names, observed)
-    removals = unfinished_removals.read(cluster.kube, settings.nodes)
+    removals = read_removals(cluster.kube, settings.nodes)
     problems += _check_declared_nodes(
         cluster, selected, observed, overview.members, unfinished, removals
     )

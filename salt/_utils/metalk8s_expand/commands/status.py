@@ -71,6 +71,7 @@ from metalk8s_expand.runs.journal.reader import (
     CurrentRunData,
     describe_current_run,
     follow_run,
+    read_removals,
     render_current_run,
 )
 from metalk8s_expand.runs.locking.holder import describe_this_process
@@ -152,7 +153,7 @@ def status(
         "configuration": configuration,
         "saltenvs": inspected_saltenvs,
     }
-    if removals := unfinished_removals.read(kube, settings.nodes):
+    if removals := read_removals(kube, settings.nodes):
         _add_removals(data, removals)
     if declaration_error:
         data["retcode"] = declaration_error.retcode

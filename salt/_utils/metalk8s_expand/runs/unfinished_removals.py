@@ -7,16 +7,14 @@ uncordons a node that is still intact.
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 
 from metalk8s_expand.cluster.nodes import cordon, health
 from metalk8s_expand.platform.hints import RUNNER_PREFIX, Command, Hint, Text, build_command
-from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import Problem, label_with_node
 from metalk8s_expand.platform.sanitize import sanitize
-from metalk8s_expand.runs.journal.reader import read_journal
 from metalk8s_expand.runs.journal.record import REMOVAL_STARTED, JournalRecord, RemovalIntent
 
 # A command that puts nodes in service. The group has their names, and is empty for all nodes.
@@ -55,12 +53,6 @@ class UnfinishedRemoval:
 
 
 Removals = Mapping[str, UnfinishedRemoval]
-
-
-def read(kube: Kube, declared: Collection[str]) -> Removals:
-    """Return the unfinished removals by node name, including those of an active run."""
-    record = read_journal(kube)
-    return select_wanted(kube, record, declared) if record else {}
 
 
 def describe_outage(node_obj: NodeObject) -> str:
@@ -104,11 +96,13 @@ def _find_undone(removals: Removals, command: Command) -> UnfinishedRemoval | No
     return None
 
 
-def select_wanted(kube: Kube, record: JournalRecord, declared: Collection[str]) -> Removals:
+def select_wanted(
+    read_node: Callable[[str], NodeObject | None], record: JournalRecord, declared: Collection[str]
+) -> Removals:
     """Return the journal's removals, without those of nodes that are back in service."""
     removals = {}
     for name, intent in record.removals.items():
-        node_obj = kube.node(name)
+        node_obj = read_node(name)
         is_out_of_service = _is_out_of_service(node_obj, intent) if node_obj else name in declared
         if not is_out_of_service and record.unfinished.get(name) != REMOVAL_STARTED:
             continue

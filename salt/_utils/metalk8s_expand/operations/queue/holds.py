@@ -14,13 +14,12 @@ from metalk8s_expand.cluster.nodes.presence import Presence
 from metalk8s_expand.operations.expansion.planning.repair_rules import KUBELET_KUBECONFIG
 from metalk8s_expand.operations.preflight.hosts import find_missing_files
 from metalk8s_expand.platform.errors import UnreachableError
-from metalk8s_expand.runs import unfinished_removals
-from metalk8s_expand.runs.journal.reader import read_journal
+from metalk8s_expand.runs.journal.reader import read_journal, read_removals
 
 
 def find_holds(cluster: ClusterContext, settings: Settings, names: Sequence[str]) -> dict[str, str]:
     """Return why a request must not add a node now, by name."""
-    removals = unfinished_removals.read(cluster.kube, settings.nodes)
+    removals = read_removals(cluster.kube, settings.nodes)
     holds = {name: f"its {removals[name].noun} is unfinished" for name in names if name in removals}
     abandoned = _select_abandoned(cluster, [name for name in names if name not in holds])
     files = {name: [KUBELET_KUBECONFIG] for name in abandoned}

@@ -6,7 +6,7 @@ The journal says what the run is doing. Only the Lease says whether the run is s
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import Any, TypedDict, cast
 
 from metalk8s_expand.platform.clock import Clock, Pending, Wait, poll_until
@@ -22,6 +22,7 @@ from metalk8s_expand.runs.locking import rules
 from metalk8s_expand.runs.locking.holder import HolderWatch, is_alive
 from metalk8s_expand.runs.locking.rules import Lease
 from metalk8s_expand.runs.output.log_lines import LogLine
+from metalk8s_expand.runs.unfinished_removals import Removals, select_wanted
 
 # How long to wait for the API server while following a run. It may restart as nodes are added.
 API_SERVER_TIMEOUT_S = 120.0
@@ -65,6 +66,12 @@ def read_journal(kube: Kube) -> JournalRecord | None:
     Return None if the ConfigMap does not exist or its content is invalid.
     """
     return journal_record.parse_config_map(kube.config_map(NAMESPACE, NAME))
+
+
+def read_removals(kube: Kube, declared: Collection[str]) -> Removals:
+    """Return the unfinished removals by node name, including those of an active run."""
+    record = read_journal(kube)
+    return select_wanted(kube.node, record, declared) if record else {}
 
 
 def describe_current_run(kube: Kube, leases: LeaseClient, now: float) -> CurrentRunData | None:

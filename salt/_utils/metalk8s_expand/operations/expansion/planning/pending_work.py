@@ -35,7 +35,7 @@ def add_pending_work(cluster: ClusterContext, settings: Settings, plan: Plan) ->
     warnings = list(plan.warnings)
     removals: unfinished_removals.Removals = {}
     if record:
-        removals = unfinished_removals.select_wanted(cluster.kube, record, settings.nodes)
+        removals = unfinished_removals.select_wanted(cluster.kube.node, record, settings.nodes)
         warnings += _describe_undone_removals(plan.without([cluster.hidden_name or ""]), removals)
         warnings += _describe_abandoned_learners(settings, {**record.learners, **blocking})
         warnings += _describe_unfinished_roles(cluster, record, plan)

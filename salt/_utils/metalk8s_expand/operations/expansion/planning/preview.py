@@ -35,6 +35,7 @@ from metalk8s_expand.platform.problems import Problem, serialize_details, serial
 from metalk8s_expand.platform.salt import cache
 from metalk8s_expand.runs import unfinished_removals
 from metalk8s_expand.runs.context import RunContext
+from metalk8s_expand.runs.journal.reader import read_removals
 from metalk8s_expand.runs.output.progress import Progress
 from metalk8s_expand.runs.plans import find_plan_change
 
@@ -108,8 +109,10 @@ def check_cluster(
     if error:
         # The error may be the very reason why the journal cannot be read.
         with suppress(UnreachableError):
-            removals = unfinished_removals.read(cluster.kube, settings.nodes)
-            error.problems = tuple(unfinished_removals.correct_problems(removals, error.problems))
+            removals = read_removals(cluster.kube, settings.nodes)
+            problems = [each for each in error.problems if isinstance(each, Problem)]
+            fields = [each for each in error.problems if not isinstance(each, Problem)]
+            error.problems = (*fields, *unfinished_removals.correct_problems(removals, problems))
             error.hint = error.hint and unfinished_removals.correct_hint(removals, error.hint)
     return error
 
