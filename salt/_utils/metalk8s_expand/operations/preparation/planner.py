@@ -14,6 +14,7 @@ from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan
 from metalk8s_expand.operations.expansion.planning.schema import WaveData
 from metalk8s_expand.operations.expansion.request import ExpandRequest
 from metalk8s_expand.operations.preflight import cluster_checks
+from metalk8s_expand.operations.queue.diagnosis import predict_early_joins
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import ExpandError
 from metalk8s_expand.platform.hints import Command, Hint, build_command
@@ -84,11 +85,14 @@ def compute_plan(
         prepared=prepared,
     )
     limited = planner.limit_to_master_capacity(cluster, plan, plan.preparing)
+    warnings = predict_early_joins(cluster.opts, cluster.kube, [*plan.preparing, *prepared])
+    if limited.capacity_warning:
+        warnings.append(limited.capacity_warning)
     return replace(
         plan,
         max_parallel=limited.max_parallel,
         requested_parallel=limited.requested_parallel,
-        warnings=(limited.capacity_warning,) if limited.capacity_warning else (),
+        warnings=tuple(warnings),
     )
 
 

@@ -1,8 +1,8 @@
-"""Detect a Salt master configuration that loses requests, or never processes them."""
+"""Detect a Salt master configuration that loses requests, or processes them never or too early."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 from urllib.parse import parse_qs, urlsplit
 
@@ -54,6 +54,23 @@ def find_queue_problems(opts: Mapping[str, Any], kube: Kube, now: float) -> list
         )
         problems.append(message)
     return [to_problem(problem) for problem in problems]
+
+
+def predict_early_joins(opts: Mapping[str, Any], kube: Kube, names: Sequence[str]) -> list[Problem]:
+    """Warn if a request could add these hosts, which are prepared for a later expansion."""
+    if not names:
+        return []
+    messages = []
+    if any(REACTOR_FILE_SUFFIX in location for location in _list_reactor_locations(opts)):
+        messages.append(
+            f"the reactor is on, so an event from any minion can add {format_first_names(names)}"
+            " before you run expand; to prevent that, turn it off with install --no-reactor"
+        )
+    if queued := sorted(read_requests(kube).keys() & set(names)):
+        messages.append(
+            f"queued requests can add {format_first_names(queued)} the next time that work runs"
+        )
+    return [Problem("may-join-early", message) for message in messages]
 
 
 def _find_reactor_files(opts: Mapping[str, Any]) -> set[tuple[str, str]]:
