@@ -39,6 +39,33 @@ RUNNER = "metalk8s_expand"
 SALT_PROGRAMS = ("salt", "salt-key", "salt-run", "salt-ssh")
 HELP_OPTIONS = ("-h", "--help")
 BOOLEANS = ("true", "yes", "on", "false", "no", "off")
+# salt-run accepts any abbreviation of its options, and takes any word as a value. So that it cannot
+# swallow an argument, only these spellings are passed on.
+SALT_FLAGS = (
+    *("-d", "--doc", "--documentation", "-V", "--versions-report", "-T", "--make-token", "--"),
+    *("--args-stdin", "--async", "--enable-profiling", "--hard-crash", "--quiet", "--skip-grains"),
+    *("--force-color", "--force-colour", "--no-color", "--no-colour"),
+    *("--out-file-append", "--output-file-append"),
+)
+PATH_PATTERN = r".*/.*|.*\.(json|log|out|txt|ya?ml)"
+# The options with a value, each with a pattern for the values that are clearly not nodes.
+SALT_VALUES = {
+    option: pattern
+    for options, pattern in (
+        ("--out-file --output-file --log-file --profiling-path", PATH_PATTERN),
+        ("-c --config-dir --saltfile", PATH_PATTERN),
+        ("--out --output", "json|yaml|nested|raw|txt|pprint|quiet|table|highstate"),
+        ("-t --timeout --jid --out-indent --output-indent", r"-?\d+"),
+        ("--state-output --state_output", "(full|terse|mixed|changes|filter)(_id)?"),
+        ("--state-verbose --state_verbose", "[Tt]rue|[Ff]alse"),
+        ("--no-parse", "nodes?|plan|version"),
+        # Salt fails if one of these is wrong.
+        ("-l --log-level --log-file-level -a --auth --eauth --external-auth", r"\w+"),
+        # Only an explicit "=" makes these clear, because Salt ignores them without --auth.
+        ("--username --password", "(?!)"),
+    )
+    for option in options.split()
+}
 # This tells the library to suggest commands in this launcher's form.
 LAUNCHER_VARIABLE = "METALK8S_EXPAND_LAUNCHER"
 PASSED_VARIABLES = ("TERM", "NO_COLOR", "METALK8S_EXPAND_TRACE")
@@ -127,21 +154,19 @@ def build_runner_command(arguments: Sequence[str], position: int) -> List[str]:
         # Salt would silently use the last value.
         if sum(word.startswith(f"{name}=") for word in converted + after) > 1:
             raise describe_misuse(function, f"{name} is given more than once")
-    # The converted arguments come first. Otherwise a trailing --out-file without a value would
-    # take dry_run=True as its file name.
     return ["salt-run", *before, f"{RUNNER}.{function}", *converted, *after]
 
 
 def extract_arguments(function: str, words: Sequence[str]) -> Tuple[List[str], List[str]]:
     """Return the words that stay as they are, and the function's options as ``name=value``."""
-    is_flag = {"test": True}
     # Convert the options of all functions, so that the runner rejects those that do not apply.
-    # salt-run would read --force as an abbreviation of --force-color.
-    for table in (*FUNCTION_ARGUMENTS.values(), FUNCTION_ARGUMENTS[function]):
-        is_flag.update(table)
+    tables = ({"test": True}, *FUNCTION_ARGUMENTS.values(), FUNCTION_ARGUMENTS[function])
+    is_flag = {name: value for table in tables for name, value in table.items()}
 
     remaining = list(words)
     unchanged, converted = [], []
+    # Without its nodes, a function may change all of them.
+    awaits_nodes = {"nodes", "dry_run"} <= set(FUNCTION_ARGUMENTS[function])
     while remaining:
         word = remaining.pop(0)
         option, equals, value = word.partition("=")
@@ -152,8 +177,11 @@ def extract_arguments(function: str, words: Sequence[str]) -> Tuple[List[str], L
             if equals or precedes_boolean:
                 raise describe_misuse(function, f"{option} takes no value")
             converted.append(f"{name[3:]}=False")
-        elif name not in is_flag:
+        elif not word.startswith("-"):
             unchanged.append(word)
+            awaits_nodes = awaits_nodes and bool(equals) and option != "nodes"
+        elif name not in is_flag:
+            unchanged += take_salt_option(function, word, remaining, awaits_nodes)
         elif equals:
             converted.append(f"{name}={value}")
         elif is_flag[name] and not precedes_boolean:
@@ -165,6 +193,30 @@ def extract_arguments(function: str, words: Sequence[str]) -> Tuple[List[str], L
         else:
             converted.append(f"{name}=True")
     return unchanged, converted
+
+
+def take_salt_option(
+    function: str, word: str, remaining: List[str], awaits_nodes: bool
+) -> List[str]:
+    """Return one of salt-run's options with its value, which is taken from ``remaining``."""
+    option = word.partition("=")[0]
+    if word in SALT_VALUES:
+        value = remaining.pop(0) if remaining else ""
+        is_clear = "=" not in value and re.fullmatch(SALT_VALUES[word], value)
+        if not is_clear and not (value and starts_with_value([value])):
+            raise describe_misuse(function, f"{word} needs a value")
+        if not is_clear and awaits_nodes:
+            problem = f"{value!r} may be a node or the value of {word}"
+            raise describe_misuse(function, f"{problem}; write the option as --OPTION=VALUE")
+        return [word, value]
+    is_long = word.startswith("--") and option in SALT_VALUES
+    is_short = word[:2] in SALT_VALUES and re.fullmatch(SALT_VALUES[word[:2]], word[2:])
+    if word in SALT_FLAGS or is_long or is_short:
+        return [word]
+    own = ["--" + name.replace("_", "-") for name in FUNCTION_ARGUMENTS[function]]
+    similar = difflib.get_close_matches(option, [*own, *SALT_FLAGS, *SALT_VALUES], 1)
+    suggestion = f"; did you mean {similar[0]}?" if similar else ""
+    raise describe_misuse(function, f"unknown option {option!r}{suggestion}")
 
 
 def starts_with_value(words: Sequence[str]) -> bool:

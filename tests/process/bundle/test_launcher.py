@@ -11,8 +11,9 @@ from pathlib import Path
 
 import psutil
 import pytest
+from salt.utils.parsers import SaltRunOptionParser
 
-from bundle import api_runner, build, launcher_files
+from bundle import api_runner, build, launcher, launcher_files
 from installer import paths
 from metalk8s_expand.cluster.config.node_entry import NODE_KEYS
 from metalk8s_expand.runs.options import list_optional_flags
@@ -126,6 +127,35 @@ def test_incomplete_or_ambiguous_option_is_rejected(host, options):
     assert (code, "metalk8s-expand remove_node --help" in stderr) == (2, True)
 
 
+@pytest.mark.parametrize(
+    "words",
+    [
+        "expand --prof worker",
+        "expand --prof=worker",
+        "expand --conf w-1",
+        "expand -confirm",
+        "expand --out-file w-1",
+        "expand --out w-1",
+        "expand --out-file --dry-run w-1",
+        "--out-file expand w-1",
+        "remove_node w-1 --forc",
+        "remove_node w-1 --out-file dry_run=True",
+        "remove_node w-1 -Tc dry_run=True",
+        "remove_node w-1 --dry-run --out-file",
+    ],
+)
+def test_salt_option_that_may_take_an_argument_is_rejected(host, words):
+    code, _, stderr = host.run(*words.split())
+
+    assert (code, "--help" in stderr) == (2, True)
+
+
+def test_command_knows_the_options_of_salt_run():
+    for option in SaltRunOptionParser()._get_all_options():
+        known = launcher.SALT_VALUES if option.takes_value() else launcher.SALT_FLAGS
+        assert set(str(option).split("/")) <= {*known, *launcher.HELP_OPTIONS, "--version"}
+
+
 def test_build_knows_the_arguments_that_signatures_do_not_show():
     importlib.import_module("metalk8s_expand.commands.replace_node")
 
@@ -174,7 +204,10 @@ class TestInTheContainer:
         ("typed", "passed"),
         [
             ("expand --dry-run w-1 --max-parallel 3", "expand dry_run=True max_parallel=3 w-1"),
-            ("expand --dry-run --out-file", "expand dry_run=True --out-file"),
+            ("expand --out-file a.json --out json -t5", "expand --out-file a.json --out json -t5"),
+            ("expand w-1 --out-file result", "expand w-1 --out-file result"),
+            ("status --out-file result", "status --out-file result"),
+            ("expand --out-file=a=b --dry-run", "expand dry_run=True --out-file=a=b"),
             ("--wait_s=5 --test expand --probe", "expand wait_s=5 test=True probe=True"),
             ("expand --no-probe --no-color -l info", "expand probe=False --no-color -l info"),
             ("remove_node w-1 --force --force-color", "remove_node force=True w-1 --force-color"),

@@ -49,6 +49,17 @@ ContextGetter = Callable[[], MutableMapping[str, Any]]
 OptsGetter = Callable[[], Mapping[str, Any]]
 
 FUNCTION_PREFIX = "metalk8s_expand."
+# The options of salt-run that accept any word as their value, by their keys in ``__opts__``.
+FREE_TEXT_OPTIONS = {
+    "output": "--out",
+    "output_file": "--out-file",
+    "log_file": "--log-file",
+    "jid": "--jid",
+    "state_output": "--state-output",
+    "state_verbose": "--state-verbose",
+    "profiling_path": "--profiling-path",
+    "username": "--username",
+}
 
 
 class StateResult(TypedDict):
@@ -218,10 +229,26 @@ def build_failure_result(error: ExpandError) -> dict[str, int | ErrorData]:
     return {"retcode": error.retcode, "error": error.as_dict()}
 
 
-def _reject_null_arguments(
+def _find_swallowed_arguments(
+    opts: Mapping[str, Any], signature: inspect.Signature
+) -> Iterator[InvalidField]:
+    """Yield the options of salt-run whose value was meant for the function."""
+    for key, option in FREE_TEXT_OPTIONS.items():
+        value = str(opts.get(key) or "")
+        # Salt makes some paths absolute.
+        name, equals, _ = value.rpartition("/")[2].partition("=")
+        if equals and name in (*signature.parameters, "test"):
+            yield InvalidField(option, value, "has taken an argument", "give the option a value")
+    path = opts.get("profiling_path")
+    if path and "/" not in path and not opts.get("profiling_enabled"):
+        hint = "Salt reads --prof as this option; select nodes with profiles=PROFILE"
+        yield InvalidField("--profiling-path", path, "has no effect", hint)
+
+
+def _reject_lost_arguments(
     opts: Mapping[str, Any], name: str, signature: inspect.Signature
 ) -> None:
-    """Raise SettingsError if any argument on the command line of ``salt-run`` is ``null``.
+    """Raise SettingsError if an argument of ``salt-run`` is ``null``, or was taken by an option.
 
     This protects shell scripts: ``jq`` prints ``null`` for a missing key, and Salt turns that into
     None, which selects the argument's default. ``plan=null`` would skip the check that the plan is
@@ -238,6 +265,7 @@ def _reject_null_arguments(
         for key, value in arguments.items()
         if value is None
     ]
+    problems += _find_swallowed_arguments(opts, signature)
     if problems:
         hint = "if a script supplies the value, check that the command before this one succeeded"
         message = f"{name}: invalid arguments; nothing was changed"
@@ -259,7 +287,7 @@ def _call_runner_function(
     name = function.__name__
     signature = inspect.signature(function)
     try:
-        _reject_null_arguments(opts, name, signature)
+        _reject_lost_arguments(opts, name, signature)
         arguments = parse_call(name, signature, args, kwargs, read_only)
         log.debug("Calling runner function %s", name)
         return function(**arguments)
