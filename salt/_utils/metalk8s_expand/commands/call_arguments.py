@@ -19,6 +19,10 @@ from metalk8s_expand.runs.options import list_optional_flags
 _DECLARATION = "kwargs"
 
 
+class PositionalName(str):
+    """A value of ``new`` that was not written as ``new=NAME``, so it may be a second node."""
+
+
 def parse_call(
     name: str,
     signature: Signature,
@@ -57,6 +61,8 @@ def parse_call(
     if problems:
         raise SettingsError(message, code="invalid-argument", problems=problems, hint=hint)
     arguments.update(arguments.pop(_DECLARATION, {}))
+    if isinstance(arguments.get("new"), str) and "new" not in named:
+        arguments["new"] = PositionalName(arguments["new"])
     if test and "dry_run" in defaults:
         arguments["dry_run"] = arguments.get("dry_run") or True
     return arguments

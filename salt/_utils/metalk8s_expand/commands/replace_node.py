@@ -11,6 +11,10 @@ from typing import Any
 from metalk8s_expand.cluster.config.arguments import parse_all
 from metalk8s_expand.cluster.config.selection import parse_node_name
 from metalk8s_expand.cluster.config.settings import Settings
+from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.cluster.nodes import roles
+from metalk8s_expand.cluster.nodes.presence import Presence
+from metalk8s_expand.commands.call_arguments import PositionalName
 from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.commands.exclusive_run import RunScope
 from metalk8s_expand.commands.lifecycle import Preview, perform
@@ -20,10 +24,11 @@ from metalk8s_expand.operations.replacement.planner import Planner
 from metalk8s_expand.operations.replacement.render import render_replacement_plan
 from metalk8s_expand.operations.replacement.request import ReplacementOptions, ReplacementRequest
 from metalk8s_expand.platform.errors import SettingsError
-from metalk8s_expand.platform.hints import Command, Hint
+from metalk8s_expand.platform.hints import Command, Hint, build_command
 from metalk8s_expand.platform.salt import cache
 from metalk8s_expand.runs.context import RunContext
-from metalk8s_expand.runs.options import parse_options
+from metalk8s_expand.runs.journal.reader import read_removals
+from metalk8s_expand.runs.options import collect_arguments, parse_options
 from metalk8s_expand.runs.plans import find_plan_change
 from metalk8s_expand.runs.result import OperationResult
 
@@ -37,7 +42,40 @@ def replace_node(ctx: CommandContext, arguments: Mapping[str, Any]) -> Result:
         lambda: parse_options(ReplacementOptions, arguments),
     )
     saved_plan = cache.load_plan(ctx.opts, options.plan, PLAN_KIND) if options.plan else None
-    return perform(ctx, ReplaceNode(ReplacementRequest(old, new or old, options), saved_plan))
+    request = ReplacementRequest(old, str(new or old), options)
+    # A digest shows that the operator has read the plan.
+    if isinstance(arguments["new"], PositionalName) and not options.plan:
+        _ensure_unambiguous(ctx.cluster, request)
+    return perform(ctx, ReplaceNode(request, saved_plan))
+
+
+def _ensure_unambiguous(cluster: ClusterContext, request: ReplacementRequest) -> None:
+    """Raise SettingsError if an existing worker would replace a control-plane node."""
+    control_plane = {roles.MASTER, roles.ETCD}
+    new = Presence(cluster.kube.node(request.new))
+    if request.keeps_name or not new.is_deployed or control_plane.intersection(new.roles):
+        return
+    old = Presence.in_cluster(
+        request.old, cluster.kube.node(request.old), cluster.list_members() or ()
+    )
+    if control_plane.isdisjoint(old.roles):
+        return
+    begun = read_removals(cluster.kube, [request.new]).get(request.old)
+    if begun and begun.new == request.new:
+        return
+    arguments = collect_arguments(request.options, dry_run=request.options.dry_run, probe=None)
+    raise SettingsError(
+        f"replace_node takes one node and its replacement, but {request.new} already is a worker,"
+        " so this would remove a control-plane node and add none; nothing was changed",
+        code="invalid-argument",
+        node=request.old,
+        hint=Hint(
+            f"replace each node with its own command; if {request.new} is the replacement: ",
+            request.build_command(dry_run=request.options.dry_run),
+            f"; to only remove {request.old}: ",
+            build_command("remove_node", request.old, **arguments),
+        ),
+    )
 
 
 @dataclass(frozen=True)
