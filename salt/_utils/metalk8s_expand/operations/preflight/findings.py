@@ -34,10 +34,6 @@ from metalk8s_expand.platform.sanitize import sanitize
 
 # All checks by name, in the order in which they run.
 CHECKS: Mapping[str, Check] = {name.value: registry.CHECKS[name] for name in CheckName}
-HINT = (
-    "follow the advice for each host, or continue without them with skip_failed=True; nothing was"
-    " changed"
-)
 
 HostOutcome = Literal["passed", "failed", "unreachable"]
 
@@ -271,12 +267,17 @@ class PreflightResult:
         """
         problems = [error.as_problem for error in self.unreachable.values()]
         problems += [finding.as_problem for finding in select_errors(self.findings)]
+        hint = "follow the advice for each host"
+        # Skipping only helps if another host is left, so the commands for one node lack it.
+        if self.facts.keys() - set(self.failed):
+            hint += ", or continue without them with skip_failed=True"
+        hint += "; nothing was changed"
         if self.unreachable:
             message = f"not every host can be reached: {format_names(tuple(self.unreachable))}"
-            return UnreachableError(message, code="hosts-unreachable", hint=HINT, problems=problems)
+            return UnreachableError(message, code="hosts-unreachable", hint=hint, problems=problems)
         if problems:
             message = f"not every host meets the requirements: {format_names(self.failed)}"
-            return PreflightError(message, hint=HINT, problems=problems)
+            return PreflightError(message, hint=hint, problems=problems)
         return None
 
     def as_dict(self) -> PreflightData:
