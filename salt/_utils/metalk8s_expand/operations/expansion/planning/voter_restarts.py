@@ -19,6 +19,7 @@ from metalk8s_expand.platform.errors import QuorumError
 from metalk8s_expand.platform.hints import Hint, Text
 from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE
 from metalk8s_expand.platform.problems import Problem, label_with_node
+from metalk8s_expand.runs.journal.reader import read_journal
 
 INITIAL_CLUSTER_FLAG = "--initial-cluster="
 MIN_VOTERS_FOR_RESTART = 3
@@ -86,7 +87,9 @@ def _may_restart_member(
     has changed. That must be allowed, or no run could resume adding a second voter.
     """
     new_roles = node_plan.role_change.new_roles
-    if node_plan.is_requested_redeploy or (new_roles and ETCD not in new_roles):
+    if new_roles and ETCD not in new_roles:
+        return True
+    if node_plan.is_requested_redeploy and not _is_joining(cluster, node_plan.name):
         return True
     if not node_plan.traits.rewrites_etcd_peers:
         return False
@@ -98,6 +101,12 @@ def _may_restart_member(
     return initial_cluster != {
         f"{member.name}={url}" for member in members if member.name for url in member.peer_urls[:1]
     }
+
+
+def _is_joining(cluster: ClusterContext, name: str) -> bool:
+    """Return whether the run that began to add the node has ended before it was in service."""
+    record = read_journal(cluster.kube)
+    return record is not None and name in record.joining
 
 
 def _read_initial_cluster(cluster: ClusterContext, name: str) -> set[str] | None:
