@@ -165,6 +165,8 @@ def _try_register(
         changes = [change.as_dict() for change in manifest.find_drift(node, node_obj, owned)]
         is_record_outdated = ownership_record.is_outdated(node, node_obj, owned)
         blocker = _find_patch_blocker(node, node_obj, changes, added_roles)
+        if manifest.is_self_registered(node_obj) and not is_cordoned(node_obj):
+            changes.append(manifest.Change("spec.unschedulable", None, "true").as_dict())
     if is_proxy_stale:
         label = manifest.Change(f"metadata.labels[{manifest.STALE_PROXY_LABEL}]", None, "true")
         changes.append(label.as_dict())
@@ -310,6 +312,9 @@ def _apply(
         created = kube.create_node(new_node)
         final = ownership_record.bind_to_uid(final, created)
     else:
+        if manifest.is_self_registered(node_obj):
+            # Once it has its labels, only the cordon shows that no run has verified it.
+            cordon(kube, node.name)
         if is_proxy_stale:
             mark_stale(kube, [node.name])
         _patch_node(kube, node, node_obj, owned)

@@ -209,6 +209,8 @@ def test_served_roles_stay_after_a_failure(cluster, behavior, kept):
 def test_failure_keeps_the_cordon_of_an_operator(cluster):
     cluster.node("w-1")["spec"]["unschedulable"] = True
     declare(cluster, "node", "infra", fails_in_highstate="x")
+    assert "cordon-removed" not in list_codes(cluster.plan("w-1", redeploy=True))
+    cluster.pillar["adjust_deployment"] = False
     assert "cordon-removed" in list_codes(cluster.plan("w-1", redeploy=True))
 
     assert add_roles(cluster)["retcode"] == 8

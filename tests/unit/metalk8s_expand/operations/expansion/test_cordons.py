@@ -131,6 +131,18 @@ def test_redeployment_keeps_the_cordon_of_an_operator(cluster, profile):
     report = cluster.expand("w-1", redeploy=True)
 
     assert (report["retcode"], seen) == (0, [])
+    assert "cordon-removed" not in [note["code"] for note in report["note_details"]]
+
+
+def test_register_cordons_a_self_registered_node(cluster):
+    cluster.add("w-1")
+    cluster.delete_node("w-1")
+    cluster.power_on("w-1")
+
+    cluster.call("register", "w-1")
+
+    assert not is_schedulable(cluster)
+    assert_in_service(cluster, cluster.expand())
 
 
 @only_metalk8s

@@ -69,7 +69,11 @@ def _describe_external_cordons(
     """
     rejected_names = {node_plan.name for node_plan in plan.rejected}
     candidates = settings.nodes.keys() - plan.deploying - rejected_names
-    released = {node_plan.name for node_plan in plan.nodes if node_plan.traits.drains_node}
+    released = {
+        node_plan.name
+        for node_plan in plan.nodes
+        if node_plan.traits.drains_node and not node_plan.adjustments.skipped_uncordon
+    }
     warnings: list[Problem] = []
     for node_obj in cluster.kube.cordoned_nodes():
         if termination.is_terminating(node_obj):
