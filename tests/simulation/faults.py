@@ -16,8 +16,10 @@ KILL = "kill"
 KILL_WITH_JOBS = "kill with jobs"
 STOP = "stop"
 HOST_DIES = "host dies"
+# A reactor asks for every declared node.
+REQUESTS_ARRIVE = "requests arrive"
 TRANSIENT = (FAILED_REQUEST, LOST_REPLY)
-KINDS = (*TRANSIENT, KILL, KILL_WITH_JOBS, STOP, HOST_DIES)
+KINDS = (*TRANSIENT, KILL, KILL_WITH_JOBS, STOP, HOST_DIES, REQUESTS_ARRIVE)
 
 
 class Killed(BaseException):
@@ -93,6 +95,9 @@ class Process:
         elif fault.kind == HOST_DIES:
             self._cluster.machines[fault.address].is_on = False
             self._cluster.settle()
+        elif fault.kind == REQUESTS_ARRIVE:
+            for name in self._cluster.pillar["nodes"]:
+                self._cluster.submit_request(name)
         else:
             if fault.kind == LOST_REPLY:
                 serve()
@@ -124,6 +129,8 @@ def list_faults(positions, victims):
             yield Fault(KILL_WITH_JOBS, index)
         if position.is_change or has_progressed:
             yield from (Fault(HOST_DIES, index, address) for address in victims)
+        if has_progressed:
+            yield Fault(REQUESTS_ARRIVE, index)
 
 
 def _hash_call_stack():

@@ -18,7 +18,8 @@ def check_added(cluster, spec):
         return
     if set(_read_roles(node)) != set(spec.roles):
         yield f"{name} is labeled with {_read_roles(node)}"
-    if node["spec"].get("unschedulable"):
+    is_held = node["metadata"]["uid"] in cluster.intentions.cordoned
+    if node["spec"].get("unschedulable") and not is_held:
         yield f"{name} is cordoned"
     if is_out_of_service(node):
         yield f"{name} is out of service"

@@ -12,7 +12,9 @@ class Intentions:
     def __init__(self, cluster):
         self._cluster = cluster
         # The nodes whose removal has begun, and was neither finished nor called off.
-        self.leaving = set()
+        self._unwanted = set()
+        # Those of them that it has changed.
+        self._leaving = set()
         # The removed nodes that nobody has asked for since.
         self._removed = set()
         # The machines that the operator has declared to be off for good.
@@ -23,14 +25,17 @@ class Intentions:
     def update(self, outcome):
         """Learn from a command that the operator has chosen to run."""
         changed = {event.node for event in outcome.own_events if "proxy" not in event.kind}
+        has_started = outcome.result is None or outcome.report or outcome.own_events
         if outcome.function == "request" and outcome.exit_code == 0:
             self._removed.difference_update(outcome.names)
-        elif outcome.function in ("remove_node", "replace_node"):
+        elif has_started and outcome.function in ("remove_node", "replace_node"):
             self._note_removal(outcome, changed.intersection(outcome.names))
-        elif outcome.function in ("add_node", "expand", "prepare", "register"):
-            has_started = outcome.result is None or outcome.report or outcome.own_events
-            names = (outcome.names or self._cluster.pillar["nodes"]) if has_started else ()
-            self.leaving.difference_update(names)
+        elif has_started and outcome.function in ("add_node", "expand", "prepare", "register"):
+            names = outcome.names or self._cluster.pillar["nodes"]
+            # A run that ends before it reaches a node may leave its removal in force.
+            if outcome.exit_code == 0 and outcome.function in ("add_node", "expand"):
+                self._unwanted.difference_update(names)
+            self._leaving.difference_update(names)
             self._removed.difference_update(names)
 
     def _note_removal(self, outcome, names):
@@ -38,26 +43,29 @@ class Intentions:
         if outcome.keywords.get("force"):
             dead = [machine for machine in cluster.machines.values() if not machine.is_on]
             self.abandoned.update(machine for machine in dead if machine.name in names)
-        self.leaving |= names
+        self._leaving |= names
+        self._unwanted.update(outcome.names)
+        if outcome.exit_code == 0:
+            self._unwanted.difference_update(outcome.names)
         if outcome.function == "replace_node":
             new = outcome.keywords.get("new", outcome.names[0])
-            self.leaving.discard(new)
+            self._leaving.discard(new)
             self._removed.discard(new)
-        finished = set(filter(cluster.is_removed, self.leaving))
-        self.leaving -= finished
+        finished = set(filter(cluster.is_removed, self._leaving))
+        self._leaving -= finished
         self._removed |= finished
 
     def find_reversals(self, outcome):
         """Yield what a command that the operator has not chosen does against a removal."""
         cluster = self._cluster
-        unwanted = set(self.leaving)
+        barred = set(self._leaving)
         if outcome.function == "work":
-            unwanted |= self._removed
+            barred |= self._removed
         for event in outcome.own_events:
             node = cluster.kube.nodes_by_name.get(event.node, {"spec": {}})
             is_uncordon = event.kind == "cordon changed" and outcome.function != "remove_node"
             is_uncordon = is_uncordon and "status" in node and not node["spec"].get("unschedulable")
-            if event.node in unwanted and (event.kind in JOINING or is_uncordon):
+            if event.node in barred and (event.kind in JOINING or is_uncordon):
                 yield f"{event}, although it was to be removed"
 
     def list_wanted(self):
@@ -68,7 +76,7 @@ class Intentions:
             for name, entry in cluster.pillar["nodes"].items()
             if (machine := cluster.minions.find(name)) and machine.address == entry["address"]
             if machine.runs(KUBELET) and name in cluster.kube.nodes_by_name
-        } - self.leaving
+        } - self._unwanted
 
     def find_losses(self, outcome, wanted):
         """Yield what a command has destroyed of the ``wanted`` nodes, unless it rebuilt them."""

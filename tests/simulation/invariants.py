@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.simulation import goals
+from tests.simulation import goals, workloads
 from tests.simulation.events import Event, select_destructive
 from tests.simulation.faults import HOST_DIES, TRANSIENT
 
@@ -34,7 +34,7 @@ STEP_EVENTS = {
     "member": {"leadership moved", "voter removed", "learner removed"},
     "retire": {"wiped", "key deleted"},
     "key": {"key deleted"},
-    "node": {"node deleted", "node withdrawn", "pod evicted"},
+    "node": {"node deleted", "node withdrawn", "pod evicted", "out-of-service changed"},
 }
 # The same for each kind of ``pending_work``.
 WORK_EVENTS = {
@@ -126,14 +126,48 @@ def keeps_working_masters_in_the_proxies(cluster, outcome):
             yield f"the proxy of {name} lacks the working API servers {sorted(missing)}"
 
 
-def releases_the_volumes_of_dead_nodes(cluster, outcome):
-    for event in outcome.own_events if outcome.keywords.get("force") else ():
-        if event.kind == "node deleted" and cluster.storage.list_attached(event.node):
-            yield f"{event} with an attached volume"
+def releases_the_volumes_of_removed_nodes(cluster, outcome):
+    yield from (str(each) for each in outcome.incidents if each.kind == workloads.STRANDED)
+
+
+def keeps_one_writer(cluster, outcome):
+    yield from (str(each) for each in outcome.incidents if each.kind == workloads.RELEASED)
+
+
+def evicts_without_surprise(cluster, outcome):
+    """``follows_its_plan`` checks that the dry run has the warning too."""
+    if outcome.result is not None and (outcome.report or not outcome.exit_code):
+        yield from _find_unannounced_kills(outcome, outcome)
+
+
+def keeps_workloads_off_unverified_nodes(cluster, outcome):
+    for incident in outcome.incidents:
+        # A Pod test that cannot run does not hold a node back.
+        is_inconclusive = outcome.fault or incident.node in str(outcome.report.get("untested"))
+        is_broken = incident.kind == workloads.DISCONNECTED and not is_inconclusive
+        if is_broken or incident.kind == workloads.UNVERIFIED:
+            yield str(incident)
+
+
+def keeps_the_cordons_of_the_operator(cluster, outcome):
+    for name, node in cluster.kube.nodes_by_name.items():
+        is_held = node["metadata"]["uid"] in cluster.intentions.cordoned
+        if is_held and not node["spec"].get("unschedulable"):
+            yield f"{name} is no longer cordoned"
+
+
+def lets_no_request_undo_a_removal(cluster, outcome):
+    if outcome.function == "work":
+        yield from cluster.intentions.find_reversals(outcome)
 
 
 AFTER_EVERY_COMMAND = (
-    releases_the_volumes_of_dead_nodes,
+    keeps_one_writer,
+    evicts_without_surprise,
+    keeps_workloads_off_unverified_nodes,
+    keeps_the_cordons_of_the_operator,
+    lets_no_request_undo_a_removal,
+    releases_the_volumes_of_removed_nodes,
     keeps_the_control_plane,
     destroys_only_named_nodes,
     changes_nothing_unless_it_runs,
@@ -155,6 +189,14 @@ def follows_its_plan(cluster, outcome, preview):
     for event in outcome.own_events:
         if event.node and (event.kind, event.node) not in announced:
             yield f"{event} is not in the plan"
+    yield from _find_unannounced_kills(outcome, preview)
+
+
+def _find_unannounced_kills(outcome, announcement):
+    for incident in outcome.incidents:
+        needs_warning = incident.kind in (workloads.KILLED, workloads.REDEPLOYED)
+        if needs_warning and not announcement.warns_of_eviction(incident.node):
+            yield str(incident)
 
 
 def ignores_a_transient_failure(cluster, outcome, undisturbed):

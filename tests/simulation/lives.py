@@ -10,8 +10,8 @@ from hypothesis import stateful
 from hypothesis import strategies as st
 
 from tests.simulation import faults, situations
-from tests.simulation.cluster import METALK8S, PROFILES, STANDALONE
-from tests.simulation.machines import KUBELET, MINION, Machine
+from tests.simulation.cluster import METALK8S, PROFILES, SIGNS, STANDALONE
+from tests.simulation.machines import KUBE_PROXY, KUBELET, MINION, Machine
 
 STEPS = 20
 NAMES = ("w-1", "cp-1", "cp-2", "cp-3", "w-2", "infra-1", "cp-4")
@@ -31,10 +31,14 @@ COMMANDS = (
     "status",
     "health",
 )
-
+REMOVALS = ("remove_node {0} force=True", "remove_node {0}", "replace_node {0} force=True")
 COMMANDS_WITH_A_COPY = ("expand", "expand {0} redeploy=True", "register {0}", "prepare", "health")
+OTHER_PROFILES = ("worker", "control-plane-worker", "tainted-worker")
+PROGRAMS = (MINION, KUBELET, KUBE_PROXY)
+ACCIDENTS = ("power", "kubectl", *PROGRAMS, "sshd", "Pod network", "reinstall", "reimage")
 # Picks one of whatever exists at that moment.
 choices = st.integers(0, 11)
+rarely = st.sampled_from([False, False, True])
 # The seed of a command's fault, or 0 for none. Drawing a position would favor the first requests.
 mishaps = st.just(0) | st.integers(1, 10**6)
 
@@ -49,8 +53,6 @@ class Life(stateful.RuleBasedStateMachine):
         super().__init__()
         self._founders = founders
         self._last = None
-        # The machines that the operator has declared to be off for good.
-        self._abandoned = set()
 
     @stateful.initialize(choice=choices)
     def found_cluster(self, choice):
@@ -60,11 +62,14 @@ class Life(stateful.RuleBasedStateMachine):
 
     # The declaration.
 
-    @stateful.rule(choice=choices, mishap=mishaps, expands=st.booleans())
-    def declare(self, choice, mishap, expands):
+    @stateful.rule(choice=choices, mishap=mishaps, expands=st.booleans(), is_broken=rarely)
+    def declare(self, choice, mishap, expands, is_broken):
         if name := pick(self._list_unused_names(), choice):
             profile = PROFILES[name.partition("-")[0]]
             self._edit(name, {"profile": profile, "address": self._find_blank_address()})
+            if is_broken:
+                self._tell(f"the Pod network of {name} is broken")
+                self.cluster.workloads.break_network(name)
             if expands:
                 self._run(f"expand {name}", mishap)
 
@@ -73,12 +78,65 @@ class Life(stateful.RuleBasedStateMachine):
         if name := pick(self.declared, choice):
             self._edit(name, None)
 
-    @stateful.rule(choice=choices, profile=st.sampled_from(["worker", "control-plane-worker"]))
+    @stateful.rule(choice=choices, profile=st.sampled_from(OTHER_PROFILES))
     def change_profile(self, choice, profile):
         if name := pick(self.declared, choice):
             self._edit(name, {**self.declared[name], "profile": profile})
 
+    @stateful.rule(choice=choices, action=st.sampled_from(["cordon", "budget", "untaint"]))
+    def use_kubectl(self, choice, action):
+        cluster = self.cluster
+        name = pick(self._list_deployed_names(), choice)
+        if not name or cluster.master.running_jobs:
+            return
+        self._tell(f"kubectl: {action} {name}")
+        if action == "cordon":
+            cluster.cordon(name)
+        elif action == "budget":
+            cluster.workloads.protect(name)
+        else:
+            spec = cluster.node(name)["spec"]
+            taints = spec.get("taints") or ()
+            spec["taints"] = [each for each in taints if each != situations.STARTUP_TAINT]
+        cluster.settle()
+
     # Commands.
+
+    @stateful.precondition(lambda self: self._last and self._last.names)
+    @stateful.rule(mishap=mishaps)
+    def react(self, mishap):
+        """An event asks for the node of the last command."""
+        self._run(f"request {self._last.names[0]}", mishap=0)
+        self._run("work", mishap)
+
+    @stateful.rule(
+        choice=choices,
+        signs=st.sets(st.sampled_from(SIGNS), min_size=1, max_size=2),
+        template=st.sampled_from(REMOVALS),
+        misdirection=st.sampled_from(["", "", "twin", "address", "host key"]),
+        mishap=mishaps,
+    )
+    def remove_broken_host(self, choice, signs, template, misdirection, mishap):
+        """Most of a running host fails, and the operator takes it for dead."""
+        cluster = self.cluster
+        names = [name for name in self._list_deployed_names() if name in self.declared]
+        machine = pick(filter(None, map(cluster.minions.find, names)), choice)
+        if not machine or cluster.master.running_jobs:
+            return
+        name = machine.name
+        self._tell(f"{name} only has {sorted(signs)} left; SSH meets another {misdirection or '-'}")
+        cluster.hide(machine, but=signs)
+        if misdirection == "twin":
+            cluster.ssh.impostors[machine.address] = Machine(machine.address, machine.machine_id)
+        elif misdirection == "address":
+            self._edit(name, {**self.declared[name], "address": self._find_blank_address()})
+        elif misdirection:
+            machine.ssh_failure = "host-key-changed"
+        self.operator.wait_until_idle()
+        if cluster.shows_life(machine):
+            self._run(template.format(name), mishap)
+        self._tell("the network is repaired")
+        cluster.repair()
 
     @stateful.rule(template=st.sampled_from(COMMANDS), choice=choices, mishap=mishaps)
     def run_command(self, template, choice, mishap):
@@ -118,6 +176,10 @@ class Life(stateful.RuleBasedStateMachine):
     def recover(self):
         """The faults stop, and the operator wants the cluster to be as declared."""
         self.operator.run("health")
+        self.cluster.repair()
+        for name, node in self.cluster.kube.nodes_by_name.items():
+            if node["metadata"]["uid"] in self.cluster.intentions.cordoned:
+                self.cluster.uncordon(name)
         for machine in self._list_machines():
             self._bring_back(machine)
         self.operator.wait_until_idle()
@@ -135,7 +197,7 @@ class Life(stateful.RuleBasedStateMachine):
 
     @stateful.rule(
         choice=choices,
-        accident=st.sampled_from(["power", "kubectl", "minion", "reinstall", "reimage"]),
+        accident=st.sampled_from(ACCIDENTS),
         is_noticed=st.booleans(),
     )
     def have_accident(self, choice, accident, is_noticed):
@@ -148,16 +210,23 @@ class Life(stateful.RuleBasedStateMachine):
         elif accident == "power":
             self._tell(f"{machine.name} goes off")
             machine.is_on = False
-        elif accident == "minion":
-            self._tell(f"the minion of {machine.name} stops")
-            machine.stopped.add(MINION)
+        elif accident in PROGRAMS:
+            self._tell(f"the {accident} of {machine.name} stops")
+            machine.stopped.add(accident)
+        elif accident == "sshd":
+            self._tell(f"the sshd of {machine.name} stops")
+            machine.ssh_failure = "connection-refused"
+        elif accident == "Pod network":
+            self._tell(f"the Pod network of {machine.name} breaks")
+            cluster.workloads.break_network(machine.name)
         elif accident == "kubectl" and cluster.is_api_up:
             self._tell(f"kubectl delete node {machine.name}")
             cluster.delete_node(machine.name)
         elif self._survives_loss_of(machine):
             self._reinstall(machine, keeps_id=accident == "reimage")
         cluster.settle()
-        if is_noticed:
+        # Nothing shows that only the kubelet has died until its Lease is overdue.
+        if is_noticed or accident == KUBELET:
             self._tell("a while passes")
             self.operator.wait_until_idle()
 
@@ -172,8 +241,12 @@ class Life(stateful.RuleBasedStateMachine):
             self._run(template.format(original.name), mishap)
             del self.cluster.machines[copy.address]
 
-    @stateful.rule(choice=choices, is_replaced=st.booleans())
-    def lose_host_that_returns(self, choice, is_replaced):
+    @stateful.rule(
+        choice=choices,
+        successor=st.sampled_from(["", "replace_node", "expand"]),
+        reports_last=st.booleans(),
+    )
+    def lose_host_that_returns(self, choice, successor, reports_last):
         cluster = self.cluster
         nodes = [name for name in self.declared if name in cluster.kube.nodes_by_name]
         machine = pick(filter(None, map(cluster.minions.find, nodes)), choice)
@@ -182,18 +255,23 @@ class Life(stateful.RuleBasedStateMachine):
         name = machine.name
         self._tell(f"{name} goes off")
         machine.is_on = False
-        if is_replaced:
+        if successor:
             self._edit(name, {**self.declared[name], "address": self._find_blank_address()})
-        function = "replace_node" if is_replaced else "remove_node"
-        if self._run(f"{function} {name} force=True", mishap=0).exit_code == 0:
-            self._tell(f"the old {name} boots, and is then powered off")
-            cluster.boot_removed(machine)
-            self.operator.check_is_named(machine, "health", "status", "plan")
-            machine.is_on = False
-            cluster.settle()
+        function = "replace_node" if successor == "replace_node" else "remove_node"
+        if self._run(f"{function} {name} force=True", mishap=0).exit_code != 0:
+            return
+        if successor == "expand" and self._run(f"expand {name}", mishap=0).exit_code != 0:
+            return
+        self._tell(f"the old {name} boots, and is then powered off")
+        cluster.boot_removed(machine, reports_last)
+        self.operator.check_is_named(machine, "health", "status", "plan")
+        self.operator.try_advice_on_return()
+        self.operator.check_stays_out(machine)
+        machine.is_on = False
+        cluster.settle()
 
     def _bring_back(self, machine):
-        if machine in self._abandoned:
+        if machine in self.cluster.intentions.abandoned:
             self._reinstall(machine, keeps_id=False)
         elif not machine.is_on or machine.stopped:
             self._tell(f"{machine.name or machine.address} boots")
@@ -224,11 +302,8 @@ class Life(stateful.RuleBasedStateMachine):
             options = [fault for fault in options if fault.kind == kind] or options
             return generator.choice(options) if options else None
 
-        outcome = self._last = self.operator.run(command, choose_fault if mishap else None)
-        if outcome.keywords.get("force") and outcome.own_events:
-            dead = [machine for machine in self._list_machines() if not machine.is_on]
-            self._abandoned.update(machine for machine in dead if machine.name in outcome.names)
-        return outcome
+        self._last = self.operator.run(command, choose_fault if mishap else None)
+        return self._last
 
     def _edit(self, name, entry):
         if entry:
@@ -243,6 +318,10 @@ class Life(stateful.RuleBasedStateMachine):
 
     def _list_machines(self):
         return [machine for machine in self.cluster.machines.values() if machine.name != "boot"]
+
+    def _list_deployed_names(self):
+        nodes = self.cluster.kube.nodes_by_name
+        return [name for name, node in nodes.items() if "status" in node and name != "boot"]
 
     def _list_unused_names(self):
         used = {*self.declared, *(machine.name for machine in self._list_machines())}

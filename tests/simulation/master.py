@@ -151,6 +151,8 @@ class Master:
         def start():
             job = self.jobs[jid] = job_class(cluster, pillar["orchestrate"], no_ops)
             cluster.record(event, job.node)
+            if job_class is jobs.MetalK8sDeployment and job.drains:
+                cluster.workloads.note_drain(job.node)
 
         cluster.send(f"start {sls}", start, is_change=True, is_remote=False)
 

@@ -11,11 +11,15 @@ from tests.simulation import goals, invariants
 from tests.simulation.cluster import COPY_ADDRESS, parse_command
 from tests.simulation.faults import Process
 from tests.simulation.machines import Machine
-from tests.simulation.outcomes import RUNS, Outcome
+from tests.simulation.outcomes import RUNS, Outcome, select_ours
 
 # A life has seven nodes, and each may need a few commands of its own.
 MAX_ATTEMPTS = 30
 MAX_ERROR_LENGTH = 600
+# Advice applies at once, unless it describes another moment in these words: the return of a host,
+# or an operator who wants a removed node after all.
+ON_RETURN = re.compile("starts again")
+ON_REQUEST = re.compile("To replace the host instead|or add the node again")
 # The number of calls of each runner function in this process.
 CALLS = Counter()
 _accepted_commands = set()
@@ -34,10 +38,13 @@ class Operator:
         self._directory = directory
         # The commands and events so far.
         self.story = list(story)
+        self._is_trying_advice = False
+        self._tried_advice = set()
+        self._advice_on_return = []
 
-    def copy(self):
+    def copy(self, name="copy"):
         """Return an operator with a copy of the cluster, which lasts until the next call."""
-        directory = self._directory / "copy"
+        directory = self._directory / name
         return Operator(self.cluster.copy(directory / "cache"), directory, self.story)
 
     def run(self, command, choose_fault=None):
@@ -67,7 +74,9 @@ class Operator:
         start = len(cluster.events)
         result = cluster.run(command, process)
         fault = fault if process.hit else None
-        outcome = Outcome(command, result, cluster.events[start:], list(process.positions), fault)
+        cluster.settle()
+        events, incidents = cluster.events[start:], cluster.workloads.pop_incidents()
+        outcome = Outcome(command, result, events, list(process.positions), fault, incidents)
         CALLS[outcome.function] += 1
         self.story += _describe(outcome, process.hit)
 
@@ -78,7 +87,42 @@ class Operator:
         if preview:
             self._check(invariants.follows_its_plan, outcome, preview)
         self.require("suggests_valid_commands", self._find_invalid_advice(outcome))
+        if not self._is_trying_advice:
+            cluster.intentions.update(outcome)
+            self._check_remarks(outcome)
         return outcome
+
+    def _check_remarks(self, outcome):
+        lines = []
+        for remark in outcome.remarks:
+            if ON_RETURN.search(remark["message"]):
+                self._advice_on_return = select_ours(remark["commands"])
+            elif not ON_REQUEST.search(remark["message"]):
+                lines += select_ours(remark["commands"])
+        # ``health``, ``status`` and ``plan`` repeat each other.
+        progress = len(self.cluster.events)
+        self._try_advice([line for line in lines if (line, progress) not in self._tried_advice])
+        self._tried_advice.update((line, progress) for line in lines)
+
+    def try_advice_on_return(self):
+        """Do what the last forced removal said to do if its host starts again."""
+        self._try_advice(self._advice_on_return)
+
+    def _try_advice(self, lines):
+        """Follow each suggestion on a copy of the cluster, and check that it does no harm."""
+        for line in filter(self.may_follow, dict.fromkeys(lines)):
+            trial = self.copy("trial")
+            trial._is_trying_advice = True
+            intentions = trial.cluster.intentions
+            wanted = intentions.list_wanted()
+            outcomes = []
+            for command in line.split(" && "):
+                outcomes.append(trial.execute(command))
+                trial.require("gives_harmless_advice", intentions.find_reversals(outcomes[-1]))
+                if outcomes[-1].exit_code:
+                    break
+            for outcome in outcomes:
+                trial.require("gives_harmless_advice", intentions.find_losses(outcome, wanted))
 
     def reach(self, command):
         """Repeat a command and follow its advice until it succeeds. Return all outcomes."""
@@ -107,8 +151,8 @@ class Operator:
             if COPY_ADDRESS in error["text"]:
                 self.story.append("the copy is scrapped")
                 self.cluster.machines.pop(COPY_ADDRESS, None)
-            if error["code"] == "node-is-alive":
-                machine = self.cluster.minions.find(error["node"])
+            machine = self.cluster.minions.find(error["node"])
+            if error["code"] == "node-is-alive" and machine:
                 self.story.append(f"{machine.name} is scrapped")
                 self.cluster.machines[machine.address] = Machine(machine.address, "scrapped")
 
@@ -135,6 +179,15 @@ class Operator:
             result = self.run(command).result
             if f"{machine.address}, which was removed" not in json.dumps(result):
                 self.require("names_returned_hosts", [f"{command} omits {machine.address}"])
+
+    def check_stays_out(self, machine):
+        """A returned host must neither join through a request, nor cost its replacement."""
+        trial = self.copy()
+        has_replacement = bool(self.cluster.minions.find(machine.name))
+        trial.execute(f"request {machine.name}")
+        outcome = trial.execute(f"remove_node {machine.name}" if has_replacement else "work")
+        changes = [str(event) for event in outcome.own_events if event.node == machine.name]
+        trial.require("keeps_returned_hosts_out", changes)
 
     def wait_until_idle(self):
         # Nothing happens without the API.

@@ -9,6 +9,7 @@ from functools import cached_property
 from tests.simulation.cluster import PREFIX, parse_command
 from tests.simulation.events import Event
 from tests.simulation.faults import Fault, Position
+from tests.simulation.workloads import Incident
 
 # The functions that take ``dry_run``, hold the lock and write a report.
 RUNS = ("add_node", "expand", "prepare", "remove_node", "replace_node")
@@ -24,6 +25,8 @@ class Outcome:
     positions: list[Position]
     # None unless the command has met it.
     fault: Fault | None
+    # The harm to workloads since the previous command.
+    incidents: list[Incident]
 
     @property
     def function(self):
@@ -67,9 +70,36 @@ class Outcome:
     @cached_property
     def advice(self):
         """The suggested commands of this extension, starting with those of the errors."""
-        commands = _collect_commands([self.errors, self.result])
-        ours = [command.replace(PREFIX, "") for command in commands if command.startswith(PREFIX)]
-        return [command for command in dict.fromkeys(ours) if not PLACEHOLDER.search(command)]
+        return select_ours(_collect_commands([self.errors, self.result]))
+
+    @cached_property
+    def remarks(self):
+        """The notes and warnings. For ``health`` and ``status``, also the problems."""
+        keys = {"note_details", "warning_details", "follow_up"}
+        if self.function in ("health", "status"):
+            keys.add("problem_details")
+        remarks = list(_collect_lists(self.result or {}, keys))
+        if self.function == "health":
+            remarks += [{**error, "message": error["hint"] or ""} for error in self.errors]
+        return remarks
+
+    def warns_of_eviction(self, node):
+        return any(
+            (each["code"], each.get("node")) == ("evicts-pods", node) for each in self.remarks
+        )
+
+
+def select_ours(commands):
+    ours = [command.replace(PREFIX, "") for command in commands if command.startswith(PREFIX)]
+    return [command for command in dict.fromkeys(ours) if not PLACEHOLDER.search(command)]
+
+
+def _collect_lists(value, keys):
+    for key, item in value.items() if isinstance(value, dict) else enumerate(value):
+        if key in keys:
+            yield from item
+        elif isinstance(item, (dict, list)):
+            yield from _collect_lists(item, keys)
 
 
 def _collect_commands(value):

@@ -5,21 +5,21 @@ from __future__ import annotations
 from functools import partial
 
 from metalk8s_expand.cluster.nodes.manifest import STALE_PROXY_LABEL
-from tests.fakes.pods import pod
 from tests.simulation.cluster import LONG_PAUSE_S, SPARE_ADDRESS, Cluster
+from tests.simulation.machines import KUBELET, MINION, Machine
 from tests.simulation.operator import Operator
 
 SITUATIONS = {}
+STARTUP_TAINT = {"key": "example.com/agent-not-ready", "effect": "NoExecute"}
 
 
 def create_operator(directory, deployment, nodes=("cp-1", "cp-2", "w-1")):
     """Return the operator of a cluster with these nodes besides ``boot``."""
     cluster = Cluster(directory, deployment)
     cluster.clock.min_pause_s = LONG_PAUSE_S
+    cluster.pillar["profiles"] = {"tainted-worker": {"roles": ["node"], "taints": [STARTUP_TAINT]}}
     cluster.add(*nodes)
-    for name in nodes:
-        cluster.kube.put_pod(pod(f"web-{name}"), name)
-        cluster.storage.attach(f"web-{name}", name)
+    cluster.workloads.start()
     return Operator(cluster, directory, [f"{deployment}: {', '.join(['boot', *nodes])}"])
 
 
@@ -173,7 +173,70 @@ def remove_peer_of_a_killed_pod_test(cluster):
     cluster.declare("w-2")
     pods = cluster.kube.pod_network.pods
     cluster.run_until_killed("expand", lambda: len(pods) == 2)
+    # Releases up to 0.4.0 left it schedulable, and their plans for this state must stay valid.
+    cluster.workloads.forget_node("w-2")
+    cluster.uncordon("w-2")
     return "remove_node w-1,w-2"
+
+
+def _force_out_live_worker(cluster, sign):
+    cluster.hide(cluster.machine("w-1"), but=[sign])
+    return "remove_node w-1 force=True"
+
+
+_add_situations(
+    _force_out_live_worker,
+    force_out_worker_with_only_a_lease={"sign": KUBELET},
+    force_out_worker_with_only_a_minion={"sign": MINION},
+    force_out_worker_with_only_containers={"sign": "ports"},
+)
+
+
+@situation
+def force_out_worker_whose_kubelet_starts_again(cluster):
+    machine = cluster.machine("w-1")
+    cluster.hide(machine, but=[])
+    machine.starts_when_cordoned = KUBELET
+    return "remove_node w-1 force=True"
+
+
+@situation
+def remove_worker_behind_a_blank_twin(cluster):
+    machine = cluster.machine("w-1")
+    cluster.stop("w-1", KUBELET, MINION)
+    cluster.ssh.impostors[machine.address] = Machine(machine.address, machine.machine_id)
+    return "remove_node w-1"
+
+
+@situation
+def remove_worker_without_kubelet(cluster):
+    cluster.stop_kubelet("w-1")
+    return "remove_node w-1"
+
+
+@situation
+def remove_cordoned_worker(cluster):
+    cluster.cordon("w-1")
+    return "remove_node w-1"
+
+
+@situation
+def remove_worker_with_a_budget(cluster):
+    cluster.workloads.protect("w-1")
+    return "remove_node w-1 drain_timeout_s=20"
+
+
+@situation
+def add_worker_with_a_broken_pod_network(cluster):
+    cluster.declare("w-2")
+    cluster.workloads.break_network("w-2")
+    return "expand"
+
+
+@situation
+def taint_worker(cluster):
+    cluster.declare_like("w-1", "w-1", profile="tainted-worker")
+    return "expand"
 
 
 def _replace(cluster, old="cp-1", new="cp-1", host="live", **declaration):

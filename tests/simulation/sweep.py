@@ -30,6 +30,7 @@ class Sweep:
         self._recovered_states = set()
         self._addresses = dict(operator.cluster.addresses)
         if self._undisturbed.exit_code:
+            operator.cluster.repair()
             operator.reach(command)
         operator.check_cluster()
         if "redeploy" not in command:
@@ -66,6 +67,12 @@ class Sweep:
             return
         self._recovered_states.add(state)
 
+        # Advice and requests must respect whatever the fault has left unfinished.
+        if outcome.exit_code != 0 and outcome.function in ("remove_node", "replace_node"):
+            operator.execute("health")
+        if fault.kind == faults.REQUESTS_ARRIVE:
+            operator.copy().execute("work")
+        cluster.repair()
         if self._command == "work":
             cluster.clock.time += QUEUE_BACKOFF_S
         outcomes = [outcome, *operator.reach(self._command)]
@@ -98,6 +105,7 @@ def _summarize(cluster, outcome):
         [
             outcome.exit_code,
             outcome.fault.address,
+            outcome.fault.kind == faults.REQUESTS_ARRIVE,
             cluster.changes,
             journal,
             objects,

@@ -18,6 +18,7 @@ BUDGET = (429, "Cannot evict pod as it would violate the pod's disruption budget
 RELEASED = "was released while its machine visibly runs it"
 STRANDED = "has its volume attached to a deleted Node"
 KILLED = "was stopped without a drain"
+REDEPLOYED = "is evicted by a deployment"
 UNVERIFIED = "was bound to an unverified node"
 DISCONNECTED = "was bound to a new node whose Pod network is broken"
 
@@ -113,6 +114,11 @@ class Workloads:
         name = machine.name
         if self._runs_pod(machine, name) and not _is_terminating(self._find_pod(name)):
             self._incidents.append(Incident(KILLED, name))
+
+    def note_drain(self, name):
+        """The runner starts a deployment that drains the node."""
+        if (bound := self._find_pod(name)) and not _is_terminating(bound):
+            self._incidents.append(Incident(REDEPLOYED, name))
 
     def _find_pod(self, node):
         return self._kube.pods_by_name.get(name_pod(node))

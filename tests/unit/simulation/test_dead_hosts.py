@@ -9,8 +9,6 @@ from tests.simulation.storage import OUT_OF_SERVICE, is_out_of_service
 
 pytestmark = pytest.mark.heavy
 
-BUDGET = (429, "Cannot evict pod as it would violate the pod's disruption budget.")
-
 
 def sum_steps(report, *names):
     steps = [step for node in report["nodes"] for step in node["steps"]]
@@ -18,7 +16,7 @@ def sum_steps(report, *names):
 
 
 def test_replacement_waits_for_neither_budgets_nor_garbage_collection(operator, cluster):
-    cluster.kube.rejections["web-w-1"] = BUDGET
+    cluster.workloads.protect("w-1")
     tolerant = pod("tolerant")
     tolerant["spec"]["tolerations"] = [{"operator": "Exists"}]
     cluster.kube.put_pod(tolerant, "w-1")

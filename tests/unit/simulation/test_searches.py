@@ -1,14 +1,25 @@
 """Search the simulated cluster for violations of its invariants."""
 
 import random
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 
 import mock
 import pytest
 
 from metalk8s_expand.cluster.etcd import quorum
+from metalk8s_expand.cluster.nodes import health, manifest
 from metalk8s_expand.deployments.interface.traits import EtcdJoin
 from metalk8s_expand.deployments.metalk8s.adjustments import inspection
+from metalk8s_expand.operations.removal import (
+    kubelet_monitor,
+    safety_checks,
+    scheduler,
+    step_reasons,
+)
+from metalk8s_expand.operations.removal.planning import builder
 from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
+from metalk8s_expand.operations.removal.step_table import REMOVAL_STEPS
 from metalk8s_expand.operations.replacement import rules
 from tests.simulation import lives
 from tests.simulation.cluster import METALK8S, STANDALONE
@@ -28,6 +39,37 @@ each_situation = pytest.mark.parametrize(
         *((STANDALONE, situation) for situation in STANDALONE_SITUATIONS),
     ],
 )
+
+
+@contextmanager
+def change_step(name, **changes):
+    steps = [replace(step, **changes) if step.name == name else step for step in REMOVAL_STEPS]
+    with (
+        mock.patch.object(builder, "REMOVAL_STEPS", steps),
+        mock.patch.object(scheduler, "REMOVAL_STEPS", steps),
+    ):
+        yield
+
+
+def is_unready(inventory):
+    return "it is not Ready" if health.find_ready_problems(inventory.node or {}) else None
+
+
+def taint_at_once(removal):
+    kube = removal.run.cluster.kube
+    kube.merge_patch_node(
+        removal.name, manifest.build_out_of_service_patch(kube.node(removal.name))
+    )
+
+
+@contextmanager
+def ignore_leases(*modules):
+    with ExitStack() as patches:
+        for module in modules:
+            patches.enter_context(mock.patch.object(module, "read_renewal", return_value=""))
+        yield
+
+
 # Each has a situation, a mistake in a safety rule, and the invariant that notices it.
 MISTAKES = {
     "a member leaves whatever remains": (
@@ -53,6 +95,26 @@ MISTAKES = {
         "remove_live_worker_by_force",
         mock.patch.object(NodeInventory, "signs_of_life", []),
         "follows_its_plan",
+    ),
+    "a NotReady host is tainted although it runs": (
+        "remove_worker_without_kubelet",
+        change_step("out_of_service", reason=is_unready, run=taint_at_once),
+        "keeps_one_writer",
+    ),
+    "a cordoned node is not drained": (
+        "remove_cordoned_worker",
+        change_step("drain", reason=step_reasons.reason_to_cordon),
+        "evicts_without_surprise",
+    ),
+    "force ignores a Lease that is being renewed": (
+        "force_out_worker_with_only_a_lease",
+        ignore_leases(kubelet_monitor, safety_checks),
+        "keeps_one_writer",
+    ),
+    "force ignores a Lease that is renewed after the plan": (
+        "force_out_worker_whose_kubelet_starts_again",
+        ignore_leases(safety_checks),
+        "keeps_one_writer",
     ),
     "the replacement counts as the old node": (
         "move_master",

@@ -8,6 +8,7 @@ from dataclasses import replace
 from metalk8s_expand.cluster.etcd import quorum
 from metalk8s_expand.cluster.nodes import drain_rules
 from metalk8s_expand.deployments.interface.departure import Outcome
+from metalk8s_expand.operations.registration.evictions import EVICTION_CODE
 from metalk8s_expand.operations.removal.drain.placement import CAUSES
 from metalk8s_expand.operations.removal.planning.blockers import (
     find_blockers,
@@ -146,7 +147,7 @@ def _warn_about_undrained_pods(inventory: NodeInventory) -> Iterator[Problem]:
         cause = "it has no Node to drain, so the reset of its host stops these Pods"
     if pods:
         names = format_first_names([drain_rules.format_pod_name(pod) for pod in pods])
-        yield label_with_node("evicts-pods", inventory.name, f"{cause}: {names}")
+        yield label_with_node(EVICTION_CODE, inventory.name, f"{cause}: {names}")
 
 
 def _warn_about_other_prepared_host(inventory: NodeInventory) -> Iterator[Problem]:
