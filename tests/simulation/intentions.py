@@ -58,9 +58,8 @@ class Intentions:
     def find_reversals(self, outcome):
         """Yield what a command that the operator has not chosen does against a removal."""
         cluster = self._cluster
-        barred = set(self._leaving)
-        if outcome.function == "work":
-            barred |= self._removed
+        # Advice may offer to add a removed node that is still declared, but only by its name.
+        barred = self._leaving | self._removed.difference(outcome.names)
         for event in outcome.own_events:
             node = cluster.kube.nodes_by_name.get(event.node, {"spec": {}})
             is_uncordon = event.kind == "cordon changed" and outcome.function != "remove_node"

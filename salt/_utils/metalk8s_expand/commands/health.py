@@ -458,11 +458,11 @@ def _build_hint(
     if unregistered:
         hints.append("if you have removed a node, delete it from the declaration too")
     if len(unregistered) > MAX_FIRST_NAMES:
-        hints.append(Hint("add all unregistered nodes: ", build_command("expand")))
+        hints.append(Hint("then add all unregistered nodes: ", build_command("expand")))
     elif unregistered:
         subject = "node" if len(unregistered) == 1 else "nodes"
         command = build_command("expand", ",".join(unregistered))
-        hints.append(Hint(f"add the unregistered {subject}: ", command))
+        hints.append(Hint(f"otherwise add the unregistered {subject}: ", command))
     unreachable = [name for name, result in certificates.items() if result in UNREACHABLE_REASONS]
     hints += cluster_checks.format_minion_hints(settings.nodes, unreachable)
     return join_hints(hints) or "fix these problems, then run the same command again"

@@ -126,10 +126,11 @@ class Proxies:
         for name in sorted(self.states.keys() & set(names)):
             usable = self.states[name].servers & self.ready_servers
             if len(usable) < min(2, len(self.ready_servers)):
+                # ``expand`` would also add a removed master that is still declared.
                 message = Hint(
                     f"its API proxy lists {len(usable)} of {len(self.ready_servers)} API servers,"
-                    f" which is a single point of failure; update it: ",
-                    build_command("expand"),
+                    f" which is a single point of failure; expand updates it, so review its plan: ",
+                    build_command("plan"),
                 )
                 problems.append(label_with_node("api-proxy-not-redundant", name, message))
         return problems

@@ -104,7 +104,7 @@ def _describe_failed_removal(
     was_terminating = termination.is_terminating(node.inventory.node)
     may_be_deleted = was_terminating or StepName.NODE in started_steps
     if is_declared and not may_be_deleted:
-        return problem.extend(", or add the node again: ", build_command("expand", name))
+        return problem.extend("; to keep the node after all: ", build_command("expand", name))
     return problem
 
 

@@ -53,6 +53,8 @@ def test_outdated_proxy_is_in_status_health_plan_and_digest(cluster):
     health = cluster.call("health")
     problems = [(each["code"], each["node"]) for each in health["error"]["problem_details"]]
     assert ("api-proxy-not-redundant", "boot") in problems
+    commands = [line for each in health["error"]["problem_details"] for line in each["commands"]]
+    assert "salt-run metalk8s_expand.expand" not in commands
     assert health["overview"]["proxies_behind"] == ["boot"]
     assert cluster.call("status")["overview"]["proxies_behind"] == ["boot"]
     assert cluster.expand(plan=digest)["error"]["code"] == "plan-changed"
