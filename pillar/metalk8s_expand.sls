@@ -86,7 +86,7 @@ metalk8s_expand:
   # How many of those seconds a new etcd member on MetalK8s may take to start and receive the database.
   learner_timeout: 300
   # Set to false to run MetalK8s's deploy_node unchanged. It then kills the controller managers after each node,
-  # restarts CoreDNS after each infra node, and adds each etcd member as a voter.
+  # restarts CoreDNS after each infra node, adds each etcd member as a voter, and uncordons each node early.
   adjust_deployment: true
   # If the new nodes outnumber the existing ones, add one node first to test the Pod network. This applies only where
   # MetalK8s monitors that network.

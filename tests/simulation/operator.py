@@ -19,7 +19,9 @@ MAX_ERROR_LENGTH = 600
 # Advice applies at once, unless it describes another moment in these words: the return of a host,
 # or an operator who wants a removed node after all.
 ON_RETURN = re.compile("starts again")
-ON_REQUEST = re.compile("To replace the host instead|to keep the node after all|then add all unregistered")
+ON_REQUEST = re.compile(
+    "To replace the host instead|to keep the node after all|then add all unregistered"
+)
 # The number of calls of each runner function in this process.
 CALLS = Counter()
 _accepted_commands = set()
