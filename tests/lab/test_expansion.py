@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 import time
 from collections.abc import Iterator
@@ -331,6 +332,23 @@ def test_every_api_server_is_an_endpoint() -> None:
         for address in endpoint["addresses"]
     )
     assert addresses == ["10.200.0.10", "10.200.0.11", "10.200.0.12"]
+
+
+@keeps(expanded)
+def test_services_survive_a_restart_of_kube_proxy() -> None:
+    """A new kube-proxy starts with a full sync, which deletes the rules it does not recognize."""
+    address = get("service", "kubernetes")["spec"]["clusterIP"]
+    curl = ("curl", "--silent", "--show-error", "--max-time", "30")
+
+    def has_synced() -> bool:
+        metrics = on("infra-1", *curl, "http://127.0.0.1:10249/metrics", check=False).stdout
+        return bool(re.search(r'sync_proxy_rules_last_timestamp_seconds.*"IPv4"} [1-9]', metrics))
+
+    pod = ("--selector=app=kube-proxy", "--field-selector=spec.nodeName=infra-1")
+    assert "deleted" in kubectl("--namespace=kube-system", "delete", "pods", *pod)
+    until("the new kube-proxy to sync", has_synced)
+
+    assert on("infra-1", *curl, "--insecure", f"https://{address}/livez").stdout == "ok"
 
 
 @keeps(expanded)

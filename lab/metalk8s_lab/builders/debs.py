@@ -14,7 +14,7 @@ from metalk8s_lab.settings import Settings
 
 _PACKAGES = (
     "containerd", "runc", "containernetworking-plugins", "haproxy", "busybox-static", "nginx",
-    "libnginx-mod-stream",
+    "libnginx-mod-stream", "netbase",
 )  # fmt: skip
 # Maps the path of each program in Debian to its path on a node.
 NODE_PROGRAMS = {
@@ -35,11 +35,14 @@ _IMAGE_PROGRAMS = {
     "image": ("/usr/sbin/nft", "/usr/sbin/xtables-nft-multi"),
     "nginx": ("/usr/sbin/nginx", NGINX_STREAM),
 }
+# Without this file, nft lists "6" where kube-proxy has written "tcp". kube-proxy then takes the
+# entries of all Services for leftovers, and deletes them in its next full sync.
+_PROTOCOLS = "etc/protocols"
 # What a dynamically linked Go program needs, such as the Kubernetes programs of conda-forge.
 _C_LIBRARIES = ("libc.so.6", "libdl.so.2", "libpthread.so.0", "libresolv.so.2")
 BUSYBOX = "busybox"
 # Increase this to invalidate the cache when a change to the code below changes its output.
-_RECIPE_VERSION = 1
+_RECIPE_VERSION = 2
 
 
 def compute_cache_key() -> str:
@@ -84,6 +87,7 @@ def _extract_programs(settings: Settings, output: Path) -> None:
             _copy_c_libraries(system, output / directory)
         plugins = next(system.root.glob("usr/lib/*/xtables"))
         shutil.copytree(plugins, output / "image" / plugins.relative_to(system.root))
+        _copy(system, _PROTOCOLS, output / "image" / _PROTOCOLS)
         _copy(system, "/usr/bin/busybox", output / BUSYBOX)
         (output / "applets").write_text(system.run("busybox", "--list"))
 
