@@ -106,6 +106,8 @@ class Cluster:
             "nodes": {},
         }
         self.operator = FakeOperator("yes")
+        # Whether a search for signs of life lasts until its timeout, as it does for a dead host.
+        self.waits_for_timeouts = False
         self.on_tick = lambda: None
         # The running call of a runner function, and the number of calls so far.
         self.process = None
@@ -261,6 +263,10 @@ class Cluster:
         machine.is_firewalled = "ports" not in but
         machine.ssh_failure = None if "sshd" in but else "time-out"
         self.settle()
+
+    def misdirect_ssh(self, machine):
+        """Let SSH reach a blank machine from the same template instead."""
+        self.ssh.impostors[machine.address] = Machine(COPY_ADDRESS, machine.machine_id)
 
     def repair(self):
         """Fix every firewall, sshd and Pod network, and let the budgets allow disruptions."""
@@ -535,6 +541,7 @@ class Cluster:
 
     def try_connections(self, endpoints, timeout_s):
         machines = self.machines
+        self.clock.time += timeout_s if endpoints and self.waits_for_timeouts else 0
         return {
             (address, port): machines[address].connect(port)
             if address in machines

@@ -127,7 +127,7 @@ class Life(stateful.RuleBasedStateMachine):
         self._tell(f"{name} only has {sorted(signs)} left; SSH meets another {misdirection or '-'}")
         cluster.hide(machine, but=signs)
         if misdirection == "twin":
-            cluster.ssh.impostors[machine.address] = Machine(machine.address, machine.machine_id)
+            cluster.misdirect_ssh(machine)
         elif misdirection == "address":
             self._edit(name, {**self.declared[name], "address": self._find_blank_address()})
         elif misdirection:

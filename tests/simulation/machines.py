@@ -16,6 +16,7 @@ ETCD = roles.ETCD
 # It comes with the kubelet, but keeps running without it.
 KUBE_PROXY = "kube-proxy"
 PORTS = {6443: API_SERVER, 10250: KUBELET, 10256: KUBE_PROXY}
+ETCD_PORT = 2379
 SSH_ERRORS = {
     "time-out": errno.ETIMEDOUT,
     "no-route": errno.EHOSTUNREACH,
@@ -83,6 +84,8 @@ class Machine:
         """Return the error number of a connection from the Salt master."""
         if not self.is_on or (self.is_firewalled and port in PORTS):
             return errno.ETIMEDOUT
+        if port == ETCD_PORT:
+            return 0 if self.runs(ETCD) else errno.ECONNREFUSED
         if port in PORTS:
             return 0 if self.runs(PORTS[port]) else errno.ECONNREFUSED
         return SSH_ERRORS.get(self.ssh_failure, 0)
@@ -145,6 +148,7 @@ class Machine:
         link = "/data, the target of the link /var/lib/kubelet"
         return {
             "machine_id": self.machine_id,
+            "addresses": [self.address],
             "names": [self.name] if self.name else [],
             "master_key": MASTER_KEY if self.name else "",
             "authority": False,

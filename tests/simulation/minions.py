@@ -139,6 +139,7 @@ class Minions:
         if not minions:
             return {}
         self.asked.append((list(minions), function, []))
+        self._cluster.clock.time += timeout_s if self._cluster.waits_for_timeouts else 0
         return self._cluster.send(f"salt {function}", collect)
 
     def _is_slow(self, name, function):

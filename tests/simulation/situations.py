@@ -6,7 +6,7 @@ from functools import partial
 
 from metalk8s_expand.cluster.nodes.manifest import STALE_PROXY_LABEL
 from tests.simulation.cluster import LONG_PAUSE_S, SPARE_ADDRESS, Cluster
-from tests.simulation.machines import KUBELET, MINION, Machine
+from tests.simulation.machines import KUBELET, MINION
 from tests.simulation.operator import Operator
 
 SITUATIONS = {}
@@ -204,7 +204,7 @@ def force_out_worker_whose_kubelet_starts_again(cluster):
 def remove_worker_behind_a_blank_twin(cluster):
     machine = cluster.machine("w-1")
     cluster.stop("w-1", KUBELET, MINION)
-    cluster.ssh.impostors[machine.address] = Machine(machine.address, machine.machine_id)
+    cluster.misdirect_ssh(machine)
     return "remove_node w-1"
 
 

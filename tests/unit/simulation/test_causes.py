@@ -8,13 +8,12 @@ from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.runs.journal.reader import read_journal
 from tests.fakes.pods import pod
 from tests.simulation import faults
-from tests.unit.simulation.test_dead_hosts import BUDGET
 
 pytestmark = pytest.mark.heavy
 
 
 def test_budget_is_explained_by_the_pending_replica_of_its_own_workload(cluster):
-    cluster.kube.rejections["web-w-1"] = BUDGET
+    cluster.workloads.protect("w-1")
     for name, owner in (("other", "StatefulSet"), ("web-2", "ReplicaSet")):
         condition = {"type": "PodScheduled", "status": "False", "message": f"no room for {name}"}
         cluster.kube.put_pod(pod(name, owner, phase="Pending", conditions=[condition]), "")

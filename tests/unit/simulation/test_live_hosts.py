@@ -7,8 +7,8 @@ import pytest
 
 from tests.simulation import situations
 from tests.simulation.cluster import COPY_ADDRESS, METALK8S, SIGNS, SPARE_ADDRESS
-from tests.simulation.machines import KUBE_PROXY, KUBELET, MINION, Machine
-from tests.simulation.storage import is_out_of_service
+from tests.simulation.machines import API_SERVER, ETCD, KUBE_PROXY, KUBELET, MINION, Machine
+from tests.simulation.storage import OUT_OF_SERVICE, is_out_of_service
 
 pytestmark = pytest.mark.heavy
 
@@ -106,12 +106,69 @@ def test_ports_of_another_cluster_do_not_keep_a_dead_node(operator, cluster):
     assert cluster.machine("w-1").requests == []
 
 
-def test_minion_that_recovers_after_the_plan_keeps_its_pods(operator, cluster):
-    cluster.hide(cluster.machine("w-1"), but=[])
-    cluster.machine("w-1").starts_when_cordoned = MINION
+@pytest.mark.parametrize("cause", ["host-key-changed", "time-out", "connection-refused"])
+@pytest.mark.parametrize("programs", [[], [API_SERVER]])
+def test_taint_of_the_operator_gets_past_an_unrelated_machine(cluster, cause, programs):
+    cluster.reinstall("w-1", "another")
+    cluster.machine("w-1").start(*programs)
+    cluster.machine("w-1").ssh_failure = cause
 
-    assert operator.run("remove_node w-1 force=True").errors[0]["code"] == "node-is-alive"
-    assert not is_out_of_service(cluster.node("w-1"))
+    plan = cluster.remove("w-1", force=True, dry_run=True)
+
+    is_ambiguous = bool(programs) or cause != "host-key-changed"
+    assert any("kubectl taint" in command for command in plan["commands"]) == is_ambiguous
+    cluster.node("w-1")["spec"]["taints"] = [{"key": OUT_OF_SERVICE, "effect": "NoExecute"}]
+    assert cluster.remove("w-1", force=True)["ok"]
+
+
+@pytest.mark.parametrize("claimant", ["SSH", "dead Node"])
+def test_ports_count_unless_another_node_really_has_the_address(operator, cluster, claimant):
+    cluster.hide(cluster.machine("w-1"), but=["ports"])
+    if claimant == "SSH":
+        cluster.ssh.impostors[cluster.addresses["w-1"]] = cluster.machine("cp-1")
+    else:
+        cluster.install("w-0", "node")
+        cluster.power_off("w-0")
+        cluster.node("w-0")["status"]["addresses"] = cluster.node("w-1")["status"]["addresses"]
+
+    assert_refused(operator, "remove_node w-1 force=True", "node-is-alive")
+
+
+@pytest.mark.parametrize("sign", [MINION, "sshd", "ports"])
+def test_copy_behind_ssh_host_is_not_taken_for_the_host(operator, cluster, sign):
+    cluster.hide(cluster.machine("w-1"), but=[sign])
+    cluster.clone(cluster.machine("w-1")).stopped.add(MINION)
+    cluster.pillar["nodes"]["w-1"]["ssh"] = {"host": COPY_ADDRESS}
+
+    assert_refused(operator, "remove_node w-1", "node-is-alive")
+
+
+def test_blank_twin_does_not_explain_the_machine_at_the_address(operator, cluster):
+    cluster.stop_node("w-1")
+    cluster.misdirect_ssh(cluster.machine("w-1"))
+
+    assert_refused(operator, "remove_node w-1", "login-failed")
+
+
+@pytest.mark.parametrize("program", [MINION, ETCD])
+def test_host_that_recovers_after_the_plan_keeps_its_pods(operator, cluster, program):
+    cluster.hide(cluster.machine("cp-1"), but=[])
+    cluster.stop("cp-1", ETCD)
+    cluster.machine("cp-1").starts_when_cordoned = program
+
+    assert operator.run("remove_node cp-1 force=True").errors[0]["code"] == "node-is-alive"
+    assert not is_out_of_service(cluster.node("cp-1"))
+
+
+def test_search_delays_the_removal_of_a_dead_host_by_less_than_five_seconds(operator):
+    def measure(waits):
+        cluster = operator.copy().cluster
+        cluster.clock.min_pause_s = 0
+        cluster.waits_for_timeouts = waits
+        cluster.power_off("w-1")
+        return cluster.remove("w-1", force=True)["elapsed"]
+
+    assert 0 < measure(waits=True) - measure(waits=False) < 5
 
 
 def test_wipe_of_a_copy_releases_nothing(operator, cluster):

@@ -34,7 +34,14 @@ def _try_batch(endpoints: Sequence[Endpoint], timeout_s: float) -> dict[Endpoint
     with selectors.DefaultSelector() as selector, ExitStack() as connections:
         for endpoint in endpoints:
             family = socket.AF_INET6 if ":" in endpoint[0] else socket.AF_INET
-            connection = connections.enter_context(socket.socket(family, socket.SOCK_STREAM))
+            try:
+                connection = connections.enter_context(socket.socket(family, socket.SOCK_STREAM))
+            except OSError as error:
+                # A hardened master may have no IPv6.
+                if error.errno != errno.EAFNOSUPPORT:
+                    raise
+                results[endpoint] = errno.EAFNOSUPPORT
+                continue
             connection.setblocking(False)
             error_number = connection.connect_ex(endpoint)
             if error_number == errno.EINPROGRESS:

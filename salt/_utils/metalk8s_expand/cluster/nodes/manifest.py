@@ -241,6 +241,15 @@ def build_out_of_service_patch(node_obj: NodeObject) -> dict[str, object] | None
     }
 
 
+def is_declared_off(node_obj: NodeObject) -> bool:
+    """Return whether an operator has stated with the out-of-service taint that a host is off."""
+    return any(
+        _identify_taint(taint) == (OUT_OF_SERVICE_TAINT.key, OUT_OF_SERVICE_TAINT.effect)
+        and taint.get("value") != OUT_OF_SERVICE_TAINT.value
+        for taint in _get_taints(node_obj) or ()
+    )
+
+
 def is_self_registered(node_obj: NodeObject) -> bool:
     """Return whether a kubelet created this Node by itself, so it has no version or role label.
 

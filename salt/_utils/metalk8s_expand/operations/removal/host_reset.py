@@ -66,6 +66,7 @@ NO_RESPONSE_CAUSES = (
 
 class _OptionalInspection(TypedDict, total=False):
     uid: int
+    addresses: list[str]
     read_only: list[str]
     servers: list[str]
     identity: str
@@ -179,6 +180,7 @@ def parse_host_report(response: InspectionResponse) -> HostReport:
         salt_ssh_paths=tuple(response.get("salt_ssh", ())),
         kept=tuple(response.get("kept", ())),
         kept_links=tuple(response.get("kept_links", ())),
+        addresses=tuple(response.get("addresses", ())),
         uid=response.get("uid", 0),
         read_only_paths=tuple(response.get("read_only", ())),
     )

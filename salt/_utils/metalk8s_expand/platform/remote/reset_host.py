@@ -428,6 +428,7 @@ def inspect_host(host):
     """Return the identity of this host, and which parts of a node are present on it."""
     return {
         "uid": os.geteuid(),
+        "addresses": [str(address) for address in read_addresses(host)],
         "read_only": [path for path in WRITTEN_DIRECTORIES if is_read_only(host, path)],
         "machine_id": host.read("/etc/machine-id"),
         "names": read_node_names(host),
@@ -1269,14 +1270,14 @@ def find_stale_interfaces(host, pod_cidr):
     if not pod_cidr or BRIDGE not in interfaces:
         return []
     network = ipaddress.ip_network(pod_cidr)
-    if all(address in network for address in read_bridge_addresses(host)):
+    if all(address in network for address in read_addresses(host, "dev", BRIDGE)):
         return []
     return [BRIDGE]
 
 
-def read_bridge_addresses(host):
-    """Return the addresses of the bridge that this host's Pods are connected to."""
-    output = host.read_output("ip", "-oneline", "address", "show", "dev", BRIDGE, "scope", "global")
+def read_addresses(host, *selector):
+    """Return the global IP addresses of all interfaces, or of the selected ones."""
+    output = host.read_output("ip", "-oneline", "address", "show", *selector, "scope", "global")
     addresses = re.findall(r" inet6? ([0-9a-fA-F.:]+)/", output)
     return [ipaddress.ip_address(address) for address in addresses]
 

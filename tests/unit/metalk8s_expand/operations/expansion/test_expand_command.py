@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import errno
 import signal
+from collections import defaultdict
 from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
@@ -20,6 +22,7 @@ from metalk8s_expand.cluster.etcd.snapshots import backup as snapshots_backup
 from metalk8s_expand.cluster.etcd.snapshots import directory as snapshot_directory
 from metalk8s_expand.cluster.etcd.snapshots.directory import SnapshotDirectory
 from metalk8s_expand.operations.expansion import workflow
+from metalk8s_expand.platform import tcp
 from metalk8s_expand.platform.errors import (
     ConflictError,
     ExpandError,
@@ -403,7 +406,11 @@ class TestWaitForTheLock:
                 outlast_lease(runner.cluster.shared, runner.clock)
 
         runner.cluster.kube.fail = slow
-        with pytest.raises(UnreachableError, match="the plan is refused"):
+        silence = defaultdict(lambda: errno.ETIMEDOUT)
+        with (
+            mock.patch.object(tcp, "try_connections", return_value=silence),
+            pytest.raises(UnreachableError, match="the plan is refused"),
+        ):
             runner.remove_node("w-1")
         # Between the acquisition and the release.
         assert runner.cluster.shared.writes - 2 >= 2

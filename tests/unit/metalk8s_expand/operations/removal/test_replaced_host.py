@@ -26,6 +26,7 @@ def test_advice_for_an_unreachable_old_host_ends_in_its_replacement(cluster):
     old = cluster.machine("w-1")
     address = cluster.pillar["nodes"]["w-1"]["address"]
     cluster.machines["192.0.2.51"] = cluster.machines.pop(address)
+    old.facts["addresses"] = [address, "192.0.2.51"]
     cluster.declare_like("w-1", "w-1", address=SPARE_ADDRESS)
 
     [problem] = cluster.replace("w-1")["error"]["problem_details"]

@@ -13,7 +13,7 @@ import pytest
 
 from metalk8s_expand.cluster.config import settings
 from metalk8s_expand.cluster.hosts import undeclared_nodes
-from metalk8s_expand.cluster.nodes import roles, ssh_annotations
+from metalk8s_expand.cluster.nodes import roles
 from tests.fakes.nodes import ready_node
 from tests.fakes.pods import pod
 from tests.results import error_of
@@ -324,7 +324,7 @@ class TestAddressOfAnotherNode:
 
     def rename(self, cluster, name):
         nodes = cluster.pillar["nodes"]
-        nodes["new"] = {**nodes.pop(name), "ssh": {"user": "admin"}}
+        nodes["new"] = {**nodes.pop(name), "ssh": {"user": "admin", "sudo": True}}
         find_machine(cluster, name).user = "admin"
 
     def test_renamed_node_is_reached_with_the_new_ssh_settings(self, cluster):
@@ -426,17 +426,16 @@ def test_host_that_was_not_wiped_after_a_forced_removal_is_a_warning(cluster, ma
 
 
 @pytest.mark.parametrize("cause", ["key-refused-or-user-unknown", "connection-refused", "no-sudo"])
-def test_unrelated_machine_that_rejects_the_login_can_be_ignored(cluster, cause):
+def test_unrelated_machine_at_the_address_of_a_deleted_node_can_be_ignored(cluster, cause):
     cluster.stop_node("w-1")
+    cluster.delete_node("w-1")
     cluster.machine("w-1").ssh_failure = cause
     undeclared_nodes.save_manifest(cluster.opts, settings.parse(cluster.pillar).node("w-1"))
 
     refusal = cluster.remove("w-1", force=True)
     assert refusal["retcode"] == 5
-    assert f"kubectl annotate node w-1 {ssh_annotations.HOST}-" in error_of(refusal)["text"]
 
     del cluster.pillar["nodes"]["w-1"]
-    del cluster.node("w-1")["metadata"]["annotations"][ssh_annotations.HOST]
     [saved_settings] = re.findall(r": rm (\S+);", error_of(refusal)["text"])
     Path(saved_settings).unlink()
     assert cluster.remove("w-1", force=True)["retcode"] == 0

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 from metalk8s_expand.cluster.etcd import quorum
 from metalk8s_expand.cluster.etcd.members import Member
-from metalk8s_expand.cluster.nodes import roles, ssh_annotations
+from metalk8s_expand.cluster.nodes import manifest, roles, ssh_annotations
 from metalk8s_expand.cluster.nodes.drain_rules import AllowedLosses, find_obstacles
 from metalk8s_expand.cluster.nodes.node_addresses import get_internal_ip
 from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
@@ -154,23 +154,28 @@ def _find_host_blockers(inventory: NodeInventory, force: bool) -> Iterator[Block
         yield Blocker(BlockerCode.DUPLICATE_HOST, _describe_duplicates(inventory))
     elif obstacle := _find_wipe_obstacle(inventory):
         yield Blocker(BlockerCode.CANNOT_WIPE, obstacle)
-    elif inventory.signs_of_life and not inventory.is_host_confirmed:
+    elif inventory.signs_of_life:
         yield Blocker(BlockerCode.NODE_IS_ALIVE, _describe_live_node(inventory), error_class)
+    elif _has_unidentified_machine(inventory):
+        yield Blocker(BlockerCode.LOGIN_FAILED, _describe_failed_login(inventory), error_class)
     elif inventory.host_report:
         if force and not inventory.is_blank:
             message = "force is for a host that is off, but its host answers over SSH"
             yield Blocker(BlockerCode.HOST_IS_ON, message, overridden_by={"force": False})
-    elif not inventory.exists:
-        return
-    elif host.responds and not inventory.host_mismatch:
-        yield Blocker(BlockerCode.LOGIN_FAILED, _describe_failed_login(inventory), error_class)
-    elif not force:
+    elif inventory.exists and not force:
         hint = Hint(
             f"the removal cannot reset its host: {_describe_host_problem(inventory)}. ",
             _suggest_how_to_reach(inventory),
             "; or use force=True if you know that the node's own host is permanently off",
         )
         yield Blocker(BlockerCode.HOST_IS_MISSING, hint, error_class, {"force": True})
+
+
+def _has_unidentified_machine(inventory: NodeInventory) -> bool:
+    if not inventory.exists or inventory.is_declared_off:
+        return False
+    rejects_login = inventory.host.responds and not inventory.host_mismatch
+    return rejects_login or inventory.unidentified_address is not None
 
 
 def _find_wipe_obstacle(inventory: NodeInventory) -> Text | None:
@@ -180,15 +185,14 @@ def _find_wipe_obstacle(inventory: NodeInventory) -> Text | None:
         return None
     # An ordinary user may be unable to read the files that identify the host.
     may_be_host = inventory.exists and not inventory.machine_id_conflict
-    if report.uid and (inventory.host_contents or may_be_host):
+    is_clean = inventory.is_blank and not report.salt_ssh_paths
+    if report.uid and not is_clean and (inventory.host_contents or may_be_host):
         fix: Text = "set ssh:sudo to true, or ssh:user to root, in the declaration"
         if inventory.node and not inventory.declared:
-            command = (
+            command = Command(
                 f"kubectl annotate --overwrite node {inventory.name} {ssh_annotations.SUDO}=true"
             )
-            fix = Hint(
-                fix, "; if that host is not declared, run on the bootstrap node: ", Command(command)
-            )
+            fix = Hint(fix, "; if that host is not declared, run on the bootstrap node: ", command)
         return Hint(f"its host cannot be wiped, because {contact.ssh.user} is not root: ", fix)
     if report.read_only_paths and inventory.host_contents:
         return (
@@ -209,34 +213,45 @@ def _describe_duplicates(inventory: NodeInventory) -> Hint:
 
 
 def _describe_live_node(inventory: NodeInventory) -> Hint:
-    return Hint(
+    message = Hint(
         f"the node is alive ({', '.join(inventory.signs_of_life)}), but the removal cannot reach"
         f" its host: {_describe_host_problem(inventory)}. ",
         _suggest_how_to_reach(inventory),
         "; or switch the node's host off, and then use force=True",
     )
+    # Unlike a Lease or a minion, an open port does not say whose it is.
+    is_ambiguous = inventory.signs_of_life == list(inventory.address_signs)
+    return Hint(message, _suggest_how_to_ignore(inventory)) if is_ambiguous else message
 
 
 def _describe_failed_login(inventory: NodeInventory) -> Hint:
-    message = Hint(
-        f"a machine answers at its address, and may be its host: {inventory.host.failure}. ",
+    return Hint(
+        f"a machine answers at {inventory.unidentified_address or 'its address'}, and may be its"
+        f" host: {_describe_host_problem(inventory)}. ",
         _suggest_how_to_reach(inventory),
         "; or switch it off, and then use force=True",
+        _suggest_how_to_ignore(inventory),
     )
-    # The operator has to delete the address from every place where a removal looks it up.
+
+
+def _suggest_how_to_ignore(inventory: NodeInventory) -> Text:
+    """Return a sentence on how to get past an unrelated machine at the node's address."""
     actions: list[Text] = []
-    if inventory.declared:
-        actions.append("delete the node from the declaration")
     if inventory.node:
-        command = Command(f"kubectl annotate node {inventory.name} {ssh_annotations.HOST}-")
-        actions.append(Hint("on the bootstrap node, run: ", command))
-    if inventory.contact_file:
-        command = Command(f"rm {shlex.quote(inventory.contact_file)}")
-        actions.append(Hint("on the Salt master, run: ", command))
+        taint = f"{manifest.OUT_OF_SERVICE_TAINT.key}=nodeshutdown:NoExecute"
+        command = Command(f"kubectl taint --overwrite node {inventory.name} {taint}")
+        actions.append(Hint("release the node's Pods on the bootstrap node: ", command))
+    else:
+        # The operator has to delete the address from every place where a removal looks it up.
+        if inventory.declared:
+            actions.append("delete the node from the declaration")
+        if inventory.contact_file:
+            command = Command(f"rm {shlex.quote(inventory.contact_file)}")
+            actions.append(Hint("on the Salt master, run: ", command))
     if not actions:
-        return message
-    actions.append("then use force=True")
-    return Hint(message, ". If it is an unrelated machine, ", join_hints(actions))
+        return ""
+    condition = ". If it is an unrelated machine, and the node's own host is off, "
+    return Hint(condition, join_hints([*actions, "then use force=True"]))
 
 
 def _describe_host_problem(inventory: NodeInventory) -> str:
@@ -245,6 +260,8 @@ def _describe_host_problem(inventory: NodeInventory) -> str:
         reasons = (inventory.host_mismatch, inventory.host.failure)
         return "; ".join(reason for reason in reasons if reason)
     mismatch = inventory.host_mismatch or inventory.machine_id_conflict
+    if not mismatch and not inventory.host.has_address(address := inventory.last_address or ""):
+        return f"the machine that SSH reaches does not have the address {address}"
     return mismatch or "the machine at its address is not a node of this cluster"
 
 
@@ -262,7 +279,7 @@ def suggest_proof(inventory: NodeInventory) -> str | None:
 def _suggest_how_to_reach(inventory: NodeInventory) -> Text:
     """Return a hint on what to fix so that the removal can log in to the right host over SSH."""
     report = inventory.host_report
-    if report is not None and report.names:
+    if report is not None and report.names and inventory.machine_id_conflict:
         return "If you have changed the machine ID, restart the kubelet"
     if proof := suggest_proof(inventory):
         return proof
@@ -274,7 +291,7 @@ def _suggest_how_to_reach(inventory: NodeInventory) -> Text:
     if inventory.contact and address == inventory.contact.address:
         if ssh_hint:
             return Hint("If that is its host, make it reachable: ", ssh_hint)
-        return "If its host has moved, declare the node with its new address"
+        return "If its host has moved, or ssh:host leads elsewhere, correct the declaration"
 
     hint = "Declare the node with the address of its own host"
     if address:

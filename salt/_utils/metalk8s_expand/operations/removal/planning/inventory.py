@@ -16,7 +16,7 @@ from metalk8s_expand.cluster.etcd.members import (
     find_by_node,
     find_unclaimed,
 )
-from metalk8s_expand.cluster.nodes import roles
+from metalk8s_expand.cluster.nodes import manifest, roles
 from metalk8s_expand.cluster.nodes.drain_rules import Claim
 from metalk8s_expand.cluster.nodes.node_addresses import list_host_addresses, list_internal_ips
 from metalk8s_expand.cluster.nodes.preparation import Preparation
@@ -65,6 +65,8 @@ class HostReport:
     kept: tuple[str, ...] = ()
     # The data directories that are links, whose targets a reset does not wipe.
     kept_links: tuple[str, ...] = ()
+    # Its IP addresses. Empty if it could not list them.
+    addresses: tuple[str, ...] = ()
     # The user that ran the inspection. Only root can see everything, and reset the host.
     uid: int = 0
     # The directories that a reset must change, but that are on a read-only filesystem.
@@ -85,6 +87,10 @@ class HostInventory:
     responds: bool = False
     # Whether that machine's SSH host key differs from the one known for the node.
     has_new_host_key: bool = False
+
+    def has_address(self, address: str) -> bool:
+        """Return whether the inspected machine has this address, as far as it can tell."""
+        return self.report is not None and address in (self.report.addresses or [address])
 
 
 @dataclass(frozen=True)
@@ -121,11 +127,14 @@ class NodeInventory:
     kubelet_is_alive: bool = False
     # The last Lease renewal seen during that check.
     last_renewal: str = ""
+    # Whether the minion responds, unless it does so from the machine that would be wiped.
     minion_responds: bool = False
     # The ``recorded_addresses`` that no other node has taken.
     host_addresses: tuple[str, ...] = ()
-    # What shows at those addresses that the node runs. Not checked if ``is_host_located``.
+    # What shows at those addresses that the node runs.
     address_signs: tuple[str, ...] = ()
+    # One of them at which a machine responds that SSH has not identified.
+    unidentified_address: str | None = None
     # The addresses of earlier hosts of this name, which were removed with ``force``.
     former_addresses: tuple[str, ...] = ()
     # The other running machines that use the node's name, each with what to do about it.
@@ -320,13 +329,13 @@ class NodeInventory:
         return report is not None and bool(report.names) and not self.machine_id_conflict
 
     @property
-    def is_host_located(self) -> bool:
-        """Whether the node's minion and open ports belong to the machine that would be wiped.
+    def is_declared_off(self) -> bool:
+        """Whether the operator has stated that any machine at the node's addresses is another."""
+        return manifest.is_declared_off(self.node or {})
 
-        Unlike a confirmed host, it may have changed its machine ID since its kubelet last reported.
-        """
-        is_in_place = self.is_installed_on(self.host) and not self._has_other_address
-        return self.is_host_confirmed or is_in_place
+    def is_on_host(self, address: str) -> bool:
+        """Return whether an address belongs to the machine that the removal would wipe."""
+        return self.is_installed_on(self.host) and self.host.has_address(address)
 
     def is_installed_on(self, host: HostInventory) -> bool:
         """Return whether an inspected machine has this node's name, and belongs to this cluster."""
@@ -370,18 +379,16 @@ class NodeInventory:
 
     @property
     def signs_of_life(self) -> list[str]:
-        """Phrases that describe why the node is known to be running; empty if nothing shows that.
-
-        They do not depend on SSH reaching the right machine.
-        """
+        """Phrases that describe why the node is known to run where the removal cannot stop it."""
         signs = []
         if self.kubelet_is_alive:
             signs.append("its kubelet renews its Lease")
-        if self.member and self.member.healthy:
+        member = None if self.is_host_confirmed else self.member
+        if member and member.healthy:
             signs.append("its etcd member is healthy")
-        elif self.member and self.member.responder_id == self.member.id:
+        elif member and member.responder_id == member.id:
             signs.append("its etcd member responds")
-        if self.minion_responds and not (self.is_host_located or self.presence.is_only_prepared):
+        if self.minion_responds and not self.presence.is_only_prepared:
             signs.append(MINION_RESPONDS)
         return [*signs, *self.address_signs]
 

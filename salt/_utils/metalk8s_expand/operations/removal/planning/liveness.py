@@ -13,7 +13,9 @@ from dataclasses import dataclass, replace
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.cluster.etcd.members import CLIENT_PORT
 from metalk8s_expand.cluster.hosts import abandoned_hosts, duplicates
+from metalk8s_expand.cluster.nodes import health
 from metalk8s_expand.cluster.nodes.node_addresses import list_host_addresses
 from metalk8s_expand.operations.removal import host_reset
 from metalk8s_expand.operations.removal.kubelet_monitor import KubeletMonitor
@@ -33,12 +35,17 @@ from metalk8s_expand.platform.salt.minions import PING
 from metalk8s_expand.runs.scheduler import run_tasks
 
 # What only a running node listens on. A reinstalled host has none of these.
-NODE_PORTS = {KUBELET_PORT: "a kubelet", 10256: "kube-proxy", API_PORT: "an API server"}
+NODE_PORTS = {
+    KUBELET_PORT: "a kubelet",
+    10256: "kube-proxy",
+    API_PORT: "an API server",
+    CLIENT_PORT: "etcd",
+}
 # Linux repeats a lost SYN after one second.
 CONNECT_TIMEOUT_S = 1.2
-# This wait overlaps with that for the Lease, so it does not delay the removal of a dead host.
+# For a node whose Lease is being watched anyway, or that only its minion can show to be running.
 MINION_TIMEOUT_S = 15.0
-# For a minion whose silence decides nothing, or that has already had the longer timeout.
+# Any other wait delays the removal.
 SHORT_MINION_TIMEOUT_S = 1.5
 
 
@@ -77,7 +84,7 @@ def add_evidence(
     for monitor in monitors.values():
         monitor.poll()
     inventories = _add_addresses(cluster, inventories, nodes)
-    inventories = _query_minions(cluster, inventories)
+    inventories = _query_minions(cluster, inventories, monitors)
     # A long gap between two polls would restart their timeouts.
     for monitor in monitors.values():
         monitor.poll()
@@ -113,9 +120,11 @@ def _probe(endpoints: Sequence[tcp.Endpoint]) -> _Probes:
 def _add_addresses(
     cluster: ClusterContext, inventories: Sequence[NodeInventory], nodes: Sequence[NodeObject]
 ) -> list[NodeInventory]:
-    """Add the addresses at which to look for each node, except those that another Node has."""
+    """Add the addresses at which to look for each node, except those of other Ready Nodes."""
     owners: dict[str, set[str]] = {}
     for node in nodes:
+        if health.find_ready_problems(node):
+            continue
         for address in list_host_addresses(node):
             owners.setdefault(address, set()).add(get_name(node))
 
@@ -124,8 +133,8 @@ def _add_addresses(
         return tuple(filter(_is_remote_address, dict.fromkeys(free)))
 
     def add(inventory: NodeInventory) -> NodeInventory:
-        # Neither can have Pods.
-        if not inventory.exists or inventory.presence.is_only_prepared:
+        # Kubernetes releases the Pods of such a node whatever the removal does.
+        if inventory.node is None or inventory.is_declared_off:
             return inventory
         name, own = inventory.name, inventory.recorded_addresses
         former = [host.address for host in abandoned_hosts.read(cluster, name)]
@@ -147,11 +156,17 @@ def _is_remote_address(text: str) -> bool:
 
 
 def _query_minions(
-    cluster: ClusterContext, inventories: Sequence[NodeInventory]
+    cluster: ClusterContext,
+    inventories: Sequence[NodeInventory],
+    monitors: Mapping[str, KubeletMonitor],
 ) -> list[NodeInventory]:
     """Add whether each minion responds, and the duplicate hosts that ``health`` would name."""
-    is_decisive = not all(each.is_host_confirmed for each in inventories)
-    timeout_s = MINION_TIMEOUT_S if is_decisive else SHORT_MINION_TIMEOUT_S
+    may_wait = any(
+        monitors[each.name].last_renewal or not each.presence.is_deployed
+        for each in inventories
+        if each.name in monitors
+    )
+    timeout_s = MINION_TIMEOUT_S if may_wait else SHORT_MINION_TIMEOUT_S
     addresses = {each.name: each.last_address or "" for each in inventories}
     machines = duplicates.list_machines(cluster, addresses, timeout_s)
     nodes = {each.name: each.node for each in inventories if each.node}
@@ -164,11 +179,13 @@ def _query_minions(
         if len(responders) > 1:
             found.append(duplicates.describe_copies(name, addresses[name], responders))
         own = {address for machine in responders for address in machine}
+        is_on_host = inventory.is_installed_on(inventory.host) and all(
+            map(inventory.is_on_host, own.intersection(inventory.recorded_addresses))
+        )
         return replace(
             inventory,
-            minion_responds=bool(responders),
+            minion_responds=bool(responders) and not is_on_host,
             duplicates=tuple(each.problem.message for each in found),
-            former_addresses=tuple(each for each in inventory.former_addresses if each not in own),
         )
 
     return [add(inventory) for inventory in inventories]
@@ -182,7 +199,7 @@ def _search_addresses(
     for inventory in inventories:
         ssh_port = _get_ssh_port(settings, inventory)
         endpoints += [(address, ssh_port) for address in inventory.former_addresses]
-        for address in () if inventory.is_host_located else inventory.host_addresses:
+        for address in _list_unexplored(inventory):
             endpoints += [(address, port) for port in (ssh_port, *NODE_PORTS)]
     probes = _probe(endpoints)
 
@@ -194,11 +211,13 @@ def _search_addresses(
 
         if not inventory.duplicates:
             inventory = _add_former_hosts(cluster, inventory, log_in(inventory.former_addresses))
-        if inventory.is_host_located:
-            return inventory
-        return _add_responses(inventory, probes, log_in(inventory.host_addresses))
+        return _add_responses(inventory, probes, log_in(_list_unexplored(inventory)))
 
     return [search(inventory) for inventory in inventories]
+
+
+def _list_unexplored(inventory: NodeInventory) -> list[str]:
+    return [address for address in inventory.host_addresses if not inventory.is_on_host(address)]
 
 
 def _get_ssh_port(settings: Settings, inventory: NodeInventory) -> int:
@@ -208,7 +227,8 @@ def _get_ssh_port(settings: Settings, inventory: NodeInventory) -> int:
 def _inspect_at(
     cluster: ClusterContext, settings: Settings, inventory: NodeInventory, address: str
 ) -> HostInventory:
-    if inventory.contact and inventory.contact.ssh.host == address:
+    was_tried = inventory.contact and inventory.contact.ssh.host == address
+    if was_tried or inventory.host.has_address(address):
         return inventory.host
     contact = build_contact_at(cluster, settings, inventory.name, inventory.contact, address)
     return host_reset.inspect_host(cluster, settings, contact)
@@ -221,7 +241,7 @@ def _add_former_hosts(
     found = [
         duplicates.describe_returned_host(cluster, inventory.name, address)
         for address, host in hosts.items()
-        if inventory.is_installed_on(host)
+        if inventory.is_installed_on(host) and not inventory.is_on_host(address)
     ]
     return replace(inventory, duplicates=tuple(each.problem.message for each in found))
 
@@ -230,21 +250,28 @@ def _add_responses(
     inventory: NodeInventory, probes: _Probes, hosts: Mapping[str, HostInventory]
 ) -> NodeInventory:
     """Add what responds at the node's addresses. ``hosts`` has those at which sshd listens."""
-    installed = [address for address, host in hosts.items() if inventory.is_installed_on(host)]
-    # The open ports of another node, or of another cluster, say nothing about this one.
-    taken = {address for address, host in hosts.items() if inventory.is_other_node(host)}
-    addresses = [address for address in inventory.host_addresses if address not in taken]
-    signs = probes.describe_listeners(addresses)
-    signs += [f"SSH finds it at {address}" for address in installed]
-    inventory = replace(inventory, host_addresses=tuple(addresses), address_signs=tuple(signs))
-
-    host = inventory.host
-    is_identified = any(each.report or each.has_new_host_key for each in (host, *hosts.values()))
-    if is_identified or host.responds or inventory.contact is None:
-        return inventory
-    for address in addresses:
-        # A firewall may refuse other ports on behalf of a dead host, but never the kubelet's.
-        if address in hosts or probes.results[address, KUBELET_PORT] == errno.ECONNREFUSED:
-            failure = f"{host.failure}, but a machine is running at {address}"
-            return replace(inventory, host=replace(host, failure=failure, responds=True))
-    return inventory
+    machines = [inventory.host, *hosts.values()]
+    # A reinstalled host cannot list its addresses until its new key is known.
+    is_reinstalled = any(machine.has_new_host_key for machine in machines)
+    is_missing = not (is_reinstalled or inventory.is_installed_on(inventory.host))
+    signs: list[str] = []
+    taken = set()
+    unidentified = None
+    for address in _list_unexplored(inventory):
+        owner = next((machine for machine in machines if machine.has_address(address)), None)
+        if owner and inventory.is_other_node(owner):
+            taken.add(address)
+            continue
+        signs += probes.describe_listeners([address])
+        if owner and inventory.is_installed_on(owner):
+            signs.append(f"SSH finds it at {address}")
+        # A firewall may refuse other ports on behalf of a dead host, but not the kubelet's.
+        responds = address in hosts or probes.results[address, KUBELET_PORT] == errno.ECONNREFUSED
+        if responds and is_missing and not owner:
+            unidentified = unidentified or address
+    return replace(
+        inventory,
+        host_addresses=tuple(each for each in inventory.host_addresses if each not in taken),
+        address_signs=tuple(signs),
+        unidentified_address=unidentified,
+    )
