@@ -30,7 +30,7 @@ class Intentions:
             self._removed.difference_update(outcome.names)
         elif has_started and outcome.function in ("remove_node", "replace_node"):
             self._note_removal(outcome, changed.intersection(outcome.names))
-        elif has_started and outcome.function in ("add_node", "expand", "prepare", "register"):
+        elif has_started and outcome.function in ("add_node", "expand", "register"):
             names = outcome.names or self._cluster.pillar["nodes"]
             # A run that ends before it reaches a node may leave its removal in force.
             if outcome.exit_code == 0 and outcome.function in ("add_node", "expand"):

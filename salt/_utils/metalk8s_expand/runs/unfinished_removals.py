@@ -10,8 +10,9 @@ import re
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 
-from metalk8s_expand.cluster.nodes import cordon, health
+from metalk8s_expand.cluster.nodes import cordon, health, manifest
 from metalk8s_expand.platform.hints import RUNNER_PREFIX, Command, Hint, Text, build_command
+from metalk8s_expand.platform.kubernetes.metadata import get_uid
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import Problem, label_with_node
 from metalk8s_expand.platform.sanitize import sanitize
@@ -103,6 +104,8 @@ def select_wanted(
     removals = {}
     for name, intent in record.removals.items():
         node_obj = read_node(name)
+        if node_obj and _was_added_again(node_obj, intent):
+            continue
         is_out_of_service = _is_out_of_service(node_obj, intent) if node_obj else name in declared
         if not is_out_of_service and record.unfinished.get(name) != REMOVAL_STARTED:
             continue
@@ -113,6 +116,13 @@ def select_wanted(
         new = intent.new if intent.new in declared else ""
         removals[name] = UnfinishedRemoval(name, new, arguments, name in declared)
     return removals
+
+
+def _was_added_again(node_obj: NodeObject, intent: RemovalIntent) -> bool:
+    """Return whether this is a later Node of the same name, such as one from MetalK8s's UI."""
+    if manifest.is_self_registered(node_obj):
+        return False
+    return get_uid(node_obj) != intent.uid if intent.uid else not cordon.is_cordoned(node_obj)
 
 
 def _is_out_of_service(node_obj: NodeObject, intent: RemovalIntent) -> bool:

@@ -152,3 +152,34 @@ def test_request_waits_until_a_forcibly_removed_host_is_blank(cluster):
     del cluster.keys.known["w-1"]
     assert [request["error"] for request in cluster.run("work")["queue"]] == []
     assert cluster.deployments_of("w-1")
+
+
+def test_node_that_was_added_again_by_hand_is_not_to_be_removed(cluster):
+    interrupt(cluster, "remove_node w-1", "node deleted", "w-1")
+    cluster.install("w-1", "node")
+
+    assert "remove_node w-1" not in list_commands(cluster.run("health"))
+
+
+def test_prepare_does_not_call_off_a_removal(cluster):
+    interrupt(cluster, REMOVE, "node deleted")
+
+    for command in ("request cp-1", "prepare", "work"):
+        cluster.run(command)
+
+    assert cluster.deployments == []
+
+
+def test_advice_does_not_add_a_removed_replacement(cluster):
+    interrupt(cluster, REPLACE, "cordon changed")
+    assert cluster.remove("cp-9")["ok"]
+
+    assert list_commands(cluster.run("health")) & {REMOVE, REPLACE} == {REMOVE}
+
+
+def test_advice_does_not_uncordon_an_unverified_node(cluster):
+    cluster.declare("w-2", fails_late="no route")
+    cluster.expand()
+    del cluster.pillar["nodes"]["w-2"]
+
+    assert list_commands(cluster.run("status")["undeclared"]["w-2"]) == {"remove_node w-2"}

@@ -11,6 +11,7 @@ from typing import Any
 
 from metalk8s_expand.cluster.nodes import manifest, roles
 from metalk8s_expand.cluster.nodes.cordon import (
+    awaits_pod_test,
     describe_external_cordon,
     is_cordoned,
     is_cordoned_by_deployment,
@@ -112,7 +113,10 @@ def find_cordon_problems(node_obj: NodeObject, declared: bool = True) -> list[Pr
     name = get_name(node_obj)
     cordoned_by = describe_external_cordon(node_obj)
     hint: Text
-    if cordoned_by is None and not declared:
+    if cordoned_by is None and not declared and awaits_pod_test(node_obj):
+        cordoned_by = "this project until it is verified"
+        hint = Hint("repeat its add_node, or give it up: ", build_command("remove_node", name))
+    elif cordoned_by is None and not declared:
         cordoned_by = "this project until its addition or removal has ended"
         hint = Hint(
             "repeat its add_node, or ",

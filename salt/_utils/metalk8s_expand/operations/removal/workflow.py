@@ -28,6 +28,7 @@ from metalk8s_expand.operations.removal.request import RemovalRequest
 from metalk8s_expand.operations.removal.scheduler import schedule
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import raise_if_error
+from metalk8s_expand.platform.kubernetes.metadata import get_uid
 from metalk8s_expand.platform.salt import cache
 from metalk8s_expand.runs import orphaned_jobs, unfinished_removals
 from metalk8s_expand.runs.context import RunContext
@@ -214,6 +215,7 @@ def _describe_intent(request: RemovalRequest, node: NodePlan) -> RemovalIntent:
         new=request.replacement.new.name if request.replacement else "",
         arguments=collect_arguments(request.options, wait_s=0, max_parallel=None, confirm=False),
         outage=unfinished_removals.describe_outage(node.inventory.node or {}),
+        uid=get_uid(node.inventory.node) if node.inventory.node else "",
     )
 
 
@@ -237,6 +239,10 @@ def _forget_node(run: RunContext, request: RemovalRequest, node: NodePlan) -> No
         # The replacement is not complete, so a later run may still need to recognize the old name.
         return
     run.journal.record_removal(node.name, None)
+    # Finishing a replacement would add this node again.
+    for old, intent in list(run.journal.record.removals.items()):
+        if intent.new == node.name and not request.reuses_name:
+            run.journal.record_removal(old, replace(intent, new=""))
     # After the old node has gone, any other entry is about the deployment of its replacement.
     if (
         not request.is_cleanup_only

@@ -82,6 +82,8 @@ class RemovalIntent:
     arguments: Mapping[str, object] = field(default_factory=dict)
     # What already kept the node out of service, such as an operator's cordon.
     outage: str = ""
+    # The UID of its Node, if that is known.
+    uid: str = ""
 
 
 @dataclass(frozen=True)
@@ -321,7 +323,7 @@ def _parse_fields(fields: Mapping[str, Any]) -> JournalRecord:
         joining=tuple(map(str, fields.get("joining", ()))),
         removals={
             str(name): RemovalIntent(
-                str(entry["new"]), {**entry["arguments"]}, str(entry["outage"])
+                str(entry["new"]), {**entry["arguments"]}, str(entry["outage"]), str(entry["uid"])
             )
             for name, entry in fields.get("removals", {}).items()
         },

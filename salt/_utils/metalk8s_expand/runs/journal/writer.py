@@ -53,7 +53,7 @@ UPDATE_INTERVAL_S = 1.0
 # the run time to poll its jobs and to notice a stop request.
 FAILURE_PAUSE_S = 5.0
 # An operator who runs one of these steps on a node no longer wants it removed.
-ADDING_STEPS = (StepName.PREPARE, StepName.REGISTER, StepName.DEPLOY, StepName.UNCORDON)
+ADDING_STEPS = (StepName.REGISTER, StepName.DEPLOY, StepName.UNCORDON)
 
 
 class JournalWriter:
