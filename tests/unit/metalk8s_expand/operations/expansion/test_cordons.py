@@ -256,3 +256,18 @@ def test_rollback_keeps_the_node_of_a_kubelet_that_may_still_register(cluster):
     assert cordon.is_cordoned_by_us(cluster.node("w-1"))
     cluster.declare("w-1")
     assert_in_service(cluster, cluster.expand())
+
+
+@only_metalk8s
+def test_role_addition_that_breaks_the_pod_network_leaves_the_node_cordoned(cluster):
+    cluster.add("w-1")
+    cluster.monitor_pod_network()
+    cluster.declare("w-1", pod_network="True")
+    cluster.declare_like("w-1", "w-1", profile="control-plane-worker")
+
+    assert cluster.expand("w-1", redeploy=True)["retcode"] == 8
+
+    assert not is_schedulable(cluster)
+    cluster.controllers.report_pod_network("w-1", "False")
+    del cluster.behaviors["w-1"]
+    assert_in_service(cluster, cluster.expand("w-1", redeploy=True))

@@ -97,7 +97,7 @@ def withdraw_roles(
     remaining = replace(addition, roles=roles.subtract_core_roles(addition.roles, withdrawn))
 
     yield from retry(
-        wait, partial(_restore_node, run, node, node_obj, withdrawn, remaining), run.clock
+        wait, partial(_restore_node, expansion, node, node_obj, withdrawn, remaining), run.clock
     )
     was_due = UNLIST_MASTER in run.journal.record.deferred.get(node.name, ())
     is_due = was_due or roles.MASTER in withdrawn
@@ -129,19 +129,21 @@ def _remove_learner(run: RunContext, node: NodeSpec, notes: list[Text]) -> bool:
 
 
 def _restore_node(
-    run: RunContext,
+    expansion: Expansion,
     node: NodeSpec,
     node_obj: NodeObject,
     withdrawn: Collection[str],
     remaining: RoleAddition,
 ) -> None:
+    run = expansion.run
     kube = run.cluster.kube
     run.lock.check()
     if withdrawn:
         tainted = set(remaining.roles).intersection(manifest.list_tainted_roles(node_obj))
         tainted.update(remaining.previous_taints)
         node_registration.withdraw_roles(kube, node.name, withdrawn, tainted)
-    if not remaining.needed_repair:
+    failed_verification = node.name in expansion.errors and node.name in expansion.unverified
+    if not (remaining.needed_repair or failed_verification):
         # While the node keeps a new role, its deployment really is unfinished.
         traits = get_installer(run.cluster, node).traits
         annotations = () if remaining.roles else traits.progress_annotations
