@@ -57,7 +57,7 @@ SALT_VALUES = {
         ("--out --output", "json|yaml|nested|raw|txt|pprint|quiet|table|highstate"),
         ("-t --timeout --jid --out-indent --output-indent", r"-?\d+"),
         ("--state-output --state_output", "(full|terse|mixed|changes|filter)(_id)?"),
-        ("--state-verbose --state_verbose", "[Tt]rue|[Ff]alse"),
+        ("--state-verbose --state_verbose", "(?i)true|false"),
         ("--no-parse", "nodes?|plan|version"),
         # Salt fails if one of these is wrong.
         ("-l --log-level --log-file-level -a --auth --eauth --external-auth", r"\w+"),
@@ -154,7 +154,26 @@ def build_runner_command(arguments: Sequence[str], position: int) -> List[str]:
         # Salt would silently use the last value.
         if sum(word.startswith(f"{name}=") for word in converted + after) > 1:
             raise describe_misuse(function, f"{name} is given more than once")
+    # Without its nodes, such a function changes all of them.
+    if {"nodes", "dry_run"} <= set(FUNCTION_ARGUMENTS[function]):
+        ensure_no_lost_node(function, before + converted + after)
     return ["salt-run", *before, f"{RUNNER}.{function}", *converted, *after]
+
+
+def ensure_no_lost_node(function: str, words: Sequence[str]) -> None:
+    """Raise an error if no node is named, but the value of one of Salt's options may be one."""
+    pairs = [(words[index - 1] if index else "", word) for index, word in enumerate(words)]
+    for previous, word in pairs:
+        if word.startswith("nodes=") or (starts_with_value([word]) and previous not in SALT_VALUES):
+            return
+    for option, value in pairs:
+        if option in SALT_VALUES and not is_clear_value(option, value):
+            problem = f"{value!r} may be a node or the value of {option}"
+            raise describe_misuse(function, f"{problem}; write the option as --OPTION=VALUE")
+
+
+def is_clear_value(option: str, value: str) -> bool:
+    return "=" not in value and bool(re.fullmatch(SALT_VALUES[option], value))
 
 
 def extract_arguments(function: str, words: Sequence[str]) -> Tuple[List[str], List[str]]:
@@ -165,8 +184,6 @@ def extract_arguments(function: str, words: Sequence[str]) -> Tuple[List[str], L
 
     remaining = list(words)
     unchanged, converted = [], []
-    # Without its nodes, a function may change all of them.
-    awaits_nodes = {"nodes", "dry_run"} <= set(FUNCTION_ARGUMENTS[function])
     while remaining:
         word = remaining.pop(0)
         option, equals, value = word.partition("=")
@@ -179,9 +196,8 @@ def extract_arguments(function: str, words: Sequence[str]) -> Tuple[List[str], L
             converted.append(f"{name[3:]}=False")
         elif not word.startswith("-"):
             unchanged.append(word)
-            awaits_nodes = awaits_nodes and bool(equals) and option != "nodes"
         elif name not in is_flag:
-            unchanged += take_salt_option(function, word, remaining, awaits_nodes)
+            unchanged += take_salt_option(function, word, remaining)
         elif equals:
             converted.append(f"{name}={value}")
         elif is_flag[name] and not precedes_boolean:
@@ -195,19 +211,13 @@ def extract_arguments(function: str, words: Sequence[str]) -> Tuple[List[str], L
     return unchanged, converted
 
 
-def take_salt_option(
-    function: str, word: str, remaining: List[str], awaits_nodes: bool
-) -> List[str]:
+def take_salt_option(function: str, word: str, remaining: List[str]) -> List[str]:
     """Return one of salt-run's options with its value, which is taken from ``remaining``."""
     option = word.partition("=")[0]
     if word in SALT_VALUES:
         value = remaining.pop(0) if remaining else ""
-        is_clear = "=" not in value and re.fullmatch(SALT_VALUES[word], value)
-        if not is_clear and not (value and starts_with_value([value])):
+        if not is_clear_value(word, value) and not (value and starts_with_value([value])):
             raise describe_misuse(function, f"{word} needs a value")
-        if not is_clear and awaits_nodes:
-            problem = f"{value!r} may be a node or the value of {word}"
-            raise describe_misuse(function, f"{problem}; write the option as --OPTION=VALUE")
         return [word, value]
     is_long = word.startswith("--") and option in SALT_VALUES
     is_short = word[:2] in SALT_VALUES and re.fullmatch(SALT_VALUES[word[:2]], word[2:])

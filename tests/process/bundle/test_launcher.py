@@ -206,6 +206,8 @@ class TestInTheContainer:
             ("expand --dry-run w-1 --max-parallel 3", "expand dry_run=True max_parallel=3 w-1"),
             ("expand --out-file a.json --out json -t5", "expand --out-file a.json --out json -t5"),
             ("expand w-1 --out-file result", "expand w-1 --out-file result"),
+            ("expand --out-file result w-1", "expand --out-file result w-1"),
+            ("expand --nodes w-1 --out-file result", "expand nodes=w-1 --out-file result"),
             ("status --out-file result", "status --out-file result"),
             ("expand --out-file=a=b --dry-run", "expand dry_run=True --out-file=a=b"),
             ("--wait_s=5 --test expand --probe", "expand wait_s=5 test=True probe=True"),
