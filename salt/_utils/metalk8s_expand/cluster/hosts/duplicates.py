@@ -9,8 +9,8 @@ reappears, so hosts that stay off cost no timeouts.
 from __future__ import annotations
 
 import shlex
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.hosts import abandoned_hosts
@@ -90,16 +90,18 @@ def find_duplicates(
     cluster: ClusterContext,
     queried: Mapping[str, str] = {},
     node_objects: Mapping[str, NodeObject] | None = None,
+    joining: Container[str] = (),
 ) -> Survey:
     """Look for copies and returned hosts of the nodes in ``queried``, which has their addresses.
 
     With ``node_objects``, the Nodes that the caller has read, returned hosts of any name count.
+    ``joining`` has the names that the caller is about to put in service.
     """
     actual = cluster.actual
     names = set(queried)
     if node_objects is not None:
         names = abandoned_hosts.list_names(actual) | actual.keys().list_denied()
-    survey = find_returned_hosts(actual, sorted(names), node_objects or {})
+    survey = find_returned_hosts(actual, sorted(names), node_objects or {}, joining)
     _add_copies(survey, cluster, queried)
     # The removal that a projection assumes also wipes such a host.
     survey.duplicates = [
@@ -153,7 +155,10 @@ def describe_copies(name: str, expected: str, machines: Sequence[Machine]) -> Du
 
 
 def find_returned_hosts(
-    cluster: ClusterContext, names: Sequence[str], node_objects: Mapping[str, NodeObject]
+    cluster: ClusterContext,
+    names: Sequence[str],
+    node_objects: Mapping[str, NodeObject],
+    joining: Container[str] = (),
 ) -> Survey:
     """Look for the returned hosts of these names."""
     survey = Survey()
@@ -167,9 +172,13 @@ def find_returned_hosts(
     for name, hosts in suspects.items():
         is_name_taken = keys.is_accepted(name)
         hint = _build_hint(keys, name, is_name_taken, name in denied)
+        if name in joining and not is_name_taken:
+            # The report repeats this after the run, when remove_node would wipe the new node.
+            hint = Hint("power it off, unless it is the declared host")
         for address, has_sent_key in hosts.items():
             if (name, address) in running:
-                survey.duplicates.append(describe_returned_host(cluster, name, address))
+                returned = describe_returned_host(cluster, name, address)
+                survey.duplicates.append(replace(returned, hint=hint))
             elif has_sent_key:
                 message = Hint(
                     f"the old host that had the address {address} has contacted the Salt master"

@@ -106,7 +106,8 @@ def compute_plan(
         blockers |= host_conflicts.find_address_conflicts(cluster, settings, new, all_nodes)
     blockers |= {name: observed.describe_record_error(name) for name in observed.record_errors}
     # The preflight looks for copies, together with the other faults of a host.
-    survey = duplicates.find_duplicates(cluster, node_objects=observed.nodes)
+    joining = {node.name for node in active}
+    survey = duplicates.find_duplicates(cluster, node_objects=observed.nodes, joining=joining)
     for node in active:
         if conflict := survey.find_conflict(node):
             blockers[node.name] = conflict.problem
