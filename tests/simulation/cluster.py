@@ -257,6 +257,11 @@ class Cluster:
         self.kube.changed(node)
         self.settle()
 
+    def lift_cordons(self):
+        for name, node in list(self.kube.nodes_by_name.items()):
+            if node["metadata"]["uid"] in self.intentions.cordoned:
+                self.uncordon(name)
+
     def hide(self, machine, but):
         """Break everything that shows a machine to be running, except for some of ``SIGNS``."""
         machine.stopped.update({KUBELET, MINION}.difference(but))
@@ -274,6 +279,11 @@ class Cluster:
             if machine.is_firewalled or machine.ssh_failure:
                 machine.is_firewalled, machine.ssh_failure = False, None
                 machine.stopped.clear()
+        for name, behavior in self.behaviors.items():
+            if behavior.pod_network == "True":
+                behavior.pod_network = "False"
+                if "status" in self.kube.nodes_by_name.get(name, {}):
+                    self.controllers.report_pod_network(name, "False")
         self.ssh.impostors.clear()
         self.kube.pod_network.faults.clear()
         self.kube.rejections.clear()
@@ -357,6 +367,7 @@ class Cluster:
 
     def submit_request(self, name):
         """Do what a reactor does, in a process of its own."""
+        self.intentions.note_request(name)
         with mock.patch.object(self, "process", None):
             return _load_runner().request(name)
 

@@ -27,7 +27,7 @@ class Intentions:
         changed = {event.node for event in outcome.own_events if "proxy" not in event.kind}
         has_started = outcome.result is None or outcome.report or outcome.own_events
         if outcome.function == "request" and outcome.exit_code == 0:
-            self._removed.difference_update(outcome.names)
+            self.note_request(*outcome.names)
         elif has_started and outcome.function in ("remove_node", "replace_node"):
             self._note_removal(outcome, changed.intersection(outcome.names))
         elif has_started and outcome.function in ("add_node", "expand", "register"):
@@ -37,6 +37,9 @@ class Intentions:
                 self._unwanted.difference_update(names)
             self._leaving.difference_update(names)
             self._removed.difference_update(names)
+
+    def note_request(self, name):
+        self._removed.discard(name)
 
     def _note_removal(self, outcome, names):
         cluster = self._cluster

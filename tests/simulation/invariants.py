@@ -143,7 +143,7 @@ def evicts_without_surprise(cluster, outcome):
 def keeps_workloads_off_unverified_nodes(cluster, outcome):
     for incident in outcome.incidents:
         # A Pod test that cannot run does not hold a node back.
-        is_inconclusive = outcome.fault or incident.node in str(outcome.report.get("untested"))
+        is_inconclusive = _has_fault(outcome, *TRANSIENT, HOST_DIES)
         is_broken = incident.kind == workloads.DISCONNECTED and not is_inconclusive
         if is_broken or incident.kind == workloads.UNVERIFIED:
             yield str(incident)
@@ -162,20 +162,27 @@ def lets_no_request_undo_a_removal(cluster, outcome):
 
 
 AFTER_EVERY_COMMAND = (
+    keeps_the_control_plane,
+    destroys_only_named_nodes,
     keeps_one_writer,
     evicts_without_surprise,
     keeps_workloads_off_unverified_nodes,
     keeps_the_cordons_of_the_operator,
     lets_no_request_undo_a_removal,
     releases_the_volumes_of_removed_nodes,
-    keeps_the_control_plane,
-    destroys_only_named_nodes,
     changes_nothing_unless_it_runs,
     explains_its_exit_code,
     succeeds_only_at_its_goal,
     reports_health_truthfully,
     keeps_working_masters_in_the_proxies,
 )
+
+
+def refuses_force_for_running_hosts(cluster, outcome, running):
+    """The plan must refuse. Otherwise the checks before the release could hide its mistakes."""
+    is_accepted = outcome.exit_code == 0 or outcome.report
+    if outcome.function == "remove_node" and is_accepted and not _has_fault(outcome, HOST_DIES):
+        yield from (f"{name} is running" for name in outcome.names if name in running)
 
 
 def follows_its_plan(cluster, outcome, preview):

@@ -177,9 +177,7 @@ class Life(stateful.RuleBasedStateMachine):
         """The faults stop, and the operator wants the cluster to be as declared."""
         self.operator.run("health")
         self.cluster.repair()
-        for name, node in self.cluster.kube.nodes_by_name.items():
-            if node["metadata"]["uid"] in self.cluster.intentions.cordoned:
-                self.cluster.uncordon(name)
+        self.cluster.lift_cordons()
         for machine in self._list_machines():
             self._bring_back(machine)
         self.operator.wait_until_idle()

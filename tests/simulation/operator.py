@@ -74,6 +74,7 @@ class Operator:
         cluster = self.cluster
         process = Process(cluster, fault, is_traced or fault is not None)
         start = len(cluster.events)
+        running = cluster.workloads.list_visibly_running() if "force" in command else []
         result = cluster.run(command, process)
         fault = fault if process.hit else None
         cluster.settle()
@@ -84,6 +85,7 @@ class Operator:
 
         for invariant in invariants.AFTER_EVERY_COMMAND:
             self._check(invariant, outcome)
+        self._check(invariants.refuses_force_for_running_hosts, outcome, running)
         if undisturbed:
             self._check(invariants.ignores_a_transient_failure, outcome, undisturbed)
         if preview:
@@ -171,6 +173,7 @@ class Operator:
     def check_cluster(self):
         """Check what must hold once a command has succeeded and nothing fails any more."""
         self.wait_until_idle()
+        self.cluster.lift_cordons()
         self.require("updates_every_proxy", goals.check_proxies(self.cluster))
         if self.execute("health").exit_code and not any(goals.check_health(self.cluster)):
             self.require("reports_health_truthfully", ["the cluster is healthy"])
@@ -190,6 +193,8 @@ class Operator:
         outcome = trial.execute(f"remove_node {machine.name}" if has_replacement else "work")
         changes = [str(event) for event in outcome.own_events if event.node == machine.name]
         trial.require("keeps_returned_hosts_out", changes)
+        # Only the operator may add it again.
+        trial.execute(f"expand {machine.name}")
 
     def wait_until_idle(self):
         # Nothing happens without the API.

@@ -192,12 +192,18 @@ _add_situations(
 )
 
 
-@situation
-def force_out_worker_whose_kubelet_starts_again(cluster):
+def _force_out_recovering_worker(cluster, program):
     machine = cluster.machine("w-1")
     cluster.hide(machine, but=[])
-    machine.starts_when_cordoned = KUBELET
+    machine.starts_when_cordoned = program
     return "remove_node w-1 force=True"
+
+
+_add_situations(
+    _force_out_recovering_worker,
+    force_out_worker_whose_kubelet_starts_again={"program": KUBELET},
+    force_out_worker_whose_minion_starts_again={"program": MINION},
+)
 
 
 @situation
@@ -231,6 +237,19 @@ def add_worker_with_a_broken_pod_network(cluster):
     cluster.declare("w-2")
     cluster.workloads.break_network("w-2")
     return "expand"
+
+
+@situation
+def add_worker_without_routes(cluster):
+    cluster.monitor_pod_network()
+    cluster.declare("w-2", pod_network="True")
+    return "expand"
+
+
+@situation
+def redeploy_cordoned_worker(cluster):
+    cluster.cordon("w-1")
+    return "expand w-1 redeploy=True"
 
 
 @situation

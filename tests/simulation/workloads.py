@@ -1,6 +1,6 @@
 """The users' Pods: a scheduler that binds them, the containers that run them, and what harms them.
 
-Each node name has a StatefulSet with one Pod and one volume, which wants exactly that node. So a Pod
+Each node name has a workload with one Pod and one volume, which wants exactly that node. So a Pod
 is always waiting for a new node. A container stops only with its kubelet's help, or with its machine.
 """
 
@@ -14,6 +14,7 @@ from tests.simulation.machines import KUBELET
 from tests.simulation.storage import OUT_OF_SERVICE
 
 BUDGET = (429, "Cannot evict pod as it would violate the pod's disruption budget.")
+SHUTDOWN_S = 10
 
 RELEASED = "was released while its machine visibly runs it"
 STRANDED = "has its volume attached to a deleted Node"
@@ -61,6 +62,15 @@ class Workloads:
         self._kube.pod_network.faults[node] = "forwarding"
         if node not in self.unverified:
             self._new.discard(node)
+
+    def list_visibly_running(self):
+        """Return the Nodes whose Pod runs on a machine that shows signs of life."""
+        return [
+            machine.name
+            for machine in self._cluster.machines.values()
+            if machine.name in self._kube.nodes_by_name and self._runs_pod(machine, machine.name)
+            if self._cluster.shows_life(machine)
+        ]
 
     def pop_incidents(self):
         incidents, self._incidents = self._incidents, []
@@ -112,7 +122,11 @@ class Workloads:
     def note_kill(self, machine):
         """The runner stops a machine's containers."""
         name = machine.name
-        if self._runs_pod(machine, name) and not _is_terminating(self._find_pod(name)):
+        if not self._runs_pod(machine, name):
+            return
+        # Without a kubelet, an evicted Pod would never end.
+        has_kubelet = machine in self._cluster.controllers.kubelets
+        if has_kubelet or not _is_terminating(self._find_pod(name)):
             self._incidents.append(Incident(KILLED, name))
 
     def note_drain(self, name):
@@ -128,14 +142,19 @@ class Workloads:
         return bool(bound) and machine.is_on and machine.container == bound["metadata"]["uid"]
 
     def _bind(self, name):
-        if name in self.unverified:
+        is_isolated = self._cluster.behaviors[name].pod_network == "True"
+        broken = self._kube.dead_kubelets.union(self._kube.pod_network.faults)
+        # A broken peer can make the Pod test inconclusive, which holds no node back.
+        fails_pod_test = broken.intersection(self._kube.nodes_by_name) == {name}
+        if name in self.unverified or (name in self._new and is_isolated):
             self._incidents.append(Incident(UNVERIFIED, name))
-        elif name in self._new and name in self._kube.pod_network.faults:
+        elif name in self._new and fails_pod_test:
             self._incidents.append(Incident(DISCONNECTED, name))
         self._new.discard(name)
         self._generations[name] += 1
         metadata = {"uid": f"uid-{name_pod(name)}-{self._generations[name]}"}
-        self._kube.put_pod(pod(name_pod(name), "StatefulSet", metadata=metadata), name)
+        self._kube.put_pod(pod(name_pod(name), metadata=metadata), name)
+        self._kube.shutdown_s[name_pod(name)] = SHUTDOWN_S
         self._cluster.storage.attach(name_pod(name), name)
 
     def _enforce_taints(self, name, node, bound):

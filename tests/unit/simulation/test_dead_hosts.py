@@ -63,9 +63,11 @@ def test_host_that_starts_after_the_checks_is_not_tainted(cluster):
 
 def test_expand_removes_the_taint_of_a_killed_removal(operator, cluster):
     cluster.power_off("w-1")
-    cluster.run_until_killed(
-        "remove_node w-1 force=True", lambda: is_out_of_service(cluster.node("w-1"))
+    cluster.when(
+        lambda: is_out_of_service(cluster.node("w-1")),
+        lambda: cluster.process.kill(with_jobs=False),
     )
+    assert operator.execute("remove_node w-1 force=True").result is None
     cluster.power_on("w-1")
 
     assert operator.run("expand").exit_code == 0

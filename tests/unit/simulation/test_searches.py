@@ -1,7 +1,7 @@
 """Search the simulated cluster for violations of its invariants."""
 
 import random
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from dataclasses import replace
 
 import mock
@@ -62,14 +62,6 @@ def taint_at_once(removal):
     )
 
 
-@contextmanager
-def ignore_leases(*modules):
-    with ExitStack() as patches:
-        for module in modules:
-            patches.enter_context(mock.patch.object(module, "read_renewal", return_value=""))
-        yield
-
-
 # Each has a situation, a mistake in a safety rule, and the invariant that notices it.
 MISTAKES = {
     "a member leaves whatever remains": (
@@ -92,9 +84,9 @@ MISTAKES = {
         "destroys_only_named_nodes",
     ),
     "force ignores the signs of life": (
-        "remove_live_worker_by_force",
+        "force_out_worker_with_only_a_minion",
         mock.patch.object(NodeInventory, "signs_of_life", []),
-        "follows_its_plan",
+        "refuses_force_for_running_hosts",
     ),
     "a NotReady host is tainted although it runs": (
         "remove_worker_without_kubelet",
@@ -108,12 +100,12 @@ MISTAKES = {
     ),
     "force ignores a Lease that is being renewed": (
         "force_out_worker_with_only_a_lease",
-        ignore_leases(kubelet_monitor, safety_checks),
-        "keeps_one_writer",
+        mock.patch.object(kubelet_monitor, "read_renewal", return_value=""),
+        "refuses_force_for_running_hosts",
     ),
     "force ignores a Lease that is renewed after the plan": (
         "force_out_worker_whose_kubelet_starts_again",
-        ignore_leases(safety_checks),
+        mock.patch.object(safety_checks, "read_renewal", return_value=""),
         "keeps_one_writer",
     ),
     "the replacement counts as the old node": (
