@@ -79,19 +79,6 @@ spec:
   terminationGracePeriodSeconds: 0
   containers: [{name: sleep, image: "docker.io/library/busybox:1.37", command: [sleep, "9999"]}]
 """
-# Its Service does not exist, so the API server rejects every new Pod.
-BROKEN_WEBHOOK = """
-apiVersion: admissionregistration.k8s.io/v1
-kind: ValidatingWebhookConfiguration
-metadata: {name: no-backend}
-webhooks:
-  - name: no-backend.example.com
-    admissionReviewVersions: [v1]
-    sideEffects: None
-    failurePolicy: Fail
-    clientConfig: {service: {namespace: default, name: no-backend}}
-    rules: [{apiGroups: [""], apiVersions: [v1], operations: [CREATE], resources: [pods]}]
-"""
 
 
 @snapshot(installed)
@@ -200,32 +187,6 @@ def test_expand_calls_the_metalk8s_deployment_and_verifies_nodes(imitation) -> N
     assert bound_at >= int(steps["verify"]["started"] + steps["verify"]["elapsed"]), steps
     assert "Kill kube-controller-manager" not in json.dumps(report["nodes"])
     assert_steps_are_reported(report, STEPS)
-
-
-@pytest.mark.slow
-@changes(prepared)
-def test_webhook_that_rejects_pods_is_named_and_the_node_stays_cordoned() -> None:
-    rollouts = count_dns_rollouts()
-
-    with applied(BROKEN_WEBHOOK), disruption.observe(["bootstrap"]) as observed:
-        code, report, _ = runner("expand", "infra-1")
-
-    assert code == 8, report
-    error = read_deployment(report, "infra-1")["error"]
-    assert error["code"] == "daemon-set-pods-missing", error
-    assert "no-backend.example.com" in error["problems"][0]
-    assert (observed.restarts, count_dns_rollouts()) == ([], rollouts)
-    assert "coredns-unavailable" not in json.dumps(report)
-    assert get("node", "infra-1")["spec"]["unschedulable"]
-    dns_pods = get("pods", "--namespace=kube-system", "--selector=k8s-app=kube-dns")["items"]
-    assert "infra-1" not in [pod["spec"].get("nodeName") for pod in dns_pods]
-
-    on("bootstrap", "sh", "-c", extract_command(error["hint"]))
-    retry = run_successfully("expand", "infra-1")
-
-    assert "deploy" not in [step["name"] for step in read_deployment(retry, "infra-1")["steps"]]
-    assert not get("node", "infra-1")["spec"].get("unschedulable")
-    assert count_dns_rollouts() == rollouts + 1
 
 
 @changes(expanded, into=four_nodes)

@@ -1,21 +1,37 @@
-"""Remove a node whose containers outlive its kubelet, and one that needs sudo."""
+"""Containers that outlive their kubelet, a webhook that rejects Pods, and a wipe through sudo."""
 
 import json
 
 import pytest
 
-from tests.lab import attached_volume, faults
+from tests.advice import extract_command
+from tests.lab import attached_volume, disruption, faults
 from tests.lab import drain_workloads as workloads
 from tests.lab.clusters import runs_on
 from tests.lab.hosts import get, kubectl, names, on, run_successfully, runner
-from tests.lab.imitation import METALK8S_134, assert_host_is_reset, installed
+from tests.lab.imitation import METALK8S_134, assert_host_is_reset, count_dns_rollouts, installed
 from tests.lab.snapshots import changes, keeps, snapshot
+from tests.lab.test_metalk8s import applied
 from tests.lab.test_node_changes import ADDRESSES, write_declaration
+from tests.results import read_deployment
 
 pytestmark = [pytest.mark.slow, runs_on(METALK8S_134)]
 
 NODE = workloads.NODE
 SSH = "metalk8s.scality.com/ssh-"
+# Its Service does not exist, so the API server rejects every new Pod.
+BROKEN_WEBHOOK = """
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingWebhookConfiguration
+metadata: {name: no-backend}
+webhooks:
+  - name: no-backend.example.com
+    admissionReviewVersions: [v1]
+    sideEffects: None
+    failurePolicy: Fail
+    clientConfig: {service: {namespace: default, name: no-backend}}
+    rules: [{apiGroups: [""], apiVersions: [v1], operations: [CREATE], resources: [pods]}]
+"""
 
 
 @snapshot(installed)
@@ -23,6 +39,11 @@ def busy_worker(cluster):
     run_successfully("expand", NODE)
     workloads.create(workloads.workload("writer", "StatefulSet"))
     kubectl("rollout", "status", "statefulset/writer", "--timeout=120s")
+
+
+@snapshot(busy_worker)
+def two_nodes(cluster):
+    run_successfully("expand", "infra-1")
 
 
 def stopped(unit):
@@ -49,7 +70,32 @@ def test_force_is_refused_while_containers_outlive_the_kubelet():
     kubectl("wait", "--for=condition=Ready", f"node/{NODE}", "--timeout=120s")
 
 
-@changes(busy_worker)
+@changes(busy_worker, into=two_nodes)
+def test_webhook_that_rejects_pods_is_named_and_the_node_stays_cordoned() -> None:
+    rollouts = count_dns_rollouts()
+
+    with applied(BROKEN_WEBHOOK), disruption.observe(["bootstrap"]) as observed:
+        code, report, _ = runner("expand", "infra-1")
+
+    assert code == 8, report
+    error = read_deployment(report, "infra-1")["error"]
+    assert error["code"] == "daemon-set-pods-missing", error
+    assert "no-backend.example.com" in error["problems"][0]
+    assert (observed.restarts, count_dns_rollouts()) == ([], rollouts)
+    assert "coredns-unavailable" not in json.dumps(report)
+    assert get("node", "infra-1")["spec"]["unschedulable"]
+    dns_pods = get("pods", "--namespace=kube-system", "--selector=k8s-app=kube-dns")["items"]
+    assert "infra-1" not in [pod["spec"].get("nodeName") for pod in dns_pods]
+
+    on("bootstrap", "sh", "-c", extract_command(error["hint"]))
+    retry = run_successfully("expand", "infra-1")
+
+    assert "deploy" not in [step["name"] for step in read_deployment(retry, "infra-1")["steps"]]
+    assert not get("node", "infra-1")["spec"].get("unschedulable")
+    assert count_dns_rollouts() == rollouts + 1
+
+
+@changes(two_nodes)
 def test_host_is_wiped_with_the_sudo_of_metalk8s_and_then_releases_its_volume():
     write_declaration({})
     kubectl("annotate", "--overwrite", "node", NODE, f"{SSH}user=deploy", f"{SSH}sudo-")
@@ -62,5 +108,5 @@ def test_host_is_wiped_with_the_sudo_of_metalk8s_and_then_releases_its_volume():
     run_successfully("remove_node", NODE)
 
     assert attached_volume.list_attachments() == []
-    assert names(get("nodes")) == ["bootstrap"]
+    assert NODE not in names(get("nodes"))
     assert_host_is_reset(NODE)
