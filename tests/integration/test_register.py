@@ -365,7 +365,9 @@ def test_value_of_declared_taint_is_changed_in_place(kube: Kube, node: NodeSpec)
 
 
 def test_stale_taint_patch_is_repeated(kube: Kube, node: NodeSpec) -> None:
-    kube.create_node({"metadata": {"name": node.name}})
+    kube.create_node(
+        {"metadata": {"name": node.name, "labels": {manifest.VERSION_LABEL: node.version}}}
+    )
     taint = [{"op": "add", "path": "/spec/taints/-", "value": FOREIGN}]
     meddling = Meddling(kube, lambda: kube.json_patch_node(node.name, taint))
     node_registration.register(meddling, node)
@@ -377,7 +379,9 @@ def test_stale_taint_patch_is_repeated(kube: Kube, node: NodeSpec) -> None:
 
 
 def test_taint_patch_that_stays_stale_gives_up(kube: Kube, node: NodeSpec) -> None:
-    kube.create_node({"metadata": {"name": node.name}})
+    kube.create_node(
+        {"metadata": {"name": node.name, "labels": {manifest.VERSION_LABEL: node.version}}}
+    )
     writes = iter(range(100))
 
     class Restless(Kube):
