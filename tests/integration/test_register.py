@@ -18,7 +18,7 @@ import pytest
 import yaml
 from kubernetes import client, config
 
-from metalk8s_expand.cluster.nodes import manifest, roles
+from metalk8s_expand.cluster.nodes import cordon, manifest, roles
 from metalk8s_expand.cluster.nodes.cordon import (
     CORDON_ANNOTATION,
     describe_external_cordon,
@@ -744,3 +744,16 @@ def test_kubectl_accepts_golden_files(server: ApiServer, kube: Kube) -> None:
     assert result.returncode == 0, result.stderr
     assert result.stdout.splitlines() == ["node/n-1 created (server dry run)"] * len(roles.PROFILES)
     assert kube.node("n-1") is None
+
+
+def test_released_cordon_of_a_deployment_leaves_no_manager(kube: Kube, node: NodeSpec) -> None:
+    metadata = {"name": node.name, "annotations": {cordon.CORDON_ANNOTATION: cordon.UNTIL_VERIFIED}}
+    body = {"metadata": metadata, "spec": {"unschedulable": True}}
+    kube.request("POST", "/api/v1/nodes", body, {"fieldManager": cordon.METALK8S_MANAGER})
+    assert cordon.METALK8S_MANAGER in str(found(kube, node)["metadata"]["managedFields"])
+
+    node_registration.uncordon(kube, node.name)
+    node_registration.cordon(kube, node.name)
+
+    assert not cordon.has_claimed_cordon(found(kube, node))
+    assert cordon.is_cordoned_by_us(found(kube, node))

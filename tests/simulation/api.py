@@ -77,14 +77,20 @@ class Api(KubeWithKubelets):
             if "status" in stored:
                 self._cluster.workloads.note_deletion(name)
         elif is_node:
-            for event, value in _summarize(stored).items():
-                if value != before[event]:
-                    self._cluster.record(event, name)
+            self._note_update(name, stored, before)
         elif stored and collection.endswith("/pods"):
             self._cluster.record("pod evicted", stored["spec"]["nodeName"])
         elif name == "coredns":
             self._cluster.record("dns restarted", "")
         return response
+
+    def _note_update(self, name, node, before):
+        # Only the cordon has a manager here. The API server drops it along with the field.
+        if not cordon.is_cordoned(node):
+            node["metadata"].pop("managedFields", None)
+        for event, value in _summarize(node).items():
+            if value != before[event]:
+                self._cluster.record(event, name)
 
     def _note_deletion(self, node, method, body):
         """Only an eviction asks the budget, and only a grace period waits for the kubelet."""
