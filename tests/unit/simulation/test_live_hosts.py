@@ -140,7 +140,10 @@ def test_copy_behind_ssh_host_is_not_taken_for_the_host(operator, cluster, sign)
     cluster.clone(cluster.machine("w-1")).stopped.add(MINION)
     cluster.pillar["nodes"]["w-1"]["ssh"] = {"host": COPY_ADDRESS}
 
-    assert_refused(operator, "remove_node w-1", "node-is-alive")
+    text = assert_refused(operator, "remove_node w-1", "node-is-alive")
+
+    # Only open ports could be those of another machine.
+    assert ("kubectl taint" in text) == (sign == "ports")
 
 
 def test_blank_twin_does_not_explain_the_machine_at_the_address(operator, cluster):

@@ -220,7 +220,7 @@ def _describe_live_node(inventory: NodeInventory) -> Hint:
         "; or switch the node's host off, and then use force=True",
     )
     # Unlike a Lease or a minion, an open port does not say whose it is.
-    is_ambiguous = inventory.signs_of_life == list(inventory.address_signs)
+    is_ambiguous = inventory.signs_of_life == list(inventory.listeners)
     return Hint(message, _suggest_how_to_ignore(inventory)) if is_ambiguous else message
 
 

@@ -131,9 +131,11 @@ class NodeInventory:
     minion_responds: bool = False
     # The ``recorded_addresses`` that no other node has taken.
     host_addresses: tuple[str, ...] = ()
-    # What shows at those addresses that the node runs.
-    address_signs: tuple[str, ...] = ()
-    # One of them at which a machine responds that SSH has not identified.
+    # The programs of a node that listen at those addresses, as phrases.
+    listeners: tuple[str, ...] = ()
+    # The addresses at which SSH has found the node, apart from the machine that would be wiped.
+    found_addresses: tuple[str, ...] = ()
+    # An address at which a machine responds that SSH has not identified.
     unidentified_address: str | None = None
     # The addresses of earlier hosts of this name, which were removed with ``force``.
     former_addresses: tuple[str, ...] = ()
@@ -390,7 +392,8 @@ class NodeInventory:
             signs.append("its etcd member responds")
         if self.minion_responds and not self.presence.is_only_prepared:
             signs.append(MINION_RESPONDS)
-        return [*signs, *self.address_signs]
+        signs += [f"SSH finds it at {address}" for address in self.found_addresses]
+        return [*signs, *self.listeners]
 
     @property
     def _node_machine_id(self) -> str | None:

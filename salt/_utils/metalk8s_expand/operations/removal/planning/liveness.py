@@ -254,7 +254,8 @@ def _add_responses(
     # A reinstalled host cannot list its addresses until its new key is known.
     is_reinstalled = any(machine.has_new_host_key for machine in machines)
     is_missing = not (is_reinstalled or inventory.is_installed_on(inventory.host))
-    signs: list[str] = []
+    listeners: list[str] = []
+    found = []
     taken = set()
     unidentified = None
     for address in _list_unexplored(inventory):
@@ -262,9 +263,9 @@ def _add_responses(
         if owner and inventory.is_other_node(owner):
             taken.add(address)
             continue
-        signs += probes.describe_listeners([address])
+        listeners += probes.describe_listeners([address])
         if owner and inventory.is_installed_on(owner):
-            signs.append(f"SSH finds it at {address}")
+            found.append(address)
         # A firewall may refuse other ports on behalf of a dead host, but not the kubelet's.
         responds = address in hosts or probes.results[address, KUBELET_PORT] == errno.ECONNREFUSED
         if responds and is_missing and not owner:
@@ -272,6 +273,7 @@ def _add_responses(
     return replace(
         inventory,
         host_addresses=tuple(each for each in inventory.host_addresses if each not in taken),
-        address_signs=tuple(signs),
+        listeners=tuple(listeners),
+        found_addresses=tuple(found),
         unidentified_address=unidentified,
     )
