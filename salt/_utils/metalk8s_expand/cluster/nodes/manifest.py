@@ -241,7 +241,7 @@ def build_out_of_service_patch(node_obj: NodeObject) -> dict[str, object] | None
     }
 
 
-def is_declared_off(node_obj: NodeObject) -> bool:
+def is_tainted_by_operator(node_obj: NodeObject) -> bool:
     """Return whether an operator has stated with the out-of-service taint that a host is off."""
     return any(
         _identify_taint(taint) == (OUT_OF_SERVICE_TAINT.key, OUT_OF_SERVICE_TAINT.effect)

@@ -39,7 +39,7 @@ class Batch(Operation):
     host_calls: BackgroundCalls = field(default_factory=BackgroundCalls)
     # The requests that may still have been pending when their step ended.
     unfinished_evictions: list[Evictions] = field(default_factory=list)
-    # The nodes whose Pods and volumes the step ``out_of_service`` has released completely.
+    # The nodes of which the step ``out_of_service`` has left no Pod.
     released: set[str] = field(default_factory=set)
     # Whether the step ``guard`` has passed for any node.
     has_passed_guard: bool = False

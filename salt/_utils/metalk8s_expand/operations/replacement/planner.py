@@ -176,7 +176,7 @@ class Planner:
 
     def _check_old_minion(self, old: NodeInventory) -> ConflictError | None:
         """Return an error if the old node is unreachable, and only its minion shows it alive."""
-        if not old.minion_responds or old.presence.is_deployed:
+        if not old.minion_is_elsewhere or old.presence.is_deployed:
             return None
         return ConflictError(
             "the old node is alive, but its host cannot be reached, so nothing was changed",

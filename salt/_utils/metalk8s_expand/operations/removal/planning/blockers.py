@@ -172,7 +172,7 @@ def _find_host_blockers(inventory: NodeInventory, force: bool) -> Iterator[Block
 
 
 def _has_unidentified_machine(inventory: NodeInventory) -> bool:
-    if not inventory.exists or inventory.is_declared_off:
+    if not inventory.exists or inventory.is_tainted_by_operator:
         return False
     rejects_login = inventory.host.responds and not inventory.host_mismatch
     return rejects_login or inventory.unidentified_address is not None

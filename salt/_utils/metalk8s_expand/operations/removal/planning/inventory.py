@@ -128,7 +128,7 @@ class NodeInventory:
     # The last Lease renewal seen during that check.
     last_renewal: str = ""
     # Whether the minion responds, unless it does so from the machine that would be wiped.
-    minion_responds: bool = False
+    minion_is_elsewhere: bool = False
     # The ``recorded_addresses`` that no other node has taken.
     host_addresses: tuple[str, ...] = ()
     # The programs of a node that listen at those addresses, as phrases.
@@ -331,9 +331,9 @@ class NodeInventory:
         return report is not None and bool(report.names) and not self.machine_id_conflict
 
     @property
-    def is_declared_off(self) -> bool:
+    def is_tainted_by_operator(self) -> bool:
         """Whether the operator has stated that any machine at the node's addresses is another."""
-        return manifest.is_declared_off(self.node or {})
+        return manifest.is_tainted_by_operator(self.node or {})
 
     def is_on_host(self, address: str) -> bool:
         """Return whether an address belongs to the machine that the removal would wipe."""
@@ -390,7 +390,7 @@ class NodeInventory:
             signs.append("its etcd member is healthy")
         elif member and member.responder_id == member.id:
             signs.append("its etcd member responds")
-        if self.minion_responds and not self.presence.is_only_prepared:
+        if self.minion_is_elsewhere and not self.presence.is_only_prepared:
             signs.append(MINION_RESPONDS)
         signs += [f"SSH finds it at {address}" for address in self.found_addresses]
         return [*signs, *self.listeners]

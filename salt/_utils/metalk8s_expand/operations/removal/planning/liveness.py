@@ -134,7 +134,7 @@ def _add_addresses(
 
     def add(inventory: NodeInventory) -> NodeInventory:
         # Kubernetes releases the Pods of such a node whatever the removal does.
-        if inventory.node is None or inventory.is_declared_off:
+        if inventory.node is None or inventory.is_tainted_by_operator:
             return inventory
         name, own = inventory.name, inventory.recorded_addresses
         former = [host.address for host in abandoned_hosts.read(cluster, name)]
@@ -184,7 +184,7 @@ def _query_minions(
         )
         return replace(
             inventory,
-            minion_responds=bool(responders) and not is_on_host,
+            minion_is_elsewhere=bool(responders) and not is_on_host,
             duplicates=tuple(each.problem.message for each in found),
         )
 
