@@ -32,7 +32,7 @@ HASHED_NAME_PREFIX = "|1|"
 MAX_COMPARISONS = 100_000
 # ``host_keys`` only accepts declared nodes.
 UNDECLARED_ADVICE = (
-    "Pass ssh='{host_key: KEY}', where KEY is the line in its /etc/ssh/ssh_host_ed25519_key.pub"
+    "Pass ssh='{host_key: KEY}', where KEY is the line in one of its /etc/ssh/ssh_host_*_key.pub"
 )
 
 

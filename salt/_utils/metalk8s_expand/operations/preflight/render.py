@@ -27,13 +27,14 @@ from metalk8s_expand.platform.console.text import (
 from metalk8s_expand.platform.errors import ErrorData
 from metalk8s_expand.platform.hints import Hint, join_hints, load_hint
 from metalk8s_expand.platform.problems import Problem, label_with_node, load_problems, to_problem
+from metalk8s_expand.platform.ssh.failures import PRINT_FINGERPRINTS
 
 MAX_NODES_PER_LINE = 5
 STYLE_BY_SEVERITY: Mapping[str, Style] = {Severity.ERROR: "bad", Severity.WARNING: "warn"}
 NOT_VERIFIED = (
     "NOT VERIFIED: these keys were read over the network, so they could be forged.\n"
-    "Compare each fingerprint with the one that the host's console shows for:\n"
-    "  ssh-keygen -lf /etc/ssh/ssh_host_ed25519_key.pub\n"
+    "Check that each fingerprint is among those that the host's console shows for:\n"
+    f"  {PRINT_FINGERPRINTS.text}\n"
     "Then put each line below in the pillar, replacing the node's entry if it has one."
 )
 

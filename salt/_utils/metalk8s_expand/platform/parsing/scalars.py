@@ -244,7 +244,7 @@ def host_key(value: object) -> str:
     The key may contain spaces: an editor may have wrapped it, and YAML folds line breaks into
     spaces.
     """
-    hint = "write the line of /etc/ssh/ssh_host_ed25519_key.pub"
+    hint = "write the line in one of /etc/ssh/ssh_host_*_key.pub"
     words = value.split() if isinstance(value, str) else []
     while words and not _HOST_KEY_TYPE.fullmatch(words[0]):
         del words[0]

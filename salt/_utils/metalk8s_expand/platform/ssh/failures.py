@@ -28,10 +28,8 @@ _SILENCE_SHELL = (
     "on the host, find the command that prints this in ~{user}/.bashrc, /etc/bashrc or"
     " /etc/profile.d, and remove it or limit it to interactive shells, because it breaks salt-ssh"
 )
-_COMPARE_FINGERPRINT = Hint(
-    "compare the fingerprint on the host's console: ",
-    Command("cat /etc/ssh/ssh_host_*.pub | ssh-keygen -lf -"),
-)
+PRINT_FINGERPRINTS = Command("cat /etc/ssh/ssh_host_*.pub | ssh-keygen -lf -")
+_COMPARE_FINGERPRINT = Hint("compare the fingerprint on the host's console: ", PRINT_FINGERPRINTS)
 AUTHORIZE_KEY = Hint(
     "add the master's public key to ~{user}/.ssh/authorized_keys on the host; print it on"
     " {key_machine}: ",
