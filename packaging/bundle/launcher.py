@@ -25,6 +25,7 @@ import resource
 import signal
 import subprocess
 import sys
+import termios
 from typing import Dict, List, NamedTuple, NoReturn, Optional, Sequence, Tuple
 
 # The build fills these in: see launcher_files.py.
@@ -312,10 +313,7 @@ def run_in_master(command: Sequence[str]) -> int:
     if os.geteuid() != 0:
         raise LaunchError(EXIT_FAILED, "root is required", "run the same command with sudo")
     container = find_master()
-    with contextlib.suppress(OSError):
-        # The command has no job control, so in the background it would read the shell's input.
-        if os.tcgetpgrp(0) != os.getpgrp():
-            os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
+    set_up_input(command)
 
     # A signal that comes before the handlers must wait for them.
     signal.pthread_sigmask(signal.SIG_BLOCK, FORWARDED_SIGNALS)
@@ -328,6 +326,23 @@ def run_in_master(command: Sequence[str]) -> int:
     if child == 0:
         execute(container, command)
     return wait_for(child, command[0])
+
+
+def set_up_input(command: Sequence[str]) -> None:
+    """The command has no job control, so in the background it must not read the shell's input."""
+    may_prompt = any(re.fullmatch(r"confirm=(true|yes|on|1)", word.lower()) for word in command)
+    with contextlib.suppress(OSError, termios.error):
+        if may_prompt and read_program_name(os.tcgetpgrp(0)) == b"sudo":
+            # In a pipeline, sudo's use_pty keeps us in the background until we use the terminal.
+            termios.tcdrain(0)
+    with contextlib.suppress(OSError):
+        if os.tcgetpgrp(0) != os.getpgrp():
+            os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
+
+
+def read_program_name(pid: int) -> bytes:
+    with open(f"/proc/{pid}/comm", "rb") as file:
+        return file.read().strip()
 
 
 def wait_for(child: int, program: str) -> int:

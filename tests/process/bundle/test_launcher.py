@@ -262,6 +262,22 @@ class TestInTheContainer:
 
         assert output == "/dev/null\n"
 
+    @pytest.mark.skipif(not Path("/usr/bin/sudo").exists(), reason="needs sudo")
+    def test_prompt_works_in_a_pipeline_under_sudo(self, host):
+        """Debian's sudoers has use_pty."""
+        host.add_program("salt-run", 'test -t 0 && read answer; echo "[$answer]"')
+        keyboard, terminal = pty.openpty()
+        pipeline = '/usr/bin/sudo /usr/bin/env "PATH=$PATH" "$@" | /bin/cat'
+        shell = ("/usr/bin/setsid", "--ctty", "/bin/bash", "-mc", pipeline, "bash")
+        streams = {"stdin": terminal, "stderr": terminal}
+        with host.start("expand", "--confirm", prefix=shell, **streams) as process:
+            os.write(keyboard, b"yes\n")
+            output, _ = process.communicate(timeout=GENEROUS_S)
+        os.close(keyboard)
+        os.close(terminal)
+
+        assert output == "[yes]\n"
+
     def test_command_has_the_environment_of_the_container(self, host):
         host.add_program(
             "salt-run", "echo $IMAGE $TERM $HOME $METALK8S_EXPAND_LAUNCHER $https_proxy"
