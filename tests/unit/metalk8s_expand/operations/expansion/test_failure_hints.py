@@ -126,3 +126,35 @@ def test_file_system_error_of_a_runner_is_not_blamed_on_the_node(error: str) -> 
         " on the Salt master; "
         in explain_failure(result, "w-1", "7", TRAITS.failure_rules).hint.text
     )
+
+
+DOWNLOADS = "(1/9): kubelet-1.34.3.x86_64.rpm   5.1 MB/s |  15 MB   00:02\n" * 50
+CONFLICT = "Error:\n Problem: problem with installed package podman-4:4.9.4-1.el8.x86_64\n"
+
+
+@pytest.mark.parametrize(
+    "state",
+    [
+        failed(f"Check availability failed:\n{DOWNLOADS}{'-' * 80}\n{CONFLICT}{DOWNLOADS}"),
+        failed('Command "yum" run', changes={"retcode": 1, "stdout": "", "stderr": CONFLICT}),
+    ],
+)
+def test_error_of_dnf_is_quoted_without_its_progress(state) -> None:
+    result = fail_on("w-1", {"cmd_|-a_|-a_|-run": state})
+
+    [problem], hint = explain_failure(result, "w-1", "7", TRAITS.failure_rules)
+
+    assert ("podman" in problem.text, "MB/s" in problem.text) == (True, False)
+    assert hint.text.endswith("dnf remove podman-4:4.9.4-1.el8.x86_64")
+
+
+@pytest.mark.parametrize(
+    ("job_return", "text"),
+    [({"retcode": 1, "stderr": "scp: not found"}, "scp: not found"), (None, "did not return")],
+)
+def test_output_of_salt_ssh_comes_from_its_own_job(job_return, text) -> None:
+    result = orchestrate(failed("Run failed", changes={"ret": {"w-1": False}}, __jid__="8"))
+
+    orchestration_result.restore_ssh_output(result, {"8": job_return}.get)
+
+    assert text in orchestration_result.find_problems(result)[0].text

@@ -44,6 +44,11 @@ _FILE_SYSTEM_RULES = (
 # These come after the deployment's rules, which are more specific.
 _GENERAL_RULES = (
     FailureRule(
+        r"(?:problem with installed|conflicts with file from) package (?P<subject>\w[\w.+:~-]*)",
+        "if nothing on {host} needs this package, run as root there",
+        Command("dnf remove {subject}"),
+    ),
+    FailureRule(
         r"metadata for repo(?:sitory)? ['\"](?P<subject>\w[\w.:-]*)",
         "make the repository {subject} reachable from {host}, or disable it in /etc/yum.repos.d if"
         " it is not needed; to test it, run as root there",

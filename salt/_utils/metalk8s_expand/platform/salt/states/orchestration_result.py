@@ -28,6 +28,17 @@ REQUISITE_FAILED = "One or more requisite failed: "
 FAILED_MINIONS_MARKER = "failed on minions: "
 # A warning starts with its file and line number, and is followed by the indented source line.
 PYTHON_WARNING = re.compile(r"^\S+:\d+: \w*Warning: .*\n?(?:[ \t]+\S.*\n?)?", re.MULTILINE)
+# Salt puts an excerpt of the template between two such lines. dnf's separators are longer.
+SOURCE_EXCERPT = re.compile(r"\n---(?!-)")
+# The lines of dnf and ssh that never explain a failure, and would crowd out those that do.
+ROUTINE_LINE = re.compile(
+    r"[-=]{10,}$"
+    r"|.*B/s \| "
+    r"|(\S+ +)?(x86_64|noarch) +\S+ +\S+ +[\d.]+( [kMG])?$"
+    r"|(Preparing|Installing|Upgrading|Cleanup|Verifying|Running scriptlet) *:"
+    r"|Last metadata expiration check|Running (scope )?as unit|\(try to add "
+    r"|Warning: Permanently added"
+)
 TRACEBACK = "Traceback (most recent call last)"
 # Bounds the work that a minion can cause with the commands of one error.
 MAX_COMMANDS = 20
@@ -110,6 +121,21 @@ def parse_states(
     return tuple(_parse_state(key, raw_state, is_node) for key, raw_state in raw_states)
 
 
+def restore_ssh_output(job_return: object, read_job: Callable[[str], object]) -> None:
+    """Put the output of salt-ssh into the states that have dropped it.
+
+    If salt-ssh fails before it applies any state, ``salt.state`` reports the same as for a minion
+    that is down: https://github.com/saltstack/salt/issues/68326. Its own job has the output.
+    """
+    for _, raw_state in _iterate_states(_unwrap(job_return)):
+        returns = _as_mapping(raw_state.get("changes")).get("ret")
+        job = raw_state.get("__jid__")
+        if job and isinstance(returns, dict) and list(returns.values()) == [False]:
+            output = read_job(str(job))
+            if _summarize_failed_command(output):
+                returns.update(dict.fromkeys(returns, output))
+
+
 def find_problems(job_return: object) -> list[Problem]:
     """Return one message for each failure in the result of an orchestration, or ``[]`` on success.
 
@@ -189,11 +215,8 @@ def find_minion_failures(returns: Mapping[str, Any]) -> Iterator[Problem]:
             yield to_problem(f"on {minion}: {NO_RESPONSE}")
         elif isinstance(minion_return, (list, str)) and minion_return:
             yield to_problem(f"on {minion}: {summarize_return(_join_if_list(minion_return))}")
-        elif isinstance(minion_return, Mapping) and minion_return.get("retcode"):
-            # salt-ssh returns the output of a failed command.
-            output = minion_return.get("stderr") or minion_return.get("stdout")
-            if output:
-                yield to_problem(f"on {minion}: {summarize_return(output)}")
+        elif output := _summarize_failed_command(minion_return):
+            yield to_problem(f"on {minion}: {output}")
         for key, raw_state in _sort_states(minion_return):
             # A state that was skipped because of a requisite does not explain the failure.
             if raw_state["result"] is False and not _is_requisite_failure(raw_state):
@@ -222,7 +245,8 @@ def summarize_return(value: object) -> str:
     escaped, as they are in the results of ``Minions.run_job``.
     """
     text = PYTHON_WARNING.sub("", str(value).replace("\\n", "\n"))
-    lines = text.partition("\n---")[0].strip().splitlines()
+    lines = SOURCE_EXCERPT.split(text, maxsplit=1)[0].strip().splitlines()
+    lines = [line for line in lines if not ROUTINE_LINE.match(line.strip())]
     traceback_starts = [index for index, line in enumerate(lines) if TRACEBACK in line]
     if traceback_starts:
         # Skip the indented frames of the last traceback. The exception follows them.
@@ -261,7 +285,9 @@ def _summarize_comment(raw_state: _RawState) -> Text:
     """Return why a state failed, as one line that is safe to print."""
     error = _as_mapping(raw_state.get("error"))
     if not error:
-        return summarize_return(raw_state.get("comment", ""))
+        comment = summarize_return(raw_state.get("comment", ""))
+        output = _summarize_failed_command(raw_state.get("changes"))
+        return f"{comment}: {output}" if output else comment
     text = str(error.get("message"))
     if error.get("problems"):
         text += f": {_join_if_list(error['problems'])}"
@@ -271,6 +297,15 @@ def _summarize_comment(raw_state: _RawState) -> Text:
     if error.get("log"):
         text += f"; log: {sanitize(error['log'])}"
     return load_hint(text, _list_commands(error))
+
+
+def _summarize_failed_command(result: object) -> str:
+    """Return the output in a result of salt-ssh or of a ``cmd`` state, or "" unless it failed."""
+    fields = _as_mapping(result)
+    if not fields.get("retcode") or fields.keys().isdisjoint(("stderr", "stdout")):
+        return ""
+    streams = [summarize_return(fields.get(key) or "") for key in ("stderr", "stdout")]
+    return "; ".join(filter(None, streams)) or f"exit code {sanitize(fields['retcode'])}"
 
 
 def _list_commands(error: Mapping[str, object]) -> list[str]:

@@ -20,7 +20,7 @@ from metalk8s_expand.platform.salt import running_jobs
 from metalk8s_expand.platform.salt.event_bus import StateEvents
 from metalk8s_expand.platform.salt.pillar.compilation import PILLAR_KEY
 from metalk8s_expand.platform.salt.pillar.overlay import PillarOverlay
-from metalk8s_expand.platform.salt.states import generated_sls, no_op_states
+from metalk8s_expand.platform.salt.states import generated_sls, no_op_states, orchestration_result
 from metalk8s_expand.platform.salt_calls.runners import JobCache, RunnerJob, generate_job_id
 from metalk8s_expand.platform.sanitize import sanitize
 
@@ -157,6 +157,7 @@ class Orchestrations:
             cached = self._read_job_cache(jid)
             if cached is not None:
                 log.debug("Salt: job %s has returned", jid)
+                orchestration_result.restore_ssh_output(cached, self._read_job_cache)
                 self._results[jid] = cached
                 self._watched.pop(jid, None)
         return self._results.get(jid)
