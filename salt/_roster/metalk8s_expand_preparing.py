@@ -1,5 +1,5 @@
 """
-The salt-ssh roster of the hosts that a run is preparing. Operators use ``metalk8s_expand``.
+The salt-ssh roster of the hosts that a run is installing. Operators use ``metalk8s_expand``.
 
 salt-ssh asks the roster again for each state. This one only reads the entry that the run has
 stored, so it needs neither the pillar nor the library, and runs on Python 3.6.
@@ -20,7 +20,7 @@ def targets(tgt, tgt_type="glob", **kwargs):
     tgt_type
         Ignored.
 
-    Raises SaltClientError if no run is preparing that host.
+    Raises SaltClientError if no run is installing that host.
 
     CLI Example:
 

@@ -50,6 +50,11 @@ class Machine:
     # Whether /var/lib/kubelet is a link, whose target survives a reset.
     has_linked_data: bool = False
     lacks_systemd: bool = False
+    # Whether MetalK8s 133 has left its OS grains, with which 134 keeps the old kubelet.
+    has_old_grains: bool = False
+    kubelet_version: str = "v1"
+    # What MetalK8s's own check of the host finds.
+    conflict: str = ""
     # "installed" and "wiped", in order.
     history: list[str] = field(default_factory=list)
 
@@ -169,6 +174,9 @@ class Machine:
         facts = self.inspect()
         if request["mode"] == "look":
             return facts
+        if request["mode"] == "clear":
+            self.has_old_grains &= request["keeps_os_grains"]
+            return {"failed": self.failed}
         self.requests.append(request)
         has_work = facts["services"] or facts["traces"] or facts["salt_ssh"]
         changes = ["something"] if has_work and not self.refused else []

@@ -20,6 +20,7 @@ from tests.simulation.machines import MASTER_KEY
 IMITATION = ROOT / "lab" / "metalk8s_134"
 DEFAULT_OPTIONS = salt.config.master_config(None)
 ENDPOINT_SLICES = "/apis/discovery.k8s.io/v1/namespaces/kube-system/endpointslices"
+VERSIONS = {"kubernetes": {"version": "1"}, "packages": {"redhat": {"8": {}, "9": {}}}}
 PILLAR = {
     "networks": {"pod": "10.233.0.0/16", "service": "10.96.0.0/12"},
     "metalk8s": {"ca": {"minion": "boot"}},
@@ -60,6 +61,7 @@ class Master:
         """Provide what Salt needs to render the imitation's ``deploy_node``."""
         shutil.copytree(IMITATION / "metalk8s/orchestrate", self.tree / "metalk8s/orchestrate")
         _write(self.tree / proxies.TEMPLATE, "")
+        _write(self.tree / "metalk8s/versions.json", json.dumps(VERSIONS))
         for sls in (releases.KUBELET_PACKAGES, releases.SYSTEM_SETTINGS, releases.IMAGE_MACRO):
             self.write_sls(sls.names[0])
         module = (IMITATION / "_modules/metalk8s.py").read_text()

@@ -8,7 +8,7 @@ from pathlib import Path
 from metalk8s_expand.cluster.hosts.minion_key import PENDING
 from metalk8s_expand.operations.preflight.checks.facts import FACTS_SCHEMA
 from metalk8s_expand.platform.errors import UnreachableError
-from metalk8s_expand.platform.remote import clear_etcd, host_facts
+from metalk8s_expand.platform.remote import clear_etcd, host_facts, reset_host
 from metalk8s_expand.platform.salt.fingerprint import compute_fingerprint
 from tests.fakes.scripts import build_script_result
 from tests.simulation.machines import API_SERVER, ETCD, MASTER_KEY, MINION
@@ -39,6 +39,17 @@ class Ssh:
         assert command == ["true"]
         self._run(target, "true", lambda machine: None)
 
+    def run_salt_ssh(self, opts, roster, target, command):
+        def call():
+            machine = self._cluster.machines[target]
+            if not machine.is_on:
+                return "ssh: no route to host"
+            if command[0] == "metalk8s_checks.node":
+                return {"retcode": 1, "stderr": machine.conflict} if machine.conflict else True
+            return ["grains.synced"] if command[0] == "saltutil.sync_grains" else {}
+
+        return self._cluster.send(f"ssh {target} {command[0]}", call)
+
     def restart_minion(self, target):
         self._run(target, "restart", self._restart_minion)
 
@@ -49,7 +60,7 @@ class Ssh:
         return self._cluster.send(
             f"ssh {target.host} {command}",
             lambda: function(self._log_in(target), *arguments),
-            is_change=command not in ("cat", "facts", "look", "true"),
+            is_change=command not in ("cat", "clear", "facts", "look", "true"),
         )
 
     def _log_in(self, target):
@@ -106,6 +117,7 @@ class Ssh:
             "listeners": [],
             "systemd": not machine.lacks_systemd,
             "leftovers": [path for path in machine.list_files() if path in request["leftovers"]],
+            "salt_paths": [reset_host.GRAINS] if machine.has_old_grains else [],
             "minion_id": next(iter(found["names"]), None),
             "minion_key": machine.minion_key if machine.name else None,
             "master_key": MASTER_KEY if machine.name else None,

@@ -27,6 +27,7 @@ from metalk8s_expand.platform.kubernetes.kubeconfig import find_kubeconfig
 from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_name
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.parsing import scalars
+from metalk8s_expand.platform.remote.reset_host import THIN_DIRECTORY
 from metalk8s_expand.platform.salt import cache
 from metalk8s_expand.platform.salt.pillar.compilation import read_declared_pillar
 from metalk8s_expand.platform.ssh.host_keys import DECLARED_ALIAS_PREFIX
@@ -47,6 +48,7 @@ class _OptionalEntryFields(TypedDict, total=False):
     ssh_pre_flight: str
     ssh_pre_flight_args: str
     minion_opts: dict[str, Any]
+    thin_dir: str
 
 
 class RosterEntry(_OptionalEntryFields):
@@ -244,10 +246,13 @@ def build_entry(name: str, ssh: SshSpec, shared: RosterSettings) -> RosterEntry:
     return entry
 
 
-def store_entry(opts: Mapping[str, Any], declared: Settings, node: NodeSpec) -> None:
-    """Add a host to the roster ``metalk8s_expand_preparing``."""
+def store_entry(opts: Mapping[str, Any], declared: Settings, node: NodeSpec, target: str) -> None:
+    """Add a host to the roster ``metalk8s_expand_preparing``, under the ID ``target``."""
     entry = build_entry(node.name, node.ssh, build_settings(opts, declared))
-    path = _locate_entry(opts, node.name)
+    entry["thin_dir"] = THIN_DIRECTORY
+    # sshd's banner would hide the output of a failed command.
+    entry["ssh_options"].append("LogLevel=ERROR")
+    path = _locate_entry(opts, target)
     cache.store_file(str(path.parent), path.name, json.dumps(entry))
 
 

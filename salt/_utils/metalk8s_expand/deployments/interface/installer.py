@@ -60,6 +60,9 @@ class Installer:
         """Return why the states' own marks on a Node show that they have not finished, or None."""
         return None
 
+    def clear_salt_leftovers(self, run: RunContext, settings: Settings, node: NodeSpec) -> None:
+        """Clear what Salt has left on the host, if it would break the states."""
+
     def clear_stale_etcd(
         self, run: RunContext, settings: Settings, node: NodeSpec, leftovers: Sequence[str] | None
     ) -> None:

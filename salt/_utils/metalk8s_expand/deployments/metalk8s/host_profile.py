@@ -38,8 +38,8 @@ PROFILE = HostProfile(
     # These are low estimates, since the packages change with every release.
     footprint={
         "/etc": DiskUsage(10, 200),
-        # Calico's CNI plugins, and Salt since MetalK8s 134.
-        "/opt": DiskUsage(250, 12_000),
+        # Calico's CNI plugins, salt-ssh's copy of Salt, and the minion since MetalK8s 134.
+        "/opt": DiskUsage(300, 15_000),
         "/usr": DiskUsage(400, 5_000),
         # The metadata and the downloads of dnf.
         "/var/cache": DiskUsage(300, 1_000),

@@ -9,7 +9,13 @@ from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.interface.installer import AdjustmentPlan, Installer
 from metalk8s_expand.deployments.interface.traits import FailureRule, PreparationStates, Traits
-from metalk8s_expand.deployments.metalk8s import dependents, follow_up, host_profile, preparation
+from metalk8s_expand.deployments.metalk8s import (
+    dependents,
+    follow_up,
+    host_profile,
+    preparation,
+    salt_leftovers,
+)
 from metalk8s_expand.deployments.metalk8s.adjustments import inspection, stale_etcd
 from metalk8s_expand.deployments.metalk8s.releases import IN_PROGRESS_ANNOTATION, NETWORK_MONITOR
 from metalk8s_expand.platform.hints import Command
@@ -122,6 +128,9 @@ class MetalK8sInstaller(Installer):
         if not version:
             return None
         return f"MetalK8s's deployment of version {sanitize(version)} has begun and not ended"
+
+    def clear_salt_leftovers(self, run: RunContext, settings: Settings, node: NodeSpec) -> None:
+        salt_leftovers.clear(run, settings, node)
 
     def clear_stale_etcd(
         self, run: RunContext, settings: Settings, node: NodeSpec, leftovers: Sequence[str] | None

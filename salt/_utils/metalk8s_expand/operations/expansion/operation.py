@@ -57,6 +57,8 @@ class Expansion(Operation):
     prepared: set[str] = field(default_factory=set)
     # Hosts on which the preflight found a kubelet or credentials of an earlier deployment.
     former_nodes: set[str] = field(default_factory=set)
+    # Hosts on which it found grains or salt-ssh's directory.
+    salt_leftovers: set[str] = field(default_factory=set)
     # Nodes that have to be left cordoned if they fail, because their verification has not ended.
     unverified: set[str] = field(default_factory=set)
     # Nodes whose last step has succeeded.
@@ -176,6 +178,7 @@ class Expansion(Operation):
                 publish(name, StepName.PREFLIGHT, error)
             if node.is_etcd and name in hosts.facts:
                 self.etcd_host_facts[name] = hosts.facts[name]
+        self.salt_leftovers = {name for name in hosts.facts if hosts.facts[name].get("salt_paths")}
         self.former_nodes = set(hosts.former_nodes)
         self.skipped = dict(hosts.reasons)
 

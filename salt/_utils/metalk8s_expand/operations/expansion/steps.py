@@ -132,8 +132,7 @@ def _prepare_ahead(expansion: Expansion, node: NodeSpec) -> Task[None]:
     is_new = node.name not in expansion.former_nodes
     if is_new:
         prepared_hosts.mark_started(run.cluster, node)
-    if traits.uses_salt_ssh:
-        roster.store_entry(run.cluster.opts, expansion.settings, node)
+    _set_up_salt_ssh(expansion, node)
     # The states depend on whether an earlier attempt has installed the minion.
     set_up = partial(get_installer(run.cluster, node).set_up_preparation, run, node, states)
     yield from run_orchestration(expansion, node, StepName.PREPARE, PREPARATION, set_up)
@@ -141,6 +140,14 @@ def _prepare_ahead(expansion: Expansion, node: NodeSpec) -> Task[None]:
     roster.delete_entry(run.cluster.opts, node.name)
     if is_new:
         prepared_hosts.mark_finished(run.cluster, node)
+
+
+def _set_up_salt_ssh(expansion: Expansion, node: NodeSpec) -> None:
+    run = expansion.run
+    if expansion.plans[node.name].traits.uses_salt_ssh:
+        roster.store_entry(run.cluster.opts, expansion.settings, node, node.name)
+    if node.name in expansion.salt_leftovers and not expansion.is_prepared(node.name):
+        get_installer(run.cluster, node).clear_salt_leftovers(run, expansion.settings, node)
 
 
 def deploy_node(expansion: Expansion, node: NodeSpec) -> Task[None]:
@@ -161,6 +168,7 @@ def deploy_node(expansion: Expansion, node: NodeSpec) -> Task[None]:
         expansion.run, node, StepName.DEPLOY, node_plan.traits
     )
     yield from expansion.hosts.ensure_only_host(node, StepName.DEPLOY, is_prepared)
+    _set_up_salt_ssh(expansion, node)
     if overrides := adjustments.build_overrides(is_prepared):
         options[OVERRIDES_KEY] = overrides
     if is_prepared and (preparation := adjustments.preparation):
@@ -201,6 +209,8 @@ def _record_start(expansion: Expansion, node: NodeSpec) -> None:
 
 def _record_success(expansion: Expansion, node: NodeSpec) -> None:
     journal = expansion.run.journal
+    if expansion.plans[node.name].traits.uses_salt_ssh:
+        roster.delete_entry(expansion.run.cluster.opts, node.name)
     expansion.created.discard(node.name)
     journal.forget_created_node(node.name)
     journal.clear_unfinished(node.name)

@@ -1804,6 +1804,7 @@ QUICK_FACTS = {
     "selinux": read_selinux,
     "directories": inspect_directories,
     "leftovers": find_leftovers,
+    "salt_paths": lambda host: list(filter(host.exists, host.get_requested("salt_paths"))),
     "minion_id": read_minion_id,
     "minion_options": read_minion_options,
     "minion_key": lambda host: host.read(MINION_KEY),

@@ -3,9 +3,10 @@
 The master pipes this script to ``python3 -`` in a single SSH call, like ``host_facts.py``. So it
 has to be one file that uses only the standard library and runs on Python 3.6 and later.
 
-Its only argument is a JSON request (see ``DEFAULT_REQUEST``) with one of three modes:
+Its only argument is a JSON request (see ``DEFAULT_REQUEST``) with one of four modes:
 
 * ``look`` inspects the host and changes nothing.
+* ``clear`` deletes what would break the next deployment over salt-ssh.
 * ``withdraw`` stops the API server.
 * ``retire`` resets the host: it stops the cluster's services and deletes their files. A
   second call changes nothing.
@@ -60,10 +61,18 @@ METALK8S_MINION_CONFIG = MINION_CONFIG_DIRECTORY + "/99-metalk8s.conf"
 MINION_KEYS = "/etc/salt/pki/minion"
 MASTER_KEY = MINION_KEYS + "/minion_master.pub"
 REPOSITORY_FILES = "/etc/yum.repos.d/metalk8s-*.repo"
+REPOSITORY_VARIABLE = "/etc/yum/vars/metalk8s_osmajorrelease"
 # salt-ssh leaves the pillar here. On a control-plane node, that includes sa.key and the key that
 # encrypts Secrets. salt-ssh creates the directory again when it needs it.
 SALT_SSH_DIRECTORIES = "/var/tmp/.*_??????_salt"
+# Where our own runs have salt-ssh unpack Salt. It loads compiled modules from there, and hardened
+# hosts mount /var/tmp with noexec. /opt has the CNI plugins, so it cannot be mounted that way.
+THIN_DIRECTORY = "/opt/metalk8s-expand-salt-ssh"
 GRAINS = "/etc/salt/grains"
+GRAINS_CACHE = "/var/cache/salt/minion/grains.cache.p"
+# Before 134, MetalK8s writes these lines on Rocky Linux, which Salt 3002 does not know. 134 has no
+# packages for CentOS: https://github.com/scality/metalk8s/pull/5014.
+OS_GRAINS = ("os: CentOS", "os_family: RedHat")
 FLANNEL_SUBNET_FILE = "/run/flannel/subnet.env"
 BACKUPS = "/var/lib/metalk8s/backups"
 FSTAB = "/etc/fstab"
@@ -96,6 +105,7 @@ AMBIGUOUS_PATHS = (
     "/etc/metalk8s/crypt",
     "/run/fluent-bit",
     SALT_SSH_DIRECTORIES,
+    THIN_DIRECTORY,
 )
 # Files that the role states of this project or of MetalK8s, or the programs they run, create on a
 # host. Programs, packages, archives and logs stay, since they hold no cluster data. Volumes stay:
@@ -132,7 +142,7 @@ PATHS = (
     "/etc/sysctl.d/60-metalk8s.conf",
     "/etc/sysctl.d/90-metalk8s.conf",
     REPOSITORY_FILES,
-    "/etc/yum/vars/metalk8s_osmajorrelease",
+    REPOSITORY_VARIABLE,
     "/var/cache/salt/minion",
     "/run/salt/minion",
     "/etc/systemd/system/containerd.service.d/50-metalk8s.conf",
@@ -250,6 +260,8 @@ DEFAULT_REQUEST = {
     "pod_networks": (),
     # The directories that the master's salt-ssh uses for the node's SSH user.
     "thin_directories": (),
+    # Whether the saltenv that is about to be deployed may rely on ``OS_GRAINS``.
+    "keeps_os_grains": True,
     # A directory to use instead of /, for tests.
     "root": "",
     # The time limit for all waits together.
@@ -462,9 +474,9 @@ def find_salt_ssh_directories(host):
     A host without a node name may not be ours, so those of other users and masters stay there.
     """
     paths = host.glob(SALT_SSH_DIRECTORIES)
-    if read_node_names(host):
-        return paths
-    return [path for path in paths if path in host.request["thin_directories"]]
+    if not read_node_names(host):
+        paths = [path for path in paths if path in host.request["thin_directories"]]
+    return paths + host.glob(THIN_DIRECTORY)
 
 
 def compute_identity(host):
@@ -897,6 +909,7 @@ def reset(host):
 
     remove_version_locks(host)
     remove_grains(host)
+    remove_os_grains(host)
     delete_cluster_files(host, include_ambiguous=is_node)
     report_remaining_packages(host)
 
@@ -1363,6 +1376,18 @@ def remove_grains(host):
         host.changes.append("removed the grains metalk8s from " + GRAINS)
 
 
+def has_os_grains(host: Host) -> bool:
+    """Return whether the grains pass Rocky Linux off as CentOS."""
+    is_rocky = re.search(r"^ID=\W?rocky\b", host.read("/etc/os-release"), re.M)
+    return bool(is_rocky) and OS_GRAINS[0] in host.read(GRAINS).splitlines()
+
+
+def remove_os_grains(host: Host) -> None:
+    lines = [line for line in read_lines(host, GRAINS) if line.rstrip() not in OS_GRAINS]
+    if has_os_grains(host) and replace_lines(host, GRAINS, lines):
+        host.changes.append("removed the grains os and os_family from " + GRAINS)
+
+
 def report_remaining_packages(host):
     """Tell the operator which of the cluster's packages stay installed."""
     output = host.read_output("rpm", "--query", "--all", "--queryformat", "%{NAME}\\n", *PACKAGES)
@@ -1543,6 +1568,28 @@ class FileRemover:
         return is_empty_directory(path) and not self._host.is_owned_by_package(path)
 
 
+# Clearing the way for a deployment
+
+
+def clear_salt_leftovers(host: Host) -> None:
+    """Make Salt's part of the next deployment start as on a new host."""
+    # It may have a failure as a grain, and while it exists salt-ssh skips its pre-flight script.
+    delete_path(host, THIN_DIRECTORY)
+    if not host.exists(MINION_KEYS + "/minion.pem"):
+        # MetalK8s only tests its packages for conflicts when it writes these files. Without that
+        # test, Salt lets dnf erase whatever conflicts.
+        for path in (REPOSITORY_VARIABLE, *host.glob(REPOSITORY_FILES)):
+            delete_path(host, path)
+    if host.request["keeps_os_grains"] or not has_os_grains(host):
+        return
+    # Salt 3002 cannot install packages without those grains, so salt-ssh has to upgrade it.
+    stop_service(host, "salt-minion")
+    delete_path(host, GRAINS_CACHE)
+    # The grains go last, so that a retry repeats the rest.
+    if not host.failed:
+        remove_os_grains(host)
+
+
 # Handling the request
 
 
@@ -1550,14 +1597,17 @@ ACTIONS = {"withdraw": stop_api_server, "retire": reset}
 
 
 def handle_request(host):
-    """Inspect the host, stop its API server or reset it, as ``host.request["mode"]`` selects.
+    """Do what ``host.request["mode"]`` selects.
 
     Return the response for the Salt master; ``removal/host_reset.py`` documents its format. The
-    modes that change the host take a file lock, so that only one of them runs at a time.
+    modes of a removal take a file lock, so that only one of them runs at a time.
     """
     mode = host.request["mode"]
     if mode == "look":
         return inspect_host(host)
+    if mode == "clear":
+        clear_salt_leftovers(host)
+        return {"failed": host.failed}
     rejection = ""
     lock_fd = os.open(host.add_root(LOCK_FILE), os.O_RDWR | os.O_CREAT, 0o600)
     try:

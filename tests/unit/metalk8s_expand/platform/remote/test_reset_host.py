@@ -769,3 +769,46 @@ def test_process_that_survives_sigkill_needs_a_reboot(node: HostFiles) -> None:
 
     assert "reboot" in failure
     assert "/var/lib/etcd/member/wal/0.wal" in node.files()
+
+
+OLD_GRAINS = "os: CentOS\nos_family: RedHat\nsite: north\n"
+THIN_GRAINS = f"{reset_host.THIN_DIRECTORY}/grains"
+
+
+@pytest.mark.parametrize(
+    ("system", "arguments", "are_kept"),
+    [
+        ("rocky", {"mode": "retire"}, False),
+        ("almalinux", {"mode": "retire"}, True),
+        ("rocky", {"mode": "clear", "keeps_os_grains": False}, False),
+        ("rocky", {"mode": "clear", "keeps_os_grains": True}, True),
+    ],
+)
+def test_os_grains_of_metalk8s_are_removed(blank: HostFiles, system, arguments, are_kept) -> None:
+    blank.write({**ROCKY, "/etc/os-release": f'ID="{system}"', "/etc/salt/grains": OLD_GRAINS})
+
+    assert blank.run_script(**arguments)["failed"] == []
+
+    assert blank.at("/etc/salt/grains").read_text() == (OLD_GRAINS if are_kept else "site: north\n")
+
+
+@pytest.mark.parametrize("mode", ["clear", "retire"])
+def test_thin_directory_is_deleted_from_a_host_without_a_name(blank: HostFiles, mode) -> None:
+    blank.write({THIN_GRAINS: "an error"})
+
+    blank.run_script(mode=mode)
+
+    assert not blank.at(reset_host.THIN_DIRECTORY).exists()
+
+
+@pytest.mark.parametrize("has_minion", [False, True])
+def test_repositories_are_cleared_until_the_minion_has_run(blank: HostFiles, has_minion) -> None:
+    blank.write(ROCKY)
+    if not has_minion:
+        blank.at("/etc/salt/pki/minion/minion.pem").unlink()
+    before = blank.files()
+
+    blank.run_script(mode="clear")
+
+    repositories = {path for path in before if path.startswith("/etc/yum") and "metalk8s" in path}
+    assert before - blank.files() == (set() if has_minion else repositories)

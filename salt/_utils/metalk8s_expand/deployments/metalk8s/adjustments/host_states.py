@@ -22,10 +22,11 @@ from metalk8s_expand.deployments.metalk8s.adjustments.state_calls import (
 ACCEPT_FUNCTION = "metalk8s_saltutil.accept_minion"
 CHECK_FUNCTION = "metalk8s_checks.node"
 SYNC_FUNCTION = "saltutil.sync_all"
+SYNC_GRAINS_FUNCTION = "saltutil.sync_grains"
 WAIT_FUNCTION = "metalk8s_saltutil.wait_minions"
 # Stands for the shell command with which older releases install Python.
 RAW_SHELL = "raw_shell"
-# MetalK8s's roster only has hosts with a Node.
+# MetalK8s's roster only has hosts with a Node, and fails if they mount /var/tmp with noexec.
 ROSTER = "metalk8s_expand_preparing"
 # How long a job may take before Salt asks its minion whether it is still running. While the master
 # is slow, the response comes too late, and Salt takes the job for lost.
@@ -36,7 +37,7 @@ _JOB_FUNCTIONS = ("salt.state", "salt.function")
 _SSH_ACTIONS = {
     RAW_SHELL,
     CHECK_FUNCTION,
-    "saltutil.sync_grains",
+    SYNC_GRAINS_FUNCTION,
     *releases.GRAINS.names,
     *releases.MINION_ROLE.names,
 }
@@ -124,6 +125,16 @@ def chain_states(states: States) -> list[list[Any]]:
             previous = [{function.partition(".")[0]: state_id}]
         chained.append([state_id, declarations])
     return chained
+
+
+def find_ssh_states(states: States, node: str) -> list[str]:
+    """Return the IDs of the states that reach this node, and no other, over salt-ssh."""
+    return [
+        state_id
+        for state_id, state in states.items()
+        if _has_only_target(state, node)
+        and all(arguments.get("ssh") for _, arguments in list_declarations(state))
+    ]
 
 
 def find_short_timeouts(states: States, node: str) -> list[str]:

@@ -68,6 +68,8 @@ class Inspection:
     registration: tuple[str, ...] = ()
     # The IDs of the states that would give up on a slow job too early.
     short_timeouts: tuple[str, ...] = ()
+    # The IDs of the states that use salt-ssh.
+    over_ssh: tuple[str, ...] = ()
     # None if the host cannot be prepared beforehand.
     preparation: PreparationStates | None = None
     # Whether the deployment may still kill the controller managers, despite the adjustments.
@@ -121,6 +123,7 @@ def plan_adjustments(
                 etcd_join=etcd_join,
                 registration=_insert_name(inspection.registration, node),
                 timeouts=dict.fromkeys(short_timeouts, host_states.JOB_TIMEOUT_S),
+                rosters=dict.fromkeys(_insert_name(inspection.over_ssh, node), host_states.ROSTER),
                 preparation=preparation,
                 inspection_error=inspection.reason if inspection.has_failed else "",
             )
@@ -235,6 +238,7 @@ class _Inspector:
             accepts_learner=accepts_learner,
             registration=registration,
             short_timeouts=tuple(host_states.find_short_timeouts(variants[0], SAMPLE_NAME)),
+            over_ssh=tuple(host_states.find_ssh_states(variants[0], SAMPLE_NAME)),
             preparation=self._find_preparation(*variants),
             kills_controller_manager=bool(kills),
             restarts_dns=bool(restarts),

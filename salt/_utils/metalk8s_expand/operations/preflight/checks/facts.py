@@ -196,6 +196,8 @@ class HostFacts(TypedDict):
     directories: dict[str, DirectoryFacts | None] | None
     # Which of the requested paths exist. They are usually signs of an earlier installation.
     leftovers: list[str] | None
+    # The same for paths that a run clears by itself.
+    salt_paths: list[str] | None
     minion_id: str | None
     # (file, option, value) of the options in /etc/salt/minion and minion.d.
     minion_options: list[tuple[str, str, str]] | None

@@ -1,0 +1,45 @@
+"""Read which systems a saltenv has packages for, and which kubelet it installs."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from typing import Any
+
+from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.platform.errors import UnreachableError
+from metalk8s_expand.platform.parsing.schema import get_nested_string
+from metalk8s_expand.platform.salt.saltenv import format_saltenv
+
+log = logging.getLogger(__name__)
+
+VERSIONS_FILE = "metalk8s/versions.json"
+
+
+def read_systems(cluster: ClusterContext, version: str) -> dict[str, tuple[str, ...]]:
+    """Return the major releases of each system, by its ID in os-release. Empty if unknown."""
+    packages = _read(cluster, version).get("packages")
+    if not isinstance(packages, Mapping):
+        return {}
+    systems = {}
+    for name, by_release in packages.items():
+        keys = map(str, by_release) if isinstance(by_release, Mapping) else ()
+        if releases := tuple(filter(str.isdecimal, keys)):
+            systems["rhel" if name == "redhat" else str(name)] = releases
+    # Rocky Linux, which began with 8, gets RHEL's packages. Before 134, it has no entry of its own.
+    if "rhel" in systems:
+        systems.setdefault("rocky", tuple(each for each in systems["rhel"] if int(each) >= 8))
+    return systems
+
+
+def read_kubelet_version(cluster: ClusterContext, version: str) -> str | None:
+    return get_nested_string(_read(cluster, version), "kubernetes", "version")
+
+
+def _read(cluster: ClusterContext, version: str) -> Mapping[str, Any]:
+    try:
+        document = cluster.files.read_yaml(VERSIONS_FILE, format_saltenv(version))
+    except UnreachableError as error:
+        log.warning("cannot read %s of %s: %s", VERSIONS_FILE, version, error.message)
+        return {}
+    return document if isinstance(document, Mapping) else {}

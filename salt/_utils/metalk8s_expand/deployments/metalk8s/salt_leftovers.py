@@ -1,0 +1,36 @@
+"""Clear what an earlier attempt or release has left on a host, and would break its deployment."""
+
+from __future__ import annotations
+
+import json
+
+from metalk8s_expand.cluster.config.settings import Settings
+from metalk8s_expand.cluster.hosts import roster
+from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.deployments.metalk8s import package_versions
+from metalk8s_expand.platform.errors import DeployError
+from metalk8s_expand.platform.problems import to_problem
+from metalk8s_expand.platform.remote import reset_host
+from metalk8s_expand.platform.sanitize import sanitize
+from metalk8s_expand.platform.ssh.scripts import run_script
+from metalk8s_expand.runs.context import RunContext
+
+SCRIPT_TIMEOUT_S = reset_host.SERVICE_STOP_TIMEOUT_S + reset_host.COMMAND_TIMEOUT_S
+
+
+def clear(run: RunContext, settings: Settings, node: NodeSpec) -> None:
+    """Run ``reset_host.clear_salt_leftovers`` over SSH. Raise DeployError if that fails."""
+    systems = package_versions.read_systems(run.cluster, node.version)
+    request = {"mode": "clear", "keeps_os_grains": not systems or "centos" in systems}
+    [target] = roster.build_ssh_targets([node], roster.build_settings(run.cluster.opts, settings))
+    run.lock.check()
+    with run.keep_alive():
+        result = run_script(target, reset_host, json.dumps(request), SCRIPT_TIMEOUT_S)
+    if failures := result.require({"failed": [str]})["failed"]:
+        raise DeployError(
+            "cannot clear what Salt has left on the host",
+            code="salt-leftovers-not-cleared",
+            node=node.name,
+            problems=[to_problem(sanitize("; ".join(failures)))],
+            hint="fix that on the host, and run the same command again",
+        )
