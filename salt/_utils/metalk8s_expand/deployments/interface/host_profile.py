@@ -55,6 +55,8 @@ class HostRequirements:
     repository_port: int = 0
     # The values that the deployment sets.
     sysctls: Mapping[str, str] | None = None
+    # The major releases that it has packages for, by ID in os-release. Empty if unknown.
+    systems: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
 
     def get_ports(self, roles: Sequence[str]) -> tuple[RequiredPort, ...]:
         """Return the ports that a node with these roles needs."""
@@ -111,7 +113,8 @@ class Planes:
 class HostProfile:
     """Everything in which the preflight checks differ between deployments."""
 
-    # The oldest supported major version of each distribution, by its ID in os-release.
+    # The oldest supported major version of each distribution, by its ID in os-release. Empty if
+    # they depend on the saltenv.
     systems: Mapping[str, int]
     # As the kernel names it. None if every node gets the binaries of the bootstrap node.
     architecture: str | None
@@ -144,5 +147,8 @@ class HostProfile:
     dns_upstream_hint: str | None
     # Whether it sets the kubelet's resolvConf, by default to bypass the stub of systemd-resolved.
     sets_resolv_conf: bool
+
+    # Whether it installs Python with yum, and then the minion over salt-ssh.
+    uses_salt_ssh: bool = False
 
     requirements: HostRequirements = field(default_factory=HostRequirements)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shlex
+from dataclasses import replace
 from functools import partial
 
 from metalk8s_expand.cluster.certificates.expiry import Renewal
@@ -13,7 +14,7 @@ from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.deployments import detection
 from metalk8s_expand.deployments.interface.deployment import Deployment, PillarReader, ProxyScope
 from metalk8s_expand.deployments.interface.host_profile import HostRequirements
-from metalk8s_expand.deployments.metalk8s import proxies, proxy_reload, releases
+from metalk8s_expand.deployments.metalk8s import package_versions, proxies, proxy_reload, releases
 from metalk8s_expand.deployments.metalk8s.address_families import ensure_families_supported
 from metalk8s_expand.deployments.metalk8s.host_profile import (
     DEFAULTS_FILE,
@@ -44,9 +45,10 @@ class MetalK8s(Deployment):
         self, cluster: ClusterContext, version: str, read_pillar: PillarReader
     ) -> HostRequirements:
         defaults = cluster.files.read_yaml(DEFAULTS_FILE, format_saltenv(version))
+        systems = package_versions.read_systems(cluster, version)
         if defaults is None:
-            return HostRequirements()
-        return parse_host_requirements(defaults, read_pillar())
+            return HostRequirements(systems=systems)
+        return replace(parse_host_requirements(defaults, read_pillar()), systems=systems)
 
     def monitors_pod_network(self, cluster: ClusterContext, version: str) -> bool:
         return releases.NETWORK_PEERS.exists(cluster.files.has_sls, version)

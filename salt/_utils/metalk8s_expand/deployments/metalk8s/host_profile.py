@@ -32,8 +32,7 @@ CALICO = NetworkPlugin(
 )
 
 PROFILE = HostProfile(
-    # MetalK8s builds its packages for these distributions only.
-    systems={"rhel": 8, "rocky": 8},
+    systems={},
     architecture="x86_64",
     # These are low estimates, since the packages change with every release.
     footprint={
@@ -76,6 +75,7 @@ PROFILE = HostProfile(
     ),
     dns_upstream_hint=None,
     sets_resolv_conf=False,
+    uses_salt_ssh=True,
 )
 # The files that matter when a removal identifies or abandons a host.
 HOST_FILES = HostFiles(

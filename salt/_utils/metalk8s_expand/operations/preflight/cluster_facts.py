@@ -39,6 +39,7 @@ from metalk8s_expand.platform.salt.fingerprint import compute_fingerprint
 from metalk8s_expand.platform.salt.master import read_master_key
 from metalk8s_expand.platform.salt.pillar.compilation import read_master_pillar
 from metalk8s_expand.platform.salt_calls.master import get_python_version
+from metalk8s_expand.platform.salt_calls.ssh import list_compiled_files
 from metalk8s_expand.runs.journal.reader import read_journal
 
 log = logging.getLogger(__name__)
@@ -85,6 +86,8 @@ def collect_cluster_facts(
         keys={name: compute_fingerprint(key) for name, key in minion_keys.items()},
         master_key=compute_fingerprint(master_key) if master_key else "",
         master_python=get_python_version(),
+        compiled_files=list_compiled_files(str(cluster.opts.get("thin_extra_mods") or "")),
+        adjusts_deployment=settings.adjust_deployment,
         pre_flight=roster.locate_pre_flight_script(cluster.opts),
         version=config.single(cluster_values.VERSION),
         pod_cidr=settings.pod_cidr or config.single(cluster_values.POD) or None,

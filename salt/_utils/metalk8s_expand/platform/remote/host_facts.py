@@ -46,6 +46,8 @@ MINION_CONFIG_DIRECTORY = "/etc/salt/minion.d"
 MINION_ID_FILE = "/etc/salt/minion_id"
 MINION_KEY = "/etc/salt/pki/minion/minion.pub"
 MASTER_KEY = "/etc/salt/pki/minion/minion_master.pub"
+# ``clear_salt_leftovers`` in reset_host.py only has work to do if one of these exists.
+SALT_PATHS = ("/opt/metalk8s-expand-salt-ssh", "/etc/salt/grains")
 # The minion options that determine which master a minion connects to, and with which identity.
 MINION_OPTIONS = (
     "id",
@@ -411,6 +413,30 @@ def read_selinux(host):
     text = host.read("/etc/selinux/config") or ""
     configured = re.search(r"^\s*SELINUX=[ \t\"']*(\w+)", text, re.M)
     return {"mode": mode, "configured": configured.group(1).lower() if configured else ""}
+
+
+def list_sudo_commands(host):
+    """Return the programs that sudo runs for the SSH user without a password, or None if unknown.
+
+    Arguments are left out, because they may have secrets.
+    """
+    user = os.environ.get("SUDO_USER", "root")
+    if user == "root":
+        return ["ALL"]
+    listing = read_output(["sudo", "-n", "-l", "-U", user])
+    commands = []
+    for rule in re.findall(r"^ +\(.*?\) (.*)", listing, re.M):
+        needs_password = "!authenticate" not in listing
+        # A tag applies to the rest of its line.
+        for entry in re.split(r"(?<!\\), ", rule):
+            words = entry.split()
+            if "PASSWD:" in words or "NOPASSWD:" in words:
+                needs_password = "PASSWD:" in words
+            programs = [word for word in words if word == "ALL" or word[0] in "/^!"]
+            if not needs_password:
+                commands += programs[:1]
+    # sudo has started this script, so an empty list means that the listing was not understood.
+    return commands or None
 
 
 # The kernel.
@@ -1284,6 +1310,7 @@ def inspect_directory(path, mounts):
     details = {"mount": mount_point, "type": fs_type, "read_only": "ro" in options}
     if fs_type not in NETWORK_FILESYSTEMS:
         stat = os.statvfs(path)
+        details["noexec"] = "noexec" in options
         details["free_mb"] = stat.f_bavail * stat.f_frsize // (1024 * 1024)
         # Some file systems create inodes on demand and report a count of zero.
         details["free_inodes"] = stat.f_favail if stat.f_files else None
@@ -1520,7 +1547,13 @@ def probe_repositories(host):
     """
     request = host.request.get("repositories")
     if not request:
-        return {"has_dnf": False, "enabled": [], "plugins": [], "is_prepared": False}
+        return {
+            "has_dnf": False,
+            "enabled": [],
+            "plugins": [],
+            "is_prepared": False,
+            "requires_signed_index": False,
+        }
     configured = read_repositories(host)
     if len(configured) > MAX_REPOSITORIES:
         return None
@@ -1551,12 +1584,17 @@ def probe_repositories(host):
         "enabled": enabled,
         "plugins": list_active_dnf_plugins(host, configured),
         "is_prepared": results["packages"] == sorted(request["packages"]),
+        "requires_signed_index": is_true(read_dnf_defaults(host).get("repo_gpgcheck", "0")),
     }
+
+
+def read_dnf_defaults(host):
+    return read_ini(host, "/etc/dnf/dnf.conf").get("main", {})
 
 
 def read_repositories(host):
     """Return the options of each enabled dnf repository by ID, except those of MetalK8s."""
-    main = read_ini(host, "/etc/dnf/dnf.conf").get("main", {})
+    main = read_dnf_defaults(host)
     variables = read_dnf_variables(host)
 
     def expand_variable(match):
@@ -1783,6 +1821,7 @@ QUICK_FACTS = {
     "system": read_os_release,
     "hostname": read_hostname,
     "uid": lambda host: os.geteuid(),
+    "has_scp": lambda host: bool(find_program("scp")),
     "machine_id": lambda host: host.read("/etc/machine-id") or "",
     "product_uuid": lambda host: host.read("/sys/class/dmi/id/product_uuid"),
     "interfaces": read_interfaces,
@@ -1804,7 +1843,7 @@ QUICK_FACTS = {
     "selinux": read_selinux,
     "directories": inspect_directories,
     "leftovers": find_leftovers,
-    "salt_paths": lambda host: list(filter(host.exists, host.get_requested("salt_paths"))),
+    "salt_paths": lambda host: list(filter(host.exists, SALT_PATHS)),
     "minion_id": read_minion_id,
     "minion_options": read_minion_options,
     "minion_key": lambda host: host.read(MINION_KEY),
@@ -1825,6 +1864,7 @@ SLOW_FACTS = {
     "workload_paths": probe_workload_plane,
     "filters": read_firewall_rules,
     "repositories": probe_repositories,
+    "sudo_commands": list_sudo_commands,
 }
 
 

@@ -1,9 +1,10 @@
 """Prepare salt-ssh, and inspect the archive (the thin) that it sends to hosts."""
 
+import importlib.util
 import re
 import uuid
 from pathlib import Path
-from typing import Any, Dict, List, Set, Tuple
+from typing import Any, Dict, List, Optional, Set, Tuple
 
 from metalk8s_expand.platform.salt_calls.dispatch import runs_in_salt
 
@@ -54,6 +55,20 @@ def list_thin_requirements() -> List[Tuple[str, str, str]]:
         for library in map(metadata.metadata, sorted(bundled))
         if "Requires-Python" in library
     ]
+
+
+@runs_in_salt
+def list_compiled_files(modules: str) -> Optional[List[str]]:
+    """Return the names of the compiled files in ``thin_extra_mods``, or None if one is missing."""
+    paths: List[Path] = []
+    for name in modules.replace(",", " ").split():
+        spec = importlib.util.find_spec(name.partition(".")[0])
+        if spec is None:
+            return None
+        paths.append(Path(spec.origin or name))
+        for directory in spec.submodule_search_locations or ():
+            paths += Path(directory).rglob("*.so")
+    return sorted(path.name for path in paths if path.suffix == ".so")
 
 
 @runs_in_salt

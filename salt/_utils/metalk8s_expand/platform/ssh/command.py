@@ -219,5 +219,10 @@ def build_python_launcher(sudo: bool) -> str:
     unchanged.
     """
     is_usable = f'python3 -ISc "{PYTHON_VERSION_CHECK}" 2>/dev/null'
-    select = f'p=python3; q={PLATFORM_PYTHON}; if [ -x "$q" ]; then {is_usable} || p=$q; fi'
+    # Like salt-ssh, search the user's PATH. sudo's secure_path may lead to another Python.
+    find = "p=$(command -v python3 || echo python3)"
+    if sudo:
+        # But sudoers may permit only the one in secure_path.
+        find += '; [ "$p" = /usr/bin/python3 ] || sudo -n -l "$p" >/dev/null 2>&1 || p=python3'
+    select = f'{find}; q={PLATFORM_PYTHON}; if [ -x "$q" ]; then {is_usable} || p=$q; fi'
     return f'{select}; exec {SUDO_PREFIX if sudo else ""}"$p" {" ".join(PYTHON_OPTIONS)} "$@"'

@@ -202,7 +202,7 @@ def test_host_without_dnf_is_reported_by_os_alone(rocky: RockyHost) -> None:
     (rocky.root / "dnf").unlink()
     facts = {"repositories": rocky.probe({})}
     debian = {"system": {"id": "debian", "version": "13"}}
-    assert hosts.checks(hosts.metalk8s({**facts, **debian})) == [("os", Severity.WARNING)]
+    assert hosts.checks(hosts.metalk8s({**facts, **debian})) == [("os", Severity.ERROR)]
     assert hosts.checks(hosts.metalk8s(facts)) == [("repositories", Severity.UNKNOWN)]
 
 

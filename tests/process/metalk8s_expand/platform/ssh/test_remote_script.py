@@ -59,9 +59,12 @@ def test_python_is_the_one_of_the_platform_when_python3_is_missing_or_older(
         assert done.stdout == f'{selected} -BIS - {{"a": "b c"}}\n'
 
 
-def test_sudo_runs_python_only(tmp_path: Path) -> None:
+@pytest.mark.parametrize("is_permitted", [True, False])
+def test_sudo_runs_python_only(tmp_path: Path, is_permitted: bool) -> None:
     """As in salt-ssh, so that sudoers may permit Python and nothing else."""
-    executable(tmp_path / "sudo", '#!/bin/sh\necho "sudo $@"\n')
+    answer = f'[ "$2" = -l ] && exit {int(not is_permitted)}'
+    executable(tmp_path / "sudo", f'#!/bin/sh\n{answer}\necho "sudo $@"\n')
+    executable(tmp_path / "python3", "#!/bin/sh\n")
     done = subprocess.run(
         ["/bin/sh", "-c", command.build_python_launcher(sudo=True), "sh", "argument"],
         capture_output=True,
@@ -70,7 +73,8 @@ def test_sudo_runs_python_only(tmp_path: Path) -> None:
         timeout=GENEROUS_S,
         check=True,
     )
-    assert done.stdout == "sudo -n -- python3 -BIS - argument\n"
+    python = tmp_path / "python3" if is_permitted else "python3"
+    assert done.stdout == f"sudo -n -- {python} -BIS - argument\n"
 
 
 @pytest.mark.parametrize("sudo", [False, True])

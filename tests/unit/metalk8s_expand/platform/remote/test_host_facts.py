@@ -21,7 +21,7 @@ from hypothesis import strategies as st
 from metalk8s_expand.operations.preflight.checks.facts import FACTS_SCHEMA
 from metalk8s_expand.operations.preflight.facts_request import DEFAULT_REQUEST
 from metalk8s_expand.platform.parsing.schema import find_schema_error
-from metalk8s_expand.platform.remote import host_facts
+from metalk8s_expand.platform.remote import host_facts, reset_host
 from metalk8s_expand.platform.ssh.scripts import parse_response
 from tests.fakes.clock import FakeClock
 from tests.ports import free_port
@@ -640,3 +640,24 @@ def test_temporary_file_is_unlinked_without_o_tmpfile(tmp_path: Path, number: in
 
 def test_fsync_is_not_measured_unless_requested() -> None:
     assert host_facts.benchmark_fsync(host_facts.InspectedHost({})) is None
+
+
+@pytest.mark.parametrize(
+    ("listing", "commands"),
+    [
+        ("    (ALL) NOPASSWD: ALL", ["ALL"]),
+        ("    (ALL) ALL\n    (root) NOPASSWD: /bin/a secret, /bin/b", ["/bin/a", "/bin/b"]),
+        ("    (ALL : ALL) SETENV: NOPASSWD: /bin/a, PASSWD: /bin/b", ["/bin/a"]),
+        ("    env_reset, !authenticate\n\n    (ALL) ALL", ["ALL"]),
+        ("another format", None),
+    ],
+)
+def test_sudo_commands_need_no_password(make_host, monkeypatch, listing, commands) -> None:
+    monkeypatch.setenv("SUDO_USER", "deploy")
+    monkeypatch.setattr(host_facts, "read_output", lambda arguments: listing)
+
+    assert host_facts.list_sudo_commands(make_host({})) == commands
+
+
+def test_salt_paths_are_those_that_a_run_clears() -> None:
+    assert host_facts.SALT_PATHS == (reset_host.THIN_DIRECTORY, reset_host.GRAINS)

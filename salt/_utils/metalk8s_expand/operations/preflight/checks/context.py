@@ -60,6 +60,7 @@ FACT_DESCRIPTIONS: Mapping[str, str] = {
     "resolved_servers": "name servers in systemd-resolved",
     "route": "route to the Service network",
     "selinux": "SELinux mode",
+    "sudo_commands": "sudo rules",
     "swap": "swap status",
     "swap_at_boot": "swap entries in /etc/fstab",
     "swap_units": "swap units",
@@ -206,6 +207,9 @@ class ClusterFacts:
     pre_flight: str = ""
     # The major and minor version of the Python that the Salt master runs on.
     master_python: tuple[int, int] | None = None
+    # The file names of the compiled modules that the master's salt-ssh sends to hosts.
+    compiled_files: Sequence[str] | None = ()
+    adjusts_deployment: bool = True
     # The CIDRs of the control plane network.
     control_plane: tuple[str, ...] = ()
     # The CIDRs of the workload plane.
@@ -313,6 +317,15 @@ class CheckContext:
         """The ID in the host's os-release, such as "rocky". Empty if it is unknown."""
         release = self.facts.get("system")
         return release["id"] if release else ""
+
+    @property
+    def major_release(self) -> str:
+        release = self.facts.get("system")
+        return str(release["version"]).partition(".")[0] if release else ""
+
+    @property
+    def needs_salt_ssh(self) -> bool:
+        return self.profile.uses_salt_ssh and not self.has_software
 
     @property
     def has_own_minion(self) -> bool:

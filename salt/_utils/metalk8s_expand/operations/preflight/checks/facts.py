@@ -58,6 +58,7 @@ class SelinuxFacts(TypedDict):
 class _LocalFileSystem(TypedDict, total=False):
     # Missing for network file systems.
     free_mb: int
+    noexec: bool
     # None if the file system creates inodes on demand.
     free_inodes: int | None
     # XFS only: whether it was created with ftype=1.
@@ -156,6 +157,8 @@ class RepositoryFacts(TypedDict):
     plugins: list[str]
     # Whether the packages that the deployment needs from the OS are already installed.
     is_prepared: bool
+    # Whether the cluster's repositories would inherit repo_gpgcheck.
+    requires_signed_index: bool
 
 
 class HostFacts(TypedDict):
@@ -167,6 +170,9 @@ class HostFacts(TypedDict):
     hostname: str | None
     # The effective user ID of the script.
     uid: int | None
+    # What sudo runs for the SSH user without a password: "ALL", paths or patterns.
+    sudo_commands: list[str] | None
+    has_scp: bool | None
     machine_id: str | None
     product_uuid: str | None
     interfaces: dict[str, InterfaceFacts] | None
@@ -196,7 +202,7 @@ class HostFacts(TypedDict):
     directories: dict[str, DirectoryFacts | None] | None
     # Which of the requested paths exist. They are usually signs of an earlier installation.
     leftovers: list[str] | None
-    # The same for paths that a run clears by itself.
+    # The files of Salt that a run may have to clear first.
     salt_paths: list[str] | None
     minion_id: str | None
     # (file, option, value) of the options in /etc/salt/minion and minion.d.

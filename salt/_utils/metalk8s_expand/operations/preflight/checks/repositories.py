@@ -37,6 +37,14 @@ def check_repositories(host: CheckContext) -> CheckFailure | None:
             "use a supported system",
             (CheckName.OS,),
         )
+    if dnf["requires_signed_index"] and not host.has_software:
+        return CheckFailure(
+            "repo_gpgcheck is on for all repositories",
+            "off for those of the cluster, whose metadata is not signed",
+            "on the host, move repo_gpgcheck=1 from /etc/dnf/dnf.conf to each section in"
+            " /etc/yum.repos.d",
+            code="repositories-signature-required",
+        )
     # Plugins can add repositories and rewrite their URLs.
     is_conclusive = not dnf["plugins"] and not host.has_software
     if not enabled:

@@ -184,6 +184,8 @@ def check_filesystem(host: CheckContext) -> CheckFailure | None:
             code="filesystem-read-only",
         )
     _require_directories(host)
+    if failure := _check_noexec(host, directories):
+        return failure
     runtime = directories[CONTAINERD]
     if host.node.is_etcd and _is_unsuitable(directories[ETCD]["type"]):
         # Such a file system loses or delays writes that etcd has acknowledged. An overlay is as
@@ -265,6 +267,30 @@ def _require_directories(host: CheckContext) -> None:
 
 def _is_unsuitable(fs_type: str) -> bool:
     return fs_type in UNSUITABLE_FILESYSTEMS or fs_type.startswith("fuse")
+
+
+def _check_noexec(
+    host: CheckContext, directories: Mapping[str, DirectoryFacts]
+) -> CheckFailure | None:
+    """Report a mount from which salt-ssh cannot load the master's compiled modules."""
+    if not host.needs_salt_ssh or not host.cluster.compiled_files:
+        return None
+    is_adjusted = host.cluster.adjusts_deployment
+    directory = directories["/opt" if is_adjusted else "/var/tmp"]
+    if not directory.get("noexec"):
+        return None
+    hint = Hint("set adjust_deployment to true, so that salt-ssh uses /opt")
+    if is_adjusted:
+        hint = Hint(
+            "remove that option from /etc/fstab, and run as root on the host: ",
+            Command(f"mount -o remount,exec {shlex.quote(directory['mount'])}"),
+        )
+    return CheckFailure(
+        f"noexec at {directory['mount']}",
+        "a mount from which salt-ssh can load compiled modules",
+        hint,
+        code="filesystem-noexec",
+    )
 
 
 def _check_xfs_ftype(directory: DirectoryFacts) -> CheckFailure | None:

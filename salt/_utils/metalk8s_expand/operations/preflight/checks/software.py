@@ -159,15 +159,26 @@ def _resolve_address(host: CheckContext, rule: RequiredPort) -> str:
 
 @check(CheckName.PACKAGES)
 def check_packages(host: CheckContext) -> CheckFailure | None:
-    """Check that no other container runtime or kubelet is installed, and that a kubelet
-    package still has its directory for static Pods.
+    """Check that no other container runtime or kubelet is installed, a kubelet
+    package still has its directory for static Pods, and salt-ssh finds scp.
 
     If the saltenv rejects only some versions of a package, finding that package is a warning.
     """
     conflict = None if host.keeps_installation else _find_conflicting_packages(host)
     if conflict and conflict.severity == Severity.ERROR:
         return conflict
-    return _find_missing_directories(host) or conflict
+    return _find_missing_directories(host) or _find_missing_scp(host) or conflict
+
+
+def _find_missing_scp(host: CheckContext) -> CheckFailure | None:
+    if not host.needs_salt_ssh or require_fact(host.facts.get("has_scp"), "scp"):
+        return None
+    return CheckFailure(
+        "no scp",
+        "scp, with which salt-ssh copies files",
+        Hint("run as root on the host: ", Command("dnf install openssh-clients")),
+        code="packages-no-scp",
+    )
 
 
 def _find_missing_directories(host: CheckContext) -> CheckFailure | None:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from fnmatch import fnmatchcase
 
 from metalk8s_expand.cluster.config.check_names import CheckName
 from metalk8s_expand.operations.preflight.checks.context import (
@@ -37,16 +38,39 @@ DISABLE_FSTAB_SWAP = r"sed -i.bak -E 's/^\s*[^#[:space:]]\S*\s+\S+\s+swap\b/#&/'
 def check_os(host: CheckContext) -> CheckFailure | None:
     """Check that the deployment supports the host's operating system."""
     release = require_fact(host.facts.get("system"), "system")
+    found = f"{release['id'] or 'an unknown system'} {release['version'] or 'of unknown version'}"
     supported = host.profile.systems
-    major = str(release["version"]).partition(".")[0]
+    if not supported:
+        return _check_saltenv_systems(host, found)
     oldest = supported.get(release["id"])
-    if oldest is not None and major.isdigit() and int(major) >= oldest:
+    if oldest is not None and host.major_release.isdigit() and int(host.major_release) >= oldest:
         return None
     return CheckFailure(
-        f"{release['id'] or 'an unknown system'} {release['version'] or 'of unknown version'}",
+        found,
         ", ".join(f"{name} {version}" for name, version in supported.items()) + ", or newer",
         "use a supported system, or continue and check the first node closely",
         Severity.WARNING,
+    )
+
+
+def _check_saltenv_systems(host: CheckContext, found: str) -> CheckFailure | None:
+    supported = host.profile.requirements.systems
+    if not supported:
+        return CheckFailure(
+            f"{found}, and the saltenv's list of systems cannot be read",
+            f"a system that version {host.node.version} supports",
+            "compare it with the systems of the existing nodes",
+            Severity.WARNING,
+            code="os-unverified",
+        )
+    if host.major_release in supported.get(host.distribution, ()):
+        return None
+    systems = ", ".join(f"{name} {' or '.join(majors)}" for name, majors in supported.items())
+    return CheckFailure(
+        found,
+        f"a system that version {host.node.version} has packages for: {systems}",
+        "reinstall the host with one of these",
+        Severity.WARNING if host.keeps_installation else Severity.ERROR,
     )
 
 
@@ -75,19 +99,18 @@ def check_architecture(host: CheckContext) -> CheckFailure | None:
 
 @check(CheckName.PYTHON)
 def check_python(host: CheckContext) -> CheckFailure | None:
-    """Check that the host's Python is recent enough for salt-ssh."""
+    """Check that the host's Python can run what salt-ssh sends."""
     version = tuple(require_fact(host.facts.get("python"), "python"))
     minimum = min(MIN_PYTHON_VERSION, host.cluster.master_python or MIN_PYTHON_VERSION)
-    if version >= minimum:
-        return None
     actual = ".".join(map(str, version))
+    if version >= minimum:
+        return _check_compiled_modules(host, actual)
     wanted = ".".join(map(str, minimum)) + " or newer"
     script = host.cluster.pre_flight
     if script:
         hint = f"no action is needed, because the master's {script} installs one"
         return CheckFailure(actual, wanted, hint, Severity.WARNING)
-    release = host.facts.get("system")
-    if release and release["id"] in RHEL_FAMILY and release["version"].partition(".")[0] == "8":
+    if host.distribution in RHEL_FAMILY and host.major_release == "8":
         # The package python3 of RHEL 8 is 3.6, and keeps the name until the alternative is set.
         return CheckFailure(
             actual,
@@ -100,13 +123,81 @@ def check_python(host: CheckContext) -> CheckFailure | None:
     return CheckFailure(actual, wanted, f"make python3 on the host run Python {wanted}")
 
 
+def _check_compiled_modules(host: CheckContext, actual: str) -> CheckFailure | None:
+    """Report a Python that cannot import the modules that were compiled for the master's."""
+    cluster = host.cluster
+    wanted = ".".join(map(str, cluster.master_python or ()))
+    # The pre-flight script selects a Python itself.
+    if not host.needs_salt_ssh or cluster.pre_flight or actual.startswith(f"{wanted}."):
+        return None
+    if cluster.compiled_files is None:
+        return CheckFailure(
+            f"{actual}, and the master's thin_extra_mods cannot be read",
+            "a Python that can import those modules",
+            "compare it with python3 on the existing nodes",
+            Severity.WARNING,
+            code="python-unverified",
+        )
+    # Without this tag, a module works with later versions too.
+    tagged = [name for name in cluster.compiled_files if ".cpython-" in name]
+    if not tagged:
+        return None
+    program = f"/usr/bin/python{wanted}"
+    return CheckFailure(
+        actual,
+        f"{wanted}, for which the master's {tagged[0]} is built",
+        Hint(
+            "run as root on the host: ",
+            Command(f"dnf install {program} && alternatives --set python3 {program}"),
+        ),
+        explained_by=(CheckName.OS,),
+        code="python-incompatible",
+    )
+
+
 @check(CheckName.PRIVILEGE)
 def check_privilege(host: CheckContext) -> CheckFailure | None:
-    """Check that the SSH user is root or becomes root through sudo."""
+    """Check that the SSH user is root, or may run the deployment's commands through sudo."""
     uid: int = require_fact(host.facts.get("uid"), "uid")
     if uid == 0:
-        return None
+        return _check_sudo_rules(host) if host.needs_salt_ssh else None
     return CheckFailure(f"uid {uid}", "uid 0", "set ssh:sudo to true, or ssh:user to root")
+
+
+def _check_sudo_rules(host: CheckContext) -> CheckFailure | None:
+    """Report the programs with which the deployment cannot install Python."""
+    programs = ["/usr/bin/yum"]
+    if host.cluster.pre_flight and host.major_release == "8":
+        programs.append("/usr/sbin/alternatives")
+    rules = require_fact(host.facts.get("sudo_commands"), "sudo_commands")
+    refused = [each for each in programs if not _is_permitted(each, rules)]
+    if not refused:
+        return None
+    line = f"{host.node.ssh.user} ALL=(root) NOPASSWD: {', '.join(refused)}"
+    return CheckFailure(
+        f"sudo does not run {', '.join(refused)} without a password",
+        "that it does, because the deployment installs Python that way",
+        Hint(
+            f"add the line {line!r} at the end of sudoers; run as root on the host: ",
+            Command("visudo"),
+        ),
+        code="privilege-sudo-restricted",
+    )
+
+
+def _is_permitted(program: str, rules: Sequence[str]) -> bool:
+    """The last matching rule decides."""
+    matching = [rule for rule in rules if _matches(rule.lstrip("!"), program)]
+    return bool(matching) and not matching[-1].startswith("!")
+
+
+def _matches(rule: str, program: str) -> bool:
+    """Return whether a command of sudoers may match a program. A regular expression may."""
+    if rule == "ALL" or rule.startswith("^"):
+        return True
+    pattern = f"{rule}*" if rule.endswith("/") else rule
+    # /bin and /sbin are links into /usr.
+    return fnmatchcase(program, pattern) or fnmatchcase(program.removeprefix("/usr"), pattern)
 
 
 @check(CheckName.SYSTEMD)

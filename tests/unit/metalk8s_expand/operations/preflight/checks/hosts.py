@@ -60,6 +60,8 @@ FACTS: dict[str, Any] = {
     "system": {"id": "debian", "version": "13"},
     "hostname": NAME,
     "uid": 0,
+    "sudo_commands": ["ALL"],
+    "has_scp": True,
     "machine_id": "a" * 32,
     "product_uuid": UUID,
     "interfaces": {
@@ -90,6 +92,7 @@ FACTS: dict[str, Any] = {
     "selinux": {"mode": "disabled", "configured": ""},
     "directories": dict.fromkeys(resources.DIRECTORIES, EXT4),
     "leftovers": [],
+    "salt_paths": [],
     "minion_id": None,
     "minion_options": [],
     "minion_key": None,
@@ -115,7 +118,13 @@ FACTS: dict[str, Any] = {
     "paths": {"10.200.0.10": {"gateway": "", "mtu": 1500, "passes": True}},
     "workload_paths": {},
     "filters": FILTERS["no rules"],
-    "repositories": {"has_dnf": True, "enabled": [REPOSITORY], "plugins": [], "is_prepared": False},
+    "repositories": {
+        "has_dnf": True,
+        "enabled": [REPOSITORY],
+        "plugins": [],
+        "is_prepared": False,
+        "requires_signed_index": False,
+    },
     "elapsed": 0.1,
     "time": NOW,
 }
@@ -244,6 +253,8 @@ LISTS = parse_host_requirements(
         }},
     }
 )  # fmt: skip
+SYSTEMS = {"rhel": ("8", "9"), "rocky": ("8", "9")}
+LISTS = replace(LISTS, systems=SYSTEMS)
 METALK8S_PROFILE = dataclasses.replace(PROFILE, requirements=LISTS)
 PLANES = {"control_plane": ("192.0.2.0/24", "10.200.0.0/24"), "workload_plane": ("10.150.0.0/24",)}
 METALK8S = cluster_with(
@@ -283,7 +294,7 @@ FAULTS: list[tuple[str, str, str, CheckContext]] = [
     ("os", W, "debian of unknown version", host({"system|version": ""})),
     ("os", W, "arch", host({"system": {"id": "arch", "version": ""}})),
     ("os", W, "an unknown system", host({"system": {"id": "", "version": "1"}})),
-    ("os", W, "debian 13", metalk8s({"system": {"id": "debian", "version": "13"}})),
+    ("os", E, "debian 13", metalk8s({"system": {"id": "debian", "version": "13"}})),
     ("architecture", E, "riscv64", host({"architecture": "riscv64"})),
     ("architecture", E, "aarch64", host({"architecture": "aarch64"})),
     ("architecture", E, "x86_64", host(cluster=cluster_with(architecture="arm64"))),
