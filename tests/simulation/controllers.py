@@ -150,7 +150,10 @@ class Controllers:
         node["metadata"]["labels"][manifest.HOSTNAME_LABEL] = name
         node["status"] = {
             "conditions": [{"type": "Ready", "status": "True"}],
-            "nodeInfo": {"machineID": machine.machine_id, "kubeletVersion": "v1"},
+            "nodeInfo": {
+                "machineID": machine.machine_id,
+                "kubeletVersion": machine.kubelet_version,
+            },
             "addresses": [{"type": "InternalIP", "address": machine.address}],
         }
         self._kube.changed(node)

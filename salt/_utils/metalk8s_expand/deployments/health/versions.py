@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from metalk8s_expand.cluster.nodes import health, manifest
+from metalk8s_expand.cluster.nodes import cordon, health, manifest
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.metalk8s import releases
 from metalk8s_expand.platform.hints import Command, Hint
@@ -58,6 +58,9 @@ def explain_interrupted_upgrade(
     target = annotations.get(releases.IN_PROGRESS_ANNOTATION) or node.version
     if applied := annotations.get(releases.APPLIED_VERSION_ANNOTATION):
         is_upgrade = applied != target
+    elif cordon.is_cordoned_by_us(node_obj) and not cordon.has_claimed_cordon(node_obj):
+        # It has never been in service, so its first deployment installed that kubelet.
+        is_upgrade = False
     else:
         control_plane_versions = {
             _get_kubelet_version(other) for other in control_plane if health.is_deployed(other)

@@ -56,6 +56,10 @@ class Installer:
         """Run the checks that the states skip on a prepared host. Return the failures by name."""
         return {}
 
+    def read_kubelet_version(self, cluster: ClusterContext, version: str) -> str | None:
+        """Return the version of the kubelet that this saltenv installs, if it states one."""
+        return None
+
     def explain_unfinished(self, node_obj: NodeObject) -> str | None:
         """Return why the states' own marks on a Node show that they have not finished, or None."""
         return None

@@ -13,6 +13,7 @@ from metalk8s_expand.deployments.metalk8s import (
     dependents,
     follow_up,
     host_profile,
+    package_versions,
     preparation,
     salt_leftovers,
 )
@@ -122,6 +123,9 @@ class MetalK8sInstaller(Installer):
         self, cluster: ClusterContext, nodes: Sequence[NodeSpec]
     ) -> dict[str, str]:
         return preparation.check_hosts(cluster, nodes)
+
+    def read_kubelet_version(self, cluster: ClusterContext, version: str) -> str | None:
+        return package_versions.read_kubelet_version(cluster, version)
 
     def explain_unfinished(self, node_obj: NodeObject) -> str | None:
         version = get_annotations(node_obj).get(IN_PROGRESS_ANNOTATION)

@@ -136,7 +136,8 @@ class Setting:
             for each in plan.nodes
         ]
         with mock.patch(
-            "metalk8s_expand.operations.expansion.steps.get_installer", return_value=INSTALLER
+            "metalk8s_expand.operations.expansion.installers.resolve_deployment",
+            return_value=mock.Mock(installer=INSTALLER),
         ):
             scheduler.schedule(self.expansion, replace(plan, nodes=tuple(nodes)))
 

@@ -8,7 +8,7 @@ from metalk8s_expand.deployments.health import pod_network, verification
 from metalk8s_expand.operations.expansion import cordons
 from metalk8s_expand.operations.expansion.operation import RETRY_HINT, Expansion
 from metalk8s_expand.operations.expansion.roles.addition import mark_verified
-from metalk8s_expand.operations.expansion.verify import pod_verification
+from metalk8s_expand.operations.expansion.verify import kubelet_version, pod_verification
 from metalk8s_expand.platform.clock import Task, Wait, poll_problems
 from metalk8s_expand.platform.errors import DeployError
 from metalk8s_expand.platform.hints import Hint
@@ -73,6 +73,8 @@ def _wait_until_healthy(expansion: Expansion, node: NodeSpec) -> Task[None]:
         hint = verification.choose_hint(node.name, error.problems)
         error.hint = error.hint or Hint(node_plan.hint or hint or RETRY_HINT)
         raise
+    if node_plan.enters_service:
+        yield from kubelet_version.verify(run, node)
     if node_plan.role_change.added:
         mark_verified(run, node.name)
     if checks_pod_network and not _has_pod_network_report(expansion, node):
