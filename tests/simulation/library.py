@@ -26,6 +26,7 @@ from metalk8s_expand.cluster.etcd import client, responses
 from metalk8s_expand.cluster.hosts import minion_key
 from metalk8s_expand.deployments.cluster_wide import saltenv_inspector
 from metalk8s_expand.deployments.health import verification
+from metalk8s_expand.deployments.metalk8s import salt_leftovers
 from metalk8s_expand.deployments.metalk8s.adjustments import inspection, stale_etcd
 from metalk8s_expand.deployments.metalk8s.adjustments.inspection import Inspection
 from metalk8s_expand.operations.expansion import host_watch, operation
@@ -109,6 +110,7 @@ def _list_clients():
     yield running_jobs, "list_runners", _forward("master.list_runners")
     yield running_jobs, "kill", _forward("master.kill_runner")
     yield host_watch, "ssh_command", SimpleNamespace(run=_forward("ssh.run"))
+    yield salt_ssh, "run", _forward("ssh.run_salt_ssh")
     yield tcp, "try_connections", _forward("try_connections")
     yield minion_key, "restart", _forward("ssh.restart_minion")
     yield minion_key, "read_fingerprint", _forward("ssh.read_fingerprint")
@@ -116,7 +118,7 @@ def _list_clients():
     yield holder, "_read_process_fingerprint", lambda pid: f"boot/pids/1/{current.cluster.calls}"
     for module in (operation, node_diagnosis):
         yield module, "Orchestrations", _provide("master")
-    for module in (host_reset, hosts, stale_etcd):
+    for module in (host_reset, hosts, salt_leftovers, stale_etcd):
         yield module, "run_script", _forward("ssh.run_script")
     for module in (discovery, verification):
         yield module, "find_api_server_problems", _forward("check_api_server")

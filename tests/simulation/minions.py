@@ -220,7 +220,7 @@ READS = {
     collection.FUNCTION: lambda machine: certificate(300.0)(machine.name),
     "file.directory_exists": lambda machine: machine.member_id is not None,
     "file.read": lambda machine: f"{machine.host_key}\\n",
-    "metalk8s_checks.node": lambda machine: True,
+    "metalk8s_checks.node": lambda machine: machine.conflict or True,
     "metalk8s_expand_host.connect": lambda machine: {},
     "saltutil.kill_job": lambda machine: True,
     "saltutil.running": lambda machine: [],

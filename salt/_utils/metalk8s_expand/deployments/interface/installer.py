@@ -56,6 +56,12 @@ class Installer:
         """Run the checks that the states skip on a prepared host. Return the failures by name."""
         return {}
 
+    def check_new_host(
+        self, run: RunContext, settings: Settings, node: NodeSpec, states: PreparationStates
+    ) -> list[Problem]:
+        """Run the same checks on a host without its minion. This may install Python there."""
+        return []
+
     def read_kubelet_version(self, cluster: ClusterContext, version: str) -> str | None:
         """Return the version of the kubelet that this saltenv installs, if it states one."""
         return None

@@ -12,6 +12,7 @@ from metalk8s_expand.deployments.interface.traits import FailureRule, Preparatio
 from metalk8s_expand.deployments.metalk8s import (
     dependents,
     follow_up,
+    host_check,
     host_profile,
     package_versions,
     preparation,
@@ -123,6 +124,11 @@ class MetalK8sInstaller(Installer):
         self, cluster: ClusterContext, nodes: Sequence[NodeSpec]
     ) -> dict[str, str]:
         return preparation.check_hosts(cluster, nodes)
+
+    def check_new_host(
+        self, run: RunContext, settings: Settings, node: NodeSpec, states: PreparationStates
+    ) -> list[Problem]:
+        return host_check.find_problems(run, settings, node, states.over_ssh)
 
     def read_kubelet_version(self, cluster: ClusterContext, version: str) -> str | None:
         return package_versions.read_kubelet_version(cluster, version)

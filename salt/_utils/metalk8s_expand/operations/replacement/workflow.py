@@ -18,6 +18,7 @@ from metalk8s_expand.operations.expansion import installers
 from metalk8s_expand.operations.expansion import workflow as expansion_workflow
 from metalk8s_expand.operations.expansion.deploy import master_delays
 from metalk8s_expand.operations.expansion.options import ExpandOptions
+from metalk8s_expand.operations.expansion.planning.plan import NodePlan
 from metalk8s_expand.operations.queue.store import delete_requests
 from metalk8s_expand.operations.removal import workflow as removal_workflow
 from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
@@ -33,6 +34,7 @@ from metalk8s_expand.platform.errors import (
     DeployError,
     ExpandError,
     LockedError,
+    PreflightError,
     UnreachableError,
     raise_if_error,
 )
@@ -80,7 +82,44 @@ def prepare_replacement(
         note = orphaned_jobs.kill_jobs(run, request.old)
         plan = prepare_replacement(run, settings, request, approved_plan)
         return replace(plan, notes=(note,))
+    _ensure_new_host_passes(run, settings, plan)
     return plan
+
+
+def _ensure_new_host_passes(run: RunContext, settings: Settings, plan: ReplacementPlan) -> None:
+    """Run the deployment's own check of the new host before a working node leaves for it."""
+    is_working = plan.observed.presence.is_deployed and not (
+        plan.request.options.force or plan.observed.is_partly_removed
+    )
+    if plan.order is not Order.REMOVE_FIRST or not is_working:
+        return
+    for node_plan in plan.addition.plan.nodes:
+        # The preflight has run it on a prepared host.
+        if not node_plan.is_prepared and (problems := _check_host(run, settings, plan, node_plan)):
+            raise PreflightError(
+                "the new host has not passed the deployment's own check, so nothing was removed",
+                node=node_plan.name,
+                problems=problems,
+                hint=Hint("fix that, and then run: ", plan.request.build_command()),
+            )
+
+
+def _check_host(
+    run: RunContext, settings: Settings, plan: ReplacementPlan, node_plan: NodePlan
+) -> list[Problem]:
+    node, adjustments = node_plan.node, node_plan.adjustments
+    installer = installers.get_installer(run.cluster, node)
+    if plan.observed.keeps_host:
+        # Unlike salt-ssh, the old minion changes nothing on a host that is still in service.
+        old = replace(node, name=plan.request.old)
+        with run.keep_alive(interruptible=True):
+            failures = installer.check_prepared_hosts(run.cluster, [old])
+        return list(map(to_problem, failures.values()))
+    if adjustments.inspection_error:
+        return [to_problem(adjustments.inspection_error)]
+    if adjustments.preparation is None:
+        return []
+    return installer.check_new_host(run, settings, node, adjustments.preparation)
 
 
 def execute_replacement(

@@ -1,16 +1,38 @@
-"""Create the files that concurrent salt-ssh processes would otherwise race to write."""
+"""Run salt-ssh, and create the files that its concurrent processes would race to write."""
 
 from __future__ import annotations
 
 import copy
+import json
 import logging
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from metalk8s_expand.platform.salt_calls.ssh import build_archives, generate_key
+from metalk8s_expand.platform.ssh.process import run_program
 
 log = logging.getLogger(__name__)
+
+# The first call may install Python.
+CALL_TIMEOUT_S = 600.0
+
+
+def run(opts: Mapping[str, Any], roster: str, target: str, command: Sequence[str]) -> object:
+    """Run salt-ssh for one host. Return its result, or a text that says why there is none."""
+    ensure_roster_file(opts)
+    options = [f"--config-dir={Path(opts['conf_file']).parent}", f"--roster={roster}"]
+    arguments = ["salt-ssh", *options, "--out=json", "--static", target, *command]
+    try:
+        result = run_program(arguments, timeout=CALL_TIMEOUT_S)
+    except FileNotFoundError:
+        return "the master has no salt-ssh on its PATH"
+    if result.returncode is None:
+        return f"salt-ssh was killed after {result.elapsed:.0f} s"
+    try:
+        return json.loads(result.stdout)[target]
+    except (ValueError, LookupError, TypeError):
+        return f"salt-ssh returned no result: {result.stdout}\n{result.stderr}"
 
 
 def prepare_salt_ssh(opts: Mapping[str, Any]) -> None:
