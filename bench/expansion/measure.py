@@ -382,6 +382,7 @@ def _deploy_by_hand_on_metalk8s(results: Results) -> None:
     cluster.restore()
     # Observe here too, so that both sides of the comparison have the same overhead.
     with _observe_clients(METALK8S_NODES):
+        salt.allow_salt_ssh(METALK8S_NODES)
         run = salt.deploy_by_hand(METALK8S_NODES)
     results.add("hand on MetalK8s", run)
 

@@ -80,6 +80,12 @@ def time_runner_functions(*functions: str) -> list[Run]:
     return [Run(seconds) for seconds in rows.time_alternately(CALLS, *calls)]
 
 
+def allow_salt_ssh(nodes: Sequence[Node]) -> None:
+    """Loosen hardened hosts, as an operator has to for MetalK8s's own roster."""
+    for node in nodes:
+        run_on(node.name, "mount", "--options=remount,bind,exec", "/var/tmp")
+
+
 def deploy_by_hand(nodes: Sequence[Node] = NODES) -> Run:
     """Measure the manual procedure: run the ``deploy_node`` orchestration for one node at a time.
 

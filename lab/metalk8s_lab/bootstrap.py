@@ -21,11 +21,12 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from metalk8s_lab import imitation_133
-from metalk8s_lab.builders import artifacts, salt_3002, salt_python, wheel_image
+from metalk8s_lab.builders import artifacts, rocky, rpms, salt_3002, salt_python, wheel_image
 from metalk8s_lab.builders.cache import file_digest
 from metalk8s_lab.command import run
 from metalk8s_lab.errors import LabError
-from metalk8s_lab.lab import Lab
+from metalk8s_lab.hosts import identity
+from metalk8s_lab.lab import ARTIFACTS_ON_BOOTSTRAP, Lab
 from metalk8s_lab.progress import report_step
 from metalk8s_lab.topology import BOOTSTRAP, NETWORKS, NON_WORKER_NODES, SUBNETS, list_hosts
 
@@ -96,8 +97,15 @@ NODE_PATCHES = (
         'set node = pillar.metalk8s.get("node") or {"name": grains.id, "roles": []}',
     ),
 )
-# MetalK8s takes the master's address from the ready endpoints of its Service.
-MINION_PATCHES = (("cluster.bootstrap.address", 'pillar.metalk8s.endpoints["salt-master"][0].ip'),)
+MINION_PATCHES = (
+    # MetalK8s takes the master's address from the ready endpoints of its Service.
+    ("cluster.bootstrap.address", 'pillar.metalk8s.endpoints["salt-master"][0].ip'),
+    ("Fetch {{ name }}:", "include: [metalk8s.salt.minion.installed]\n\nFetch {{ name }}:"),
+)
+# What an imitation serves on port 8080: its RPM repositories, and links to the artifacts.
+REPOSITORIES_ON_BOOTSTRAP = "/srv/repositories"
+# An imitation reaches this node as an ordinary user.
+SUDO_NODE = "cp-1"
 # This project's SLS for the API server proxy. The imitation has one at another path instead.
 API_PROXY_SLS = "node/apiserver_proxy.sls"
 ADD_ONS_SLS = "metalk8s.salt.master.deployed,metalk8s.addons.node-problem-detector.deployed.chart"
@@ -144,6 +152,8 @@ def provision(lab: Lab) -> None:
     with report_step("bootstrap: installing Salt and the state trees"):
         install_salt(lab)
         install_trees(lab)
+        if lab.settings.rocky_release:
+            install_repositories(lab)
         configure(lab)
     with report_step("bootstrap: deploying the control plane"), ThreadPoolExecutor(1) as pool:
         image_import = pool.submit(import_image, lab)
@@ -189,6 +199,18 @@ def install_salt(lab: Lab) -> None:
         '&& echo "$1" > /opt/salt/.sha256'
     )
     lab.exec(BOOTSTRAP, ["sh", "-c", script, "install", checksum], timeout=COMMAND_TIMEOUT_S)
+
+
+def install_repositories(lab: Lab) -> None:
+    """Give the bootstrap host of an imitation what it needs to serve packages."""
+    repositories = rocky.build(lab.settings) / rocky.REPOSITORIES
+    lab.copy_tree(BOOTSTRAP, repositories, REPOSITORIES_ON_BOOTSTRAP)
+    script = f"""
+        ln -s {ARTIFACTS_ON_BOOTSTRAP}/* {REPOSITORIES_ON_BOOTSTRAP}
+        # The HTTP server and the lab's scripts need a newer Python than 3.6.
+        ln -sf {rpms.DEBIAN_PYTHON} /usr/bin/python3
+    """
+    lab.exec(BOOTSTRAP, ["sh", "-ec", script])
 
 
 def install_trees(lab: Lab) -> None:
@@ -285,6 +307,9 @@ def configure(lab: Lab) -> None:
         )
         extension_config = render_extension_config(lab)
         lab.write_file(BOOTSTRAP, "/etc/salt/master.d/zz-metalk8s-expand.conf", extension_config)
+    if lab.settings.tree == "134":
+        script = (FILES / "ssh-preflight.sh").read_text()
+        lab.write_file(BOOTSTRAP, "/etc/salt/ssh-preflight.sh", script)
     _write_if_missing(lab, f"{EXTENSION_DIR}/pillar/{DECLARATION}", render_declaration(lab))
     lab.write_file(BOOTSTRAP, "/etc/metalk8s/cluster.json", render_cluster_pillar(lab))
 
@@ -310,6 +335,8 @@ def render_declaration(lab: Lab) -> str:
     text = (FILES / DECLARATION).read_text()
     for host in list_hosts(len(NON_WORKER_NODES) + 1, lab.settings.family):
         ssh = "".join(f"\n      ssh: {{host: {address}}}" for address in host.other_addresses)
+        if lab.settings.rocky_release and host.name == SUDO_NODE:
+            ssh = "\n      ssh: {user: deploy, sudo: true}"
         text = text.replace(f"address: @{host.name}@", f"address: {host.address}{ssh}")
     return text
 
@@ -397,6 +424,7 @@ def render_cluster_pillar(lab: Lab) -> str:
     address = lab.bootstrap.address
     networks = NETWORKS[address.version]
     url_host = f"[{address}]" if address.version == 6 else str(address)
+    served = REPOSITORIES_ON_BOOTSTRAP if lab.settings.rocky_release else ARTIFACTS_ON_BOOTSTRAP
     cluster = {
         "version": lab.settings.metalk8s_version,
         "bootstrap": {
@@ -413,7 +441,7 @@ def render_cluster_pillar(lab: Lab) -> str:
         },
         "artifacts": {
             "url": f"http://{url_host}:8080",
-            "directory": "/srv/artifacts",
+            "directory": served,
             "sha256": checksums,
         },
         "images": images,
@@ -429,7 +457,7 @@ def render_known_hosts(lab: Lab) -> str:
     """Return an SSH known_hosts file with the host key of every host in the lab."""
     lines = []
     for host in lab.hosts:
-        key_file = lab.settings.state / "identity" / host.name / "ssh_host_ed25519_key.pub"
+        key_file = identity.locate_host_key(lab.settings, host).with_suffix(".pub")
         key_type, key = key_file.read_text().split()[:2]
         names = ",".join([*map(str, host.addresses), host.name])
         lines.append(f"{names} {key_type} {key}\n")

@@ -50,6 +50,7 @@ _DEPLOYMENT_PATCHES = {
     ),
 }
 _ROLE_PATCHES = {
+    "metalk8s/node/grains.sls": ((r"\A", "include: [metalk8s.node.rocky-linux-grains]\n"),),
     "metalk8s/roles/node/init.sls": ((r"^  - metalk8s\.image-cache\n", ""),),
     "metalk8s/roles/node/files/minion.j2": ((_FEATURES, _NEW_MODULE_RUN),),
 }
@@ -69,6 +70,7 @@ _TEMPLATE_PATCHES = {
     "local-minion": (
         (r"^(    - @ARCHIVE@/salt\n)    - .*\n", rf"    - {LIBRARY}\n\1"),
         (r"^  base: .*\n", ""),
+        (r"\Z", "grains: {os: CentOS}\n"),
     ),
 }
 

@@ -10,7 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TypedDict
 
-from metalk8s_lab.builders import artifacts, rootfs
+from metalk8s_lab.builders import artifacts, rocky, rootfs
 from metalk8s_lab.errors import LabError
 from metalk8s_lab.hosts import cgroups, disk, host, identity, machine, network
 from metalk8s_lab.parallel import for_each
@@ -47,12 +47,13 @@ class LabStatus(TypedDict):
 
 
 class _SavedLayout(TypedDict, total=False):
-    """The content of lab.json, which stores the size and address family of an existing lab."""
+    """The content of lab.json, which stores what an existing lab was created with."""
 
     # The number of hosts, not counting the bootstrap host.
     nodes: int
     # The address family of the hosts.
     family: str
+    rocky_release: str
 
 
 class Lab:
@@ -63,15 +64,19 @@ class Lab:
     """
 
     def __init__(self, settings: Settings) -> None:
-        """Read the lab's address family from lab.json, without changing anything on the machine.
+        """Read the lab's layout from lab.json, without changing anything on the machine.
 
-        An existing lab keeps the family that it was created with, regardless of ``settings``.
+        An existing lab keeps its address family and its system, regardless of ``settings``.
         """
         self._requested_family = settings.family
         self.settings = settings
         layout = self._read_layout()
         if layout:
-            self.settings = replace(settings, family=layout.get("family", "ipv4"))
+            self.settings = replace(
+                settings,
+                family=layout.get("family", "ipv4"),
+                rocky_release=layout.get("rocky_release", ""),
+            )
 
     # The interface that bootstrap.provision uses.
 
@@ -127,8 +132,11 @@ class Lab:
         options = ["--exclude=__pycache__", "--owner=0", "--group=0"]
         pack = ["tar", "-C", str(source), *options, "-cf", "-", "."]
         with subprocess.Popen(pack, stdout=subprocess.PIPE) as tar:
+            # Salt caches checksums by modification time, so -m gives every file a new one.
             unpack = subprocess.run(
-                host.build_exec_command(name, ["tar", "-C", target, "--no-same-owner", "-xf", "-"]),
+                host.build_exec_command(
+                    name, ["tar", "-C", target, "--no-same-owner", "-mxf", "-"]
+                ),
                 stdin=tar.stdout,
                 stderr=subprocess.PIPE,
                 timeout=300,
@@ -153,7 +161,7 @@ class Lab:
         """
         directory = self.artifacts
         # Cached artifacts do not imply that the hosts' system is still in the cache.
-        rootfs.build(self.settings)
+        self._build_system()
         return directory
 
     def up(self, nodes: int | None = None) -> None:
@@ -164,6 +172,7 @@ class Lab:
         node_count = self._read_node_count() if nodes is None else nodes
         list_hosts(node_count)  # Reject an invalid number before the slow build.
         self._validate_family()
+        self._validate_system()
         self.build()
         identity.ensure_key_pair(self.ssh_key, "metalk8s-lab master")
         self._resize(node_count)
@@ -205,7 +214,7 @@ class Lab:
         target = find_host(self.hosts, name)
         host.clean_up(self.settings, name)
         self._prepare_disk_and_network()
-        host.reset_disk(self.settings, target, rootfs.build(self.settings))
+        host.reset_disk(self.settings, target, self._build_system())
         self._launch([target])
 
     def snapshot(self, name: str) -> None:
@@ -253,6 +262,18 @@ class Lab:
 
     # Helpers for the commands.
 
+    def _build_system(self) -> Path:
+        if self.settings.rocky_release:
+            return rocky.build(self.settings) / rocky.SYSTEM
+        return rootfs.build(self.settings)
+
+    def _validate_system(self) -> None:
+        if (self.settings.tree == "own") == bool(self.settings.rocky_release):
+            raise LabError(
+                f"this lab's hosts were created for another LAB_TREE than {self.settings.tree}:"
+                " set it as before, or run ./lab/lab destroy first"
+            )
+
     def _read_node_count(self) -> int:
         return int(self._read_layout().get("nodes", DEFAULT_NODES))
 
@@ -285,7 +306,9 @@ class Lab:
             print_progress(f"{name} is no longer part of the lab")
             host.clean_up(self.settings, name)
             disk.discard(self.settings, disk.get_host_directory(self.settings, name))
-        layout = _SavedLayout(nodes=node_count, family=self.settings.family)
+        layout = _SavedLayout(
+            nodes=node_count, family=self.settings.family, rocky_release=self.settings.rocky_release
+        )
         (self.settings.state / "lab.json").write_text(json.dumps(layout))
 
     def _prepare_disk_and_network(self) -> None:
@@ -302,7 +325,7 @@ class Lab:
             return
         self._prepare_disk_and_network()
         machine.raise_inotify_limit()
-        system = rootfs.build(self.settings)
+        system = self._build_system()
         artifacts_bind = f"{self.artifacts}:{ARTIFACTS_ON_BOOTSTRAP}"
 
         def launch(lab_host: Host) -> None:

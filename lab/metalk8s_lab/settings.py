@@ -13,6 +13,8 @@ KUBERNETES_VERSION = "v1.34.3"
 SALT_VERSION = "3006.28"
 # The Salt of MetalK8s 128 to 133, which runs on Python 3.6.
 OLD_SALT_VERSION = "3002.9"
+# The release of Rocky Linux on the hosts of each imitation.
+_ROCKY_RELEASES = {"133": "8.10", "134": "9.6"}
 _CONDA_CHANNEL = "conda-forge"
 _DEFAULT_NAME = "metalk8s-lab"
 # Labs with different names can run at the same time. Each has its own network namespace, cgroups
@@ -42,6 +44,13 @@ class Settings:
     family: str = "ipv4"
     # The name of the conda channel with the prebuilt programs, or the URL of a mirror.
     conda_channel: str = _CONDA_CHANNEL
+    # The release of Rocky Linux that the hosts imitate. Empty for plain Debian hosts.
+    rocky_release: str = ""
+
+    @property
+    def host_key_type(self) -> str:
+        """The type of the hosts' only SSH key. FIPS mode does not allow ed25519."""
+        return "ecdsa" if self.rocky_release else "ed25519"
 
     @property
     def metalk8s_version(self) -> str:
@@ -100,13 +109,15 @@ def from_environment() -> Settings:
         default_state += f".{LAB_NAME}"
     state = os.environ.get("METALK8S_LAB_STATE", default_state)
     cache = os.environ.get("METALK8S_LAB_CACHE", "/var/cache/metalk8s-expand-lab")
+    tree = _read_choice("LAB_TREE", "own", "134", "133")
     return Settings(
         state=Path(state).absolute(),
         cache=Path(cache).absolute(),
         salt_version=os.environ.get("SALT_VERSION") or SALT_VERSION,
         prebuilt=Path(prebuilt).absolute() if prebuilt else None,
         install=_read_choice("LAB_INSTALL", "synced", "wheel"),
-        tree=_read_choice("LAB_TREE", "own", "134", "133"),
+        tree=tree,
+        rocky_release=_ROCKY_RELEASES.get(tree, ""),
         family=_read_choice("LAB_FAMILY", "ipv4", "ipv6", "dual"),
         conda_channel=os.environ.get("CONDA_FORGE_MIRROR") or _CONDA_CHANNEL,
     )

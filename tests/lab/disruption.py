@@ -9,7 +9,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from tests.lab.hosts import ENVIRONMENT, LAB
+from tests.lab.hosts import ENVIRONMENT, LAB, PYTHON
 
 CLIENT = Path(__file__).with_name("proxy_client.py")
 TIMEOUT_S = 120
@@ -71,7 +71,7 @@ def assert_unnoticed(disruption: Disruption) -> None:
 def _start_client(
     host: str, pause_s: float, environment: Mapping[str, str]
 ) -> subprocess.Popen[str]:
-    command = [LAB, "exec", host, "--", "/usr/bin/python3", "-c", CLIENT.read_text(), str(pause_s)]
+    command = [LAB, "exec", host, "--", PYTHON, "-c", CLIENT.read_text(), str(pause_s)]
     return subprocess.Popen(
         command, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     )

@@ -21,6 +21,8 @@ REPOSITORY = Path(__file__).resolve().parents[2]
 SALTENV = "metalk8s-134.0.0"
 PILLAR = "/etc/salt/metalk8s-expand/pillar/metalk8s_expand.sls"
 LAB = str(REPOSITORY / "lab" / "lab")
+# On the hosts of MetalK8s 133, python3 is missing or 3.6.
+PYTHON = "/usr/bin/python3.13"
 # The tests use a lab of their own, so that a developer's lab is not changed.
 ENVIRONMENT = {**os.environ, "METALK8S_LAB_NAME": os.environ.get("TEST_LAB_NAME", "metalk8s-test")}
 # Every command in a host starts Python. Use this one directly, not a slow wrapper such as pyenv's.

@@ -37,6 +37,8 @@ WIPED = (
     "/etc/containerd/certs.d",
     "/etc/systemd/system/*.wants/containerd*",
     "/var/tmp/.*_salt",
+    "/opt/metalk8s*",
+    "/etc/yum.repos.d/metalk8s*",
     f"{MANIFESTS}/*",
 )
 
@@ -138,9 +140,28 @@ def assert_host_is_reset(name: str) -> None:
         test -d {MANIFESTS} || echo {MANIFESTS} is missing
         ls -d {" ".join(WIPED)} 2>/dev/null
         systemctl is-active containerd.service containerd-image-preload.timer | grep -x active
-        cat /etc/dnf/plugins/versionlock.list
+        grep -s -e ^os -e ^metalk8s /etc/salt/grains
+        dnf --quiet versionlock list
     """
     assert on(name, "sh", "-c", script).stdout == ""
+
+
+def assert_host_is_hardened(name: str) -> None:
+    script = """
+        for path in /tmp /var/tmp /dev/shm; do
+            findmnt --output=OPTIONS $path | tail -1 | grep -o noexec
+        done
+        sudo sh -c umask
+    """
+    assert on(name, "sh", "-c", script).stdout.split() == ["noexec"] * 3 + ["0077"]
+
+
+def assert_packages_are_locked(name: str, imitation) -> None:
+    """Check that a host has the packages of this MetalK8s. Their release is its major version."""
+    query = ("rpm", "--query", "--queryformat=%{NAME}-0:%{VERSION}-%{RELEASE}.* ")
+    packages = on(name, *query, "containerd.io", "kubelet", "salt-minion").stdout.split()
+    assert all(package.endswith(f"-{imitation.name}.*") for package in packages), packages
+    assert set(packages) <= set(on(name, "dnf", "versionlock", "list").stdout.split())
 
 
 def list_proxied_servers(node: str) -> list[str]:

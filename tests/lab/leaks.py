@@ -25,6 +25,7 @@ PLACES = (
     "/var/cache/salt",
     "/var/cache/metalk8s",
     "/var/tmp",
+    "/opt/metalk8s-expand-salt-ssh",
     "/tmp",
     "/etc/kubernetes/addons",
     "/root/events.jsonl",

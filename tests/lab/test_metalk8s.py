@@ -37,7 +37,9 @@ from tests.lab.imitation import (
     INGRESS,
     MANIFESTS,
     METALK8S_134,
+    assert_host_is_hardened,
     assert_host_is_reset,
+    assert_packages_are_locked,
     count_dns_rollouts,
     expand_and_check_adjustments,
     installed,
@@ -54,6 +56,7 @@ from tests.results import read_deployment
 
 pytestmark = runs_on(*BOTH_VERSIONS)
 
+PREPARED = ["cp-1", "worker-1"]
 ADDED = ["cp-1", "infra-1", "worker-1"]
 PROXY_BEHIND = "metalk8s-expand.scality.com/api-proxy-behind"
 # A service that MetalK8s rejects, and that the preflight checks do not know about.
@@ -83,7 +86,7 @@ spec:
 
 @snapshot(installed)
 def prepared(cluster):
-    run_successfully("prepare", ",".join(ADDED))
+    run_successfully("prepare", ",".join(PREPARED))
 
 
 @snapshot(prepared)
@@ -96,10 +99,10 @@ def four_nodes(cluster):
     run_successfully("add_node", "infra-1")
 
 
-@snapshot(four_nodes)
+@snapshot(expanded)
 def master_removed(cluster):
-    """The API proxy of infra-1 has missed the removal of cp-1."""
-    with stopped_minion("infra-1"):
+    """The API proxy of worker-1 has missed the removal of cp-1."""
+    with stopped_minion("worker-1"):
         run_successfully("remove_node", "cp-1")
 
 
@@ -168,7 +171,7 @@ def test_install_ends_with_status_of_declared_nodes(imitation) -> None:
 @changes(installed, into=prepared)
 def test_prepared_master_is_invisible_to_metalk8s(imitation) -> None:
     """Preparing all hosts at once is fastest. ``test_metalk8s_133.py`` also expands a blank one."""
-    report = prepare_and_check(*ADDED)
+    report = prepare_and_check(*PREPARED)
 
     assert_steps_are_reported(report, PREPARATION_STEPS)
     assert passes_upgrade_check(imitation)
@@ -187,8 +190,11 @@ def test_expand_calls_the_metalk8s_deployment_and_verifies_nodes(imitation) -> N
     assert bound_at >= int(steps["verify"]["started"] + steps["verify"]["elapsed"]), steps
     assert "Kill kube-controller-manager" not in json.dumps(report["nodes"])
     assert_steps_are_reported(report, STEPS)
+    assert_packages_are_locked("cp-1", imitation)
+    assert_host_is_hardened("cp-1")
 
 
+@pytest.mark.full
 @changes(expanded, into=four_nodes)
 def test_add_node_in_the_container_adds_an_infra_node(imitation) -> None:
     rollouts = count_dns_rollouts()
@@ -221,10 +227,10 @@ def test_etcd_pod_has_the_resource_requests_of_metalk8s() -> None:
     assert etcd["resources"] == {"requests": {"cpu": "100m", "memory": "100Mi"}}
 
 
-@keeps(four_nodes)
+@keeps(expanded)
 def test_every_api_proxy_lists_new_api_server() -> None:
     """MetalK8s's deployment updates only the proxy of the node that it deploys."""
-    for name in ["bootstrap", *ADDED]:
+    for name in ["bootstrap", *PREPARED]:
         assert list_proxied_servers(name) == ["10.200.0.10", "10.200.0.11"], name
 
 
@@ -235,9 +241,9 @@ def test_admin_kubeconfig_bypasses_the_api_proxy() -> None:
     assert "https://10.200.0.10:6443" in server
 
 
-@keeps(four_nodes)
+@keeps(expanded)
 def test_health_of_healthy_cluster_exits_with_0() -> None:
-    code, health, _ = runner("health", f"nodes={','.join(ADDED)}")
+    code, health, _ = runner("health", f"nodes={','.join(PREPARED)}")
     assert code == 0, json.dumps(health["error"]["problems"])
 
 
@@ -377,21 +383,21 @@ def test_healthy_nodes_are_not_deployed_again() -> None:
     assert (code, report["unchanged"]) == (0, True), report
 
 
-@changes(four_nodes, into=master_removed)
+@changes(expanded, into=master_removed)
 def test_control_plane_node_is_removed() -> None:
     """Remove a member that MetalK8s's deployment added, while another node's minion is down."""
     assert on("cp-1", "ls", BACKUPS).stdout
     assert read_ingress_addresses() == ["10.200.0.10", "10.200.0.11"]
     with (
-        stopped_minion("infra-1"),
-        disruption.observe(["bootstrap", "infra-1", "worker-1"]) as observed,
+        stopped_minion("worker-1"),
+        disruption.observe(["bootstrap", "worker-1"]) as observed,
     ):
         code, report, process = runner("remove_node", "cp-1", timeout=1800, launcher=True)
     assert code == 0, json.dumps(report, indent=1)[-5000:] + process.stderr[-3000:]
-    assert names(get("nodes")) == ["bootstrap", "infra-1", "worker-1"]
+    assert names(get("nodes")) == ["bootstrap", "worker-1"]
     assert [member["name"] for member in members()] == ["bootstrap"]
-    assert list_proxied_servers("bootstrap") == list_proxied_servers("worker-1") == ["10.200.0.10"]
-    assert names(get("nodes", f"--selector={PROXY_BEHIND}")["items"]) == ["infra-1"]
+    assert list_proxied_servers("bootstrap") == ["10.200.0.10"]
+    assert names(get("nodes", f"--selector={PROXY_BEHIND}")["items"]) == ["worker-1"]
     assert_host_is_reset("cp-1")
     disruption.assert_unnoticed(observed)
     assert read_ingress_addresses() == ["10.200.0.10"]
@@ -400,10 +406,10 @@ def test_control_plane_node_is_removed() -> None:
 @pytest.mark.full
 @changes(master_removed)
 def test_next_expand_updates_stale_proxy() -> None:
-    wait_for_minions("infra-1")
-    code, report, _ = runner("expand", "nodes=infra-1")
+    wait_for_minions("worker-1")
+    code, report, _ = runner("expand", "nodes=worker-1")
     assert (code, report["unchanged"]) == (0, False), report
-    assert list_proxied_servers("infra-1") == ["10.200.0.10"]
+    assert list_proxied_servers("worker-1") == ["10.200.0.10"]
     assert get("nodes", f"--selector={PROXY_BEHIND}")["items"] == []
 
 
@@ -411,7 +417,7 @@ def test_next_expand_updates_stale_proxy() -> None:
 @changes(master_removed)
 def test_repeated_removal_cleans_up_after_a_node_that_is_already_gone() -> None:
     """A removal that is killed right after it deletes the Node leaves its address in the Service."""
-    wait_for_minions("infra-1")
+    wait_for_minions("worker-1")
     service = {"spec": {"externalIPs": ["10.200.0.10", "10.200.0.11"]}}
     kubectl("patch", *INGRESS, f"--patch={json.dumps(service)}")
 
@@ -439,7 +445,7 @@ def test_preflight_reports_the_directory_that_an_earlier_reset_deleted() -> None
 @pytest.mark.full
 @changes(master_removed)
 def test_removed_control_plane_node_is_added_again() -> None:
-    wait_for_minions("infra-1")
+    wait_for_minions("worker-1")
     run_successfully("expand", "nodes=cp-1")
 
     assert is_true(get("node", "cp-1"), "Ready")

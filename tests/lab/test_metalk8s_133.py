@@ -12,6 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import yaml
 
+from tests.advice import extract_command
 from tests.lab import archive, contracts, disruption, recorder
 from tests.lab.clusters import runs_on
 from tests.lab.hosts import (
@@ -30,7 +31,9 @@ from tests.lab.hosts import (
 )
 from tests.lab.imitation import (
     METALK8S_133,
+    assert_host_is_hardened,
     assert_host_is_reset,
+    assert_packages_are_locked,
     expand_and_check_adjustments,
     installed,
     list_proxied_servers,
@@ -42,6 +45,7 @@ from tests.lab.members import voters
 from tests.lab.preparation import prepare_and_check
 from tests.lab.removals import list_minion_keys
 from tests.lab.snapshots import changes, keeps, new_cluster, snapshot
+from tests.lab.test_hardened_hosts import list_errors
 
 pytestmark = runs_on(METALK8S_133)
 
@@ -111,6 +115,17 @@ def test_install_ends_with_status_of_declared_nodes() -> None:
 
     assert INFRA in status
     assert_minion_is_old("bootstrap")
+
+
+@keeps(installed)
+def test_host_needs_the_python_of_the_master() -> None:
+    on(INFRA, "dnf", "install", "--assumeyes", "python3.12")
+
+    remedy = list_errors(INFRA)["python-incompatible"]["remedy"]
+    on(INFRA, "sh", "-c", extract_command(remedy), stdin="y\n")
+
+    assert list_errors(INFRA) == {}
+    lab("reset", INFRA)
 
 
 @changes(installed, into=prepared)
@@ -201,6 +216,15 @@ def test_two_workers_and_a_master_are_removed_in_one_run() -> None:
         assert on(name, "systemctl", "is-active", "kubelet", "salt-minion", check=False).returncode
 
 
+@changes(emptied)
+def test_removed_host_is_added_again() -> None:
+    run_successfully("expand", WORKER)
+
+    assert is_true(get("node", WORKER), "Ready")
+    assert_packages_are_locked(WORKER, METALK8S_133)
+    assert_host_is_hardened(WORKER)
+
+
 def kill_master_during_deployment(name: str) -> None:
     """Start to add a node, and kill the master's container as soon as the deployment has begun."""
 
@@ -231,9 +255,6 @@ def upgrade_metalk8s_to_134() -> None:
     for path, text in contents.items():
         on("bootstrap", "tee", path, stdin=text)
     archive.restart_and_sync()
-    # MetalK8s 134 replaces a host's Python 3.6 through its salt-ssh pre-flight script, which the
-    # imitation does not have. Without this link, ``python3`` is the newer one of the system.
-    on("worker-1", "rm", "--force", "/usr/local/bin/python3")
 
 
 @pytest.mark.full

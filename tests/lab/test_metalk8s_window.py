@@ -9,6 +9,7 @@ import pytest
 from tests.lab import disruption
 from tests.lab.clusters import runs_on
 from tests.lab.hosts import (
+    PYTHON,
     get,
     is_true,
     kubectl,
@@ -115,7 +116,7 @@ def test_early_node_would_block_an_upgrade(imitation):
     [
         pytest.param("postfix", "sleep infinity", "postfix", id="check of MetalK8s"),
         pytest.param(
-            "listener", "/usr/bin/python3 -m http.server --directory /mnt 2380", "2380", id="port"
+            "listener", f"{PYTHON} -m http.server --directory /mnt 2380", "2380", id="port"
         ),
     ],
 )
@@ -167,7 +168,16 @@ def test_powered_off_host_stays_prepared_until_it_is_removed_by_force(imitation)
 def test_host_is_prepared_again_after_an_upgrade(imitation):
     version = f"{imitation.name}.0.1"
     # Older releases install this package, which newer ones list as a conflict.
-    on("bootstrap", "salt", NODE, "state.single", "metalk8s_package_manager.installed", "runc")
+    on(
+        NODE,
+        "dnf",
+        "install",
+        "--assumeyes",
+        "--allowerasing",
+        "--noplugins",
+        "--setopt=obsoletes=0",
+        "runc",
+    )
     upgrade_cluster(imitation, version)
     assert read_prepared_hosts()[NODE]["outdated"]
 

@@ -14,7 +14,18 @@ import pytest
 from tests.lab import writer
 from tests.lab.clusters import STANDALONE, runs_on
 from tests.lab.drain_workloads import LABEL, workload
-from tests.lab.hosts import PILLAR, get, is_true, kubectl, lab, names, on, run_successfully, runner
+from tests.lab.hosts import (
+    PILLAR,
+    PYTHON,
+    get,
+    is_true,
+    kubectl,
+    lab,
+    names,
+    on,
+    run_successfully,
+    runner,
+)
 from tests.lab.imitation import (
     BOTH_VERSIONS,
     IN_PROGRESS,
@@ -255,7 +266,7 @@ def test_worker_gains_the_control_plane_roles(imitation):
 def test_new_host_that_fails_its_checks_changes_nothing():
     before = read_identities()
     crash_master_and_declare_spare()
-    listener = ("python3", "-m", "http.server", "--directory=/nonexistent", "2380")
+    listener = (PYTHON, "-m", "http.server", "--directory=/nonexistent", "2380")
     on(SPARE, "systemd-run", "--collect", "--unit=listener", *listener)
     try:
         code, result, _ = runner("replace_node", "cp-1", "force=True")

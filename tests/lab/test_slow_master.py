@@ -32,7 +32,7 @@ def test_preparation_survives_an_unready_and_then_stalled_master():
     ping = ("sh", "-c", "sleep 10; timeout 10 salt bootstrap test.ping")
     with ThreadPoolExecutor(1) as pool:
         run = pool.submit(run_successfully, "prepare", name)
-        until("salt-ssh", lambda: run.done() or has_path(name, "/var/tmp/.*_salt"))
+        until("salt-ssh", lambda: run.done() or has_path(name, "/opt/metalk8s*"))
         with master_faults.unready_master():
             until("the run to wait", lambda: run.done() or is_waiting_for_pod(), pause=3)
         until("the minion's first job", lambda: run.done() or has_path(name, synced))

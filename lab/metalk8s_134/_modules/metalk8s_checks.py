@@ -5,6 +5,7 @@ from salt.exceptions import CheckError
 
 # This is not in defaults.yaml, so it stands for a problem that only MetalK8s's check finds.
 UNLISTED_SERVICE = "postfix"
+KUBELET_PORT = 10250
 
 
 def node(conflicting_services=None, service_cidr=None, raises=True, saltenv="base", **_kwargs):
@@ -16,6 +17,11 @@ def node(conflicting_services=None, service_cidr=None, raises=True, saltenv="bas
         f"the service {service} must be disabled"
         for service in [*conflicting_services, UNLISTED_SERVICE]
         if __salt__["service.status"](service)
+    ]
+    problems += [
+        f"{process} listens on the kubelet's port"
+        for process in __salt__["metalk8s_network.list_listeners"](KUBELET_PORT)
+        if process != "kubelet"
     ]
     routes = __salt__["cmd.run_stdout"]("ip -4 route show default")
     if service_cidr and not routes and not __salt__["cmd.run_stdout"]("ip -4 route show"):

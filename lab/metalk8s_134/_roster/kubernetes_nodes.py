@@ -1,9 +1,12 @@
 """Build the salt-ssh roster from the annotations of Nodes."""
 
 import fnmatch
+import os
 
 __virtualname__ = "kubernetes"
 SSH_PREFIX = "metalk8s.scality.com/ssh-"
+# Only 134 has this script.
+PRE_FLIGHT = "/etc/salt/ssh-preflight.sh"
 
 
 def __virtual__():
@@ -29,4 +32,7 @@ def targets(tgt, tgt_type="glob", **_kwargs):
                 # As in MetalK8s, any non-empty value enables sudo, even "false".
                 "sudo": bool(annotations.get(f"{SSH_PREFIX}sudo", False)),
             }
+            if os.path.exists(PRE_FLIGHT):
+                roster[name]["ssh_pre_flight"] = PRE_FLIGHT
+                roster[name]["ssh_pre_flight_args"] = "sudo" if roster[name]["sudo"] else ""
     return roster

@@ -21,21 +21,21 @@ _PREFIX = "opt/salt"
 SALT_3006_PREFIX = f"/{_PREFIX}/salt-3006"
 _PYTHON = f"/{_PREFIX}/bin/python3.6"
 _LIBRARY = f"{_PREFIX}/lib/python3.6"
-_CONDA_PINS = LAB_DIR / "salt" / "python-3.6.txt"
+CONDA_PINS = LAB_DIR / "salt" / "python-3.6.txt"
 # Increase this to invalidate the cache when a change to the code below changes its output.
-_RECIPE_VERSION = 1
+_RECIPE_VERSION = 2
 _UNUSED_DIRECTORIES = {"test", "tests", "idlelib", "tkinter", "ensurepip", "pip"}
 
 
 def list_cache_inputs(settings: Settings) -> list[object]:
     """Return the values that determine the archives, apart from the environment of Salt 3006."""
-    return [file_digest(_CONDA_PINS), file_digest(settings.constraints), _RECIPE_VERSION]
+    return [file_digest(CONDA_PINS), file_digest(settings.constraints), _RECIPE_VERSION]
 
 
 def install_and_pack(settings: Settings, salt_3006_archive: Path, output: Path) -> None:
     """Write ``salt-minion.tar`` and ``salt-master.tar``, which are the same, to ``output``."""
     with chroot.create_temporary(settings, f"salt-{settings.salt_version}") as system:
-        _install_python(settings, system.root)
+        install_python(settings, system.root / _PREFIX)
         _install_salt(settings, system)
         _compile(system)
         _add_salt_3006(salt_3006_archive, system.root)
@@ -44,17 +44,17 @@ def install_and_pack(settings: Settings, salt_3006_archive: Path, output: Path) 
     (output / "salt-master.tar").hardlink_to(output / "salt-minion.tar")
 
 
-def _install_python(settings: Settings, root: Path) -> None:
-    lines = _CONDA_PINS.read_text().splitlines()
+def install_python(settings: Settings, prefix: Path) -> None:
+    lines = CONDA_PINS.read_text().splitlines()
     pins = [line.split() for line in lines if not line.startswith("#")]
     for_each(lambda pin: conda.fetch_package(settings, *pin), pins)
     for path, sha256 in pins:
         package = conda.fetch_package(settings, path, sha256)
         # A package for any Python, such as pip, leaves it to conda to move its files.
-        target = root / (_LIBRARY if path.startswith("noarch/") else _PREFIX)
+        target = prefix / "lib/python3.6" if path.startswith("noarch/") else prefix
         skip_metadata = shutil.ignore_patterns("info")
         shutil.copytree(package, target, symlinks=True, ignore=skip_metadata, dirs_exist_ok=True)
-    (root / _PREFIX).chmod(0o755)
+    prefix.chmod(0o755)
 
 
 def _install_salt(settings: Settings, system: chroot.Chroot) -> None:
@@ -62,6 +62,9 @@ def _install_salt(settings: Settings, system: chroot.Chroot) -> None:
     pip = [_PYTHON, "-B", "-m", "pip", "install", "--quiet", "--no-compile", "--no-deps"]
     with explain_download_errors(f"salt=={settings.salt_version}", PYPI):
         system.run(*pip, "--requirement=/requirements.txt", timeout=1800)
+    # MetalK8s's psutil comes from an RPM, and no other version of Python imports it.
+    for module in list((system.root / _LIBRARY).glob("site-packages/psutil/*.abi3.so")):
+        module.rename(str(module).replace(".abi3.", ".cpython-36m-x86_64-linux-gnu."))
 
 
 def _compile(system: chroot.Chroot) -> None:

@@ -13,21 +13,25 @@ from metalk8s_lab.command import run
 from metalk8s_lab.settings import Settings
 from metalk8s_lab.topology import Host, list_gateways
 
-_HOST_KEY = "ssh_host_ed25519_key"
 
-
-def ensure_key_pair(path: Path, comment: str) -> None:
-    """Generate an ed25519 key pair without a passphrase, unless it already exists."""
+def ensure_key_pair(path: Path, comment: str, key_type: str = "ed25519") -> None:
+    """Generate a key pair without a passphrase, unless it already exists."""
     path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
     if not path.with_suffix(".pub").exists():
         path.unlink(missing_ok=True)
-        run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-C", comment, "-f", path])
+        run(["ssh-keygen", "-q", "-t", key_type, "-N", "", "-C", comment, "-f", path])
+
+
+def locate_host_key(settings: Settings, host: Host) -> Path:
+    """Return the path of the host's private key on this machine."""
+    return settings.state / "identity" / host.name / f"ssh_host_{settings.host_key_type}_key"
 
 
 def _ensure_identity(settings: Settings, host: Host) -> Path:
     """Return the directory with the host's keys and machine ID; create them if they are missing."""
-    directory = settings.state / "identity" / host.name
-    ensure_key_pair(directory / _HOST_KEY, f"root@{host.name}")
+    key = locate_host_key(settings, host)
+    ensure_key_pair(key, f"root@{host.name}", settings.host_key_type)
+    directory = key.parent
     machine_id = directory / "machine-id"
     if not machine_id.exists():
         machine_id.write_text(f"{uuid.uuid4().hex}\n")
@@ -40,8 +44,9 @@ def install(settings: Settings, host: Host, root: Path) -> None:
     Also authorize the Salt master's SSH key for the accounts root and ``deploy``.
     """
     identity = _ensure_identity(settings, host)
-    for name in (_HOST_KEY, f"{_HOST_KEY}.pub"):
-        shutil.copy(identity / name, root / "etc/ssh" / name)
+    key = locate_host_key(settings, host)
+    for path in (key, key.with_suffix(".pub")):
+        shutil.copy(path, root / "etc/ssh")
     shutil.copy(identity / "machine-id", root / "etc/machine-id")
 
     (root / "etc/hostname").write_text(f"{host.name}\n")

@@ -1,6 +1,11 @@
 {#- A running containerd without any image, and crictl. This works without a Node. -#}
 {%- from "metalk8s/roles/map.jinja" import artifact, cluster with context %}
 {%- set serves_pods = "ctr plugins list | grep -E 'grpc[^ ]* +cri .*ok *$' >/dev/null" %}
+{%- from "metalk8s/macro.sls" import install_package with context %}
+include:
+  - metalk8s.repo
+{{ install_package("containerd.io") }}
+    - require_in: [{metalk8s_expand_artifacts: Unpack node.tar}]
 {{ artifact("node.tar") }}
 
 Install crictl:

@@ -1,21 +1,6 @@
 {#- The timer and the boot unit both start containerd, even if it is disabled. They import nothing here. -#}
-Install containerd image preload:
-  metalk8s_package_manager.installed:
-    - name: containerd-image-preload
-    - files:
-        /usr/lib/systemd/system/containerd-image-preload.service: |
-          [Unit]
-          Requires=containerd.service
-          After=containerd.service
-          [Service]
-          Type=oneshot
-          ExecStart=/bin/true
-        /usr/lib/systemd/system/containerd-image-preload.timer: |
-          [Timer]
-          OnBootSec=0
-          OnUnitActiveSec=10min
-          [Install]
-          WantedBy=timers.target
+{%- from "metalk8s/macro.sls" import install_package with context %}
+{{ install_package("containerd-image-preload") }}
 {%- set files = {
   "/var/lib/image-cache/worker/pause.tar": "stand-in for an image",
   "/etc/sysconfig/containerd-image-preload": "IMAGE_CACHE_DIR=/var/lib/image-cache",
@@ -60,5 +45,5 @@ Ensure containerd image preload timer running:
     - onchanges:
       - file: Ensure containerd image preload timer running
     - require:
-      - metalk8s_package_manager: Install containerd image preload
+      - pkg: Install containerd-image-preload
       - service: Run the container runtime

@@ -1,11 +1,11 @@
 {%- for plane in ("control_plane", "workload_plane") %}
-{%- set addresses = [] %}
-{%- for cidr in pillar.networks[plane].cidr %}{% do addresses.extend(salt["network.ip_addrs"](cidr=cidr)) %}{% endfor %}
-{%- if addresses %}
+{%- set current = grains.get("metalk8s", {}).get(plane ~ "_ip") %}
+{%- set address = salt["metalk8s_network.get_ip_from_cidrs"](pillar.networks[plane].cidr, current_ip=current) %}
+{%- if address %}
 Set {{ plane }}_ip grain:
   grains.present:
     - name: metalk8s:{{ plane }}_ip
-    - value: {{ addresses | sort | first }}
+    - value: {{ address | json }}
 {%- else %}
 No interface of the host is in the {{ plane }} network:
   test.fail_without_changes

@@ -1,8 +1,5 @@
 {#- This neither starts nor enables the kubelet. -#}
+{%- from "metalk8s/macro.sls" import install_package with context %}
 include:
   - metalk8s.container-engine
-
-Install kubelet:
-  metalk8s_package_manager.installed:
-    - name: kubelet
-    - directories: [/etc/kubernetes/manifests, /var/lib/kubelet]
+{{ install_package("kubelet") }}
