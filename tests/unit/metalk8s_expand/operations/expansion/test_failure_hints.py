@@ -158,3 +158,12 @@ def test_output_of_salt_ssh_comes_from_its_own_job(job_return, text) -> None:
     orchestration_result.restore_ssh_output(result, {"8": job_return}.get)
 
     assert text in orchestration_result.find_problems(result)[0].text
+
+
+def test_environment_of_a_missing_program_is_not_quoted() -> None:
+    context = {"env": {"https_proxy": "http://user:secret@proxy\n"}, "bg": False}
+    comment = f"Unable to run command 'xfs_info' with the context '{context}', reason: not found"
+
+    [problem], _ = explain_failure(orchestrate(failed(comment)), "w-1", "7", TRAITS.failure_rules)
+
+    assert problem.text.endswith("'xfs_info', reason: not found")

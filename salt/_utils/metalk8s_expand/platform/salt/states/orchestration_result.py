@@ -28,6 +28,8 @@ REQUISITE_FAILED = "One or more requisite failed: "
 FAILED_MINIONS_MARKER = "failed on minions: "
 # A warning starts with its file and line number, and is followed by the indented source line.
 PYTHON_WARNING = re.compile(r"^\S+:\d+: \w*Warning: .*\n?(?:[ \t]+\S.*\n?)?", re.MULTILINE)
+# If a program cannot start, Salt quotes its whole environment, which may have secrets.
+COMMAND_CONTEXT = re.compile(r" with the context '\{.*?(?:\}'(?=, reason: )|\Z)", re.DOTALL)
 # Salt puts an excerpt of the template between two such lines. dnf's separators are longer.
 SOURCE_EXCERPT = re.compile(r"\n---(?!-)")
 # The lines of dnf and ssh that never explain a failure, and would crowd out those that do.
@@ -245,6 +247,7 @@ def summarize_return(value: object) -> str:
     escaped, as they are in the results of ``Minions.run_job``.
     """
     text = PYTHON_WARNING.sub("", str(value).replace("\\n", "\n"))
+    text = COMMAND_CONTEXT.sub("", text)
     lines = SOURCE_EXCERPT.split(text, maxsplit=1)[0].strip().splitlines()
     lines = [line for line in lines if not ROUTINE_LINE.match(line.strip())]
     traceback_starts = [index for index, line in enumerate(lines) if TRACEBACK in line]
