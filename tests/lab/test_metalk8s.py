@@ -101,6 +101,11 @@ def four_nodes(cluster):
 
 @snapshot(expanded)
 def master_removed(cluster):
+    run_successfully("remove_node", "cp-1")
+
+
+@snapshot(expanded)
+def proxy_behind(cluster):
     """The API proxy of worker-1 has missed the removal of cp-1."""
     with stopped_minion("worker-1"):
         run_successfully("remove_node", "cp-1")
@@ -385,27 +390,26 @@ def test_healthy_nodes_are_not_deployed_again() -> None:
 
 @changes(expanded, into=master_removed)
 def test_control_plane_node_is_removed() -> None:
-    """Remove a member that MetalK8s's deployment added, while another node's minion is down."""
+    """Remove a member that MetalK8s's deployment added."""
     assert on("cp-1", "ls", BACKUPS).stdout
     assert read_ingress_addresses() == ["10.200.0.10", "10.200.0.11"]
-    with (
-        stopped_minion("worker-1"),
-        disruption.observe(["bootstrap", "worker-1"]) as observed,
-    ):
+    with disruption.observe(["bootstrap", "worker-1"]) as observed:
         code, report, process = runner("remove_node", "cp-1", timeout=1800, launcher=True)
     assert code == 0, json.dumps(report, indent=1)[-5000:] + process.stderr[-3000:]
     assert names(get("nodes")) == ["bootstrap", "worker-1"]
     assert [member["name"] for member in members()] == ["bootstrap"]
-    assert list_proxied_servers("bootstrap") == ["10.200.0.10"]
-    assert names(get("nodes", f"--selector={PROXY_BEHIND}")["items"]) == ["worker-1"]
+    assert list_proxied_servers("bootstrap") == list_proxied_servers("worker-1") == ["10.200.0.10"]
+    assert get("nodes", f"--selector={PROXY_BEHIND}")["items"] == []
     assert_host_is_reset("cp-1")
     disruption.assert_unnoticed(observed)
     assert read_ingress_addresses() == ["10.200.0.10"]
 
 
 @pytest.mark.full
-@changes(master_removed)
+@changes(proxy_behind)
 def test_next_expand_updates_stale_proxy() -> None:
+    assert list_proxied_servers("bootstrap") == ["10.200.0.10"]
+    assert names(get("nodes", f"--selector={PROXY_BEHIND}")["items"]) == ["worker-1"]
     wait_for_minions("worker-1")
     code, report, _ = runner("expand", "nodes=worker-1")
     assert (code, report["unchanged"]) == (0, False), report
@@ -417,7 +421,6 @@ def test_next_expand_updates_stale_proxy() -> None:
 @changes(master_removed)
 def test_repeated_removal_cleans_up_after_a_node_that_is_already_gone() -> None:
     """A removal that is killed right after it deletes the Node leaves its address in the Service."""
-    wait_for_minions("worker-1")
     service = {"spec": {"externalIPs": ["10.200.0.10", "10.200.0.11"]}}
     kubectl("patch", *INGRESS, f"--patch={json.dumps(service)}")
 
@@ -445,7 +448,6 @@ def test_preflight_reports_the_directory_that_an_earlier_reset_deleted() -> None
 @pytest.mark.full
 @changes(master_removed)
 def test_removed_control_plane_node_is_added_again() -> None:
-    wait_for_minions("worker-1")
     run_successfully("expand", "nodes=cp-1")
 
     assert is_true(get("node", "cp-1"), "Ready")
