@@ -175,8 +175,10 @@ class Machine:
         if request["mode"] == "look":
             return facts
         if request["mode"] == "clear":
+            if self.name and self.name != request["node"]:
+                return {"failed": [], "refused": f"this host is {self.name}"}
             self.has_old_grains &= request["keeps_os_grains"]
-            return {"failed": self.failed}
+            return {"failed": self.failed, "refused": ""}
         self.requests.append(request)
         has_work = facts["services"] or facts["traces"] or facts["salt_ssh"]
         changes = ["something"] if has_work and not self.refused else []

@@ -60,7 +60,7 @@ class Ssh:
         return self._cluster.send(
             f"ssh {target.host} {command}",
             lambda: function(self._log_in(target), *arguments),
-            is_change=command not in ("cat", "clear", "facts", "look", "true"),
+            is_change=command not in ("cat", "facts", "look", "true"),
         )
 
     def _log_in(self, target):

@@ -59,7 +59,7 @@ class Installer:
     def check_new_host(
         self, run: RunContext, settings: Settings, node: NodeSpec, states: PreparationStates
     ) -> list[Problem]:
-        """Run the same checks on a host without its minion. This may install Python there."""
+        """Run the deployment's host check over SSH, which may install Python on the host."""
         return []
 
     def read_kubelet_version(self, cluster: ClusterContext, version: str) -> str | None:

@@ -27,7 +27,7 @@ from metalk8s_expand.runs.context import RunContext
 def find_problems(
     run: RunContext, settings: Settings, node: NodeSpec, over_ssh: States
 ) -> list[Problem]:
-    """Make the calls of these states up to the check, and return the failures of the first."""
+    """Run these states up to the check. Stop at the first that fails, and return its failures."""
     run.progress(node.name, "plan", "running MetalK8s's own check of the new host")
     opts = run.cluster.opts
     # The name may still be that of the old node, whose pillar has secrets.

@@ -21,16 +21,21 @@ SCRIPT_TIMEOUT_S = reset_host.SERVICE_STOP_TIMEOUT_S + reset_host.COMMAND_TIMEOU
 def clear(run: RunContext, settings: Settings, node: NodeSpec) -> None:
     """Run ``reset_host.clear_salt_leftovers`` over SSH. Raise DeployError if that fails."""
     systems = package_versions.read_systems(run.cluster, node.version)
-    request = {"mode": "clear", "keeps_os_grains": not systems or "centos" in systems}
+    request = {
+        "mode": "clear",
+        "node": node.name,
+        "keeps_os_grains": not systems or "centos" in systems,
+    }
     [target] = roster.build_ssh_targets([node], roster.build_settings(run.cluster.opts, settings))
     run.lock.check()
     with run.keep_alive():
         result = run_script(target, reset_host, json.dumps(request), SCRIPT_TIMEOUT_S)
-    if failures := result.require({"failed": [str]})["failed"]:
+    response = result.require({"failed": [str], "refused": str})
+    if failure := response["refused"] or "; ".join(response["failed"]):
         raise DeployError(
             "cannot clear what Salt has left on the host",
             code="salt-leftovers-not-cleared",
             node=node.name,
-            problems=[to_problem(sanitize("; ".join(failures)))],
+            problems=[to_problem(sanitize(failure))],
             hint="fix that on the host, and run the same command again",
         )

@@ -735,9 +735,8 @@ def validate_request(host):
             f"{CA_KEY} exists: this host is the bootstrap node, which is never removed"
         )
 
+    validate_node_name(host)
     names = read_node_names(host)
-    if names and names != [node]:
-        raise RequestRejectedError(f"this host is {' and '.join(names)}, not {node}")
 
     requesting_key = "".join(host.request["master_key"].split())
     trusted_key = "".join(host.read(MASTER_KEY).split())
@@ -759,6 +758,13 @@ def validate_request(host):
                 f"this host does not report the name {node}, but it holds {cluster_paths[0]}"
             )
     advance_epoch(host)
+
+
+def validate_node_name(host: Host) -> None:
+    node = host.request["node"]
+    names = read_node_names(host)
+    if names and names != [node]:
+        raise RequestRejectedError(f"this host is {' and '.join(names)}, not {node}")
 
 
 def advance_epoch(host):
@@ -1572,10 +1578,18 @@ class FileRemover:
 
 
 def clear_salt_leftovers(host: Host) -> None:
-    """Make Salt's part of the next deployment start as on a new host."""
-    # It may have a failure as a grain, and while it exists salt-ssh skips its pre-flight script.
+    """Delete the files and grains of earlier attempts and releases that break a deployment.
+
+    The host may not belong to the cluster yet, so ``validate_request`` does not apply: it may
+    trust no master, and still have the epoch of the cluster that wiped it.
+    """
+    has_minion_key = host.exists(MINION_KEYS + "/minion.pem")
+    if has_minion_key or host.exists(KUBELET_KUBECONFIG):
+        validate_node_name(host)
+    # A failed attempt can store its error there as a grain. And as long as the directory exists,
+    # salt-ssh skips its pre-flight script.
     delete_path(host, THIN_DIRECTORY)
-    if not host.exists(MINION_KEYS + "/minion.pem"):
+    if not has_minion_key:
         # MetalK8s only tests its packages for conflicts when it writes these files. Without that
         # test, Salt lets dnf erase whatever conflicts.
         for path in (REPOSITORY_VARIABLE, *host.glob(REPOSITORY_FILES)):
@@ -1600,21 +1614,21 @@ def handle_request(host):
     """Do what ``host.request["mode"]`` selects.
 
     Return the response for the Salt master; ``removal/host_reset.py`` documents its format. The
-    modes of a removal take a file lock, so that only one of them runs at a time.
+    modes that change the host take a file lock, so that only one of them runs at a time.
     """
     mode = host.request["mode"]
     if mode == "look":
         return inspect_host(host)
-    if mode == "clear":
-        clear_salt_leftovers(host)
-        return {"failed": host.failed}
     rejection = ""
     lock_fd = os.open(host.add_root(LOCK_FILE), os.O_RDWR | os.O_CREAT, 0o600)
     try:
         if not host.wait_until(lambda: try_lock(lock_fd), host.request["seconds"] / 2.0):
             raise RequestRejectedError("an earlier command is still running on this host")
-        validate_request(host)
-        ACTIONS[mode](host)
+        if mode == "clear":
+            clear_salt_leftovers(host)
+        else:
+            validate_request(host)
+            ACTIONS[mode](host)
     except RequestRejectedError as error:
         rejection = str(error)
     finally:

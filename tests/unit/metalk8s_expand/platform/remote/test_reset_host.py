@@ -621,10 +621,11 @@ def test_epoch_file_outlives_the_wipe(node: HostFiles) -> None:
     assert node.run_script(epoch=8)["refused"] == ""
 
 
-def test_concurrent_calls_are_refused(node: HostFiles) -> None:
+@pytest.mark.parametrize("mode", ["clear", "retire"])
+def test_concurrent_calls_are_refused(node: HostFiles, mode) -> None:
     with node.at(reset_host.LOCK_FILE).open("w") as lock_file:
         fcntl.flock(lock_file, fcntl.LOCK_EX)
-        assert "still running" in node.run_script(seconds=0.4)["refused"]
+        assert "still running" in node.run_script(mode=mode, seconds=0.4)["refused"]
 
 
 def listening(port: int) -> str:
@@ -812,3 +813,12 @@ def test_repositories_are_cleared_until_the_minion_has_run(blank: HostFiles, has
 
     repositories = {path for path in before if path.startswith("/etc/yum") and "metalk8s" in path}
     assert before - blank.files() == (set() if has_minion else repositories)
+
+
+def test_another_node_is_not_cleared(blank: HostFiles) -> None:
+    blank.write({**ROCKY, THIN_GRAINS: "an error"})
+
+    response = blank.run_script(mode="clear", node="w-2", keeps_os_grains=False)
+
+    assert response["refused"]
+    assert response["changes"] == []
