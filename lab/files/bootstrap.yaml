@@ -6,7 +6,7 @@ networks:
       - '@NETWORK@'
   workloadPlane:
     cidr:
-      - '@NETWORK@'
+      - '@WORKLOAD_NETWORK@'
   pods: '@PODS@'
   services: '@SERVICES@'
 ca:

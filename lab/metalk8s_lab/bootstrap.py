@@ -28,7 +28,14 @@ from metalk8s_lab.errors import LabError
 from metalk8s_lab.hosts import identity
 from metalk8s_lab.lab import ARTIFACTS_ON_BOOTSTRAP, Lab
 from metalk8s_lab.progress import report_step
-from metalk8s_lab.topology import BOOTSTRAP, NETWORKS, NON_WORKER_NODES, SUBNETS, list_hosts
+from metalk8s_lab.topology import (
+    BOOTSTRAP,
+    NETWORKS,
+    NON_WORKER_NODES,
+    SUBNETS,
+    WORKLOAD_SUBNET,
+    list_hosts,
+)
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 FILES = REPOSITORY / "lab" / "files"
@@ -102,6 +109,9 @@ MINION_PATCHES = (
     ("cluster.bootstrap.address", 'pillar.metalk8s.endpoints["salt-master"][0].ip'),
     ("Fetch {{ name }}:", "include: [metalk8s.salt.minion.installed]\n\nFetch {{ name }}:"),
 )
+KUBE_PROXY_PATCHES = (("mode: nftables", "mode: iptables"),)
+# flannel stands in for Calico. It takes the first of these interfaces that the host has.
+FLANNEL_PATCHES = (("--iface=$(HOST_IP)", "--iface=host1, --iface=$(HOST_IP)"),)
 # What an imitation serves on port 8080: its RPM repositories, and links to the artifacts.
 REPOSITORIES_ON_BOOTSTRAP = "/srv/repositories"
 # An imitation reaches this node as an ordinary user.
@@ -279,6 +289,8 @@ def _overlay_imitation(tree: Path) -> None:
     _patch_role_file(roles, "master/init.sls", MASTER_ROLE_PATCHES)
     _patch_role_file(roles, "map.jinja", KUBECONFIG_PATCHES + NODE_PATCHES)
     _patch_role_file(roles, "minion.sls", MINION_PATCHES)
+    _patch_role_file(roles, "addons/files/kube-proxy.yaml.j2", KUBE_PROXY_PATCHES)
+    _patch_role_file(roles, "addons/files/flannel.yaml.j2", FLANNEL_PATCHES)
 
 
 def _patch_role_file(roles: Path, name: str, patches: tuple[tuple[str, str], ...]) -> None:
@@ -344,6 +356,7 @@ def render_declaration(lab: Lab) -> str:
 def render_template(lab: Lab, filename: str) -> str:
     """Return a file from lab/files with its ``@NAME@`` placeholders filled in."""
     networks = NETWORKS[lab.bootstrap.address.version]
+    subnet = SUBNETS[lab.settings.family][0]
     uses_imitation = lab.settings.tree != "own"
     values = {
         **(IMITATION_CONTAINERS if uses_imitation else STANDALONE_CONTAINERS),
@@ -352,7 +365,8 @@ def render_template(lab: Lab, filename: str) -> str:
         "SALTENV": lab.settings.saltenv,
         "MINE": MINE_CONFIG,
         "ADDRESS": str(lab.bootstrap.address),
-        "NETWORK": str(SUBNETS[lab.settings.family][0]),
+        "NETWORK": str(subnet),
+        "WORKLOAD_NETWORK": str(WORKLOAD_SUBNET if lab.settings.has_workload_plane else subnet),
         "PODS": networks.pod,
         "SERVICES": networks.service,
         # Without this option, Salt resolves only IPv4 addresses.

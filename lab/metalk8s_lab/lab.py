@@ -54,6 +54,7 @@ class _SavedLayout(TypedDict, total=False):
     # The address family of the hosts.
     family: str
     rocky_release: str
+    has_workload_plane: bool
 
 
 class Lab:
@@ -66,7 +67,7 @@ class Lab:
     def __init__(self, settings: Settings) -> None:
         """Read the lab's layout from lab.json, without changing anything on the machine.
 
-        An existing lab keeps its address family and its system, regardless of ``settings``.
+        An existing lab keeps its networks and its system, regardless of ``settings``.
         """
         self._requested_family = settings.family
         self.settings = settings
@@ -76,6 +77,7 @@ class Lab:
                 settings,
                 family=layout.get("family", "ipv4"),
                 rocky_release=layout.get("rocky_release", ""),
+                has_workload_plane=layout.get("has_workload_plane", False),
             )
 
     # The interface that bootstrap.provision uses.
@@ -268,7 +270,8 @@ class Lab:
         return rootfs.build(self.settings)
 
     def _validate_system(self) -> None:
-        if (self.settings.tree == "own") == bool(self.settings.rocky_release):
+        needs_rocky = self.settings.tree != "own"
+        if needs_rocky != bool(self.settings.rocky_release):
             raise LabError(
                 f"this lab's hosts were created for another LAB_TREE than {self.settings.tree}:"
                 " set it as before, or run ./lab/lab destroy first"
@@ -307,7 +310,10 @@ class Lab:
             host.clean_up(self.settings, name)
             disk.discard(self.settings, disk.get_host_directory(self.settings, name))
         layout = _SavedLayout(
-            nodes=node_count, family=self.settings.family, rocky_release=self.settings.rocky_release
+            nodes=node_count,
+            family=self.settings.family,
+            rocky_release=self.settings.rocky_release,
+            has_workload_plane=self.settings.has_workload_plane,
         )
         (self.settings.state / "lab.json").write_text(json.dumps(layout))
 
@@ -332,6 +338,8 @@ class Lab:
             binds = [artifacts_bind] if lab_host.is_bootstrap else []
             host.launch(self.settings, lab_host, system, binds)
             host.wait_until_ready(self.settings, lab_host)
+            if self.settings.has_workload_plane:
+                network.attach_to_workload_plane(lab_host.name)
 
         for_each(launch, hosts)
 

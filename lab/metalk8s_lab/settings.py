@@ -46,6 +46,8 @@ class Settings:
     conda_channel: str = _CONDA_CHANNEL
     # The release of Rocky Linux that the hosts imitate. Empty for plain Debian hosts.
     rocky_release: str = ""
+    # Whether Pod traffic has an interface and a network of its own.
+    has_workload_plane: bool = False
 
     @property
     def host_key_type(self) -> str:
@@ -118,6 +120,7 @@ def from_environment() -> Settings:
         install=_read_choice("LAB_INSTALL", "synced", "wheel"),
         tree=tree,
         rocky_release=_ROCKY_RELEASES.get(tree, ""),
+        has_workload_plane=tree != "own" and _read_choice("LAB_PLANES", "2", "1") == "2",
         family=_read_choice("LAB_FAMILY", "ipv4", "ipv6", "dual"),
         conda_channel=os.environ.get("CONDA_FORGE_MIRROR") or _CONDA_CHANNEL,
     )

@@ -16,6 +16,9 @@ NAMESPACE = LAB_NAME
 BRIDGE = "br-lab"
 Address: TypeAlias = IPv4Address | IPv6Address
 SUBNET = IPv4Network("10.200.0.0/24")
+# The hosts of an imitation have a second interface on this bridge.
+WORKLOAD_BRIDGE = "br-workload"
+WORKLOAD_SUBNET = IPv4Network("10.201.0.0/24")
 SUBNET_6 = IPv6Network("fd00:200::/64")
 # The hosts' subnets for each address family. The first one is the cluster network.
 SUBNETS: dict[str, tuple[IPv4Network | IPv6Network, ...]] = {
@@ -61,6 +64,11 @@ class Host:
     def addresses(self) -> tuple[Address, ...]:
         """All addresses of the host, starting with the one in the cluster network."""
         return (self.address, *self.other_addresses)
+
+    @property
+    def workload_address(self) -> IPv4Address:
+        """The address of the second interface, which ends like that of the first."""
+        return WORKLOAD_SUBNET[self.address.packed[-1]]
 
     @property
     def is_bootstrap(self) -> bool:

@@ -39,7 +39,8 @@ _IMAGE_PROGRAMS = {
 # entries of all Services for leftovers, and deletes them in its next full sync.
 _PROTOCOLS = "etc/protocols"
 # What a dynamically linked Go program needs, such as the Kubernetes programs of conda-forge.
-_C_LIBRARIES = ("libc.so.6", "libdl.so.2", "libpthread.so.0", "libresolv.so.2")
+# iptables loads libm as soon as a Service has two endpoints.
+_C_LIBRARIES = ("libc.so.6", "libdl.so.2", "libm.so.6", "libpthread.so.0", "libresolv.so.2")
 BUSYBOX = "busybox"
 # Increase this to invalidate the cache when a change to the code below changes its output.
 _RECIPE_VERSION = 2

@@ -97,7 +97,7 @@ def define_cluster_images(programs: dict[str, Path], debian: Path) -> list[Image
             "etcd", "registry.k8s.io/etcd:3.6.5-0", "/usr/local/bin/etcd", [*etcd, *libc]
         ),
         *kube,
-        _define_kubernetes_image("kube-proxy", programs, tools),
+        _define_kubernetes_image("kube-proxy", programs, [*tools, *iptables]),
         _define_image(
             "coredns",
             f"registry.k8s.io/coredns/coredns:v{conda.COREDNS_VERSION}",

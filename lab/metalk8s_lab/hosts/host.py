@@ -114,6 +114,8 @@ def _build_nspawn_command(
         *(f"--bind={data / name}:{target}" for name, target in disk.DATA_DIRECTORIES.items()),
         *(f"--bind-ro={bind}" for bind in binds),
     ]
+    if settings.has_workload_plane:
+        options.append(f"--network-veth-extra={network.name_workload_link(host.name)}:host1")
     return [*network.ENTER, "systemd-nspawn", *options]
 
 
@@ -232,7 +234,7 @@ def clean_up(settings: Settings, name: str) -> None:
         if time.monotonic() > deadline:
             raise LabError(f"{name}: these processes cannot be killed: {sorted(pids)}")
         time.sleep(0.05)
-    network.remove_interface(name)
+    network.remove_interfaces(name)
     disk.unmount_root(settings, name)
     cgroups.remove(name)
 

@@ -11,7 +11,17 @@ from pathlib import Path
 
 from metalk8s_lab.command import run
 from metalk8s_lab.settings import Settings
-from metalk8s_lab.topology import Host, list_gateways
+from metalk8s_lab.topology import WORKLOAD_SUBNET, Host, list_gateways
+
+_WORKLOAD_CONFIG = """[Match]
+Name=host1
+
+[Network]
+Address={address}
+ConfigureWithoutCarrier=yes
+LinkLocalAddressing=no
+IPv6AcceptRA=no
+"""
 
 
 def ensure_key_pair(path: Path, comment: str, key_type: str = "ed25519") -> None:
@@ -54,6 +64,10 @@ def install(settings: Settings, host: Host, root: Path) -> None:
     (root / "etc/hosts").write_text(f"127.0.0.1 localhost\n{host_entries}")
     network_config = _render_network_config(host, settings.family)
     (root / "etc/systemd/network/10-host0.network").write_text(network_config)
+    if settings.has_workload_plane:
+        address = f"{host.workload_address}/{WORKLOAD_SUBNET.prefixlen}"
+        workload_config = _WORKLOAD_CONFIG.format(address=address)
+        (root / "etc/systemd/network/10-host1.network").write_text(workload_config)
 
     public_key = settings.ssh_key.with_suffix(".pub").read_text()
     deploy_uid = (root / "home/deploy").stat().st_uid

@@ -1,4 +1,4 @@
-"""Manage the lab's network: a namespace with one bridge and no uplink.
+"""Manage the lab's network: a namespace with a bridge for each plane, and no uplink.
 
 The network of the machine is never changed.
 """
@@ -8,7 +8,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from metalk8s_lab.command import run, succeeds
-from metalk8s_lab.topology import BRIDGE, NAMESPACE, list_gateways
+from metalk8s_lab.topology import BRIDGE, NAMESPACE, WORKLOAD_BRIDGE, list_gateways
 
 NAMESPACE_FILE = Path("/run/netns") / NAMESPACE
 # The prefix that runs a command in the lab's network namespace. `ip netns exec` would also remount
@@ -25,7 +25,7 @@ def exists() -> bool:
 
 
 def create(family: str) -> None:
-    """Create the lab's network namespace and its bridge, unless they exist.
+    """Create the lab's network namespace and its bridges, unless they exist.
 
     ``family`` is "ipv4", "ipv6" or "dual", and determines the bridge's addresses.
     """
@@ -34,23 +34,32 @@ def create(family: str) -> None:
     delete()
     run(["ip", "netns", "add", NAMESPACE])
     run([*ENTER, "ip", "link", "set", "lo", "up"])
-    run([*ENTER, "ip", "link", "add", BRIDGE, "type", "bridge", "forward_delay", "0"])
+    for bridge in (WORKLOAD_BRIDGE, BRIDGE):
+        run([*ENTER, "ip", "link", "add", bridge, "up", "type", "bridge", "forward_delay", "0"])
     for address, length in list_gateways(family):
         run([*ENTER, "ip", "address", "add", f"{address}/{length}", "dev", BRIDGE])
-    run([*ENTER, "ip", "link", "set", BRIDGE, "up"])
 
 
-def remove_interface(host: str) -> None:
-    """Remove the network interface of a stopped host.
+def name_workload_link(host: str) -> str:
+    return f"vw-{host}"
 
-    The kernel would remove it only after a delay, during which the host cannot start again.
+
+def attach_to_workload_plane(host: str) -> None:
+    """Connect the second interface of a running host. systemd-nspawn supports only one bridge."""
+    run([*ENTER, "ip", "link", "set", name_workload_link(host), "master", WORKLOAD_BRIDGE, "up"])
+
+
+def remove_interfaces(host: str) -> None:
+    """Remove the network interfaces of a stopped host.
+
+    The kernel would remove them only after a delay, during which the host cannot start again.
     """
-    link = f"vb-{host}"
-    if exists() and succeeds([*ENTER, "ip", "link", "show", link]):
-        succeeds([*ENTER, "ip", "link", "delete", link])  # the kernel may have deleted it meanwhile
+    if exists():
+        for link in (f"vb-{host}", name_workload_link(host)):
+            succeeds([*ENTER, "ip", "link", "delete", link])  # It may not exist.
 
 
 def delete() -> None:
-    """Remove the namespace and its bridge, or the empty namespace file left by a crash."""
+    """Remove the namespace and its bridges, or the empty namespace file left by a crash."""
     if NAMESPACE_FILE.exists() and not succeeds(["ip", "netns", "delete", NAMESPACE]):
         NAMESPACE_FILE.unlink(missing_ok=True)
