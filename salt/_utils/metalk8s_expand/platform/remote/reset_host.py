@@ -220,8 +220,8 @@ SKIPPED_TABLE_PATTERN = re.compile(r"^# Table `(\w+)' (?:is|contains) incompatib
 IPSET_PATTERN = re.compile(r"^(?:cali|KUBE-)\S*$", re.M)
 # Flags that ``ip route show`` prints but ``ip route delete`` does not accept.
 ROUTE_STATES = ("linkdown", "dead", "offload", "trap", "pervasive")
-# The nftables tables of kube-proxy and flannel.
-NFT_TABLES = ("kube-proxy", "flannel-ipv4", "flannel-ipv6")
+# The nftables tables of kube-proxy, Calico and flannel.
+NFT_TABLES = ("kube-proxy", "calico", "calico-arp", "flannel-ipv4", "flannel-ipv6")
 # The nftables table of the portmap CNI plugin, which Podman may also use.
 NFT_PORTMAP_TABLE = "cni_hostport"
 ENVIRONMENT = {
@@ -1210,8 +1210,10 @@ def remove_iptables_rules(host):
 
     Rules are deleted one by one, so that all others keep their place and their counters.
     """
+    has_sets = False
     for program in ("iptables", "ip6tables"):
         saved_rules = host.list_objects(program + "-save")
+        has_sets |= "--match-set cali" in saved_rules
         for table in SKIPPED_TABLE_PATTERN.findall(saved_rules):
             host.left.append(
                 f"any rules of the cluster in the table {table}, which {program}-save cannot read;"
@@ -1226,6 +1228,11 @@ def remove_iptables_rules(host):
             host.failed.append(f"{program} keeps rules of the cluster: {truncate_output(output)}")
         else:
             host.changes.append(f"removed {format_count(count, 'rule')} of {program}")
+    if has_sets and host.run("ipset", "version")[0] == EXIT_NOT_FOUND:
+        host.left.append(
+            "Calico's IP sets, because ipset is not installed; they are harmless, and a reboot"
+            " removes them"
+        )
     for name in IPSET_PATTERN.findall(host.list_objects("ipset", "list", "-name")):
         if host.try_delete("ipset", "destroy", name):
             host.changes.append("removed the set " + name)

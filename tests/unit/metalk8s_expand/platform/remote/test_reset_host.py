@@ -539,6 +539,17 @@ class TestNodeOfMetalk8s:
 
         assert any("table nat" in line for line in reset_host.handle_request(host)["left"])
 
+    @pytest.mark.parametrize("has_ipset", [False, True])
+    def test_objects_of_calico_are_removed_or_reported(self, rocky: HostFiles, has_ipset) -> None:
+        outputs = {"nft list tables": (0, "table arp calico-arp"), "nft delete": (0, "")}
+        outputs["iptables-save"] = (0, "*nat\n-A cali-nat -m set --match-set cali40 src\nCOMMIT")
+        host = rocky.host({**outputs, "ipset": (0 if has_ipset else 127, "")})
+
+        left = reset_host.handle_request(host)["left"]
+
+        assert "nft delete table arp calico-arp" in host.commands
+        assert any("ipset" in line for line in left) != has_ipset
+
     def test_only_the_archives_of_a_registry_copy_are_unmounted(self, rocky: HostFiles) -> None:
         host = rocky.host({"umount": (0, "")})
         names = ["metalk8s-134.0.5", "solution-1.0", "other-product"]
