@@ -10,6 +10,7 @@ from tests.simulation.cluster import SPARE_ADDRESS, Cluster
 pytestmark = pytest.mark.heavy
 
 INFRA = "node-role.kubernetes.io/infra"
+PERSISTENT_VOLUMES = "/api/v1/persistentvolumes"
 
 
 @pytest.fixture
@@ -25,6 +26,7 @@ def site(tmp_path, child_processes, simulation):
         (dependents.REGISTRY_COPIES, {"name": "repositories-infra-1", **pod}, bound),
     ):
         cluster.kube.put(kind.path, {"metadata": metadata, "spec": spec})
+    cluster.kube.put(PERSISTENT_VOLUMES, {"metadata": {"name": "prometheus"}, "spec": {}})
     return cluster
 
 
@@ -59,6 +61,23 @@ def test_new_host_gets_the_command_that_prepares_the_volumes(site, resumes):
 
     command = f"salt infra-1 state.sls metalk8s.volumes saltenv={site.saltenv}"
     assert follow_up["volumes-need-preparing"] == [command]
+
+
+@pytest.mark.parametrize(
+    ("prepared_at", "is_stale"), [(None, False), ("11:00", True), ("13:00", False)]
+)
+def test_volume_created_before_a_retry_needs_no_preparation(site, prepared_at, is_stale):
+    site.declare("w-2")
+    site.kube.pod_network.faults["w-2"] = "dns"
+    assert not site.expand()["ok"]
+    site.repair()
+    site.node("w-2")["metadata"]["creationTimestamp"] = "2027-01-01T12:00:00Z"
+    site.kube.put(dependents.VOLUMES.path, {"metadata": {"name": "v"}, "spec": {"nodeName": "w-2"}})
+    if prepared_at:
+        metadata = {"name": "v", "creationTimestamp": f"2027-01-01T{prepared_at}:00Z"}
+        site.kube.put(PERSISTENT_VOLUMES, {"metadata": metadata, "spec": {}})
+
+    assert ("volumes-need-preparing" in list_follow_up(site.expand())) == is_stale
 
 
 @pytest.mark.parametrize("details", [{"cause": FORBIDDEN}, {}], ids=["forbidden", "failed"])

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from typing import Any
 
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.nodes import roles
@@ -41,7 +42,7 @@ def find_follow_up(
     if new_nodes and volumes is None:
         tasks.append(_build_volume_check(new_nodes))
     for node in new_nodes:
-        if names := _select(volumes, node):
+        if names := _list_unprepared(cluster.kube, node, _select(volumes, node)):
             task = dependents.VOLUME_PREPARATION.render(
                 node.name, names, format_saltenv(node.version)
             )
@@ -66,6 +67,29 @@ def _load_volumes(kube: Kube) -> dependents.Lookup | None:
 
 def _select(volumes: dependents.Lookup | None, node: NodeSpec) -> Sequence[str]:
     return volumes({"metadata": {"name": node.name}}) if volumes else []
+
+
+def _list_unprepared(kube: Kube, node: NodeSpec, volumes: Sequence[str]) -> Sequence[str]:
+    """Return the Volumes that the storage operator has prepared for an earlier Node of this name.
+
+    It creates a PersistentVolume of the same name at that time, and never looks at the disk again.
+    """
+    if not volumes:
+        return []
+    try:
+        registered = _get_creation_time(kube.node(node.name) or {})
+        persistent = {name: kube.get(f"/api/v1/persistentvolumes/{name}") for name in volumes}
+    except UnreachableError as error:
+        log.warning("cannot read the PersistentVolumes of %s: %s", node.name, error)
+        return volumes
+    return [
+        name for name, obj in persistent.items() if obj and _get_creation_time(obj) <= registered
+    ]
+
+
+def _get_creation_time(obj: Mapping[str, Any]) -> str:
+    """Return a timestamp in UTC, which sorts by time."""
+    return str(obj.get("metadata", {}).get("creationTimestamp", ""))
 
 
 def _build_volume_check(nodes: Sequence[NodeSpec]) -> FollowUpData:

@@ -213,6 +213,7 @@ class TestFollowUp:
         metalk8s.declare("infra-1", "infra-2")
         volume = {"metadata": {"name": "prometheus"}, "spec": {"nodeName": "infra-1"}}
         metalk8s.kube.put(dependents.VOLUMES.path, volume)
+        metalk8s.kube.put("/api/v1/persistentvolumes", {"metadata": {"name": "prometheus"}})
 
         assert list_follow_up(metalk8s.expand()) == {
             "monitoring-volumes": ["infra-2"],
