@@ -54,6 +54,7 @@ class CheckName(StrEnum):
     ETCD_INBOUND = "etcd-inbound"
     # The network interfaces are up, and carry packets of the configured MTU.
     LINKS = "links"
+    BGP = "bgp"
     FIREWALL = "firewall"
     # The host has no files or network interfaces from a previous cluster.
     LEFTOVERS = "leftovers"

@@ -26,9 +26,12 @@ def list_internal_ips(node_obj: NodeObject) -> list[str]:
 
 def list_host_addresses(node_obj: NodeObject) -> list[str]:
     """Return the addresses of the Node's host on the control plane and on the workload plane."""
+    return [*list_internal_ips(node_obj), *list_calico_addresses(node_obj)]
+
+
+def list_calico_addresses(node_obj: NodeObject) -> list[str]:
     interfaces = filter(None, map(get_annotations(node_obj).get, CALICO_ADDRESS_ANNOTATIONS))
-    workload_plane = [canonicalize(sanitize(each.partition("/")[0])) for each in interfaces]
-    return [*list_internal_ips(node_obj), *workload_plane]
+    return [canonicalize(sanitize(each.partition("/")[0])) for each in interfaces]
 
 
 def get_internal_ip(node_obj: NodeObject) -> str:

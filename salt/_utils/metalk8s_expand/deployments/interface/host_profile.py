@@ -91,6 +91,7 @@ class NetworkPlugin:
     tunnel_header_bytes: int | None
     # Whether it appends a rule that accepts Pod traffic to the FORWARD chain.
     accepts_forwarding: bool
+    uses_bgp: bool = False
 
 
 @dataclass(frozen=True)

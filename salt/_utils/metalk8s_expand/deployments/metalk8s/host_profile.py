@@ -28,7 +28,7 @@ DEFAULTS_FILE = "metalk8s/defaults.yaml"
 
 # It creates one interface per Pod, and uses IP-in-IP tunnels.
 CALICO = NetworkPlugin(
-    pod_interface="cali0123456789a", tunnel_header_bytes=20, accepts_forwarding=True
+    pod_interface="cali0123456789a", tunnel_header_bytes=20, accepts_forwarding=True, uses_bgp=True
 )
 
 PROFILE = HostProfile(

@@ -25,7 +25,10 @@ from metalk8s_expand.cluster.hosts import prepared_hosts, roster
 from metalk8s_expand.cluster.nodes import drain_rules, health, roles, termination
 from metalk8s_expand.cluster.nodes.address_conflicts import ConflictingNode
 from metalk8s_expand.cluster.nodes.manifest import VERSION_LABEL
-from metalk8s_expand.cluster.nodes.node_addresses import collect_node_addresses
+from metalk8s_expand.cluster.nodes.node_addresses import (
+    collect_node_addresses,
+    list_calico_addresses,
+)
 from metalk8s_expand.deployments.cluster_wide.known_profiles import ALL_PROFILES
 from metalk8s_expand.deployments.interface.host_profile import HostProfile
 from metalk8s_expand.deployments.resolver import resolve_deployment
@@ -248,6 +251,7 @@ def _describe_nodes(
             for entry in status.get("addresses") or ()
             if entry.get("type") in IP_ADDRESS_TYPES
         )
+        calico_addresses = tuple(list_calico_addresses(node))
         existing_nodes[name] = ExistingNode(
             name=name,
             addresses=addresses,
@@ -257,7 +261,8 @@ def _describe_nodes(
             version=get_labels(node).get(VERSION_LABEL, ""),
             deployed=health.is_deployed(node),
             state=ConflictingNode.from_node(node, declared_names),
-            workload_address=workload_addresses.get(name, ""),
+            workload_address=workload_addresses.get(name) or next(iter(calico_addresses), ""),
+            calico_addresses=calico_addresses,
         )
     return existing_nodes
 

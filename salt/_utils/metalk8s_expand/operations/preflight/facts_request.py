@@ -37,7 +37,7 @@ HostReadOverrides = Mapping[str, str | float]
 
 
 class ListenRequest(TypedDict):
-    """Tells a new host to listen on the etcd ports, to see whether other etcd nodes can connect.
+    """Tells a new host to listen on some ports, to see whether other nodes can connect.
 
     The host listens on ``address`` until every address in ``peers`` has connected to each port, or
     until the time is up.

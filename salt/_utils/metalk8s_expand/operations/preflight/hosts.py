@@ -16,8 +16,12 @@ from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.hosts import duplicates, roster
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
-from metalk8s_expand.operations.preflight import findings, ssh
-from metalk8s_expand.operations.preflight.checks.context import CheckContext, ClusterFacts
+from metalk8s_expand.operations.preflight import bgp_port, findings, ssh
+from metalk8s_expand.operations.preflight.checks.context import (
+    BgpConnections,
+    CheckContext,
+    ClusterFacts,
+)
 from metalk8s_expand.operations.preflight.checks.facts import FACTS_SCHEMA, HostFacts
 from metalk8s_expand.operations.preflight.checks.machines import has_kubelet
 from metalk8s_expand.operations.preflight.cluster_facts import collect_cluster_facts
@@ -55,6 +59,7 @@ class _FactsResponse:
     facts: HostFacts
     # The master's clock when the facts arrived.
     received_at: float
+    bgp: BgpConnections | None = None
 
 
 def announce_hosts(progress: ProgressCallback, nodes: Sequence[NodeSpec]) -> None:
@@ -163,7 +168,7 @@ def gather_facts_and_check_hosts(
     minions: Minions | None = None,
     sources: Mapping[str, HostReadOverrides] = {},
 ) -> PreflightResult:
-    """Gather the facts of every host, with one SSH call per host, and run the preflight checks.
+    """Gather the facts of every host over SSH, and run the preflight checks.
 
     While the facts script runs, the existing etcd nodes test their connections to the new
     ones. That test is a Salt job started through ``minions``, and is skipped if ``minions`` is
@@ -172,6 +177,7 @@ def gather_facts_and_check_hosts(
     thresholds = settings.thresholds
     cluster_facts = _exclude_new_nodes(cluster_facts, nodes)
     new_members = {node.name: node.address for node in nodes if node.is_etcd}
+    nodes_by_name = {node.name: node for node in nodes}
     requests = {}
     for node in nodes:
         overrides = sources.get(node.name) or {}
@@ -179,7 +185,13 @@ def gather_facts_and_check_hosts(
 
     def gather(target: Target) -> _FactsResponse:
         facts = _gather_facts(target, requests[target.name], settings)
-        return _FactsResponse(facts, received_at=clock.now())
+        received_at = clock.now()
+        if CheckName.BGP in settings.get_skipped_checks(target.name):
+            return _FactsResponse(facts, received_at)
+        node = nodes_by_name[target.name]
+        host = CheckContext(node, facts, {}, received_at, cluster_facts, thresholds=thresholds)
+        bgp = bgp_port.probe(host, lambda request: _gather_facts(target, request, settings))
+        return _FactsResponse(facts, received_at, bgp)
 
     # New etcd members listen only briefly, and all of them must do so while the existing members
     # are connecting. So the script is started on their hosts first, and on all of them at once.
@@ -226,6 +238,7 @@ def _check_responses(
                 cluster=cluster_facts,
                 inbound=connectivity.get_results(node.address, listen_start, listen_end),
                 thresholds=settings.thresholds,
+                bgp=response.bgp,
             )
         )
     all_findings = findings.run_checks(hosts, settings.get_skipped_checks)

@@ -864,11 +864,13 @@ def probe_workload_plane(host):
     None, and ``problem`` is the error, if any, of a TCP connection to Calico's BGP port.
     """
     request = host.request.get("workload_paths") or {"peers": []}
+    # A second connection from a host that runs Calico would reset its BGP session.
+    may_connect = request["peers"] and BGP_PORT not in (list_listening_ports(host) or ())
 
     def probe(address):
         passes = probe_packet_size(address, request["mtu"])
         # The timeout exceeds the three seconds after which the kernel gives up on a neighbor.
-        problem = try_connect(address, BGP_PORT, 4) if passes is None else ""
+        problem = try_connect(address, BGP_PORT, 4) if passes is None and may_connect else ""
         return {"passes": passes, "problem": problem}
 
     return map_in_parallel(probe, request["peers"], host.compute_deadline(8))
@@ -1131,7 +1133,7 @@ def connect_all(targets, window):
 
 
 def listen_for_peers(host):
-    """Test that the other etcd nodes can reach this host, by listening on the etcd ports.
+    """Test that other nodes can reach this host, by listening on the ports of etcd or BGP.
 
     Listening ends when each of those nodes has connected to every port, or after
     ``request["window"]`` seconds. Returns, for each port, any error from listening and the
@@ -1142,7 +1144,8 @@ def listen_for_peers(host):
     request = host.request.get("listen")
     if not request:
         return None
-    if read_minion_id(host) == host.request.get("node") and not host.request.get("adds_etcd"):
+    has_minion = "node" in host.request and read_minion_id(host) == host.request["node"]
+    if has_minion and not host.request.get("adds_etcd"):
         return {}
     results = {}
     clients_by_server = {}

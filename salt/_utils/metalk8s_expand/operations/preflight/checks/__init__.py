@@ -5,6 +5,7 @@ Each check is a function of facts that were gathered beforehand, and does no I/O
 
 # Importing a module registers its checks.
 from metalk8s_expand.operations.preflight.checks import (  # noqa: F401
+    bgp,
     connectivity,
     firewall,
     identity,

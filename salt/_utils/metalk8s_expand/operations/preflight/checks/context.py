@@ -163,6 +163,8 @@ class ExistingNode:
     state: ConflictingNode | None = None
     # The address that the deployment selected for the node in the workload plane.
     workload_address: str = ""
+    # The addresses that Calico has recorded on the Node. It rejects them on any other.
+    calico_addresses: tuple[str, ...] = ()
 
     @property
     def status(self) -> ConflictingNode:
@@ -182,6 +184,17 @@ class HostPort:
     address: str
     port: int
     pod: str
+
+
+@dataclass(frozen=True)
+class BgpConnections:
+    """Connections to BGP ports. A result is an error, empty for success, or None if unknown."""
+
+    # The host's own address and port.
+    endpoint: str
+    inbound: str | None
+    # By the name and the endpoint of the peer.
+    outbound: Mapping[str, str | None]
 
 
 @dataclass(frozen=True)
@@ -239,6 +252,20 @@ class ClusterFacts:
     wiped_node: str | None = None
     # All fully or partly prepared hosts, by node name.
     preparations: Mapping[str, Preparation] = field(default_factory=dict)
+
+    @cached_property
+    def owners_by_address(self) -> Mapping[str, Sequence[ExistingNode]]:
+        """The Nodes that have each address, on either plane."""
+        owners: dict[str, list[ExistingNode]] = {}
+        for node in self.nodes.values():
+            for address in {*node.addresses, node.workload_address, *node.calico_addresses} - {""}:
+                owners.setdefault(address, []).append(node)
+        return owners
+
+    @cached_property
+    def bootstrap_workload_address(self) -> str:
+        addresses = (node.workload_address for node in self.nodes.values() if node.status.bootstrap)
+        return next(addresses, "")
 
     def get_profile(self, node: NodeSpec) -> HostProfile:
         return self.profiles.get(node.version, DEFAULT_PROFILE)
@@ -303,6 +330,8 @@ class CheckContext:
     # The dead Node, if any, whose address this host has taken over; see ``find_replaced_node``. Set
     # by ``findings.run_checks``.
     replaced_node: ExistingNode | None = None
+    # None if the BGP port is not tested on this host.
+    bgp: BgpConnections | None = None
 
     @property
     def name(self) -> str:
@@ -414,6 +443,11 @@ class CheckContext:
         if self.replaced_node:
             names.discard(self.replaced_node.name)
         return sorted(names)
+
+    def find_other_owner(self, address: str) -> ExistingNode | None:
+        """Return a Node of another name that has this address on either plane."""
+        owners = self.cluster.owners_by_address.get(address, ())
+        return next((owner for owner in owners if owner.name != self.name), None)
 
     def find_plane_addresses(self, cidrs: Iterable[str]) -> list[str]:
         """Return the host's IP addresses in a plane, the one that the deployment uses first.

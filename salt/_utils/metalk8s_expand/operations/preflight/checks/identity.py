@@ -131,7 +131,7 @@ def check_mac(host: CheckContext) -> CheckFailure | None:
 
 @check(CheckName.ADDRESS)
 def check_address(host: CheckContext) -> CheckFailure | None:
-    """Check that the host, and no other machine, has the node's address from the pillar."""
+    """Check that the host, and no other machine, has the node's address on each plane."""
     declared = host.node.address
     addresses = require_fact(host.facts.get("addresses"), "addresses")
     if declared not in addresses:
@@ -152,21 +152,49 @@ def check_address(host: CheckContext) -> CheckFailure | None:
             address_conflicts.build_replacement_hint(host.node, replaced.status),
             code="address-of-dead-node",
         )
-    duplicates = host.find_duplicates(IdentifierKind.ADDRESS, [declared])
-    if not duplicates:
-        return _check_arp_replies(host)
-    return CheckFailure(
-        f"{declared}, also on {', '.join(duplicates)}",
-        "a unique one",
-        "give one of these machines another address; if it is this host, update the pillar too",
-        code="address-duplicate",
-    )
+    return _check_known_machines(host) or _check_arp_replies(host)
+
+
+def _list_used_addresses(host: CheckContext) -> list[str]:
+    return [host.node.address, *host.find_plane_addresses(host.cluster.workload_plane)[:1]]
+
+
+def _check_known_machines(host: CheckContext) -> CheckFailure | None:
+    """Report a Node or another new host that has one of the host's addresses in either plane."""
+    cluster = host.cluster
+    used = _list_used_addresses(host)
+    # Calico may detect any address in its plane. On a working node, the others can be virtual IPs.
+    planes = () if host.keeps_installation else (*cluster.control_plane, *cluster.workload_plane)
+    for address in dict.fromkeys([*used, *host.find_plane_addresses(planes)]):
+        owner = host.find_other_owner(address)
+        names = host.find_duplicates(IdentifierKind.ADDRESS, [address]) if address in used else []
+        if owner and address != host.node.address and not owner.status.ready:
+            return CheckFailure(
+                f"{address}, also on Node {owner.name}, which is not Ready",
+                "a unique one",
+                Hint(
+                    "give this host another address, or ",
+                    address_conflicts.build_replacement_hint(host.node, owner.status),
+                ),
+                code="address-of-dead-node",
+            )
+        if owner and owner.name not in names:
+            names.append(owner.name)
+        if names:
+            return CheckFailure(
+                f"{address}, also on {', '.join(names)}",
+                "a unique one",
+                "give one of these machines another address; if it is this host, update the pillar"
+                " too",
+                code="address-duplicate",
+            )
+    return None
 
 
 def _check_arp_replies(host: CheckContext) -> CheckFailure | None:
     """Report a machine on the host's link that claims the node's address in either plane."""
     conflicts = require_fact(host.facts.get("address_conflicts"), "address_conflicts")
-    used = [host.node.address, *host.find_plane_addresses(host.cluster.workload_plane)[:1]]
+    used = _list_used_addresses(host)
     probed = {address: conflicts[address] for address in used if address in conflicts}
     duplicates = [
         f"{address}, also on the machine with the MAC {', '.join(macs)}"

@@ -13,6 +13,7 @@ from metalk8s_expand.operations.preflight.checks.context import (
     CheckContext,
     CheckFailure,
     ClusterFacts,
+    ExistingNode,
     Severity,
     UnknownFactError,
     require_fact,
@@ -73,14 +74,19 @@ def select_ping_targets(node: NodeSpec, cluster: ClusterFacts) -> list[str]:
     """
     if not _has_separate_workload_plane(node, cluster):
         return []
+    return [peer.workload_address for peer in select_workload_peers(node, cluster)]
+
+
+def select_workload_peers(node: NodeSpec, cluster: ClusterFacts) -> list[ExistingNode]:
+    """Return a few other Ready nodes with a known address in the workload plane."""
     peers = []
     for other in cluster.nodes.values():
         if not other.workload_address or not other.status.ready or other.name == node.name:
             continue
-        # The address comes from a minion's grains, which are not trusted, so ping it only if it is
+        # The address comes from a minion's grains, which are not trusted, so use it only if it is
         # in the configured networks.
         if _is_in_workload_plane(other.workload_address, cluster):
-            peers.append(other.workload_address)
+            peers.append(other)
         if len(peers) == MAX_PING_TARGETS:
             break
     return peers

@@ -20,6 +20,7 @@ from metalk8s_expand.operations.preflight import findings
 from metalk8s_expand.operations.preflight.checks import context as checks_context
 from metalk8s_expand.operations.preflight.checks import resources
 from metalk8s_expand.operations.preflight.checks.context import (
+    BgpConnections,
     CheckContext,
     ClusterFacts,
     Endpoint,
@@ -405,6 +406,7 @@ FAULTS: list[tuple[str, str, str, CheckContext]] = [
     ("mtu", W, "those of TCP do", host({"paths|10.200.0.10": {"gateway": "", "mtu": 9000, "passes": False, "tcp_passes": True}})),
     ("links", E, "host0 (10.200.0.11, control plane) has no carrier", host({"interfaces|host0|carrier": False})),
     ("links", E, "has no carrier", host({"system": ROCKY["system"], "interfaces|host0|carrier": False}, cluster=replace(METALK8S, workload_mtu=None))),
+    ("bgp", E, "timed out", replace(host(), bgp=BgpConnections(f"{ADDRESS}:179", "timed out", {}))),
     ("firewall", E, "the chain inet site base drops TCP 10250, TCP 6443", host({"filters": FILTERS["nft: input, reject"]})),
     ("firewall", E, "the chain ip filter FORWARD drops the traffic of Pods", host({"filters": FILTERS["iptables-nft: forward policy"]})),
     ("repositories", E, "no OS repository", metalk8s({"repositories|enabled": []})),

@@ -502,7 +502,7 @@ def test_host_without_facts_has_only_unknown_findings() -> None:
     reported = findings.run_checks([CheckContext(hosts.node(), {}, {}, 0.0)])
     assert {finding.severity for finding in reported} == {U}
     # Some checks do not apply without facts of the cluster.
-    assert len(reported) >= len(CHECK_NAMES) - 4
+    assert len(reported) >= len(CHECK_NAMES) - 5
 
 
 def test_check_is_skipped_on_named_node_only() -> None:

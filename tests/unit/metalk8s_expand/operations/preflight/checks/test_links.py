@@ -1,21 +1,25 @@
-"""The check ``links``: the state, the MTU and the reach of the interfaces of both planes."""
+"""The interfaces of both planes: their state, MTU, addresses and reach."""
 
 from __future__ import annotations
 
 import dataclasses
 from typing import Any
 
+import mock
 import pytest
 
 from metalk8s_expand.cluster.config.thresholds import Thresholds
 from metalk8s_expand.cluster.nodes.address_conflicts import ConflictingNode
+from metalk8s_expand.operations.preflight import bgp_port
 from metalk8s_expand.operations.preflight.checks.context import (
+    BgpConnections,
     CheckContext,
     ClusterFacts,
     ExistingNode,
     Severity,
 )
 from metalk8s_expand.operations.preflight.facts_request import build_request
+from metalk8s_expand.operations.preflight.findings import run_checks
 from tests.unit.metalk8s_expand.operations.preflight.checks import hosts
 from tests.unit.metalk8s_expand.operations.preflight.checks.hosts import checks, interface
 
@@ -110,3 +114,48 @@ def test_only_ready_nodes_in_the_workload_plane_are_probed() -> None:
 
     peers = ["10.150.0.20", "10.150.0.21", "10.150.0.22"]
     assert request["workload_paths"] == {"peers": peers, "mtu": 1460}
+
+
+@pytest.mark.parametrize("address", ["10.150.0.5", "10.150.0.6"])
+@pytest.mark.parametrize("is_annotated", [False, True])
+@pytest.mark.parametrize(
+    ("is_ready", "code"), [(True, "address-duplicate"), (False, "address-of-dead-node")]
+)
+def test_workload_address_of_another_node_is_rejected(address, is_annotated, is_ready, code):
+    source = {"calico_addresses": (address,)} if is_annotated else {"workload_address": address}
+    owner = ExistingNode("old", state=ConflictingNode("old", ready=is_ready), **source)
+    cluster = dataclasses.replace(SEPARATE, nodes={**SEPARATE.nodes, "old": owner})
+    host = make_host({"interfaces|eth1": interface("10.150.0.5", "10.150.0.6")}, cluster)
+
+    assert [finding.code for finding in run_checks([host], lambda name: ())] == [code]
+
+
+@pytest.mark.parametrize(
+    ("inbound", "outbound", "severity"),
+    [
+        ("", [], None),
+        ("", ["", ""], None),
+        ("connection refused", [""], Severity.ERROR),
+        ("", ["no answer"], Severity.ERROR),
+        ("", ["no answer", ""], Severity.WARNING),
+        (None, [""], Severity.UNKNOWN),
+        ("", [None], Severity.UNKNOWN),
+    ],
+)
+def test_bgp_port_is_needed_in_both_directions(inbound, outbound, severity):
+    bgp = BgpConnections("10.150.0.5:179", inbound, dict(zip("ab", outbound, strict=False)))
+
+    findings = checks(dataclasses.replace(make_host({}), bgp=bgp))
+
+    assert findings == ([("bgp", severity)] if severity else [])
+
+
+def test_running_bgp_daemon_gets_no_second_connection():
+    owner = ExistingNode("other", calico_addresses=("10.150.0.5",))
+    taken = dataclasses.replace(SEPARATE, nodes={"other": owner})
+    clone = make_host({"address_conflicts": {"10.150.0.5": ["52:54:00:00:00:99"]}})
+
+    for host in (clone, make_host({"ports": [179]}), make_host({}, taken)):
+        with mock.patch.object(bgp_port, "try_connections") as connect:
+            assert bgp_port.probe(host, connect) is None
+        connect.assert_not_called()
