@@ -16,11 +16,13 @@ class FakePodNetwork:
     """``faults`` maps a node name, or "*" for all nodes, to what does not work there.
 
     The faults are "kubelet", "full", "image", "slow-pull", "tools", "sandbox", "forwarding",
-    "runtime", "inbound" and "dns".
+    "runtime", "inbound", "policy" and "dns".
     """
 
     def __init__(self) -> None:
         self.faults = {}
+        # Sets of two nodes that drop each other's packets, although they have routes.
+        self.broken_pairs = []
         self.namespace = None
         self.pods = {}
         self.services = {}
@@ -88,10 +90,15 @@ class FakePodNetwork:
         fault = self._get_fault(pod)
         # Services get no address here, so each check has the name of its target.
         target = self.pods.get(container["command"][-1].rpartition(":")[0])
-        if container["name"] == "dns" and fault == "dns":
+        if fault == "policy" or container["name"] == fault == "dns":
             return False
         if target is None:
             return container["name"] == "external" and fault != "forwarding"
         if target["spec"]["nodeName"] == pod["spec"]["nodeName"]:
             return True
+        if not self._carries_traffic(pod["spec"]["nodeName"], target["spec"]["nodeName"]):
+            return False
         return fault != "forwarding" and self._get_fault(target) in (None, "dns")
+
+    def _carries_traffic(self, node, peer):
+        return {node, peer} not in self.broken_pairs

@@ -189,7 +189,9 @@ def events(
     hold(master)
     ask_for_nodes(master)
     clock = FakeClock()
-    pod_test = PodTest(kube, lambda node: "busybox", clock, deletes_leftovers=True)
+    pod_test = PodTest(
+        ClusterContext(master.opts, kube), lambda node: "busybox", clock, deletes_leftovers=True
+    )
     [error] = pod_test.test_nodes(["plan-w"], clock).values()
     assert "no kubelet reports" in str(error)
     assert pods.PodPair(kube, "owner", "plan-w", "boot", 0.0).read_start_failure() is None

@@ -203,6 +203,7 @@ def expand_and_check_adjustments(imitation, workers):
         report = run_successfully("expand", f"nodes={','.join(added)}", "probe=True", launcher=True)
 
     disruption.assert_unnoticed(observed)
+    assert report["untested"] == []
     codes = [note["code"] for note in report["note_details"]]
     assert "api-proxies-updated" in codes, report["notes"]
     wait_for_used_servers("bootstrap", ["10.200.0.10", "10.200.0.11"])

@@ -25,7 +25,7 @@ class Api(KubeWithKubelets):
         super().__init__(clock=cluster.clock)
         self._cluster = cluster
         self._node_counts = Counter()
-        self.pod_network = _PodNetwork(self.dead_kubelets)
+        self.pod_network = _PodNetwork(self.dead_kubelets, cluster.routing)
 
     def request(self, method, path, body=None, query=None, content_type="application/json"):
         serve = partial(super().request, method, path, body, query, content_type)
@@ -110,9 +110,10 @@ def _summarize(node):
 
 
 class _PodNetwork(FakePodNetwork):
-    def __init__(self, dead_kubelets):
+    def __init__(self, dead_kubelets, routing):
         super().__init__()
         self._dead_kubelets = dead_kubelets
+        self._routing = routing
 
     def list_pods(self, node):
         return [
@@ -127,6 +128,9 @@ class _PodNetwork(FakePodNetwork):
         if "dryRun" not in query:
             self.pods.pop(body["metadata"]["name"], None)
         return body
+
+    def _carries_traffic(self, node, peer):
+        return super()._carries_traffic(node, peer) and self._routing.connects(node, peer)
 
     def _get_fault(self, pod):
         is_dead = pod["spec"]["nodeName"] in self._dead_kubelets

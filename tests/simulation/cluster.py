@@ -39,6 +39,7 @@ from tests.simulation.intentions import Intentions
 from tests.simulation.machines import API_SERVER, ETCD, KUBELET, MINION, PORTS, Machine
 from tests.simulation.master import Master
 from tests.simulation.minions import Keys, Minions
+from tests.simulation.routing import Routing
 from tests.simulation.ssh import Ssh
 from tests.simulation.storage import Storage
 from tests.simulation.workloads import Workloads
@@ -117,6 +118,7 @@ class Cluster:
         self._triggers = []
 
         self.clock = Clock(self._tick)
+        self.routing = Routing(self)
         self.kube = Api(self)
         self.etcd = Etcd(self)
         self.controllers = Controllers(self)
@@ -285,6 +287,7 @@ class Cluster:
                 if "status" in self.kube.nodes_by_name.get(name, {}):
                     self.controllers.report_pod_network(name, "False")
         self.ssh.impostors.clear()
+        self.routing.blocked.clear()
         self.kube.pod_network.faults.clear()
         self.kube.rejections.clear()
         self.settle()

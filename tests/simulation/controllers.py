@@ -60,6 +60,9 @@ class Controllers:
             endpoints = [{"addresses": [address]} for address in sorted(servers)]
             self._kube.put_slice("default", "kubernetes", {"endpoints": endpoints})
         self._run_kubelets(servers)
+        for name in self._cluster.routing.settle():
+            if name in self._reports:
+                self._run_monitor(name)
 
         nodes = self._kube.nodes_by_name
         for name in sorted(self._nodes.difference(nodes)):
@@ -156,9 +159,9 @@ class Controllers:
             },
             "addresses": [{"type": "InternalIP", "address": machine.address}],
         }
+        self._cluster.routing.start(machine, node)
         self._kube.changed(node)
-        if self.monitors_pod_network:
-            self.report_pod_network(name, self._cluster.behaviors[name].pod_network)
+        self._run_monitor(name)
         if self._cluster.is_metalk8s:
             self._put_static_pod(name, "apiserver-proxy", is_ready=True)
         for role, components in health.STATIC_PODS.items():
@@ -167,6 +170,13 @@ class Controllers:
                     self._put_static_pod(name, component, programs[role])
                 else:
                     self._kube.objects[SYSTEM_PODS].pop(f"{component}-{name}", None)
+
+    def _run_monitor(self, name):
+        if self.monitors_pod_network:
+            status = self._cluster.behaviors[name].pod_network
+            self.report_pod_network(
+                name, "True" if name in self._cluster.routing.waiting else status
+            )
 
     def _put_static_pod(self, node, component, is_ready):
         pod = _build_system_pod(node, component, is_ready)

@@ -10,9 +10,11 @@ from metalk8s_expand.cluster.nodes import health, roles
 from metalk8s_expand.deployments.metalk8s import proxies, proxy_reload
 from metalk8s_expand.deployments.standalone import node_pillar, pillar_hosts, sls_names
 from metalk8s_expand.deployments.standalone import proxies as standalone_proxies
+from metalk8s_expand.operations.pod_test import routes
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.remote import nginx_proxy
 from metalk8s_expand.platform.salt.keys import ACCEPTED
+from metalk8s_expand.platform.sanitize import sanitize_json
 from tests.fakes.keys import FakeKeys
 from tests.fakes.minions import certificate
 from tests.fakes.nginx_proxies import NEEDS_RESTART, RELOADED, describe_proxy
@@ -117,7 +119,9 @@ class Minions:
     def ping(self, name):
         return name in self.run_job([name], "test.ping", [])
 
-    def run_job(self, minions, function, arguments, limit_s=60.0, waits_if_silent=False):
+    def run_job(
+        self, minions, function, arguments, limit_s=60.0, waits_if_silent=False, parse=None
+    ):
         names = list(minions)
         self.asked.append((names, function, list(arguments)))
         returns = {}
@@ -128,7 +132,7 @@ class Minions:
             except UnreachableError:
                 continue
             if waits_if_silent or not self._is_slow(name, function):
-                returns[name] = value
+                returns[name] = sanitize_json(parse(value)) if parse else value
         return returns
 
     def collect_all_returns(self, minions, function, timeout_s):
@@ -158,6 +162,8 @@ class Minions:
             return CHANGES[function](self, machine, *arguments)
         if function == proxies.READ_FUNCTION:
             return describe_proxy(machine.proxy, self.can_reload_proxy(machine.name))
+        if function == routes.READ_FUNCTION:
+            return self._cluster.routing.print_table(name)
         return READS[function](machine)
 
     # The functions that change a machine.

@@ -247,6 +247,14 @@ def add_worker_without_routes(cluster):
 
 
 @situation
+def add_worker_while_another_is_dead(cluster):
+    cluster.monitor_pod_network()
+    cluster.power_off("w-1")
+    cluster.declare("w-2")
+    return "expand w-2"
+
+
+@situation
 def redeploy_cordoned_worker(cluster):
     cluster.cordon("w-1")
     return "expand w-1 redeploy=True"

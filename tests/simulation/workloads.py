@@ -143,6 +143,7 @@ class Workloads:
 
     def _bind(self, name):
         is_isolated = self._cluster.behaviors[name].pod_network == "True"
+        is_isolated |= name in self._cluster.routing.waiting
         broken = self._kube.dead_kubelets.union(self._kube.pod_network.faults)
         # A broken peer can make the Pod test inconclusive, which holds no node back.
         fails_pod_test = broken.intersection(self._kube.nodes_by_name) == {name}

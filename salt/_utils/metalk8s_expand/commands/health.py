@@ -36,8 +36,13 @@ from metalk8s_expand.operations.expansion.planning.node_diagnosis import (
     read_unfinished_deployments,
 )
 from metalk8s_expand.operations.expansion.request import ExpandRequest
+from metalk8s_expand.operations.expansion.verify import network_pods
 from metalk8s_expand.operations.pod_test.image import PodTestImages
-from metalk8s_expand.operations.pod_test.runner import PodTest, announce_passed, is_node_at_fault
+from metalk8s_expand.operations.pod_test.runner import (
+    UNREACHABLE_PEER_CODE,
+    PodTest,
+    is_node_at_fault,
+)
 from metalk8s_expand.operations.preflight import cluster_checks
 from metalk8s_expand.operations.registration.blockers import find_blocker
 from metalk8s_expand.operations.status.overview import Overview, Unknown, summarize_api_servers
@@ -119,6 +124,8 @@ def health(
         cluster, selected, observed, overview.members, unfinished, removals
     )
     problems += _check_deployed_nodes(cluster, settings, deployed_names, observed)
+    deployed = [observed[name] for name in deployed_names]
+    problems = network_pods.add_problems(problems, cluster.kube, deployed, ctx.clock.now())
     problems += _check_other_api_servers(overview, selected_names)
     proxies, proxy_problems = read_proxies(ctx.cluster)
     problems += proxy_problems + proxies.find_redundancy_problems(deployed_names)
@@ -134,13 +141,14 @@ def health(
     # The API reports a dead host as Ready for a while, so wait for a heartbeat from each Ready
     # node. This comes last because most kubelets will have renewed their Leases by now.
     problems += heartbeats.wait(ready_names, ctx.clock).values()
-    if probe:
-        problems += _run_pod_test(ctx, settings, ready_names)
+    failures, untested = (
+        _run_pod_test(ctx, settings, ready_names) if probe else ([], [nodes_health.UNTESTED_NOTE])
+    )
+    problems += failures
 
     warnings = survey.warnings + expiry.find_warnings(certificates, settings.certificates, renewal)
     problems = _add_removals(problems, removals, selected_names)
     warnings = _add_removals(warnings, removals, removals.keys() - selected_names)
-    untested = [] if probe else [to_problem(nodes_health.UNTESTED_NOTE)]
     untested += _describe_unchecked_nodes(settings, observed, names)
     data: HealthData = {
         "healthy": not problems,
@@ -284,16 +292,22 @@ def _correct_api_servers(summary: ApiServersSummary, problems: Sequence[Problem]
             summary["missing"].append(problem.node)
 
 
-def _run_pod_test(ctx: CommandContext, settings: Settings, names: Sequence[str]) -> list[Problem]:
-    """Return a problem for each node that does not pass, starting with those that are at fault."""
+def _run_pod_test(
+    ctx: CommandContext, settings: Settings, names: Sequence[str]
+) -> tuple[list[Problem], list[Problem]]:
+    """Return the problems, starting with the nodes that are at fault, and what is untested."""
     images = PodTestImages(ctx.cluster, settings)
-    test = PodTest(ctx.cluster.kube, images.select, ctx.clock, deletes_leftovers=False)
+    test = PodTest(ctx.cluster, images.select, ctx.clock, deletes_leftovers=False)
     results = test.test_nodes(names, ctx.clock)
-    announce_passed(ctx.progress, results)
+    test.announce_passed(ctx.progress, results)
     errors = [error for error in results.values() if error]
     test.clean_up(ctx.clock)
     errors.sort(key=is_node_at_fault, reverse=True)
-    return [error.as_problem for error in errors]
+    problems = [error.as_problem for error in errors]
+    untested: list[Problem] = []
+    for gap in test.list_gaps():
+        (problems if gap.code == UNREACHABLE_PEER_CODE else untested).append(gap)
+    return problems, untested
 
 
 def _find_terminating_nodes(
@@ -368,14 +382,11 @@ def _check_deployed_nodes(
     names: Sequence[str],
     observed: Mapping[str, NodeObject],
 ) -> list[Problem]:
-    """Return the problems with the kubelets and the essential Pods of the named nodes.
-
-    Those are the API proxy and the network Pods. Undeclared nodes must also be Ready.
-    """
-    without_subnet = pod_subnets.find_missing_subnets(observed[name] for name in names)
+    """Check the kubelets and Pod subnets of the named nodes. Undeclared ones must be Ready too."""
+    nodes = [observed[name] for name in names]
+    without_subnet = pod_subnets.find_missing_subnets(nodes)
     problems = without_subnet if without_subnet and pod_subnets.are_used(cluster.kube) else []
-    problems += verification.find_node_daemon_problems(cluster, names)
-    kubelet_problems = verification.find_kubelet_problems(observed[name] for name in names)
+    kubelet_problems = verification.find_kubelet_problems(nodes)
     problems += chain.from_iterable(kubelet_problems.values())
     for name in names:
         if name not in settings.nodes:

@@ -41,6 +41,7 @@ METALK8S_NODE_DAEMONS = ("apiserver-proxy", "calico-node")
 # On clusters without MetalK8s, this project's states write the CNI configuration themselves, so a
 # Node can be Ready while flannel is failing.
 NODE_DAEMONS = (*METALK8S_NODE_DAEMONS, "flannel")
+NETWORK_DAEMONS = ("calico-node", "flannel")
 NODE_DAEMON_SELECTOR = f"{NODE_DAEMON_LABEL} in ({','.join(NODE_DAEMONS)})"
 # A Node with one of these conditions stays Ready, but no new Pods are scheduled on it.
 BLOCKING_CONDITIONS = ("DiskPressure", "PIDPressure", "NetworkUnavailable")

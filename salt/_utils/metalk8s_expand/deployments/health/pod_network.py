@@ -9,7 +9,7 @@ that are tainted, and their workloads are evicted.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from metalk8s_expand.cluster.nodes import health
 from metalk8s_expand.deployments.metalk8s import releases
@@ -53,8 +53,11 @@ class PodNetworkStatus:
         return not self.counts_unfinished or unreachable < len(self.connected)
 
 
-def observe(nodes: Iterable[NodeObject]) -> PodNetworkStatus | None:
-    """Return the state of the Pod network among the Ready Nodes, or None if it is not monitored."""
+def observe(nodes: Iterable[NodeObject], has_dead_peers: bool = False) -> PodNetworkStatus | None:
+    """Return the state of the Pod network among the Ready Nodes, or None if it is not monitored.
+
+    ``has_dead_peers`` says that new nodes will wait for a dead BGP peer.
+    """
     ready = []
     not_ready = []
     for node in nodes:
@@ -62,7 +65,11 @@ def observe(nodes: Iterable[NodeObject]) -> PodNetworkStatus | None:
             ready.append(node)
         elif health.is_deployed(node) or releases.IN_PROGRESS_ANNOTATION in get_annotations(node):
             not_ready.append(get_name(node))
-    return _summarize(ready, not_ready)
+    status = _summarize(ready, not_ready)
+    if status and has_dead_peers and not status.counts_unfinished:
+        # This detector ignores the dead nodes, but counts the new ones while they have no routes.
+        return replace(status, counts_unfinished=True, not_ready=frozenset())
+    return status
 
 
 def _summarize(
@@ -115,8 +122,7 @@ def find_problems(node: NodeObject) -> list[Problem]:
         # An isolated node often reports Unknown, because it needs DNS to find the other nodes.
         message = (
             f"has {condition['type']}={sanitize(condition.get('status'))}:"
-            f" {sanitize(condition.get('message') or 'no reason given')}; check its workload-plane"
-            " network and firewall"
+            f" {sanitize(condition.get('message') or 'no reason given')}"
         )
         problems.append(describe_node("pod-network-unavailable", name, message))
     spec = node.get("spec") or {}

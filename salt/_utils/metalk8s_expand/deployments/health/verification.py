@@ -37,7 +37,7 @@ from metalk8s_expand.platform.kubernetes.readiness import (
     find_api_server_problems,
     find_unreachable_kubelets,
 )
-from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.kubernetes.types import NodeObject, PodObject
 from metalk8s_expand.platform.problems import Problem, describe_node, to_problem
 
 # The name of the cluster's DNS Deployment.
@@ -126,16 +126,20 @@ def find_node_daemon_problems(cluster: ClusterContext, names: Sequence[str]) -> 
 
     These are the CNI plugin's Pods and the API proxy. Return a message for each problem.
     """
+    return health.find_node_daemon_problems(list_node_daemon_pods(cluster.kube, names))
+
+
+def list_node_daemon_pods(kube: Kube, names: Sequence[str]) -> list[PodObject]:
     query = {"labelSelector": health.NODE_DAEMON_SELECTOR}
     if len(names) == 1:
         query["fieldSelector"] = f"spec.nodeName={names[0]}"
     selected_names = set(names)
     selected_pods = []
-    for pod in cluster.kube.pods(SYSTEM_NAMESPACE, query):
+    for pod in kube.pods(SYSTEM_NAMESPACE, query):
         spec = pod.get("spec") or {}
         if spec.get("nodeName") in selected_names:
             selected_pods.append(pod)
-    return health.find_node_daemon_problems(selected_pods)
+    return selected_pods
 
 
 def find_running_problems(cluster: ClusterContext, name: str) -> list[Problem]:

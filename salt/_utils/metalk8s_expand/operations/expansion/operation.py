@@ -109,7 +109,9 @@ class Expansion(Operation):
     def pod_test(self) -> PodTest:
         cluster = self.run.cluster
         images = PodTestImages(cluster, self.settings)
-        return PodTest(cluster.kube, images.select, self.run.clock, deletes_leftovers=True)
+        return PodTest(
+            cluster, images.select, self.run.clock, deletes_leftovers=True, joining=self.plans
+        )
 
     @cached_property
     def uses_pod_subnets(self) -> bool:

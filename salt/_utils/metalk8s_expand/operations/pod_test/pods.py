@@ -83,6 +83,11 @@ CONTAINER_SECURITY = {
     "capabilities": {"drop": ["ALL"]},
     "readOnlyRootFilesystem": True,
 }
+# Quotas and admission policies commonly require all four.
+RESOURCES = {
+    "requests": {"cpu": "10m", "memory": "16Mi"},
+    "limits": {"cpu": "200m", "memory": "64Mi"},
+}
 IMAGE_ERRORS = ("ErrImagePull", "ImagePullBackOff", "ErrImageNeverPull", "InvalidImageName")
 # Other Normal events, such as SandboxChanged and Pulled, also accompany each failed attempt.
 PROGRESS_EVENTS = ("Pulling", "Created", "Started")
@@ -276,7 +281,7 @@ def build_pod(metadata: JsonObject, node: str, image: str, checks: Mapping[str, 
             "image": image,
             "imagePullPolicy": "IfNotPresent",
             "command": command,
-            "resources": {"requests": {"cpu": "10m", "memory": "16Mi"}},
+            "resources": RESOURCES,
             "securityContext": CONTAINER_SECURITY,
             "volumeMounts": [{"name": "tmp", "mountPath": "/tmp"}],
         }
@@ -293,7 +298,7 @@ def build_pod(metadata: JsonObject, node: str, image: str, checks: Mapping[str, 
         "enableServiceLinks": False,
         "dnsConfig": {"options": DNS_OPTIONS},
         "securityContext": POD_SECURITY,
-        "volumes": [{"name": "tmp", "emptyDir": {}}],
+        "volumes": [{"name": "tmp", "emptyDir": {"sizeLimit": "16Mi"}}],
         "containers": containers,
     }
     return {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec}

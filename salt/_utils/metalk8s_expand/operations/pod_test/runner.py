@@ -1,5 +1,7 @@
 """Test that a node starts a Pod that reaches another node's Pod, a Service and the cluster's DNS.
 
+The Pods involve one or two peers. For all the others, ``routes.py`` first checks the node's routes.
+
 A failed check alone does not show that the node is at fault. It fails the node only if a control,
 the same check without that node, passes at the same time. Anything else is inconclusive.
 """
@@ -14,14 +16,17 @@ from contextlib import contextmanager, suppress
 from functools import cached_property, partial
 from itertools import chain, islice
 
+from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.nodes import health
 from metalk8s_expand.cluster.nodes.cordon import awaits_pod_test, is_cordoned
 from metalk8s_expand.cluster.nodes.node_addresses import get_internal_ip
 from metalk8s_expand.deployments.health import pod_network
 from metalk8s_expand.operations.pod_test import pods
 from metalk8s_expand.operations.pod_test.pods import PodPair, Stage
+from metalk8s_expand.operations.pod_test.routes import RouteCheck, RouteStatus, describe_missing
 from metalk8s_expand.platform.clock import NEXT_TURN, Clock, Task, Wait, retry_until
 from metalk8s_expand.platform.console.names import format_first_names
+from metalk8s_expand.platform.documentation import locate_document
 from metalk8s_expand.platform.errors import (
     ConflictError,
     DeadlineError,
@@ -32,12 +37,11 @@ from metalk8s_expand.platform.errors import (
     UnreachableError,
 )
 from metalk8s_expand.platform.hints import Command, Hint, Text
-from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.metadata import get_name
 from metalk8s_expand.platform.kubernetes.readiness import KUBELET_PORT
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.parsing.addresses import join_host_port
-from metalk8s_expand.platform.problems import to_problem
+from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.runs.output.progress import Progress
 from metalk8s_expand.runs.scheduler import run_tasks
 
@@ -63,7 +67,7 @@ MAX_FAILED_CONTROLS = 3
 SYMPTOMS = {
     Stage.UNKNOWN: "the test Pod on {peer} does not start",
     Stage.START: "the test Pod on {node} does not start",
-    Stage.TRAFFIC: "Pods on {node} and {peer} do not reliably reach each other through Services",
+    Stage.TRAFFIC: "Pods on {nodes} do not reliably reach each other through Services",
     Stage.DNS: "a Pod on {node} does not reliably resolve the name of a Service",
 }
 INCONCLUSIVE_HINT = "fix these problems, then run the same command again"
@@ -73,6 +77,7 @@ NETWORK_HINT = (
     " drops Pod traffic, and that kube-proxy and the network Pod are running, then run the same"
     " command again; to list these Pods, run on the bootstrap node: "
 )
+UNREACHABLE_PEER_CODE = "pod-peer-unreachable"
 
 # Returns None if the node has passed.
 NodeTest = Task[DeployError | None]
@@ -83,21 +88,23 @@ def is_node_at_fault(error: DeployError) -> bool:
     return error.code == "probe-failed"
 
 
-def announce_passed(progress: Progress, results: Mapping[str, DeployError | None]) -> None:
-    if passed := [name for name, error in results.items() if error is None]:
-        progress("", "probe", f"Pod test passed on {format_first_names(passed)}")
-
-
 class PodTest:
     """Tests the nodes of one command. ``select_image`` returns the image for a node name.
 
     Only the holder of the lock may set ``deletes_leftovers``, which clears the whole namespace.
+    No node needs a route to those in ``joining`` before they have been tested.
     """
 
     def __init__(
-        self, kube: Kube, select_image: Callable[[str], str], clock: Clock, deletes_leftovers: bool
+        self,
+        cluster: ClusterContext,
+        select_image: Callable[[str], str],
+        clock: Clock,
+        deletes_leftovers: bool,
+        joining: Container[str] = (),
     ) -> None:
-        self._kube = kube
+        self._kube = cluster.kube
+        self.routes = RouteCheck(cluster, clock, joining)
         self._select_image = select_image
         self._clock = clock
         self._deletes_leftovers = deletes_leftovers
@@ -109,6 +116,8 @@ class PodTest:
         self._suspect_peers: set[str] = set()
         # The nodes that have passed every check except DNS, which failed without them too.
         self.blocked_by_dns: set[str] = set()
+        # What each node's latest test could not show, through no fault of that node.
+        self._gaps: dict[str, list[Problem]] = {}
 
     def test_nodes(
         self, names: Sequence[str], clock: Clock, optional: Container[str] = ()
@@ -120,29 +129,19 @@ class PodTest:
     def test_node(self, name: str, is_optional: bool = False) -> NodeTest:
         """Test one node. An inconclusive result has ``retry`` set if a later test may differ.
 
-        An optional test is skipped after too many failed controls.
+        An optional test starts no Pods after too many failed controls.
         """
         while self._active_tests >= MAX_CONCURRENT_TESTS:
             yield NEXT_TURN
-        if is_optional and self._failed_controls >= MAX_FAILED_CONTROLS:
-            reason = "it was skipped, because it keeps failing between other nodes"
-            return _build_inconclusive(name, [reason], retry=True)
         self._active_tests += 1
+        self._gaps[name] = []
         try:
-            peers = self._choose_peers(name)
-            if not peers:
-                return DeployError(
-                    "the Pod test needs a second node that is Ready and schedulable",
-                    code="probe-no-client-node",
-                    node=name,
-                    hint=Hint(
-                        "check the other nodes; on the bootstrap node: ",
-                        Command("kubectl describe nodes"),
-                    ),
-                    retry=True,
-                )
-            yield from self._wait_for_admission(name)
-            result = yield from self._test_with_peers(name, peers)
+            status = yield from self.routes.check(name)
+            if status.missing:
+                problem = describe_missing(name, status.missing)
+                return _build_failure(name, [problem], self.routes.build_hint(name))
+            self._record_route_gaps(name, status)
+            result = yield from self._test_with_pods(name, is_optional)
         except (StoppedError, LockedError):
             raise
         except ExpandError as error:
@@ -153,7 +152,34 @@ class PodTest:
             self._failed_controls = 0
         if result is None and name not in self._peers:
             self._peers.append(name)
+        if result is None and not status.has_responded:
+            reason = "its routes are unknown, because its minion does not respond"
+            return _build_inconclusive(name, [reason], retry=True)
         return result
+
+    def describe_pass(self, name: str) -> str:
+        return "Pod test passed in part" if self._gaps[name] else "Pod test passed"
+
+    def announce_passed(
+        self, progress: Progress, results: Mapping[str, DeployError | None]
+    ) -> None:
+        names_by_outcome: dict[str, list[str]] = {}
+        for name, error in results.items():
+            if error is None:
+                names_by_outcome.setdefault(self.describe_pass(name), []).append(name)
+        for outcome, names in names_by_outcome.items():
+            progress("", "probe", f"{outcome} on {format_first_names(names)}")
+
+    def list_gaps(self) -> list[Problem]:
+        """Return what the tests could not show, with one entry for all nodes that share a cause."""
+        names_by_gap: dict[Problem, list[str]] = {}
+        for name, gaps in self._gaps.items():
+            for gap in gaps:
+                names_by_gap.setdefault(gap, []).append(name)
+        return [
+            gap.prepend(f"the Pod traffic of {format_first_names(names)}: ")
+            for gap, names in names_by_gap.items()
+        ]
 
     def clean_up(self, clock: Clock) -> None:
         """Delete the objects that failed requests have left behind, once all tests have ended.
@@ -187,6 +213,41 @@ class PodTest:
         candidates = list(islice(chain(trusted, suspect), 3))
         self._peers.rotate(-1)
         return [peer for peer in candidates if peer != name][:2]
+
+    def _record_route_gaps(self, name: str, status: RouteStatus) -> None:
+        if status.unchecked_reason:
+            message = f"routes are unchecked, because {status.unchecked_reason}"
+            self._gaps[name].append(Problem("pod-routes-unchecked", message))
+        if status.isolated and status.reaches_any_peer:
+            self._record_unreachable_peers(name, status.isolated)
+
+    def _record_unreachable_peers(self, name: str, peers: Sequence[str]) -> None:
+        self._suspect_peers.update(peers)
+        message = (
+            f"it cannot reach {format_first_names(peers)}, which other nodes fail to reach too"
+        )
+        gap = Problem(UNREACHABLE_PEER_CODE, message, peers[0] if len(peers) == 1 else None)
+        if gap not in self._gaps[name]:
+            self._gaps[name].append(gap)
+
+    def _test_with_pods(self, name: str, is_optional: bool) -> NodeTest:
+        if is_optional and self._failed_controls >= MAX_FAILED_CONTROLS:
+            reason = "it was skipped, because it keeps failing between other nodes"
+            return _build_inconclusive(name, [reason], retry=True)
+        peers = self._choose_peers(name)
+        if not peers:
+            return DeployError(
+                "the Pod test needs a second node that is Ready and schedulable",
+                code="probe-no-client-node",
+                node=name,
+                hint=Hint(
+                    "check the other nodes; on the bootstrap node: ",
+                    Command("kubectl describe nodes"),
+                ),
+                retry=True,
+            )
+        yield from self._wait_for_admission(name)
+        return (yield from self._test_with_peers(name, peers))
 
     def _wait_for_admission(self, name: str) -> Task[None]:
         """Prepare the namespace. Raise the API's error if it does not accept a test Pod."""
@@ -236,12 +297,32 @@ class PodTest:
                 if control.stage > max(first.stage, second.stage):
                     yield from self._watch(pairs, GRACE_PERIOD_S)
                 best = max(pairs, key=lambda pair: pair.stage)
+                other = second if best is first else first
+                if other.peer != best.peer and other.stage < best.stage:
+                    error = yield from self._judge_other_pair(other, best, control)
+                    if error:
+                        return error
                 if control.stage <= best.stage < Stage.PASSED:
                     self._failed_controls += 1
                     self._suspect_peers.update(_list_suspects(control))
                 if control.stage == best.stage == Stage.DNS:
                     self.blocked_by_dns.add(name)
                 return _judge(best, control, second.fails_external_check)
+
+    def _judge_other_pair(self, pair: PodPair, best: PodPair, control: PodPair) -> NodeTest:
+        """Account for the pair that got less far. One working peer says nothing about another."""
+        if best.stage == Stage.PASSED and not pair.obstacles:
+            # The first pair to pass has ended the wait for all of them.
+            yield from self._watch([pair, control], STALL_TIMEOUT_S)
+            if control.stage > pair.stage:
+                yield from self._watch([pair], GRACE_PERIOD_S)
+        if pair.stage == Stage.TRAFFIC and control.stage > Stage.TRAFFIC:
+            return _judge(pair, control, fails_external_check=False)
+        if pair.stage == control.stage == Stage.TRAFFIC:
+            self._record_unreachable_peers(pair.node, [pair.peer])
+        elif pair.stage < best.stage:
+            self._gaps[pair.node].append(Problem("pod-pair-untested", _describe(pair)))
+        return None
 
     def _locate_kubelet(self, name: str) -> str:
         address = get_internal_ip(self._kube.node(name) or {})
@@ -307,13 +388,13 @@ def _judge(pair: PodPair, control: PodPair, fails_external_check: bool) -> Deplo
         return _build_inconclusive(name, [_describe(pair)], retry=True)
     if control.stage <= pair.stage:
         reasons = [_describe(pair), f"the test also fails without this node: {_describe(control)}"]
-        return _build_inconclusive(name, reasons, retry=True)
+        advice = _suggest_policy() if control.stage >= Stage.TRAFFIC else None
+        return _build_inconclusive(name, reasons, retry=True, hint=advice)
     if pair.stage == Stage.TRAFFIC and control.node == control.peer and not fails_external_check:
         reasons = [_describe(pair), "there is no third node to show which of them is at fault"]
         return _build_inconclusive(name, reasons, retry=True)
 
-    control_nodes = " and ".join(dict.fromkeys([control.node, control.peer]))
-    problems = [f"{_describe(pair)}, although that works on {control_nodes}"]
+    problems = [f"{_describe(pair)}, although that works on {_name_nodes(control)}"]
     list_pods = Command(
         f"kubectl get pods --namespace=kube-system --field-selector=spec.nodeName={name}"
     )
@@ -325,6 +406,19 @@ def _judge(pair: PodPair, control: PodPair, fails_external_check: bool) -> Deplo
             return _build_inconclusive(name, [*problems, "no event gives a reason"], retry=True)
         problems.append(failure)
         hint = Hint(START_HINT)
+    return _build_failure(name, problems, hint)
+
+
+def _suggest_policy() -> str:
+    return (
+        f"if a network policy denies traffic by default, allow TCP {pods.PORT} between the Pods of"
+        f" the namespace {pods.NAMESPACE}, and their DNS queries; see 'The Pod test' in"
+        f" {locate_document('docs/reference.md')}. Otherwise"
+        " check the logs of kube-proxy and CoreDNS"
+    )
+
+
+def _build_failure(name: str, problems: Sequence[Text | Problem], hint: Hint) -> DeployError:
     return DeployError(
         "the node failed the Pod test",
         code="probe-failed",
@@ -335,8 +429,12 @@ def _judge(pair: PodPair, control: PodPair, fails_external_check: bool) -> Deplo
     )
 
 
+def _name_nodes(pair: PodPair) -> str:
+    return " and ".join(dict.fromkeys([pair.node, pair.peer]))
+
+
 def _describe(pair: PodPair) -> str:
-    symptom = SYMPTOMS[pair.stage].format(node=pair.node, peer=pair.peer)
+    symptom = SYMPTOMS[pair.stage].format(node=pair.node, peer=pair.peer, nodes=_name_nodes(pair))
     return "; ".join(pair.obstacles.values()) or symptom
 
 

@@ -210,6 +210,7 @@ class ContainerStatus(TypedDict, total=False):
 class PodStatus(TypedDict, total=False):
     conditions: list[Condition]
     containerStatuses: list[ContainerStatus]
+    initContainerStatuses: list[ContainerStatus]
     message: str
     phase: str
     podIP: str

@@ -86,6 +86,7 @@ class Minions:
         arguments: Sequence[Any],
         limit_s: float = JOB_TIMEOUT_S,
         waits_if_silent: bool = False,
+        parse: Callable[[object], object] = lambda result: result,
     ) -> dict[str, Any]:
         """Run a Salt execution function on these minions, and return the results by minion name.
 
@@ -96,7 +97,8 @@ class Minions:
         as the function does, and never more than ``limit_s`` seconds. A job that hangs keeps
         running on its minion. Raises UnreachableError if the master cannot publish the job.
 
-        With ``waits_if_silent``, an unresponsive minion also gets ``limit_s`` seconds.
+        With ``waits_if_silent``, an unresponsive minion also gets ``limit_s`` seconds. ``parse``
+        converts each result before its long strings are truncated.
         """
         accepted = self.accepted()
         targets = [minion for minion in minions if minion in accepted]
@@ -118,7 +120,7 @@ class Minions:
                     continue
                 for minion, data in event.items():
                     if minion in targets and isinstance(data, Mapping) and "ret" in data:
-                        returns[minion] = data["ret"]
+                        returns[minion] = parse(data["ret"])
                         job_ids.add(sanitize(data.get("jid", "unknown")))
             return None
 

@@ -20,6 +20,7 @@ from metalk8s_expand.runs.reports.schema import (
 )
 from metalk8s_expand.runs.steps import StepName
 
+DEAD_PEERS_CODE = "dead-bgp-peers"
 DRAIN_CODE = "deployment-drains-nodes"
 PROXY_RESTART_CODE = "api-proxies-restart"
 EVEN_MEMBERS_CODE = "etcd-even-members"
@@ -28,7 +29,7 @@ LAST_REGISTRY_CODE = "last-registry-node"
 UNSCHEDULABLE_CODE = "pods-unschedulable"
 VIRTUAL_IPS_CODE = "virtual-ips-move"
 # These announce what the run itself is about to do, so they are over however it ends.
-ANNOUNCEMENT_CODES = (DRAIN_CODE, PROXY_RESTART_CODE, VIRTUAL_IPS_CODE)
+ANNOUNCEMENT_CODES = (DEAD_PEERS_CODE, DRAIN_CODE, PROXY_RESTART_CODE, VIRTUAL_IPS_CODE)
 
 
 def describe_quorum(report: Report, cluster: ClusterChangeData) -> list[Problem]:

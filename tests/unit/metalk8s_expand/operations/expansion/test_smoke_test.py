@@ -154,7 +154,33 @@ def test_second_peer_replaces_a_broken_one(cluster: Cluster, faults: dict[str, s
     cluster.add("w-1")
     cluster.declare("w-2")
     faults["boot"] = "forwarding"
-    assert list_failures(cluster.expand("w-2", probe=True)) == {}
+    report = cluster.expand("w-2", probe=True)
+    assert list_failures(report) == {}
+    [gap] = report["untested_details"]
+    assert (gap["code"], gap["node"]) == ("pod-peer-unreachable", "boot")
+
+
+def test_second_peer_does_not_excuse_a_broken_pair(cluster: Cluster) -> None:
+    cluster.add("w-1")
+    cluster.declare("w-2")
+    cluster.kube.pod_network.broken_pairs.append({"boot", "w-2"})
+    assert list_failures(cluster.expand()) == {"w-2": "probe-failed"}
+
+
+def test_default_deny_policy_is_suggested(cluster: Cluster, faults: dict[str, str]) -> None:
+    faults["*"] = "policy"
+    [untested] = cluster.expand()["untested"]
+    for text in (untested, cluster.call("health", probe=True)["error"]["text"]):
+        assert all(word in text for word in ("policy", "metalk8s-expand-probe", "8080"))
+        assert "boot and boot" not in text
+
+
+def test_every_container_has_requests_and_limits(cluster: Cluster) -> None:
+    cluster.expand()
+    node_pod, peer_pod = cluster.kube.pod_network.created_pods
+    for container in (*node_pod["spec"]["containers"], *peer_pod["spec"]["containers"]):
+        resources = container["resources"]
+        assert resources["requests"].keys() == resources["limits"].keys() == {"cpu", "memory"}
 
 
 @pytest.mark.parametrize("is_broken", [False, True])

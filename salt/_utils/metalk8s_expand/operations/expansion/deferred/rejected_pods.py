@@ -40,13 +40,20 @@ def find_rejections(kube: Kube, name: str, now: float) -> list[Problem]:
 
 def read_reasons(kube: Kube, now: float) -> dict[str, str]:
     """Return the latest reason why each DaemonSet could not create a Pod, by its name."""
-    query = {"fieldSelector": "reason=FailedCreate"}
+    return read_messages(kube, "DaemonSet", "reason=FailedCreate", now)
+
+
+def read_messages(kube: Kube, kind: str, selector: str, now: float) -> dict[str, str]:
+    """Return the message of the latest selected event of each object of a kind, by its name."""
+    query = {"fieldSelector": selector}
     events = read_if_allowed(lambda: kube.list_all(EVENTS_PATH, query)) or []
     reasons = {}
     for event in sorted(events, key=_read_time):
         subject = event.get("involvedObject") or {}
-        if subject.get("kind") == "DaemonSet" and now - _read_time(event) < MAX_EVENT_AGE_S:
-            reasons[subject.get("name", "")] = sanitize(event.get("message", ""), MAX_REASON_LENGTH)
+        if subject.get("kind") == kind and now - _read_time(event) < MAX_EVENT_AGE_S:
+            # A probe's output has several lines.
+            message = " ".join(event.get("message", "").split())
+            reasons[subject.get("name", "")] = sanitize(message, MAX_REASON_LENGTH)
     return reasons
 
 

@@ -18,7 +18,7 @@ from metalk8s_expand.deployments.interface.installer import AdjustmentPlan
 from metalk8s_expand.deployments.interface.traits import Adjustments, Traits
 from metalk8s_expand.deployments.resolver import resolve_deployment
 from metalk8s_expand.operations.expansion.installers import get_installer, group_by_installer
-from metalk8s_expand.operations.expansion.planning import host_conflicts
+from metalk8s_expand.operations.expansion.planning import dead_peers, host_conflicts
 from metalk8s_expand.operations.expansion.planning.builder import build_plan
 from metalk8s_expand.operations.expansion.planning.host_preparation import inspect_new_hosts
 from metalk8s_expand.operations.expansion.planning.node_diagnosis import (
@@ -124,6 +124,8 @@ def compute_plan(
     is_monitored = any(
         get_traits(each.node).network_monitor for each in nodes if each.enters_service
     )
+    cluster_nodes = cluster.kube.nodes() if is_monitored else []
+    dead_names = dead_peers.find(cluster_nodes, nodes)
     verified = {name: each.role_change.verified for name, each in conditions.items()}
     plan = Plan(
         nodes=nodes,
@@ -134,7 +136,7 @@ def compute_plan(
             name for name, last in last_deployments.items() if last.succeeded
         ),
         verified_roles={name: roles for name, roles in verified.items() if roles},
-        pod_network=pod_network.observe(cluster.kube.nodes()) if is_monitored else None,
+        pod_network=pod_network.observe(cluster_nodes, has_dead_peers=bool(dead_names)),
         allows_canary=settings.canary,
     )
 
@@ -144,6 +146,7 @@ def compute_plan(
     warnings += predict_evictions(
         cluster.kube, [NodeUpdate(each.node, each.changes, each.drains_node) for each in updated]
     )
+    warnings += dead_peers.list_warnings(dead_names, plan.pod_network)
     warnings += _list_pod_network_warnings(cluster, plan)
     warnings += pod_subnets.predict_shortage(cluster.kube, entering)
     plan = limit_to_master_capacity(cluster, plan, plan.deploying)
@@ -221,8 +224,8 @@ def _list_pod_network_warnings(cluster: ClusterContext, plan: Plan) -> list[Prob
     starting = plan.only(plan.new_nodes).concurrency
     if network and starting > 1 and not network.tolerates_unfinished(starting):
         warning = (
-            "fewer nodes are deployed at once until the cluster has grown, because this release of"
-            " MetalK8s counts unfinished nodes as unreachable"
+            "fewer nodes are deployed at once until the cluster has grown, because MetalK8s would"
+            " count the unfinished nodes as unreachable"
         )
         return [to_problem(warning)]
     if network is None and has_monitor:

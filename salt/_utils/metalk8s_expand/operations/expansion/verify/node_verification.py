@@ -2,18 +2,27 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from contextlib import suppress
+
 from metalk8s_expand.cluster.nodes import termination
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.health import pod_network, verification
 from metalk8s_expand.operations.expansion import cordons
 from metalk8s_expand.operations.expansion.operation import RETRY_HINT, Expansion
 from metalk8s_expand.operations.expansion.roles.addition import mark_verified
-from metalk8s_expand.operations.expansion.verify import kubelet_version, pod_verification
+from metalk8s_expand.operations.expansion.verify import (
+    kubelet_version,
+    network_pods,
+    pod_verification,
+)
+from metalk8s_expand.operations.expansion.verify.bgp_startup import BgpStartup
+from metalk8s_expand.operations.pod_test import routes
 from metalk8s_expand.platform.clock import Task, Wait, poll_problems
-from metalk8s_expand.platform.errors import DeployError
+from metalk8s_expand.platform.errors import DeployError, UnreachableError
 from metalk8s_expand.platform.hints import Hint
 from metalk8s_expand.platform.problems import Problem, label_with_node
-from metalk8s_expand.runs.output.wait_notice import WaitNotice
+from metalk8s_expand.runs.output.wait_notice import WaitNotice, describe_problems
 from metalk8s_expand.runs.steps import StepName
 
 # The kubelet waits up to five minutes before it restarts a crash-looping Pod.
@@ -22,6 +31,8 @@ VERIFY_TIMEOUT_S = 420.0
 POD_NETWORK_TIMEOUT_S = 120.0
 # A deployment may kill these components on all masters, unless that state is skipped.
 KILLED_COMPONENTS = ("kube-controller-manager",)
+# The errors that an unready or missing network Pod can cause.
+NETWORK_POD_SYMPTOMS = ("node-unhealthy", "pod-network-unavailable", "probe-failed")
 
 
 def verify_node(expansion: Expansion, node: NodeSpec) -> Task[None]:
@@ -33,10 +44,20 @@ def verify_node(expansion: Expansion, node: NodeSpec) -> Task[None]:
     The controller manager is not checked, because the deployment may just have killed it. The run
     waits for it once, at the end, so that it does not hold up the next node.
     """
-    task = _wait_until_healthy(expansion, node)
+    task = _verify_and_explain(expansion, node)
     if expansion.plans[node.name].has_step(StepName.DEPLOY):
         return expansion.hosts.run_while_up(node.name, StepName.VERIFY, task)
     return task
+
+
+def _verify_and_explain(expansion: Expansion, node: NodeSpec) -> Task[None]:
+    run = expansion.run
+    try:
+        yield from _wait_until_healthy(expansion, node)
+    except DeployError as error:
+        if error.code in NETWORK_POD_SYMPTOMS:
+            network_pods.explain_failure(error, run.cluster.kube, node.name, run.clock.now())
+        raise
 
 
 def _wait_until_healthy(expansion: Expansion, node: NodeSpec) -> Task[None]:
@@ -50,8 +71,9 @@ def _wait_until_healthy(expansion: Expansion, node: NodeSpec) -> Task[None]:
             notice.update("waiting for the node's DaemonSet Pods")
             yield pause
     checks_pod_network = expansion.monitors_pod_network and node_plan.enters_service
+    bgp = BgpStartup(expansion, node.name)
     if checks_pod_network:
-        yield from _wait_for_pod_network(expansion, node, notice)
+        yield from _wait_for_pod_network(expansion, node, notice, bgp)
 
     def find_problems() -> list[Problem]:
         cluster = expansion.run.cluster
@@ -75,6 +97,7 @@ def _wait_until_healthy(expansion: Expansion, node: NodeSpec) -> Task[None]:
         raise
     if node_plan.enters_service:
         yield from kubelet_version.verify(run, node)
+        yield from _wait_for_bgp(expansion, node, notice, bgp)
     if node_plan.role_change.added:
         mark_verified(run, node.name)
     if checks_pod_network and not _has_pod_network_report(expansion, node):
@@ -88,12 +111,30 @@ def _wait_until_healthy(expansion: Expansion, node: NodeSpec) -> Task[None]:
         yield from cordons.end_hold(expansion, node.name)
 
 
-def _wait_for_pod_network(expansion: Expansion, node: NodeSpec, notice: WaitNotice) -> Task[None]:
+def _wait_for_bgp(
+    expansion: Expansion, node: NodeSpec, notice: WaitNotice, bgp: BgpStartup
+) -> Task[None]:
+    """Wait for as long as Calico does."""
+    if not bgp.explain_wait(refresh=True):
+        return
+    while reasons := bgp.explain_wait():
+        notice.update(describe_problems(reasons))
+        yield routes.POLL_INTERVAL_S
+    if expansion.monitors_pod_network:
+        # Its first report can be from before it knew any peer, and may have changed since.
+        yield from _wait_for_pod_network(expansion, node, notice, bgp)
+
+
+def _wait_for_pod_network(
+    expansion: Expansion, node: NodeSpec, notice: WaitNotice, bgp: BgpStartup
+) -> Task[None]:
     """Wait until the node reports a working Pod network. Raise DeployError if it stays broken."""
 
-    def find_problems() -> list[Problem]:
+    def find_problems() -> Sequence[Problem]:
         node_obj = expansion.run.cluster.kube.node(node.name)
         termination.ensure_not_terminating(node_obj, "verify", node)
+        if reasons := bgp.explain_wait():
+            return reasons
         if node_obj is None or not pod_network.has_network_condition(node_obj):
             return [pod_network.describe_missing_report(node.name)]
         return pod_network.find_problems(node_obj)
@@ -101,17 +142,26 @@ def _wait_for_pod_network(expansion: Expansion, node: NodeSpec, notice: WaitNoti
     wait = Wait(
         "the node to reach the Pods of the other nodes",
         POD_NETWORK_TIMEOUT_S,
-        hint=RETRY_HINT,
+        hint="repair its network Pod or workload plane, and run the same command again",
         log=verification.LOG_LOCATION,
         error=DeployError,
         code="pod-network-unavailable",
+        has_progressed=lambda: bool(bgp.explain_wait()),
     )
     try:
         yield from poll_problems(wait, notice.watch(find_problems), expansion.run.clock)
-    except DeployError:
+    except DeployError as error:
         # If the node has not reported at all, continue: the other checks may reveal why.
         if _has_pod_network_report(expansion, node):
+            _add_missing_routes(error, expansion.pod_test.routes, node.name)
             raise
+
+
+def _add_missing_routes(error: DeployError, check: routes.RouteCheck, name: str) -> None:
+    with suppress(UnreachableError):
+        if missing := check.read_status(name).missing:
+            error.problems = (*error.problems, routes.describe_missing(name, missing))
+            error.hint = check.build_hint(name)
 
 
 def _has_pod_network_report(expansion: Expansion, node: NodeSpec) -> bool:

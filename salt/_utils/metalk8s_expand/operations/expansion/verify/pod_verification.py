@@ -25,11 +25,7 @@ from metalk8s_expand.operations.expansion import cordons
 from metalk8s_expand.operations.expansion.operation import RETRY_HINT, Expansion
 from metalk8s_expand.operations.expansion.planning.plan import Plan
 from metalk8s_expand.operations.expansion.rollback import describe_final_state
-from metalk8s_expand.operations.pod_test.runner import (
-    INCONCLUSIVE_HINT,
-    announce_passed,
-    is_node_at_fault,
-)
+from metalk8s_expand.operations.pod_test.runner import INCONCLUSIVE_HINT, is_node_at_fault
 from metalk8s_expand.platform.clock import Task, Wait, poll_problems, run_task
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.errors import DeployError
@@ -91,7 +87,7 @@ def _test_node(expansion: Expansion, name: str) -> Task[None]:
     test = expansion.pod_test.test_node(name, _is_optional(expansion, name))
     expansion.pod_test_results[name] = yield from test
     if expansion.pod_test_results[name] is None:
-        expansion.run.progress(name, StepName.VERIFY, "Pod test passed")
+        expansion.run.progress(name, StepName.VERIFY, expansion.pod_test.describe_pass(name))
 
 
 def _is_optional(expansion: Expansion, name: str) -> bool:
@@ -154,7 +150,7 @@ def verify_remaining_nodes(expansion: Expansion, plan: Plan, names: Sequence[str
     optional = {name for name in selected if _is_optional(expansion, name)}
     results = expansion.pod_test.test_nodes(selected, run.stoppable_clock, optional)
     expansion.pod_test_results.update(results)
-    announce_passed(run.progress, results)
+    expansion.pod_test.announce_passed(run.progress, results)
     for name, error in results.items():
         if error is None:
             continue
@@ -197,7 +193,7 @@ def list_untested(expansion: Expansion, plan: Plan) -> list[Problem]:
             hint = None if str(error.hint) == INCONCLUSIVE_HINT else error.hint
             names_by_reason.setdefault(join_hints([error.summary, hint]), []).append(name)
     advice = Hint("; to test again: ", build_command("health", probe=True))
-    return [
+    return expansion.pod_test.list_gaps() + [
         to_problem(Hint(f"whether Pods work on {format_first_names(names)}: ", reason, advice))
         for reason, names in names_by_reason.items()
     ]

@@ -16,6 +16,7 @@ from metalk8s_expand.operations.expansion.planning.node_diagnosis import (
 )
 from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan
 from metalk8s_expand.operations.expansion.scheduling.scheduler import skip_if_stopped
+from metalk8s_expand.operations.expansion.verify import network_pods
 from metalk8s_expand.operations.expansion.verify.node_verification import VERIFY_TIMEOUT_S
 from metalk8s_expand.platform.clock import Wait, wait_until
 from metalk8s_expand.platform.errors import DeadlineError, DeployError
@@ -77,6 +78,9 @@ def wait_for_recovery(
         expansion.record(name, StepResult(StepName.VERIFY, started_at, elapsed, has_recovered))
         if not has_recovered and not skip_if_stopped(expansion, name):
             error = monitor.build_error(node_plan, elapsed)
+            if monitor.may_recover(name):
+                run.clock.tick()
+                network_pods.explain_failure(error, run.cluster.kube, name, run.clock.now())
             expansion.errors[name] = build_node_error(name, error)
     return monitor.pod_problems
 
@@ -127,7 +131,7 @@ class _RecoveryMonitor:
 
         remaining = []
         for name, problems in self.node_problems.items():
-            if name not in self._long_offline and name not in self._unrecoverable:
+            if self.may_recover(name):
                 remaining += problems
         remaining += self.pod_problems
         if remaining and not self._has_announced_wait:
@@ -135,6 +139,9 @@ class _RecoveryMonitor:
             message = Hint("waiting until this recovers: ", join_hints(remaining))
             run.progress("", StepName.VERIFY, message)
         return [] if run.stop_requested() else remaining
+
+    def may_recover(self, name: str) -> bool:
+        return name not in self._long_offline and name not in self._unrecoverable
 
     def build_error(self, node_plan: NodePlan, elapsed: float) -> DeployError:
         """Return the error for a node that has not recovered."""

@@ -1,0 +1,35 @@
+"""Warn about the dead Nodes that Calico will wait for on each new node."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from metalk8s_expand.cluster.nodes.pod_routes import BGP_STARTUP_WAIT_S, Peer, list_dead_bgp_peers
+from metalk8s_expand.deployments.health.pod_network import PodNetworkStatus
+from metalk8s_expand.operations.expansion.planning.plan import NodePlan
+from metalk8s_expand.platform.console.names import format_names
+from metalk8s_expand.platform.kubernetes.types import NodeObject
+from metalk8s_expand.platform.problems import Problem
+from metalk8s_expand.runs.reports.current_notes import DEAD_PEERS_CODE
+
+
+def find(nodes: Iterable[NodeObject], node_plans: Iterable[NodePlan]) -> list[str]:
+    """Return the names of the dead BGP peers that the plan does not put back in service."""
+    entering = {node_plan.name for node_plan in node_plans if node_plan.enters_service}
+    dead = list_dead_bgp_peers(map(Peer.from_node, nodes))
+    return [name for name in dead if name not in entering]
+
+
+def list_warnings(names: Sequence[str], network: PodNetworkStatus | None) -> list[Problem]:
+    if not names:
+        return []
+    message = (
+        f"each new node stays cordoned for up to {BGP_STARTUP_WAIT_S:.0f} s more, because Calico"
+        f" waits for the Nodes that are not Ready: {format_names(names)}."
+    )
+    if network and not network.tolerates_unfinished(1):
+        message += (
+            " So few nodes work that MetalK8s may taint them meanwhile, and evict their Pods."
+        )
+    message += " To avoid that, first repair those Nodes, or remove them with remove_node"
+    return [Problem(DEAD_PEERS_CODE, message)]

@@ -1,0 +1,97 @@
+"""Report the network Pods and API proxies that are unready or missing, with their own reasons.
+
+The API server has no cache of events, so this is for a final result, not for polling.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from typing import TypeVar
+
+from metalk8s_expand.cluster.nodes import health
+from metalk8s_expand.deployments.health import verification
+from metalk8s_expand.operations.expansion.deferred import daemon_sets, rejected_pods
+from metalk8s_expand.platform.errors import DeployError, UnreachableError
+from metalk8s_expand.platform.hints import Command, Hint
+from metalk8s_expand.platform.kubernetes.client import Kube, read_if_allowed
+from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE, get_labels, get_name
+from metalk8s_expand.platform.kubernetes.types import NodeObject, PodObject
+from metalk8s_expand.platform.problems import Problem, to_problem
+from metalk8s_expand.platform.sanitize import sanitize
+
+log = logging.getLogger(__name__)
+
+Other = TypeVar("Other")
+
+
+def add_problems(
+    known: Sequence[Other], kube: Kube, nodes: Sequence[NodeObject], now: float
+) -> list[Other | Problem]:
+    """Return ``known`` and the problems of these Nodes' Pods, which take at most four lists."""
+    pods = verification.list_node_daemon_pods(kube, list(map(get_name, nodes)))
+    # Another check may have reported the same Pods, without their reasons.
+    unexplained = set(health.find_node_daemon_problems(pods))
+    return [
+        *(problem for problem in known if problem not in unexplained),
+        *_find_unready(kube, pods, now),
+        *_find_missing(kube, nodes, pods, now),
+    ]
+
+
+def explain_failure(error: DeployError, kube: Kube, name: str, now: float) -> None:
+    """Add the problems of a node's Pods to the error of its verification."""
+    try:
+        if node_obj := kube.node(name):
+            error.problems = tuple(add_problems(error.problems, kube, [node_obj], now))
+    except UnreachableError as failure:
+        log.warning("cannot read the network Pod of %s: %s", name, failure.summary)
+
+
+def _find_unready(kube: Kube, pods: Sequence[PodObject], now: float) -> list[Problem]:
+    unready = [(pod, each) for pod in pods for each in health.find_node_daemon_problems([pod])]
+    warnings = rejected_pods.read_messages(kube, "Pod", "type=Warning", now) if unready else {}
+    problems = []
+    for pod, problem in unready:
+        name = get_name(pod)
+        reasons = filter(None, [_explain_containers(pod), warnings.get(name)])
+        logs = Command(f"kubectl --namespace {SYSTEM_NAMESPACE} logs --all-containers {name}")
+        advice = Hint("; to see its log, on the bootstrap node: ", logs)
+        problems.append(problem.extend(*(f"; {reason}" for reason in reasons), advice))
+    return problems
+
+
+def _explain_containers(pod: PodObject) -> str:
+    """Return why the first waiting container does not start. Unlike events, this never expires."""
+    status = pod.get("status") or {}
+    containers = [*status.get("initContainerStatuses", ()), *status.get("containerStatuses", ())]
+    for container in containers:
+        waiting = (container.get("state") or {}).get("waiting") or {}
+        if waiting.get("message"):
+            reason = f"{waiting.get('reason')}: {waiting['message']}"
+            return sanitize(reason, rejected_pods.MAX_REASON_LENGTH)
+    return ""
+
+
+def _find_missing(
+    kube: Kube, nodes: Sequence[NodeObject], pods: Sequence[PodObject], now: float
+) -> list[Problem]:
+    served = {
+        pod["spec"].get("nodeName")
+        for pod in pods
+        if get_labels(pod).get(health.NODE_DAEMON_LABEL) in health.NETWORK_DAEMONS
+    }
+    unserved = [node_obj for node_obj in nodes if get_name(node_obj) not in served]
+    if not unserved:
+        return []
+    all_daemon_sets = read_if_allowed(lambda: kube.daemon_sets(SYSTEM_NAMESPACE)) or ()
+    plugins = [each for each in all_daemon_sets if get_name(each) in health.NETWORK_DAEMONS]
+    reasons = rejected_pods.read_reasons(kube, now) if plugins else {}
+    return [
+        to_problem(
+            f"DaemonSet {SYSTEM_NAMESPACE}/{plugin} has no Pod on {get_name(node_obj)}:"
+            f" {reasons.get(plugin, 'no event gives a reason')}"
+        )
+        for node_obj in unserved
+        for plugin in daemon_sets.find_missing(node_obj, plugins, pods=())
+    ]

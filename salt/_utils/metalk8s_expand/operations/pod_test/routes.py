@@ -1,0 +1,205 @@
+"""Check that a node has a route to the Pods of every Ready node.
+
+One Salt job reads its routing table. If a route is missing, the table is compared with those of a
+few other nodes, the controls, to find the peers that nobody reaches.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Container, Mapping, Sequence
+from dataclasses import dataclass
+
+from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.cluster.nodes import pod_routes
+from metalk8s_expand.cluster.nodes.pod_routes import Peer, RoutingTable
+from metalk8s_expand.platform.clock import Clock, Task
+from metalk8s_expand.platform.console.names import format_names
+from metalk8s_expand.platform.errors import UnreachableError
+from metalk8s_expand.platform.hints import Command, Hint
+from metalk8s_expand.platform.problems import Problem
+
+log = logging.getLogger(__name__)
+
+# Salt's network.routes omits the gateways unless the host has netstat.
+READ_FUNCTION = "cmd.run_stdout"
+READ_TIMEOUT_S = 10.0
+# A minion may miss a job while it restarts.
+MAX_MISSED_READS = 2
+POLL_INTERVAL_S = 3.0
+# How long routes may take to appear once the network Pod is Ready.
+ROUTE_TIMEOUT_S = 60.0
+# For this long, all nodes with missing routes share one list of Nodes and the controls' tables.
+MAX_CACHE_AGE_S = 15.0
+# Besides the tested node and any one peer, this leaves at least two.
+MAX_CONTROLS = 4
+
+
+@dataclass(frozen=True)
+class RouteStatus:
+    """What the routing table of one node shows. The sequences have the names of Ready peers."""
+
+    has_responded: bool = True
+    # Why the table says nothing about some or all peers.
+    unchecked_reason: str = ""
+    reaches_any_peer: bool = False
+    # The peers that count against this node.
+    missing: Sequence[str] = ()
+    # The peers that the controls have no route to either.
+    isolated: Sequence[str] = ()
+
+
+class RouteCheck:
+    """Reads the routes of the nodes of one command. ``joining`` names those that it adds."""
+
+    def __init__(self, cluster: ClusterContext, clock: Clock, joining: Container[str]) -> None:
+        self._joining = joining
+        self._cluster = cluster
+        self._clock = clock
+        self._peers: dict[str, Peer] = {}
+        self._listed_at = -math.inf
+        self._control_tables: Mapping[str, RoutingTable] = {}
+        self._controls_read_at = -math.inf
+        # The joining nodes that have passed. Two nodes that join together are a pair like any
+        # other, which the later one checks.
+        self._passed: set[str] = set()
+
+    def check(self, name: str) -> Task[RouteStatus]:
+        """Wait until no route is missing. On timeout, return the status with the missing ones."""
+        deadline = self._clock.monotonic() + ROUTE_TIMEOUT_S
+        status = RouteStatus(has_responded=False)
+        missed_reads = 0
+        while missed_reads < MAX_MISSED_READS:
+            latest = self.read_status(name)
+            if latest.has_responded:
+                status = latest
+                if not status.missing or self._clock.monotonic() >= deadline:
+                    break
+            else:
+                missed_reads += 1
+            yield POLL_INTERVAL_S
+        if status.reaches_any_peer and not status.missing:
+            self._passed.add(name)
+            if node_obj := self._cluster.kube.node(name):
+                self._peers[name] = Peer.from_node(node_obj)
+        return status
+
+    def read_status(self, name: str) -> RouteStatus:
+        peers = self._list_ready_peers(name)
+        if not any(peer.gateway for peer in peers):
+            reason = "no other Ready node uses Calico with BGP, or flannel with host-gw"
+            return RouteStatus(unchecked_reason=reason)
+        tables = self._read_tables([name])
+        if name not in tables:
+            return RouteStatus(has_responded=False)
+        table = tables[name]
+        if table is None:
+            return RouteStatus(unchecked_reason="its minion cannot read the routing table")
+        if all(peer.has_route_in(table) for peer in peers):
+            return RouteStatus(reaches_any_peer=True)
+        # A peer may have died or left since the Nodes were listed.
+        peers = self._list_ready_peers(name, MAX_CACHE_AGE_S)
+        controls = {key: value for key, value in self._read_controls().items() if key != name}
+        return _compare(table, peers, controls)
+
+    def uses_bgp(self) -> bool:
+        return any(peer.uses_bgp for peer in self._list_peers())
+
+    def list_dead_peers(self, name: str) -> list[str]:
+        others = [peer for peer in self._list_peers(MAX_CACHE_AGE_S) if peer.name != name]
+        return pod_routes.list_dead_bgp_peers(others)
+
+    def list_joining_peers(self, name: str) -> list[str]:
+        peers = self._list_peers(MAX_CACHE_AGE_S)
+        joining = [peer.name for peer in peers if peer.uses_bgp and self._is_unverified(peer)]
+        return [peer for peer in joining if peer != name]
+
+    def build_hint(self, name: str) -> Hint:
+        """Return the advice for a node with missing routes."""
+        advice = "check the network Pods of these nodes"
+        if self.uses_bgp():
+            advice = (
+                "allow TCP 179 between these nodes on the workload plane, and check their"
+                " calico-node Pods (one blocked peer withholds all routes of a new node for"
+                f" {pod_routes.BGP_STARTUP_WAIT_S:.0f} s, so a later run may name fewer)"
+            )
+        return Hint(
+            f"{advice}, then run the same command again; to see the routes, run on {name}: ",
+            Command(f"ip {self._select_family()} route"),
+        )
+
+    def _list_peers(self, max_age_s: float = math.inf) -> list[Peer]:
+        if self._clock.monotonic() - self._listed_at >= max_age_s:
+            peers = map(Peer.from_node, self._cluster.kube.nodes())
+            self._peers = {peer.name: peer for peer in peers}
+            self._listed_at = self._clock.monotonic()
+        return list(self._peers.values())
+
+    def _list_ready_peers(self, excluded: str = "", max_age_s: float = math.inf) -> list[Peer]:
+        return [
+            peer
+            for peer in self._list_peers(max_age_s)
+            if peer.is_ready and peer.name != excluded and not self._is_unverified(peer)
+        ]
+
+    def _is_unverified(self, peer: Peer) -> bool:
+        return peer.awaits_test and peer.name in self._joining and peer.name not in self._passed
+
+    def _read_controls(self) -> Mapping[str, RoutingTable]:
+        if self._clock.monotonic() - self._controls_read_at >= MAX_CACHE_AGE_S:
+            names = [peer.name for peer in self._list_ready_peers()]
+            # Neighboring names tend to share a rack, and its faults.
+            step = max(1, len(names) // MAX_CONTROLS)
+            tables = self._read_tables(names[::step][:MAX_CONTROLS])
+            self._control_tables = {key: each for key, each in tables.items() if each is not None}
+            self._controls_read_at = self._clock.monotonic()
+        return self._control_tables
+
+    def _read_tables(self, names: Sequence[str]) -> dict[str, RoutingTable | None]:
+        """Return the table of each minion that responds, or None if it cannot read it."""
+        command = f"ip -json {self._select_family()} route"
+        # The job blocks, so renew the lock first.
+        self._clock.tick()
+        try:
+            return self._cluster.minions().run_job(
+                names, READ_FUNCTION, [command], READ_TIMEOUT_S, parse=pod_routes.parse_table
+            )
+        except UnreachableError as error:
+            log.warning("cannot read the routing tables: %s", error.summary)
+            return {}
+
+    def _select_family(self) -> str:
+        gateway = next((peer.gateway for peer in self._peers.values() if peer.gateway), "")
+        return "-6" if ":" in gateway else "-4"
+
+
+def describe_missing(name: str, peers: Sequence[str]) -> Problem:
+    message = f"{name} has no route to the Pods of {format_names(peers)}"
+    return Problem("pod-route-missing", message, name)
+
+
+def _compare(
+    table: RoutingTable, peers: Sequence[Peer], controls: Mapping[str, RoutingTable]
+) -> RouteStatus:
+    unrecognized = [peer.name for peer in peers if not peer.gateway]
+    unrouted = [peer for peer in peers if peer.gateway and not peer.has_route_in(table)]
+    missing: list[str] = []
+    isolated: list[str] = []
+    for peer in unrouted:
+        others = [each for name, each in controls.items() if name != peer.name]
+        # Excusing the node takes evidence from a third one.
+        is_isolated = others and not any(map(peer.has_route_in, others))
+        (isolated if is_isolated else missing).append(peer.name)
+    reaches_any_peer = any(peer.has_route_in(table) for peer in peers)
+    reason = ""
+    if not reaches_any_peer and not missing:
+        reason = "no node has a route through another node"
+    elif unrecognized:
+        reason = f"the network of {format_names(unrecognized)} is not recognized"
+    return RouteStatus(
+        unchecked_reason=reason,
+        reaches_any_peer=reaches_any_peer,
+        missing=missing,
+        isolated=isolated,
+    )

@@ -1,0 +1,67 @@
+"""The routes between the nodes' Pods: Calico's BGP mesh on MetalK8s, and flannel's otherwise."""
+
+import json
+
+# BIRD's default for "graceful restart wait".
+STARTUP_WAIT_S = 240
+CALICO_ADDRESS = "projectcalico.org/IPv4Address"
+FLANNEL = "flannel.alpha.coreos.com/"
+
+
+class Routing:
+    def __init__(self, cluster):
+        self._cluster = cluster
+        # Sets of names: a pair that has no session, or a single node that has none at all.
+        self.blocked = []
+        # The machine of each Node on which the network plugin has started.
+        self._machines = {}
+        # Until when each new node waits for its peers, with no routes to or from it.
+        self.waiting = {}
+
+    def start(self, machine, node):
+        annotations = node["metadata"].setdefault("annotations", {})
+        if not self._cluster.is_metalk8s:
+            annotations[f"{FLANNEL}backend-type"] = "host-gw"
+            annotations[f"{FLANNEL}public-ip"] = machine.address
+        elif CALICO_ADDRESS not in annotations or self._machines.get(machine.name) is not machine:
+            annotations[CALICO_ADDRESS] = f"{machine.address}/24"
+            self.waiting[machine.name] = self._cluster.clock.time + STARTUP_WAIT_S
+        self._machines[machine.name] = machine
+
+    def settle(self):
+        """End the waits that are over, and return the names of those nodes."""
+        finished = [
+            name
+            for name, deadline in self.waiting.items()
+            if self._cluster.clock.time >= deadline
+            or all(self._has_session(name, peer) for peer in self._list_peers(name))
+        ]
+        for name in finished:
+            del self.waiting[name]
+        return finished
+
+    def connects(self, name, peer):
+        return self._has_session(name, peer) and self.waiting.keys().isdisjoint((name, peer))
+
+    def print_table(self, name):
+        """Return the output of ``ip -json route``."""
+        routes = [
+            {"dst": "default", "gateway": "192.0.2.1", "dev": "eth0"},
+            {"type": "blackhole", "dst": "10.233.255.0/26", "protocol": "bird"},
+        ]
+        for peer in self._list_peers(name):
+            if self.connects(name, peer):
+                address = self._machines[peer].address
+                block = f"10.233.{address.rpartition('.')[2]}.0/26"
+                routes.append({"dst": block, "gateway": address, "dev": "eth0", "protocol": "bird"})
+        return json.dumps(routes)
+
+    def _list_peers(self, name):
+        nodes = self._cluster.kube.nodes_by_name
+        return [peer for peer in self._machines if peer != name and "status" in nodes.get(peer, ())]
+
+    def _has_session(self, name, peer):
+        # The network Pod outlives its kubelet.
+        machine = self._machines.get(peer)
+        is_running = bool(machine) and machine.is_on and machine.name == peer
+        return is_running and not any(names <= {name, peer} for names in self.blocked)
