@@ -423,7 +423,8 @@ def test_malformed_facts_fail_only_their_own_host(malformed: str) -> None:
 
 def test_every_check_has_a_fault() -> None:
     # test_requirement_of_metalk8s_is_an_error has the faults of ``repositories``.
-    missing = set(CheckName) ^ {"repositories", *(fault.check for fault in FAULTS)}
+    # test_network_planes.py has those of ``bgp``, which the standalone deployment does not use.
+    missing = set(CheckName) ^ {"bgp", "repositories", *(fault.check for fault in FAULTS)}
     assert not missing, f"add a fault of a real host to FAULTS for {missing}"
 
 
