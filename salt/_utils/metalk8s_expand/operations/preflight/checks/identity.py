@@ -168,9 +168,9 @@ def _check_known_machines(host: CheckContext) -> CheckFailure | None:
     for address in dict.fromkeys([*used, *host.find_plane_addresses(planes)]):
         owner = host.find_other_owner(address)
         names = host.find_duplicates(IdentifierKind.ADDRESS, [address]) if address in used else []
-        if owner and address != host.node.address and not owner.status.ready:
+        if owner and address != host.node.address and owner.status.may_be_replaced:
             return CheckFailure(
-                f"{address}, also on Node {owner.name}, which is not Ready",
+                f"{address}, also on Node {owner.name}, which is no longer in service",
                 "a unique one",
                 Hint(
                     "give this host another address, or ",

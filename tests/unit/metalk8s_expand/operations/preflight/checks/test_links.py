@@ -119,11 +119,17 @@ def test_only_ready_nodes_in_the_workload_plane_are_probed() -> None:
 @pytest.mark.parametrize("address", ["10.150.0.5", "10.150.0.6"])
 @pytest.mark.parametrize("is_annotated", [False, True])
 @pytest.mark.parametrize(
-    ("is_ready", "code"), [(True, "address-duplicate"), (False, "address-of-dead-node")]
+    ("state", "code"),
+    [
+        ({"ready": True}, "address-duplicate"),
+        ({"ready": False}, "address-of-dead-node"),
+        ({"ready": False, "declared": True}, "address-duplicate"),
+        ({"ready": False, "bootstrap": True}, "address-duplicate"),
+    ],
 )
-def test_workload_address_of_another_node_is_rejected(address, is_annotated, is_ready, code):
+def test_workload_address_of_another_node_is_rejected(address, is_annotated, state, code):
     source = {"calico_addresses": (address,)} if is_annotated else {"workload_address": address}
-    owner = ExistingNode("old", state=ConflictingNode("old", ready=is_ready), **source)
+    owner = ExistingNode("old", state=ConflictingNode("old", **state), **source)
     cluster = dataclasses.replace(SEPARATE, nodes={**SEPARATE.nodes, "old": owner})
     host = make_host({"interfaces|eth1": interface("10.150.0.5", "10.150.0.6")}, cluster)
 
