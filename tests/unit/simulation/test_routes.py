@@ -178,6 +178,19 @@ def test_nodes_that_join_together_need_routes_to_each_other(operator, cluster):
     assert [node["error"]["code"] for node in report["nodes"] if node["error"]] == ["probe-failed"]
 
 
+@pytest.mark.parametrize("operator", [STANDALONE], indirect=True)
+def test_peer_that_recovers_during_the_run_needs_a_route(operator, cluster):
+    cluster.power_off("w-1")
+    cluster.declare("w-2", "w-3")
+    cluster.routing.blocked.append({"w-1", "w-3"})
+    cluster.when(lambda: cluster.deployments_of("w-3"), lambda: cluster.power_on("w-1"))
+
+    report = cluster.expand("w-2,w-3", max_parallel=1)
+
+    assert read_deployment(report, "w-2")["error"] is None
+    assert read_deployment(report, "w-3")["error"]["code"] == "probe-failed"
+
+
 @pytest.mark.usefixtures("_any_monitor")
 def test_peer_that_nobody_reaches_does_not_fail_a_new_node(cluster):
     cluster.routing.blocked.append({"w-1"})

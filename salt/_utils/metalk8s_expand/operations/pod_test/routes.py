@@ -59,6 +59,7 @@ class RouteCheck:
         self._clock = clock
         self._peers: dict[str, Peer] = {}
         self._listed_at = -math.inf
+        self._unready_read_at = -math.inf
         self._control_tables: Mapping[str, RoutingTable] = {}
         self._controls_read_at = -math.inf
         # The joining nodes that have passed. Two nodes that join together are a pair like any
@@ -81,11 +82,11 @@ class RouteCheck:
             yield POLL_INTERVAL_S
         if status.reaches_any_peer and not status.missing:
             self._passed.add(name)
-            if node_obj := self._cluster.kube.node(name):
-                self._peers[name] = Peer.from_node(node_obj)
+            self._reread_peer(name)
         return status
 
     def read_status(self, name: str) -> RouteStatus:
+        self._reread_unready_peers()
         peers = self._list_ready_peers(name)
         if not any(peer.gateway for peer in peers):
             reason = "no other Ready node uses Calico with BGP, or flannel with host-gw"
@@ -133,8 +134,22 @@ class RouteCheck:
         if self._clock.monotonic() - self._listed_at >= max_age_s:
             peers = map(Peer.from_node, self._cluster.kube.nodes())
             self._peers = {peer.name: peer for peer in peers}
-            self._listed_at = self._clock.monotonic()
+            self._listed_at = self._unready_read_at = self._clock.monotonic()
         return list(self._peers.values())
+
+    def _reread_unready_peers(self) -> None:
+        """Notice the Nodes that have recovered, without the cost of listing all Nodes."""
+        peers = self._list_peers()
+        if self._clock.monotonic() - self._unready_read_at < MAX_CACHE_AGE_S:
+            return
+        for peer in peers:
+            if not peer.is_ready and peer.name not in self._joining:
+                self._reread_peer(peer.name)
+        self._unready_read_at = self._clock.monotonic()
+
+    def _reread_peer(self, name: str) -> None:
+        if node_obj := self._cluster.kube.node(name):
+            self._peers[name] = Peer.from_node(node_obj)
 
     def _list_ready_peers(self, excluded: str = "", max_age_s: float = math.inf) -> list[Peer]:
         return [
