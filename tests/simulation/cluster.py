@@ -15,6 +15,8 @@ import salt.utils.args
 from metalk8s_expand.cluster.config import settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.nodes import manifest, roles
+from metalk8s_expand.cluster.nodes.spec import SshSpec
+from metalk8s_expand.cluster.nodes.ssh_annotations import build_annotations
 from metalk8s_expand.commands.context import CommandContext
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.kubernetes.client import NODES_PATH
@@ -36,7 +38,15 @@ from tests.simulation.etcd import Etcd, Member
 from tests.simulation.events import SIDE_EFFECTS, Event
 from tests.simulation.faults import KILL, Fault, Killed, Process
 from tests.simulation.intentions import Intentions
-from tests.simulation.machines import API_SERVER, ETCD, KUBELET, MINION, PORTS, Machine
+from tests.simulation.machines import (
+    API_SERVER,
+    ETCD,
+    KUBELET,
+    MINION,
+    PORTS,
+    Machine,
+    build_host_key,
+)
 from tests.simulation.master import Master
 from tests.simulation.minions import Keys, Minions
 from tests.simulation.routing import Routing
@@ -182,6 +192,15 @@ class Cluster:
         for other in self.machines.values() if roles.MASTER in node_roles else [machine]:
             if KUBELET in other.installed:
                 self.minions.configure_proxy(other)
+        self.settle()
+
+    def add_by_hand(self, name, *node_roles, user="rocky"):
+        """Follow MetalK8s's guide, which records no SSH host key."""
+        self.install(name, *node_roles)
+        machine = self.machine(name)
+        machine.user, machine.host_key = user, build_host_key(name.encode())
+        ssh = SshSpec(machine.address, user=user, sudo=user != "root")
+        self.node(name)["metadata"]["annotations"] = build_annotations(ssh, name)
         self.settle()
 
     def _allocate(self, name):

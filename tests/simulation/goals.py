@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import copy
+
 from metalk8s_expand.cluster.nodes import roles
+from metalk8s_expand.cluster.nodes.manifest import STALE_PROXY_LABEL
 from metalk8s_expand.deployments.metalk8s import releases
 from tests.simulation.machines import API_SERVER, ETCD, KUBELET
 from tests.simulation.storage import is_out_of_service
@@ -109,3 +112,16 @@ def _was_prepared(cluster, spec):
 
 def _read_roles(node):
     return roles.parse_roles(node["metadata"]["labels"])
+
+
+def describe_working_nodes(cluster, names):
+    """Return what an operator has set on each of these Nodes, unless a run has work left there."""
+    described = {}
+    declared = cluster.read_declaration().nodes
+    for name in names:
+        node = cluster.kube.nodes_by_name.get(name)
+        if any(check_added(cluster, declared[name])) or not cluster.intentions.is_settled(name):
+            continue
+        labels = {**node["metadata"]["labels"], STALE_PROXY_LABEL: None}
+        described[name] = copy.deepcopy([labels, node["metadata"]["annotations"], node["spec"]])
+    return described

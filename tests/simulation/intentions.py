@@ -38,6 +38,12 @@ class Intentions:
             self._leaving.difference_update(names)
             self._removed.difference_update(names)
 
+    def is_settled(self, name):
+        """Return whether neither a removal nor a deployment of a node is under way."""
+        annotations = self._cluster.node(name)["metadata"]["annotations"]
+        is_marked = any(key.endswith(("in-progress", "probe-pending")) for key in annotations)
+        return name not in self._unwanted and not is_marked
+
     def note_request(self, name):
         self._removed.discard(name)
 

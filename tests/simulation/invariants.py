@@ -185,6 +185,21 @@ def refuses_force_for_running_hosts(cluster, outcome, running):
         yield from (f"{name} is running" for name in outcome.names if name in running)
 
 
+def keeps_the_ssh_access_of_metalk8s(cluster, outcome, accessible):
+    """``accessible`` is the result of ``Ssh.list_accessible`` before the command."""
+    for name in accessible - cluster.ssh.list_accessible():
+        entry = cluster.pillar["nodes"].get(name) or {}
+        machine = cluster.machine(name)
+        user = entry.get("ssh", {}).get("user", machine.user)
+        login = (entry.get("address", machine.address), user)
+        if (
+            name in cluster.kube.nodes_by_name
+            and machine.name == name
+            and login == (machine.address, machine.user)
+        ):
+            yield f"MetalK8s can no longer log in to {name}"
+
+
 def follows_its_plan(cluster, outcome, preview):
     """``preview`` is the dry run of the same command on the same state."""
     if _has_fault(outcome, HOST_DIES) and "plan" not in outcome.keywords:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import errno
 from dataclasses import dataclass, field
 
@@ -22,6 +23,11 @@ SSH_ERRORS = {
     "no-route": errno.EHOSTUNREACH,
     "connection-refused": errno.ECONNREFUSED,
 }
+
+
+def build_host_key(seed):
+    blob = b"\0\0\0\x0bssh-ed25519\0\0\0\x20" + seed.ljust(32)
+    return f"ssh-ed25519 {base64.b64encode(blob).decode()}"
 
 
 @dataclass(eq=False)

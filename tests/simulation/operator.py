@@ -75,6 +75,7 @@ class Operator:
         process = Process(cluster, fault, is_traced or fault is not None)
         start = len(cluster.events)
         running = cluster.workloads.list_visibly_running() if "force" in command else []
+        accessible = cluster.ssh.list_accessible()
         result = cluster.run(command, process)
         fault = fault if process.hit else None
         cluster.settle()
@@ -86,6 +87,7 @@ class Operator:
         for invariant in invariants.AFTER_EVERY_COMMAND:
             self._check(invariant, outcome)
         self._check(invariants.refuses_force_for_running_hosts, outcome, running)
+        self._check(invariants.keeps_the_ssh_access_of_metalk8s, outcome, accessible)
         if undisturbed:
             self._check(invariants.ignores_a_transient_failure, outcome, undisturbed)
         if preview:
@@ -127,6 +129,29 @@ class Operator:
                     break
             for outcome in outcomes:
                 trial.require("gives_harmless_advice", intentions.find_losses(outcome, wanted))
+
+    def import_nodes(self):
+        """Copy the entries of the undeclared Nodes, which ``expand`` must then leave as they are."""
+        cluster = self.cluster
+        result = self.execute("declare").result
+        entries = result["declaration"]["metalk8s_expand"]["nodes"] if "yaml" in result else {}
+        taken = {entry["address"] for entry in cluster.pillar["nodes"].values()}
+        new = {
+            name: entry
+            for name, entry in entries.items()
+            if name not in cluster.pillar["nodes"] and entry["address"] not in taken
+        }
+        cluster.pillar["nodes"].update(new)
+        self.story.append(f"import {', '.join(new)}")
+        before = goals.describe_working_nodes(cluster, new)
+        if before and cluster.is_idle:
+            trial = self.copy()
+            outcome = trial.run(f"expand {','.join(new)}")
+            after = goals.describe_working_nodes(trial.cluster, new)
+            changes = [f"{name} has changed" for name in before if before[name] != after.get(name)]
+            events = [each for each in outcome.own_events if "proxy" not in each.kind]
+            changes += [str(each) for each in events if each.node in before]
+            trial.require("imports_without_a_change", changes)
 
     def reach(self, command):
         """Repeat a command and follow its advice until it succeeds. Return all outcomes."""

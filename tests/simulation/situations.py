@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 from metalk8s_expand.cluster.nodes.manifest import STALE_PROXY_LABEL
-from tests.simulation.cluster import LONG_PAUSE_S, SPARE_ADDRESS, Cluster
+from tests.simulation.cluster import LONG_PAUSE_S, METALK8S, SPARE_ADDRESS, Cluster
 from tests.simulation.machines import KUBELET, MINION
 from tests.simulation.operator import Operator
 
@@ -21,6 +21,31 @@ def create_operator(directory, deployment, nodes=("cp-1", "cp-2", "w-1")):
     cluster.add(*nodes)
     cluster.workloads.start()
     return Operator(cluster, directory, [f"{deployment}: {', '.join(['boot', *nodes])}"])
+
+
+def inherit_cluster(directory):
+    """Return the operator of a cluster that was built without the extension, and has had a life."""
+    cluster = Cluster(directory, METALK8S)
+    cluster.clock.min_pause_s = LONG_PAUSE_S
+    cluster.pillar["profiles"] = {"tainted-worker": {"roles": ["node"], "taints": [STARTUP_TAINT]}}
+    # Only the hosts that are still blank are known.
+    (directory / "known_hosts").write_text("192.0.2.??? ssh-ed25519 AAAA\n")
+    cluster.add_by_hand("cp-1", "master", "etcd")
+    cluster.add_by_hand("cp-2", "master", "etcd", user="root")
+    cluster.add_by_hand("infra-1", "infra", user="admin")
+    cluster.add_by_hand("w-1", "node")
+    cluster.add_by_hand("w-2", "node")
+    cluster.node("w-1")["metadata"]["labels"]["example.com/rack"] = "a"
+    cluster.node("cp-2")["spec"]["taints"] = [{"key": "example.com/slow", "effect": "NoSchedule"}]
+    cluster.node("infra-1")["spec"]["taints"] = [
+        {"key": "example.com/repair", "effect": "NoExecute"}
+    ]
+    cluster.forget_events()
+    cluster.workloads.start()
+    cluster.cordon("infra-1")
+    cluster.power_off("w-2")
+    story = ["built by hand: boot, cp-1, cp-2, w-1, the cordoned infra-1 and the dead w-2"]
+    return Operator(cluster, directory, story)
 
 
 def situation(function):

@@ -23,6 +23,21 @@ class Ssh:
         # By address: a machine that SSH reaches instead of the one that the cluster knows there.
         self.impostors = {}
 
+    def list_accessible(self):
+        """Return the Nodes on whose host MetalK8s's own roster becomes root, if that host is on."""
+        names = set()
+        for name, node in self._cluster.kube.nodes_by_name.items():
+            annotations = node["metadata"].get("annotations") or {}
+            host, user, sudo = (
+                annotations.get(f"metalk8s.scality.com/ssh-{key}")
+                for key in ("host", "user", "sudo")
+            )
+            machine = self._cluster.machines.get(host)
+            logs_in = machine and (machine.name, machine.user) == (name, user or "root")
+            if logs_in and (sudo or machine.user == "root"):
+                names.add(name)
+        return names
+
     def run_script(self, target, script, argument, timeout):
         if script is clear_etcd:
             response = self._run(target, "clear_etcd", self._clear_etcd)

@@ -173,7 +173,7 @@ def render_declaration(description: GeneratedPillar, master_id: str) -> str:
     for name, reason in description.undescribed.items():
         lines.append(f"# {name} is not described: {reason.text}")
     for name, omitted in description.left_out.items():
-        lines.append(f"# {name} keeps what no declaration can state: {', '.join(omitted)}")
+        lines.append(f"# {name} keeps these without declaring them: {', '.join(omitted)}")
     # The width keeps long values, such as host keys, on one line.
     body = yaml.safe_dump(
         {PILLAR_KEY: description.pillar}, sort_keys=False, default_flow_style=False, width=10_000

@@ -14,6 +14,7 @@ from metalk8s_expand.cluster.nodes.manifest import (
 )
 from metalk8s_expand.cluster.nodes.roles import PROFILES, Profile, Taint
 from metalk8s_expand.cluster.nodes.spec import DEFAULT_KEY_DIRECTORY, KEY_NAME, NodeSpec, SshSpec
+from metalk8s_expand.cluster.nodes.ssh_annotations import ROSTER_KEYS
 from metalk8s_expand.platform.parsing import scalars
 from metalk8s_expand.platform.parsing.reader import Reader
 from metalk8s_expand.platform.parsing.suggestions import suggest
@@ -126,6 +127,8 @@ class NodeDefaults:
     version: str | None = None
     # The default SSH options. The host is always empty.
     ssh: SshSpec = field(default_factory=lambda: SshSpec(""))
+    # The fields of ``ssh`` that the declaration does not set.
+    omitted_ssh: frozenset[str] = frozenset(ROSTER_KEYS)
 
 
 def parse_defaults(reader: Reader) -> NodeDefaults:
@@ -136,9 +139,11 @@ def parse_defaults(reader: Reader) -> NodeDefaults:
     profile = section.take("profile", _build_name_parser("profile", profiles), None)
     version = section.take("version", scalars.version, None)
     built_in_ssh = SshSpec("", key_path=f"{key_directory}/{KEY_NAME}")
-    ssh = _parse_ssh(section.section("ssh"), built_in_ssh, key_directory)
+    ssh_section = section.section("ssh")
+    ssh = _parse_ssh(ssh_section, built_in_ssh, key_directory)
+    omitted_ssh = frozenset(key for key in ROSTER_KEYS if key not in ssh_section)
     section.finish()
-    return NodeDefaults(profiles, key_directory, profile, version, ssh)
+    return NodeDefaults(profiles, key_directory, profile, version, ssh, omitted_ssh)
 
 
 def _parse_custom_profiles(reader: Reader) -> dict[str, Profile]:
@@ -183,6 +188,7 @@ def parse_node(
         ssh,
         address,
         profile.name or None,
+        omitted_ssh=frozenset(key for key in defaults.omitted_ssh if key not in ssh_section),
     )
     return node, skip
 

@@ -2,8 +2,9 @@
 
 Registration changes only the fields that this project owns:
 
-- always: the SSH annotations, the version label, and the labels and NoSchedule taints of the core
-  roles (``roles.CORE``);
+- always: the version label, and the labels and NoSchedule taints of the core roles
+  (``roles.CORE``);
+- the SSH annotations, except for those in ``list_kept_annotations``;
 - any other label or taint that is declared;
 - any label or taint that an earlier registration set (see ``OwnedFields``), so that it is removed
   once it is no longer declared.
@@ -20,7 +21,7 @@ from typing import Any
 
 from metalk8s_expand.cluster.nodes import roles, ssh_annotations
 from metalk8s_expand.cluster.nodes.cordon import CORDON_ANNOTATION, has_our_cordon_mark
-from metalk8s_expand.cluster.nodes.node_addresses import get_internal_ip
+from metalk8s_expand.cluster.nodes.node_addresses import get_internal_ip, list_internal_ips
 from metalk8s_expand.cluster.nodes.roles import Taint
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.platform.kubernetes.metadata import get_annotations, get_labels, get_uid
@@ -289,8 +290,38 @@ def _diff_labels(node: NodeSpec, node_obj: NodeObject, owned: OwnedFields) -> _U
     return _diff_mapping(get_labels(node_obj), build_desired_labels(node), removable)
 
 
+def list_kept_annotations(node: NodeSpec, node_obj: NodeObject) -> list[str]:
+    """Return the SSH annotations that stay, although they differ from a built-in default.
+
+    MetalK8s logs in with them, so only a declared value replaces one.
+    """
+    current = get_annotations(node_obj)
+    if _SSH_ANNOTATIONS.isdisjoint(current):
+        return []
+    omitted = {ssh_annotations.ROSTER_KEYS[field] for field in node.omitted_ssh}
+    if node.address not in list_internal_ips(node_obj):
+        # The declared address asks for another host.
+        omitted.discard(ssh_annotations.HOST)
+    return [
+        key
+        for key, value in _compare_annotations(node, node_obj).items()
+        if key in omitted
+        and (
+            not ssh_annotations.are_equivalent(key, current.get(key), value)
+            or ssh_annotations.implies_sudo(current)
+        )
+    ]
+
+
 def _diff_annotations(node: NodeSpec, node_obj: NodeObject) -> _Updates:
     """Return the SSH annotations to change on the Node. A value of None removes the annotation."""
+    updates = _compare_annotations(node, node_obj)
+    for key in list_kept_annotations(node, node_obj) if updates else ():
+        del updates[key]
+    return updates
+
+
+def _compare_annotations(node: NodeSpec, node_obj: NodeObject) -> _Updates:
     current = get_annotations(node_obj)
     desired = ssh_annotations.build_annotations(node.ssh, node.name)
     differences = _diff_mapping(current, desired, removable=_SSH_ANNOTATIONS)

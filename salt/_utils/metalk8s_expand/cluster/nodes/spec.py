@@ -48,6 +48,8 @@ class NodeSpec:
     profile: str | None = None
     # The ``add_node`` arguments that declared the node. Empty if the pillar declares it.
     arguments: Mapping[str, object] = field(default_factory=dict, compare=False)
+    # The fields of ``ssh`` that neither the node's entry nor the declared defaults set.
+    omitted_ssh: frozenset[str] = field(default=frozenset(), compare=False)
 
     @property
     def is_control_plane(self) -> bool:

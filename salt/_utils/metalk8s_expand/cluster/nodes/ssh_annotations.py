@@ -24,9 +24,9 @@ USER = f"{PREFIX}ssh-user"
 KEY_PATH = f"{PREFIX}ssh-key-path"
 SUDO = f"{PREFIX}ssh-sudo"
 HOST_KEY = f"{PREFIX}ssh-host-key"
-# This project manages all of these annotations. When it updates a Node, it removes any that the
-# node's SSH settings do not call for.
 KEYS = (HOST, PORT, USER, KEY_PATH, SUDO, HOST_KEY)
+# The annotations that MetalK8s's roster reads too, by field of ``SshSpec``.
+ROSTER_KEYS = {"host": HOST, "port": PORT, "user": USER, "key_path": KEY_PATH, "sudo": SUDO}
 
 # The parser and the default of each annotation whose value can be spelled in several ways.
 _PARSERS_AND_DEFAULTS: Mapping[str, tuple[Callable[[object], object], object]] = {

@@ -10,7 +10,7 @@ from __future__ import annotations
 import fnmatch
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, TypedDict
 
 from metalk8s_expand.cluster.config import settings
@@ -42,7 +42,14 @@ METALK8S_DEFAULT_LABELS = {
     "topology.kubernetes.io/zone": "default",
 }
 # Controllers set and remove these taints.
-CONTROLLER_TAINT_PREFIXES = (RESERVED_TAINT_PREFIX, "node.cloudprovider.kubernetes.io/")
+CONTROLLER_TAINT_PREFIXES = (
+    RESERVED_TAINT_PREFIX,
+    "node.cloudprovider.kubernetes.io/",
+    "node.scality.com/",
+    "DeletionCandidateOfClusterAutoscaler",
+    "ToBeDeletedByClusterAutoscaler",
+    "weave.works/kured",
+)
 
 
 class EntryData(TypedDict, total=False):
@@ -179,7 +186,7 @@ def _build_entry(
     except SettingsError as error:
         raise _NotDescribableError(error.summary) from error
     custom_labels, undeclarable_labels = _split_labels(labels, owned)
-    taints, undeclarable_taints = _split_taints(node_obj, owned)
+    taints, undeclarable_taints = _split_taints(node_obj, owned, defaults.profiles)
     profile = _find_profile(node_roles, taints, custom_labels, defaults.profiles)
     entry: EntryData
     if profile:
@@ -243,20 +250,28 @@ def _split_labels(
     return custom, tuple(undeclarable)
 
 
-def _split_taints(node_obj: NodeObject, owned: OwnedFields) -> tuple[list[Taint], tuple[str, ...]]:
-    """Return the Node taints to put in its pillar entry, and those the pillar cannot express.
+def _split_taints(
+    node_obj: NodeObject, owned: OwnedFields, profiles: Mapping[str, Profile]
+) -> tuple[list[Taint], tuple[str, ...]]:
+    """Return the Node taints to put in its pillar entry, and those that are left out.
 
-    The latter are the taints of the bootstrap role, each as "taint KEY:EFFECT". Taints that
-    controllers manage are in neither result, unless ``owned`` shows that this project set them.
+    The latter are the taints of the bootstrap role and other clients' NoExecute taints, each as
+    "taint KEY:EFFECT". If one of those were temporary, restoring it would evict the node's Pods.
+    Taints that controllers manage are in neither result. A taint is always included if this
+    project has set it, or if a profile has it.
     """
+    in_profiles = {taint for profile in profiles.values() for taint in profile.taints}
     declarable = []
     undeclarable = []
     for raw in (node_obj.get("spec") or {}).get("taints") or ():
         taint = Taint(str(raw.get("key")), str(raw.get("effect")), raw.get("value") or "")
-        is_automatic = taint.key.startswith(CONTROLLER_TAINT_PREFIXES)
-        if taint.key == roles.format_label_key(roles.BOOTSTRAP):
+        if (taint.key, taint.effect) in owned.taints or taint in in_profiles:
+            declarable.append(taint)
+        elif taint.key.startswith(CONTROLLER_TAINT_PREFIXES):
+            continue
+        elif taint.effect == "NoExecute" or taint.key == roles.format_label_key(roles.BOOTSTRAP):
             undeclarable.append(f"taint {taint.key}:{taint.effect}")
-        elif (taint.key, taint.effect) in owned.taints or not is_automatic:
+        else:
             declarable.append(taint)
     return declarable, tuple(undeclarable)
 
@@ -302,9 +317,10 @@ def _ensure_no_difference(
     declared, problems = settings.parse_with_problems(_build_declaration({name: entry}, defaults))
     if problems:
         raise _NotDescribableError(join_hints(problems))
+    node = replace(declared.nodes[name], omitted_ssh=frozenset())
     differences = [
         f"{change.path} is {change.found!r} and would be {change.wanted!r}"
-        for change in manifest.find_drift(declared.nodes[name], node_obj, owned)
+        for change in manifest.find_drift(node, node_obj, owned)
     ]
     if differences:
         raise _NotDescribableError(f"a registration would change it: {'; '.join(differences)}")
@@ -315,8 +331,8 @@ def _build_declaration(
 ) -> DeclarationData:
     """Assemble node entries into the value of the pillar key ``metalk8s_expand``.
 
-    The most common SSH settings move from the entries to its ``defaults`` section. So does the most
-    common version, unless ``cluster_version`` is given, which nodes inherit anyway.
+    Its ``defaults`` section gets the most common SSH settings, for future nodes. It also gets the
+    most common version, unless ``cluster_version`` is given, which nodes inherit anyway.
     """
     built_in_ssh = {
         "port": SshSpec.port,
@@ -348,8 +364,14 @@ def _build_declaration(
         declaration["profiles"] = profiles
     if defaults_section:
         declaration["defaults"] = defaults_section
+    # An entry must mean the same in this output, in the current declaration, and in an empty one.
+    implied_ssh = {
+        key: value
+        for key, value in built_in_ssh.items()
+        if value == common_ssh[key] == getattr(defaults.ssh, key)
+    }
     declaration["nodes"] = {
-        name: _omit_defaults(entry, common_ssh, common_version) for name, entry in entries.items()
+        name: _omit_defaults(entry, implied_ssh, common_version) for name, entry in entries.items()
     }
     return declaration
 

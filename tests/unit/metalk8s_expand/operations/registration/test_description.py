@@ -206,9 +206,10 @@ def test_values_of_most_nodes_are_defaults() -> None:
     description = described(*ops, node("w-3", number=3, host="w3.example.com"))
     ssh = {"port": 2222, "user": "ops", "sudo": True}
     assert description.pillar["defaults"] == {"version": "134.0.0", "ssh": ssh}
+    common = {"port": 2222, "user": "ops", "sudo": True}
     assert description.pillar["nodes"] == {
-        "w-1": {"profile": "worker", "address": "192.0.2.1"},
-        "w-2": {"profile": "worker", "address": "192.0.2.2"},
+        "w-1": {"profile": "worker", "address": "192.0.2.1", "ssh": common},
+        "w-2": {"profile": "worker", "address": "192.0.2.2", "ssh": common},
         "w-3": {"profile": "worker", "address": "192.0.2.3",
                 "ssh": {"host": "w3.example.com", "port": 22, "user": "root", "sudo": False}},
     }  # fmt: skip

@@ -8,7 +8,8 @@ from metalk8s_expand.cluster.hosts import prepared_hosts
 from tests.fakes.prepared import record_preparation
 from tests.results import step_names
 from tests.simulation.cluster import SPARE_ADDRESS
-from tests.unit.metalk8s_expand.operations.replacement.test_safety import build_host_key, list_codes
+from tests.simulation.machines import build_host_key
+from tests.unit.metalk8s_expand.operations.replacement.test_safety import list_codes
 
 pytestmark = pytest.mark.heavy
 

@@ -1,6 +1,5 @@
 """Test what ``replace_node`` refuses, and what it leaves alone."""
 
-import base64
 import copy
 import shutil
 
@@ -15,7 +14,7 @@ from tests.fakes.pods import pod
 from tests.simulation.cluster import SPARE_ADDRESS
 from tests.simulation.etcd import Member
 from tests.simulation.jobs import Behavior
-from tests.simulation.machines import ETCD, MINION
+from tests.simulation.machines import ETCD, MINION, build_host_key
 from tests.unit.metalk8s_expand.operations.replacement.scenarios import SCENARIOS, Scenario
 
 pytestmark = pytest.mark.heavy
@@ -345,11 +344,6 @@ class TestPodsOfADeadNode:
 
         del cluster.kube.pods_by_name["db"]["metadata"]["finalizers"]
         assert cluster.run(report["command"])["retcode"] == 0
-
-
-def build_host_key(letter):
-    blob = b"\0\0\0\x0bssh-ed25519\0\0\0\x20" + letter * 32
-    return f"ssh-ed25519 {base64.b64encode(blob).decode()}"
 
 
 class TestPinnedHostKeys:

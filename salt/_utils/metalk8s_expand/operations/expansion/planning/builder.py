@@ -90,6 +90,11 @@ def build_node_plan(
         return NodePlan(node, changes=changes, blocker=blocker, role_change=role_change)
 
     declared_node = DeclaredNode(node_obj, len(changes), condition)
+    if node_obj is not None and reason_to_deploy(declared_node):
+        # The deployment must log in exactly as the preflight has, which also shows that this works.
+        node = replace(node, omitted_ssh=frozenset())
+        changes = manifest.find_drift(node, node_obj, owned)
+        declared_node = replace(declared_node, change_count=len(changes))
     return NodePlan(
         node,
         steps=select_steps(EXPANSION_STEPS, declared_node),

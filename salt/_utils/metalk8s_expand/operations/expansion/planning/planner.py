@@ -10,6 +10,7 @@ from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.hosts import duplicates
 from metalk8s_expand.cluster.nodes import health, termination
+from metalk8s_expand.cluster.nodes.manifest import list_kept_annotations
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.cluster_wide.optional_roles import find_role_blockers
 from metalk8s_expand.deployments.health import pod_network, pod_subnets, verification
@@ -37,7 +38,7 @@ from metalk8s_expand.operations.registration.blockers import find_unlabeled_memb
 from metalk8s_expand.operations.registration.evictions import NodeUpdate, predict_evictions
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.console.names import format_first_names
-from metalk8s_expand.platform.hints import Hint, Text
+from metalk8s_expand.platform.hints import Hint, Text, build_command
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.salt import capacity
@@ -120,7 +121,7 @@ def compute_plan(
     draft = build_plan(settings, observed.nodes, names, conditions, observed.owned, get_traits)
     nodes, warnings = _plan_deployments(cluster, settings, draft.nodes, observed.nodes, undeclared)
     warnings += [each for each in survey.problems if each != blockers.get(each.node or "")]
-    warnings += survey.warnings
+    warnings += survey.warnings + _describe_undeclared_logins(deployed, draft, observed.nodes)
     is_monitored = any(
         get_traits(each.node).network_monitor for each in nodes if each.enters_service
     )
@@ -152,6 +153,25 @@ def compute_plan(
     plan = limit_to_master_capacity(cluster, plan, plan.deploying)
     _log_plan(plan)
     return replace(plan, warnings=tuple(warnings))
+
+
+def _describe_undeclared_logins(
+    nodes: Iterable[NodeSpec], plan: Plan, node_objects: Mapping[str, NodeObject]
+) -> list[Problem]:
+    deploying = plan.deploying
+    names = [
+        node.name
+        for node in nodes
+        if node.name not in deploying and list_kept_annotations(node, node_objects[node.name])
+    ]
+    if not names:
+        return []
+    message = Hint(
+        f"the declaration omits SSH settings of {format_first_names(names)}. Their annotations"
+        " stay for MetalK8s, but expand logs in without them; copy them from: ",
+        build_command("declare"),
+    )
+    return [Problem("ssh-settings-undeclared", message)]
 
 
 def _plan_deployments(

@@ -7,7 +7,7 @@ from dataclasses import replace
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.hosts import roster, undeclared_nodes
-from metalk8s_expand.cluster.nodes.manifest import infer_spec
+from metalk8s_expand.cluster.nodes.manifest import infer_spec, is_created_by_us
 from metalk8s_expand.cluster.nodes.node_addresses import list_internal_ips
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.platform.errors import SettingsError
@@ -23,7 +23,7 @@ def find_contact(
     that an earlier run saved when it prepared the host, or deleted the Node without a reset.
     """
     if name in settings.nodes:
-        return settings.nodes[name]
+        return complete_login(settings.nodes[name], node)
     contact = _parse_contact(node) or _parse_contact(
         undeclared_nodes.load_manifest(cluster.opts, name)
     )
@@ -46,6 +46,18 @@ def find_contact(
         )
         return replace(contact, ssh=replace(contact.ssh, host_key=key))
     return contact
+
+
+def complete_login(declared: NodeSpec, node: NodeObject | None) -> NodeSpec:
+    """Take the SSH settings that an entry omits from a Node that was added in another way.
+
+    The host is left out, because a kubelet can rewrite its Node's annotations.
+    """
+    recorded = _parse_contact(node) if node and not is_created_by_us(node) else None
+    if recorded is None:
+        return declared
+    inherited = {field: getattr(recorded.ssh, field) for field in declared.omitted_ssh - {"host"}}
+    return replace(declared, ssh=replace(declared.ssh, **inherited))
 
 
 def redirect_contact(
