@@ -236,9 +236,10 @@ def host_keys(nodes=None, profiles=None):
     """
     Show the hosts' SSH host keys as lines to paste into the pillar, without changing anything.
 
-    The keys are not verified. Compare each fingerprint with the one on the host's console before
-    you declare it as ``ssh:host_key``. The keys are fetched over the same route as a login,
-    including any jump host in the master's SSH configuration.
+    A key is verified if the node's accepted minion vouches for it, and no declared or known key
+    contradicts it. Compare any other fingerprint with the one on the host's console before you
+    declare it as ``ssh:host_key``. The keys are fetched over the same route as a login, including
+    any jump host in the master's SSH configuration.
 
     nodes
         Node names or globs, as a list or comma-separated. Defaults to all declared nodes.
@@ -246,9 +247,10 @@ def host_keys(nodes=None, profiles=None):
     profiles
         Select only nodes with these profiles, as a list or comma-separated.
 
-    Returns ``verified`` (always False), ``hosts`` and ``unreachable``. For each node, ``hosts`` has
-    ``host``, ``port``, ``keys`` (each with ``type``, ``key`` and ``fingerprint``) and ``declared``
-    (``same``, ``other`` or None). Exits with 4 if a host presents no key.
+    Returns ``hosts``, ``verified`` (whether all of those are) and ``unreachable``. For each node,
+    ``hosts`` has ``host``, ``port``, ``keys`` (each with ``type``, ``key`` and ``fingerprint``),
+    ``verified`` (for the first key) and ``declared`` (``same``, ``other`` or None).
+    Exits with 4 if a host presents no key.
 
     CLI Example:
 

@@ -51,6 +51,7 @@ class FakeMinions:
         arguments: Sequence[Any],
         limit_s: float = 60.0,
         waits_if_silent: bool = False,
+        parse: Callable[[object], object] = lambda result: result,
     ) -> dict[str, Any]:
         names = list(minions)
         self.asked.append((names, function, list(arguments)))
@@ -62,7 +63,7 @@ class FakeMinions:
         returns = {name: every(name) for name in names} if every else {}
         returns |= {name: self.answers[name] for name in names if name in self.answers}
         # Like the real client, escape newlines and other control characters.
-        return dict(sanitize_json(returns))
+        return dict(sanitize_json({name: parse(value) for name, value in returns.items()}))
 
     def collect_all_returns(
         self, minions: Sequence[str], function: str, timeout_s: float

@@ -200,7 +200,7 @@ class Cluster:
         machine = self.machine(name)
         machine.user, machine.host_key = user, build_host_key(name.encode())
         ssh = SshSpec(machine.address, user=user, sudo=user != "root")
-        self.node(name)["metadata"]["annotations"] = build_annotations(ssh, name)
+        self.node(name)["metadata"]["annotations"] |= build_annotations(ssh, name)
         self.settle()
 
     def _allocate(self, name):

@@ -38,6 +38,7 @@ from metalk8s_expand.platform import tcp
 from metalk8s_expand.platform.salt import capacity, file_server, running_jobs, salt_ssh
 from metalk8s_expand.platform.salt.pillar import compilation
 from metalk8s_expand.platform.salt.states import orchestrations, sls_renderer
+from metalk8s_expand.platform.ssh import key_scan
 from metalk8s_expand.runs.locking import holder, lock
 from metalk8s_expand.runs.reports import storage
 from tests.fakes import salt_loaders
@@ -111,6 +112,7 @@ def _list_clients():
     yield running_jobs, "kill", _forward("master.kill_runner")
     yield host_watch, "ssh_command", SimpleNamespace(run=_forward("ssh.run"))
     yield salt_ssh, "run", _forward("ssh.run_salt_ssh")
+    yield key_scan, "scan", _forward("ssh.scan_keys")
     yield tcp, "try_connections", _forward("try_connections")
     yield minion_key, "restart", _forward("ssh.restart_minion")
     yield minion_key, "read_fingerprint", _forward("ssh.read_fingerprint")

@@ -54,11 +54,13 @@ class Life(stateful.RuleBasedStateMachine):
         self._founders = founders
         self._last = None
 
-    @stateful.initialize(choice=choices)
-    def found_cluster(self, choice):
+    @stateful.initialize(choice=choices, imports=st.booleans())
+    def found_cluster(self, choice, imports):
         self.operator = pick(self._founders, choice).copy()
         self.cluster = self.operator.cluster
         self.declared = self.cluster.pillar["nodes"]
+        if not self.declared and imports:
+            self.import_nodes()
 
     # The declaration.
 
@@ -73,6 +75,10 @@ class Life(stateful.RuleBasedStateMachine):
             if expands:
                 self._run(f"expand {name}", mishap)
 
+    @stateful.rule()
+    def import_nodes(self):
+        self.operator.import_nodes()
+
     @stateful.rule(choice=choices)
     def undeclare(self, choice):
         if name := pick(self.declared, choice):
@@ -81,7 +87,8 @@ class Life(stateful.RuleBasedStateMachine):
     @stateful.rule(choice=choices, profile=st.sampled_from(OTHER_PROFILES))
     def change_profile(self, choice, profile):
         if name := pick(self.declared, choice):
-            self._edit(name, {**self.declared[name], "profile": profile})
+            entry = {**self.declared[name], "profile": profile, "roles": None, "taints": None}
+            self._edit(name, entry)
 
     @stateful.rule(choice=choices, action=st.sampled_from(["cordon", "budget", "untaint"]))
     def use_kubectl(self, choice, action):
@@ -182,6 +189,10 @@ class Life(stateful.RuleBasedStateMachine):
             self._bring_back(machine)
         self.operator.wait_until_idle()
         self._last = None
+        # As the manual says, a repair needs the keys of imported nodes.
+        for entry in self.declared.values():
+            if host_key := self.cluster.machines[entry["address"]].host_key:
+                entry["ssh"] = {**entry.get("ssh", {}), "host_key": host_key}
         if self.declared:
             self.operator.reach("expand")
             self.operator.check_cluster()
@@ -281,7 +292,7 @@ class Life(stateful.RuleBasedStateMachine):
         machine_id = machine.machine_id if keeps_id else f"{machine.machine_id}+"
         history = [*machine.history, "wiped"]
         self.cluster.machines[machine.address] = Machine(
-            machine.address, machine_id, history=history
+            machine.address, machine_id, history=history, user=machine.user
         )
 
     def _survives_loss_of(self, machine):
@@ -305,11 +316,17 @@ class Life(stateful.RuleBasedStateMachine):
 
     def _edit(self, name, entry):
         if entry:
-            self._tell(f"declare {name} as {entry['profile']} at {entry['address']}")
-            self.declared[name] = entry
+            kind = entry.get("profile") or entry["roles"]
+            self._tell(f"declare {name} as {kind} at {entry['address']}")
+            self.declared[name] = {**entry, "ssh": self._describe_login(entry["address"])}
         else:
             self._tell(f"undeclare {name}")
             del self.declared[name]
+
+    def _describe_login(self, address):
+        machine = self.cluster.machines[address]
+        login = {} if machine.user == "root" else {"user": machine.user, "sudo": True}
+        return {**login, "host_key": machine.host_key}
 
     def _tell(self, line):
         self.operator.story.append(line)
@@ -333,11 +350,12 @@ class Life(stateful.RuleBasedStateMachine):
 
 def create_founders(directory):
     """Return the operators whose clusters the lives start from."""
-    return [
+    built = [
         situations.create_operator(directory / f"{deployment}-{len(nodes)}", deployment, nodes)
         for nodes in FIRST_NODES
         for deployment in (METALK8S, STANDALONE)
     ]
+    return [*built, situations.inherit_cluster(directory / "inherited")]
 
 
 def live(founders, seed, count):

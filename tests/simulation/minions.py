@@ -225,7 +225,7 @@ READS = {
     standalone_proxies.LIST_SERVERS_FUNCTION: _list_standalone_servers,
     collection.FUNCTION: lambda machine: certificate(300.0)(machine.name),
     "file.directory_exists": lambda machine: machine.member_id is not None,
-    "file.read": lambda machine: f"{machine.host_key}\\n",
+    "file.read": lambda machine: f"{machine.host_key} root@localhost\n",
     "metalk8s_checks.node": lambda machine: machine.conflict or True,
     "metalk8s_expand_host.connect": lambda machine: {},
     "saltutil.kill_job": lambda machine: True,

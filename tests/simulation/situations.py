@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
+from pathlib import Path
 
 from metalk8s_expand.cluster.nodes.manifest import STALE_PROXY_LABEL
 from tests.simulation.cluster import LONG_PAUSE_S, METALK8S, SPARE_ADDRESS, Cluster
@@ -243,6 +244,13 @@ def remove_worker_behind_a_blank_twin(cluster):
 def remove_worker_without_kubelet(cluster):
     cluster.stop_kubelet("w-1")
     return "remove_node w-1"
+
+
+@situation
+def remove_worker_that_was_added_by_hand(cluster):
+    Path(cluster.opts["known_hosts_file"]).write_text("")
+    cluster.add_by_hand("w-2", "node")
+    return "remove_node w-2"
 
 
 @situation

@@ -10,8 +10,10 @@ from metalk8s_expand.operations.preflight.checks.facts import FACTS_SCHEMA
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.remote import clear_etcd, host_facts, reset_host
 from metalk8s_expand.platform.salt.fingerprint import compute_fingerprint
+from metalk8s_expand.platform.ssh.host_keys import HostKey
+from metalk8s_expand.platform.ssh.key_scan import Scan
 from tests.fakes.scripts import build_script_result
-from tests.simulation.machines import API_SERVER, ETCD, MASTER_KEY, MINION
+from tests.simulation.machines import API_SERVER, ETCD, MASTER_KEY, MINION, build_host_key
 
 # The preflight checks for which a machine has the facts.
 CHECKS = ("address", "etcd-peers", "leftovers", "machine-id", "ports", "stale-node", "systemd")
@@ -64,6 +66,14 @@ class Ssh:
             return ["grains.synced"] if command[0] == "saltutil.sync_grains" else {}
 
         return self._cluster.send(f"ssh {target} {command[0]}", call)
+
+    def scan_keys(self, target, timeout):
+        def scan():
+            machine = self.impostors.get(target.host) or self._cluster.machines[target.host]
+            key = HostKey(*(machine.host_key or build_host_key(b"")).split())
+            return Scan(target.host, target.port, "", [key] if machine.is_on else [])
+
+        return self._cluster.send(f"ssh {target.host} keyscan", scan)
 
     def restart_minion(self, target):
         self._run(target, "restart", self._restart_minion)

@@ -1,10 +1,14 @@
 """A cluster that was built without the extension."""
 
+from pathlib import Path
+
 import pytest
 
 from metalk8s_expand.cluster.nodes import ssh_annotations
 from metalk8s_expand.deployments.metalk8s.releases import NETWORK_TAINT
 from tests.simulation import situations
+from tests.simulation.cluster import SPARE_ADDRESS
+from tests.simulation.machines import MINION, build_host_key
 
 pytestmark = pytest.mark.heavy
 
@@ -74,3 +78,60 @@ def test_temporary_taint_does_not_return(operator, cluster, key, effect, is_ment
 
     assert cluster.expand()["unchanged"]
     assert ("w-1" in result["left_out"]) == is_mentioned
+
+
+@pytest.mark.parametrize("entries", ["none", "imported", "without ssh"])
+def test_nodes_are_removed_with_one_command(operator, cluster, entries):
+    if entries == "imported":
+        operator.import_nodes()
+    elif entries == "without ssh":
+        cluster.declare("w-1", "cp-1")
+
+    assert operator.run("remove_node w-1,cp-1").exit_code == 0
+
+
+@pytest.mark.parametrize("new", ["cp-1", "cp-9"])
+@pytest.mark.parametrize("keeps_host", [False, True])
+def test_imported_master_is_replaced(operator, cluster, new, keeps_host):
+    operator.import_nodes()
+    changes = {"address": SPARE_ADDRESS, "ssh": {}}
+    cluster.declare_like("cp-1", new, **({"roles": ["node"]} if keeps_host else changes))
+    old_machine = cluster.machine("cp-1")
+
+    assert operator.run(f"replace_node cp-1 new={new}").exit_code == 0
+    assert "wiped" in old_machine.history
+
+
+@pytest.mark.parametrize("source", ["declaration", "known_hosts", "minion", "nothing"])
+def test_key_is_refused_unless_all_sources_agree(operator, cluster, source):
+    operator.import_nodes()
+    other_key = build_host_key(b"other")
+    if source in ("declaration", "known_hosts"):
+        # They also override a key that was vouched for earlier.
+        assert cluster.remove("w-1", dry_run=True)["retcode"] == 0
+    if source == "declaration":
+        cluster.pillar["nodes"]["w-1"]["ssh"]["host_key"] = other_key
+    elif source == "known_hosts":
+        Path(cluster.opts["known_hosts_file"]).write_text(f"{cluster.addresses['w-1']} {other_key}")
+    elif source == "minion":
+        cluster.minions.answers["w-1", "file.read"] = other_key
+    else:
+        cluster.stop("w-1", MINION)
+
+    keys = cluster.call("host_keys", "w-1,cp-1")
+
+    assert [each["verified"] for each in (keys, *keys["hosts"].values())] == [False, True, False]
+    assert cluster.remove("w-1")["retcode"] != 0
+    assert cluster.machine("w-1").modes == []
+
+
+@pytest.mark.parametrize("function", ["plan", "host_keys", "check_ssh"])
+def test_empty_declaration_is_explained(cluster, tmp_path, function):
+    path = tmp_path / "pillar/metalk8s_expand.sls"
+    path.touch()
+    cluster.opts["__cli"] = "salt-run"
+
+    text = cluster.call(function)["text"]
+
+    assert str(path) in text
+    assert "metalk8s_expand.declare" in text

@@ -9,14 +9,15 @@ from __future__ import annotations
 import json
 import logging
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, replace
 from typing import Any, Literal
 
 from metalk8s_expand.cluster.config.arguments import Names
 from metalk8s_expand.cluster.config.selection import is_glob
 from metalk8s_expand.cluster.config.settings import Settings
-from metalk8s_expand.cluster.hosts import roster, undeclared_nodes, unverified_hosts
+from metalk8s_expand.cluster.config.sources import describe_empty_declaration
+from metalk8s_expand.cluster.hosts import roster, undeclared_nodes, unverified_hosts, vouched_keys
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.commands.context import CommandContext, Result
@@ -35,6 +36,7 @@ from metalk8s_expand.platform.hints import Hint, build_command
 from metalk8s_expand.platform.problems import serialize_details, serialize_texts, to_problem
 from metalk8s_expand.platform.sanitize import sanitize
 from metalk8s_expand.platform.ssh import key_scan
+from metalk8s_expand.platform.ssh.host_keys import HostKey
 from metalk8s_expand.platform.ssh.process import run_on_all
 from metalk8s_expand.platform.ssh.target import Target
 
@@ -47,14 +49,26 @@ MAX_OUTPUT_LINES = 5
 def check_ssh(ctx: CommandContext, nodes: Names = None, profiles: Names = None) -> Result:
     """Check that salt-ssh will work on each host, and report the cause where it will not."""
     settings, names = _select_hosts(ctx, ExpandRequest.parse(nodes, profiles), ctx.declaration())
-    targets = roster.build_ssh_targets(
-        settings.select_nodes(names), roster.build_settings(ctx.opts, settings)
-    )
+    shared = roster.build_settings(ctx.opts, settings)
+
+    def log_in(hosts: Sequence[NodeSpec]) -> Mapping[str, ssh.ReachableHost | ExpandError]:
+        targets = roster.build_ssh_targets(hosts, shared)
+        return ssh.check_ssh(targets, settings.ssh_timeout, settings.ssh_parallel)
+
     # The logins may add keys to known_hosts, so look at it first.
     warnings = unverified_hosts.find_warnings(ctx.opts, settings, settings.select_nodes(names))
+    if not settings.nodes:
+        warnings.append(describe_empty_declaration(ctx.opts))
     reached = {}
     unreachable = {}
-    results = ssh.check_ssh(targets, settings.ssh_timeout, settings.ssh_parallel)
+    results = dict(log_in(settings.select_nodes(names)))
+    unknown = {
+        name: settings.nodes[name]
+        for name, result in results.items()
+        if isinstance(result, ExpandError) and result.cause == vouched_keys.UNKNOWN_KEY_CAUSE
+    }
+    if vouched := vouched_keys.learn(ctx.cluster, settings, unknown):
+        results |= log_in(settings.select_nodes(vouched))
     for name, result in results.items():
         if isinstance(result, ExpandError):
             unreachable[name] = result.as_dict()
@@ -98,13 +112,33 @@ def host_keys(ctx: CommandContext, nodes: Names = None, profiles: Names = None) 
             unreachable[name] = result.as_dict()
         else:
             hosts[name] = result
+    for name in _select_verified(ctx, settings, hosts):
+        hosts[name]["verified"] = True
     data: HostKeysData = {
-        "verified": False,
+        "verified": bool(hosts) and all(host["verified"] for host in hosts.values()),
         "hosts": hosts,
         "unreachable": unreachable,
         "retcode": UnreachableError.retcode if unreachable else 0,
     }
-    return ctx.render(lambda _: adapt_text(render_host_keys(data)), data)
+    text = render_host_keys(data) if settings.nodes else describe_empty_declaration(ctx.opts).text
+    return ctx.render(lambda _: adapt_text(text), data)
+
+
+def _select_verified(
+    ctx: CommandContext, settings: Settings, hosts: Mapping[str, ScannedHostData]
+) -> set[str]:
+    """Return the hosts whose minion vouches for their first key, if nothing contradicts that."""
+    known_hosts = roster.build_settings(ctx.opts, settings).known_keys
+
+    def is_contradicted(name: str) -> bool:
+        if hosts[name]["declared"]:
+            return hosts[name]["declared"] == "other"
+        known = known_hosts.find_keys(hosts[name]["host"], hosts[name]["port"])
+        return bool(known) and known.isdisjoint(key["key"] for key in hosts[name]["keys"])
+
+    presented = {name: HostKey(*host["keys"][0]["key"].split()) for name, host in hosts.items()}
+    confirmed = vouched_keys.confirm(ctx.cluster, presented)
+    return {name for name in confirmed if not is_contradicted(name)}
 
 
 def _select_hosts(
@@ -136,10 +170,7 @@ def _build_pillar_entry(node: NodeSpec) -> dict[str, Any]:
 
 def _scan_host(node: NodeSpec, pillar_entry: Mapping[str, Any], timeout: float) -> ScannedHostData:
     """Fetch the SSH host keys of one node's host. Raise UnreachableError if it presents none."""
-    # The user is needed because ssh_config may choose a proxy or jump host based on the user.
-    target = Target(
-        node.name, node.ssh.host.strip("[]"), node.ssh.port, node.ssh.user, node.ssh.key_path
-    )
+    target = vouched_keys.build_scan_target(node)
     scan = key_scan.scan(target, timeout)
     keys = scan.keys
     if not keys:
@@ -151,6 +182,7 @@ def _scan_host(node: NodeSpec, pillar_entry: Mapping[str, Any], timeout: float) 
         "host": target.host,
         "port": scan.port,
         "declared": declared,
+        "verified": False,
         "keys": [
             {"type": key.kind, "key": key.line, "fingerprint": key.fingerprint} for key in keys
         ],

@@ -16,8 +16,10 @@ from metalk8s_expand.cluster.config import cluster_values, settings
 from metalk8s_expand.cluster.config.cluster_defaults import complete_settings
 from metalk8s_expand.cluster.config.cluster_values import ClusterConfiguration, SourcedValue
 from metalk8s_expand.cluster.config.settings import Settings
+from metalk8s_expand.pillar_guard.isolation import is_guard
 from metalk8s_expand.platform.errors import SettingsError
-from metalk8s_expand.platform.problems import to_problem
+from metalk8s_expand.platform.hints import Hint, build_command
+from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.salt.master import get_pillar_id
 from metalk8s_expand.platform.salt.pillar.compilation import (
     PILLAR_KEY,
@@ -136,6 +138,18 @@ def build_missing_declaration_error(opts: Mapping[str, Any]) -> SettingsError:
         code="declaration-missing",
         hint="declare the nodes there; the example pillar/metalk8s_expand.sls has every key",
     )
+
+
+def describe_empty_declaration(opts: Mapping[str, Any]) -> Problem:
+    roots = [root for root in opts.get("pillar_roots", {}).get("base", ()) if not is_guard(root)]
+    paths = (Path(root, f"{PILLAR_KEY}.sls") for root in roots)
+    location = next(filter(Path.is_file, paths), f"the pillar of {get_pillar_id(opts)}")
+    message = Hint(
+        f"no node is declared: list the new nodes in {location}; to print entries for the"
+        " existing ones, which is optional: ",
+        build_command("declare"),
+    )
+    return Problem("declaration-empty", message)
 
 
 def read_complete_declaration(

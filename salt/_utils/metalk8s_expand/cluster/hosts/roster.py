@@ -10,8 +10,10 @@ from __future__ import annotations
 import hashlib
 import json
 import logging
+import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 from pathlib import Path
 from typing import Any, TypedDict
 
@@ -31,6 +33,7 @@ from metalk8s_expand.platform.remote.reset_host import THIN_DIRECTORY
 from metalk8s_expand.platform.salt import cache
 from metalk8s_expand.platform.salt.pillar.compilation import read_declared_pillar
 from metalk8s_expand.platform.ssh.host_keys import DECLARED_ALIAS_PREFIX
+from metalk8s_expand.platform.ssh.known_hosts import SYSTEM_KNOWN_HOSTS, KnownHosts
 from metalk8s_expand.platform.ssh.target import Target
 
 log = logging.getLogger(__name__)
@@ -82,6 +85,10 @@ class RosterSettings:
     minion_options: Mapping[str, Any] = field(default_factory=dict)
     # The nodegroups in the master's configuration.
     nodegroups: Mapping[str, Any] = field(default_factory=dict)
+
+    @cached_property
+    def known_keys(self) -> KnownHosts:
+        return KnownHosts([self.known_hosts, self.accepted_keys or SYSTEM_KNOWN_HOSTS])
 
 
 def resolve_entries(
@@ -273,6 +280,12 @@ def _build_host_key_options(name: str, ssh: SshSpec, shared: RosterSettings) -> 
     """
     if not ssh.host_key:
         strict = f"StrictHostKeyChecking={STRICT_HOST_KEY_CHECKING[shared.host_keys]}"
+        if vouched := find_vouched_key(name, ssh, shared):
+            return [
+                strict,
+                f"UserKnownHostsFile={shared.known_hosts}",
+                f"GlobalKnownHostsFile={vouched}",
+            ]
         if not shared.accepted_keys:
             return [strict, f"UserKnownHostsFile={shared.known_hosts}"]
         return [
@@ -299,8 +312,23 @@ def recall_host_key(name: str, ssh: SshSpec, shared: RosterSettings) -> str | No
         return None
 
 
-def forget_host_key(name: str, ssh: SshSpec, shared: RosterSettings) -> None:
-    _locate_host_key(name, ssh, shared).unlink(missing_ok=True)
+def save_vouched_key(node: NodeSpec, key: str, shared: RosterSettings) -> None:
+    """Keep a key from ``vouched_keys``. A resumed removal needs it when the minion is gone."""
+    path = _locate_vouched_key(node.name, node.ssh, shared)
+    # The file only serves this host, whatever ssh_config calls it.
+    cache.store_file(shared.declared_keys, path.name, f"* {key}\n")
+
+
+def find_vouched_key(name: str, ssh: SshSpec, shared: RosterSettings) -> Path | None:
+    """Return the file with a host's vouched key, unless known_hosts decides about that host."""
+    path = _locate_vouched_key(name, ssh, shared)
+    if shared.host_keys != settings.HOST_KEYS_KNOWN or not os.path.isfile(path):
+        return None
+    return None if shared.known_keys.find_keys(ssh.host, ssh.port) else path
+
+
+def _locate_vouched_key(name: str, ssh: SshSpec, shared: RosterSettings) -> Path:
+    return Path(f"{_locate_host_key(name, ssh, shared)}.vouched")
 
 
 def _locate_host_key(name: str, ssh: SshSpec, shared: RosterSettings) -> Path:

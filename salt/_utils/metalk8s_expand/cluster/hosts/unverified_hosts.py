@@ -8,12 +8,7 @@ that has neither, unless the pillar has ``host_keys: accept-new``.
 
 from __future__ import annotations
 
-import base64
-import hmac
 from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
-from fnmatch import fnmatchcase
-from pathlib import Path
 from typing import Any
 
 from metalk8s_expand.cluster.config.settings import HOST_KEYS_ACCEPT_NEW, Settings
@@ -22,11 +17,7 @@ from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.platform.console.names import MAX_FIRST_NAMES, format_names
 from metalk8s_expand.platform.hints import Hint, build_command
 from metalk8s_expand.platform.problems import Problem, to_problem
-from metalk8s_expand.platform.ssh.host_keys import REVOKED_MARKER, format_known_name
 
-# OpenSSH reads this file unless the roster names another GlobalKnownHostsFile.
-SYSTEM_KNOWN_HOSTS = "/etc/ssh/ssh_known_hosts"
-HASHED_NAME_PREFIX = "|1|"
 # A hashed name or a wildcard has to be compared with every host. Beyond this many comparisons, the
 # warning is not worth its time.
 MAX_COMPARISONS = 100_000
@@ -88,45 +79,16 @@ def _advise_declaring(names: Sequence[str]) -> Hint:
     )
 
 
-def _read_host_names(paths: Iterable[str]) -> set[str]:
-    """Return the host names, hashed names and patterns that have a key in known_hosts files."""
-    names: set[str] = set()
-    for path in paths:
-        with suppress(OSError):
-            for line in Path(path).read_text(errors="replace").splitlines():
-                fields = line.split()
-                if len(fields) < 3 or fields[0].startswith(("#", REVOKED_MARKER)):
-                    continue
-                hosts = fields[1] if fields[0].startswith("@") else fields[0]
-                names.update(hosts.split(","))
-    return names
-
-
 def _list_unknown(nodes: Iterable[NodeSpec], shared: roster.RosterSettings) -> list[str]:
-    """Return the names of the nodes that have no key in the pillar or in a known_hosts file."""
-    hosts = {
-        node.name: format_known_name(node.ssh.host, node.ssh.port)
+    """Return the names of the nodes whose key is neither declared, known nor vouched for."""
+    unlisted = [
+        node
         for node in nodes
         if not node.ssh.host_key
-    }
-    if not hosts:
-        return []
-    known_names = _read_host_names([shared.known_hosts, shared.accepted_keys or SYSTEM_KNOWN_HOSTS])
-    unlisted = [name for name, host in hosts.items() if host not in known_names]
-    patterns = [name for name in known_names if set(name) & set("|*?")]
-    if len(unlisted) * len(patterns) > MAX_COMPARISONS:
-        return []
-    return [
-        name for name in unlisted if not any(_matches(hosts[name], pattern) for pattern in patterns)
+        and not shared.known_keys.is_named(node.ssh.host, node.ssh.port)
+        and not roster.find_vouched_key(node.name, node.ssh, shared)
     ]
-
-
-def _matches(host: str, pattern: str) -> bool:
-    if not pattern.startswith(HASHED_NAME_PREFIX):
-        # Brackets enclose a host with a port. They are no character class.
-        return fnmatchcase(host, pattern.replace("[", "[[]"))
-    try:
-        salt, digest = map(base64.b64decode, pattern.removeprefix(HASHED_NAME_PREFIX).split("|"))
-    except ValueError:
-        return False
-    return hmac.digest(salt, host.encode(), "sha1") == digest
+    if not unlisted or len(unlisted) * len(shared.known_keys.patterns) > MAX_COMPARISONS:
+        return []
+    find_keys = shared.known_keys.find_keys
+    return [node.name for node in unlisted if not find_keys(node.ssh.host, node.ssh.port)]

@@ -32,11 +32,12 @@ from metalk8s_expand.platform.ssh.failures import PRINT_FINGERPRINTS
 MAX_NODES_PER_LINE = 5
 STYLE_BY_SEVERITY: Mapping[str, Style] = {Severity.ERROR: "bad", Severity.WARNING: "warn"}
 NOT_VERIFIED = (
-    "NOT VERIFIED: these keys were read over the network, so they could be forged.\n"
+    "NOT VERIFIED: keys with that mark come from the network, and could be forged.\n"
     "Check that each fingerprint is among those that the host's console shows for:\n"
     f"  {PRINT_FINGERPRINTS.text}\n"
     "Then put each line below in the pillar, replacing the node's entry if it has one."
 )
+VERIFIED = "Put each line below in the pillar, replacing the node's entry if it has one."
 
 
 def render_preflight(data: PreflightData) -> list[Block]:
@@ -178,6 +179,7 @@ def render_host_keys(data: HostKeysData) -> str:
     """Render the result of ``host_keys``, including YAML that can be pasted into the pillar."""
     pillar_lines: list[str] = []
     notes: list[Problem] = []
+    introduction = VERIFIED
     for name, host in data["hosts"].items():
         if host["declared"] == "same":
             notes.append(label_with_node("host-key-matches", name, "presents its declared key"))
@@ -186,13 +188,16 @@ def render_host_keys(data: HostKeysData) -> str:
             message = "does NOT present its declared key; was it reinstalled?"
             notes.append(label_with_node("host-key-differs", name, message))
         fingerprint = host["keys"][0]["fingerprint"]
+        mark = "verified by its minion"
+        if not host["verified"]:
+            mark, introduction = "not verified", NOT_VERIFIED
         pillar_lines += [
-            f"    # not verified: {fingerprint} at {host['host']} port {host['port']}",
+            f"    # {mark}: {fingerprint} at {host['host']} port {host['port']}",
             f"    {host['line']}",
         ]
     sections = []
     if pillar_lines:
-        sections.append(NOT_VERIFIED)
+        sections.append(introduction)
         sections.append("\n".join(["metalk8s_expand:", "  nodes:", *pillar_lines]))
     if notes:
         sections.append(join_hints(group_messages(notes, data["hosts"]), "\n").text)

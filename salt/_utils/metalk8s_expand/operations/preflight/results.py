@@ -52,6 +52,8 @@ class ScannedHostData(TypedDict):
     port: int
     # "same" if the host key in the pillar is one of ``keys``, else "other". None if unset.
     declared: Literal["same", "other"] | None
+    # Whether its minion vouches for the first key, and no declared or known key contradicts it.
+    verified: bool
     keys: list[HostKeyData]
     # The node's pillar entry with the first key filled in, as one line of YAML.
     line: str
@@ -63,7 +65,7 @@ class HostKeysData(TypedDict):
     Hosts are keyed by node name.
     """
 
-    # Always false: nothing proves that keys fetched over the network are authentic.
+    # Whether the key of every host in ``hosts`` is verified.
     verified: bool
     hosts: dict[str, ScannedHostData]
     unreachable: dict[str, ErrorData]

@@ -16,7 +16,7 @@ from metalk8s_expand.cluster.config import cluster_values
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.config.sources import read_cluster_configuration
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.cluster.hosts import roster
+from metalk8s_expand.cluster.hosts import roster, vouched_keys
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.operations.preflight.ssh import check_ssh
 from metalk8s_expand.operations.removal.planning.inventory import HostInventory, HostReport
@@ -128,7 +128,22 @@ def build_target(cluster: ClusterContext, settings: Settings, node: NodeSpec) ->
 def inspect_hosts(
     cluster: ClusterContext, settings: Settings, contacts: Mapping[str, NodeSpec | None]
 ) -> dict[str, HostInventory]:
-    """Call ``inspect_host`` for several nodes at once, and return the results by name."""
+    """Inspect the hosts of the named minions, each of which may vouch for an unknown host key."""
+    hosts = _inspect_concurrently(cluster, settings, contacts)
+    unknown = {
+        name: contact
+        for name, contact in contacts.items()
+        if contact and hosts[name].has_unknown_host_key
+    }
+    vouched = {
+        name: unknown[name] for name in sorted(vouched_keys.learn(cluster, settings, unknown))
+    }
+    return hosts | _inspect_concurrently(cluster, settings, vouched)
+
+
+def _inspect_concurrently(
+    cluster: ClusterContext, settings: Settings, contacts: Mapping[str, NodeSpec | None]
+) -> dict[str, HostInventory]:
     inspect = partial(inspect_host, cluster, settings)
     results = run_on_all([contact for contact in contacts.values() if contact], inspect)
     hosts = {}
@@ -160,6 +175,7 @@ def inspect_host(
             hint=error.hint,
             responds=error.cause not in NO_RESPONSE_CAUSES,
             has_new_host_key=error.cause == "host-key-changed",
+            has_unknown_host_key=error.cause == vouched_keys.UNKNOWN_KEY_CAUSE,
         )
     return HostInventory(parse_host_report(cast("InspectionResponse", response)))
 

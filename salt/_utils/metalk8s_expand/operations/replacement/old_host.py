@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import suppress
 from dataclasses import replace
 
 from metalk8s_expand.cluster.config.settings import Settings
@@ -16,14 +14,6 @@ from metalk8s_expand.operations.removal.planning import contacts
 from metalk8s_expand.operations.replacement.rules import Observation
 from metalk8s_expand.platform.errors import SettingsError
 from metalk8s_expand.platform.kubernetes.types import NodeObject
-from metalk8s_expand.platform.parsing import scalars
-
-PUBLIC_HOST_KEYS = (
-    "/etc/ssh/ssh_host_ed25519_key.pub",
-    "/etc/ssh/ssh_host_ecdsa_key.pub",
-    "/etc/ssh/ssh_host_rsa_key.pub",
-)
-MINION_TIMEOUT_S = 15.0
 
 
 def find_contact(
@@ -68,7 +58,9 @@ def _choose_endpoint(
     if old != reported and node and not health.find_ready_problems(node):
         for candidate in (old, reported):
             contact = _add_host_key(cluster, settings, candidate)
-            report = host_reset.inspect_host(cluster, settings, contact).report
+            report = host_reset.inspect_hosts(cluster, settings, {old.name: contact})[
+                old.name
+            ].report
             if report and old.name in report.names:
                 return contact
     return _add_host_key(cluster, settings, old)
@@ -95,32 +87,6 @@ def _read_recorded_contact(
 
 
 def _add_host_key(cluster: ClusterContext, settings: Settings, old: NodeSpec) -> NodeSpec:
-    """Return the contact with the SSH host key that has left the pillar, if it needs one.
-
-    The master's cache usually still has it. Otherwise the host's minion, which the master has
-    authenticated, provides it. The cache then keeps it for a run that resumes without that minion.
-    """
-    shared = roster.build_settings(cluster.opts, settings)
-    if key := roster.recall_host_key(old.name, old.ssh, shared):
-        return replace(old, ssh=replace(old.ssh, host_key=key))
-    host = host_reset.inspect_host(cluster, settings, old)
-    if host.report or not host.responds or host.has_new_host_key:
-        return old
-    for key in _read_host_keys(cluster, old.name):
-        pinned = replace(old, ssh=replace(old.ssh, host_key=key))
-        if host_reset.inspect_host(cluster, settings, pinned).report:
-            return pinned
-        roster.forget_host_key(old.name, old.ssh, shared)
-    return old
-
-
-def _read_host_keys(cluster: ClusterContext, name: str) -> Iterator[str]:
-    """Yield the public SSH host keys that a minion finds on its host."""
-    for path in PUBLIC_HOST_KEYS:
-        returns = cluster.minions().run_job([name], "file.read", [path], MINION_TIMEOUT_S)
-        if name not in returns:
-            return
-        # Line breaks arrive escaped.
-        first_line = str(returns[name]).partition("\\")[0]
-        with suppress(scalars.InvalidValueError):
-            yield scalars.host_key(first_line)
+    """Return the contact with the SSH host key that has left the pillar, if the cache has it."""
+    key = roster.recall_host_key(old.name, old.ssh, roster.build_settings(cluster.opts, settings))
+    return replace(old, ssh=replace(old.ssh, host_key=key)) if key else old

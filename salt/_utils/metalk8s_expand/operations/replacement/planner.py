@@ -12,7 +12,8 @@ from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.hosts import duplicates, prepared_hosts
 from metalk8s_expand.cluster.nodes.manifest import NOTHING_OWNED
-from metalk8s_expand.cluster.nodes.node_addresses import collect_node_addresses
+from metalk8s_expand.cluster.nodes.node_addresses import collect_node_addresses, list_internal_ips
+from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.cluster.projection import ClusterWithoutNode
 from metalk8s_expand.deployments.cluster_wide import proxy_update
 from metalk8s_expand.operations.expansion.operation import RETRY_HINT
@@ -25,7 +26,7 @@ from metalk8s_expand.operations.preflight.findings import PreflightResult
 from metalk8s_expand.operations.registration import node_registration
 from metalk8s_expand.operations.removal import host_reset
 from metalk8s_expand.operations.removal.planning import discovery
-from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
+from metalk8s_expand.operations.removal.planning.inventory import HostInventory, NodeInventory
 from metalk8s_expand.operations.removal.request import RemovalRequest, Replacement
 from metalk8s_expand.operations.removal.workflow import preview_removal
 from metalk8s_expand.operations.replacement import old_host
@@ -144,8 +145,15 @@ class Planner:
             is_new_host_prepared=new.name in preparations,
             # This comes last. A deployment that is still running changes its host before the
             # cluster, so its Node or key is never seen together with a blank host.
-            new_host=host_reset.inspect_host(cluster, self.settings, new),
+            new_host=self._inspect_new_host(new, nodes.get(name)),
         )
+
+    def _inspect_new_host(self, new: NodeSpec, old_node: NodeObject | None) -> HostInventory:
+        """Only if the host stays the same may the old minion vouch for its key."""
+        if new.address not in list_internal_ips(old_node or {}):
+            return host_reset.inspect_host(self.cluster, self.settings, new)
+        minion = self.request.old
+        return host_reset.inspect_hosts(self.cluster, self.settings, {minion: new})[minion]
 
     def _add_forgotten_host(self, observed: Observation) -> Observation:
         """Look for the old node on its host, if the cluster has no trace of it."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import getpass
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import mock
@@ -18,6 +19,7 @@ from metalk8s_expand.operations.preflight.render import render_host_keys
 from metalk8s_expand.platform.errors import SettingsError
 from metalk8s_expand.platform.ssh import host_keys as ssh_host_keys
 from metalk8s_expand.platform.ssh.host_keys import HostKey, scan_keys
+from tests.fakes.minions import FakeMinions
 from tests.fakes.runner import PILLAR
 from tests.ports import free_port
 from tests.process.metalk8s_expand.conftest import Sshd
@@ -29,6 +31,8 @@ class Context:
     def __init__(self, **ssh: Any) -> None:
         entry = {**PILLAR["nodes"]["w-1"], "ssh": {"host": "127.0.0.1", **ssh}}
         self.pillar = {**PILLAR, "nodes": {"w-1": entry}}
+        self.opts = {"cachedir": "/nonexistent"}
+        self.cluster = SimpleNamespace(minions=FakeMinions)
 
     def read_raw_declaration(self) -> tuple[settings.Settings, dict[str, Any]]:
         return settings.parse(self.pillar), dict(self.pillar["nodes"])

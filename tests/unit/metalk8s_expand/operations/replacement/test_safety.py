@@ -2,6 +2,7 @@
 
 import copy
 import shutil
+from pathlib import Path
 
 import mock
 import pytest
@@ -352,6 +353,7 @@ class TestPinnedHostKeys:
     @pytest.fixture
     def old_machine(self, cluster):
         old_machine = cluster.machine("w-1")
+        Path(cluster.opts["known_hosts_file"]).unlink()
         old_machine.host_key = build_host_key(b"o")
         cluster.declare_like("w-1", "w-1", ssh={"host_key": old_machine.host_key})
         cluster.call("remove_node", "w-1", dry_run=True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from metalk8s_expand.cluster.config.settings import PILLAR, Settings
+from metalk8s_expand.cluster.config.sources import describe_empty_declaration
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd.members import find_by_peer_url, format_peer_url
 from metalk8s_expand.cluster.hosts import unverified_hosts
@@ -25,6 +26,8 @@ def find_warnings(cluster: ClusterContext, settings: Settings, plan: Plan) -> li
     warnings += _describe_disruptions(plan)
     warnings += unverified_hosts.find_warnings(cluster.opts, settings, plan.hosts_to_check)
     warnings += plan.warnings
+    if not settings.nodes:
+        warnings.append(describe_empty_declaration(cluster.opts))
     if plan.capacity_warning:
         warnings.append(plan.capacity_warning)
     if plan.deploying:

@@ -1,0 +1,84 @@
+"""Let an accepted minion vouch for the SSH host key of its host.
+
+MetalK8s records no host keys, but the Salt master has authenticated its minions. A key is vouched
+for if the host presents it, and the minion finds it in /etc/ssh.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping, Sequence
+
+from metalk8s_expand.cluster.config.settings import Settings
+from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.cluster.hosts import roster
+from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.platform.errors import UnreachableError
+from metalk8s_expand.platform.parsing import scalars
+from metalk8s_expand.platform.ssh import key_scan
+from metalk8s_expand.platform.ssh.host_keys import KEYSCAN_TYPES, HostKey
+from metalk8s_expand.platform.ssh.process import run_on_all
+from metalk8s_expand.platform.ssh.target import Target
+
+log = logging.getLogger(__name__)
+
+# The cause of a failed login that a minion can help with.
+UNKNOWN_KEY_CAUSE = "host-key-unknown"
+MINION_TIMEOUT_S = 15.0
+
+
+def build_scan_target(node: NodeSpec) -> Target:
+    # The user is needed because ssh_config may choose a proxy or jump host based on the user.
+    ssh = node.ssh
+    return Target(node.name, ssh.host.strip("[]"), ssh.port, ssh.user, ssh.key_path)
+
+
+def confirm(cluster: ClusterContext, presented: Mapping[str, HostKey]) -> set[str]:
+    """Return the minions that vouch for the key under their name. This takes one job per type."""
+    names_by_path: dict[str, list[str]] = {}
+    for name, key in presented.items():
+        path = f"/etc/ssh/ssh_host_{KEYSCAN_TYPES.get(key.kind, 'ecdsa')}_key.pub"
+        names_by_path.setdefault(path, []).append(name)
+    confirmed: set[str] = set()
+    for path, names in names_by_path.items():
+        try:
+            returns = cluster.minions().run_job(
+                names, "file.read", [path], MINION_TIMEOUT_S, parse=_read_fingerprint
+            )
+        except UnreachableError as error:
+            log.warning("cannot ask the minions for their SSH host keys: %s", error.summary)
+            break
+        confirmed.update(name for name in returns if returns[name] == presented[name].fingerprint)
+    return confirmed
+
+
+def learn(cluster: ClusterContext, settings: Settings, hosts: Mapping[str, NodeSpec]) -> set[str]:
+    """Save the keys that minions vouch for, for later logins, and return those minions.
+
+    ``hosts`` is keyed by minion. Pass only hosts whose login has failed with ``UNKNOWN_KEY_CAUSE``.
+    """
+    minions = cluster.minions().accepted(hosts) if hosts else set()
+
+    def scan(target: Target) -> Sequence[HostKey]:
+        return key_scan.scan(target, settings.ssh_timeout).keys
+
+    targets = [build_scan_target(hosts[minion]) for minion in sorted(minions)]
+    scans = run_on_all(targets, scan, settings.ssh_parallel)
+    presented = {}
+    for minion in sorted(minions):
+        keys = scans[hosts[minion].name]
+        if keys and not isinstance(keys, UnreachableError):
+            presented[minion] = keys[0]
+    confirmed = confirm(cluster, presented)
+    shared = roster.build_settings(cluster.opts, settings)
+    for minion in confirmed:
+        roster.save_vouched_key(hosts[minion], presented[minion].line, shared)
+    return confirmed
+
+
+def _read_fingerprint(content: object) -> str:
+    """A whole RSA key would be truncated, like any long text from a minion."""
+    try:
+        return HostKey(*scalars.host_key(str(content).strip()).split()).fingerprint
+    except scalars.InvalidValueError:
+        return ""

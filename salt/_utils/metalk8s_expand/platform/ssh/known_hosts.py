@@ -1,0 +1,56 @@
+"""Look hosts up in known_hosts files, without starting ``ssh-keygen`` for each."""
+
+from __future__ import annotations
+
+import base64
+import hmac
+from collections.abc import Iterable
+from contextlib import suppress
+from fnmatch import fnmatchcase
+from pathlib import Path
+
+from metalk8s_expand.platform.ssh.host_keys import REVOKED_MARKER, format_known_name
+
+# OpenSSH reads this file unless the roster names another GlobalKnownHostsFile.
+SYSTEM_KNOWN_HOSTS = "/etc/ssh/ssh_known_hosts"
+HASHED_NAME_PREFIX = "|1|"
+
+
+class KnownHosts:
+    """The entries of some files. Missing files count as empty."""
+
+    def __init__(self, paths: Iterable[str]) -> None:
+        self._keys: dict[str, set[str]] = {}
+        for path in paths:
+            with suppress(OSError):
+                for line in Path(path).read_text(errors="replace").splitlines():
+                    self._add_entry(line.split())
+        # The hashed names and wildcards, which every lookup has to try.
+        self.patterns = [name for name in self._keys if set(name) & set("|*?")]
+
+    def is_named(self, host: str, port: int) -> bool:
+        return format_known_name(host, port) in self._keys
+
+    def find_keys(self, host: str, port: int) -> set[str]:
+        """Return a host's keys, each as its type and its base64 form."""
+        name = format_known_name(host, port)
+        matching = [name, *(pattern for pattern in self.patterns if _matches(name, pattern))]
+        return {key for each in matching for key in self._keys.get(each, ())}
+
+    def _add_entry(self, fields: list[str]) -> None:
+        if len(fields) < 3 or fields[0].startswith(("#", REVOKED_MARKER)):
+            return
+        hosts, *key = fields[1:4] if fields[0].startswith("@") else fields[:3]
+        for host in hosts.split(","):
+            self._keys.setdefault(host, set()).add(" ".join(key))
+
+
+def _matches(host: str, pattern: str) -> bool:
+    if not pattern.startswith(HASHED_NAME_PREFIX):
+        # Brackets enclose a host with a port. They are no character class.
+        return fnmatchcase(host, pattern.replace("[", "[[]"))
+    try:
+        salt, digest = map(base64.b64decode, pattern.removeprefix(HASHED_NAME_PREFIX).split("|"))
+    except ValueError:
+        return False
+    return hmac.digest(salt, host.encode(), "sha1") == digest
