@@ -5,7 +5,7 @@ master. The real runner is in the master's module cache, where ``saltutil.sync_a
 MetalK8s does not mount that cache in the salt-api container. The installer therefore adds the
 directory of this file to ``runner_dirs``.
 
-The master runs a placeholder only after a sync has removed the real runner. The placeholder then
+The master runs a placeholder only after a sync has removed or broken the real runner. It then
 returns an error that says how to restore it. Salt 3006 prefers a synced runner to this file by
 itself; for Salt 3002, see ``__virtual__``. This file must load on Python 3.6.
 """
@@ -61,17 +61,25 @@ def __virtual__() -> Any:
     namespace = globals()
     del namespace["__virtual__"]
     namespace["__file__"] = str(synced)
-    exec(compile(source, str(synced), "exec"), namespace)
-    return namespace["__virtual__"]() if "__virtual__" in namespace else True
+    try:
+        exec(compile(source, str(synced), "exec"), namespace)
+        outcome = namespace["__virtual__"]() if "__virtual__" in namespace else True
+    except (ImportError, SyntaxError) as error:
+        # A downgrade of MetalK8s syncs the runners and the library from different saltenvs.
+        outcome = (False, error)
+    if isinstance(outcome, tuple):
+        # salt-run exits with 0 if a function is not available.
+        _install_placeholders(f"the synced runner does not load: {outcome[1]}")
+    return True
 
 
-def _describe_missing_runner(function: str) -> Dict[str, Any]:
+def _describe_missing_runner(function: str, cause: str) -> Dict[str, Any]:
     """Return the error that a placeholder reports when the master lacks the real runner.
 
     It has the same keys as the real runner's errors (see ``ExpandError.as_dict`` in the extension's
     library, which cannot be imported here).
     """
-    message = f"{function}: a sync has removed metalk8s-expand from the master; nothing was changed"
+    message = f"{function}: {cause}; nothing was changed"
     hint = f"on the bootstrap host, run {_INSTALLER}"
     code = "extension-not-synced"
     return {
@@ -92,15 +100,19 @@ def _describe_missing_runner(function: str) -> Dict[str, Any]:
     }
 
 
-def _make_placeholder(function: str) -> Callable[..., Dict[str, Any]]:
+def _make_placeholder(function: str, cause: str) -> Callable[..., Dict[str, Any]]:
     def placeholder(*args: Any, **kwargs: Any) -> Dict[str, Any]:
         """Fail with an error that says that the real runner is missing, and how to restore it."""
         __context__["retcode"] = RETCODE  # noqa: F821
-        return {"retcode": RETCODE, "error": _describe_missing_runner(function)}
+        return {"retcode": RETCODE, "error": _describe_missing_runner(function, cause)}
 
     # Salt 3002 refuses to call a function that has annotations.
     placeholder.__annotations__ = {}
     return placeholder
 
 
-globals().update({function: _make_placeholder(function) for function in FUNCTIONS})
+def _install_placeholders(cause: str) -> None:
+    globals().update({function: _make_placeholder(function, cause) for function in FUNCTIONS})
+
+
+_install_placeholders("a sync has removed metalk8s-expand from the master")

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from bundle import build as plain
-from bundle import old_minions, thin_plugins
+from bundle import dual_plugins, old_minions, thin_plugins
 from runtime import assembly, cache
 from runtime.errors import RuntimeBuildError
 
@@ -29,12 +29,13 @@ VARIANT = plain.Variant(
 def collect_files(root: Path) -> dict[str, bytes]:
     """Return the content of every file in the archive except SHA256SUMS, by its path there."""
     runtime_files = assembly.collect_files(cache.find_directory())
-    return {
+    files = {
         **plain.collect_files(root),
         **{f"{RUNTIME_DIRECTORY}/{path}": data for path, data in runtime_files.items()},
         **thin_plugins.collect_files(root),
         **old_minions.collect_files(root),
     }
+    return {**files, **dual_plugins.collect_files(files)}
 
 
 def build(directory: Path) -> Path:

@@ -5,6 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from bundle import api_runner
 
 
@@ -25,6 +27,13 @@ def test_synced_runner_replaces_placeholder(tmp_path: Path) -> None:
     (tmp_path / "runners").mkdir()
     (tmp_path / "runners/metalk8s_expand.py").write_text("def status(): return __opts__['id']\n")
     assert load(tmp_path)["status"]() == "boot"
+
+
+@pytest.mark.parametrize("defect", ["def __virtual__(): return False, 'too old'", "import absent"])
+def test_runner_that_does_not_load_fails_with_an_exit_code(tmp_path, defect):
+    (tmp_path / "runners").mkdir()
+    (tmp_path / "runners/metalk8s_expand.py").write_text(f"def status(): return 0\n{defect}\n")
+    assert load(tmp_path)["status"]()["retcode"] == 1
 
 
 def test_placeholder_has_no_annotations(tmp_path: Path) -> None:
