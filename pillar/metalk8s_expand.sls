@@ -13,8 +13,8 @@ metalk8s_expand:
   # Values for nodes that do not set their own.
   defaults:
     # The MetalK8s version (label metalk8s.scality.com/version, saltenv metalk8s-<version>). Always quote it.
-    # Default: the cluster's own version.
-    version: '134.0.0'
+    # Default: the cluster's own version. Omit it on MetalK8s, or every upgrade makes it wrong.
+    # version: '134.0.0'
     # The profile of nodes that set neither a profile nor roles. No default.
     profile: worker
     ssh:
@@ -64,7 +64,7 @@ metalk8s_expand:
       roles: [node]
       taints: []
       address: 10.200.0.14
-      version: '134.0.0'
+      # version: '134.0.0'
       labels: {}
       ssh:
         # The IP address or DNS name to connect to. Default: the node's address.

@@ -189,6 +189,7 @@ def parse_node(
         address,
         profile.name or None,
         omitted_ssh=frozenset(key for key in defaults.omitted_ssh if key not in ssh_section),
+        is_version_pinned=bool(version),
     )
     return node, skip
 

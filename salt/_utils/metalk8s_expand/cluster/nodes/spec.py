@@ -50,6 +50,8 @@ class NodeSpec:
     arguments: Mapping[str, object] = field(default_factory=dict, compare=False)
     # The fields of ``ssh`` that neither the node's entry nor the declared defaults set.
     omitted_ssh: frozenset[str] = field(default=frozenset(), compare=False)
+    # Whether ``version`` is declared, instead of being the cluster's.
+    is_version_pinned: bool = field(default=False, compare=False)
 
     @property
     def is_control_plane(self) -> bool:

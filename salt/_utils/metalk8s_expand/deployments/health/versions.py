@@ -7,21 +7,45 @@ the right order.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import re
+import shlex
+from collections.abc import Iterable, Sequence
 
 from metalk8s_expand.cluster.nodes import cordon, health, manifest
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.metalk8s import releases
-from metalk8s_expand.platform.hints import Command, Hint
+from metalk8s_expand.platform.hints import Command, Hint, build_command
 from metalk8s_expand.platform.kubernetes.metadata import get_annotations, get_labels
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.sanitize import sanitize
 
+UNPIN_HINT = Hint(
+    "delete the key version from the node's entry and from defaults, so that it follows the"
+    " cluster, and run: ",
+    build_command("plan"),
+)
 
-def format_upgrade_command(version: str) -> Command:
-    """Return the command that starts or resumes a MetalK8s upgrade on the bootstrap node."""
-    return Command(releases.UPGRADE_SCRIPT.format(version=version))
+
+def rank(version: str) -> tuple[list[int], bool, list[str]]:
+    """Return a sort key by which a pre-release comes before its release."""
+    release, _, suffix = version.partition("-")
+    numbers = [int(number) for number in re.findall(r"\d{1,9}", release)]
+    return numbers, not suffix, [part.zfill(9) for part in suffix.split(".")]
+
+
+def build_resume_hint(target: str, installed: Iterable[str]) -> Hint:
+    """Say how to finish the change to ``target``. Only the newest release's scripts may run."""
+    newest = max([target, *installed], key=rank)
+    kind, script = "upgrade", releases.UPGRADE_SCRIPT
+    if newest != target:
+        kind, script = "downgrade", releases.DOWNGRADE_SCRIPT
+    # These may come from annotations.
+    version, newest = (shlex.quote(sanitize(each)) for each in (target, newest))
+    return Hint(
+        f"to resume an interrupted {kind} to {version}, run on the bootstrap node: ",
+        Command(script.format(version=version, newest=newest)),
+    )
 
 
 def explain_relabeling(node: NodeSpec, node_obj: NodeObject) -> Problem | None:
@@ -32,20 +56,24 @@ def explain_relabeling(node: NodeSpec, node_obj: NodeObject) -> Problem | None:
     label = get_labels(node_obj).get(manifest.VERSION_LABEL)
     if not label or label == node.version or not health.is_deployed(node_obj):
         return None
-    return to_problem(
-        Hint(
-            f"{node.name} is deployed with version {sanitize(label)}, but is expected to have"
-            f" {node.version}, and only an upgrade changes the version of a node. If an"
-            f" upgrade to {node.version} was interrupted, resume it on the bootstrap node: ",
-            format_upgrade_command(node.version),
-            ". Otherwise correct the version in the declaration, or the label"
-            f" {manifest.VERSION_LABEL} if it was edited",
-        )
+    advice = Hint(
+        build_resume_hint(node.version, [label]),
+        f"; if the label {manifest.VERSION_LABEL} was edited, correct it",
     )
+    if node.is_version_pinned:
+        # An older pin is what an upgrade leaves behind, and no reason for a downgrade.
+        is_outdated = rank(node.version) < rank(label)
+        advice = UNPIN_HINT if is_outdated else Hint(advice, "; otherwise ", UNPIN_HINT)
+    message = Hint(
+        f"{node.name} is deployed with version {sanitize(label)}, but is expected to have"
+        f" {node.version}, and only MetalK8s changes the version of a node; ",
+        advice,
+    )
+    return to_problem(message)
 
 
 def explain_interrupted_upgrade(
-    node: NodeSpec, node_obj: NodeObject, control_plane: Iterable[NodeObject]
+    node: NodeSpec, node_obj: NodeObject, control_plane: Sequence[NodeObject]
 ) -> Problem | None:
     """Return a message if a MetalK8s upgrade was interrupted at this deployed Node, or else None.
 
@@ -56,7 +84,8 @@ def explain_interrupted_upgrade(
     """
     annotations = get_annotations(node_obj)
     target = annotations.get(releases.IN_PROGRESS_ANNOTATION) or node.version
-    if applied := annotations.get(releases.APPLIED_VERSION_ANNOTATION):
+    applied = annotations.get(releases.APPLIED_VERSION_ANNOTATION)
+    if applied:
         is_upgrade = applied != target
     elif cordon.is_cordoned_by_us(node_obj) and not cordon.has_claimed_cordon(node_obj):
         # It has never been in service, so its first deployment installed that kubelet.
@@ -69,13 +98,9 @@ def explain_interrupted_upgrade(
         is_upgrade = any(version != node_version for version in control_plane_versions)
     if not is_upgrade:
         return None
-    return to_problem(
-        Hint(
-            f"MetalK8s's upgrade to {sanitize(target)} stopped at {node.name}. Resume it on"
-            " the bootstrap node: ",
-            format_upgrade_command(sanitize(target)),
-        )
-    )
+    labels = [get_labels(other).get(manifest.VERSION_LABEL) for other in control_plane]
+    hint = build_resume_hint(target, filter(None, [applied, *labels]))
+    return to_problem(Hint(f"MetalK8s's change of version stopped at {node.name}; ", hint))
 
 
 def _get_kubelet_version(node_obj: NodeObject) -> str:

@@ -78,6 +78,7 @@ NETWORK_MONITOR = "node-problem-detector in metalk8s-monitoring"
 IN_PROGRESS_ANNOTATION = "metalk8s.scality.com/version-in-progress"
 APPLIED_VERSION_ANNOTATION = "metalk8s.scality.com/version-applied"
 UPGRADE_SCRIPT = "/srv/scality/metalk8s-{version}/upgrade.sh"
+DOWNGRADE_SCRIPT = "/srv/scality/metalk8s-{newest}/downgrade.sh --destination-version {version}"
 
 # The newest patch release of each series that was checked. This only informs the operator.
 KNOWN_RELEASES = {

@@ -26,7 +26,7 @@ from metalk8s_expand.operations.learners import find_leftovers
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.errors import ConflictError, ExpandError, QuorumError
 from metalk8s_expand.platform.hints import Hint, Text, build_command, join_hints
-from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_name
+from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE, get_labels, get_name
 from metalk8s_expand.platform.kubernetes.readiness import find_api_problems
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import Problem, to_problem
@@ -84,7 +84,7 @@ def check_cluster(
             "the control-plane nodes have different versions, so nothing was started",
             code="upgrade-incomplete",
             problems=problems,
-            hint="finish the upgrade of the cluster first",
+            hint="finish the upgrade or downgrade of the cluster first",
         )
     return None
 
@@ -139,9 +139,11 @@ def find_version_blockers(
         ):
             continue
         blockers[node.name] = to_problem(
-            f"{node.name} is declared with the version {node.version}, but the cluster's version is"
-            f" {version}: correct the version in the pillar, or finish the upgrade of the cluster"
-            " first"
+            Hint(
+                f"{node.name} is declared with the version {node.version}, but the cluster's"
+                f" version is {version}: ",
+                versions.UNPIN_HINT,
+            )
         )
     return blockers
 
@@ -171,15 +173,25 @@ def find_version_problems(cluster: ClusterContext, nodes: Sequence[NodeSpec]) ->
         name = get_name(node_object)
         if health.is_deployed(node_object) or name not in selected_names:
             version_by_node[name] = get_labels(node_object).get(VERSION_LABEL) or expected
+    target = expected
+    if master_version := _read_salt_master_version(cluster):
+        # An upgrade begins with the Salt master, before it changes the cluster's version.
+        if set(version_by_node.values()) == {expected}:
+            target = max(expected, master_version, key=versions.rank)
+        version_by_node["the Salt master"] = master_version
     others = [f"{name}: {actual}" for name, actual in version_by_node.items() if actual != expected]
     if not others:
         return []
     message = Hint(
-        f"the control plane has several versions, {expected} and {', '.join(others)}; to resume an"
-        " upgrade, run on the bootstrap node: ",
-        versions.format_upgrade_command(expected),
+        f"the control plane has several versions, {expected} and {', '.join(others)}; ",
+        versions.build_resume_hint(target, version_by_node.values()),
     )
     return [to_problem(message)]
+
+
+def _read_salt_master_version(cluster: ClusterContext) -> str | None:
+    pod = cluster.kube.pod(SYSTEM_NAMESPACE, f"salt-master-{get_master_node(cluster.opts)}")
+    return get_labels(pod or {}).get(VERSION_LABEL)
 
 
 def _build_health_hint(cluster: ClusterContext, settings: Settings) -> Hint:

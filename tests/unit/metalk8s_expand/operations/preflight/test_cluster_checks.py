@@ -252,7 +252,7 @@ class TestVersions:
         assert name == "e-5"
         assert reason.text.startswith(
             "e-5 is declared with the version 2.1, but the cluster's version is 2.0, from label"
-            " metalk8s.scality.com/version of Node boot: correct"
+            " metalk8s.scality.com/version of Node boot: "
         )
         assert check_cluster(make_cluster(), *nodes) is None
 

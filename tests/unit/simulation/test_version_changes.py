@@ -1,0 +1,77 @@
+"""What the commands do during and after an upgrade or a downgrade of MetalK8s."""
+
+import json
+import re
+
+import pytest
+
+from metalk8s_expand.cluster.context import VERSION_ANNOTATION
+from metalk8s_expand.cluster.nodes.manifest import VERSION_LABEL
+from metalk8s_expand.deployments.metalk8s import releases
+from tests.simulation import situations
+from tests.simulation.cluster import METALK8S, VERSION
+
+pytestmark = pytest.mark.heavy
+
+UPGRADE = f"/srv/scality/metalk8s-{VERSION}/upgrade.sh"
+OTHER_VERSIONS = [
+    ("133.0.18", UPGRADE),
+    (f"{VERSION}-alpha.1", UPGRADE),
+    ("134.0.10", f"/srv/scality/metalk8s-134.0.10/downgrade.sh --destination-version {VERSION}"),
+]
+
+
+@pytest.fixture
+def operator(tmp_path):
+    operator = situations.create_operator(tmp_path, METALK8S)
+    del operator.cluster.pillar["defaults"]["version"]
+    metadata = {"name": "kube-system", "annotations": {VERSION_ANNOTATION: VERSION}}
+    operator.cluster.kube.put("/api/v1/namespaces", {"metadata": metadata})
+    return operator
+
+
+def list_scripts(result):
+    assert result["retcode"] != 0
+    return set(re.findall(r'"(/srv/scality/[^"]+)"', json.dumps(result)))
+
+
+@pytest.mark.parametrize("name", ["boot", "cp-1", "w-1"])
+@pytest.mark.parametrize(("version", "script"), OTHER_VERSIONS)
+def test_node_with_another_version_needs_the_newest_script(cluster, name, version, script):
+    cluster.node(name)["metadata"]["labels"][VERSION_LABEL] = version
+
+    assert list_scripts(cluster.expand()) == {script}
+
+
+@pytest.mark.parametrize(("version", "script"), OTHER_VERSIONS)
+def test_interruption_within_a_node_needs_the_newest_script(cluster, version, script):
+    annotations = cluster.node("w-1")["metadata"]["annotations"]
+    annotations[releases.APPLIED_VERSION_ANNOTATION] = version
+    annotations[releases.IN_PROGRESS_ANNOTATION] = VERSION
+
+    assert list_scripts(cluster.expand("w-1", redeploy=True)) == {script}
+
+
+def test_upgraded_salt_master_deploys_no_old_node(cluster):
+    labels = {VERSION_LABEL: "136.0.0"}
+    metadata = {"name": "salt-master-boot", "namespace": "kube-system", "labels": labels}
+    cluster.kube.put_pod({"metadata": metadata}, "boot")
+    cluster.declare("w-2")
+
+    assert list_scripts(cluster.expand()) == {"/srv/scality/metalk8s-136.0.0/upgrade.sh"}
+
+
+@pytest.mark.parametrize("command", ["expand", "expand w-2", "register w-1", "health"])
+def test_outdated_pin_needs_no_script(cluster, command):
+    cluster.pillar["defaults"]["version"] = "133.0.18"
+    cluster.declare("w-2")
+
+    assert list_scripts(cluster.run(command)) == set()
+
+
+def test_dead_node_is_removed_after_an_interruption(operator, cluster):
+    for name in ("cp-1", "w-1"):
+        cluster.node(name)["metadata"]["labels"][VERSION_LABEL] = "133.0.18"
+    cluster.power_off("w-1")
+
+    assert operator.run("remove_node w-1 force=True").exit_code == 0
