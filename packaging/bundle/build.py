@@ -27,7 +27,10 @@ NAME = "metalk8s-expand"
 SINGLE_FILES = {
     "install": "packaging/bundle/install_script.py",
     "api/metalk8s_expand.py": "packaging/bundle/api_runner.py",
+    "CHANGELOG.md": "CHANGELOG.md",
     "LICENSE": "LICENSE",
+    "README.md": "README.md",
+    "SECURITY.md": "SECURITY.md",
     "expand-rbac.yaml.j2": "salt/roles/addons/files/expand-rbac.yaml.j2",
     "pillar/metalk8s_expand.sls": "pillar/metalk8s_expand.sls",
     "pillar/metalk8s_expand.schema.json": "pillar/metalk8s_expand.schema.json",

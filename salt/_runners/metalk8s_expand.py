@@ -48,7 +48,7 @@ from metalk8s_expand import supported  # noqa: E402
 _UNSUPPORTED_REASON = supported.describe_unsupported(salt.version.__saltstack_version__.major)
 if _UNSUPPORTED_REASON:
 
-    def runner_boundary(get_context, get_opts, read_only=False):
+    def runner_boundary(get_context, get_opts, read_only, on_failure):
         """Stand in for the library's decorator of this name if the library cannot be imported.
 
         The decorated function is left unchanged. It is never called, because ``__virtual__`` then
@@ -60,6 +60,7 @@ else:
     from metalk8s_expand.cluster.config.selection import parse_node_name
     from metalk8s_expand.commands import expand as expansion_commands
     from metalk8s_expand.commands import health as health_command
+    from metalk8s_expand.commands import lifecycle
     from metalk8s_expand.commands import logs as logs_command
     from metalk8s_expand.commands import preflight as preflight_commands
     from metalk8s_expand.commands import prepare as preparation_command
@@ -87,7 +88,15 @@ def _context():
     return CommandContext.from_opts(__opts__)
 
 
-@runner_boundary(lambda: __context__, lambda: __opts__, read_only=True)
+def _report_failure(function, arguments, error):
+    lifecycle.report_failure(_context(), function, arguments, error)
+
+
+def _boundary(read_only=False):
+    return runner_boundary(lambda: __context__, lambda: __opts__, read_only, _report_failure)
+
+
+@_boundary(read_only=True)
 def plan(
     nodes=None,
     preflight=False,
@@ -138,7 +147,7 @@ def plan(
     return expansion_commands.plan(_context(), locals())
 
 
-@runner_boundary(lambda: __context__, lambda: __opts__, read_only=True)
+@_boundary(read_only=True)
 def manifest(node, **kwargs):
     """
     Return a node's Node manifest as YAML, ready for ``kubectl apply --filename``.
@@ -158,7 +167,7 @@ def manifest(node, **kwargs):
     return registration_commands.manifest(_context(), parse_node_name(node), kwargs)
 
 
-@runner_boundary(lambda: __context__, lambda: __opts__)
+@_boundary()
 def register(node, dry_run=False, **kwargs):
     """
     Create a node's Node object, cordoned, or patch the fields that differ from the declaration.
@@ -180,7 +189,7 @@ def register(node, dry_run=False, **kwargs):
     return registration_commands.register(_context(), parse_node_name(node), kwargs, dry_run)
 
 
-@runner_boundary(lambda: __context__, lambda: __opts__, read_only=True)
+@_boundary(read_only=True)
 def declare(nodes=None):
     """
     Generate a pillar declaration from the cluster's existing Nodes, without changing anything.
@@ -207,7 +216,7 @@ def declare(nodes=None):
     return registration_commands.declare(_context(), nodes)
 
 
-@runner_boundary(lambda: __context__, lambda: __opts__, read_only=True)
+@_boundary(read_only=True)
 def check_ssh(nodes=None, profiles=None):
     """
     Check, in parallel, that salt-ssh can use the hosts of declared nodes. Exits with 4 if any host
@@ -231,7 +240,7 @@ def check_ssh(nodes=None, profiles=None):
     return preflight_commands.check_ssh(_context(), nodes, profiles)
 
 
-@runner_boundary(lambda: __context__, lambda: __opts__, read_only=True)
+@_boundary(read_only=True)
 def host_keys(nodes=None, profiles=None):
     """
     Show the hosts' SSH host keys as lines to paste into the pillar, without changing anything.
@@ -262,7 +271,7 @@ def host_keys(nodes=None, profiles=None):
     return preflight_commands.host_keys(_context(), nodes, profiles)
 
 
-@runner_boundary(lambda: __context__, lambda: __opts__, read_only=True)
+@_boundary(read_only=True)
 def preflight(nodes=None, profiles=None):
     """
     Check that the hosts of declared nodes meet the requirements, and report all problems at once.
@@ -287,7 +296,7 @@ def preflight(nodes=None, profiles=None):
     return preflight_commands.preflight(_context(), nodes, profiles)
 
 
-@runner_boundary(lambda: __context__, lambda: __opts__)
+@_boundary()
 def add_node(
     node,
     probe=None,
@@ -332,7 +341,7 @@ def add_node(
     return expansion_commands.expand(_context(), locals())
 
 
-@runner_boundary(lambda: __context__, lambda: __opts__)
+@_boundary()
 def prepare(
     nodes=None,
     profiles=None,
@@ -379,7 +388,7 @@ def prepare(
     return preparation_command.prepare(_context(), locals())
 
 
-@runner_boundary(lambda: __context__, lambda: __opts__)
+@_boundary()
 def expand(
     nodes=None,
     skip_failed=False,
@@ -445,7 +454,7 @@ def expand(
     return expansion_commands.expand(_context(), locals())
 
 
-@runner_boundary(lambda: __context__, lambda: __opts__)
+@_boundary()
 def remove_node(
     node,
     force=False,
@@ -513,7 +522,7 @@ def remove_node(
     return removal_command.remove_node(_context(), locals())
 
 
-@runner_boundary(lambda: __context__, lambda: __opts__)
+@_boundary()
 def replace_node(
     node,
     new=None,
@@ -581,7 +590,7 @@ def replace_node(
     return replacement_command.replace_node(_context(), locals())
 
 
-@runner_boundary(lambda: __context__, lambda: __opts__)
+@_boundary()
 def request(node=None, retry=False):
     """
     Queue a node that the pillar lists, so that the function ``work`` adds it later.
@@ -607,7 +616,7 @@ def request(node=None, retry=False):
     return queue_commands.request(_context(), node, retry)
 
 
-@runner_boundary(lambda: __context__, lambda: __opts__)
+@_boundary()
 def work():
     """
     Add the nodes that ``request`` has queued. The master's scheduler calls this function. Only one
@@ -626,7 +635,7 @@ def work():
     return queue_commands.work(_context())
 
 
-@runner_boundary(lambda: __context__, lambda: __opts__, read_only=True)
+@_boundary(read_only=True)
 def status(follow=False, certificates=True, verbose=False):
     """
     Show the state of the cluster, its nodes and recent runs.
@@ -669,7 +678,7 @@ def status(follow=False, certificates=True, verbose=False):
     return status_command.status(_context(), follow, certificates, verbose)
 
 
-@runner_boundary(lambda: __context__, lambda: __opts__)
+@_boundary()
 def stop(wait_s=0):
     """
     Stop the active run once its current steps have finished. To resume it, repeat the command that
@@ -690,7 +699,7 @@ def stop(wait_s=0):
     return status_command.stop(_context(), wait_s)
 
 
-@runner_boundary(lambda: __context__, lambda: __opts__, read_only=True)
+@_boundary(read_only=True)
 def health(nodes=None, profiles=None, probe=False):
     """
     Check the cluster and its declared nodes: API, etcd, Nodes, static Pods, CoreDNS, certificates.
@@ -720,10 +729,13 @@ def health(nodes=None, profiles=None, probe=False):
     return health_command.health(_context(), nodes, profiles, probe)
 
 
-@runner_boundary(lambda: __context__, lambda: __opts__, read_only=True)
+@_boundary(read_only=True)
 def report(run=None, format="text", content=False):
     """
     Show the report of a past run as text, as an HTML page or as a trace.
+
+    A run that was refused, has crashed or was killed has a report too, with its ``error``, no
+    ``nodes``, and its function in ``attempt``. Every report has ``versions`` and ``tracebacks``.
 
     run
         The run's ID, as returned by ``expand`` and ``status``. Defaults to the last run.
@@ -746,7 +758,7 @@ def report(run=None, format="text", content=False):
     return report_command.report(_context(), run, format, content)
 
 
-@runner_boundary(lambda: __context__, lambda: __opts__, read_only=True)
+@_boundary(read_only=True)
 def logs(node, lines=50):
     """
     Show the latest log lines of a node's minion, kubelet, containerd and static Pods, without
@@ -784,7 +796,7 @@ def logs(node, lines=50):
     return logs_command.logs(_context(), node, lines)
 
 
-@runner_boundary(lambda: __context__, lambda: __opts__, read_only=True)
+@_boundary(read_only=True)
 def trees():
     """
     Show where this extension is installed, to help you configure or check the master.

@@ -28,6 +28,8 @@ class Api(KubeWithKubelets):
         self.pod_network = _PodNetwork(self.dead_kubelets, cluster.routing)
 
     def request(self, method, path, body=None, query=None, content_type="application/json"):
+        if path == "/version":
+            return self._send("GET /version", lambda: {"gitVersion": "v1.34.3"}, is_change=False)
         serve = partial(super().request, method, path, body, query, content_type)
         is_change = method != "GET" and "dryRun" not in (query or {})
         return self._send(f"{method} {path}", serve, is_change and not path.startswith(LEASES))

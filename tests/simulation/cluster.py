@@ -123,7 +123,7 @@ class Cluster:
         # The running call of a runner function, and the number of calls so far.
         self.process = None
         self.calls = 0
-        self._called_at = 0.0
+        self.called_at = 0.0
         self._is_in_job = False
         self._triggers = []
 
@@ -324,7 +324,7 @@ class Cluster:
         self.calls += 1
         # The ID of a run is its start time.
         self.clock.time += 1
-        self._called_at = self.clock.time
+        self.called_at = self.clock.time
         self.settle()
         process = self.process = process or Process(self, is_traced=False)
         runner = _load_runner()
@@ -347,6 +347,11 @@ class Cluster:
             if result is None or result.get("retcode"):
                 break
         return result
+
+    def read_latest_report(self):
+        """Call ``report`` from another process, in no time."""
+        self.calls += 1
+        return _load_runner().report()
 
     def parse_arguments(self, command):
         """Return the error with which a function rejects its arguments, without running it."""
@@ -541,7 +546,7 @@ class Cluster:
     def _tick(self):
         if self.process:
             self.process.ensure_alive()
-            if self.clock.time > self._called_at + MAX_COMMAND_S:
+            if self.clock.time > self.called_at + MAX_COMMAND_S:
                 raise Hung
             for lock in self.process.locks:
                 lock.tick()

@@ -136,6 +136,7 @@ class Etcd:
         return {
             "leader": self.led_by if self.has_quorum else 0,
             "isLearner": member.learner,
+            "version": "3.6.11",
             "dbSize": member.db_size,
             "raftIndex": member.raft_index,
             "raftAppliedIndex": member.raft_index,

@@ -161,7 +161,17 @@ def lets_no_request_undo_a_removal(cluster, outcome):
         yield from cluster.intentions.find_reversals(outcome)
 
 
+def leaves_its_result_as_the_latest(cluster, outcome):
+    if outcome.is_run and (outcome.exit_code or outcome.report or outcome.own_events):
+        latest = cluster.read_latest_report()
+        # A run may be killed after it has saved its report.
+        is_own = (latest.get("started") or 0) >= cluster.called_at
+        if not is_own or outcome.exit_code not in (None, latest["retcode"]):
+            yield f"report shows {latest.get('command')}, with exit code {latest['retcode']}"
+
+
 AFTER_EVERY_COMMAND = (
+    leaves_its_result_as_the_latest,
     keeps_the_control_plane,
     destroys_only_named_nodes,
     keeps_one_writer,

@@ -14,6 +14,12 @@ MIN_PYTHON = (3, 10)
 FIXED_SALT = {3006: (3006, 12), 3007: (3007, 4)}
 
 
+def read_salt_version() -> str:
+    import salt.version
+
+    return _format_version(salt.version.__version_info__)
+
+
 def describe_vulnerability(salt_version: "tuple[int, ...]" = ()) -> "str | None":
     """Return a warning if this Salt release is affected by CVE-2024-38822, or else None.
 

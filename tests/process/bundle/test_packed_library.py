@@ -72,7 +72,7 @@ def test_reloaded_plugin_replaces_an_earlier_library_once(
 ) -> None:
     root = tmp_path / "earlier"
     shutil.copytree(build.ROOT / "salt", root / "salt", ignore=shutil.ignore_patterns("*.pyc"))
-    for name in ("packaging", "pillar", "LICENSE"):
+    for name in ("packaging", "pillar", "LICENSE", "README.md", "CHANGELOG.md", "SECURITY.md"):
         (root / name).symlink_to(build.ROOT / name)
     with (root / "salt" / build.LIBRARY / "platform" / "errors.py").open("a") as file:
         file.write("IS_EARLIER = True\n")

@@ -19,6 +19,7 @@ from typing import Any, ParamSpec, TypedDict, TypeVar
 
 from salt.exceptions import CommandExecutionError, SaltClientError, SaltException
 
+from metalk8s_expand.platform import tracebacks
 from metalk8s_expand.platform.console.error_text import render_error
 from metalk8s_expand.platform.console.launcher_form import adapt_result
 from metalk8s_expand.platform.console.salt_output import (
@@ -47,6 +48,8 @@ P = ParamSpec("P")
 R = TypeVar("R")
 ContextGetter = Callable[[], MutableMapping[str, Any]]
 OptsGetter = Callable[[], Mapping[str, Any]]
+# Receives the name of a function that has failed, its arguments and the error.
+FailureHandler = Callable[[str, Mapping[str, object], ExpandError], None]
 
 FUNCTION_PREFIX = "metalk8s_expand."
 # The options of salt-run that accept any word as their value, by their keys in ``__opts__``.
@@ -79,7 +82,10 @@ class FailedStateResult(StateResult):
 
 
 def runner_boundary(
-    get_context: ContextGetter, get_opts: OptsGetter = dict, read_only: bool = False
+    get_context: ContextGetter,
+    get_opts: OptsGetter = dict,
+    read_only: bool = False,
+    on_failure: FailureHandler | None = None,
 ) -> Callable[[Callable[P, R]], Callable[P, R | dict[str, Any]]]:
     """Return a decorator that gives a runner function uniform error handling and exit codes.
 
@@ -104,7 +110,9 @@ def runner_boundary(
             if is_called_by_operator(opts):
                 hide_routine_logs()
             caller_kwargs = drop_salt_kwargs(kwargs)
-            result = _call_runner_function(opts, function, read_only, *args, **caller_kwargs)
+            result = _call_runner_function(
+                opts, function, read_only, on_failure, *args, **caller_kwargs
+            )
             retcode = result.get("retcode") if isinstance(result, Mapping) else None
             get_context()["retcode"] = retcode if isinstance(retcode, int) else 0
             if (
@@ -224,6 +232,18 @@ def state_boundary(function: Callable[..., Any]) -> Callable[..., StateResult]:
     return wrapper
 
 
+def convert_exception(error: Exception, operation: str) -> ExpandError:
+    """Return the error with which an exception ends an operation."""
+    if isinstance(error, ExpandError):
+        return error
+    description = tracebacks.record(error)
+    log.error("%s: %s", operation, description, exc_info=error)
+    if isinstance(error, SaltException):
+        message = f"{operation}: Salt failed with {type(error).__name__}: {error}"
+        return ExpandError(message, code="salt-error", hint="read the master's log")
+    return ExpandError(f"{operation}: {description}", hint=INTERNAL_HINT)
+
+
 def build_failure_result(error: ExpandError) -> dict[str, int | ErrorData]:
     """Return the result of a runner function that failed with this error."""
     return {"retcode": error.retcode, "error": error.as_dict()}
@@ -276,6 +296,7 @@ def _call_runner_function(
     opts: Mapping[str, Any],
     function: Callable[..., R],
     read_only: bool,
+    on_failure: FailureHandler | None,
     /,
     *args: object,
     **kwargs: object,
@@ -286,23 +307,22 @@ def _call_runner_function(
 
     name = function.__name__
     signature = inspect.signature(function)
+    arguments = kwargs
+    # Drop those of any earlier call in this process.
+    tracebacks.take()
     try:
         _reject_lost_arguments(opts, name, signature)
         arguments = parse_call(name, signature, args, kwargs, read_only)
         log.debug("Calling runner function %s", name)
         return function(**arguments)
-    except ExpandError as error:
+    except Exception as exception:
         with hide_logs_from_terminal(opts):
-            log.error("%s: %s", name, error)
+            error = convert_exception(exception, name)
+            if error is exception:
+                log.error("%s: %s", name, error)
+            try:
+                if on_failure:
+                    on_failure(name, arguments, error)
+            except Exception:
+                log.exception("%s: its error was not saved", name)
         return build_failure_result(error)
-    except SaltException as error:
-        with hide_logs_from_terminal(opts):
-            log.error("%s: %s", name, error, exc_info=True)
-        message = f"{name}: Salt failed with {type(error).__name__}: {error}"
-        return build_failure_result(
-            ExpandError(message, code="salt-error", hint="read the master's log")
-        )
-    except Exception as error:
-        log.exception("%s: unexpected %s", name, type(error).__name__)
-        message = f"{name}: unexpected {type(error).__name__}: {error}"
-        return build_failure_result(ExpandError(message, hint=INTERNAL_HINT))

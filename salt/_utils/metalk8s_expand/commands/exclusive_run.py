@@ -54,10 +54,12 @@ def run_exclusively(
     command: str,
     wait_s: float,
     scope: RunScope,
+    begin: Callable[[RunContext], None],
     work: Callable[[RunContext], Result],
 ) -> Result:
     """Wait up to ``wait_s`` for the lock, call ``work`` with the open run, and return its report.
 
+    ``begin`` is called as soon as the run has the lock, and ``work`` once earlier jobs have ended.
     Raises LockedError if a wait times out, StoppedError if a signal interrupts it, and QuorumError
     if etcd has an active alarm, in which case not even the lock's Lease could be written.
     """
@@ -95,6 +97,7 @@ def run_exclusively(
         progress.event(events.build_start_event(progress.run, command, journal.record.host))
         ctx.cluster.salt_retries = slow_master.WaitForMaster(run)
         try:
+            begin(run)
             journal.save()
             busy = _wait_for_earlier_jobs(run, scope)
             lock.check()

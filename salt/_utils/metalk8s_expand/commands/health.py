@@ -69,7 +69,7 @@ from metalk8s_expand.platform.problems import (
     serialize_texts,
     to_problem,
 )
-from metalk8s_expand.platform.salt import cache, minions
+from metalk8s_expand.platform.salt import minions
 from metalk8s_expand.platform.salt.master import get_master_node
 from metalk8s_expand.platform.salt_calls.terminal_logs import hide_logs_from_terminal
 from metalk8s_expand.runs import unfinished_removals
@@ -161,7 +161,7 @@ def health(
         "untested_details": serialize_details(untested),
         "overview": overview.as_dict(proxies.outdated),
         "certificates": summarize_expiry(certificates, saltenvs),
-        "history": list_recent_runs(cache.index_reports(ctx.opts), MAX_HISTORY_ENTRIES),
+        "history": list_recent_runs(ctx.opts, MAX_HISTORY_ENTRIES),
     }
     _correct_api_servers(data["overview"]["api_servers"], problems)
     if problems:

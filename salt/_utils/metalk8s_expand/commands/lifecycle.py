@@ -12,19 +12,29 @@ from functools import partial
 from typing import Any, Protocol
 
 from metalk8s_expand.cluster.config.settings import Settings
+from metalk8s_expand.commands.boundary import convert_exception
 from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.commands.exclusive_run import RunScope, run_exclusively
 from metalk8s_expand.platform.console.text import Block
-from metalk8s_expand.platform.errors import INTERNAL_HINT, ExpandError, raise_if_error
+from metalk8s_expand.platform.errors import (
+    INTERNAL_HINT,
+    ExpandError,
+    SettingsError,
+    raise_if_error,
+)
 from metalk8s_expand.platform.hints import Command, Text
 from metalk8s_expand.runs.context import RunContext, describe_failure
 from metalk8s_expand.runs.options import RunOptions
 from metalk8s_expand.runs.reports import current_notes
+from metalk8s_expand.runs.reports.attempts import Attempt
 from metalk8s_expand.runs.reports.phases import PhaseLog, PhaseName
 from metalk8s_expand.runs.reports.render import render_report
 from metalk8s_expand.runs.reports.schema import ClusterChangeData
 from metalk8s_expand.runs.reports.storage import read_cluster_state, save_report
+from metalk8s_expand.runs.reports.versions import read_versions
 from metalk8s_expand.runs.result import OperationResult
+
+RUN_FUNCTIONS = ("add_node", "expand", "prepare", "remove_node", "replace_node", "work")
 
 
 @dataclass(frozen=True)
@@ -86,12 +96,45 @@ def perform(ctx: CommandContext, action: Action) -> Result:
 def run_and_report(ctx: CommandContext, action: Action) -> Result:
     """Run an action under the lock, and save and return its report.
 
-    An error before the first change is raised. Later errors are listed in the report.
+    An error before the first change is saved and raised. Later errors are listed in the report.
     """
     settings = action.read_settings(ctx)
     scope = action.build_scope(ctx, settings)
-    work = partial(_execute_and_report, ctx, action, settings)
-    return run_exclusively(ctx, action.title, action.options.wait_s, scope, work)
+    attempt = Attempt(ctx.opts, action.title, ctx.progress.started, action.resume_command.text)
+
+    def begin(run: RunContext) -> None:
+        with run.keep_alive():
+            attempt.begin(run.progress.run, read_versions(run.cluster))
+
+    def work(run: RunContext) -> Result:
+        data = _execute(ctx, action, settings, run)
+        report = save_report(ctx.opts, {**data, "versions": attempt.versions})
+        if report["log"]:
+            attempt.discard()
+        return report
+
+    try:
+        return run_exclusively(ctx, action.title, action.options.wait_s, scope, begin, work)
+    except Exception as exception:
+        error = convert_exception(exception, action.title)
+        _save_failure(ctx, attempt, error)
+    raise error
+
+
+def report_failure(
+    ctx: CommandContext, function: str, arguments: Mapping[str, object], error: ExpandError
+) -> None:
+    """Save a report for a run that has failed before it could start, and for any internal error."""
+    is_run = function in RUN_FUNCTIONS and not (arguments.get("dry_run") or arguments.get("test"))
+    if (is_run or error.code == ExpandError.code) and not error.is_reported:
+        _save_failure(ctx, Attempt(ctx.opts, function, ctx.clock.now()), error)
+
+
+def _save_failure(ctx: CommandContext, attempt: Attempt, error: ExpandError) -> None:
+    # Invalid input is rejected at once, and an API that is down would time out again.
+    is_offline = isinstance(error, SettingsError) or error.code == "api-unreachable"
+    attempt.versions = attempt.versions or read_versions(None if is_offline else ctx.cluster)
+    attempt.fail(error, ctx.clock.now())
 
 
 def _confirm(ctx: CommandContext, action: Action) -> Action:
@@ -108,9 +151,7 @@ def _confirm(ctx: CommandContext, action: Action) -> Action:
     return preview.approve()
 
 
-def _execute_and_report(
-    ctx: CommandContext, action: Action, settings: Settings, run: RunContext
-) -> Result:
+def _execute(ctx: CommandContext, action: Action, settings: Settings, run: RunContext) -> Result:
     phases = PhaseLog(run.clock.now)
     phases.record(PhaseName.WAITING, run.progress.started)
     if run.waited:
@@ -143,7 +184,7 @@ def _execute_and_report(
     }
     if report.error:
         data["error"] = report.error.as_dict()
-    return save_report(ctx.opts, data)
+    return data
 
 
 def _collect_results(operations: Iterator[OperationResult]) -> OperationResult:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import logging
 from collections.abc import Mapping
-from pathlib import Path
+from typing import Any
 
 from metalk8s_expand.cluster.config import arguments
 from metalk8s_expand.cluster.config.settings import INVALID_ARGUMENTS_MESSAGE
@@ -16,8 +16,9 @@ from metalk8s_expand.platform.hints import Hint, build_command
 from metalk8s_expand.platform.parsing import scalars
 from metalk8s_expand.platform.problems import to_problem
 from metalk8s_expand.platform.salt import cache
+from metalk8s_expand.runs.reports import attempts
 from metalk8s_expand.runs.reports.history import HistoryEntry, summarize_run
-from metalk8s_expand.runs.reports.render import render_report
+from metalk8s_expand.runs.reports.render import render_stored_report
 from metalk8s_expand.runs.reports.storage import save_html_report
 from metalk8s_expand.runs.reports.timeline import build_trace
 
@@ -57,16 +58,13 @@ def report(
         trace = build_trace(data)
         # Perfetto needs JSON, even if the operator did not pass --out=json.
         return json.dumps(trace) if ctx.renders_text else trace
-    return ctx.render(render_report, data, exit_code=False)
+    return ctx.render(render_stored_report, data, exit_code=False)
 
 
-def list_recent_runs(report_paths: Mapping[str, Path], limit: int) -> list[HistoryEntry]:
-    """Summarize the last ``limit`` runs. ``report_paths`` is keyed by run ID, oldest first."""
-    entries = []
-    for run_id in list(report_paths)[-limit:]:
-        stored_report = cache.load_report(report_paths[run_id])
-        entries.append(summarize_run(run_id, stored_report))
-    return entries
+def list_recent_runs(opts: Mapping[str, Any], limit: int) -> list[HistoryEntry]:
+    """Summarize the last ``limit`` finished runs, and the attempts since. The oldest is first."""
+    paths = attempts.index_latest(opts, limit)
+    return [summarize_run(run_id, cache.load_report(path)) for run_id, path in paths.items()]
 
 
 def _parse_format(value: object) -> ReportFormat:
@@ -80,7 +78,7 @@ def _parse_format(value: object) -> ReportFormat:
 
 def _read_report(ctx: CommandContext, run: str | None) -> tuple[str, Result]:
     """Return the ID and the stored report of the given run, or of the latest one."""
-    report_paths = cache.index_reports(ctx.opts)
+    report_paths = attempts.index_all(ctx.opts) if run else attempts.index_latest(ctx.opts, 1)
     # Salt's command line turns a run ID into an integer.
     run_id = str(run) if run else next(reversed(report_paths), "")
     if not report_paths and not run:

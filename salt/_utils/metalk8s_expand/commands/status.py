@@ -63,7 +63,6 @@ from metalk8s_expand.platform.problems import (
     serialize_texts,
     to_problem,
 )
-from metalk8s_expand.platform.salt import cache
 from metalk8s_expand.platform.salt.pillar.compilation import PILLAR_KEY, read_master_pillar
 from metalk8s_expand.platform.salt.saltenv import ORCHESTRATION
 from metalk8s_expand.runs import unfinished_removals
@@ -76,6 +75,7 @@ from metalk8s_expand.runs.journal.reader import (
 )
 from metalk8s_expand.runs.locking.holder import describe_this_process
 from metalk8s_expand.runs.locking.stop import render_stop, request_stop
+from metalk8s_expand.runs.reports import attempts
 
 MAX_HISTORY_ENTRIES = 10
 MAX_RUN_IDS = 20
@@ -112,7 +112,6 @@ def status(
     with closing(SaltenvInspector(ctx.cluster, settings, ctx.clock)) as inspector:
         observed = read_nodes(ctx.cluster)
         overview = read_overview(ctx.cluster, list(observed.values()), ctx.clock.now())
-        report_paths = cache.index_reports(ctx.opts)
         _add_problems(configuration, find_queue_problems(ctx.opts, kube, ctx.clock.now()))
         survey = duplicates.find_duplicates(ctx.cluster, node_objects=observed)
         _add_problems(configuration, survey.problems + survey.warnings)
@@ -147,8 +146,8 @@ def status(
         "prepared_hosts": prepared,
         "queue": list_requests(kube),
         # The IDs of earlier runs. "history" has their summaries, and "now" is the active run.
-        "runs": list(report_paths)[-MAX_RUN_IDS:],
-        "history": list_recent_runs(report_paths, MAX_HISTORY_ENTRIES),
+        "runs": list(attempts.index_latest(ctx.opts, MAX_RUN_IDS)),
+        "history": list_recent_runs(ctx.opts, MAX_HISTORY_ENTRIES),
         "now": current_run,
         "configuration": configuration,
         "saltenvs": inspected_saltenvs,

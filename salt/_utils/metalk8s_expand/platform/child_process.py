@@ -17,6 +17,7 @@ from contextvars import ContextVar
 from multiprocessing.connection import Connection, Pipe
 from typing import Generic, NoReturn, TypeVar
 
+from metalk8s_expand.platform import tracebacks
 from metalk8s_expand.platform.errors import INTERNAL_HINT, ExpandError
 from metalk8s_expand.platform.salt_calls.dispatch import fork_salt_process
 
@@ -73,8 +74,10 @@ class ChildCall(Generic[Result]):
 
     def result(self) -> Result:
         """Wait for the function to return, or re-raise its ExpandError. Call this only once."""
+        outcome: Result | ExpandError
         try:
-            outcome: Result | ExpandError = self._receiver.recv()
+            outcome, recorded = self._receiver.recv()
+            tracebacks.extend(recorded)
         except EOFError:
             hint = "check whether the master ran out of memory, then run the same command again"
             outcome = ExpandError(
@@ -114,8 +117,8 @@ def _run_child(
         except ExpandError as error:
             outcome = error
         except Exception as error:
-            outcome = ExpandError(f"unexpected {type(error).__name__}: {error}", hint=INTERNAL_HINT)
-        sender.send(outcome)
+            outcome = ExpandError(tracebacks.record(error), hint=INTERNAL_HINT)
+        sender.send((outcome, tracebacks.take()))
     finally:
         # Exit without unwinding the stack. The child must not run the cleanup code that it
         # inherited, which would, for example, release a lock that the parent still needs.

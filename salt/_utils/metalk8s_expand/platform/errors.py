@@ -6,7 +6,14 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, ClassVar, TypedDict
 
-from metalk8s_expand.platform.hints import Command, Hint, Text, join_hints, serialize_commands
+from metalk8s_expand.platform.hints import (
+    Command,
+    Hint,
+    Text,
+    build_command,
+    join_hints,
+    serialize_commands,
+)
 from metalk8s_expand.platform.problems import Problem, ProblemData, to_problem
 from metalk8s_expand.platform.redaction import redact_keys, redact_value
 from metalk8s_expand.platform.sanitize import (
@@ -17,7 +24,10 @@ from metalk8s_expand.platform.sanitize import (
 )
 
 # The hint for unexpected errors.
-INTERNAL_HINT = "read the traceback in the master's log; this is a bug, please report it"
+INTERNAL_HINT = Hint(
+    "this is a bug, so please see 'Report a bug' in docs/recover.md, and send the output of: ",
+    Command(f"{build_command('report').text} --out=json"),
+)
 MAX_MESSAGE_LENGTH = 8_000
 # The same mistake can occur in a thousand nodes. An error lists this many and counts the rest.
 MAX_PROBLEMS = 100
@@ -150,6 +160,8 @@ class ExpandError(Exception):
     retry: bool = False
     # Why a connection failed; see UnreachableError.
     cause: str | None = None
+    # Whether a stored report has this error.
+    is_reported = False
 
     def __init__(
         self,

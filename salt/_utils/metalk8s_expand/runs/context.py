@@ -11,6 +11,7 @@ from metalk8s_expand.cluster import etcd_snapshot
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd.snapshots.backup import SnapshotReport
+from metalk8s_expand.platform import tracebacks
 from metalk8s_expand.platform.child_process import forbid_forks
 from metalk8s_expand.platform.clock import Clock, TickingClock
 from metalk8s_expand.platform.errors import ExpandError, StoppedError
@@ -23,7 +24,6 @@ from metalk8s_expand.runs.locking.lock import Lock
 from metalk8s_expand.runs.output.progress import Progress
 
 log = logging.getLogger(__name__)
-
 # How long a blocking call keeps the lock alive.
 MAX_BLOCKED_S = 900.0
 # The same for work that the operator can interrupt, such as checking thousands of hosts.
@@ -130,5 +130,5 @@ def describe_failure(what: str, error: Exception) -> Problem:
     if isinstance(error, ExpandError):
         return Problem(error.code, Hint(f"{what} failed: ", error.as_problem), error.node)
     log.exception("%s failed with an unexpected error", what)
-    message = f"{what} failed: unexpected {type(error).__name__}: {error}"
+    message = f"{what} failed: {tracebacks.record(error)}"
     return Problem(ExpandError.code, escape_control_chars(message))

@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any
 
 from metalk8s_expand.cluster.config.settings import Settings
+from metalk8s_expand.platform import tracebacks
 from metalk8s_expand.platform.clock import Task
 from metalk8s_expand.platform.errors import (
     INTERNAL_HINT,
@@ -33,14 +34,10 @@ STOPPED_NOTE = "the run was stopped, so its final checks were skipped"
 
 
 def build_node_error(node: str, error: Exception) -> ExpandError:
-    """Convert an exception from a node's step into an error for the report.
-
-    Call this inside the ``except`` block, so that an unexpected exception is logged with its
-    traceback.
-    """
+    """Convert an exception from a node's step into an error for the report."""
     if not isinstance(error, ExpandError):
-        log.exception("node %s: unexpected %s", node, type(error).__name__)
-        error = ExpandError(f"unexpected {type(error).__name__}: {error}", hint=INTERNAL_HINT)
+        log.error("node %s: unexpected %s", node, type(error).__name__, exc_info=error)
+        error = ExpandError(tracebacks.record(error), hint=INTERNAL_HINT)
     error.node = error.node or node
     # The ``logs`` command saves the operator from searching the logs on the node.
     error.log = join_hints([build_command("logs", node), error.log or MASTER_LOG])

@@ -323,7 +323,8 @@ def test_report_that_is_not_stored_leaves_no_part_on_the_disk(make: Make) -> Non
     call = make(node("w-1"))
     with mock.patch.object(os, "replace", side_effect=OSError(errno.ENOSPC, "No space left")):
         assert "No space left" in call.expand("w-1")["notes"][-1]
-    assert list(cache.ensure_directory(call.opts).iterdir()) == []
+    # The empty file keeps an earlier report from counting as the latest.
+    assert [path.read_text() for path in cache.ensure_directory(call.opts).iterdir()] == [""]
 
 
 @pytest.mark.parametrize("name", ["opts", "function", "args", "self"])

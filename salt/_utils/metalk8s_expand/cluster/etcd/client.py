@@ -142,6 +142,10 @@ class Etcd:
         """
         self._post(url, "/v3/kv/range", {"key": base64.b64encode(b"health").decode()})
 
+    def read_version(self) -> str:
+        """Return the version of the first member that responds."""
+        return self._request_any(STATUS_PATH, {}, responses.parse_version)
+
     def leader(self) -> int:
         """Return the member ID of etcd's leader, or 0 if no voter reports one.
 

@@ -50,6 +50,7 @@ class Response(TypedDict, total=False):
     member: MemberData
 
     # /v3/maintenance/status
+    version: str
     leader: str
     isLearner: bool
     dbSize: str
@@ -90,6 +91,10 @@ def parse_added_member_id(response: Response) -> int:
 
 def parse_cluster_id(response: Response) -> int:
     return int(response["header"]["cluster_id"])
+
+
+def parse_version(response: Response) -> str:
+    return str(response["version"])
 
 
 def parse_leader_id(status: Response) -> int:

@@ -26,6 +26,7 @@ from metalk8s_expand.operations.preflight.checks.context import (
 )
 from metalk8s_expand.operations.preflight.checks.facts import HostFacts
 from metalk8s_expand.operations.preflight.checks.registry import Check
+from metalk8s_expand.platform import tracebacks
 from metalk8s_expand.platform.console.names import format_names
 from metalk8s_expand.platform.errors import ErrorData, ExpandError, PreflightError, UnreachableError
 from metalk8s_expand.platform.hints import Hint, Text, serialize_commands
@@ -179,7 +180,7 @@ def _run_check(host: CheckContext, name: str, check: Check) -> CheckFailure | No
         )
     except Exception as error:
         return CheckFailure(
-            f"the check itself failed: {error!r}",
+            f"the check itself failed: {tracebacks.record(error)}",
             "a result",
             f"please report this bug; to continue, add {name} to preflight:skip in the pillar",
             code=f"{name}-internal-error",

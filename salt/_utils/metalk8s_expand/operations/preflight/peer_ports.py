@@ -13,6 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from metalk8s_expand.operations.preflight.checks.connectivity import ETCD_PORTS
+from metalk8s_expand.platform import tracebacks
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.parsing.addresses import join_host_port
@@ -110,8 +111,9 @@ def _connect_from_members(
     except UnreachableError as error:
         log.warning("cannot test connections from the current etcd members: %s", error)
         return {}
-    except Exception:
+    except Exception as error:
         log.exception("cannot test connections from the current etcd members")
+        tracebacks.record(error)
         return {}
     results = {}
     for member, returned in returns.items():

@@ -33,6 +33,7 @@ from tempfile import TemporaryFile
 from threading import Event, Semaphore
 from typing import IO, Protocol, TypeVar
 
+from metalk8s_expand.platform import tracebacks
 from metalk8s_expand.platform.errors import ExpandError, UnreachableError
 
 log = logging.getLogger(__name__)
@@ -193,7 +194,7 @@ def run_on_all(
         except Exception as exc:
             log.exception("host %s: unexpected %s", target.name, type(exc).__name__)
             return UnreachableError(
-                f"cannot process the host's output: {type(exc).__name__}: {exc}",
+                f"cannot process the host's output: {tracebacks.record(exc)}",
                 code="ssh-invalid-output",
                 node=target.name,
                 hint="log in by hand, and read what the login shell prints",

@@ -36,9 +36,12 @@ def describe_this_process(run: str, command: str) -> LeaseHolder:
     """
     host = platform.node()
     identity = f"{host}_{os.getpid()}_{secrets.token_hex(4)}"
-    return LeaseHolder(
-        identity, host, _describe_user(), run, command, _read_process_fingerprint(os.getpid())
-    )
+    return LeaseHolder(identity, host, _describe_user(), run, command, identify_process())
+
+
+def identify_process() -> str:
+    """Return the fingerprint of this process; see ``has_ended``."""
+    return _read_process_fingerprint(os.getpid())
 
 
 def _describe_user() -> str:
@@ -98,6 +101,12 @@ def has_ended(fingerprint: str) -> bool:
         # We cannot see processes on other hosts or in other containers.
         return False
     return _read_process_fingerprint(int(pid)) != fingerprint
+
+
+def is_running(fingerprint: str) -> bool:
+    """Return whether a process is known to run, which it can only be in this container."""
+    pid = "".join(fingerprint.split("/")[2:3])
+    return pid.isdigit() and _read_process_fingerprint(int(pid)) == fingerprint
 
 
 def _read_process_fingerprint(pid: int) -> str:

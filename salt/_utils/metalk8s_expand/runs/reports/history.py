@@ -19,6 +19,7 @@ class HistoryEntry(TypedDict):
     """
 
     id: str
+    # Only the name of the function if its arguments were rejected.
     command: str | None
     ok: bool | None
     retcode: int | None
@@ -37,7 +38,7 @@ def summarize_run(run: str, report: Mapping[str, Any] | None) -> HistoryEntry:
             id=run, command=None, ok=None, retcode=None, nodes=None, failed=None, elapsed=None
         )
     nodes = report.get("nodes") or ()
-    command = report.get("command")
+    command = report.get("command") or report.get("attempt")
     return HistoryEntry(
         id=run,
         command=escape_control_chars(command) if command else None,

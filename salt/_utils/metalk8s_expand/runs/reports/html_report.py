@@ -47,6 +47,7 @@ from metalk8s_expand.runs.reports.schema import (
     ClusterStateData,
     LoadedReport,
     NodeData,
+    format_versions,
     list_removal_plans,
     load_report,
 )
@@ -129,6 +130,7 @@ def render_html(data: Mapping[str, Any]) -> str:
         cluster=html_cluster.build_cluster_section(report["cluster"], outcomes),
         timeline=html_timeline.build_timeline_section(spans, phases, report["elapsed"], outcomes),
         differences=_group_differences(report["changes"], outcomes),
+        versions=format_versions(report),
         plan=report["plan"],
         node_plans=list_removal_plans(report),
     )
@@ -160,6 +162,8 @@ def _escape_value(value: object) -> object:
 
 
 def _choose_title(report: LoadedReport) -> str:
+    if report["attempt"]:
+        return report["attempt"]
     if report["replacement"]:
         return f"Replacement of {report['replacement']['node']}"
     plans = list_removal_plans(report)
@@ -187,6 +191,8 @@ def _summarize(report: LoadedReport, run_outcome: RunOutcome) -> str:
             parts.append(f"{format_count(count, 'node')} {outcome}")
     if report["unchanged_nodes"]:
         parts.append(f"{len(report['unchanged_nodes']):,} unchanged")
+    if not parts and not report["ok"]:
+        return "The run did not complete."
     if not parts:
         return "There was nothing to do: every node matches its declaration."
     if run_outcome is RunOutcome.FAILED and not counts[NodeOutcome.FAILED]:

@@ -593,6 +593,10 @@ _DOCUMENT = """\
       {% endif %}
     </main>
     <footer>
+      {% for lines in report.tracebacks %}
+        <p>Traceback:{% for line in lines %}<br><code>{{ line }}</code>{% endfor %}</p>
+      {% endfor %}
+      {% if versions %}<p>Versions: {{ versions }}.</p>{% endif %}
       <p>This report as JSON: <code>{{ runner_prefix }}report {{ report.id }} --out=json</code>.</p>
     </footer>
   </div>

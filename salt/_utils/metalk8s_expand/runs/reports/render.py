@@ -11,6 +11,7 @@ from metalk8s_expand.cluster.etcd.snapshots.snapshot_policy import format_size
 from metalk8s_expand.platform.console.error_text import (
     get_error_message,
     list_problems,
+    render_error,
     render_next_steps,
 )
 from metalk8s_expand.platform.console.formatting import format_count, format_duration
@@ -32,7 +33,7 @@ from metalk8s_expand.platform.console.text import (
     build_text_block,
 )
 from metalk8s_expand.platform.errors import ErrorData
-from metalk8s_expand.platform.hints import Command, Hint, load_hint
+from metalk8s_expand.platform.hints import RUNNER_PREFIX, Command, Hint, load_hint
 from metalk8s_expand.platform.problems import Problem, load_problems
 from metalk8s_expand.runs.reports.current_notes import list_current_notes
 from metalk8s_expand.runs.reports.node_outcomes import (
@@ -51,6 +52,7 @@ from metalk8s_expand.runs.reports.schema import (
     NodeData,
     SnapshotData,
     StepData,
+    format_versions,
     load_report,
 )
 
@@ -86,6 +88,8 @@ def render_report(data: Mapping[str, Any], confirm: bool = False) -> list[Block]
     report = load_report(data)
     nodes = sorted(_label_nodes(report), key=_rank_node)
     blocks = [_render_headline(report, nodes)]
+    if report["attempt"]:
+        return blocks + render_error(data["error"])
 
     failures = tuple(_render_failure(group) for group in group_failed_nodes(nodes))
     if failures:
@@ -108,6 +112,20 @@ def render_report(data: Mapping[str, Any], confirm: bool = False) -> list[Block]
         blocks += render_warnings(untested, Segment("Not tested: ", "warn"))
     if report["page"]:
         blocks.append(build_text_block(Segment("HTML report:", "title"), f" {report['page']}"))
+    return blocks
+
+
+def render_stored_report(data: Mapping[str, Any]) -> list[Block]:
+    """Render a report together with what a maintainer needs: its versions and tracebacks."""
+    report = load_report(data)
+    blocks = render_report(data)
+    for lines in report["tracebacks"]:
+        entries = tuple((build_paragraph(line.strip(), indent=2),) for line in lines)
+        blocks.append(
+            Block(build_paragraph(Segment("Traceback:", "title")), entries=entries, complete=True)
+        )
+    if report["versions"]:
+        blocks.append(build_text_block(Segment("Versions: ", "title"), format_versions(report)))
     return blocks
 
 
@@ -152,7 +170,9 @@ def _rank_node(node: NodeData) -> int:
 
 def _render_headline(report: LoadedReport, nodes: Sequence[NodeData]) -> Block:
     details = f" after {format_duration(report['elapsed'])}"
-    if replaced := describe_replacement(report):
+    if report["attempt"]:
+        details = f": {(report['command'] or report['attempt']).removeprefix(RUNNER_PREFIX)}"
+    elif replaced := describe_replacement(report):
         details += f": {replaced}"
     elif nodes:
         success = NodeOutcome.PREPARED if report["prepared"] else "done"

@@ -207,6 +207,12 @@ class LoadedReport(ReportData):
     replaced: str | None
     # The path of the HTML report.
     page: str | None
+    # If the run was refused, has crashed or was killed: its function, and perhaps its nodes.
+    attempt: str | None
+    # The version of each component, or None if it could not be read.
+    versions: Mapping[str, str | None]
+    # The lines of each traceback of an internal error.
+    tracebacks: list[list[str]]
 
 
 def load_report(stored: Mapping[str, Any]) -> LoadedReport:
@@ -246,7 +252,15 @@ def load_report(stored: Mapping[str, Any]) -> LoadedReport:
         "replacement": stored.get("replacement"),
         "replaced": stored.get("replaced"),
         "page": stored.get("page"),
+        "attempt": stored.get("attempt"),
+        "versions": stored.get("versions") or {},
+        "tracebacks": list(stored.get("tracebacks") or ()),
     }
+
+
+def format_versions(report: LoadedReport) -> str:
+    versions = sorted(report["versions"].items())
+    return ", ".join(f"{name} {version or 'unknown'}" for name, version in versions)
 
 
 def list_notes(report: ReportData) -> list[Problem]:
@@ -365,7 +379,7 @@ def _load_unchanged_nodes(stored: Mapping[str, Any], notes: list[Problem]) -> li
 
 def _load_removal_plan(stored: Mapping[str, Any]) -> Mapping[str, Any] | None:
     plan: Mapping[str, Any] | None = stored.get("plan")
-    if plan is not None:
+    if plan is not None or stored.get("attempt"):
         return plan
     # In a report without a plan, from an earlier release, only the command identifies a removal.
     if _REMOVE_COMMAND in str(stored.get("command") or ""):

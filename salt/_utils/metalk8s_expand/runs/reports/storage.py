@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.platform import tracebacks
 from metalk8s_expand.platform.errors import ExpandError
 from metalk8s_expand.platform.problems import Problem
 from metalk8s_expand.platform.salt import cache
@@ -40,11 +41,13 @@ def save_report(opts: Mapping[str, Any], report: dict[str, Any]) -> dict[str, An
     (JSON). If a file cannot be written, a note is added instead.
     """
     run_id = str(report["id"])
+    report["tracebacks"] = tracebacks.take()
     try:
         report["page"] = str(save_html_report(opts, run_id, report))
     except Exception as error:
         log.exception("run %s: the HTML report was not written", run_id)
-        note = f"the HTML report was not written: {type(error).__name__}: {error}"
+        note = f"the HTML report was not written: {tracebacks.record(error)}"
+        report["tracebacks"] += tracebacks.take()
         add_note(report, Problem("html-report-not-written", escape_control_chars(note)))
     try:
         report["log"] = str(cache.save_report(opts, report))

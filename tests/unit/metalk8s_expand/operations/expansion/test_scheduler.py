@@ -761,7 +761,7 @@ def test_result_that_is_no_json_ends_no_schedule(setting: Any) -> None:
     scenario.kube.fail = odd
     scenario.execute()
     assert scenario.expansion.build_node_report("w-1").error["message"] == "it broke"
-    assert "Expecting value" in scenario.expansion.build_node_report("w-1").as_dict()["undone"][-1]
+    assert "ValueError" in scenario.expansion.build_node_report("w-1").as_dict()["undone"][-1]
     assert scenario.expansion.build_node_report("w-2").ok
 
 

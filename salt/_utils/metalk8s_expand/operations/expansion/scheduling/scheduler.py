@@ -15,9 +15,11 @@ from metalk8s_expand.operations.expansion.rollback import clean_up_failed, roll_
 from metalk8s_expand.operations.expansion.scheduling.failure_streak import FailureStreak
 from metalk8s_expand.operations.expansion.scheduling.peer_limit import PeerLimit
 from metalk8s_expand.operations.expansion.step_table import HEALTH_STEP, PREPARE_STEP
+from metalk8s_expand.platform import tracebacks
 from metalk8s_expand.platform.clock import NEXT_TURN, Task
 from metalk8s_expand.platform.errors import INTERNAL_HINT, ExpandError, StoppedError
-from metalk8s_expand.platform.sanitize import escape_control_chars
+from metalk8s_expand.platform.hints import Hint
+from metalk8s_expand.runs.context import describe_failure
 from metalk8s_expand.runs.operation import build_node_error
 from metalk8s_expand.runs.scheduler import Scheduler
 from metalk8s_expand.runs.steps import Step, StepName
@@ -187,8 +189,8 @@ def _contain_errors(task: Task[None]) -> Task[None]:
     """Let an unexpected error end only this task, because other nodes may have jobs running."""
     try:
         yield from task
-    except Exception:
-        log.exception("the steps of a node ended with an unexpected error")
+    except Exception as error:
+        log.exception("the steps of a node have failed: %s", tracebacks.record(error))
 
 
 def _promote_learners(expansion: Expansion) -> Task[None]:
@@ -258,6 +260,5 @@ def _run_node(expansion: Expansion, node: NodeSpec, steps: Iterable[Step]) -> Ta
     try:
         yield from clean_up_failed(expansion, node)
     except Exception as error:
-        log.exception("node %s: its rollback ended with an unexpected error", name)
-        note = f"the rollback could not be completed: {type(error).__name__}: {error}"
-        expansion.rolled_back.setdefault(name, []).append(escape_control_chars(note))
+        note = Hint(describe_failure("the rollback", error))
+        expansion.rolled_back.setdefault(name, []).append(note)

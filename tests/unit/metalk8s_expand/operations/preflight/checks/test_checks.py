@@ -486,7 +486,7 @@ def test_exception_in_check_does_not_stop_other_checks() -> None:
         ("swap", E),
     ]
     assert faults[1].code == "swap-internal-error"
-    assert "KeyError('oops')" in faults[1].found
+    assert "KeyError" in faults[1].found
     assert "add swap to preflight:skip" in faults[1].hint.text
 
 

@@ -1,0 +1,111 @@
+"""What an operator can still see after a command has failed."""
+
+import errno
+import json
+
+import mock
+import pytest
+
+from metalk8s_expand.runs.reports import attempts
+from metalk8s_expand.runs.reports.html_report import render_html
+from tests.simulation import situations
+from tests.simulation.cluster import METALK8S
+
+pytestmark = pytest.mark.heavy
+
+SECRET = "hunter2"
+
+
+@pytest.fixture
+def operator(tmp_path):
+    return situations.create_operator(tmp_path, METALK8S)
+
+
+def list_exit_codes(cluster):
+    return [entry["retcode"] for entry in cluster.call("status")["history"]]
+
+
+def render_report(cluster):
+    """Return the latest report as JSON, HTML and text."""
+    with mock.patch.dict(cluster.opts, {"__cli": "salt-run"}):
+        text = cluster.call("report")["text"]
+    report = cluster.call("report")
+    return json.dumps(report), render_html(report), text
+
+
+@pytest.mark.parametrize(
+    "command",
+    ["expand w-2", "expand w-9", "remove_node boot", "remove_node w-1 forse=True", "prepare w-2"],
+)
+def test_refused_run_is_the_latest_until_another_finishes(cluster, command):
+    cluster.declare("w-2")
+    cluster.machine("w-2").is_on = False
+
+    refusal = cluster.run(command)
+
+    report = cluster.call("report")
+    assert (report["ok"], report["error"]) == (False, refusal["error"])
+    assert list_exit_codes(cluster) == [0, refusal["retcode"]]
+    assert all(command.split()[0] in form for form in render_report(cluster))
+    assert cluster.expand("w-1")["ok"]
+    assert list_exit_codes(cluster) == [0, 0]
+    assert cluster.call("report", int(report["id"])) == report
+
+
+@pytest.mark.parametrize("command", ["plan w-9", "expand w-9 dry_run=True", "expand w-9 test=True"])
+def test_preview_is_no_run(cluster, command):
+    assert cluster.run(command)["retcode"] == 2
+    assert list_exit_codes(cluster) == [0]
+
+
+def test_refused_reactor_pushes_nothing_out(cluster):
+    cluster.opts["metalk8s_expand"] = {"keep_reports": 1}
+    cluster.declare("w-2")
+    cluster.call("request", "w-2")
+    cluster.remove("boot")
+    cluster.pillar["max_parallel"] = "many"
+
+    for _ in range(attempts.MAX_STORED_ATTEMPTS + 1):
+        cluster.call("work")
+
+    assert list_exit_codes(cluster) == [0, 5, 2]
+
+
+def test_killed_run_has_a_report(cluster):
+    cluster.declare("w-2")
+    cluster.run_until_killed("expand w-2", lambda: cluster.deployments)
+
+    report = cluster.call("report")
+
+    assert report["error"]["code"] == "run-interrupted"
+    assert cluster.run(report["command"])["ok"]
+
+
+def test_full_disk_does_not_bring_back_the_earlier_success(cluster):
+    with mock.patch.object(attempts, "replace_file", side_effect=OSError(errno.ENOSPC, "full")):
+        assert cluster.remove("boot")["retcode"] == 5
+
+    assert list_exit_codes(cluster) == [0, None]
+
+
+@pytest.mark.parametrize(
+    ("command", "part", "method"),
+    [
+        ("plan", "kube", "cordoned_nodes"),
+        ("expand", "kube", "cordoned_nodes"),
+        ("expand", "master", "start"),
+    ],
+)
+def test_internal_error_leaves_its_traceback_without_values(cluster, command, part, method):
+    def faulty_function(*arguments, **keywords):
+        raise KeyError(SECRET)
+
+    cluster.declare("w-2")
+    with mock.patch.object(getattr(cluster, part), method, faulty_function):
+        assert cluster.run(command)["retcode"] == 1
+
+    versions = cluster.call("report")["versions"]
+    assert set(versions) == {"metalk8s_expand", "metalk8s", "salt", "kubernetes", "etcd"}
+    for form in render_report(cluster):
+        assert all(word in form for word in ("faulty_function", "KeyError", *versions.values()))
+        assert SECRET not in form
