@@ -3,6 +3,7 @@
 from pathlib import Path
 
 import pytest
+import yaml
 
 from metalk8s_expand.cluster.nodes import ssh_annotations
 from metalk8s_expand.deployments.metalk8s.releases import NETWORK_TAINT
@@ -135,3 +136,23 @@ def test_empty_declaration_is_explained(cluster, tmp_path, function):
 
     assert str(path) in text
     assert "metalk8s_expand.declare" in text
+
+
+def test_restored_etcd_is_unhealthy_until_the_other_masters_are_imported(operator, cluster):
+    cluster.power_on("w-2")
+    cluster.lift_cordons()
+    for name in ("cp-1", "cp-2"):
+        machine = cluster.machine(name)
+        del cluster.etcd.listed[machine.member_id]
+        machine.member_id = None
+        machine.installed -= {"etcd", "master"}
+
+    problems = cluster.call("health")["error"]["problem_details"]
+    for details in (problems, cluster.expand()["note_details"]):
+        assert list_codes(details).count("undeclared-member-missing") == 2
+
+    operator.import_nodes()
+    for host in cluster.call("host_keys")["hosts"].values():
+        cluster.pillar["nodes"] |= yaml.safe_load(host["line"])
+    assert cluster.expand()["ok"]
+    assert len(cluster.etcd.voters) == 3

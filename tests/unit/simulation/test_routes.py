@@ -311,3 +311,14 @@ def test_long_routing_table_costs_one_job(cluster):
     assert result["healthy"]
     assert not select(result["untested_details"], "pod-routes-unchecked")
     assert [job[0] for job in cluster.minions.asked if job[1] == READ_FUNCTION] == [["w-1"]]
+
+
+@pytest.mark.parametrize("ready", ["True", "Unknown"])
+def test_health_lists_a_stopped_kubelet_before_its_pods(cluster, ready):
+    start_unready_calico(cluster, "w-1")
+    cluster.stop_kubelet("w-1", ready)
+
+    first, *others = cluster.call("health")["error"]["problem_details"]
+
+    assert first["code"] in ("node-not-ready", "kubelet-lease-stale")
+    assert any("calico-w-1" in each["message"] for each in others)

@@ -107,17 +107,14 @@ def health(
     deployed_names = list_deployed_nodes(observed, names)
 
     ready_names = [name for name in deployed_names if not find_ready_problems(observed[name])]
-    survey, problems = _find_duplicates(cluster, settings, ready_names, observed)
-    problems += [each for each in survey.problems if names is None or each.node in names]
+    survey, causes = _find_duplicates(cluster, settings, ready_names, observed)
+    causes += [each for each in survey.problems if names is None or each.node in names]
     # The Node of a returned host has the wrong address or no roles, which needs no other fix.
-    returned = {each.node for each in problems if each.code == duplicates.RETURNED_CODE}
+    returned = {each.node for each in causes if each.code == duplicates.RETURNED_CODE}
     selected = [node for node in selected if node.name not in returned]
     deployed_names = [name for name in deployed_names if name not in returned]
-    problems += _check_cluster(cluster, settings, observed, overview, names)
-    # Check the Pods of other nodes too: the bootstrap node is not declared, but its controllers
-    # serve all nodes.
-    restarting_pods = verification.find_unready_control_plane_pods(cluster.kube, selected_names)
-    problems += chain.from_iterable(restarting_pods.values())
+    causes += _check_cluster(cluster, settings, observed, overview, names)
+    problems = _check_shared_pods(cluster, observed, selected_names)
     unfinished = _read_unfinished_deployments(ctx, selected, deployed_names, observed)
     removals = read_removals(cluster.kube, settings.nodes)
     problems += _check_declared_nodes(
@@ -144,7 +141,8 @@ def health(
     failures, untested = (
         _run_pod_test(ctx, settings, ready_names) if probe else ([], [nodes_health.UNTESTED_NOTE])
     )
-    problems += failures
+    # A kubelet that is down explains the problems of its Pods.
+    problems = causes + sorted(problems, key=_is_about_kubelet, reverse=True) + failures
 
     warnings = survey.warnings + expiry.find_warnings(certificates, settings.certificates, renewal)
     problems = _add_removals(problems, removals, selected_names)
@@ -172,6 +170,10 @@ def health(
     return ctx.render(render_health, data)
 
 
+def _is_about_kubelet(problem: Problem) -> bool:
+    return problem.code in (*verification.KUBELET_CODES, "kubelet-unreachable")
+
+
 def _check_cluster(
     cluster: ClusterContext,
     settings: Settings,
@@ -180,12 +182,22 @@ def _check_cluster(
     names: Sequence[str] | None,
 ) -> list[Problem]:
     members = [each for each in overview.members or () if names is None or each.name in names]
+    missing = verification.find_undeclared_without_member(cluster, settings.nodes, overview.members)
     return [
         *verification.find_cluster_problems(cluster, overview.members),
+        *(each for each in missing if names is None or each.node in names),
         *_find_members_without_role(members, observed),
         *_find_terminating_nodes(settings, observed, names),
-        *verification.find_addon_problems(cluster, observed.values()),
     ]
+
+
+def _check_shared_pods(
+    cluster: ClusterContext, observed: Mapping[str, NodeObject], selected_names: set[str]
+) -> list[Problem]:
+    """Check the add-ons, and the controllers of unselected nodes, because they serve all nodes."""
+    problems = verification.find_addon_problems(cluster, observed.values())
+    restarting_pods = verification.find_unready_control_plane_pods(cluster.kube, selected_names)
+    return [*problems, *chain.from_iterable(restarting_pods.values())]
 
 
 def _add_removals(

@@ -29,7 +29,7 @@ from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.health import pod_network
 from metalk8s_expand.platform.clock import Clock, Wait, wait_until
 from metalk8s_expand.platform.errors import DeployError, ExpandError, QuorumError
-from metalk8s_expand.platform.hints import Command, Hint
+from metalk8s_expand.platform.hints import Command, Hint, build_command
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE, get_labels, get_name
 from metalk8s_expand.platform.kubernetes.readiness import (
@@ -46,7 +46,7 @@ LOG_LOCATION = Hint(
     Command("journalctl --unit kubelet"), ", --unit containerd and /var/log/pods on the node"
 )
 API_SERVER_CODE = "api-server-not-ready"
-_KUBELET_CODES = ("node-not-ready", "kubelet-lease-missing", "kubelet-lease-stale")
+KUBELET_CODES = ("node-not-ready", "kubelet-lease-missing", "kubelet-lease-stale")
 
 
 def find_node_problems(
@@ -263,6 +263,27 @@ def wait_until_running(cluster: ClusterContext, name: str, timeout: float, clock
     )
 
 
+def find_undeclared_without_member(
+    cluster: ClusterContext, declared: Mapping[str, NodeSpec], members: Sequence[Member] | None
+) -> list[Problem]:
+    """Report the etcd Nodes that no run would add back, as after the restore of a snapshot."""
+    nodes = cluster.kube.nodes(roles.format_label_key(roles.ETCD)) if members else []
+    addresses = collect_node_addresses({}, nodes)
+    problems = []
+    for node_obj in nodes:
+        name = get_name(node_obj)
+        if name in declared or not health.is_deployed(node_obj):
+            continue
+        if find_by_node(members or (), name, addresses) is None:
+            message = Hint(
+                "has the etcd role, but no member; expand adds one once you have declared the"
+                " entry from: ",
+                build_command("declare", name),
+            )
+            problems.append(describe_node("undeclared-member-missing", name, message))
+    return problems
+
+
 def find_broken_members(
     cluster: ClusterContext,
     nodes: Iterable[NodeSpec],
@@ -338,7 +359,7 @@ def choose_hint(name: str, problems: Iterable[object]) -> Hint | None:
     """Return a hint for the first of a node's health problems that has any, or None."""
     codes = [problem.code for problem in problems if isinstance(problem, Problem)]
     for code in codes:
-        if code in _KUBELET_CODES:
+        if code in KUBELET_CODES:
             return Hint(
                 f"to see why, run as root on {name}: ",
                 Command("journalctl --unit kubelet --lines 30"),

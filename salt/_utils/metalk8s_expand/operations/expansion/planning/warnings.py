@@ -9,6 +9,7 @@ from metalk8s_expand.cluster.etcd.members import find_by_peer_url, format_peer_u
 from metalk8s_expand.cluster.hosts import unverified_hosts
 from metalk8s_expand.cluster.nodes import health, termination
 from metalk8s_expand.cluster.nodes.cordon import describe_external_cordon, is_cordoned_by_deployment
+from metalk8s_expand.deployments.health.verification import find_undeclared_without_member
 from metalk8s_expand.operations.expansion.planning.plan import Plan, adds_etcd_member
 from metalk8s_expand.platform.console.names import format_names
 from metalk8s_expand.platform.hints import Command, Hint
@@ -21,6 +22,7 @@ from metalk8s_expand.runs.reports import current_notes
 def find_warnings(cluster: ClusterContext, settings: Settings, plan: Plan) -> list[Problem]:
     """Return all warnings about the plan and the cluster, in the order in which they are shown."""
     warnings = _describe_even_member_count(cluster, settings, plan)
+    warnings += find_undeclared_without_member(cluster, settings.nodes, cluster.list_members())
     warnings += _describe_external_cordons(cluster, settings, plan)
     warnings += _describe_late_failures(settings, plan)
     warnings += _describe_disruptions(plan)
