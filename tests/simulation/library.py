@@ -35,9 +35,9 @@ from metalk8s_expand.operations.preflight import findings, hosts, peer_ports
 from metalk8s_expand.operations.removal import host_reset, sharing
 from metalk8s_expand.operations.removal.planning import discovery
 from metalk8s_expand.platform import tcp
-from metalk8s_expand.platform.salt import capacity, file_server, running_jobs, salt_ssh
+from metalk8s_expand.platform.salt import capacity, file_server, job_cache, running_jobs, salt_ssh
 from metalk8s_expand.platform.salt.pillar import compilation
-from metalk8s_expand.platform.salt.states import orchestrations, sls_renderer
+from metalk8s_expand.platform.salt.states import sls_renderer
 from metalk8s_expand.platform.ssh import key_scan
 from metalk8s_expand.runs.locking import holder, lock
 from metalk8s_expand.runs.reports import storage
@@ -81,7 +81,7 @@ def connect_for_search():
             salt_loaders.fake_machine(),
             salt_loaders.cache_module_searches(),
             mock.patch.object(storage, "save_html_report", lambda *arguments: "report.html"),
-            mock.patch.object(orchestrations, "ensure_job_cache_has_space", lambda opts: None),
+            mock.patch.object(job_cache, "ensure_space", lambda opts: None),
             mock.patch.object(saltenv_inspector, "ChildCall", lambda *_, **__: _NO_INSPECTION),
             mock.patch.object(ipaddress, "ip_address", cache(ipaddress.ip_address)),
         ):

@@ -5,7 +5,13 @@ import json
 
 import mock
 import pytest
+from salt.exceptions import SaltClientError
 
+from metalk8s_expand.platform.errors import UnreachableError
+from metalk8s_expand.platform.salt import job_cache, minions
+from metalk8s_expand.platform.salt.job_cache import ensure_space
+from metalk8s_expand.platform.salt.running_jobs import RunnerProcess
+from metalk8s_expand.runs.locking import holder
 from metalk8s_expand.runs.reports import attempts
 from metalk8s_expand.runs.reports.html_report import render_html
 from tests.simulation import situations
@@ -109,3 +115,30 @@ def test_internal_error_leaves_its_traceback_without_values(cluster, command, pa
     for form in render_report(cluster):
         assert all(word in form for word in ("faulty_function", "KeyError", *versions.values()))
         assert SECRET not in form
+
+
+@pytest.mark.parametrize("command", ["plan", "expand dry_run=True", "prepare dry_run=True"])
+@pytest.mark.parametrize("is_alive", [False, True])
+def test_preview_says_to_follow_an_active_run(cluster, command, is_alive):
+    cluster.declare("w-2", "w-3")
+    cluster.run_until_killed("expand w-2", lambda: cluster.deployments)
+    runner = RunnerProcess(("metalk8s_expand.expand", "fun=state.orchestrate"), 7)
+    cluster.master.other_runners.append(runner)
+
+    with mock.patch.object(holder, "is_running", return_value=is_alive):
+        commands = cluster.run(command)["refusal"]["commands"]
+        assert cluster.call("report")["ok"] == is_alive
+
+    assert (commands == ["salt-run metalk8s_expand.status follow=True"]) == is_alive
+
+
+def test_full_job_cache_is_named(cluster):
+    with (
+        mock.patch.object(minions, "ping", side_effect=SaltClientError("failed")),
+        mock.patch("tempfile.TemporaryFile", side_effect=OSError(errno.ENOSPC, "full")),
+        mock.patch.object(job_cache, "ensure_space", ensure_space),
+        pytest.raises(UnreachableError) as caught,
+    ):
+        minions.Minions(cluster.opts).ping("w-1")
+
+    assert caught.value.as_dict()["commands"][0].startswith("df ")

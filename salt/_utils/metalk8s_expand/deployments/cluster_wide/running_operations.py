@@ -10,11 +10,12 @@ from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.deployments.metalk8s import releases
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.errors import LockedError, raise_if_error
-from metalk8s_expand.platform.hints import Command, Hint
+from metalk8s_expand.platform.hints import Command, Hint, build_command
 from metalk8s_expand.platform.kubernetes.metadata import get_annotations, get_name
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.salt import running_jobs
 from metalk8s_expand.platform.salt.running_jobs import RunnerProcess
+from metalk8s_expand.runs.locking import holder, rules
 
 log = logging.getLogger(__name__)
 
@@ -24,6 +25,7 @@ SLS_SEPARATORS = re.compile(r"""[,\[\]'"\s]+""")
 ORCHESTRATE_FUNCTIONS = ("state.orchestrate", "state.orch", "state.sls")
 
 EARLIER_RUN_DESCRIPTION = "an orchestration of an earlier metalk8s_expand run"
+ACTIVE_RUN_CODE = "run-active"
 # Before Salt 3008, nothing on the master reveals the SLS of such an orchestration. MetalK8s's UI
 # deploys nodes this way, and newer MetalK8s releases annotate the Node during the deployment.
 UNKNOWN_SLS_DESCRIPTION = (
@@ -50,6 +52,8 @@ def list_operations(cluster: ClusterContext, ignored_jobs: Collection[str] = ())
         operation = _identify_operation(runner)
         if operation is None or any(runner.runs_job(job) for job in ignored_jobs):
             continue
+        if runner.is_ours and (active_run := _describe_active_run(cluster)):
+            return [active_run]
         description = f"{operation} runs on this master, process {runner.pid}"
         if runner.job:
             description += f", job {runner.job}"
@@ -85,7 +89,24 @@ def build_error(
     if not running:
         return None
     message = f"another operation runs on this cluster, so {consequence}"
-    return LockedError(message, code="orchestration-running", problems=running, hint=HINT)
+    return LockedError(
+        message, code="orchestration-running", problems=running, hint=choose_hint(running)
+    )
+
+
+def choose_hint(running: Sequence[Problem]) -> Hint:
+    if any(problem.code == ACTIVE_RUN_CODE for problem in running):
+        return Hint("wait until it finishes; to follow it: ", build_command("status", follow=True))
+    return HINT
+
+
+def _describe_active_run(cluster: ClusterContext) -> Problem | None:
+    """Describe the run of another process on this master that holds the lock, if there is one."""
+    lease = rules.parse_lease(cluster.leases().get())
+    if not lease or not lease.holder or lease.process == holder.identify_process():
+        return None
+    message = f"another run is active: {lease.description}"
+    return Problem(ACTIVE_RUN_CODE, message) if holder.is_running(lease.process) else None
 
 
 def _list_deploying_nodes(cluster: ClusterContext) -> list[str]:

@@ -49,8 +49,7 @@ from metalk8s_expand.platform.problems import (
     serialize_texts,
     to_problem,
 )
-from metalk8s_expand.platform.salt import salt_ssh
-from metalk8s_expand.platform.salt.states import orchestrations
+from metalk8s_expand.platform.salt import job_cache, salt_ssh
 from metalk8s_expand.runs import orphaned_jobs
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.operation import build_node_error
@@ -302,7 +301,7 @@ def list_host_warnings(hosts: PreflightResult) -> list[Problem]:
 def ensure_job_cache_has_space(run: RunContext, plan: Plan) -> None:
     """Raise SettingsError if the master lacks the disk space to store the deployments' results."""
     if plan.deploying:
-        orchestrations.ensure_job_cache_has_space(run.cluster.opts)
+        job_cache.ensure_space(run.cluster.opts)
 
 
 def select_nodes_to_change(expansion: Expansion, plan: Plan) -> Plan:

@@ -16,7 +16,7 @@ from metalk8s_expand.operations.preparation import planner
 from metalk8s_expand.operations.preparation.options import PrepareOptions
 from metalk8s_expand.platform.clock import Task
 from metalk8s_expand.platform.errors import raise_if_error
-from metalk8s_expand.platform.salt.states import orchestrations
+from metalk8s_expand.platform.salt import job_cache
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.plans import find_plan_change
 from metalk8s_expand.runs.reports.phases import PhaseName
@@ -59,7 +59,7 @@ def prepare_hosts(
 
 def _prepare_all(expansion: Expansion, plan: Plan) -> None:
     run = expansion.run
-    orchestrations.ensure_job_cache_has_space(run.cluster.opts)
+    job_cache.ensure_space(run.cluster.opts)
     # An upgrade may have started while the hosts were checked.
     running_operations.ensure_none_running(run.cluster, run.earlier_jobs)
     with expansion.phases.measure(PhaseName.SALT_SSH):

@@ -42,7 +42,7 @@ from metalk8s_expand.platform.hints import Hint, build_command
 from metalk8s_expand.platform.kubernetes.metadata import get_uid
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import Problem, to_problem
-from metalk8s_expand.platform.salt.states import orchestrations
+from metalk8s_expand.platform.salt import job_cache
 from metalk8s_expand.runs import orphaned_jobs
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.plans import find_plan_change
@@ -74,7 +74,7 @@ def prepare_replacement(
     raise_if_error(plan.rejection)
     raise_if_error(find_plan_change(plan, request.options.plan, approved_plan, request.old))
     if plan.addition.plan.deploying:
-        orchestrations.ensure_job_cache_has_space(run.cluster.opts)
+        job_cache.ensure_space(run.cluster.opts)
     if (plan.addition.plan.deploying and plan.observed.new.is_etcd) or plan.observed.member:
         raise_if_error(orphaned_jobs.find_membership_conflict(run, request.old))
     if request.old in run.busy and plan.order is not Order.ADD_ONLY:

@@ -13,8 +13,10 @@ from salt.exceptions import SaltException
 
 from metalk8s_expand.platform.clock import Clock, Pending, Wait, poll_until
 from metalk8s_expand.platform.console.names import format_names
-from metalk8s_expand.platform.errors import DeadlineError, UnreachableError
+from metalk8s_expand.platform.errors import DeadlineError, SettingsError, UnreachableError
+from metalk8s_expand.platform.hints import Hint
 from metalk8s_expand.platform.parsing.addresses import parse_address
+from metalk8s_expand.platform.salt import job_cache
 from metalk8s_expand.platform.salt.keys import Keys
 from metalk8s_expand.platform.salt_calls.minions import JobReturns, MinionCache, MinionJob, ping
 from metalk8s_expand.platform.sanitize import sanitize, sanitize_json
@@ -190,7 +192,7 @@ class Minions:
                 result = send()
             except SaltException as exc:
                 if REQUEST_TIMEOUT not in str(exc) or not self._retries.should_retry():
-                    raise _build_publish_error(minions, exc) from exc
+                    raise _build_publish_error(self._opts, minions, exc) from exc
             else:
                 self._retries.record_response()
                 return result
@@ -220,11 +222,19 @@ def list_grain_addresses(grains: Mapping[str, Any]) -> tuple[str, ...]:
     return tuple(str(address) for address in parsed if address)
 
 
-def _build_publish_error(minions: Sequence[str], exc: Exception) -> UnreachableError:
+def _build_publish_error(
+    opts: Mapping[str, Any], minions: Sequence[str], exc: Exception
+) -> UnreachableError:
+    hint = Hint("check that salt-master runs, and that this command runs as its user")
+    try:
+        # Salt reports a job that it cannot store like any other failure.
+        job_cache.ensure_space(opts)
+    except SettingsError as error:
+        hint = Hint("its job cache cannot be written: ", error.hint or "")
     return UnreachableError(
-        f"the Salt master cannot contact {', '.join(minions)}: {exc}",
+        f"the Salt master cannot contact {format_names(minions)}: {exc}",
         code="salt-master-unreachable",
-        hint="check that salt-master runs, and that this command runs as its user",
+        hint=hint,
         log="/var/log/salt/master",
     )
 

@@ -14,8 +14,8 @@ import mock
 import pytest
 
 from metalk8s_expand.platform.errors import SettingsError
+from metalk8s_expand.platform.salt.job_cache import ensure_space
 from metalk8s_expand.platform.salt.salt_ssh import ensure_roster_file
-from metalk8s_expand.platform.salt.states.orchestrations import ensure_job_cache_has_space
 
 ROOT = Path(__file__).resolve().parents[5]
 # Salt forks to start a job, so the job starts from a process of its own.
@@ -157,12 +157,12 @@ def _orchestrate(
 
 def test_unwritable_job_cache_is_reported(tmp_path: Path) -> None:
     opts = {"master_job_cache": "local_cache", "cachedir": str(tmp_path)}
-    ensure_job_cache_has_space(opts)
+    ensure_space(opts)
     assert list((tmp_path / "jobs").iterdir()) == []
     (tmp_path / "jobs").rmdir()
     (tmp_path / "jobs").symlink_to("/dev/full")
     with pytest.raises(SettingsError, match=f"results of jobs in {tmp_path}/jobs") as error:
-        ensure_job_cache_has_space(opts)
+        ensure_space(opts)
     assert "can write to" in str(error.value.hint)
 
 
@@ -173,7 +173,7 @@ def test_full_job_cache_is_reported(tmp_path: Path) -> None:
         mock.patch("tempfile.TemporaryFile", side_effect=disk_full),
         pytest.raises(SettingsError) as error,
     ):
-        ensure_job_cache_has_space(opts)
+        ensure_space(opts)
     assert str(error.value.hint).endswith(f"&& df -i {tmp_path}/jobs")
 
 

@@ -109,7 +109,7 @@ def preview(
     ignored_jobs = _find_harmless_jobs(cluster, plan, clock)
     operations = running_operations.list_operations(cluster, ignored_jobs)
     if operations:
-        message = Hint(join_hints(operations), ": ", running_operations.HINT)
+        message = Hint(join_hints(operations), ": ", running_operations.choose_hint(operations))
         return plan.refuse(Blocker(BlockerCode.OTHER_OPERATION, message, LockedError))
     timeout_s = request.options.drain_timeout_s
     predictions = {

@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import errno
 import logging
-import shlex
-import tempfile
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -14,8 +11,6 @@ from pathlib import Path
 from typing import Any
 
 from metalk8s_expand.platform.child_process import ensure_can_fork
-from metalk8s_expand.platform.errors import SettingsError
-from metalk8s_expand.platform.hints import Command, Hint, Text
 from metalk8s_expand.platform.salt import running_jobs
 from metalk8s_expand.platform.salt.event_bus import StateEvents
 from metalk8s_expand.platform.salt.pillar.compilation import PILLAR_KEY
@@ -31,42 +26,9 @@ RESULT_POLL_INTERVAL_S = 0.4
 PROCESS_SCAN_INTERVAL_S = 3.0
 # A job counts as dead once its process has been missing for this long without a result.
 DEAD_JOB_GRACE_S = 15.0
-# The result of a deployment is a few hundred kilobytes.
-MAX_RESULT_BYTES = 1024 * 1024
 # Salt checks whether these directories exist and then creates them, so concurrent jobs can race
 # and fail. We create them first, with these modes.
 SHARED_CACHE_DIRECTORIES = {"accumulator": 0o777, "proc": 0o777, "context": 0o700}
-
-
-def ensure_job_cache_has_space(opts: Mapping[str, Any]) -> None:
-    """Raise SettingsError if the master's job cache has no room for the result of a job.
-
-    Without a stored result, an orchestration that succeeded is indistinguishable from one that was
-    killed. This writes a temporary file to find out, and checks only the ``local_cache`` returner.
-    """
-    if opts["master_job_cache"] != "local_cache":
-        return
-    directory = Path(str(opts["cachedir"])) / "jobs"
-    try:
-        directory.mkdir(parents=True, exist_ok=True)
-        with tempfile.TemporaryFile(dir=directory) as file:
-            file.write(bytes(MAX_RESULT_BYTES))
-    except OSError as error:
-        quoted = shlex.quote(str(directory))
-        hint: Text
-        if error.errno in (errno.ENOSPC, errno.EDQUOT):
-            hint = Hint(
-                "free space or inodes; on the Salt master, see: ",
-                Command(f"df -h {quoted} && df -i {quoted}"),
-            )
-        else:
-            hint = f"make {directory} a directory that the user of the Salt master can write to"
-        raise SettingsError(
-            f"the master cannot store results of jobs in {directory}: {error.strerror}, so nothing"
-            " was started",
-            code="job-cache-unwritable",
-            hint=hint,
-        ) from error
 
 
 class Orchestrations:
