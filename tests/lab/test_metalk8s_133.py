@@ -25,12 +25,16 @@ from tests.lab.hosts import (
     lab,
     names,
     on,
+    restart_master,
     run_successfully,
+    runner,
     running,
     until,
+    wait_for_minions,
 )
 from tests.lab.imitation import (
     METALK8S_133,
+    METALK8S_134,
     assert_host_is_hardened,
     assert_host_is_reset,
     assert_packages_are_locked,
@@ -283,3 +287,59 @@ def test_upgrade_to_134_keeps_declaration_reports_and_interrupted_run(tmp_path) 
     assert is_true(node, "Ready")
     assert node["metadata"]["labels"][VERSION_LABEL] == "134.0.0"
     assert running() is None
+
+
+def add_archive_of_134() -> None:
+    """Serve the states of 133 under the new name too. Only the extension's files matter here."""
+    path = "/etc/salt/master.d/99-metalk8s-roots.conf"
+    roots = yaml.safe_load(on("bootstrap", "cat", path).stdout)
+    for by_saltenv in roots.values():
+        by_saltenv[METALK8S_134.saltenv] = list(by_saltenv[METALK8S_133.saltenv])
+    on("bootstrap", "tee", path, stdin=json.dumps(roots))
+    restart_master("bootstrap")
+
+
+def work_after_the_precheck() -> None:
+    add_archive_of_134()
+    run_successfully("plan")
+    inside("salt-run", *archive.SYNC)
+    code, result, _ = runner("plan")
+    assert code == 1
+    archive.install(installer=result["error"]["commands"][0])
+
+    inside("salt-run", *archive.SYNC)
+    inside("salt", "*", *archive.SYNC)
+
+    run_successfully("health", f"{INFRA},{WORKER}")
+    assert run_successfully("remove_node", INFRA)["versions"]["salt"] == "3002.9"
+    assert_minion_is_old(WORKER)
+
+
+def work_after_an_interruption() -> None:
+    upgrade_metalk8s_to_134()
+    wait_for_minions(WORKER, "cp-1")
+
+    code, result, _ = runner("expand", WORKER)
+
+    assert code == 5
+    assert f"/srv/scality/{METALK8S_134.saltenv}/upgrade.sh" in result["error"]["text"]
+    assert run_successfully("logs", WORKER, "lines=5")["over"] == "salt"
+    assert run_successfully("remove_node", WORKER)["versions"]["salt"].startswith("3006")
+
+
+def add_prepared_and_wiped_hosts() -> None:
+    run_successfully("expand", f"cp-1,{INFRA}")
+
+    for name in ("cp-1", INFRA):
+        assert get("node", name)["metadata"]["labels"][VERSION_LABEL] == METALK8S_134.version
+        assert_packages_are_locked(name, METALK8S_134)
+        assert "3006" in inside("salt", name, "test.version").stdout
+
+
+@changes(prepared)
+def test_extension_works_at_every_point_of_an_upgrade() -> None:
+    run_successfully("expand", f"{INFRA},{WORKER}")
+
+    work_after_the_precheck()
+    work_after_an_interruption()
+    add_prepared_and_wiped_hosts()
