@@ -205,6 +205,8 @@ def install_salt(lab: Lab) -> None:
     checksum = artifacts.read_index(lab.artifacts)["salt-master.tar"]["sha256"]
     script = (
         'test "$(cat /opt/salt/.sha256 2>/dev/null)" = "$1" && exit 0; '
+        # A running minion would write bytecode there.
+        "systemctl stop salt-minion 2>/dev/null; "
         "rm -rf /opt/salt && tar -C / -xf /srv/artifacts/salt-master.tar "
         '&& echo "$1" > /opt/salt/.sha256'
     )
