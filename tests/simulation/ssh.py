@@ -98,7 +98,7 @@ class Ssh:
         elif machine.ssh_failure:
             cause = machine.ssh_failure
         elif machine.host_key and machine.host_key not in _read_pinned_keys(target):
-            cause = "host-key-unknown"
+            cause = "host-key-changed" if _read_pinned_keys(target) else "host-key-unknown"
         elif target.user != machine.user:
             cause = "key-refused-or-user-unknown"
         else:

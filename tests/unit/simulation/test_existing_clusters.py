@@ -103,17 +103,23 @@ def test_imported_master_is_replaced(operator, cluster, new, keeps_host):
     assert "wiped" in old_machine.history
 
 
-@pytest.mark.parametrize("source", ["declaration", "known_hosts", "minion", "nothing"])
+@pytest.mark.parametrize(
+    "source", ["declaration", "known_hosts", "revocation", "minion", "nothing"]
+)
 def test_key_is_refused_unless_all_sources_agree(operator, cluster, source):
     operator.import_nodes()
     other_key = build_host_key(b"other")
-    if source in ("declaration", "known_hosts"):
+    if source in ("declaration", "known_hosts", "revocation"):
         # They also override a key that was vouched for earlier.
         assert cluster.remove("w-1", dry_run=True)["retcode"] == 0
     if source == "declaration":
         cluster.pillar["nodes"]["w-1"]["ssh"]["host_key"] = other_key
     elif source == "known_hosts":
         Path(cluster.opts["known_hosts_file"]).write_text(f"{cluster.addresses['w-1']} {other_key}")
+    elif source == "revocation":
+        Path(cluster.opts["known_hosts_file"]).write_text(
+            f"@revoked * {cluster.machine('w-1').host_key}"
+        )
     elif source == "minion":
         cluster.minions.answers["w-1", "file.read"] = other_key
     else:
@@ -156,3 +162,10 @@ def test_restored_etcd_is_unhealthy_until_the_other_masters_are_imported(operato
         cluster.pillar["nodes"] |= yaml.safe_load(host["line"])
     assert cluster.expand()["ok"]
     assert len(cluster.etcd.voters) == 3
+
+
+def test_minion_vouches_again_for_a_rotated_key(operator, cluster):
+    assert cluster.remove("w-1", dry_run=True)["retcode"] == 0
+    cluster.machine("w-1").host_key = build_host_key(b"rotated")
+
+    assert operator.run("remove_node w-1").exit_code == 0

@@ -62,12 +62,12 @@ def check_ssh(ctx: CommandContext, nodes: Names = None, profiles: Names = None) 
     reached = {}
     unreachable = {}
     results = dict(log_in(settings.select_nodes(names)))
-    unknown = {
-        name: settings.nodes[name]
+    failures = {
+        name: (settings.nodes[name], result.cause)
         for name, result in results.items()
-        if isinstance(result, ExpandError) and result.cause == vouched_keys.UNKNOWN_KEY_CAUSE
+        if isinstance(result, ExpandError)
     }
-    if vouched := vouched_keys.learn(ctx.cluster, settings, unknown):
+    if vouched := vouched_keys.learn(ctx.cluster, settings, failures):
         results |= log_in(settings.select_nodes(vouched))
     for name, result in results.items():
         if isinstance(result, ExpandError):
@@ -131,6 +131,8 @@ def _select_verified(
     known_hosts = roster.build_settings(ctx.opts, settings).known_keys
 
     def is_contradicted(name: str) -> bool:
+        if hosts[name]["keys"][0]["key"] in known_hosts.revoked:
+            return True
         if hosts[name]["declared"]:
             return hosts[name]["declared"] == "other"
         known = known_hosts.find_keys(hosts[name]["host"], hosts[name]["port"])

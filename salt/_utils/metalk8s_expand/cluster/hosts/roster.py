@@ -324,7 +324,9 @@ def find_vouched_key(name: str, ssh: SshSpec, shared: RosterSettings) -> Path | 
     path = _locate_vouched_key(name, ssh, shared)
     if shared.host_keys != settings.HOST_KEYS_KNOWN or not os.path.isfile(path):
         return None
-    return None if shared.known_keys.find_keys(ssh.host, ssh.port) else path
+    key = path.read_text(errors="replace").removeprefix("* ").strip()
+    is_revoked = key in shared.known_keys.revoked
+    return None if is_revoked or shared.known_keys.find_keys(ssh.host, ssh.port) else path
 
 
 def _locate_vouched_key(name: str, ssh: SshSpec, shared: RosterSettings) -> Path:

@@ -22,8 +22,6 @@ from metalk8s_expand.platform.ssh.target import Target
 
 log = logging.getLogger(__name__)
 
-# The cause of a failed login that a minion can help with.
-UNKNOWN_KEY_CAUSE = "host-key-unknown"
 MINION_TIMEOUT_S = 15.0
 
 
@@ -52,11 +50,17 @@ def confirm(cluster: ClusterContext, presented: Mapping[str, HostKey]) -> set[st
     return confirmed
 
 
-def learn(cluster: ClusterContext, settings: Settings, hosts: Mapping[str, NodeSpec]) -> set[str]:
+def learn(
+    cluster: ClusterContext, settings: Settings, logins: Mapping[str, tuple[NodeSpec, str | None]]
+) -> set[str]:
     """Save the keys that minions vouch for, for later logins, and return those minions.
 
-    ``hosts`` is keyed by minion. Pass only hosts whose login has failed with ``UNKNOWN_KEY_CAUSE``.
+    ``logins`` has, by minion, a host and the cause with which a login there has failed.
     """
+    shared = roster.build_settings(cluster.opts, settings)
+    hosts = {
+        minion: node for minion, (node, cause) in logins.items() if _may_vouch(node, cause, shared)
+    }
     minions = cluster.minions().accepted(hosts) if hosts else set()
 
     def scan(target: Target) -> Sequence[HostKey]:
@@ -70,10 +74,18 @@ def learn(cluster: ClusterContext, settings: Settings, hosts: Mapping[str, NodeS
         if keys and not isinstance(keys, UnreachableError):
             presented[minion] = keys[0]
     confirmed = confirm(cluster, presented)
-    shared = roster.build_settings(cluster.opts, settings)
     for minion in confirmed:
         roster.save_vouched_key(hosts[minion], presented[minion].line, shared)
     return confirmed
+
+
+def _may_vouch(node: NodeSpec, cause: str | None, shared: roster.RosterSettings) -> bool:
+    """A minion can replace a key that a minion has vouched for, but no declared or known one."""
+    if node.ssh.host_key:
+        return False
+    if cause == "host-key-changed":
+        return bool(roster.find_vouched_key(node.name, node.ssh, shared))
+    return cause == "host-key-unknown"
 
 
 def _read_fingerprint(content: object) -> str:

@@ -130,13 +130,9 @@ def inspect_hosts(
 ) -> dict[str, HostInventory]:
     """Inspect the hosts of the named minions, each of which may vouch for an unknown host key."""
     hosts = _inspect_concurrently(cluster, settings, contacts)
-    unknown = {
-        name: contact
-        for name, contact in contacts.items()
-        if contact and hosts[name].has_unknown_host_key
-    }
+    logins = {name: (contact, hosts[name].cause) for name, contact in contacts.items() if contact}
     vouched = {
-        name: unknown[name] for name in sorted(vouched_keys.learn(cluster, settings, unknown))
+        name: contacts[name] for name in sorted(vouched_keys.learn(cluster, settings, logins))
     }
     return hosts | _inspect_concurrently(cluster, settings, vouched)
 
@@ -175,7 +171,7 @@ def inspect_host(
             hint=error.hint,
             responds=error.cause not in NO_RESPONSE_CAUSES,
             has_new_host_key=error.cause == "host-key-changed",
-            has_unknown_host_key=error.cause == vouched_keys.UNKNOWN_KEY_CAUSE,
+            cause=error.cause,
         )
     return HostInventory(parse_host_report(cast("InspectionResponse", response)))
 

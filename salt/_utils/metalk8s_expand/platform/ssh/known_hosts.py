@@ -21,6 +21,8 @@ class KnownHosts:
 
     def __init__(self, paths: Iterable[str]) -> None:
         self._keys: dict[str, set[str]] = {}
+        # The keys that are revoked for any host.
+        self.revoked: set[str] = set()
         for path in paths:
             with suppress(OSError):
                 for line in Path(path).read_text(errors="replace").splitlines():
@@ -38,9 +40,12 @@ class KnownHosts:
         return {key for each in matching for key in self._keys.get(each, ())}
 
     def _add_entry(self, fields: list[str]) -> None:
-        if len(fields) < 3 or fields[0].startswith(("#", REVOKED_MARKER)):
+        if len(fields) < 3 or fields[0].startswith("#"):
             return
         hosts, *key = fields[1:4] if fields[0].startswith("@") else fields[:3]
+        if fields[0] == REVOKED_MARKER:
+            self.revoked.add(" ".join(key))
+            return
         for host in hosts.split(","):
             self._keys.setdefault(host, set()).add(" ".join(key))
 

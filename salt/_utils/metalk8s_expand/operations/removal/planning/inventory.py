@@ -87,8 +87,8 @@ class HostInventory:
     responds: bool = False
     # Whether that machine's SSH host key differs from the one known for the node.
     has_new_host_key: bool = False
-    # Whether the login failed because no SSH host key is known for the node.
-    has_unknown_host_key: bool = False
+    # The cause of the failed login, as in ``UnreachableError``.
+    cause: str | None = None
 
     def has_address(self, address: str) -> bool:
         """Return whether the inspected machine has this address, as far as it can tell."""
