@@ -169,3 +169,10 @@ def test_minion_vouches_again_for_a_rotated_key(operator, cluster):
     cluster.machine("w-1").host_key = build_host_key(b"rotated")
 
     assert operator.run("remove_node w-1").exit_code == 0
+
+
+def test_half_removed_master_is_not_to_be_added_back(cluster):
+    cluster.run_until_killed("remove_node cp-1", lambda: not cluster.member("cp-1"))
+
+    for function in ("health", "plan"):
+        assert "undeclared-member-missing" not in str(cluster.call(function))

@@ -58,7 +58,8 @@ def test_upgraded_salt_master_deploys_no_old_node(cluster):
     cluster.kube.put_pod({"metadata": metadata}, "boot")
     cluster.declare("w-2")
 
-    assert list_scripts(cluster.expand()) == {"/srv/scality/metalk8s-136.0.0/upgrade.sh"}
+    for function in ("expand", "health"):
+        assert list_scripts(cluster.call(function)) == {"/srv/scality/metalk8s-136.0.0/upgrade.sh"}
 
 
 @pytest.mark.parametrize("command", ["expand", "expand w-2", "register w-1", "health"])

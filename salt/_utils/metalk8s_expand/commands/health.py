@@ -144,7 +144,11 @@ def health(
     # A kubelet that is down explains the problems of its Pods.
     problems = causes + sorted(problems, key=_is_about_kubelet, reverse=True) + failures
 
-    warnings = survey.warnings + expiry.find_warnings(certificates, settings.certificates, renewal)
+    warnings = [
+        *cluster_checks.find_version_problems(cluster, selected),
+        *survey.warnings,
+        *expiry.find_warnings(certificates, settings.certificates, renewal),
+    ]
     problems = _add_removals(problems, removals, selected_names)
     warnings = _add_removals(warnings, removals, removals.keys() - selected_names)
     untested += _describe_unchecked_nodes(settings, observed, names)

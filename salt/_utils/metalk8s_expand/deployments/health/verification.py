@@ -39,6 +39,7 @@ from metalk8s_expand.platform.kubernetes.readiness import (
 )
 from metalk8s_expand.platform.kubernetes.types import NodeObject, PodObject
 from metalk8s_expand.platform.problems import Problem, describe_node, to_problem
+from metalk8s_expand.runs.journal.reader import read_removals
 
 # The name of the cluster's DNS Deployment.
 COREDNS = "coredns"
@@ -264,7 +265,7 @@ def wait_until_running(cluster: ClusterContext, name: str, timeout: float, clock
 
 
 def find_undeclared_without_member(
-    cluster: ClusterContext, declared: Mapping[str, NodeSpec], members: Sequence[Member] | None
+    cluster: ClusterContext, declared: Collection[str], members: Sequence[Member] | None
 ) -> list[Problem]:
     """Report the etcd Nodes that no run would add back, as after the restore of a snapshot."""
     nodes = cluster.kube.nodes(roles.format_label_key(roles.ETCD)) if members else []
@@ -281,7 +282,8 @@ def find_undeclared_without_member(
                 build_command("declare", name),
             )
             problems.append(describe_node("undeclared-member-missing", name, message))
-    return problems
+    leaving = read_removals(cluster.kube, declared) if problems else {}
+    return [problem for problem in problems if problem.node not in leaving]
 
 
 def find_broken_members(
