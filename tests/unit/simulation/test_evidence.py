@@ -5,7 +5,7 @@ import json
 
 import mock
 import pytest
-from salt.exceptions import SaltClientError
+from salt.exceptions import SaltClientError, SaltRenderError
 
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.salt import job_cache, minions
@@ -84,6 +84,7 @@ def test_killed_run_has_a_report(cluster):
     report = cluster.call("report")
 
     assert report["error"]["code"] == "run-interrupted"
+    assert "deploy" in report["progress"][-1]
     assert cluster.run(report["command"])["ok"]
 
 
@@ -100,20 +101,22 @@ def test_full_disk_does_not_bring_back_the_earlier_success(cluster):
         ("plan", "kube", "cordoned_nodes"),
         ("expand", "kube", "cordoned_nodes"),
         ("expand", "master", "start"),
+        ("preflight w-2", "ssh", "run_script"),
     ],
 )
-def test_internal_error_leaves_its_traceback_without_values(cluster, command, part, method):
+@pytest.mark.parametrize("kind", [KeyError, SaltRenderError])
+def test_internal_error_leaves_its_traceback_without_values(cluster, command, part, method, kind):
     def faulty_function(*arguments, **keywords):
-        raise KeyError(SECRET)
+        raise kind(SECRET)
 
     cluster.declare("w-2")
     with mock.patch.object(getattr(cluster, part), method, faulty_function):
-        assert cluster.run(command)["retcode"] == 1
+        assert cluster.run(command)["retcode"] != 0
 
     versions = cluster.call("report")["versions"]
     assert set(versions) == {"metalk8s_expand", "metalk8s", "salt", "kubernetes", "etcd"}
     for form in render_report(cluster):
-        assert all(word in form for word in ("faulty_function", "KeyError", *versions.values()))
+        assert all(word in form for word in ("faulty_function", kind.__name__, *versions.values()))
         assert SECRET not in form
 
 

@@ -232,15 +232,20 @@ def state_boundary(function: Callable[..., Any]) -> Callable[..., StateResult]:
     return wrapper
 
 
-def convert_exception(error: Exception, operation: str) -> ExpandError:
+def convert_exception(opts: Mapping[str, Any], error: Exception, operation: str) -> ExpandError:
     """Return the error with which an exception ends an operation."""
     if isinstance(error, ExpandError):
         return error
     description = tracebacks.record(error)
-    log.error("%s: %s", operation, description, exc_info=error)
     if isinstance(error, SaltException):
-        message = f"{operation}: Salt failed with {type(error).__name__}: {error}"
+        with hide_logs_from_terminal(opts):
+            log.error("%s: %s", operation, error, exc_info=error)
+        message = f"{operation}: Salt failed with {type(error).__name__}"
+        # Salt's other exceptions can quote a template or a pillar.
+        if isinstance(error, SaltClientError):
+            message += f": {error}"
         return ExpandError(message, code="salt-error", hint="read the master's log")
+    log.error("%s: %s", operation, description, exc_info=error)
     return ExpandError(f"{operation}: {description}", hint=INTERNAL_HINT)
 
 
@@ -308,21 +313,26 @@ def _call_runner_function(
     name = function.__name__
     signature = inspect.signature(function)
     arguments = kwargs
+    result: R | dict[str, Any]
     # Drop those of any earlier call in this process.
     tracebacks.take()
     try:
         _reject_lost_arguments(opts, name, signature)
         arguments = parse_call(name, signature, args, kwargs, read_only)
         log.debug("Calling runner function %s", name)
-        return function(**arguments)
+        result = function(**arguments)
+        if not tracebacks.has_any():
+            return result
+        error = ExpandError(f"{name}: it has continued after an internal error", hint=INTERNAL_HINT)
     except Exception as exception:
-        with hide_logs_from_terminal(opts):
-            error = convert_exception(exception, name)
-            if error is exception:
+        error = convert_exception(opts, exception, name)
+        if error is exception:
+            with hide_logs_from_terminal(opts):
                 log.error("%s: %s", name, error)
-            try:
-                if on_failure:
-                    on_failure(name, arguments, error)
-            except Exception:
-                log.exception("%s: its error was not saved", name)
-        return build_failure_result(error)
+        result = build_failure_result(error)
+    try:
+        if on_failure:
+            on_failure(name, arguments, error)
+    except Exception:
+        log.exception("%s: its error was not saved", name)
+    return result

@@ -15,6 +15,7 @@ from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.commands.boundary import convert_exception
 from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.commands.exclusive_run import RunScope, run_exclusively
+from metalk8s_expand.platform import tracebacks
 from metalk8s_expand.platform.console.text import Block
 from metalk8s_expand.platform.errors import (
     INTERNAL_HINT,
@@ -116,7 +117,7 @@ def run_and_report(ctx: CommandContext, action: Action) -> Result:
     try:
         return run_exclusively(ctx, action.title, action.options.wait_s, scope, begin, work)
     except Exception as exception:
-        error = convert_exception(exception, action.title)
+        error = convert_exception(ctx.opts, exception, action.title)
         _save_failure(ctx, attempt, error)
     raise error
 
@@ -126,7 +127,7 @@ def report_failure(
 ) -> None:
     """Save a report for a run that has failed before it could start, and for any internal error."""
     is_run = function in RUN_FUNCTIONS and not (arguments.get("dry_run") or arguments.get("test"))
-    if (is_run or error.code == ExpandError.code) and not error.is_reported:
+    if (is_run or tracebacks.has_any()) and not error.is_reported:
         _save_failure(ctx, Attempt(ctx.opts, function, ctx.clock.now()), error)
 
 

@@ -5,17 +5,19 @@ from __future__ import annotations
 import json
 import logging
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any
 
 from metalk8s_expand.cluster.config import arguments
 from metalk8s_expand.cluster.config.settings import INVALID_ARGUMENTS_MESSAGE
 from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.platform.enums import StrEnum
-from metalk8s_expand.platform.errors import ExpandError, SettingsError
+from metalk8s_expand.platform.errors import ExpandError, SettingsError, UnreachableError
 from metalk8s_expand.platform.hints import Hint, build_command
 from metalk8s_expand.platform.parsing import scalars
 from metalk8s_expand.platform.problems import to_problem
 from metalk8s_expand.platform.salt import cache
+from metalk8s_expand.runs.journal.reader import read_journal
 from metalk8s_expand.runs.reports import attempts
 from metalk8s_expand.runs.reports.history import HistoryEntry, summarize_run
 from metalk8s_expand.runs.reports.render import render_stored_report
@@ -100,7 +102,18 @@ def _read_report(ctx: CommandContext, run: str | None) -> tuple[str, Result]:
             code="report-unreadable",
             hint=Hint("choose another run; ", LIST_RUNS_HINT),
         )
+    if data.pop("process", None) is not None:
+        data["progress"] = _read_progress(ctx, run_id)
     return run_id, data
+
+
+def _read_progress(ctx: CommandContext, run_id: str) -> list[str]:
+    """Return the last lines that a killed run has printed, if the journal still has them."""
+    with suppress(UnreachableError):
+        journal = read_journal(ctx.cluster.kube)
+        if journal and journal.run == run_id:
+            return [line.text for line in journal.get_lines_after(0) if line.text]
+    return []
 
 
 def _load_or_create_html_report(

@@ -33,6 +33,10 @@ def extend(tracebacks: Iterable[list[str]]) -> None:
             _recorded.append(lines)
 
 
+def has_any() -> bool:
+    return bool(_recorded)
+
+
 def take() -> list[list[str]]:
     """Return the recorded tracebacks, and forget them."""
     taken = list(_recorded)
