@@ -176,3 +176,12 @@ def test_half_removed_master_is_not_to_be_added_back(cluster):
 
     for function in ("health", "plan"):
         assert "undeclared-member-missing" not in str(cluster.call(function))
+
+
+def test_node_that_expand_has_created_follows_the_defaults(cluster):
+    cluster.addresses["w-3"] = SPARE_ADDRESS
+    cluster.add("w-3")
+    cluster.node("w-3")["metadata"]["annotations"][ssh_annotations.USER] = "nobody"
+
+    assert cluster.expand()["ok"]
+    assert ssh_annotations.USER not in cluster.node("w-3")["metadata"]["annotations"]

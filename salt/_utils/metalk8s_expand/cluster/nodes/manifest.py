@@ -293,24 +293,17 @@ def _diff_labels(node: NodeSpec, node_obj: NodeObject, owned: OwnedFields) -> _U
 def list_kept_annotations(node: NodeSpec, node_obj: NodeObject) -> list[str]:
     """Return the SSH annotations that stay, although they differ from a built-in default.
 
-    MetalK8s logs in with them, so only a declared value replaces one.
+    MetalK8s logs in with them, so only a declared value replaces one. A Node that this project has
+    created got them from the declaration, which also undoes what its kubelet may have written.
     """
     current = get_annotations(node_obj)
-    if _SSH_ANNOTATIONS.isdisjoint(current):
+    if is_created_by_us(node_obj) or _SSH_ANNOTATIONS.isdisjoint(current):
         return []
     omitted = {ssh_annotations.ROSTER_KEYS[field] for field in node.omitted_ssh}
     if node.address not in list_internal_ips(node_obj):
         # The declared address asks for another host.
         omitted.discard(ssh_annotations.HOST)
-    return [
-        key
-        for key, value in _compare_annotations(node, node_obj).items()
-        if key in omitted
-        and (
-            not ssh_annotations.are_equivalent(key, current.get(key), value)
-            or ssh_annotations.implies_sudo(current)
-        )
-    ]
+    return [key for key in _compare_annotations(node, node_obj) if key in omitted]
 
 
 def _diff_annotations(node: NodeSpec, node_obj: NodeObject) -> _Updates:
