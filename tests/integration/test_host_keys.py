@@ -13,6 +13,7 @@ import pytest
 
 from metalk8s_expand.cluster.config import settings
 from metalk8s_expand.commands.preflight import host_keys
+from tests.fakes.minions import FakeMinions
 from tests.integration.sshd import keygen
 from tests.integration.test_ssh_proxy import JumpHost, jump, server, silent_port
 from tests.ports import free_port
@@ -36,6 +37,8 @@ def fetch(port: int, timeout: float = GENEROUS_S, **ssh: Any) -> dict[str, Any]:
     pillar = {"defaults": {"version": "2.0"}, "ssh_timeout": int(timeout), "nodes": {"w-1": entry}}
     context = mock.Mock(
         read_raw_declaration=lambda: (settings.parse(pillar), {"w-1": entry}),
+        opts={"cachedir": "/nonexistent"},
+        cluster=mock.Mock(minions=FakeMinions),
         render=lambda _, data: data,
     )
     return host_keys(context)
