@@ -59,7 +59,7 @@ Run the highstate:
       - sh {WORK}/deploy {{{{ pillar.orchestrate.node_name }}}}
 """
 # Records its start, waits while the test holds it, and starts the node's minion. The minion gets
-# three attempts, because it has failed to come up in CI for an unknown reason.
+# three attempts, because it sometimes cannot read the key that it has just generated.
 DEPLOY_SCRIPT = f"""
 set -e
 cd {WORK}
@@ -75,6 +75,7 @@ ready="grep -qs 'Minion is ready to receive requests' $1/var/log/salt/minion"
 for attempt in 1 2 3; do
     sh -c "$ready" && break
     pkill -KILL --pidfile "$1/var/run/salt-minion.pid" 2>/dev/null || true
+    test -s "/etc/salt/pki/master/minions/$1" || rm -f "$1"/etc/salt/pki/minion/minion.p*
     salt-minion --config-dir "$PWD/$1" --daemon </dev/null >>"$1/output" 2>&1 || continue
     timeout 35 sh -c "until $ready; do sleep 0.1; done" || true
 done
