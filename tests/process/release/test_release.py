@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from bundle import build
+from bundle import build, dual_plugins
 from tests.process.release.conftest import ARCHIVE_3002, DAY, VERSION, Repository, copy_working_tree
 
 WHEEL = f"metalk8s_expand-{VERSION}-py3-none-any.whl"
@@ -147,7 +147,11 @@ def test_sbom_names_dependencies_as_ranges(released: Repository, artifact: str) 
 def test_archive_3002_adds_to_the_plain_archive(released: Repository) -> None:
     plain = read_artifact(released.dist / ARCHIVE)
     del plain["SHA256SUMS"]
-    assert plain.items() < read_artifact(released.dist / ARCHIVE_3002).items()
+    extended = read_artifact(released.dist / ARCHIVE_3002)
+    assert plain.keys() < extended.keys()
+    for path, source in plain.items() - extended.items():
+        assert dual_plugins.PLUGIN_PATTERN.fullmatch(path)
+        assert f"_NEW = {source!r}".encode() in extended[path].splitlines()
 
 
 def test_sbom_3002_lists_interpreter_and_each_library(released: Repository) -> None:
