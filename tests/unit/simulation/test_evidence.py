@@ -135,6 +135,18 @@ def test_preview_says_to_follow_an_active_run(cluster, command, is_alive):
     assert (commands == ["salt-run metalk8s_expand.status follow=True"]) == is_alive
 
 
+def test_active_run_does_not_hide_an_upgrade(cluster):
+    cluster.declare("w-2", "w-3")
+    cluster.run_until_killed("expand w-2", lambda: cluster.deployments)
+    cluster.master.other_runners += [
+        RunnerProcess(("metalk8s_expand.expand", "fun=state.orchestrate"), 7),
+        RunnerProcess(("state.orchestrate", "metalk8s.orchestrate.upgrade"), 8),
+    ]
+
+    with mock.patch.object(holder, "is_running", return_value=True):
+        assert "metalk8s.orchestrate.upgrade" in str(cluster.plan()["refusal"]["problems"])
+
+
 def test_full_job_cache_is_named(cluster):
     with (
         mock.patch.object(minions, "ping", side_effect=SaltClientError("failed")),

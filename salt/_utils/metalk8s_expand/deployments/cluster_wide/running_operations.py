@@ -48,12 +48,13 @@ def list_operations(cluster: ClusterContext, ignored_jobs: Collection[str] = ())
     cannot be determined. The calling process and the job IDs in ``ignored_jobs`` are left out.
     """
     descriptions = []
+    active_run = None
     for runner in running_jobs.list_runners(cluster.opts):
         operation = _identify_operation(runner)
         if operation is None or any(runner.runs_job(job) for job in ignored_jobs):
             continue
-        if runner.is_ours and (active_run := _describe_active_run(cluster)):
-            return [active_run]
+        if runner.is_ours and (active_run := active_run or _describe_active_run(cluster)):
+            continue
         description = f"{operation} runs on this master, process {runner.pid}"
         if runner.job:
             description += f", job {runner.job}"
@@ -62,6 +63,8 @@ def list_operations(cluster: ClusterContext, ignored_jobs: Collection[str] = ())
             if deploying:
                 description += f"; MetalK8s deploys {format_first_names(deploying)}"
         descriptions.append(to_problem(description))
+    if active_run:
+        descriptions.append(active_run)
     log.debug("%s other orchestrations are running on this master", len(descriptions))
     return descriptions
 
