@@ -33,7 +33,11 @@ from metalk8s_expand.platform.remote.reset_host import THIN_DIRECTORY
 from metalk8s_expand.platform.salt import cache
 from metalk8s_expand.platform.salt.pillar.compilation import read_declared_pillar
 from metalk8s_expand.platform.ssh.host_keys import DECLARED_ALIAS_PREFIX
-from metalk8s_expand.platform.ssh.known_hosts import SYSTEM_KNOWN_HOSTS, KnownHosts
+from metalk8s_expand.platform.ssh.known_hosts import (
+    SYSTEM_KNOWN_HOSTS,
+    KnownHosts,
+    read_known_hosts,
+)
 from metalk8s_expand.platform.ssh.target import Target
 
 log = logging.getLogger(__name__)
@@ -88,7 +92,7 @@ class RosterSettings:
 
     @cached_property
     def known_keys(self) -> KnownHosts:
-        return KnownHosts([self.known_hosts, self.accepted_keys or SYSTEM_KNOWN_HOSTS])
+        return read_known_hosts([self.known_hosts, self.accepted_keys or SYSTEM_KNOWN_HOSTS])
 
 
 def resolve_entries(

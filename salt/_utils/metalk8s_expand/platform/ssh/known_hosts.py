@@ -7,6 +7,7 @@ import hmac
 from collections.abc import Iterable
 from contextlib import suppress
 from fnmatch import fnmatchcase
+from functools import lru_cache
 from pathlib import Path
 
 from metalk8s_expand.platform.ssh.host_keys import REVOKED_MARKER, format_known_name
@@ -17,16 +18,14 @@ HASHED_NAME_PREFIX = "|1|"
 
 
 class KnownHosts:
-    """The entries of some files. Missing files count as empty."""
+    """The entries of known_hosts files."""
 
-    def __init__(self, paths: Iterable[str]) -> None:
+    def __init__(self, text: str) -> None:
         self._keys: dict[str, set[str]] = {}
         # The keys that are revoked for any host.
         self.revoked: set[str] = set()
-        for path in paths:
-            with suppress(OSError):
-                for line in Path(path).read_text(errors="replace").splitlines():
-                    self._add_entry(line.split())
+        for line in text.splitlines():
+            self._add_entry(line.split())
         # The hashed names and wildcards, which every lookup has to try.
         self.patterns = [name for name in self._keys if set(name) & set("|*?")]
 
@@ -48,6 +47,21 @@ class KnownHosts:
             return
         for host in hosts.split(","):
             self._keys.setdefault(host, set()).add(" ".join(key))
+
+
+def read_known_hosts(paths: Iterable[str]) -> KnownHosts:
+    """Read some files. Missing ones count as empty."""
+    texts = []
+    for path in paths:
+        with suppress(OSError):
+            texts.append(Path(path).read_text(errors="replace"))
+    return _parse("\n".join(texts))
+
+
+@lru_cache(maxsize=1)
+def _parse(text: str) -> KnownHosts:
+    """Cached, because a run reads the files for each connection, and they rarely change."""
+    return KnownHosts(text)
 
 
 def _matches(host: str, pattern: str) -> bool:
