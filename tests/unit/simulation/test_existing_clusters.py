@@ -185,3 +185,14 @@ def test_node_that_expand_has_created_follows_the_defaults(cluster):
 
     assert cluster.expand()["ok"]
     assert ssh_annotations.USER not in cluster.node("w-3")["metadata"]["annotations"]
+
+
+@pytest.mark.parametrize("is_declared", [False, True])
+def test_removal_logs_in_with_a_key_in_another_directory(operator, cluster, is_declared):
+    cluster.pillar["key_directory"] = "/etc/site/keys"
+    cluster.node("w-1")["metadata"]["annotations"][ssh_annotations.KEY_PATH] = "/etc/site/keys/w-1"
+    if is_declared:
+        cluster.declare("w-1")
+
+    assert operator.run("remove_node w-1").exit_code == 0
+    assert "wiped" in cluster.machine("w-1").history

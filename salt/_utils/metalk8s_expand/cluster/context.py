@@ -106,7 +106,7 @@ class ClusterContext:
                 node=name,
                 hint=Hint("list the known nodes on the master: ", build_command("status")),
             )
-        return infer_spec(node_obj)
+        return infer_spec(node_obj, declared.key_directory)
 
     def version(self, nodes: Sequence[NodeObject] | None = None) -> SourcedValue | None:
         """Return the cluster's version and where it was found, or None if it is not recorded.

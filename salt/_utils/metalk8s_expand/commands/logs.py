@@ -80,7 +80,7 @@ def _build_ssh_target(ctx: CommandContext, settings: Settings, name: str) -> Tar
                 node=name,
                 hint="start salt-minion on its host, or declare the node in the pillar",
             )
-        node = infer_spec(node_obj)
+        node = infer_spec(node_obj, settings.key_directory)
     return roster.build_ssh_targets([node], roster.build_settings(ctx.opts, settings))[0]
 
 

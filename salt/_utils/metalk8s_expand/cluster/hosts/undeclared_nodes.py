@@ -49,7 +49,7 @@ def find_nodes(
         if ssh_annotations.HOST not in get_annotations(node_obj or {}):
             node_obj = load_manifest(cluster.opts, name) or node_obj
         if node_obj and roles.BOOTSTRAP not in roles.parse_roles(get_labels(node_obj)):
-            found[name] = _describe_node(node_obj, declared)
+            found[name] = describe_node(node_obj, declared)
     return found
 
 
@@ -83,7 +83,7 @@ def locate_manifest(opts: Mapping[str, Any], name: str) -> Path:
     return cache.locate_directory(opts) / "former-hosts" / f"{name}.json"
 
 
-def _describe_node(node_obj: NodeObject, declared: Settings) -> NodeSpec:
+def describe_node(node_obj: NodeObject, declared: Settings) -> NodeSpec:
     """Describe a Node. The default SSH key replaces one outside the key directory."""
     annotations = dict(get_annotations(node_obj))
     annotated_path = annotations.pop(ssh_annotations.KEY_PATH, None)

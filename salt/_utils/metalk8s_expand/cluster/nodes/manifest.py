@@ -23,7 +23,7 @@ from metalk8s_expand.cluster.nodes import roles, ssh_annotations
 from metalk8s_expand.cluster.nodes.cordon import CORDON_ANNOTATION, has_our_cordon_mark
 from metalk8s_expand.cluster.nodes.node_addresses import get_internal_ip, list_internal_ips
 from metalk8s_expand.cluster.nodes.roles import Taint
-from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.cluster.nodes.spec import DEFAULT_KEY_DIRECTORY, NodeSpec
 from metalk8s_expand.platform.kubernetes.metadata import get_annotations, get_labels, get_uid
 from metalk8s_expand.platform.kubernetes.types import NodeObject, NodeObjectSpec, TaintData
 from metalk8s_expand.platform.sanitize import sanitize
@@ -264,12 +264,14 @@ def is_created_by_us(node_obj: NodeObject) -> bool:
     return get_annotations(node_obj).get(OWNED_ANNOTATION) == "true"
 
 
-def infer_spec(node_obj: NodeObject) -> NodeSpec:
+def infer_spec(node_obj: NodeObject, key_directory: str = DEFAULT_KEY_DIRECTORY) -> NodeSpec:
     """Build a NodeSpec from a Node's role labels, role taints and SSH annotations."""
     metadata = node_obj["metadata"]
     labels = metadata.get("labels") or {}
     spec = node_obj.get("spec") or {}
-    ssh = ssh_annotations.parse_annotations(metadata["name"], metadata.get("annotations"))
+    ssh = ssh_annotations.parse_annotations(
+        metadata["name"], metadata.get("annotations"), key_directory
+    )
     taints = [
         Taint(taint["key"], taint.get("effect", ""), taint.get("value", ""))
         for taint in spec.get("taints") or ()

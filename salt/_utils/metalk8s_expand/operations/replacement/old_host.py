@@ -24,7 +24,7 @@ def find_contact(
     if not observed.keeps_name and observed.name in settings.nodes:
         declared = settings.nodes[observed.name]
         if observed.node or not observed.unwiped_address:
-            return contacts.complete_login(declared, observed.node)
+            return contacts.complete_login(settings, observed.name, observed.node)
         return contacts.redirect_contact(
             cluster, settings, observed.name, declared, observed.unwiped_address
         )

@@ -7,7 +7,7 @@ from dataclasses import replace
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.hosts import roster, undeclared_nodes
-from metalk8s_expand.cluster.nodes.manifest import infer_spec, is_created_by_us
+from metalk8s_expand.cluster.nodes.manifest import is_created_by_us
 from metalk8s_expand.cluster.nodes.node_addresses import list_internal_ips
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.platform.errors import SettingsError
@@ -23,9 +23,9 @@ def find_contact(
     that an earlier run saved when it prepared the host, or deleted the Node without a reset.
     """
     if name in settings.nodes:
-        return complete_login(settings.nodes[name], node)
-    contact = _parse_contact(node) or _parse_contact(
-        undeclared_nodes.load_manifest(cluster.opts, name)
+        return complete_login(settings, name, node)
+    contact = _parse_contact(settings, node) or _parse_contact(
+        settings, undeclared_nodes.load_manifest(cluster.opts, name)
     )
     if contact is None:
         # A Node that has registered itself has no SSH settings, but a renamed entry may.
@@ -48,12 +48,13 @@ def find_contact(
     return contact
 
 
-def complete_login(declared: NodeSpec, node: NodeObject | None) -> NodeSpec:
+def complete_login(settings: Settings, name: str, node: NodeObject | None) -> NodeSpec:
     """Take the SSH settings that an entry omits from a Node that was added in another way.
 
     The host is left out, because a kubelet can rewrite its Node's annotations.
     """
-    recorded = _parse_contact(node) if node and not is_created_by_us(node) else None
+    declared = settings.nodes[name]
+    recorded = _parse_contact(settings, node) if node and not is_created_by_us(node) else None
     if recorded is None:
         return declared
     inherited = {field: getattr(recorded.ssh, field) for field in declared.omitted_ssh - {"host"}}
@@ -78,9 +79,9 @@ def build_contact_at(
     return NodeSpec(name, "", (), (), ssh=replace(ssh, host_key=key), address=address)
 
 
-def _parse_contact(node: NodeObject | None) -> NodeSpec | None:
+def _parse_contact(settings: Settings, node: NodeObject | None) -> NodeSpec | None:
     """Return the address and SSH settings recorded in a Node object, or None if it is unusable."""
     try:
-        return infer_spec(node) if node else None
+        return undeclared_nodes.describe_node(node, settings) if node else None
     except SettingsError:
         return None
