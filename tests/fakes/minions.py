@@ -29,6 +29,9 @@ class FakeMinions:
     keys: FakeKeys = field(default_factory=FakeKeys)
     # The time from which a minion with an accepted key responds to pings.
     pings_at: float = 0.0
+    # How long it then takes for each.
+    ping_delay_s: float = 0.0
+    _ping_returns: dict[str, tuple[float, str]] = field(default_factory=dict)
     # For this many pings, the master moves the minion's key back to pending.
     flips: int = 0
     # Every minion counts as accepted, except for these.
@@ -70,13 +73,28 @@ class FakeMinions:
     ) -> dict[str, list[Any]]:
         return {name: [value] for name, value in self.run_job(minions, function, []).items()}
 
-    def ping(self, minion: str) -> bool:
+    def send_job(
+        self, minions: Sequence[str], function: str, arguments: Sequence[Any], timeout_s: float
+    ) -> tuple[str, dict[str, Any]]:
+        """Ping one minion."""
+        [minion] = minions
+        self.asked.append(([minion], function, []))
+        job_id = str(len(self.asked))
         if self.flips:
             self.flips -= 1
             self.keys.move(minion, PENDING)
-            return False
+            return job_id, {}
         directory, _ = self.keys.public_key(minion) or ("", "")
-        return directory == ACCEPTED and self.keys.clock.monotonic() >= self.pings_at
+        now = self.keys.clock.monotonic()
+        if directory == ACCEPTED and now >= self.pings_at:
+            self._ping_returns[job_id] = (now + self.ping_delay_s, minion)
+        if not self.read_returns(job_id):
+            self.keys.clock.sleep(timeout_s)
+        return job_id, self.read_returns(job_id)
+
+    def read_returns(self, job_id: str) -> dict[str, Any]:
+        arrival, minion = self._ping_returns.get(job_id, (float("inf"), ""))
+        return {minion: True} if arrival <= self.keys.clock.monotonic() else {}
 
 
 def certificate(days: float) -> Callable[[str], dict[str, Any]]:

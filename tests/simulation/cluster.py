@@ -233,6 +233,7 @@ class Cluster:
 
     def power_on(self, name):
         self.machine(name).boot()
+        self.machine(name).booted_at = self.clock.time
         self.settle()
 
     def boot_removed(self, machine, reports_last=True):

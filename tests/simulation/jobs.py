@@ -109,7 +109,8 @@ class Job:
     @property
     def machine(self):
         machine = self.cluster.minions.find(self.node)
-        if machine is None:
+        # A reboot loses the job that the minion was running.
+        if machine is None or machine.booted_at > self._stage_started:
             raise _NoResponseError("Minion did not return. [No response]")
         return machine
 

@@ -37,6 +37,8 @@ class Machine:
     address: str
     machine_id: str
     is_on: bool = True
+    # When ``Cluster.power_on`` last started it.
+    booted_at: float = 0.0
     # The ID of its minion, which is also the name of its kubelet.
     name: str | None = None
     installed: set[str] = field(default_factory=set)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 from metalk8s_expand.cluster.certificates import collection
+from metalk8s_expand.cluster.hosts import uptime
 from metalk8s_expand.cluster.hosts.minion_key import PENDING
 from metalk8s_expand.cluster.nodes import health, roles
 from metalk8s_expand.deployments.metalk8s import proxies, proxy_reload
@@ -14,6 +15,7 @@ from metalk8s_expand.operations.pod_test import routes
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.remote import nginx_proxy
 from metalk8s_expand.platform.salt.keys import ACCEPTED
+from metalk8s_expand.platform.salt.minions import FIRST_RETURN_TIMEOUT_S
 from metalk8s_expand.platform.sanitize import sanitize_json
 from tests.fakes.keys import FakeKeys
 from tests.fakes.minions import certificate
@@ -54,6 +56,10 @@ class Minions:
         self.answers = {}
         # The minions that read their API proxy only after Salt's usual timeout.
         self.busy = set()
+        # How many seconds after its publication an overloaded minion returns a job.
+        self.delays = {}
+        # The time of arrival and the value of each late return, by job ID and minion.
+        self._late_returns = {}
         self.can_reload_proxy = lambda name: True
         # Called with a node's name. A result other than None replaces the success.
         self.on_proxy_restart = lambda name: None
@@ -116,8 +122,20 @@ class Minions:
             _, key = self._cluster.keys.known.get(name, (None, ""))
             yield name, {"ipv4": key.split(" at ")[1:], **self.cached_grains.get(name, {})}
 
-    def ping(self, name):
-        return name in self.run_job([name], "test.ping", [])
+    def send_job(self, minions, function, arguments, timeout_s):
+        returns = self.run_job(minions, function, arguments, waits_if_silent=True)
+        job_id = str(len(self._late_returns))
+        self._late_returns[job_id] = {
+            name: (self._cluster.clock.time + self.delays[name], returns.pop(name))
+            for name in list(returns)
+            if self.delays.get(name, 0) > timeout_s
+        }
+        return job_id, returns
+
+    def read_returns(self, job_id):
+        now = self._cluster.clock.time
+        late = self._late_returns[job_id]
+        return {name: value for name, (arrival, value) in late.items() if arrival <= now}
 
     def run_job(
         self, minions, function, arguments, limit_s=60.0, waits_if_silent=False, parse=None
@@ -138,7 +156,11 @@ class Minions:
     def collect_all_returns(self, minions, function, timeout_s):
         def collect():
             addresses = {name: [[each.address] for each in self.find_all(name)] for name in minions}
-            return {name: values for name, values in addresses.items() if values}
+            return {
+                name: values
+                for name, values in addresses.items()
+                if values and self.delays.get(name, 0) <= timeout_s
+            }
 
         if not minions:
             return {}
@@ -147,6 +169,8 @@ class Minions:
         return self._cluster.send(f"salt {function}", collect)
 
     def _is_slow(self, name, function):
+        if self.delays.get(name, 0) > FIRST_RETURN_TIMEOUT_S:
+            return True
         if function == "state.sls":
             # During a restart, the minion is too busy to confirm that the job is still running.
             return self._cluster.is_metalk8s
@@ -162,6 +186,8 @@ class Minions:
             return CHANGES[function](self, machine, *arguments)
         if function == proxies.READ_FUNCTION:
             return describe_proxy(machine.proxy, self.can_reload_proxy(machine.name))
+        if arguments == uptime.READ_ARGUMENTS:
+            return _print_uptime(self._cluster.clock.time - machine.booted_at)
         if function == routes.READ_FUNCTION:
             return self._cluster.routing.print_table(name)
         return READS[function](machine)
@@ -207,6 +233,10 @@ class Minions:
     def _kill_controller_manager(self, machine, *arguments):
         self._cluster.controllers.stop_controller_manager(machine.name)
         return {"killed": [7]}
+
+
+def _print_uptime(seconds):
+    return f"{seconds + 2:.2f} 9.00\n1 (systemd) S{' 0' * 18} 200 22941696"
 
 
 def _list_standalone_servers(machine):

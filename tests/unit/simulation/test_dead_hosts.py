@@ -115,3 +115,70 @@ def test_host_that_reacts_at_all_is_not_failed(cluster, cause):
 
     assert report["ok"]
     assert sum_steps(report, "prepare") > 200
+
+
+def reboot(cluster, name, down_s):
+    cluster.power_off(name)
+    cluster.after(down_s, lambda: cluster.power_on(name))
+
+
+@pytest.mark.parametrize("name", ["w-2", "cp-3"])
+@pytest.mark.parametrize("down_s", [5, 25])
+@pytest.mark.parametrize("event", ["minion installed", "deployment started"])
+def test_step_is_repeated_soon_after_a_reboot(operator, cluster, name, down_s, event):
+    cluster.declare(name)
+    cluster.when(lambda: cluster.nodes_with(event), lambda: reboot(cluster, name, down_s))
+
+    assert operator.run("expand").exit_code == 0
+
+    [lost] = [job for job in cluster.master.jobs.values() if job.node == name and not job.result]
+    repeated = min(
+        job.started for job in cluster.master.jobs.values() if job.started > lost.started
+    )
+    assert repeated - cluster.machine(name).booted_at <= 30
+
+
+def test_reboot_before_a_step_does_not_repeat_it(cluster):
+    cluster.declare("w-2")
+    cluster.prepare()
+    cluster.power_on("w-2")
+
+    assert cluster.expand()["ok"]
+    assert len(cluster.deployments_of("w-2")) == 1
+
+
+def test_host_that_keeps_rebooting_fails(operator, cluster):
+    cluster.declare("w-2", install_s=60)
+    cluster.prepare()
+
+    def reboot_during(attempt):
+        cluster.when(
+            lambda: len(cluster.deployments_of("w-2")) == attempt,
+            lambda: reboot(cluster, "w-2", 2),
+        )
+
+    for attempt in (1, 2, 3, 4):
+        reboot_during(attempt)
+
+    [node] = cluster.expand()["nodes"]
+
+    assert node["error"]["code"] == "host-rebooted"
+    assert not cluster.master.running_jobs
+    operator.reach("expand")
+
+
+@pytest.mark.parametrize("delay_s", [11, 47])
+@pytest.mark.parametrize("has_copy", [False, True])
+def test_minion_that_returns_late_is_still_checked_and_added(cluster, delay_s, has_copy):
+    cluster.declare("w-2")
+
+    def overload():
+        cluster.minions.delays["w-2"] = delay_s
+        if has_copy:
+            cluster.clone(cluster.machine("w-2"))
+
+    cluster.when(lambda: cluster.nodes_with("minion installed"), overload)
+
+    [node] = cluster.expand()["nodes"]
+
+    assert (node["error"] or {}).get("code") == ("duplicate-host" if has_copy else None)

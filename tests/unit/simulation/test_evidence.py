@@ -149,11 +149,11 @@ def test_active_run_does_not_hide_an_upgrade(cluster):
 
 def test_full_job_cache_is_named(cluster):
     with (
-        mock.patch.object(minions, "ping", side_effect=SaltClientError("failed")),
+        mock.patch.object(minions, "JobReturns", side_effect=SaltClientError("failed")),
         mock.patch("tempfile.TemporaryFile", side_effect=OSError(errno.ENOSPC, "full")),
         mock.patch.object(job_cache, "ensure_space", ensure_space),
         pytest.raises(UnreachableError) as caught,
     ):
-        minions.Minions(cluster.opts).ping("w-1")
+        minions.Minions(cluster.opts).send_job(["w-1"], "test.ping", [], 0)
 
     assert caught.value.as_dict()["commands"][0].startswith("df ")

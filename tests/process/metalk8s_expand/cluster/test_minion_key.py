@@ -82,11 +82,11 @@ def test_key_that_is_exchanged_meanwhile_is_not_accepted(host: Sshd, clock: Fake
     keys = key_of(clock)
     minions = minions_of(keys)
 
-    def exchanged(minion: str) -> bool:
-        keys.known[minion] = (minion_key.PENDING, OTHER)
-        return False
+    def exchanged(*job: Any) -> tuple[str, dict[str, Any]]:
+        keys.known["w-1"] = (minion_key.PENDING, OTHER)
+        return "1", {}
 
-    minions.ping = exchanged  # type: ignore[method-assign]
+    minions.send_job = exchanged  # type: ignore[method-assign, assignment]
     with pytest.raises((ConflictError, DeadlineError), match="shows"):
         accept(keys, minions, host)
     assert keys.accepted == ["w-1"]
@@ -95,14 +95,14 @@ def test_key_that_is_exchanged_meanwhile_is_not_accepted(host: Sshd, clock: Fake
 def test_busy_master_is_retried(host: Sshd, clock: FakeClock) -> None:
     keys = key_of(clock)
     minions = minions_of(keys)
-    ping, refusals = minions.ping, iter(range(3))
+    send_job, refusals = minions.send_job, iter(range(3))
 
-    def busy(minion: str) -> bool:
+    def busy(*job: Any) -> tuple[str, dict[str, Any]]:
         if next(refusals, None) is not None:
             raise UnreachableError("the Salt master cannot contact w-1: Salt request timed out")
-        return ping(minion)
+        return send_job(*job)
 
-    minions.ping = busy  # type: ignore[method-assign]
+    minions.send_job = busy  # type: ignore[method-assign, assignment]
     accept(keys, minions, host)
     assert keys.accepted == ["w-1"]
 

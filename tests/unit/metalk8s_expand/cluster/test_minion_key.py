@@ -14,6 +14,8 @@ from tests.fakes.minions import FakeMinions
 PEM = "-----BEGIN PUBLIC KEY-----\nMIIBIjANBgkq\nhkiG9w0BAQEF\n-----END PUBLIC KEY-----\n"
 OTHER = PEM.replace("MIIB", "MIIC")
 DENIED = "minions_denied"
+# A ping without a response, and the pause that follows it.
+ATTEMPT_S = 3.2
 
 
 def key_of(
@@ -81,7 +83,20 @@ class TestAdmission:
     def test_response_from_the_minion_ends_the_wait(self, clock: FakeClock) -> None:
         keys = key_of(clock, directory=minion_key.ACCEPTED)
         self.wait(keys, minions_of(keys, answers=10), clock)
-        assert clock.time - 1000 == pytest.approx(10, abs=1)
+        assert 10 <= clock.time - 1000 <= 10 + ATTEMPT_S
+
+    @pytest.mark.parametrize("delay_s", [11, 47, 200])
+    def test_late_response_ends_the_wait(self, clock: FakeClock, delay_s: int) -> None:
+        keys = key_of(clock, directory=minion_key.ACCEPTED)
+        self.wait(keys, FakeMinions(keys=keys, ping_delay_s=delay_s), clock)
+        assert delay_s <= clock.time - 1000 <= delay_s + ATTEMPT_S
+
+    def test_silent_minion_gets_ever_fewer_pings(self, clock: FakeClock) -> None:
+        keys = key_of(clock, directory=minion_key.ACCEPTED)
+        minions = minions_of(keys, answers=200)
+        self.wait(keys, minions, clock)
+        assert clock.time - 1000 <= 215
+        assert len(minions.asked) < 30
 
     def test_acceptance_that_the_master_undoes_is_repeated(self, clock: FakeClock) -> None:
         keys = key_of(clock, directory=minion_key.ACCEPTED)
@@ -93,7 +108,7 @@ class TestAdmission:
         with pytest.raises(DeployError, match=r"does not respond to test\.ping") as error:
             self.wait(keys, minions_of(keys, answers=1000), clock)
         assert error.value.code == "minion-unresponsive"
-        assert clock.time - 1000 == pytest.approx(minion_key.RESPONSE_TIMEOUT_S, abs=1)
+        assert clock.time - 1000 == pytest.approx(minion_key.RESPONSE_TIMEOUT_S, abs=ATTEMPT_S)
         assert "4505" in str(error.value.hint)
         assert error.value.log
 

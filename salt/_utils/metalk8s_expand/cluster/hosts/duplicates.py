@@ -91,18 +91,20 @@ def find_duplicates(
     queried: Mapping[str, str] = {},
     node_objects: Mapping[str, NodeObject] | None = None,
     joining: Container[str] = (),
+    timeout_s: float = FIRST_RETURN_TIMEOUT_S,
 ) -> Survey:
     """Look for copies and returned hosts of the nodes in ``queried``, which has their addresses.
 
     With ``node_objects``, the Nodes that the caller has read, returned hosts of any name count.
-    ``joining`` has the names that the caller is about to put in service.
+    ``joining`` has the names that the caller is about to put in service. A minion that is silent
+    for ``timeout_s`` is unresponsive.
     """
     actual = cluster.actual
     names = set(queried)
     if node_objects is not None:
         names = abandoned_hosts.list_names(actual) | actual.keys().list_denied()
     survey = find_returned_hosts(actual, sorted(names), node_objects or {}, joining)
-    _add_copies(survey, cluster, queried)
+    _add_copies(survey, queried, list_machines(cluster, queried, timeout_s))
     # The removal that a projection assumes also wipes such a host.
     survey.duplicates = [
         each
@@ -112,8 +114,10 @@ def find_duplicates(
     return survey
 
 
-def _add_copies(survey: Survey, cluster: ClusterContext, queried: Mapping[str, str]) -> None:
-    for name, machines in list_machines(cluster, queried, FIRST_RETURN_TIMEOUT_S).items():
+def _add_copies(
+    survey: Survey, queried: Mapping[str, str], machines_by_name: Mapping[str, Sequence[Machine]]
+) -> None:
+    for name, machines in machines_by_name.items():
         if not machines:
             survey.unresponsive.add(name)
             continue

@@ -16,7 +16,8 @@ from metalk8s_expand.platform.hints import Command, Hint, build_command
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.salt.fingerprint import compute_fingerprint
 from metalk8s_expand.platform.salt.keys import Keys
-from metalk8s_expand.platform.salt.minions import Minions
+from metalk8s_expand.platform.salt.minions import PING, Minions
+from metalk8s_expand.platform.salt.repeated_job import RepeatedJob
 from metalk8s_expand.platform.ssh import command as ssh_command
 from metalk8s_expand.platform.ssh.target import Target
 
@@ -114,7 +115,8 @@ def accept(
     was_accepted = _verify_stored_key(keys, name, fingerprint) == ACCEPTED
 
     response = replace(key_arrival, what="the minion to respond", code="minion-unresponsive")
-    retry_until(response, lambda: _accept_and_ping(keys, minions, name, fingerprint), clock)
+    ping = RepeatedJob(minions, clock, PING)
+    retry_until(response, lambda: _accept_and_ping(keys, ping, name, fingerprint), clock)
     return {} if was_accepted else {"accepted": fingerprint}
 
 
@@ -168,7 +170,8 @@ def wait_for_response(
         code="minion-unresponsive",
     )
     fingerprint = compute_fingerprint(public_key)
-    retry_until(wait, lambda: _accept_and_ping(keys, minions, name, fingerprint), clock)
+    ping = RepeatedJob(minions, clock, PING)
+    retry_until(wait, lambda: _accept_and_ping(keys, ping, name, fingerprint), clock)
 
 
 def reconnect(keys: Keys, minions: Minions, target: Target, clock: Clock) -> Task[None]:
@@ -190,10 +193,11 @@ def reconnect(keys: Keys, minions: Minions, target: Target, clock: Clock) -> Tas
         error=DeployError,
         code="minion-unresponsive",
     )
+    ping = RepeatedJob(minions, clock, PING)
 
     def attempt() -> Pending | None:
         try:
-            return _accept_and_ping(keys, minions, target.name, read_fingerprint(target))
+            return _accept_and_ping(keys, ping, target.name, read_fingerprint(target))
         except UnreachableError as error:
             return Pending([to_problem(error.summary)])
 
@@ -245,7 +249,7 @@ def _format_redeploy_hint(name: str) -> Hint:
     )
 
 
-def _accept_and_ping(keys: Keys, minions: Minions, name: str, fingerprint: str) -> Pending | None:
+def _accept_and_ping(keys: Keys, ping: RepeatedJob, name: str, fingerprint: str) -> Pending | None:
     """Accept the key if it is pending, then ping the minion. Return None once it responds."""
     directory = _verify_stored_key(keys, name, fingerprint)
     is_accepted = directory == ACCEPTED
@@ -263,7 +267,7 @@ def _accept_and_ping(keys: Keys, minions: Minions, name: str, fingerprint: str) 
                 )
             ]
         )
-    if not minions.ping(name):
+    if not (ping.read_late_returns([name]) or ping.send([name])):
         return Pending([to_problem("the minion does not respond to test.ping")])
     return None
 

@@ -1,4 +1,4 @@
-"""Watch the hosts that a run is working on, for one that dies or that has a duplicate.
+"""Watch the hosts that a run is working on, for one that dies, reboots or has a duplicate.
 
 A request to a host holds up all nodes, so each one covers all the hosts that are due.
 """
@@ -7,19 +7,21 @@ from __future__ import annotations
 
 import itertools
 import logging
+import math
 from collections import Counter
 from collections.abc import Collection
 from contextlib import closing
 from typing import TypeVar
 
 from metalk8s_expand.cluster.config.settings import Settings
-from metalk8s_expand.cluster.hosts import duplicates, minion_key, roster
+from metalk8s_expand.cluster.hosts import duplicates, minion_key, roster, uptime
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.platform.clock import NEXT_TURN, Task
 from metalk8s_expand.platform.errors import DeployError, UnreachableError
 from metalk8s_expand.platform.hints import Hint, build_command
 from metalk8s_expand.platform.problems import to_problem
 from metalk8s_expand.platform.salt import minions as salt_minions
+from metalk8s_expand.platform.salt.repeated_job import RepeatedJob
 from metalk8s_expand.platform.ssh import command as ssh_command
 from metalk8s_expand.platform.ssh import process
 from metalk8s_expand.platform.ssh.target import Target
@@ -31,7 +33,6 @@ Result = TypeVar("Result")
 
 HOST_DOWN_CODE = "host-down"
 CHECK_INTERVAL_S = 15.0
-PING_TIMEOUT_S = 3.0
 # A host is down once it has missed one check for each of these SSH timeouts in a row. The last is
 # long enough for a saturated link.
 SSH_TIMEOUTS_S = (4.0, 4.0, 20.0)
@@ -40,6 +41,8 @@ NO_CONNECTION_CAUSES = ("no-route", "time-out")
 UNRESPONSIVE_MINION = "its minion does not respond: it may be restarting, or the host overloaded"
 # Steps that follow each other directly share one search for duplicates.
 MAX_SURVEY_AGE_S = 5.0
+# How long that search waits for a minion that is known to be up, but returns late.
+SLOW_SURVEY_TIMEOUT_S = 90.0
 
 
 class HostWatch:
@@ -49,7 +52,18 @@ class HostWatch:
         # The current step of each watched node.
         self._steps: dict[str, str] = {}
         self._next_check = 0.0
+        # Any return shows that the minion is up, and this one also reveals a reboot.
+        self._ping_job = RepeatedJob(
+            run.cluster.minions(resends=False),
+            run.clock,
+            uptime.READ_FUNCTION,
+            uptime.READ_ARGUMENTS,
+        )
         self._missed_pings: Counter[str] = Counter()
+        # The minions that have only returned late since the previous check.
+        self._slow_minions: set[str] = set()
+        # The earliest time at which each host can have started, by the monotonic clock.
+        self._boot_times: dict[str, float] = {}
         # The errors of each host's consecutive failures to connect.
         self._failures: dict[str, list[UnreachableError]] = {}
         # The address of each node that waits for a survey, and the latest survey with its time.
@@ -78,6 +92,10 @@ class HostWatch:
 
     def is_down(self, name: str) -> bool:
         return len(self._failures.get(name, ())) >= len(SSH_TIMEOUTS_S)
+
+    def has_rebooted_since(self, name: str, moment: float) -> bool:
+        """Return whether the host has certainly started after this time of the monotonic clock."""
+        return self._boot_times.get(name, -math.inf) > moment
 
     def is_minion_unresponsive(self, name: str) -> bool:
         return self._missed_pings[name] >= salt_minions.MAX_PING_ATTEMPTS
@@ -125,8 +143,13 @@ class HostWatch:
         self._awaiting_survey[name] = node.address
         yield NEXT_TURN
         if name in self._awaiting_survey:
+            timeout_s: float = salt_minions.FIRST_RETURN_TIMEOUT_S
+            if not self._slow_minions.isdisjoint(self._awaiting_survey):
+                timeout_s = SLOW_SURVEY_TIMEOUT_S
             with run.keep_alive():
-                survey = duplicates.find_duplicates(run.cluster, self._awaiting_survey)
+                survey = duplicates.find_duplicates(
+                    run.cluster, self._awaiting_survey, timeout_s=timeout_s
+                )
             self._surveys |= dict.fromkeys(self._awaiting_survey, (survey, run.clock.monotonic()))
             self._awaiting_survey = {}
         # The step began before this pause.
@@ -156,8 +179,15 @@ class HostWatch:
         accepted = sorted(filter(run.cluster.keys().is_accepted, names))
         if not accepted:
             return set()
-        minions = run.cluster.minions(resends=False)
-        returns = minions.run_job(accepted, salt_minions.PING, [], PING_TIMEOUT_S)
+        late = self._ping_job.read_late_returns(accepted)
+        prompt = self._ping_job.send(accepted)
+        self._slow_minions = late.keys() - prompt.keys()
+        returns = late | prompt
+        for name, each in returns.items():
+            if (uptime_s := uptime.parse_uptime(each.value)) is not None:
+                # The minion has read its uptime at some point after the job was sent.
+                boot_time = each.sent_at - uptime_s
+                self._boot_times[name] = max(boot_time, self._boot_times.get(name, boot_time))
         for name in accepted:
             was_unresponsive = self.is_minion_unresponsive(name)
             self._missed_pings[name] = 0 if name in returns else self._missed_pings[name] + 1

@@ -6,7 +6,7 @@ import logging
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, TypeVar
 
 from salt.exceptions import SaltException
@@ -18,7 +18,8 @@ from metalk8s_expand.platform.hints import Hint
 from metalk8s_expand.platform.parsing.addresses import parse_address
 from metalk8s_expand.platform.salt import job_cache
 from metalk8s_expand.platform.salt.keys import Keys
-from metalk8s_expand.platform.salt_calls.minions import JobReturns, MinionCache, MinionJob, ping
+from metalk8s_expand.platform.salt_calls.minions import JobReturns, MinionCache, MinionJob
+from metalk8s_expand.platform.salt_calls.runners import JobCache
 from metalk8s_expand.platform.sanitize import sanitize, sanitize_json
 
 log = logging.getLogger(__name__)
@@ -64,17 +65,6 @@ class Minions:
     def __init__(self, opts: Mapping[str, Any], retries: RetryPolicy | None = None) -> None:
         self._opts = dict(opts)
         self._retries = retries or RetryPolicy()
-
-    def ping(self, minion: str) -> bool:
-        """Return whether the minion responds within about four seconds.
-
-        Raises UnreachableError if the master cannot publish the job.
-        """
-        # By default, Salt would spend another ten seconds asking a minion that is not connected
-        # yet whether the job is still running.
-        conf_file = str(self._opts["conf_file"])
-        send = partial(ping, conf_file, minion, timeout_s=2, gather_job_timeout_s=1)
-        return self._publish([minion], send)
 
     def accepted(self, names: Iterable[str] | None = None) -> set[str]:
         """Return the minions with an accepted key, optionally restricted to ``names``."""
@@ -154,6 +144,35 @@ class Minions:
         )
         return dict(sanitize_json(returns))
 
+    def send_job(
+        self, minions: Sequence[str], function: str, arguments: Sequence[Any], timeout_s: float
+    ) -> tuple[str, dict[str, Any]]:
+        """Publish a job to accepted minions. Return its ID, and the results within ``timeout_s``.
+
+        ``read_returns`` finds the later ones. Raises UnreachableError if the master cannot publish
+        the job.
+        """
+
+        def send() -> tuple[str, dict[str, Any]]:
+            returns: dict[str, Any] = {}
+            with closing(self._open_job(minions, function, arguments)) as job:
+
+                def receive() -> Pending | None:
+                    returns.update(each for each in job.read() if each[0] in minions)
+                    return None if len(returns) == len(minions) else Pending(())
+
+                wait = Wait(f"the returns of {function}", timeout_s, interval=POLL_INTERVAL_S)
+                with suppress(DeadlineError):
+                    poll_until(wait, receive, Clock())
+                return job.get_job_id(), dict(sanitize_json(returns))
+
+        return self._publish(minions, send)
+
+    def read_returns(self, job_id: str) -> dict[str, Any]:
+        """Return a job's results by minion name. There are none if the job cache is disabled."""
+        returns = self._job_cache.read_returns(job_id)
+        return {name: sanitize_json(data.get("return")) for name, data in returns.items()}
+
     def collect_all_returns(
         self, minions: Sequence[str], function: str, timeout_s: float
     ) -> dict[str, list[Any]]:
@@ -164,7 +183,7 @@ class Minions:
         """
 
         def send(batch: list[str]) -> dict[str, list[Any]]:
-            with closing(JobReturns(str(self._opts["conf_file"]), batch, function)) as job:
+            with closing(self._open_job(batch, function, [])) as job:
                 return _read_all_returns(job, set(batch), timeout_s)
 
         returns: dict[str, list[Any]] = {}
@@ -185,6 +204,15 @@ class Minions:
             grains = cache.read_grains(minion)
             if isinstance(grains, dict) and grains:
                 yield minion, grains
+
+    @cached_property
+    def _job_cache(self) -> JobCache:
+        return JobCache(self._opts)
+
+    def _open_job(
+        self, minions: Sequence[str], function: str, arguments: Sequence[Any]
+    ) -> JobReturns:
+        return JobReturns(str(self._opts["conf_file"]), list(minions), function, list(arguments))
 
     def _publish(self, minions: Sequence[str], send: Callable[[], Result]) -> Result:
         while True:

@@ -7,20 +7,6 @@ from metalk8s_expand.platform.salt_calls.dispatch import runs_in_salt
 
 
 @runs_in_salt
-def ping(conf_file: str, minion: str, timeout_s: int, gather_job_timeout_s: int) -> bool:
-    """Return whether a minion responds to ``test.ping``."""
-    with _open_client(conf_file) as client:
-        returns = client.cmd(
-            minion,
-            "test.ping",
-            timeout=timeout_s,
-            tgt_type="list",
-            gather_job_timeout=gather_job_timeout_s,
-        )
-    return returns.get(minion) is True
-
-
-@runs_in_salt
 class MinionJob:
     """A job on a list of minions. The first ``poll`` publishes it. The caller must ``close`` it."""
 
@@ -69,12 +55,18 @@ class JobReturns:
     Salt's own iterators stop once each minion ID has returned, which would hide a second machine.
     """
 
-    def __init__(self, conf_file: str, minions: List[str], function: str) -> None:
+    def __init__(
+        self, conf_file: str, minions: List[str], function: str, arguments: List[Any]
+    ) -> None:
         with ExitStack() as resources:
             client = resources.enter_context(_open_client(conf_file))
-            job = client.run_job(minions, function, tgt_type="list", listen=True)
-            self._events = client.get_returns_no_block("salt/job/{}/ret/".format(job.get("jid")))
+            job = client.run_job(minions, function, arguments, tgt_type="list", listen=True)
+            self._job_id = str(job.get("jid"))
+            self._events = client.get_returns_no_block(f"salt/job/{self._job_id}/ret/")
             self._resources = resources.pop_all()
+
+    def get_job_id(self) -> str:
+        return self._job_id
 
     def read(self) -> List[Tuple[str, Any]]:
         """Return the minion ID and the value of each return since the last call."""

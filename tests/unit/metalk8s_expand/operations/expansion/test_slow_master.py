@@ -103,14 +103,17 @@ def test_jobs_of_the_node_get_a_long_timeout(site):
 
 @pytest.mark.parametrize(("timeouts", "retcode"), [(20, 0), (1000, 4)])
 def test_own_job_is_published_again_while_the_workers_are_stalled(site, timeouts, retcode):
-    responses = [*[SaltClientError("Salt request timed out.")] * timeouts, *[True] * 100]
+    responses = [
+        *[SaltClientError("Salt request timed out.")] * timeouts,
+        *[mock.MagicMock()] * 100,
+    ]
 
     def connect(opts, retries):
-        minions.Minions(opts, retries).ping("boot")
+        minions.Minions(opts, retries).send_job(["boot"], "test.ping", [], 0)
         return site.minions
 
     with (
-        mock.patch.object(minions, "ping", side_effect=responses),
+        mock.patch.object(minions, "JobReturns", side_effect=responses),
         mock.patch("metalk8s_expand.cluster.context.Minions", connect),
     ):
         assert site.prepare()["retcode"] == retcode

@@ -195,15 +195,15 @@ class TestAsk:
             put(opts, "minions", "a")
             assert Minions(opts).run_job(["a"], "test.it", []) == {}
 
-    def test_ping_reports_unresponsive_master(self, opts: Options) -> None:
+    def test_sent_job_reports_unresponsive_master(self, opts: Options) -> None:
         late = salt.exceptions.SaltClientError("Salt request timed out")
         client = mock.MagicMock()
-        client.__enter__.return_value.cmd.side_effect = late
+        client.__enter__.return_value.run_job.side_effect = late
         with (
             mock.patch("salt.client.get_local_client", return_value=client),
             pytest.raises(UnreachableError, match="cannot contact a: Salt request timed out"),
         ):
-            Minions(opts).ping("a")
+            Minions(opts).send_job(["a"], "test.ping", [], 1)
 
     def test_accepted_minions_are_selected(self, opts: Options) -> None:
         put(opts, "minions", "a", "b")

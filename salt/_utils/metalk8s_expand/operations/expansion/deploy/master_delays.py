@@ -104,12 +104,12 @@ def recover(
     was_unready = yield from wait_for_services(run, node, step, traits)
     involved = {node.name, expansion.settings.ca_minion, failure.minion if failure else None}
     with suppress(DeadlineError):
-        yield from _wait_for_minions(run, node, step, set(filter(None, involved)), deadline)
+        yield from wait_for_minions(run, node, step, set(filter(None, involved)), deadline)
         return "the Salt master was not Ready" if was_unready else "Salt was slow to respond"
     return None
 
 
-def _wait_for_minions(
+def wait_for_minions(
     run: RunContext, node: NodeSpec, step: str, names: set[str], deadline: float
 ) -> Task[None]:
     """Wait until each of these minions that has a key confirms that it runs no state job."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import logging
 import re
 from collections.abc import Callable, Mapping, Sequence
@@ -16,6 +17,7 @@ from metalk8s_expand.operations.expansion.deferred import rejected_pods
 from metalk8s_expand.operations.expansion.deploy import master_delays
 from metalk8s_expand.operations.expansion.deploy.failure_hints import explain_failure
 from metalk8s_expand.operations.expansion.deploy.job_activity import JobActivity
+from metalk8s_expand.operations.expansion.host_watch import HOST_DOWN_CODE
 from metalk8s_expand.operations.expansion.operation import (
     MINION_LOG,
     Expansion,
@@ -44,6 +46,8 @@ log = logging.getLogger(__name__)
 
 JOB_POLL_INTERVAL_S = 0.2
 MAX_MASTER_RETRIES = 3
+MAX_REBOOT_RETRIES = 3
+HOST_REBOOTED_CODE = "host-rebooted"
 # Salt's error for a minion that is already applying states for another job.
 CONFLICTING_JOB_PATTERN = re.compile(
     r'on (?P<minion>\S+): The function "(?P<function>state\.\w+)" is running as PID \d+ and was'
@@ -75,7 +79,26 @@ def run_orchestration(
     """Run an orchestration as one of a node's steps. Raise DeployError if a state fails.
 
     ``build_options`` returns the ``orchestrate`` pillar for an attempt. ``no_ops`` has the IDs of
-    the states to skip.
+    the states to skip. If the host reboots, the orchestration is killed and starts again.
+    """
+    for retries in itertools.count():
+        try:
+            return (yield from _run_with_retries(expansion, node, step, sls, build_options, no_ops))
+        except DeployError as error:
+            if error.code != HOST_REBOOTED_CODE or retries >= MAX_REBOOT_RETRIES:
+                raise
+        yield from _recover_from_reboot(expansion, node, step)
+
+
+def _run_with_retries(
+    expansion: Expansion,
+    node: NodeSpec,
+    step: str,
+    sls: str,
+    build_options: Callable[[], Mapping[str, object]],
+    no_ops: Sequence[str],
+) -> Task[None]:
+    """Run an orchestration, and repeat it after the failures that need no repair.
 
     A minion applies one state job at a time, and rejects a second one before making any change. If
     that happens, for example because of a scheduled highstate, the step waits for the other job and
@@ -188,11 +211,14 @@ def _wait_for_result(
     """Wait for the step's job to return, and report what it is doing meanwhile."""
     job = expansion.jobs[node.name, step]
     hosts = expansion.hosts
+    started_at = expansion.run.clock.monotonic()
     activity = JobActivity(expansion.run, node, step, expansion.plans[node.name].traits)
 
     def wait() -> Task[object]:
         while (result := expansion.orchestrations.result(job)) is None:
             _ensure_job_is_running(expansion, node, sls, job, deadline)
+            if hosts.has_rebooted_since(node.name, started_at):
+                raise _build_reboot_error(node, sls)
             states = expansion.orchestrations.pop_started_states(job)
             activity.update(states, hosts.is_minion_unresponsive(node.name))
             yield JOB_POLL_INTERVAL_S
@@ -201,13 +227,38 @@ def _wait_for_result(
     try:
         return (yield from hosts.run_while_up(node.name, step, wait()))
     except DeployError as error:
-        if hosts.is_down(node.name):
+        if error.code in (HOST_DOWN_CODE, HOST_REBOOTED_CODE):
             error.job = job
-            # It would wait minutes for the minion, and hold up the rollback and the next run.
+            # It would wait minutes for a job that the minion has lost, and hold up what follows.
             kill_orchestration(expansion.run, node.name, job)
         raise
     finally:
         expansion.orchestrations.forget_states(job)
+
+
+def _build_reboot_error(node: NodeSpec, sls: str) -> DeployError:
+    return DeployError(
+        f"its host keeps rebooting during {sls}",
+        code=HOST_REBOOTED_CODE,
+        node=node.name,
+        hint=Hint(
+            "fix the cause, and run the same command again; to read the log of the previous boot,"
+            " run as root on the host: ",
+            Command("journalctl --boot=-1"),
+        ),
+    )
+
+
+def _recover_from_reboot(expansion: Expansion, node: NodeSpec, step: str) -> Task[None]:
+    """Wait until the orchestration that was killed after a reboot can start again."""
+    run = expansion.run
+    run.progress(node.name, step, "retrying, because its host has rebooted")
+    deadline = run.clock.monotonic() + expansion.settings.deploy_timeout
+    # The orchestration may have sent the minion another job since the reboot.
+    idle = master_delays.wait_for_minions(run, node, step, {node.name}, deadline)
+    yield from expansion.hosts.run_while_up(node.name, step, idle)
+    yield from expansion.hosts.ensure_only_host(node, step, must_respond=False)
+    run.ensure_step_can_start(step)
 
 
 def _ensure_job_is_running(
