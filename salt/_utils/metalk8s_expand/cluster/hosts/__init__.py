@@ -1,1 +1,10 @@
-"""Reach and identify the cluster's hosts."""
+"""Reach and identify the cluster's hosts.
+
+Start at ``roster``, which turns a node's SSH settings into the options for both salt-ssh and our
+own SSH calls. Trust goes both ways: ``minion_key`` verifies a minion's key over SSH, and
+``vouched_keys`` verifies an SSH host key through the minion.
+
+A host may have no Node. ``prepared_hosts``, ``undeclared_nodes`` and ``abandoned_hosts`` therefore
+keep files about such hosts on the master, which docs/design.md lists. ``duplicates`` uses the last
+of these to recognize a host that has come back.
+"""

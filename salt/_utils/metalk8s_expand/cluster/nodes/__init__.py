@@ -1,1 +1,9 @@
-"""Nodes as listed in the pillar, and their Node objects: roles, manifests, health, heartbeats."""
+"""Nodes as listed in the pillar, and their Node objects: roles, manifests, health, heartbeats.
+
+Start at ``spec``, whose ``NodeSpec`` is a declared node. ``manifest`` turns it into a Node or a
+patch, using ``roles`` and ``ssh_annotations``. In the other direction, ``presence`` derives what a
+node is from all that the cluster knows about it, and ``health`` whether it works.
+
+Most modules are rules over objects that the caller has fetched. ``heartbeats``, which reads the
+Leases for ``heartbeat_rules``, and ``role_files`` make their own requests.
+"""

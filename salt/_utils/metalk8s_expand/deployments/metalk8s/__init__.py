@@ -1,1 +1,12 @@
-"""What this extension knows about MetalK8s and its releases."""
+"""What this extension knows about MetalK8s and its releases.
+
+Start at ``deployment`` and ``installer``, which implement ``deployments/interface`` by calling the
+other modules. The names that differ between releases are in ``releases``.
+
+- To add a node, ``adjustments`` decides how ``deploy_node`` runs, and ``preparation`` runs its host
+  states ahead of time. ``follow_up`` then lists what is left to the operator.
+- When the API servers change, ``proxies`` finds the outdated API proxies. ``proxy_reload`` updates
+  them, and falls back to ``proxy_restart``.
+- To remove a node, ``cluster_wide/removal.py`` uses ``dependents``, ``registry`` and
+  ``references``.
+"""
