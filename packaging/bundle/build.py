@@ -52,6 +52,7 @@ PACKED_LIBRARY_TEMPLATE = "packaging/bundle/packed_library.py"
 # These modules remain files, because they are read by their path.
 UNPACKED_MODULES = ("pillar_guard/isolation.py",)
 # This is part of each plugin, because the library of an earlier release cannot replace itself.
+# Salt does not reload it either: https://github.com/saltstack/salt/issues/66354.
 PLUGIN_PRELUDE = """
 # After a sync, Salt reloads plugins but not what they import. Drop the library of another build.
 import sys

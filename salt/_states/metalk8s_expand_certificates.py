@@ -53,7 +53,9 @@ def signed(name, certificates, contents, ca_server=None, days_remaining=30):
     def sign(public_keys):
         if ca_server:
             # Salt can lose a request. For example, if a master gets its first two at once, they
-            # race to create its publish_auth directory, and one fails.
+            # race to create its publish_auth directory, and one fails. See ``minion_pub``, which
+            # still has this race in Salt 3008.3:
+            # https://github.com/saltstack/salt/blob/1403e00916e8/salt/daemons/masterapi.py
             responses = publish(public_keys) or publish(public_keys)
         else:
             responses = {signer: __salt__[signing.SIGN_FUNCTION](public_keys, __pub_id=signer)}

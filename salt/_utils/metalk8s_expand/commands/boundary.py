@@ -6,6 +6,9 @@ the exit code of salt-run, while ``__context__["retcode"]`` decides whether the 
 inside an orchestration. Every public runner function goes through this module so that the two
 values agree. A result must not contain the key ``data``, which Salt would interpret as state
 results.
+
+The TypeError is caught in ``low`` in salt/client/mixins.py, as of Salt 3008.3. For the exit code,
+see https://github.com/saltstack/salt/issues/61173.
 """
 
 from __future__ import annotations

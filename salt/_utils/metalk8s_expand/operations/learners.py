@@ -8,6 +8,9 @@ runs.
 Two things must not happen. A learner must not be removed while its deployment runs, because that
 would then add the voter. And a deployment must not add a voter while another learner has not
 started: it leaves that learner out of the voter's configuration, which etcd then rejects.
+
+This is needed for as long as MetalK8s's ``add_etcd_node`` adds a voter:
+https://github.com/scality/metalk8s/blob/128.0.1/salt/_modules/metalk8s_etcd.py#L89
 """
 
 from __future__ import annotations

@@ -6,7 +6,8 @@ from metalk8s_expand.platform.salt.minions import RetryPolicy
 from metalk8s_expand.runs.context import RunContext
 
 # How long a run waits for a master that is stalled or unready. MetalK8s's Solutions pillar stalls
-# a worker for 80 seconds at a time.
+# a worker for 80 seconds at a time, because it waits for a job on the bootstrap minion:
+# https://github.com/scality/metalk8s/blob/128.0.1/salt/_pillar/metalk8s_solutions.py#L32
 TIMEOUT_S = 300.0
 RETRY_INTERVAL_S = 2.0
 

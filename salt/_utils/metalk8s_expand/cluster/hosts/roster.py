@@ -347,5 +347,7 @@ def find_option_that_skips_host_keys(opts: Mapping[str, Any]) -> str | None:
     """Return the master option that stops salt-ssh from verifying host keys, if one is set.
 
     Salt puts its StrictHostKeyChecking=no before the roster's options, and the first value wins.
+    See ``_key_opts`` and ``_cmd_str`` in
+    https://github.com/saltstack/salt/blob/00464f8d043d/salt/client/ssh/shell.py
     """
     return next((name for name in ("no_host_keys", "ignore_host_keys") if opts.get(name)), None)

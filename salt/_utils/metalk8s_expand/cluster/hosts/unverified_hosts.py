@@ -4,6 +4,9 @@ MetalK8s sets ``no_host_keys`` on its master, which overrides the roster, so sal
 key. That alone needs no warning: before salt-ssh runs, ``check_ssh`` logs in with the roster's
 options only. It verifies a key in known_hosts just as well as a declared one, and rejects a host
 that has neither, unless the pillar has ``host_keys: accept-new``.
+
+MetalK8s sets the option in
+https://github.com/scality/metalk8s/blob/128.0.1/salt/metalk8s/salt/master/files/master-99-metalk8s.conf.j2#L46
 """
 
 from __future__ import annotations

@@ -22,7 +22,9 @@ from metalk8s_expand.platform.sanitize import sanitize
 
 # Calico starts its BGP daemon, BIRD, in graceful restart mode. It installs and announces no route
 # until every peer has responded or this time has passed. See "graceful restart wait" in
-# https://bird.network.cz/?get_doc&v=16&f=bird-3.html.
+# https://github.com/projectcalico/bird/blob/v0.3.3/doc/bird.sgml#L445
+# Calico's nodeMeshMaxRestartTime does not shorten it:
+# https://github.com/projectcalico/calico/issues/7144
 BGP_STARTUP_WAIT_S = 240.0
 CALICO_PREFIX = "projectcalico.org/"
 FLANNEL_PREFIX = "flannel.alpha.coreos.com/"

@@ -42,7 +42,8 @@ def build_annotations(ssh: SshSpec, node_name: str) -> dict[str, str]:
 
     The key path and the host are always set, as in MetalK8s's template. The others are set only if
     they differ from the default. This matters for sudo: MetalK8s's roster treats any value of that
-    annotation as true, including "false".
+    annotation as true, including "false":
+    https://github.com/scality/metalk8s/blob/128.0.1/salt/_roster/kubernetes_nodes.py#L48
     """
     annotations = {KEY_PATH: ssh.key_path, HOST: ssh.host or node_name}
     if ssh.sudo:

@@ -6,6 +6,9 @@ lists with the existing API servers. ``proxy_reload`` updates those that differ.
 
 Where a reload cannot work, MetalK8s's state restarts the proxy, which cuts the node off from the
 API for a moment. ``proxy_restart`` decides when to stop doing that.
+
+The list is rendered from
+https://github.com/scality/metalk8s/blob/128.0.1/salt/metalk8s/kubernetes/apiserver-proxy/files/apiserver-proxy.conf.j2
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 Pods are bound to a name. Kubernetes deletes them about a minute after their Node, but only if no
 Node has that name by then. Otherwise MetalK8s's deployment would drain them before any kubelet
 could terminate them, or the new kubelet would start them without their local data.
+
+See ``gcOrphaned`` in
+https://github.com/kubernetes/kubernetes/blob/003e86297d18/pkg/controller/podgc/gc_controller.go
 """
 
 from __future__ import annotations

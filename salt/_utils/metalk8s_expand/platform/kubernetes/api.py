@@ -114,6 +114,8 @@ class KubeApi:
         configuration.connection_pool_maxsize = MAX_CONNECTIONS
         # The official client takes a proxy from the environment, even for a loopback address. The
         # API is inside the cluster, so only the kubeconfig may configure a proxy for it.
+        # Version 34.1.0 even ignores NO_PROXY:
+        # https://github.com/kubernetes-client/python/issues/2460
         configuration.proxy = None
         try:
             config.load_kube_config(
@@ -134,7 +136,8 @@ class KubeApi:
             ) from exc
         authority = configuration.ssl_ca_cert or ""
         # If the kubeconfig names no CA, trust the system's, as kubectl does. Some versions of the
-        # official client would use the list of the package certifi instead.
+        # official client would use the list of the package certifi instead:
+        # https://github.com/kubernetes-client/python/issues/859
         configuration.ssl_ca_cert = (
             configuration.ssl_ca_cert or ssl.get_default_verify_paths().cafile
         )

@@ -3,6 +3,8 @@
 Salt 3008 and later keep a file for each running job. Jobs of older versions, and any others without
 a file, are found by their command lines. Those include the processes that the master forks for
 clients of salt-api, such as MetalK8s's user interface.
+
+The files were added in https://github.com/saltstack/salt/pull/66007.
 """
 
 from __future__ import annotations

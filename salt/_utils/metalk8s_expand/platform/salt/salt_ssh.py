@@ -40,6 +40,9 @@ def prepare_salt_ssh(opts: Mapping[str, Any]) -> None:
 
     Otherwise, concurrent salt-ssh processes would write them at the same time. One could then
     send a partial file, and its host would return nothing.
+
+    Salt has made the write of the thin atomic (https://github.com/saltstack/salt/pull/51561), but
+    as of 3008.3, ``mod_data`` still writes the modules in place.
     """
     ssh_opts = copy.deepcopy(dict(opts))
     # With this option salt-ssh would rely on the master's maintenance process, which updates the
@@ -58,6 +61,9 @@ def ensure_roster_file(opts: Mapping[str, Any]) -> None:
 
     If the target's name resolves, salt-ssh opens this file whichever roster is selected, and
     fails if it is missing. MetalK8s's container does not include one.
+
+    See ``_expand_target``, which still does so in Salt 3008.3:
+    https://github.com/saltstack/salt/blob/00a7e49c9dd3/salt/client/ssh/__init__.py
     """
     path = Path(opts.get("roster_file") or Path(opts.get("config_dir", "/etc/salt")) / "roster")
     try:

@@ -74,6 +74,9 @@ def _create_client(opts: Dict[str, Any]) -> Any:
 
         Without it, nothing would tell which job a process runs, and a command could start a
         second deployment next to one that a killed command has left behind.
+
+        This can go with the support for Salt 3002. Salt writes the file itself since
+        https://github.com/saltstack/salt/pull/66007.
         """
 
         def low(self, fun: str, low: Dict[str, Any], *args: Any, **kwargs: Any) -> Any:

@@ -4,6 +4,8 @@ Salt itself accepts any Python 3 (``py3:3:0`` in the thin). However, the thin bu
 master's copies of Salt and its libraries, which fail with a SyntaxError on a Python older than
 their metadata allows. The contents differ between Salt versions, so we inspect the installed
 one.
+
+For an example of that failure, see https://github.com/saltstack/salt/issues/64272.
 """
 
 from __future__ import annotations

@@ -7,6 +7,10 @@ which would let workloads onto the node before it is verified.
 
 States are recognized by the functions that they call. Their IDs, number and requisites change
 between MetalK8s's releases, and do not matter. A state that calls anything else runs unchanged.
+
+Each adjustment can go once no supported release has its state. The kill is itself a workaround,
+from https://github.com/scality/metalk8s/pull/1028. For all the states, see
+https://github.com/scality/metalk8s/blob/128.0.1/salt/metalk8s/orchestrate/deploy_node.sls
 """
 
 from __future__ import annotations

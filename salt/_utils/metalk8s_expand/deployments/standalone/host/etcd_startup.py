@@ -3,7 +3,8 @@
 A starting member proposes a Raft entry with its name, and serves no clients until it has applied
 that entry. If a learner receives a snapshot that already contains the entry, it never sees the
 entry being applied. It then stalls until the proposal times out, after five seconds plus twice the
-election timeout (etcd 3.6, ``publishV3`` in etcdserver/server.go).
+election timeout. See ``publishV3`` in
+https://github.com/etcd-io/etcd/blob/v3.6.11/server/etcdserver/server.go#L1804
 
 A learner does not vote, so restarting it cannot affect quorum. The kubelet restarts a container
 immediately the first time it exits, so a restart takes one second, compared with seven for waiting.

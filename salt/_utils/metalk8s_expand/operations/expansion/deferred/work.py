@@ -122,6 +122,8 @@ class DeferredWorkRunner:
         create these Pods otherwise. If they are missing, the controller managers are restarted as a
         fallback, once per run. Raises DeployError if that does not help, or if the API rejects the
         Pods, which shows that the controller works.
+
+        The original fault is described in https://github.com/scality/metalk8s/pull/1028.
         """
         try:
             yield from self._wait_for_pods(name, DeadlineError)

@@ -3,6 +3,8 @@
 Salt's ``exclude`` would fail every state that requires an excluded one. Instead, the job runs a
 second SLS that extends each state with ``creates: /``, which Salt then considers done. The same
 SLS can give other states new arguments.
+
+Salt considers that failure correct: https://github.com/saltstack/salt/issues/55550.
 """
 
 SLS = "metalk8s_expand_no_ops"

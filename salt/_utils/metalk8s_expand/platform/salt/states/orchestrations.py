@@ -27,7 +27,8 @@ PROCESS_SCAN_INTERVAL_S = 3.0
 # A job counts as dead once its process has been missing for this long without a result.
 DEAD_JOB_GRACE_S = 15.0
 # Salt checks whether these directories exist and then creates them, so concurrent jobs can race
-# and fail. We create them first, with these modes.
+# and fail. We create them first, with these modes. As of Salt 3008.3, see for example
+# ``get_accumulator_dir`` in salt/state.py.
 SHARED_CACHE_DIRECTORIES = {"accumulator": 0o777, "proc": 0o777, "context": 0o700}
 
 
