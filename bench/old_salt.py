@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from unittest import mock
 
-from bench.rows import LimitRow, MeasurementRow, Row, time_alternately
+from bench.rows import ComparisonRow, LimitRow, MeasurementRow, Row, time_alternately
 from tests.lab.hosts import ENVIRONMENT, on
 from tests.lab.imitation import METALK8S_133, METALK8S_134, Imitation
 
@@ -21,8 +21,11 @@ MAX_ADDED_S = 1.0
 DEPLOYMENT_TIMEOUT_S = 1800
 # Salt's own start differs between its versions, and is not the extension's cost.
 BASELINE = ("test.arg",)
+PLAN = "plan"
+# On Salt 3006, relative to the baseline.
+MAX_PLAN_RATIO = 2.5
 COMMANDS = {
-    "plan": ("metalk8s_expand.plan",),
+    PLAN: ("metalk8s_expand.plan",),
     "expand with nothing to do": ("metalk8s_expand.expand", NODE),
 }
 
@@ -69,6 +72,10 @@ def _compare(title: str, command: tuple[str, ...]) -> Iterator[Row]:
     yield MeasurementRow("test.arg, Salt 3006", new_baseline)
     added = (old - old_baseline) - (new - new_baseline)
     yield LimitRow(f"{title}: added on Salt 3002, without Salt's start", added, MAX_ADDED_S)
+    if title == PLAN:
+        yield ComparisonRow(
+            "plan, Salt 3006", new, "salt-run test.arg", new_baseline, MAX_PLAN_RATIO
+        )
 
 
 def _bind_call(imitation: Imitation, command: tuple[str, ...]) -> Callable[[], None]:

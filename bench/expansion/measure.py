@@ -34,6 +34,7 @@ from bench.expansion.lab import (
 )
 from bench.rows import ComparisonRow, LimitRow, MeasurementRow, Row
 from tests.lab import disruption
+from tests.lab.crashes import find_step
 
 T = TypeVar("T")
 ROUNDS = 3
@@ -116,16 +117,16 @@ COMPARISONS = (
         "prepared on MetalK8s",
         "hand on MetalK8s",
         "deploy_node by hand, six times",
-        0.35,
+        0.22,
         0.2,
     ),
     Comparison(
         "MetalK8s's deployment: one prepared worker",
         "prepared worker on MetalK8s",
-        "unprepared worker on MetalK8s",
-        "an unprepared worker",
-        0.35,
-        0.15,
+        "deploy step of a prepared worker",
+        "its deploy step",
+        1.3,
+        1.2,
     ),
     Comparison(
         "verified etcd snapshot of 1.5 GB",
@@ -355,16 +356,14 @@ def _expand_prepared_hosts(results: Results) -> None:
     _add_disruption(results, "prepared", joining, leaving)
 
 
-def _add_single_workers_on_metalk8s(results: Results) -> None:
-    """Time an ``expand`` of a prepared and an unprepared worker, alternating which goes first."""
+def _add_prepared_worker_on_metalk8s(results: Results) -> None:
+    """Time an ``expand`` of one prepared worker, and its deploy step."""
     cluster.restore()
-    workers = (("prepared", NODES_BY_NAME["worker-1"]), ("unprepared", NODES_BY_NAME["worker-2"]))
-    round_number = len(results.runs.get("prepared worker on MetalK8s", ()))
-    for kind, node in order_for_round(workers, round_number):
-        if kind == "prepared":
-            results.add("prepare of one worker", salt.run_function("prepare", [node]))
-        run, _ = salt.expand(node.name, nodes=[node])
-        results.add(f"{kind} worker on MetalK8s", run)
+    node = NODES_BY_NAME["worker-1"]
+    results.add("prepare of one worker", salt.run_function("prepare", [node]))
+    run, report = salt.expand(node.name, nodes=[node])
+    results.add("prepared worker on MetalK8s", run)
+    results.add("deploy step of a prepared worker", Run(find_step(report, "deploy")["elapsed"]))
 
 
 def _add_workers_on_metalk8s(results: Results) -> None:
@@ -466,7 +465,7 @@ WORKS_ON_METALK8S: Mapping[str, Callable[[Results], None]] = {
     "metalk8s": _expand_on_metalk8s,
     "metalk8s-hand": _deploy_by_hand_on_metalk8s,
     "metalk8s-prepared": _expand_prepared_hosts,
-    "metalk8s-single": _add_single_workers_on_metalk8s,
+    "metalk8s-single": _add_prepared_worker_on_metalk8s,
     "metalk8s-workers": _add_workers_on_metalk8s,
     # In this order, both share one filled database.
     "metalk8s-snapshot": _take_large_snapshots,
