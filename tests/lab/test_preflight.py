@@ -279,7 +279,9 @@ def test_conflicts_come_from_the_lists_of_the_saltenv() -> None:
         ("repositories", faults.new_file("worker-1", "/etc/yum.repos.d/os.repo", "[baseos]\nbaseurl=http://127.0.0.1:1/\n")),
         ("repositories", faults.new_file("worker-1", "/usr/local/bin/dnf", "#!/bin/sh\nexit 1\n", "755")),
         ("architecture", faults.source({"architecture": "aarch64"})),
-        ("links", separate_workload_plane("ip link set work0 mtu 1300 up; ip link set work1 up; sleep 2")),
+        # The bootstrap node is not on this plane, so it cannot reach the BGP port.
+        ("links", faults.all_of(separate_workload_plane("ip link set work0 mtu 1300 up; ip link set work1 up; sleep 2"),
+                                faults.declared({"nodes": {"worker-1": {"preflight": {"skip": ["bgp"]}}}}))),
     ],
     ids=["offline", "no repository", "aarch64", "small MTU"],
 )  # fmt: skip
@@ -466,8 +468,9 @@ def test_skipped_check_is_skipped_on_its_node_alone() -> None:
 def test_network_that_drops_large_packets_is_named_by_check_ssh() -> None:
     with faults.firewall("worker-1", "input", "tcp dport 22 meta length gt 600 drop")():
         code, result, _ = runner("check_ssh", "worker-1")
-    assert code == 4
-    assert "compare the MTU" in result["unreachable"]["worker-1"]["hint"], result
+    error = result["unreachable"]["worker-1"]
+    assert (code, error["cause"]) == (4, "key-exchange-time-out"), result
+    assert "MTU" in error["hint"]
 
 
 @pytest.mark.full

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from metalk8s_expand.operations.expansion.step_reasons import AWAITS_RECOVERY
 from tests.lab.hosts import get, is_true, kubectl, lab, on, runner, until
 from tests.lab.snapshots import changes, keeps
 from tests.lab.standalone import expanded, two_workers
@@ -89,8 +90,7 @@ def test_minion_is_reconnected_without_a_deployment(break_it: Any, reason: str) 
 def test_node_with_a_stopped_kubelet_is_not_deployed_again() -> None:
     on(NODE, "systemctl", "stop", "kubelet")
     until("the Node not to be Ready", lambda: not is_true(get("node", NODE), "Ready"), 180)
-    [(step, reason)] = planned()
-    assert (step, "does not deploy it" in reason) == ("verify", True)
+    assert planned() == [("verify", AWAITS_RECOVERY)]
     on(NODE, "systemctl", "start", "kubelet")
     assert added() in (["verify"], [])
     assert planned() == []
