@@ -259,10 +259,12 @@ def test_kubelet_request_is_forbidden(method: str, path: str, body: Any) -> None
 
 
 @pytest.mark.full
+@keeps(expanded)
 def test_node_rewritten_by_kubelet_is_ignored_and_restored() -> None:
     """salt-ssh, the pillar and the plan ignore the values that a kubelet can write.
 
-    The next run restores the declared values.
+    Another version looks like an interrupted upgrade, so a run changes nothing. Without that label,
+    the next run restores the declared values.
     """
     before = get("node", WORKER)["metadata"]
     annotations = {
@@ -289,6 +291,12 @@ def test_node_rewritten_by_kubelet_is_ignored_and_restored() -> None:
     )
     node = json.loads(json.loads(on(WORKER, "salt-call", "--out=json", *arguments).stdout)["local"])
     assert (node["address"], node["roles"]) == ("10.200.0.14", ["node"])
+    code, result, _ = runner("expand", WORKER)
+    assert (code, result["error"]["code"]) == (5, "plan-rejected"), result
+    assert get("node", WORKER)["metadata"]["labels"][f"{PREFIX}version"] == "6.6.6"
+
+    status, text = as_kubelet("PATCH", NODE, {"metadata": {"labels": {f"{PREFIX}version": None}}})
+    assert status == 200, text
     code, plan, _ = runner("plan", WORKER)
     assert code == 0
     [node_plan] = plan["workers"]
