@@ -19,6 +19,7 @@ from tests.lab.hosts import (
     restart_master,
     run_successfully,
     runner,
+    until,
 )
 from tests.lab.imitation import (
     BOTH_VERSIONS,
@@ -41,6 +42,8 @@ NODE = "infra-1"
 API_SERVER = "10.200.0.10"
 # The address of cp-1, on which no API server listens.
 OLD_API_SERVER = "10.200.0.11"
+# A restart of the Salt master creates its Pod from this file.
+SALT_MASTER_MANIFEST = "/etc/kubernetes/static-pods/salt-master.yaml"
 TEMPLATE = "salt/metalk8s/kubernetes/apiserver-proxy/files/apiserver-proxy.conf.j2"
 
 
@@ -64,8 +67,14 @@ def upgrade_cluster(imitation, version):
     on("bootstrap", "tee", "/etc/salt/master.d/zzz-upgrade.conf", stdin=json.dumps(config))
     annotation = f"metalk8s.scality.com/cluster-version={version}"
     kubectl("annotate", "--overwrite", "namespace", "kube-system", annotation)
-    kubectl("label", "--overwrite", "node", "bootstrap", f"metalk8s.scality.com/version={version}")
+    label = f"metalk8s.scality.com/version={version}"
+    kubectl("label", "--overwrite", "node", "bootstrap", label)
+    # A Salt master with another version than the cluster's means that the upgrade is unfinished.
+    relabel = f"s/'{imitation.version}'/'{version}'/"
+    on("bootstrap", "sed", "--in-place", relabel, SALT_MASTER_MANIFEST)
     restart_master(*list_minion_keys())
+    pods = ("pods", "--namespace=kube-system", f"--selector=app=salt-master,{label}")
+    until("the new Pod of the Salt master", lambda: names(get(*pods)))
 
 
 @snapshot(infra_added)
