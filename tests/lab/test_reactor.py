@@ -17,6 +17,7 @@ from tests.lab.hosts import (
     get,
     is_true,
     kill_master,
+    kubectl,
     names,
     on,
     restart_master,
@@ -178,7 +179,13 @@ def follow(run: str) -> None:
 @pytest.mark.full
 @changes(reacting)
 def test_events_for_existing_node_start_no_expansion() -> None:
-    before = reports()
+    def read_queue() -> str:
+        queue = ("configmap", "metalk8s-expand-queue", "--namespace=kube-system")
+        return kubectl("get", *queue, "--ignore-not-found", "--output=json")
+
+    before, queue_before = reports(), read_queue()
     send([{"node": SENDER}] * 10)
+    # The request may be gone before it is seen, but it leaves a new resource version.
+    until("the request to be stored", lambda: read_queue() != queue_before, 120)
     until("the request to be worked off", lambda: not requests(), 300)
     assert reports() == before
