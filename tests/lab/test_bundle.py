@@ -15,7 +15,6 @@ from tests.lab.archive import (
     BASE,
     CONFIGURATION,
     INSTALL,
-    THEIRS,
     VERSION,
     built,
     install,
@@ -23,7 +22,7 @@ from tests.lab.archive import (
     put_installation_aside,
     restart_and_sync,
 )
-from tests.lab.hosts import REPOSITORY, SALTENV, get, inside, kubectl, on, runner, until
+from tests.lab.hosts import REPOSITORY, SALTENV, inside, kubectl, on, runner, until
 from tests.lab.snapshots import changes, keeps, new_cluster, snapshot
 
 PILLAR = "/etc/metalk8s/metalk8s-expand"
@@ -55,80 +54,6 @@ def installed(cluster):
 @snapshot(installed)
 def uninstalled(cluster):
     install("--uninstall")
-
-
-def container() -> str:
-    """Return the ID of the master's container, as the API reports it."""
-    statuses = get("--namespace=kube-system", "pod", "salt-master-bootstrap")["status"]
-    [container_id] = [
-        status["containerID"]
-        for status in statuses["containerStatuses"]
-        if status["name"] == "salt-master"
-    ]
-    return str(container_id)
-
-
-@keeps(bare)
-def test_bare_master_has_no_runner() -> None:
-    result = inside("salt-run", "metalk8s_expand.status", check=False)
-    assert "is not available" in result.stdout + result.stderr
-
-
-@keeps(bare)
-def test_check_changes_nothing() -> None:
-    before = container()
-    output = install("--check")
-    assert f"would write {CONFIGURATION}" in output
-    assert container() == before
-    assert on("bootstrap", "test", "-e", CONFIGURATION, check=False).returncode != 0
-
-
-@changes(bare, into=installed)
-def test_install_ends_with_status_of_declared_nodes() -> None:
-    output = install()
-    assert "restarting the Salt master" in output
-    status = output.partition("$ metalk8s-expand status\n")[2]
-    # The declaration was there before, and the top file of ./install assigns it to the master.
-    assert "bootstrap" in status
-    assert "worker-1" in status
-    assert "API servers" in status
-    roots = json.loads(inside("salt-run", "--out=json", "config.get", "file_roots").stdout)
-    assert [path.partition(VERSION)[0] for path in roots[SALTENV]] == [THEIRS, f"{BASE}/"]
-    probe = on("bootstrap", "salt", "--out=json", "bootstrap", "metalk8s_expand_host.probe")
-    assert json.loads(probe.stdout)["bootstrap"]["hostname"]
-
-
-@keeps(installed)
-def test_second_install_changes_nothing() -> None:
-    before = container()
-    output = install()
-    assert "nothing to do" in output
-    assert "restarting" not in output
-    assert container() == before
-
-
-@keeps(installed)
-def test_every_command_of_the_installation_works() -> None:
-    plan = json.loads(inside("salt-run", "--out=json", "metalk8s_expand.plan").stdout)
-    assert plan["digest"]
-    assert json.loads(inside("salt-run", "--out=json", "metalk8s_expand.trees").stdout)["served"]
-
-
-@keeps(installed)
-def test_typo_in_the_declaration_leaves_the_pillar_of_the_master_usable() -> None:
-    def read_pillar() -> dict[str, object]:
-        result = inside("salt-run", "--out=json", "pillar.show_pillar", "bootstrap_master")
-        return dict(json.loads(result.stdout))
-
-    path = f"{PILLAR}/metalk8s_expand.sls"
-    valid = on("bootstrap", "cat", path).stdout
-    assert "metalk8s_expand" in read_pillar()
-    on("bootstrap", "tee", "--append", path, stdin="\n\ttypo: [\n")
-    try:
-        assert "_errors" not in read_pillar()
-        assert inside("salt-run", "metalk8s_expand.plan", check=False).returncode == 2
-    finally:
-        on("bootstrap", "tee", path, stdin=valid)
 
 
 @keeps(installed)

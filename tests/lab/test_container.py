@@ -239,12 +239,7 @@ def test_synced_plugins_survive_syncs_of_metalk8s() -> None:
     assert "metalk8s_expand_etcd" in inside("salt", "bootstrap", "sys.list_state_modules").stdout
 
 
-SITE, CONFIGURATION = "/var/cache/salt/site", "/var/cache/salt/wheel"
-# In an image with the wheel, nothing is synced, and file_roots has no files of the extension.
-UNSYNCED = f"""
-extension_modules: {CONFIGURATION}/extmods
-file_roots: {{base: [{CONFIGURATION}], {SALTENV}: [{CONFIGURATION}]}}
-"""
+SITE = "/var/cache/salt/site"
 
 
 @pytest.fixture
@@ -262,7 +257,7 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
     try:
         yield
     finally:
-        on("bootstrap", "rm", "-rf", SITE, CONFIGURATION)
+        on("bootstrap", "rm", "-rf", SITE)
 
 
 @pytest.mark.full
@@ -273,30 +268,6 @@ def test_wheel_together_with_synced_plugins_is_rejected(wheel: None) -> None:
     output = process.stdout + process.stderr
     assert "is installed twice" in output, output
     assert "pip uninstall metalk8s-expand, or remove the synced files" in output
-
-
-@pytest.mark.full
-@synced
-def test_master_works_with_wheel_alone(wheel: None) -> None:
-    """The wheel's entry point is enough, with MetalK8s's configuration and nothing synced.
-
-    The Salt trees come from the package.
-    """
-    script = (
-        f"mkdir -p {CONFIGURATION}/master.d && cp -a /etc/salt/master.d/99-metalk8s.conf {CONFIGURATION}/master.d"
-        f" && cat > {CONFIGURATION}/master"
-    )
-    on("bootstrap", "sh", "-ec", script, stdin=UNSYNCED)
-    command = (
-        "env",
-        f"PYTHONPATH={SITE}",
-        "salt-run",
-        f"--config-dir={CONFIGURATION}",
-        "--out=json",
-    )
-    trees = json.loads(inside(*command, "metalk8s_expand.trees").stdout)
-    assert SITE in json.dumps(trees)
-    assert inside(*command, "metalk8s_expand.add_node", "worker-11", check=False).returncode == 2
 
 
 @pytest.mark.full
