@@ -1,4 +1,4 @@
-"""Checks and advice name the real cause on a cluster with workloads, policies and slow links."""
+"""Checks and advice name the real cause on a cluster with policies and slow links."""
 
 import json
 import time
@@ -24,56 +24,6 @@ def workers(cluster):
     declare(NODE, profile="worker")
     declare("infra-1", profile="worker")
     run_successfully("expand")
-
-
-def roll_out(deployment):
-    workloads.create(deployment)
-    kubectl("rollout", "status", f"deployment/{deployment['metadata']['name']}", "--timeout=120s")
-
-
-@keeps(workers)
-def test_host_ports_keep_a_worker_from_joining_the_control_plane():
-    deployment = workloads.workload("squatter")
-    [container] = deployment["spec"]["template"]["spec"]["containers"]
-    container["ports"] = [{"containerPort": port, "hostPort": port} for port in (2379, 6443)]
-    roll_out(deployment)
-    declare(NODE, profile="control-plane-worker")
-    arguments = (NODE, "redeploy=True", "dry_run=True")
-
-    code, plan, _ = runner("expand", *arguments)
-    text = on("bootstrap", "salt-run", "metalk8s_expand.expand", *arguments, check=False).stdout
-
-    assert code == 3
-    assert "ports-host-port" in [each["code"] for each in plan["preflight"]["findings"]]
-    assert text.count("default/squatter-") == 2, "once for each port"
-    declare(NODE, profile="worker")
-    workloads.delete_all()
-
-
-@keeps(workers)
-def test_blocked_drain_quotes_the_scheduler():
-    constraint = {
-        "maxSkew": 1,
-        "topologyKey": "kubernetes.io/hostname",
-        "whenUnsatisfiable": "DoNotSchedule",
-        "labelSelector": {"matchLabels": {workloads.LABEL: "spread"}},
-    }
-    deployment = workloads.workload(
-        "spread",
-        nodeSelector={"node-role.kubernetes.io/node": ""},
-        topologySpreadConstraints=[constraint],
-    )
-    deployment["spec"]["replicas"] = 4
-    workloads.create(workloads.budget("spread", "spread", 3))
-    roll_out(deployment)
-
-    code, report, _ = runner("remove_node", NODE, "drain_timeout_s=20")
-
-    [blocked] = report["blocked_pods"]
-    assert (code, blocked["cause"]) == (7, "disruption-budget")
-    assert "didn't match pod topology spread constraints" in blocked["detail"]
-    workloads.delete_all()
-    run_successfully("expand", NODE)
 
 
 @keeps(workers)

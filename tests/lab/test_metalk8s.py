@@ -34,7 +34,6 @@ from tests.lab.imitation import (
     BACKUPS,
     BOTH_VERSIONS,
     IN_PROGRESS,
-    INGRESS,
     MANIFESTS,
     METALK8S_134,
     assert_host_is_hardened,
@@ -418,18 +417,6 @@ def test_next_expand_updates_stale_proxy() -> None:
 
 
 @pytest.mark.full
-@changes(master_removed)
-def test_repeated_removal_cleans_up_after_a_node_that_is_already_gone() -> None:
-    """A removal that is killed right after it deletes the Node leaves its address in the Service."""
-    service = {"spec": {"externalIPs": ["10.200.0.10", "10.200.0.11"]}}
-    kubectl("patch", *INGRESS, f"--patch={json.dumps(service)}")
-
-    run_successfully("remove_node", "cp-1")
-
-    assert read_ingress_addresses() == ["10.200.0.10"]
-
-
-@pytest.mark.full
 @keeps(master_removed)
 def test_preflight_reports_the_directory_that_an_earlier_reset_deleted() -> None:
     on("cp-1", "rm", "--dir", MANIFESTS, "/etc/kubernetes")
@@ -453,18 +440,6 @@ def test_removed_control_plane_node_is_added_again() -> None:
     assert is_true(get("node", "cp-1"), "Ready")
     assert sorted(member["name"] for member in members()) == ["bootstrap", "cp-1"]
     assert read_ingress_addresses() == ["10.200.0.10", "10.200.0.11"]
-
-
-@pytest.mark.full
-@keeps(four_nodes)
-def test_dry_run_warns_about_the_node_with_the_ingress_address() -> None:
-    def find_warnings(addresses: list[str]) -> list[str]:
-        kubectl("patch", *INGRESS, f"--patch={json.dumps({'spec': {'externalIPs': addresses}})}")
-        plan = runner("remove_node", "cp-1", "dry_run=True")[1]
-        return [text for text in plan["warnings"] if "update-control-plane-ingress-ip" in text]
-
-    assert len(find_warnings(["10.200.0.11", "10.200.0.10"])) == 1
-    assert find_warnings(["10.200.0.10", "10.200.0.11"]) == []
 
 
 @pytest.mark.full

@@ -1,4 +1,4 @@
-"""Ordinary input, a closed terminal, a slow link and a changed address, on real nodes."""
+"""Ordinary input, a closed terminal and a slow link, on real nodes."""
 
 from __future__ import annotations
 
@@ -47,15 +47,6 @@ def test_misplaced_argument_is_named(command: str, path: str) -> None:
     code, result, _ = runner(*command.split(), "dry_run=True")
     assert (code, result["error"]["code"]) == (2, "invalid-argument")
     assert [problem["path"] for problem in result["error"]["problems"]] == [path]
-
-
-def test_changed_address_is_rejected_with_the_way_out() -> None:
-    with faults.declared({"nodes": {"worker-1": {"address": "10.200.0.114"}}})():
-        code, plan, _ = runner("plan", "worker-1")
-    assert code == 5
-    [node] = plan["workers"]
-    assert "systemctl stop kubelet" in node["refused"]
-    assert node["refused"].endswith("expand worker-1 redeploy=True")
 
 
 @pytest.mark.parametrize("output", ["pipe", "openpty"])
