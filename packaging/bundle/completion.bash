@@ -9,8 +9,12 @@ _metalk8s_expand() {
     local candidates="${!arguments[*]} --help --version"
     local word words
 
+    if [[ $current == [a-z]*-* ]]; then
+        candidates=${candidates//_/-}
+    fi
     read -ra words <<<"${line%"$current"}"
     for word in "${words[@]:1}"; do
+        word=${word//-/_}
         if [[ ${arguments[$word]+known} ]]; then
             candidates="${arguments[$word]} --help --out=json"
             break

@@ -108,7 +108,7 @@ def main(arguments: Sequence[str]) -> int:
 
     position = find_function(arguments)
     if any(option in arguments for option in HELP_OPTIONS):
-        print(OVERVIEW if position is None else FUNCTION_HELP[arguments[position]])
+        print(OVERVIEW if position is None else FUNCTION_HELP[parse_function(arguments[position])])
         return 0
     if position is None:
         print(OVERVIEW, file=sys.stderr)
@@ -121,8 +121,14 @@ def asks_for_version(arguments: Sequence[str]) -> bool:
     if "--version" not in arguments:
         return False
     position = arguments.index("--version")
-    follows_function = any(word in FUNCTION_HELP for word in arguments[:position])
+    follows_function = any(map(parse_function, arguments[:position]))
     return not (follows_function and starts_with_value(arguments[position + 1 :]))
+
+
+def parse_function(word: str) -> str:
+    """Return the function that a word names, with hyphens or underscores, or an empty string."""
+    name = word.replace("-", "_")
+    return name if name in FUNCTION_HELP else ""
 
 
 def find_function(arguments: Sequence[str]) -> Optional[int]:
@@ -132,7 +138,7 @@ def find_function(arguments: Sequence[str]) -> Optional[int]:
     """
     may_be_value = False
     for position, word in enumerate(arguments):
-        if word in FUNCTION_HELP:
+        if parse_function(word):
             return position
         is_option = word.startswith("-")
         if not is_option and not may_be_value:
@@ -146,7 +152,7 @@ def find_function(arguments: Sequence[str]) -> Optional[int]:
 
 def build_runner_command(arguments: Sequence[str], position: int) -> List[str]:
     """Return the salt-run command, with ``--dry-run`` and the like turned into ``name=value``."""
-    function = arguments[position]
+    function = parse_function(arguments[position])
     before, leading = extract_arguments(function, arguments[:position])
     after, trailing = extract_arguments(function, arguments[position + 1 :])
     converted = leading + trailing

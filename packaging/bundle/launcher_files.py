@@ -62,6 +62,7 @@ Add, replace and remove the nodes of a MetalK8s cluster. This command runs
 salt-run {runner}.FUNCTION, or another Salt program, in the Salt master's
 container. It takes salt-run's options, such as --out=json and -l debug.
 Write arguments as --dry-run --max-parallel 3, or dry_run=True max_parallel=3.
+A function's name may have hyphens too: remove-node is remove_node.
 
 {functions}
 

@@ -102,7 +102,16 @@ def test_help_of_a_function_has_its_arguments_and_examples(host, words):
     assert "salt-run" not in text
 
 
-@pytest.mark.parametrize("word", ["remove-node", "Remove_Node", "metalk8s_expand.remove_node"])
+@pytest.mark.parametrize("function", [name for name in api_runner.FUNCTIONS if "_" in name])
+def test_function_with_hyphens_has_the_same_help(host, function):
+    expected = host.run(function, "--help")
+
+    assert expected[0] == 0
+    assert host.run(function.replace("_", "-"), "--help") == expected
+    assert host.run("help", function.replace("_", "-")) == expected
+
+
+@pytest.mark.parametrize("word", ["remove-nodes", "Remove_Node", "metalk8s_expand.remove_node"])
 def test_unknown_function_is_rejected_with_a_suggestion(host, word):
     code, stdout, stderr = host.run(word, "plan")
 
@@ -218,6 +227,9 @@ class TestInTheContainer:
             ("plan --preflight w-1 --profile worker", "plan preflight=True profile=worker w-1"),
             ("expand --force --plan=", "expand force=True plan="),
             ("expand --preflight", "expand preflight=True"),
+            ("--dry-run remove-node w-1", "remove_node dry_run=True w-1"),
+            ("add-node w-1 --version 134.0.0", "add_node version=134.0.0 w-1"),
+            ("check-ssh add-node", "check_ssh add-node"),
         ],
     )
     def test_options_become_arguments(self, host, typed, passed):
@@ -326,6 +338,8 @@ class TestInTheContainer:
         ("--out=json remove_node force=True dr", ["drain_timeout_s=", "dry_run=True"]),
         ("add_node w-1 add", ["address="]),
         ("remove_node w-1 --dr", ["--drain-timeout-s", "--dry-run"]),
+        ("remove-", ["remove-node"]),
+        ("remove-node w-1 --dr", ["--drain-timeout-s", "--dry-run"]),
         ("status --no", ["--no-certificates"]),
         ("salt-key rep", []),
     ],
