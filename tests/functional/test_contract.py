@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import json
 import os
-import re
 import shutil
 import subprocess
 import sys
@@ -20,6 +19,7 @@ import pytest
 
 from metalk8s_expand.cluster.config.check_names import CHECK_NAMES
 from metalk8s_expand.cluster.nodes.roles import PROFILES
+from metalk8s_expand.platform.code_meanings import MEANINGS
 from metalk8s_expand.platform.ssh.failures import HINTS
 from metalk8s_expand.runs.steps import StepName
 from tests import extension, releases
@@ -98,7 +98,7 @@ def current(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     interface["sls"] = sorted(sls)
     interface["values"] = {
         "checks": sorted(CHECK_NAMES),
-        "error_codes": list_documented_error_codes(),
+        "error_codes": sorted(MEANINGS),
         "profiles": sorted(PROFILES),
         "ssh_causes": sorted(HINTS),
         "steps": sorted(name.value for name in StepName),
@@ -108,14 +108,6 @@ def current(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
         path.parent.mkdir(exist_ok=True)
         path.write_text(json.dumps(interface, indent=1, sort_keys=True) + "\n")
     return interface
-
-
-def list_documented_error_codes() -> list[str]:
-    reference = (ROOT / "docs" / "reference.md").read_text()
-    listing = reference.partition("Most errors have a more specific code:")[2].partition("\n\n")[0]
-    codes = re.findall(r"`([a-z0-9-]+)`", listing)
-    assert "node-not-found" in codes
-    return codes
 
 
 def list_keys(
