@@ -24,6 +24,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
 DOCS = ROOT / "docs"
+GENERATED_PAGES = ("errors.md", "reference.md")
 SITUATIONS = (
     "on blank hosts",
     "on the expanded cluster",
@@ -105,7 +106,7 @@ class Block:
 
 def pages(top: Path = DOCS) -> list[Path]:
     """Return the pages of the manual that are written by hand."""
-    return [path for path in sorted(top.glob("*.md")) if path.name != "reference.md"]
+    return [path for path in sorted(top.glob("*.md")) if path.name not in GENERATED_PAGES]
 
 
 def blocks(top: Path = DOCS) -> Iterator[Block]:

@@ -9,6 +9,10 @@ from pathlib import Path
 import pytest
 
 from docs import generate
+from docs.generator import errors
+from docs.generator.reference import PAGE
+from metalk8s_expand.cluster.config.check_names import CHECK_NAMES
+from metalk8s_expand.cluster.nodes.roles import PROFILES, format_label_key
 from tests.documented import DOCS, ROOT, SITUATIONS, Command, blocks, steps
 from tests.recorded import problems
 
@@ -52,6 +56,32 @@ def test_links_point_to_existing_pages_and_headings() -> None:
 def test_readme_links_to_every_page() -> None:
     text = README.read_text(encoding="utf-8")
     assert [page.name for page in DOCS.glob("*.md") if f"(docs/{page.name})" not in text] == []
+
+
+def test_table_of_profiles_matches_the_code() -> None:
+    text = (DOCS / "declare.md").read_text(encoding="utf-8").partition("\n| Profile |")[2]
+    rows = [line.split("|")[1:4] for line in text.partition("\n\n")[0].splitlines()[2:]]
+    documented = {
+        name.strip(" `"): (
+            set(re.findall(r"\w+", roles)),
+            set(map(format_label_key, re.findall(r"\w+", taints))),
+        )
+        for name, roles, taints in rows
+    }
+
+    assert documented == {
+        name: (set(profile.roles), {taint.key for taint in profile.taints})
+        for name, profile in PROFILES.items()
+    }
+
+
+@pytest.mark.heavy
+def test_page_of_errors_has_one_line_for_a_code(generated: dict[Path, str]) -> None:
+    table = generated[errors.PAGE].partition("\n## Classes")[0]
+    codes = re.findall(r"^\| `([\w-]+)` \| \S", table, re.MULTILINE)
+
+    assert len(codes) == len(set(codes))
+    assert {"host-down", "host-is-on", "internal-error", "deployment", *CHECK_NAMES} <= set(codes)
 
 
 def test_every_block_of_commands_is_run_or_tested_or_says_why_not() -> None:
@@ -143,4 +173,4 @@ def test_reference_shows_the_example_of_a_state_as_yaml(reference: str) -> None:
 
 @pytest.fixture
 def reference(generated: dict[Path, str]) -> str:
-    return generated[generate.PAGE]
+    return generated[PAGE]

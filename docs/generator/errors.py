@@ -1,0 +1,93 @@
+"""Render ``docs/errors.md``."""
+
+from __future__ import annotations
+
+import ast
+import re
+from collections.abc import Iterator
+
+from docs.generator.checks import describe_requirement
+from docs.generator.markdown import GENERATED_NOTICE, format_table
+from docs.generator.source import LIBRARY, ROOT, parse_file
+from metalk8s_expand.cluster.config.check_names import CHECK_NAMES
+from metalk8s_expand.operations.preflight import deployment_checks
+from metalk8s_expand.platform.code_meanings import MEANINGS
+from metalk8s_expand.platform.ssh.failures import HINTS
+
+PAGE = ROOT / "docs" / "errors.md"
+HEAD = f"""\
+# Errors
+
+{GENERATED_NOTICE}
+
+[Codes](#codes) · [Classes](#classes) · [SSH failures](#ssh-failures) ·
+[Exit codes](recover.md#exit-codes)
+"""
+
+
+def render_page() -> str:
+    return "\n".join([HEAD, _codes(), _classes(), _ssh()])
+
+
+def _codes() -> str:
+    meanings = {
+        **MEANINGS,
+        # A finding without a code of its own has the name of its check.
+        **{name: _describe_finding(name) for name in CHECK_NAMES},
+        deployment_checks.CHECK: "A prepared host fails the deployment's own checks.",
+        "CHECK-internal-error": "The preflight check CHECK has a bug. Please report it.",
+    }
+    introduction = (
+        "With `--out=json`, every error, problem, refusal, warning, note, follow-up and preflight"
+        " finding has a `code`. Programs should use it, because the wording of messages can change."
+    )
+    rows = [(f"`{code}`", meanings[code]) for code in sorted(meanings, key=str.lower)]
+    return f"## Codes\n\n{introduction}\n\n{format_table(('Code', 'Meaning'), rows)}"
+
+
+def _describe_finding(check: str) -> str:
+    return f"A preflight check did not pass. It requires that {describe_requirement(check)}"
+
+
+def _classes() -> str:
+    codes, retries, rows = {"Exception": "1"}, {"Exception": "no"}, []
+    for path in dict.fromkeys([LIBRARY / "platform" / "errors.py", *sorted(LIBRARY.rglob("*.py"))]):
+        for item in ast.walk(parse_file(path)):
+            base = (
+                ast.unparse(item.bases[0]) if isinstance(item, ast.ClassDef) and item.bases else ""
+            )
+            if not isinstance(item, ast.ClassDef) or item.name.startswith("_") or base not in codes:
+                continue
+            if base == "Exception" and item.name != "ExpandError":
+                continue  # Such a class never leaves its module.
+            values = dict(_assigned(item))
+            codes[item.name] = values.get("retcode", codes[base])
+            retries[item.name] = {"True": "yes", "False": "no"}.get(
+                values.get("retry", ""), retries[base]
+            )
+            code = f"`{ast.literal_eval(values['code'])}`" if "code" in values else ""
+            rows.append((codes[item.name], f"`{item.name}`", code, retries[item.name]))
+    rows.sort(key=lambda row: int(row[0]))
+    introduction = (
+        "An error's `type` is its class. It has the general code if no specific one applies."
+        " *Retry* says whether the same command may succeed later without any change."
+    )
+    table = format_table(("Exit code", "Class", "General code", "Retry"), rows)
+    return f"## Classes\n\n{introduction}\n\n{table}"
+
+
+def _assigned(item: ast.ClassDef) -> Iterator[tuple[str, str]]:
+    for line in item.body:
+        if isinstance(line, ast.AnnAssign) and line.value is not None:
+            yield ast.unparse(line.target), ast.unparse(line.value)
+        elif isinstance(line, ast.Assign):
+            yield ast.unparse(line.targets[0]), ast.unparse(line.value)
+
+
+def _ssh() -> str:
+    rows = [
+        (f"`{cause}`", re.sub(r"\{(\w+)\}", lambda name: name[1].upper(), str(hint)))
+        for cause, hint in HINTS.items()
+    ]
+    text = "In the JSON output, the `cause` of an SSH error is one of these."
+    return f"## SSH failures\n\n{text}\n\n{format_table(('Cause', 'Fix'), rows)}"
