@@ -86,7 +86,7 @@ _EXAMPLES = {
 TREES = {
     **{name: Tree(files) for name, files in _EXAMPLES.items()},
     **{f"{name}, earlier top": Tree(files, {}, True) for name, files in _EXAMPLES.items()},
-    # With an earlier top file, Salt 3002 needs the context: see the limits in docs/reference.md.
+    # With an earlier top file, Salt 3002 needs the context: see the limits in docs/declare.md.
     "nested import without context": Tree(
         {"top": assign("b"), "a": IMPORT, "b": "{% from 'a.sls' import d %}\nb: {{ d | json }}"}
     ),

@@ -413,7 +413,7 @@ def _suggest_policy() -> str:
     return (
         f"if a network policy denies traffic by default, allow TCP {pods.PORT} between the Pods of"
         f" the namespace {pods.NAMESPACE}, and their DNS queries; see 'The Pod test' in"
-        f" {locate_document('docs/reference.md')}. Otherwise"
+        f" {locate_document('docs/health.md')}. Otherwise"
         " check the logs of kube-proxy and CoreDNS"
     )
 
