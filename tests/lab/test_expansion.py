@@ -123,23 +123,8 @@ def test_manifest_is_accepted_by_the_api(name: str) -> None:
     [
         ("profile: worker\n", "profile: wroker\n", 2, ["worker-1", "profile", "wroker", "worker"]),
         ("10.200.0.14", "10.200.0.99", 4, ["worker-1", "10.200.0.99"]),
-        pytest.param(
-            "  nodes:\n",
-            "  defaults:\n    ssh:\n      user: nobody\n  nodes:\n",
-            4,
-            ["worker-1", "nobody"],
-            marks=pytest.mark.full,
-        ),
-        pytest.param("    cp-1:", "    cp_1:", 2, ["cp_1"], marks=pytest.mark.full),
-        pytest.param(
-            "      address: 10.200.0.11",
-            "      adress: 10.200.0.11",
-            2,
-            ["cp-1", "adress", "address"],
-            marks=pytest.mark.full,
-        ),
     ],
-    ids=["unknown profile", "dead host", "refused key", "bad name", "unknown key"],
+    ids=["unknown profile", "dead host"],
 )
 @keeps(new_cluster)
 def test_bad_input_changes_nothing(

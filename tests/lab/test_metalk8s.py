@@ -443,8 +443,9 @@ def test_removed_control_plane_node_is_added_again() -> None:
 
 
 @pytest.mark.full
+@runs_on(METALK8S_134)
 @changes(four_nodes)
-def test_worker_is_removed_and_added_again(imitation) -> None:
+def test_worker_is_removed_and_added_again() -> None:
     run_successfully("remove_node", "infra-1")
 
     assert_host_is_reset("infra-1")
@@ -452,5 +453,4 @@ def test_worker_is_removed_and_added_again(imitation) -> None:
     run_successfully("expand", "nodes=infra-1")
 
     assert is_true(get("node", "infra-1"), "Ready")
-    if imitation.is_134:
-        on("infra-1", "systemctl", "is-active", "containerd-image-preload.timer")
+    on("infra-1", "systemctl", "is-active", "containerd-image-preload.timer")

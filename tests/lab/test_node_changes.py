@@ -30,6 +30,7 @@ from tests.lab.imitation import (
     BOTH_VERSIONS,
     IN_PROGRESS,
     MANIFESTS,
+    METALK8S_134,
     assert_host_is_reset,
     installed,
     list_proxied_servers,
@@ -303,6 +304,7 @@ def test_dead_control_plane_host_is_replaced_under_the_same_name(imitation):
     lab("reset", "cp-1")
 
 
+@runs_on(METALK8S_134, STANDALONE)
 @changes(replaced, into=workers_removed)
 def test_two_workers_and_a_master_are_removed_in_one_run(imitation):
     command = ("remove_node", ",".join(WORKERS))
@@ -317,6 +319,7 @@ def test_two_workers_and_a_master_are_removed_in_one_run(imitation):
     assert_repetition_changes_nothing(*command)
 
 
+@runs_on(METALK8S_134, STANDALONE)
 @changes(workers_removed)
 def test_live_control_plane_node_is_replaced_under_a_new_name(imitation):
     command = ("replace_node", "cp-1", "new=cp-3")

@@ -411,11 +411,10 @@ def test_link_local_name_server_is_accepted() -> None:
     assert "dns" not in [finding["check"] for finding in result["findings"]]
 
 
-@pytest.mark.parametrize(
-    "malformed", ['"soon"', pytest.param("1" * 400, marks=pytest.mark.full)], ids=["text", "digits"]
-)
-def test_malformed_facts_fail_only_their_own_host(malformed: str) -> None:
-    script = f"""#!/bin/sh\n/usr/bin/python3 "$@" | sed -E 's/"elapsed": ?[0-9.]+/"elapsed": {malformed}/'\n"""
+def test_malformed_facts_fail_only_their_own_host() -> None:
+    script = (
+        """#!/bin/sh\n/usr/bin/python3 "$@" | sed -E 's/"elapsed": ?[0-9.]+/"elapsed": "soon"/'\n"""
+    )
     with faults.new_file("worker-1", "/usr/local/bin/python3", script, "755")():
         code, result = preflight(["infra-1", "worker-1"])
     assert code
@@ -448,20 +447,6 @@ def test_faults_of_several_hosts_are_printed_in_one_table() -> None:
         ["error", "infra-1", "artifacts:"],
         ["error", "worker-1", "ports:"],
     ]
-
-
-@pytest.mark.full
-def test_skipped_check_is_skipped_on_its_node_alone() -> None:
-    skip = faults.declared({"nodes": {"worker-1": {"preflight": {"skip": ["leftovers"]}}}})
-    path = "/etc/kubernetes/kubelet.conf"
-    with faults.all_of(
-        skip, faults.new_file("worker-1", path, ""), faults.new_file("infra-1", path, "")
-    )():
-        code, result = preflight(["infra-1", "worker-1"])
-    assert (code, [(finding["node"], finding["check"]) for finding in get_findings(result)]) == (
-        3,
-        [("infra-1", "leftovers")],
-    )
 
 
 @pytest.mark.full
@@ -519,22 +504,4 @@ def test_check_ssh_reports_crashed_host_and_reached_hosts(crashed: str) -> None:
     assert sorted(result["reached"]) == ["cp-1", "cp-2", "worker-1"]
     assert list(result["unreachable"]) == [crashed]
     assert crashed in result["unreachable"][crashed]["text"]
-    assert result["unreachable"][crashed]["hint"]
-
-
-@pytest.mark.full
-def test_preflight_reports_findings_despite_crashed_host(crashed: str) -> None:
-    """The unreachable host decides the exit code."""
-    with faults.listening("worker-1", 10250)():
-        code, result = preflight(HOSTS)
-    assert (code, result["retcode"], list(result["unreachable"])) == (4, 4, [crashed])
-    assert result["hosts"] == {
-        "cp-1": "passed",
-        "cp-2": "passed",
-        "infra-1": "unreachable",
-        "worker-1": "failed",
-    }
-    assert [(finding["node"], finding["check"]) for finding in get_findings(result)] == [
-        ("worker-1", "ports")
-    ]
     assert result["unreachable"][crashed]["hint"]

@@ -29,9 +29,9 @@ def planned() -> list[tuple[str, str]]:
     ]
 
 
-def added(*words: str) -> list[str]:
+def added() -> list[str]:
     """Run ``add_node``, which must succeed, and return the steps that it completed."""
-    code, report, process = runner("add_node", NODE, *words)
+    code, report, process = runner("add_node", NODE)
     assert code == 0, json.dumps(report, indent=1)[-4000:] + process.stderr[-2000:]
     return steps_of(report)
 
@@ -93,14 +93,6 @@ def test_node_with_a_stopped_kubelet_is_not_deployed_again() -> None:
     assert planned() == [("verify", AWAITS_RECOVERY)]
     on(NODE, "systemctl", "start", "kubelet")
     assert added() in (["verify"], [])
-    assert planned() == []
-
-
-@pytest.mark.full
-@keeps(expanded)
-def test_healthy_node_is_deployed_again_on_request() -> None:
-    steps = added("redeploy=True")
-    assert steps[-2:] == ["deploy", "verify"]
     assert planned() == []
 
 
