@@ -129,7 +129,7 @@ def configmap(key: str, value: str, version: str | None = None) -> dict[str, Any
     return {"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": {"value": value}}
 
 
-def prepare(client: Client, worker: Worker) -> None:
+def set_up(client: Client, worker: Worker) -> None:
     """Create the namespace and the keys while the API may still be starting.
 
     Raise ``TimeoutError`` with the last reason after 120 seconds.
@@ -161,7 +161,7 @@ def main() -> int:
     with arguments.log.open("a", encoding="utf-8") as file:
         log = Log(file)
         first_server, address = next(iter(servers.items()))
-        prepare(
+        set_up(
             Client(address, PORT, tls),
             Worker("first", first_server, Client(address, PORT, tls), log, True),
         )

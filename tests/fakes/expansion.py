@@ -72,7 +72,7 @@ class FakeSite:
         for patch in (
             mock.patch.object(running_jobs, "list_runners", return_value=[]),
             mock.patch.object(operation, "Orchestrations", return_value=self.jobs),
-            mock.patch.object(salt_ssh, "prepare_salt_ssh"),
+            mock.patch.object(salt_ssh, "create_shared_files"),
             mock.patch.object(verification, "find_unreachable_kubelets", return_value={}),
         ):
             patches.enter_context(patch)

@@ -139,7 +139,7 @@ def jobs_of(patches: ExitStack) -> Callable[[RunnerCalls], FakeOrchestrations]:
         jobs = FakeOrchestrations(runner.clock, runner.cluster.deployed)
         for owner, name, value in (
             (operation, "Orchestrations", jobs),
-            (salt_ssh, "prepare_salt_ssh", None),
+            (salt_ssh, "create_shared_files", None),
             (host_reset, "apply_action", ([], [])),
             (discovery, "read_master_key", LIVES["master_key"]),
             (discovery, "find_api_server_problems", []),

@@ -178,7 +178,7 @@ def _join_network(descriptor: int) -> None:
         raise OSError(ctypes.get_errno(), "cannot enter the network namespace")
 
 
-def _prepare(tree: Path, platform_python: str, version: str, programs: str) -> None:
+def _set_up(tree: Path, platform_python: str, version: str, programs: str) -> None:
     """Mount the overlay, add the files of a MetalK8s bootstrap host, and chroot into it."""
     _call("mount", "--make-rprivate", "/")
     _call("mount", "-t", "tmpfs", "none", "/mnt")
@@ -338,7 +338,7 @@ def _main() -> int:
         version = (STATE / "version").read_text()
         print("node/boot" if f"={version}" in " ".join(sys.argv) else "")
         return 0
-    _prepare(Path(sys.argv[2]), *sys.argv[3:])
+    _set_up(Path(sys.argv[2]), *sys.argv[3:])
     _run_kubelet()
     return 0
 

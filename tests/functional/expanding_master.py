@@ -74,7 +74,7 @@ class ExpandingMaster:
 
     def run(self, *args: str, **kwargs: Any) -> ProcessResult:
         """Run ``salt-run`` without a terminal."""
-        return run_forked(self._master, *args, prepare=fake_cluster.install, **kwargs)
+        return run_forked(self._master, *args, set_up=fake_cluster.install, **kwargs)
 
     def label(self, name: str) -> str | None:
         """Return the version label of a Node."""

@@ -38,14 +38,14 @@ _SERVER.set_forkserver_preload(
 
 
 def run_forked(
-    master: SaltMaster, *args: str, prepare: Callable[[], None] | None = None, **kwargs: Any
+    master: SaltMaster, *args: str, set_up: Callable[[], None] | None = None, **kwargs: Any
 ) -> ProcessResult:
-    """Run ``salt-run`` with these arguments. The new process calls ``prepare`` first."""
+    """Run ``salt-run`` with these arguments. The new process calls ``set_up`` first."""
     command = master.salt_run_cli(timeout=masters.LIMIT_S)
     argv = command.cmdline(*args, **kwargs)
     with tempfile.TemporaryDirectory() as directory:
         outputs = [Path(directory, name) for name in ("stdout", "stderr")]
-        process = _SERVER.Process(target=_main, args=(argv, outputs, prepare), name="MainProcess")
+        process = _SERVER.Process(target=_main, args=(argv, outputs, set_up), name="MainProcess")
         process.start()
         process.join(masters.LIMIT_S)
         code = process.exitcode
@@ -56,14 +56,14 @@ def run_forked(
     return ProcessResult(returncode=code, stdout=stdout, stderr=stderr, data=data, cmdline=argv)
 
 
-def _main(argv: list[str], outputs: list[Path], prepare: Callable[[], None] | None) -> None:
+def _main(argv: list[str], outputs: list[Path], set_up: Callable[[], None] | None) -> None:
     for stream, path in zip((sys.stdout, sys.stderr), outputs, strict=True):
         with path.open("w") as file:
             os.dup2(file.fileno(), stream.fileno())
     # Salt's own processes must start as they do on a master.
     multiprocessing.set_start_method("fork", force=True)
     sys.argv = argv
-    if prepare:
-        prepare()
+    if set_up:
+        set_up()
     with salt_loaders.cache_module_searches():
         salt.scripts.salt_run()

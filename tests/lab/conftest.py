@@ -64,7 +64,7 @@ def cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
     items = [item for item in request.session.items if item.path.parent == HERE]
     later = [_get_usage(item) for item in items[items.index(request.node) + 1 :]]
     with mock.patch.dict(ENVIRONMENT, usage.cluster.settings):
-        SHARED_LAB.prepare(usage, later)
+        SHARED_LAB.set_up(usage, later)
         yield usage.cluster
 
 

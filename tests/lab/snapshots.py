@@ -91,7 +91,7 @@ class SharedLab:
         # A state that did not survive one reboot is built again instead of being saved again.
         self._unsavable: set[Snapshot] = set()
 
-    def prepare(self, usage: Usage, later: Sequence[Usage]) -> None:
+    def set_up(self, usage: Usage, later: Sequence[Usage]) -> None:
         """Bring the lab to the state that a test needs. ``later`` describes the remaining tests."""
         cluster = usage.cluster
         if cluster != self._cluster:

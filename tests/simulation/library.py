@@ -137,7 +137,7 @@ def _list_shortcuts():
     yield client, "ThreadPoolExecutor", lambda max_workers: nullcontext(SimpleNamespace(map=map))
     yield os, "fsync", lambda descriptor: None
     yield capacity, "find_deployment_limit", lambda opts, wanted: None
-    yield salt_ssh, "prepare_salt_ssh", lambda opts: None
+    yield salt_ssh, "create_shared_files", lambda opts: None
     yield host_reset, "_thin_directories", {}
     yield verification, "find_unreachable_kubelets", lambda addresses: {}
 

@@ -65,7 +65,7 @@ def run(cluster, marks, failing=(), is_kept=False, is_sorted=True):
     if is_sorted:
         usages.sort(key=lambda usage: usage.sort_key)
     for position, usage in enumerate(usages):
-        lab.prepare(usage, usages[position + 1 :])
+        lab.set_up(usage, usages[position + 1 :])
         assert cluster.disk == [step.name for step in usage.start.lineage]
         if position in failing:
             cluster.disk.append("damage")
@@ -119,8 +119,8 @@ def test_snapshot_that_cannot_be_built_is_tried_once_and_spares_the_others():
 
     for error in (AssertionError, pytest.fail.Exception):
         with pytest.raises(error):
-            lab.prepare(broken, [other])
-    lab.prepare(other, [])
+            lab.set_up(broken, [other])
+    lab.set_up(other, [])
 
     assert cluster.calls.count("build broken") == 1
     assert cluster.disk == ["new_cluster", "expanded", "removed"]
@@ -135,7 +135,7 @@ def test_snapshot_that_does_not_survive_a_reboot_fails_one_test(method):
     with mock.patch.object(cluster, method, side_effect=TimeoutError):
         for _ in range(5):
             try:
-                lab.prepare(usage, [usage])
+                lab.set_up(usage, [usage])
             except TimeoutError:
                 failures += 1
                 lab.record_failure()

@@ -128,12 +128,12 @@ class Expand:
         )
 
     def execute(self, run: RunContext, settings: Settings) -> Iterator[OperationResult]:
-        prepared = workflow.prepare_expansion(
+        planned = workflow.plan_expansion(
             run, settings, self.request, self.options, self.select_plan
         )
-        result = workflow.execute_expansion(prepared)
+        result = workflow.execute_expansion(planned)
         if self.request.options.redeploy and not result.report.ok:
-            remaining = _omit_finished_deployments(self.request, prepared.plan, result.report)
+            remaining = _omit_finished_deployments(self.request, planned.plan, result.report)
             command = build_resume_command(remaining, self.options)
             result = result.with_details({"command": command.text})
         yield result

@@ -93,8 +93,8 @@ class RemoveNode:
         )
 
     def execute(self, run: RunContext, settings: Settings) -> Iterator[OperationResult]:
-        prepared = workflow.prepare_removal(run, settings, self.request, self.confirmed_plan)
-        yield workflow.execute_removal(prepared)
+        planned = workflow.plan_removal(run, settings, self.request, self.confirmed_plan)
+        yield workflow.execute_removal(planned)
 
 
 def _may_have_etcd_role(ctx: CommandContext, settings: Settings, name: str) -> bool:

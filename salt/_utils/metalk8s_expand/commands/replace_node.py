@@ -148,5 +148,5 @@ class ReplaceNode:
 
     def execute(self, run: RunContext, settings: Settings) -> Iterator[OperationResult]:
         started = run.clock.now()
-        plan = workflow.prepare_replacement(run, settings, self.request, self.approved_plan)
+        plan = workflow.plan_replacement(run, settings, self.request, self.approved_plan)
         yield from workflow.execute_replacement(run, settings, plan, started)

@@ -53,7 +53,7 @@ class Restarts:
             if failures == MAX_FAILURES:
                 return
             unready = retry_on_conflict(
-                partial(self._prepare, name), TimeLimit(API_TIMEOUT_S, run.clock)
+                partial(self._mark_restarting, name), TimeLimit(API_TIMEOUT_S, run.clock)
             )
             if unready is None:
                 return
@@ -103,7 +103,7 @@ class Restarts:
         )
         return label_with_node("proxy-restart-unrecovered", name, message)
 
-    def _prepare(self, name: str) -> Collection[str] | None:
+    def _mark_restarting(self, name: str) -> Collection[str] | None:
         """Annotate a Node and return its unready Pods. Return None if a restarted node is down."""
         kube = self._run.cluster.kube
         recent = map(kube.node, list(self._restarted)[-WATCHED_RESTARTS:])

@@ -174,7 +174,7 @@ def deploy_node(expansion: Expansion, node: NodeSpec) -> Task[None]:
     if is_prepared and (preparation := adjustments.preparation):
         no_ops += preparation.repeated
     if adjustments.etcd_join:
-        yield from _prepare_etcd_member(expansion, node, adjustments.etcd_join)
+        yield from _set_up_etcd_member(expansion, node, adjustments.etcd_join)
     if node.is_etcd and node_plan.traits.manages_etcd_member:
         journal.record_host_learner(node.name, etcd_members.format_peer_url(node.address))
     if node_plan.role_change.added:
@@ -221,7 +221,7 @@ def _record_success(expansion: Expansion, node: NodeSpec) -> None:
             unmark_stale(expansion.run.cluster.kube, [node.name])
 
 
-def _prepare_etcd_member(expansion: Expansion, node: NodeSpec, etcd_join: EtcdJoin) -> Task[None]:
+def _set_up_etcd_member(expansion: Expansion, node: NodeSpec, etcd_join: EtcdJoin) -> Task[None]:
     """Get etcd and the host ready for the member that the deployment is about to start.
 
     A learner left by an earlier run is promoted or removed first. If the node then has no member,

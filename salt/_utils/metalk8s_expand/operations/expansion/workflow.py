@@ -1,6 +1,6 @@
-"""Add nodes within an open run: ``prepare_expansion``, and then ``execute_expansion``.
+"""Add nodes within an open run: ``plan_expansion``, and then ``execute_expansion``.
 
-Preparing changes no node or host.
+Planning changes no node or host.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
-class PreparedExpansion:
+class PlannedExpansion:
     """An expansion that has passed its checks, and has not run a step yet."""
 
     expansion: Expansion
@@ -77,13 +77,13 @@ class PreparedExpansion:
     cluster_before: ClusterStateData | None
 
 
-def prepare_expansion(
+def plan_expansion(
     run: RunContext,
     settings: Settings,
     request: ExpandRequest,
     options: ExpandOptions,
     select_plan: SelectPlan | None = None,
-) -> PreparedExpansion:
+) -> PlannedExpansion:
     """Check the cluster, plan, and check the hosts. Raise if the expansion must not start.
 
     ``select_plan``, if given, reduces the computed plan to the part that is to be run.
@@ -108,13 +108,13 @@ def prepare_expansion(
         usable = select_usable_nodes(expansion, plan, options.skip_failed, started)
         ensure_job_cache_has_space(run, usable)
     names = request.selection.resolve(settings)
-    return PreparedExpansion(expansion, plan, usable, names, cluster_before)
+    return PlannedExpansion(expansion, plan, usable, names, cluster_before)
 
 
 def adopt_preview(
     run: RunContext, settings: Settings, options: ExpandOptions, approved: ExpansionPreview
-) -> PreparedExpansion:
-    """Prepare an expansion from a plan that this run has already made and checked."""
+) -> PlannedExpansion:
+    """Set up an expansion from a plan that this run has already made and checked."""
     plan = approved.plan
     expansion = Expansion.create(run, settings, options)
     record_plan_notes(expansion, plan, [*approved.warnings, *list_host_warnings(approved.hosts)])
@@ -122,23 +122,23 @@ def adopt_preview(
         run.progress.step(node.name, StepName.CHECK_SSH, StepState.STARTED)
     expansion.record_host_checks(plan, approved.hosts)
     names = (*(node_plan.name for node_plan in plan.nodes), *plan.unchanged)
-    return PreparedExpansion(expansion, plan, plan, names, cluster_before=None)
+    return PlannedExpansion(expansion, plan, plan, names, cluster_before=None)
 
 
-def execute_expansion(prepared: PreparedExpansion) -> OperationResult:
+def execute_expansion(planned: PlannedExpansion) -> OperationResult:
     """Create or update the Nodes, reconnect minions, deploy, verify and uncordon.
 
     An error before the first change is raised. Later errors are part of the result.
     """
-    expansion = prepared.expansion
-    plan = prepared.plan
+    expansion = planned.expansion
+    plan = planned.plan
     run = expansion.run
     run.ensure_not_stopped()
     for name in plan.unrecorded_successes:
         # This node's deployment succeeded after the run that started it had exited. Record that
         # now, because the master's job cache expires after a day.
         run.journal.clear_unfinished(name)
-    changing = select_nodes_to_change(expansion, prepared.usable)
+    changing = select_nodes_to_change(expansion, planned.usable)
     ensure_no_other_operation(run, changing)
     expansion.leftover_learners = {
         name: url for name, url in plan.learners.items() if name not in run.busy
@@ -150,7 +150,7 @@ def execute_expansion(prepared: PreparedExpansion) -> OperationResult:
     expansion.monitors_pod_network = plan.pod_network is not None
     take_snapshot_if_needed(expansion, changing)
     with expansion.phases.measure(PhaseName.SALT_SSH):
-        prepare_salt_ssh(run, changing)
+        create_salt_ssh_files(run, changing)
     run.progress.set_node_count(len(changing.nodes))
     if not plan.is_empty:
         run.journal.update_checks(due=[COREDNS])
@@ -161,17 +161,17 @@ def execute_expansion(prepared: PreparedExpansion) -> OperationResult:
     schedule(expansion, changing.without(changing.deploying))
     canary.deploy_nodes(expansion, changing.only(changing.deploying))
 
-    check_cluster = partial(run_final_checks, expansion, plan, prepared.names)
-    finish_run(expansion, prepared.usable, already_unready, check_cluster)
-    result = _build_result(prepared)
+    check_cluster = partial(run_final_checks, expansion, plan, planned.names)
+    finish_run(expansion, planned.usable, already_unready, check_cluster)
+    result = _build_result(planned)
     if result.report.ok:
         forget_verified(run, plan)
     return result
 
 
-def _build_result(prepared: PreparedExpansion) -> OperationResult:
-    expansion = prepared.expansion
-    plan = prepared.plan
+def _build_result(planned: PlannedExpansion) -> OperationResult:
+    expansion = planned.expansion
+    plan = planned.plan
     is_stopped = bool(expansion.run.stop_requested())
     follow_up: list[FollowUpData] = []
     with expansion.attempt("the check for follow-up work"):
@@ -188,7 +188,7 @@ def _build_result(prepared: PreparedExpansion) -> OperationResult:
         "changes": summary["changes"],
     }
     return OperationResult(
-        report, plan.is_empty, expansion.phases.as_list(), details, prepared.cluster_before
+        report, plan.is_empty, expansion.phases.as_list(), details, planned.cluster_before
     )
 
 
@@ -346,11 +346,11 @@ def take_snapshot_if_needed(expansion: Expansion, plan: Plan) -> None:
     run.lock.check()
 
 
-def prepare_salt_ssh(run: RunContext, plan: Plan) -> None:
+def create_salt_ssh_files(run: RunContext, plan: Plan) -> None:
     """Create salt-ssh's shared files up front, so that concurrent deployments do not race for them.
 
     Only MetalK8s's deployment uses salt-ssh, and not for a prepared host.
     """
     if any(each.traits.uses_salt_ssh and not each.is_prepared for each in plan.nodes):
         with run.keep_alive():
-            salt_ssh.prepare_salt_ssh(run.cluster.opts)
+            salt_ssh.create_shared_files(run.cluster.opts)

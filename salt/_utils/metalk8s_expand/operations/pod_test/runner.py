@@ -250,7 +250,7 @@ class PodTest:
         return (yield from self._test_with_peers(name, peers))
 
     def _wait_for_admission(self, name: str) -> Task[None]:
-        """Prepare the namespace. Raise the API's error if it does not accept a test Pod."""
+        """Set up the namespace. Raise the API's error if it does not accept a test Pod."""
         kube = self._kube
         if self._namespace_deadline is None:
             timeout = 0.0

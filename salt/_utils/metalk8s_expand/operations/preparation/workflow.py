@@ -63,7 +63,7 @@ def _prepare_all(expansion: Expansion, plan: Plan) -> None:
     # An upgrade may have started while the hosts were checked.
     running_operations.ensure_none_running(run.cluster, run.earlier_jobs)
     with expansion.phases.measure(PhaseName.SALT_SSH):
-        workflow.prepare_salt_ssh(run, plan)
+        workflow.create_salt_ssh_files(run, plan)
     run.progress.set_node_count(len(plan.nodes))
     expansion.plans.update({node_plan.name: node_plan for node_plan in plan.nodes})
     streak = FailureStreak(StepName.PREPARE)

@@ -1,4 +1,4 @@
-"""Remove nodes within an open run: ``prepare_removal``, and then ``execute_removal``.
+"""Remove nodes within an open run: ``plan_removal``, and then ``execute_removal``.
 
 Each step reads the current state before it changes anything. Completed steps are not looked up in a
 saved list: after an interruption, the next run detects them from the state of the cluster.
@@ -47,7 +47,7 @@ PLAN_KIND = "removal"
 
 
 @dataclass(frozen=True)
-class PreparedRemoval:
+class PlannedRemoval:
     """A removal that has passed its checks, and has not run a step yet."""
 
     batch: Batch
@@ -87,12 +87,12 @@ def ensure_approved(
     raise_if_error(find_plan_change(plan, digest, approved, request.single))
 
 
-def prepare_removal(
+def plan_removal(
     run: RunContext,
     settings: Settings,
     request: RemovalRequest,
     confirmed_plan: RemovalPlan | None = None,
-) -> PreparedRemoval:
+) -> PlannedRemoval:
     """Plan the removal. Raise if it must not start, or if it differs from ``confirmed_plan``.
 
     Nothing is changed, except that the jobs of earlier runs on the nodes are killed.
@@ -108,18 +108,18 @@ def prepare_removal(
         plan = _plan_and_check(run, settings, request, confirmed_plan)
     batch = Batch(run, settings, notes=notes, plan=plan)
     batch.phases.record(PhaseName.PLANNING, started)
-    return PreparedRemoval(batch, cluster_before)
+    return PlannedRemoval(batch, cluster_before)
 
 
-def adopt_plan(run: RunContext, settings: Settings, plan: RemovalPlan) -> PreparedRemoval:
-    """Prepare a removal from a plan that this run has already made and checked."""
+def adopt_plan(run: RunContext, settings: Settings, plan: RemovalPlan) -> PlannedRemoval:
+    """Set up a removal from a plan that this run has already made and checked."""
     plan = replace(plan, request=plan.request.without_arrival())
-    return PreparedRemoval(Batch(run, settings, plan=plan), cluster_before=None)
+    return PlannedRemoval(Batch(run, settings, plan=plan), cluster_before=None)
 
 
-def execute_removal(prepared: PreparedRemoval) -> OperationResult:
+def execute_removal(planned: PlannedRemoval) -> OperationResult:
     """Run the steps of ``step_table``, and clean up. Errors are part of the result."""
-    batch = prepared.batch
+    batch = planned.batch
     plan = batch.plan
     single = plan.request.single
     assert plan.request.arriving is None, "the quorum must not depend on a future member"
@@ -161,7 +161,7 @@ def execute_removal(prepared: PreparedRemoval) -> OperationResult:
         details["removed"] = single
     report = batch.build_report(list(results.values()))
     return OperationResult(
-        report, not plan.has_work, batch.phases.as_list(), details, prepared.cluster_before
+        report, not plan.has_work, batch.phases.as_list(), details, planned.cluster_before
     )
 
 

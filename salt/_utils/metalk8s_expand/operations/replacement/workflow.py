@@ -1,4 +1,4 @@
-"""Replace a node within an open run: ``prepare_replacement``, and then ``execute_replacement``.
+"""Replace a node within an open run: ``plan_replacement``, and then ``execute_replacement``.
 
 Both halves run as they were planned at the start. Their steps wait for what they need.
 """
@@ -54,7 +54,7 @@ from metalk8s_expand.runs.result import OperationResult
 HANDOVER_TIMEOUT_S = 30.0
 
 
-def prepare_replacement(
+def plan_replacement(
     run: RunContext,
     settings: Settings,
     request: ReplacementRequest,
@@ -80,7 +80,7 @@ def prepare_replacement(
     if request.old in run.busy and plan.order is not Order.ADD_ONLY:
         # The jobs keep changing the old node until they are killed.
         note = orphaned_jobs.kill_jobs(run, request.old)
-        plan = prepare_replacement(run, settings, request, approved_plan)
+        plan = plan_replacement(run, settings, request, approved_plan)
         return replace(plan, notes=(note,))
     _ensure_new_host_passes(run, settings, plan)
     return plan
@@ -164,9 +164,9 @@ def _add(
     run.ensure_can_continue(f"adding {plan.request.new}")
     options = ExpandOptions(probe=plan.request.options.probe)
     adopt = partial(expansion_workflow.adopt_preview, run, settings, options, plan.addition)
-    prepared = retry_until(_build_wait(plan), adopt, run.clock)
-    prepared.expansion.snapshot = snapshot
-    result = expansion_workflow.execute_expansion(prepared)
+    planned = retry_until(_build_wait(plan), adopt, run.clock)
+    planned.expansion.snapshot = snapshot
+    result = expansion_workflow.execute_expansion(planned)
     if plan.order is Order.REMOVE_FIRST and plan.request.keeps_name and plan.observed.keeps_host:
         tasks = [task for task in result.details["follow_up"] if task["code"] != NEW_DISKS_CODE]
         return result.with_details({"follow_up": tasks})

@@ -23,7 +23,7 @@ class AttemptLimit:
         self._remaining = attempts
         self._build_error = build_error
 
-    def prepare_retry(self, error: ExpandError) -> None:
+    def handle_failure(self, error: ExpandError) -> None:
         self._remaining -= 1
         if self._remaining <= 0:
             raise self._build_error(error) from error
@@ -44,7 +44,7 @@ class TimeLimit:
         self._clock = clock
         self._pause = pause
 
-    def prepare_retry(self, error: ExpandError) -> None:
+    def handle_failure(self, error: ExpandError) -> None:
         remaining_s = self._deadline - self._clock.monotonic()
         if remaining_s <= 0:
             raise error
@@ -64,5 +64,5 @@ def retry_on_conflict(attempt: Callable[[], Result], limit: AttemptLimit | TimeL
         except limit.retried_errors as error:
             if not error.retry:
                 raise
-            limit.prepare_retry(error)
+            limit.handle_failure(error)
             log.debug("retrying a write after %s", error.code)

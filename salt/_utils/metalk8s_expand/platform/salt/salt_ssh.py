@@ -35,7 +35,7 @@ def run(opts: Mapping[str, Any], roster: str, target: str, command: Sequence[str
         return f"salt-ssh returned no result: {result.stdout}\n{result.stderr}"
 
 
-def prepare_salt_ssh(opts: Mapping[str, Any]) -> None:
+def create_shared_files(opts: Mapping[str, Any]) -> None:
     """Create salt-ssh's key and the archives that it sends to every host (thin, modules).
 
     Otherwise, concurrent salt-ssh processes would write them at the same time. One could then
@@ -48,7 +48,7 @@ def prepare_salt_ssh(opts: Mapping[str, Any]) -> None:
     # With this option salt-ssh would rely on the master's maintenance process, which updates the
     # file server only for the master's own processes.
     ssh_opts.pop("__fs_update", None)
-    log.debug("salt-ssh: preparing the roster file, key, thin and modules")
+    log.debug("salt-ssh: creating the roster file, key, thin and modules")
     ensure_roster_file(ssh_opts)
     key = Path(ssh_opts.get("ssh_priv") or Path(ssh_opts["pki_dir"]) / "ssh" / "salt-ssh.rsa")
     if not key.is_file():

@@ -1,4 +1,4 @@
-"""Prepare salt-ssh, and inspect the archive (the thin) that it sends to hosts."""
+"""Set up salt-ssh, and inspect the archive (the thin) that it sends to hosts."""
 
 import importlib.util
 import re

@@ -1,4 +1,4 @@
-"""Prepare the section of the HTML report that shows the cluster before and after the run."""
+"""Build the section of the HTML report that shows the cluster before and after the run."""
 
 from __future__ import annotations
 

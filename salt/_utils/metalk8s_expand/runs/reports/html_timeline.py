@@ -1,4 +1,4 @@
-"""Prepare the timeline section of the HTML report: a Gantt chart of each node's steps.
+"""Build the timeline section of the HTML report: a Gantt chart of each node's steps.
 
 Each row of the chart is called a lane. The critical path is the chain of steps that determined the
 duration of the run.

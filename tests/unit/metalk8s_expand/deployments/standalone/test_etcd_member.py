@@ -615,7 +615,7 @@ class Fenced:
     """A run of epoch 6 on a host where a run of epoch 7 starts at the check of this number, or never."""
 
     def __init__(
-        self, base: Path, clock: Clock, prepare: Callable[[Scenario], None], overtaken_at: int = 0
+        self, base: Path, clock: Clock, set_up: Callable[[Scenario], None], overtaken_at: int = 0
     ) -> None:
         base.mkdir()
         self.epoch = str(base / "expand-epoch")
@@ -624,7 +624,7 @@ class Fenced:
         self.asked = 0
         self.at_the_question: tuple[Any, ...] = ()
         self.events: list[str] = []
-        prepare(self.setting)
+        set_up(self.setting)
         for thing, name in (
             *(
                 (self.setting.files, name)

@@ -438,15 +438,15 @@ class TestMinionContact:
             runner.cluster.salt.answers = {}
             yield 1.0
 
-        prepared: list[Any] = []
+        created: list[Any] = []
         with (
             mock.patch.object(minion_key, "reconnect", reconnect),
-            mock.patch.object(salt_ssh, "prepare_salt_ssh", prepared.append),
+            mock.patch.object(salt_ssh, "create_shared_files", created.append),
         ):
             report = runner.expand()
             [found] = report["nodes"]
             assert [step["name"] for step in found["steps"]] == ["reconnect", "verify"]
-            assert (report["ok"], reached, prepared) == (True, ["w-1"], [])
+            assert (report["ok"], reached, created) == (True, ["w-1"], [])
             assert runner.expand()["unchanged"] is True
 
 

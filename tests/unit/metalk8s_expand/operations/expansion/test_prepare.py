@@ -117,7 +117,7 @@ def test_expand_does_not_repeat_the_preparation(site):
     site.prepare()
     assert read_deployment(site.plan(), "w-1")["prepared"]
 
-    with mock.patch.object(salt_ssh, "prepare_salt_ssh", side_effect=AssertionError):
+    with mock.patch.object(salt_ssh, "create_shared_files", side_effect=AssertionError):
         assert site.expand(plan=digest)["retcode"] == 0
 
     [deployment] = site.deployments_of("w-1")

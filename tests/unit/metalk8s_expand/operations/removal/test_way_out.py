@@ -62,7 +62,7 @@ def find_machine(cluster, name):
     return cluster.ssh.impostors.get(ADDRESSES[name]) or cluster.machine(name)
 
 
-def prepare(cluster, name, host, kubelet_is_alive, node_state, is_declared):
+def set_up(cluster, name, host, kubelet_is_alive, node_state, is_declared):
     """Put the node in this state, and return its own host.
 
     A kubelet that is alive without its host at the address runs at another one.
@@ -117,7 +117,7 @@ def follow_advice(cluster, name, command, result):
 def test_advice_ends_with_the_node_removed(
     cluster, host, kubelet_is_alive, node_state, is_declared, name, first_option
 ):
-    own_host = prepare(cluster, name, host, kubelet_is_alive, node_state, is_declared)
+    own_host = set_up(cluster, name, host, kubelet_is_alive, node_state, is_declared)
     machine = find_machine(cluster, name)
     command = f"salt-run metalk8s_expand.remove_node {name}{first_option}"
     errors = []
@@ -185,7 +185,7 @@ def test_advice_ends_with_several_nodes_removed(
 ):
     hosts = {"w-1": worker_host, "cp-1": master_host}
     for name, host in hosts.items():
-        prepare(cluster, name, host, host == "reachable", "present", is_declared)
+        set_up(cluster, name, host, host == "reachable", "present", is_declared)
     command = "salt-run metalk8s_expand.remove_node w-1,cp-1"
 
     def switch_off(text):
@@ -226,7 +226,7 @@ def test_advice_ends_with_the_node_replaced(
     cluster = create_cluster(tmp_path)
     old_machine = cluster.machine(old)
     scenario = Scenario(old, new, host, moves)
-    command = scenario.prepare(cluster).removesuffix(" force=True")
+    command = scenario.set_up(cluster).removesuffix(" force=True")
     if fault == "a bare Pod":
         cluster.kube.put_pod(pod("bare", ""), old)
     elif fault == "no sshd":
@@ -290,7 +290,7 @@ def test_advice_ends_with_the_declared_roles(
 @pytest.mark.parametrize("host", HOSTS)
 @pytest.mark.parametrize("force", [False, True])
 def test_no_command_is_suggested_that_would_cost_the_quorum(cluster, host, force):
-    prepare(cluster, "cp-1", host, False, "present", True)
+    set_up(cluster, "cp-1", host, False, "present", True)
     cluster.member("cp-2").is_reachable = False
 
     plan = cluster.remove("cp-1", force=force, dry_run=True)
@@ -310,7 +310,7 @@ def test_no_command_is_suggested_that_would_cost_the_quorum(cluster, host, force
     ],
 )
 def test_dead_node_needs_no_manual_work(cluster, host, commands):
-    prepare(cluster, "cp-1", host, False, "present", True)
+    set_up(cluster, "cp-1", host, False, "present", True)
     command = "salt-run metalk8s_expand.remove_node cp-1"
 
     for _ in range(commands - 1):

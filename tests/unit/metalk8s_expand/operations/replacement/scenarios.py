@@ -28,7 +28,7 @@ class Scenario:
     profile: str | None = None
     order: str = "remove-first"
 
-    def prepare(self, cluster):
+    def set_up(self, cluster):
         """Change the hosts and the declaration, and return the command."""
         if self.host == "off":
             cluster.power_off(self.old)

@@ -29,7 +29,7 @@ SAME_NAME = SCENARIOS["live master, new address"]
     ],
 )
 def test_stages_show_the_fault_tolerance(cluster, name, voters_and_failures):
-    plan = cluster.run(f"{SCENARIOS[name].prepare(cluster)} dry_run=True")
+    plan = cluster.run(f"{SCENARIOS[name].set_up(cluster)} dry_run=True")
     stages = [(stage["etcd"]["voters"], stage["etcd"]["failures"]) for stage in plan["stages"]]
     assert stages == voters_and_failures
     assert plan["expansion"]["pending_work"] == {}
@@ -38,13 +38,13 @@ def test_stages_show_the_fault_tolerance(cluster, name, voters_and_failures):
 def test_partly_removed_node_leaves_first(cluster):
     cluster.machine("cp-1").failed = ["cannot stop the API server"]
     assert cluster.call("remove_node", "cp-1")["retcode"] == 8
-    assert cluster.run(f"{NEW_NAME.prepare(cluster)} dry_run=True")["order"] == "remove-first"
+    assert cluster.run(f"{NEW_NAME.set_up(cluster)} dry_run=True")["order"] == "remove-first"
 
 
 def test_old_host_is_found_after_its_annotation_was_overwritten(cluster):
     old_machine = cluster.machine("cp-1")
     cluster.node("cp-1")["metadata"]["annotations"][ssh_annotations.HOST] = SPARE_ADDRESS
-    assert cluster.run(SAME_NAME.prepare(cluster))["retcode"] == 0
+    assert cluster.run(SAME_NAME.set_up(cluster))["retcode"] == 0
     SAME_NAME.check(cluster, old_machine)
 
 
@@ -117,7 +117,7 @@ CHANGES = {
 class TestApproval:
     @pytest.mark.parametrize("change", CHANGES)
     def test_digest_is_rejected_after_a_change(self, cluster, change):
-        command = SAME_NAME.prepare(cluster)
+        command = SAME_NAME.set_up(cluster)
         command += f" plan={cluster.run(f'{command} dry_run=True')['digest']}"
         CHANGES[change](cluster)
         before = cluster.changes
@@ -133,12 +133,12 @@ class TestApproval:
     @pytest.mark.parametrize(("answer", "retcode"), [("yes", 0), ("no", 10)])
     def test_operator_is_asked_once(self, cluster, answer, retcode):
         old_machine = cluster.machine("cp-1")
-        SAME_NAME.prepare(cluster)
+        SAME_NAME.set_up(cluster)
         assert self.confirm(cluster, FakeOperator(answer))["retcode"] == retcode
         assert (len(cluster.operator.asked), old_machine.is_wiped) == (1, answer == "yes")
 
     def test_change_during_the_prompt_is_rejected(self, cluster):
-        SAME_NAME.prepare(cluster)
+        SAME_NAME.set_up(cluster)
         operator = FakeOperator(meddle=lambda: declare_another_host(cluster))
         assert self.confirm(cluster, operator)["error"]["code"] == "plan-changed"
 
@@ -156,7 +156,7 @@ class TestOutput:
     @pytest.mark.parametrize("scenario", [NEW_NAME, SAME_NAME], ids=lambda each: each.order)
     def test_plan_shows_the_halves_in_order_and_ends_with_its_command(self, cluster, scenario):
         cluster.node("cp-1")["metadata"]["labels"]["rack"] = "7"
-        command = scenario.prepare(cluster)
+        command = scenario.set_up(cluster)
         plan = self.show(cluster, f"{command} dry_run=True")
         assert (plan.index("register") < plan.index("retire")) == (scenario is NEW_NAME)
         assert "rack=7" in plan
@@ -168,7 +168,7 @@ class TestOutput:
 
     def test_refused_plan_shows_the_command_that_works(self, cluster):
         cluster.kube.put_pod(pod("bare", ""), "cp-1")
-        plan = self.show(cluster, f"{SAME_NAME.prepare(cluster)} dry_run=True")
+        plan = self.show(cluster, f"{SAME_NAME.set_up(cluster)} dry_run=True")
         assert cluster.run(plan[plan.rindex("salt-run") :])["retcode"] == 0
 
     @pytest.mark.parametrize("keeps_label", [True, False])
@@ -189,7 +189,7 @@ class TestOutput:
         assert "<h3>cp-1</h3>" in page
 
     def test_failure_says_which_node_of_that_name_has_failed(self, cluster):
-        command = SCENARIOS["dead master, new address"].prepare(cluster)
+        command = SCENARIOS["dead master, new address"].set_up(cluster)
         cluster.behaviors["cp-1"] = Behavior(fails_early="no space left")
         report = self.show(cluster, command)
         [row] = [line for line in report.splitlines() if "FAILED in" in line]

@@ -12,7 +12,7 @@ pytestmark = pytest.mark.heavy
 def test_node_is_replaced_once(cluster, name):
     scenario = SCENARIOS[name]
     old_machine = cluster.machine(scenario.old)
-    command = scenario.prepare(cluster)
+    command = scenario.set_up(cluster)
     before = cluster.changes
 
     plan = cluster.run(f"{command} dry_run=True")

@@ -45,41 +45,41 @@ class TestNothingChanges:
     @both_orders
     def test_new_host_fails_the_preflight(self, cluster, scenario):
         cluster.machines[SPARE_ADDRESS].lacks_systemd = True
-        command = scenario.prepare(cluster)
+        command = scenario.set_up(cluster)
         error = refuse(cluster, command)
         assert (error["retcode"], error["commands"]) == (3, [f"{command} dry_run=True"])
 
     @both_orders
     def test_new_host_is_unreachable(self, cluster, scenario):
         cluster.machines[SPARE_ADDRESS].ssh_failure = "time-out"
-        assert refuse(cluster, scenario.prepare(cluster))["code"] == "hosts-unreachable"
+        assert refuse(cluster, scenario.set_up(cluster))["code"] == "hosts-unreachable"
 
     @both_orders
     def test_new_node_has_another_version(self, cluster, scenario):
-        command = scenario.prepare(cluster)
+        command = scenario.set_up(cluster)
         cluster.pillar["nodes"][scenario.new]["version"] = "135.0.0"
         assert refuse(cluster, command)["code"] == "plan-rejected"
 
     @both_orders
     def test_pod_would_be_lost(self, cluster, scenario):
         cluster.kube.put_pod(pod("bare", ""), "cp-1")
-        command = scenario.prepare(cluster)
+        command = scenario.set_up(cluster)
         assert refuse(cluster, command)["commands"] == [f"{command} delete_bare_pods=True"]
 
     @both_orders
     def test_another_member_is_down(self, cluster, scenario):
         cluster.power_off("cp-2")
-        assert refuse(cluster, scenario.prepare(cluster))["retcode"] == 6
+        assert refuse(cluster, scenario.set_up(cluster))["retcode"] == 6
 
     @both_orders
     def test_force_is_given_for_a_live_host(self, cluster, scenario):
-        command = scenario.prepare(cluster)
+        command = scenario.set_up(cluster)
         assert refuse(cluster, f"{command} force=True")["commands"] == [command]
 
     @both_orders
     @pytest.mark.parametrize("is_new_node", [True, False])
     def test_earlier_job_is_still_running(self, cluster, scenario, is_new_node):
-        command = scenario.prepare(cluster)
+        command = scenario.set_up(cluster)
         busy = {scenario.new if is_new_node else "cp-2": "job 44"}
         before = cluster.changes
         with mock.patch.object(exclusive_run, "_wait_for_earlier_jobs", return_value=busy):
@@ -90,7 +90,7 @@ class TestNothingChanges:
     def test_both_halves_have_problems(self, cluster, scenario):
         cluster.kube.put_pod(pod("bare", ""), "cp-1")
         cluster.machines[SPARE_ADDRESS].lacks_systemd = True
-        error = refuse(cluster, scenario.prepare(cluster))
+        error = refuse(cluster, scenario.set_up(cluster))
         assert (error["retcode"], len(error["problems"])) == (3, 2)
 
     def test_dead_host_is_still_declared(self, cluster):
@@ -139,7 +139,7 @@ class TestDeclaredHostIsTheNode:
         assert cluster.changes == before
 
     def test_unhealthy_replacement_is_not_removed(self, cluster):
-        command = SCENARIOS["reinstalled master"].prepare(cluster)
+        command = SCENARIOS["reinstalled master"].set_up(cluster)
         cluster.run(command)
         cluster.stop_kubelet("cp-1")
         cluster.stop("cp-1", ETCD, MINION)
@@ -149,7 +149,7 @@ class TestDeclaredHostIsTheNode:
 
     def test_old_kubelet_that_overwrites_the_node_does_not_make_it_old(self, cluster):
         old_status = copy.deepcopy(cluster.node("cp-1")["status"])
-        command = SCENARIOS["dead master, new address"].prepare(cluster)
+        command = SCENARIOS["dead master, new address"].set_up(cluster)
         cluster.run(command)
         cluster.node("cp-1")["status"] = old_status
         assert refuse(cluster, command)["retcode"] == 5
@@ -170,7 +170,7 @@ class TestFailureHalfway:
     @pytest.mark.parametrize("failure", ["fails_early", "fails_in_highstate"])
     def test_failed_deployment_is_resumed(self, cluster, scenario, failure):
         old_machine = cluster.machine("cp-1")
-        command = scenario.prepare(cluster)
+        command = scenario.set_up(cluster)
         cluster.behaviors[scenario.new] = Behavior(**{failure: "no space left"})
         report = cluster.run(command)
         assert (report["retcode"], report.get("replaced")) == (8, None)
@@ -182,14 +182,14 @@ class TestFailureHalfway:
 
     def test_failed_removal_starts_no_deployment(self, cluster):
         cluster.machine("cp-1").failed = ["cannot stop the kubelet"]
-        assert cluster.run(REMOVE_FIRST.prepare(cluster))["retcode"] == 8
+        assert cluster.run(REMOVE_FIRST.set_up(cluster))["retcode"] == 8
         assert cluster.deployments == []
 
     def test_failed_cleanup_does_not_keep_the_replacement_out(self, cluster):
         old_machine = cluster.machine("cp-1")
         failure = {"state": {"result": False}}
         cluster.minions.on_proxy_reload = lambda name: None if cluster.deployments else failure
-        report = cluster.run(REMOVE_FIRST.prepare(cluster))
+        report = cluster.run(REMOVE_FIRST.set_up(cluster))
         assert report["retcode"] == 8
         REMOVE_FIRST.check(cluster, old_machine)
         assert cluster.run(report["command"])["retcode"] == 0
@@ -206,7 +206,7 @@ class TestFailureHalfway:
                 cluster.machine("cp-1").member_id = 2
 
         cluster.on_tick = take_name
-        report = cluster.run(ADD_FIRST.prepare(cluster))
+        report = cluster.run(ADD_FIRST.set_up(cluster))
         assert (report["retcode"], list_codes(report)[-1]) == (5, "plan-changed")
         assert cluster.machine("cp-1").requests == []
 
@@ -214,7 +214,7 @@ class TestFailureHalfway:
     def test_node_that_took_the_old_name_during_the_host_checks_is_not_removed(
         self, cluster, changed
     ):
-        command = REMOVE_FIRST.prepare(cluster)
+        command = REMOVE_FIRST.set_up(cluster)
         check_hosts = hosts.run_host_preflight
         before = cluster.changes
 
@@ -242,12 +242,12 @@ class TestFailureHalfway:
         # The run sees the request when it next renews its lock, so the cleanup has to take time.
         cluster.minions.can_reload_proxy = lambda name: False
         cluster.on_tick = lambda: "cp-1" in cluster.kube.nodes_by_name or cluster.request_stop()
-        assert cluster.run(REMOVE_FIRST.prepare(cluster))["retcode"] == 10
+        assert cluster.run(REMOVE_FIRST.set_up(cluster))["retcode"] == 10
         assert cluster.deployments == []
 
     def test_key_of_the_old_name_does_not_lead_to_the_new_host(self, cluster):
         scenario = SCENARIOS["reinstalled master, new name"]
-        command = scenario.prepare(cluster)
+        command = scenario.set_up(cluster)
         cluster.run(command)
         cluster.keys.known["cp-1"] = ("minions_pre", "old key")
         assert cluster.run(command)["retcode"] == 0
@@ -257,15 +257,15 @@ class TestFailureHalfway:
 class TestNodeWasDeletedByHand:
     """The blank new host says nothing about the old one."""
 
-    def prepare(self, cluster, scenario):
-        command = scenario.prepare(cluster).removesuffix(" force=True")
+    def set_up(self, cluster, scenario):
+        command = scenario.set_up(cluster).removesuffix(" force=True")
         del cluster.kube.nodes_by_name[scenario.old]
         return command
 
     @pytest.mark.parametrize("name", ["w-1", "cp-1"])
     def test_dead_host_needs_force(self, cluster, name):
         scenario = Scenario(name, name, "off", moves=True)
-        command = self.prepare(cluster, scenario)
+        command = self.set_up(cluster, scenario)
         assert refuse(cluster, command)["retcode"] == 4
         report = cluster.run(cluster.run(f"{command} dry_run=True")["next_command"])
         assert (report["replaced"], report["plan"]["given_up"]) == (name, True)
@@ -273,12 +273,12 @@ class TestNodeWasDeletedByHand:
 
     def test_live_host_is_found_through_its_member(self, cluster):
         old_machine = cluster.machine("cp-1")
-        assert cluster.run(self.prepare(cluster, REMOVE_FIRST))["retcode"] == 0
+        assert cluster.run(self.set_up(cluster, REMOVE_FIRST))["retcode"] == 0
         REMOVE_FIRST.check(cluster, old_machine)
 
     @pytest.mark.parametrize("option", ["", " force=True"])
     def test_live_host_without_an_address_is_not_abandoned(self, cluster, option):
-        command = self.prepare(cluster, Scenario("w-1", "w-1", "live", moves=True)) + option
+        command = self.set_up(cluster, Scenario("w-1", "w-1", "live", moves=True)) + option
         assert refuse(cluster, command)["code"] == "node-is-alive"
         assert cluster.run(f"{command} dry_run=True")["next_command"] is None
 
@@ -286,7 +286,7 @@ class TestNodeWasDeletedByHand:
 @pytest.mark.parametrize("is_registered", [False, True])
 def test_key_and_learner_of_a_failed_attempt_on_a_reinstalled_host(cluster, is_registered):
     scenario = SCENARIOS["dead master, new address"]
-    command = scenario.prepare(cluster)
+    command = scenario.set_up(cluster)
     cluster.call("remove_node", "cp-1", force=True)
     if is_registered:
         assert "error" not in cluster.call("register", "cp-1")
@@ -298,7 +298,7 @@ def test_key_and_learner_of_a_failed_attempt_on_a_reinstalled_host(cluster, is_r
 
 def test_abandoned_host_is_wiped_when_it_registers_again(cluster):
     old_machine, node = cluster.machine("w-1"), copy.deepcopy(cluster.node("w-1"))
-    cluster.run(SCENARIOS["dead worker, new name and address"].prepare(cluster))
+    cluster.run(SCENARIOS["dead worker, new name and address"].set_up(cluster))
     node["metadata"]["annotations"] = {}
     cluster.kube.nodes_by_name["w-1"] = node
     old_machine.boot()
@@ -309,7 +309,7 @@ def test_abandoned_host_is_wiped_when_it_registers_again(cluster):
 def test_template_of_a_dead_node_at_another_address_is_another_machine(cluster):
     template = {"names": ["w-1"], "machine_id": cluster.machine("w-1").machine_id}
     cluster.machines[SPARE_ADDRESS].facts.update(template)
-    command = Scenario("w-1", "w-1", "off", moves=True).prepare(cluster)
+    command = Scenario("w-1", "w-1", "off", moves=True).set_up(cluster)
     assert cluster.run(command)["replaced"] == "w-1"
 
 
@@ -399,13 +399,13 @@ def test_report_has_the_time_of_the_host_checks(cluster, scenario):
         return []
 
     with mock.patch.object(hosts, "run_deployment_checks", check_slowly):
-        report = cluster.run(scenario.prepare(cluster))
+        report = cluster.run(scenario.set_up(cluster))
     steps = [step for node in report["nodes"] for step in node["steps"]]
     assert [round(step["elapsed"]) for step in steps if step["name"] == HOST_CHECKS] == [7]
 
 
 def test_report_names_the_job_that_was_killed(cluster):
-    command = ADD_FIRST.prepare(cluster)
+    command = ADD_FIRST.set_up(cluster)
     with mock.patch.object(
         exclusive_run, "_wait_for_earlier_jobs", return_value={"cp-1": "job 44"}
     ):

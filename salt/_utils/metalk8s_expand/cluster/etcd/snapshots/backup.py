@@ -86,7 +86,7 @@ def predict_failure(settings: SnapshotSettings, members: Sequence[Member]) -> Pr
         existing = storage.nearest_existing()
         file_names = []
         if existing.directory == storage.directory:
-            storage.prepare(create=True)
+            storage.ensure_usable(create=True)
             file_names = storage.list_names()
         _ensure_snapshot_would_fit(existing, cluster_id, size, snapshot_policy.SPARE_BYTES)
         if settings.copy_to:
@@ -123,7 +123,7 @@ def take_snapshot(
     cluster_id = sources[0].cluster_id
 
     storage = SnapshotDirectory(settings.directory, "directory")
-    storage.prepare(create=True)
+    storage.ensure_usable(create=True)
     storage.remove(snapshot_policy.select_partial_files(storage.list_names(), cluster_id))
     name = snapshot_policy.format_snapshot_name(cluster_id, run_id)
     snapshot = _verify_existing(storage, name)
@@ -360,7 +360,7 @@ def _open_copy_directory(
     ``earlier`` lists the file names of the previous snapshots, oldest first.
     """
     destination = SnapshotDirectory(settings.copy_to or "", "copy_to")
-    destination.prepare(create=False)
+    destination.ensure_usable(create=False)
     if destination.is_on_same_filesystem(storage):
         raise PreflightError(
             f"{destination.directory} is on the same file system as {settings.directory}, "

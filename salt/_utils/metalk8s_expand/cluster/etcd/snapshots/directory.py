@@ -38,7 +38,7 @@ class SnapshotDirectory:
         # name it.
         self.setting = setting
 
-    def prepare(self, create: bool) -> None:
+    def ensure_usable(self, create: bool) -> None:
         """Check that the directory exists.
 
         With ``create``, create it if needed and check that other users cannot replace its files.
