@@ -34,7 +34,6 @@ from metalk8s_expand.cluster.etcd.client import Credentials, Etcd
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.deployments.metalk8s.proxies import READ_FUNCTION
 from metalk8s_expand.deployments.metalk8s.proxy_reload import RELOAD_FUNCTION
-from metalk8s_expand.operations.expansion import operation
 from metalk8s_expand.operations.expansion.planning import host_conflicts, node_diagnosis
 from metalk8s_expand.operations.preflight import hosts
 from metalk8s_expand.operations.preflight.findings import PreflightResult
@@ -50,6 +49,7 @@ from metalk8s_expand.platform.salt.minions import GATHER_JOB_TIMEOUT_S, RESPONSE
 from metalk8s_expand.platform.salt.pillar.compilation import read_declared_pillar
 from metalk8s_expand.platform.salt.pillar.overlay import PillarOverlay
 from metalk8s_expand.platform.salt.saltenv import ORCHESTRATION
+from metalk8s_expand.platform.ssh.client import SshClient
 from metalk8s_expand.platform.ssh.scripts import ScriptResult
 from metalk8s_expand.platform.ssh.target import Target
 from tests.fakes.inventories import LIVES
@@ -114,6 +114,9 @@ class BenchmarkContext(FakeMinionsContext):
             nodes = self.kube.nodes(roles.format_label_key(roles.ETCD))
         return build_etcd_client(nodes, credentials)
 
+    def orchestrations(self, declared: int = 0) -> Any:
+        return FakeOrchestrations()
+
 
 class ShortSleepClock(Clock):
     """A clock that shortens sleeps, since fake deployments leave nothing to wait for."""
@@ -129,7 +132,7 @@ class FakeOrchestrations:
     # When the first deployment started, on the monotonic clock.
     first_started: float | None = None
 
-    def __init__(self, opts: Mapping[str, Any], declared: int = 0) -> None:
+    def __init__(self) -> None:
         self._job_ids = itertools.count(1)
 
     def generate_job_id(self) -> str:
@@ -353,9 +356,8 @@ def _fake_hosts() -> Iterator[None]:
             ),
             (host_conflicts, "find_missing_files", _fail_on_unhealthy_nodes),
             (node_diagnosis, "find_missing_files", _fail_on_unhealthy_nodes),
-            (host_reset, "run_script", _respond_to_removal),
+            (SshClient, "run_script", staticmethod(_respond_to_removal)),
             (discovery, "read_master_key", lambda opts: LIVES["master_key"]),
-            (operation, "Orchestrations", FakeOrchestrations),
             (Kube, "request", _divert_test_pods(Kube.request)),
         ):
             stack.enter_context(mock.patch.object(owner, name, value))

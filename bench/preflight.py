@@ -18,6 +18,7 @@ from metalk8s_expand.operations.preflight.checks.context import ClusterFacts, En
 from metalk8s_expand.operations.preflight.hosts import gather_facts_and_check_hosts
 from metalk8s_expand.operations.preflight.ssh import ReachableHost, check_ssh
 from metalk8s_expand.platform.clock import Clock
+from metalk8s_expand.platform.ssh.client import SshClient
 from metalk8s_expand.platform.ssh.target import Target
 
 HOST_COUNT = 100
@@ -59,6 +60,7 @@ def _run_preflight(hosts: SimulatedHosts, targets: Sequence[Target]) -> None:
         {node.name: node for node in nodes}, ssh_timeout=int(DEADLINE_S), ssh_parallel=PARALLELISM
     )
     results = gather_facts_and_check_hosts(
+        SshClient(),
         nodes,
         settings,
         ClusterFacts(endpoints=endpoints),
@@ -73,7 +75,7 @@ def _run_preflight(hosts: SimulatedHosts, targets: Sequence[Target]) -> None:
 
 
 def _check_ssh(targets: Sequence[Target]) -> None:
-    results = check_ssh(targets, DEADLINE_S, PARALLELISM)
+    results = check_ssh(SshClient(), targets, DEADLINE_S, PARALLELISM)
     failures = [result for result in results.values() if not isinstance(result, ReachableHost)]
     if failures:
         raise RuntimeError(f"{len(failures)} hosts failed the check: {failures[0]}")

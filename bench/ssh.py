@@ -20,6 +20,7 @@ from bench.rows import ComparisonRow, time_alternately, time_call
 from bench.sshd import SimulatedHosts, simulate_hosts
 from metalk8s_expand.operations.preflight.ssh import ReachableHost, build_script, check_ssh
 from metalk8s_expand.platform.errors import UnreachableError
+from metalk8s_expand.platform.ssh.client import SshClient
 from metalk8s_expand.platform.ssh.target import Target
 
 HOST_COUNT = 500
@@ -88,7 +89,7 @@ def run_benchmarks() -> Iterator[ComparisonRow]:
 
 
 def _check_reachable_hosts(targets: Sequence[Target]) -> None:
-    results = check_ssh(targets, DEADLINE_S, PARALLELISM)
+    results = check_ssh(SshClient(), targets, DEADLINE_S, PARALLELISM)
     failures = [result for result in results.values() if not isinstance(result, ReachableHost)]
     if failures:
         raise RuntimeError(f"{len(failures)} hosts failed the check: {failures[0]}")
@@ -96,7 +97,7 @@ def _check_reachable_hosts(targets: Sequence[Target]) -> None:
 
 def _check_with_unresponsive_hosts(targets: Sequence[Target]) -> None:
     """Run ``check_ssh``, and verify that the expected number of hosts time out."""
-    results = check_ssh(targets, DEADLINE_S, PARALLELISM).values()
+    results = check_ssh(SshClient(), targets, DEADLINE_S, PARALLELISM).values()
     timed_out = [
         result
         for result in results

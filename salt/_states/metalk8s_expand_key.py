@@ -35,4 +35,4 @@ def accepted(name, timeout=60):
     if __opts__["test"]:
         return minion_key.predict_change(keys, name)
     target = Target.from_roster(name, roster.resolve_entries(__opts__, name)[name])
-    return minion_key.accept(keys, cluster.minions(), target, timeout, Clock())
+    return minion_key.accept(keys, cluster.minions(), cluster.ssh(), target, timeout, Clock())

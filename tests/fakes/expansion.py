@@ -13,11 +13,11 @@ import salt.config
 
 from metalk8s_expand.commands.status import DEPLOY_NODE_SLS_PATH
 from metalk8s_expand.deployments.health import verification
-from metalk8s_expand.operations.expansion import operation
-from metalk8s_expand.operations.preflight import hosts
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.remote import host_facts
-from metalk8s_expand.platform.salt import running_jobs, salt_ssh
+from metalk8s_expand.platform.salt import running_jobs
+from metalk8s_expand.platform.salt.salt_ssh import SaltSsh
+from metalk8s_expand.platform.ssh.client import SshClient
 from metalk8s_expand.platform.ssh.scripts import ScriptResult
 from metalk8s_expand.platform.ssh.target import Target
 from tests.fakes.clock import FakeClock
@@ -34,11 +34,12 @@ def patch_host_facts(patches: ExitStack, facts: dict[str, dict[str, Any]]) -> No
     """Let each host report its entry of ``facts``, by node name. Other hosts are unreachable."""
 
     def run_script(target: Target, script: object, argument: str, timeout: float) -> ScriptResult:
+        assert script is host_facts
         if target.name not in facts:
             raise UnreachableError("no response", node=target.name, cause="time-out")
         return build_script_result(target.name, host_facts, facts[target.name])
 
-    patches.enter_context(mock.patch.object(hosts, "run_script", run_script))
+    patches.enter_context(mock.patch.object(SshClient, "run_script", staticmethod(run_script)))
 
 
 class FakeSite:
@@ -71,8 +72,8 @@ class FakeSite:
         patch_host_facts(patches, self.facts)
         for patch in (
             mock.patch.object(running_jobs, "list_runners", return_value=[]),
-            mock.patch.object(operation, "Orchestrations", return_value=self.jobs),
-            mock.patch.object(salt_ssh, "create_shared_files"),
+            mock.patch.object(FakeCluster, "orchestrations", return_value=self.jobs),
+            mock.patch.object(SaltSsh, "create_shared_files"),
             mock.patch.object(verification, "find_unreachable_kubelets", return_value={}),
         ):
             patches.enter_context(patch)

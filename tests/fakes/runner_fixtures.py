@@ -20,13 +20,13 @@ import metalk8s_expand.commands.preflight  # noqa: F401
 from metalk8s_expand.commands.status import DEPLOY_NODE_SLS_PATH
 from metalk8s_expand.deployments.cluster_wide import saltenv_inspector
 from metalk8s_expand.deployments.metalk8s.adjustments.inspection import Inspection
-from metalk8s_expand.operations.expansion import operation
 from metalk8s_expand.operations.expansion.planning import host_conflicts, node_diagnosis
 from metalk8s_expand.operations.preflight import hosts as preflight_hosts
 from metalk8s_expand.operations.preflight.findings import PreflightResult
 from metalk8s_expand.operations.removal import host_reset
 from metalk8s_expand.operations.removal.planning import discovery
-from metalk8s_expand.platform.salt import running_jobs, salt_ssh
+from metalk8s_expand.platform.salt import running_jobs
+from metalk8s_expand.platform.salt.salt_ssh import SaltSsh
 from metalk8s_expand.platform.ssh import command as ssh_command
 from metalk8s_expand.platform.ssh.diagnosis import build_error
 from metalk8s_expand.platform.ssh.failures import SSHFailure
@@ -138,8 +138,8 @@ def jobs_of(patches: ExitStack) -> Callable[[RunnerCalls], FakeOrchestrations]:
     def fake_deployments(runner: RunnerCalls) -> FakeOrchestrations:
         jobs = FakeOrchestrations(runner.clock, runner.cluster.deployed)
         for owner, name, value in (
-            (operation, "Orchestrations", jobs),
-            (salt_ssh, "create_shared_files", None),
+            (FakeCluster, "orchestrations", jobs),
+            (SaltSsh, "create_shared_files", None),
             (host_reset, "apply_action", ([], [])),
             (discovery, "read_master_key", LIVES["master_key"]),
             (discovery, "find_api_server_problems", []),

@@ -1,4 +1,4 @@
-"""Results of remote scripts, for fakes of ``run_script``."""
+"""Results of remote scripts, for fakes of ``SshClient.run_script``."""
 
 import json
 from types import ModuleType

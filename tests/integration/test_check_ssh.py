@@ -17,6 +17,7 @@ import pytest
 from metalk8s_expand.operations.preflight.ssh import ReachableHost, check_ssh
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.ssh import command, process
+from metalk8s_expand.platform.ssh.client import SshClient
 from metalk8s_expand.platform.ssh.failures import HINTS
 from metalk8s_expand.platform.ssh.target import Target
 from tests.integration.sshd import Server, in_namespace, keygen, trusting
@@ -36,7 +37,7 @@ def server() -> Iterator[Server]:
 
 
 def refused(target: Target, timeout: float = TIMEOUT) -> UnreachableError:
-    error = check_ssh([target], timeout)[target.name]
+    error = check_ssh(SshClient(), [target], timeout)[target.name]
     assert isinstance(error, UnreachableError), error
     assert error.node == target.name
     assert error.cause in HINTS
@@ -48,7 +49,7 @@ def refused(target: Target, timeout: float = TIMEOUT) -> UnreachableError:
 
 
 def test_healthy_host_passes(server: Server) -> None:
-    host = check_ssh([server.target()], TIMEOUT)["w-1"]
+    host = check_ssh(SshClient(), [server.target()], TIMEOUT)["w-1"]
     assert isinstance(host, ReachableHost), host
     assert 0 < host.elapsed < TIMEOUT
     assert host.python >= (3, 10)
@@ -57,12 +58,12 @@ def test_healthy_host_passes(server: Server) -> None:
 
 @pytest.mark.parametrize("user", ["mk-bash", "mk-good"])
 def test_shell_output_on_stderr_is_ignored(server: Server, user: str) -> None:
-    assert isinstance(check_ssh([server.target(user)], TIMEOUT)["w-1"], ReachableHost)
+    assert isinstance(check_ssh(SshClient(), [server.target(user)], TIMEOUT)["w-1"], ReachableHost)
 
 
 def test_host_with_sudo_passes(server: Server) -> None:
     assert isinstance(
-        check_ssh([server.target("mk-sudo", sudo=True)], TIMEOUT)["w-1"], ReachableHost
+        check_ssh(SshClient(), [server.target("mk-sudo", sudo=True)], TIMEOUT)["w-1"], ReachableHost
     )
 
 
@@ -70,7 +71,7 @@ def test_host_with_sudo_passes(server: Server) -> None:
 def test_host_with_ipv6_address_passes(server: Server, host: str) -> None:
     entry = {"host": host, "port": server.port, "user": "mk-good", "priv": str(server.key)}
     target = Target.from_roster("w-1", {**entry, "ssh_options": trusting(server.known_hosts)})
-    assert isinstance(check_ssh([target], TIMEOUT)["w-1"], ReachableHost)
+    assert isinstance(check_ssh(SshClient(), [target], TIMEOUT)["w-1"], ReachableHost)
 
 
 @pytest.mark.parametrize(
@@ -225,7 +226,7 @@ def test_hashed_names_and_aliases_of_known_hosts_match(server: Server, tmp_path:
         check=True,
         timeout=GENEROUS_S,
     )
-    assert isinstance(check_ssh([hashed], TIMEOUT)["w-1"], ReachableHost)
+    assert isinstance(check_ssh(SshClient(), [hashed], TIMEOUT)["w-1"], ReachableHost)
     alias, declared = "metalk8s-expand.w-1", tmp_path / "declared"
     options = (
         "StrictHostKeyChecking=yes",
@@ -234,7 +235,9 @@ def test_hashed_names_and_aliases_of_known_hosts_match(server: Server, tmp_path:
         f"HostKeyAlias={alias}",
     )
     declared.write_text(server.known(server.host_key, alias))
-    assert isinstance(check_ssh([server.target(options=options)], TIMEOUT)["w-1"], ReachableHost)
+    assert isinstance(
+        check_ssh(SshClient(), [server.target(options=options)], TIMEOUT)["w-1"], ReachableHost
+    )
     declared.write_text(server.known(keygen(tmp_path / "other"), alias))
     error = refused(server.target(options=options))
     assert error.cause == "host-key-changed"
@@ -248,7 +251,9 @@ def test_accept_new_stores_host_key_on_first_contact(server: Server, tmp_path: P
         f"UserKnownHostsFile={known}",
         "GlobalKnownHostsFile=/dev/null",
     )
-    assert isinstance(check_ssh([server.target(options=options)], TIMEOUT)["w-1"], ReachableHost)
+    assert isinstance(
+        check_ssh(SshClient(), [server.target(options=options)], TIMEOUT)["w-1"], ReachableHost
+    )
     lookup = subprocess.run(
         ["ssh-keygen", "-F", f"[127.0.0.1]:{server.port}", "-f", known],
         capture_output=True,
@@ -269,7 +274,8 @@ def test_host_behind_jump_host_passes(server: Server) -> None:
     jump = [*server.target().build_ssh_command(), "-W", "%h:%p", "127.0.0.1"]
     proxy_options = (*trusting(server.known_hosts), f"ProxyCommand={' '.join(jump)}")
     assert isinstance(
-        check_ssh([server.target(options=proxy_options)], TIMEOUT)["w-1"], ReachableHost
+        check_ssh(SshClient(), [server.target(options=proxy_options)], TIMEOUT)["w-1"],
+        ReachableHost,
     )
     broken_options = (*trusting(server.known_hosts), "ProxyCommand=/bin/false")
     error = refused(server.target(options=broken_options))
@@ -308,7 +314,7 @@ command.DIAGNOSIS_TIMEOUT_S = 60
 name_server = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
 name_server.bind(("127.0.0.1", 53))
 hosts = [Target("v4", "192.0.2.1"), Target("v6", "2001:db8::1"), Target("name", "host.example")]
-found = check_ssh([*hosts, Target("known", "known.example")], 1.0)
+found = check_ssh(SshClient(), [*hosts, Target("known", "known.example")], 1.0)
 print(json.dumps({name: error.as_dict() for name, error in found.items()}))
 """
     errors = json.loads(in_namespace(setup, code))
@@ -430,7 +436,7 @@ def test_host_with_late_banner_passes(server: Server, listener: Callable[[Serve]
     with mock.patch.object(command, "RETRY_WINDOW_S", 1.0):
         options = (*trusting(server.known_hosts), f"HostKeyAlias=[127.0.0.1]:{server.port}")
         target = server.target(port=listener(relayed(server.port, 1.5)), options=options)
-        assert isinstance(check_ssh([target], TIMEOUT)["w-1"], ReachableHost)
+        assert isinstance(check_ssh(SshClient(), [target], TIMEOUT)["w-1"], ReachableHost)
 
 
 @pytest.mark.full
@@ -453,7 +459,7 @@ def test_unresponsive_hosts_do_not_delay_other_hosts(
             return result
 
         with mock.patch.object(process, "run_program", record):
-            results = check_ssh([*unresponsive, *stuck, *good], 10.0, max_parallel=4)
+            results = check_ssh(SshClient(), [*unresponsive, *stuck, *good], 10.0, max_parallel=4)
         assert list(results) == [target.name for target in (*unresponsive, *stuck, *good)]
         assert {results[target.name].cause for target in unresponsive} == {"banner-time-out"}
         assert {results[target.name].cause for target in stuck} == {"login-time-out"}

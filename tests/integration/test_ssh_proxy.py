@@ -22,6 +22,7 @@ import pytest
 from metalk8s_expand.operations.preflight.ssh import ReachableHost, check_ssh
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.ssh import command
+from metalk8s_expand.platform.ssh.client import SshClient
 from metalk8s_expand.platform.ssh.target import Target
 from tests.integration.sshd import Server, keygen, trusting
 from tests.ports import free_port
@@ -94,7 +95,7 @@ def silent_port() -> Iterator[int]:
 
 
 def fail_login(target: Target, timeout: float = GENEROUS_S) -> UnreachableError:
-    result = check_ssh([target], timeout)[target.name]
+    result = check_ssh(SshClient(), [target], timeout)[target.name]
     assert isinstance(result, UnreachableError), result
     return result
 
@@ -139,7 +140,7 @@ class TestSshdNotReached:
 @pytest.mark.full
 class TestSshdReached:
     def test_healthy_host_passes(self, jump: JumpHost) -> None:
-        assert isinstance(check_ssh([jump.target()], GENEROUS_S)["w-1"], ReachableHost)
+        assert isinstance(check_ssh(SshClient(), [jump.target()], GENEROUS_S)["w-1"], ReachableHost)
 
     @pytest.mark.parametrize(
         ("known_type", "marker", "cause"),
@@ -202,7 +203,7 @@ class TestSshdReached:
 class TestUnreliableProxy:
     def test_slow_proxy_does_not_hide_sshd(self, jump: JumpHost) -> None:
         jump.option = "ProxyCommand=sh -c 'sleep 3; exec ssh -W %h:%p jump'"
-        assert isinstance(check_ssh([jump.target()], GENEROUS_S)["w-1"], ReachableHost)
+        assert isinstance(check_ssh(SshClient(), [jump.target()], GENEROUS_S)["w-1"], ReachableHost)
         assert fail_login(jump.target(user="mk-denied")).cause == "key-refused-or-user-unknown"
         assert fail_login(jump.target(user="mk-stuck"), 10.0).cause == "login-time-out"
 

@@ -13,7 +13,6 @@ import mock
 import salt.utils.args
 
 from metalk8s_expand.cluster.config import settings
-from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.nodes import manifest, roles
 from metalk8s_expand.cluster.nodes.spec import SshSpec
 from metalk8s_expand.cluster.nodes.ssh_annotations import build_annotations
@@ -50,7 +49,7 @@ from tests.simulation.machines import (
 from tests.simulation.master import Master
 from tests.simulation.minions import Keys, Minions
 from tests.simulation.routing import Routing
-from tests.simulation.ssh import Ssh
+from tests.simulation.ssh import SaltSsh, Ssh
 from tests.simulation.storage import Storage
 from tests.simulation.workloads import Workloads
 
@@ -138,6 +137,7 @@ class Cluster:
         self.keys = Keys(self)
         self.minions = Minions(self)
         self.ssh = Ssh(self)
+        self.salt_ssh = SaltSsh(self)
         self.master = Master(self, directory)
         self.install("boot", roles.BOOTSTRAP, roles.MASTER, roles.ETCD)
         self.machine("boot").facts["authority"] = True
@@ -426,7 +426,7 @@ class Cluster:
 
     @property
     def context(self):
-        return ClusterContext(self.opts, self.kube)
+        return library.SimulatedContext(self)
 
     @property
     def api_servers(self):

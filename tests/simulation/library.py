@@ -20,25 +20,21 @@ import mock
 # Importing this runs a program, which a unit test may not do once it has started.
 import salt.state  # noqa: F401
 
-from metalk8s_expand.cluster import context, etcd_snapshot
+from metalk8s_expand.cluster import etcd_snapshot
 from metalk8s_expand.cluster.config import sources
+from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd import client, responses
-from metalk8s_expand.cluster.hosts import minion_key
 from metalk8s_expand.deployments.cluster_wide import saltenv_inspector
 from metalk8s_expand.deployments.health import verification
-from metalk8s_expand.deployments.metalk8s import salt_leftovers
-from metalk8s_expand.deployments.metalk8s.adjustments import inspection, stale_etcd
+from metalk8s_expand.deployments.metalk8s.adjustments import inspection
 from metalk8s_expand.deployments.metalk8s.adjustments.inspection import Inspection
-from metalk8s_expand.operations.expansion import host_watch, operation
-from metalk8s_expand.operations.expansion.planning import node_diagnosis
-from metalk8s_expand.operations.preflight import findings, hosts, peer_ports
-from metalk8s_expand.operations.removal import host_reset, sharing
+from metalk8s_expand.operations.preflight import findings, peer_ports
+from metalk8s_expand.operations.removal import sharing
 from metalk8s_expand.operations.removal.planning import discovery
 from metalk8s_expand.platform import tcp
-from metalk8s_expand.platform.salt import capacity, file_server, job_cache, running_jobs, salt_ssh
+from metalk8s_expand.platform.salt import capacity, file_server, job_cache, running_jobs
 from metalk8s_expand.platform.salt.pillar import compilation
 from metalk8s_expand.platform.salt.states import sls_renderer
-from metalk8s_expand.platform.ssh import key_scan
 from metalk8s_expand.runs.locking import holder, lock
 from metalk8s_expand.runs.reports import storage
 from tests.fakes import salt_loaders
@@ -57,10 +53,33 @@ _NO_INSPECTION = SimpleNamespace(
 GC_THRESHOLD = 50_000
 
 
+class SimulatedContext(ClusterContext):
+    """Hands out the parts of a simulated cluster as its clients."""
+
+    def __init__(self, cluster):
+        super().__init__(cluster.opts, cluster.kube)
+        self._cluster = cluster
+
+    def minions(self, resends=True):
+        return self._cluster.minions
+
+    def keys(self):
+        return self._cluster.keys
+
+    def orchestrations(self, declared=0):
+        return self._cluster.master
+
+    def ssh(self):
+        return self._cluster.ssh
+
+    def salt_ssh(self):
+        return self._cluster.salt_ssh
+
+
 @contextmanager
 def connect(uses_threads=False):
-    """Patch the library. Without threads, a command sends its requests in a fixed order."""
-    replacements = [*_list_clients(), *_list_shortcuts()]
+    """Patch everything else. Without threads, a command sends its requests in a fixed order."""
+    replacements = [*_list_other_systems(), *_list_shortcuts()]
     if not uses_threads:
         replacements += _list_thread_replacements()
     with ExitStack() as patches:
@@ -98,30 +117,15 @@ def _forward(method):
     return call
 
 
-def _provide(part):
-    return lambda *arguments, **keywords: getattr(current.cluster, part)
-
-
-def _list_clients():
+def _list_other_systems():
     yield client.Etcd, "_post", staticmethod(_forward("etcd.post"))
     yield etcd_snapshot, "take_etcd_snapshot", _forward("take_snapshot")
-    yield context, "Minions", _provide("minions")
-    yield context, "Keys", _provide("keys")
-    yield file_server, "Fileserver", _provide("master")
+    yield file_server, "Fileserver", lambda opts: current.cluster.master
     yield running_jobs, "list_runners", _forward("master.list_runners")
     yield running_jobs, "kill", _forward("master.kill_runner")
-    yield host_watch, "ssh_command", SimpleNamespace(run=_forward("ssh.run"))
-    yield salt_ssh, "run", _forward("ssh.run_salt_ssh")
-    yield key_scan, "scan", _forward("ssh.scan_keys")
     yield tcp, "try_connections", _forward("try_connections")
-    yield minion_key, "restart", _forward("ssh.restart_minion")
-    yield minion_key, "read_fingerprint", _forward("ssh.read_fingerprint")
     yield holder, "_read_pid_scope", lambda: ("boot", "pids")
     yield holder, "_read_process_fingerprint", lambda pid: f"boot/pids/1/{current.cluster.calls}"
-    for module in (operation, node_diagnosis):
-        yield module, "Orchestrations", _provide("master")
-    for module in (host_reset, hosts, salt_leftovers, stale_etcd):
-        yield module, "run_script", _forward("ssh.run_script")
     for module in (discovery, verification):
         yield module, "find_api_server_problems", _forward("check_api_server")
     for module in (compilation, sources):
@@ -137,8 +141,6 @@ def _list_shortcuts():
     yield client, "ThreadPoolExecutor", lambda max_workers: nullcontext(SimpleNamespace(map=map))
     yield os, "fsync", lambda descriptor: None
     yield capacity, "find_deployment_limit", lambda opts, wanted: None
-    yield salt_ssh, "create_shared_files", lambda opts: None
-    yield host_reset, "_thin_directories", {}
     yield verification, "find_unreachable_kubelets", lambda addresses: {}
 
 

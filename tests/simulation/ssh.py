@@ -5,11 +5,11 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
-from metalk8s_expand.cluster.hosts.minion_key import PENDING
+from metalk8s_expand.cluster.hosts.minion_key import PENDING, PUBLIC_KEY_PATH, RESTART_COMMAND
 from metalk8s_expand.operations.preflight.checks.facts import FACTS_SCHEMA
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.remote import clear_etcd, host_facts, reset_host
-from metalk8s_expand.platform.salt.fingerprint import compute_fingerprint
+from metalk8s_expand.platform.ssh.command import CommandResult
 from metalk8s_expand.platform.ssh.host_keys import HostKey
 from metalk8s_expand.platform.ssh.key_scan import Scan
 from tests.fakes.scripts import build_script_result
@@ -20,6 +20,8 @@ CHECKS = ("address", "etcd-peers", "leftovers", "machine-id", "ports", "stale-no
 
 
 class Ssh:
+    """Takes the place of ``SshClient``."""
+
     def __init__(self, cluster):
         self._cluster = cluster
         # By address: a machine that SSH reaches instead of the one that the cluster knows there.
@@ -52,20 +54,13 @@ class Ssh:
                 response["uid"] = 0 if target.user == "root" or target.sudo else 1000
         return build_script_result(target.name, script, response)
 
-    def run(self, target, command, timeout):
-        assert command == ["true"]
-        self._run(target, "true", lambda machine: None)
-
-    def run_salt_ssh(self, opts, roster, target, command):
-        def call():
-            machine = self._cluster.machines[target]
-            if not machine.is_on:
-                return "ssh: no route to host"
-            if command[0] == "metalk8s_checks.node":
-                return {"retcode": 1, "stderr": machine.conflict} if machine.conflict else True
-            return ["grains.synced"] if command[0] == "saltutil.sync_grains" else {}
-
-        return self._cluster.send(f"ssh {target} {command[0]}", call)
+    def run(self, target, arguments, timeout=None):
+        name, function = {
+            ("true",): ("true", lambda machine: ""),
+            ("cat", PUBLIC_KEY_PATH): ("cat", lambda machine: machine.minion_key),
+            RESTART_COMMAND: ("restart", self._restart_minion),
+        }[tuple(arguments)]
+        return CommandResult(0, self._run(target, name, function) or "", "", 0.0)
 
     def scan_keys(self, target, timeout):
         def scan():
@@ -74,12 +69,6 @@ class Ssh:
             return Scan(target.host, target.port, "", [key] if machine.is_on else [])
 
         return self._cluster.send(f"ssh {target.host} keyscan", scan)
-
-    def restart_minion(self, target):
-        self._run(target, "restart", self._restart_minion)
-
-    def read_fingerprint(self, target):
-        return self._run(target, "cat", lambda machine: compute_fingerprint(machine.minion_key))
 
     def _run(self, target, command, function, *arguments):
         return self._cluster.send(
@@ -158,6 +147,30 @@ class Ssh:
             return "timed out"
         has_etcd = machine.runs(ETCD) and machine.member_id in self._cluster.etcd.listed
         return "connection refused" if port in (2379, 2380) and not has_etcd else ""
+
+
+class SaltSsh:
+    """Takes the place of the client of the same name."""
+
+    def __init__(self, cluster):
+        self._cluster = cluster
+
+    def run(self, roster, target, command):
+        def call():
+            machine = self._cluster.machines[target]
+            if not machine.is_on:
+                return "ssh: no route to host"
+            if command[0] == "metalk8s_checks.node":
+                return {"retcode": 1, "stderr": machine.conflict} if machine.conflict else True
+            return ["grains.synced"] if command[0] == "saltutil.sync_grains" else {}
+
+        return self._cluster.send(f"ssh {target} {command[0]}", call)
+
+    def create_shared_files(self):
+        """The simulated jobs need no files."""
+
+    def list_thin_directories(self, user):
+        return [f"/var/tmp/.{user}_simulated_salt"]
 
 
 def _read_pinned_keys(target):

@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import mock
 import pytest
 
 from metalk8s_expand.cluster.config import settings
+from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.operations.preflight import hosts
 from metalk8s_expand.operations.preflight.ssh import check_ssh
 from metalk8s_expand.operations.removal import host_reset
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.remote import host_facts
-from metalk8s_expand.platform.ssh.scripts import run_script
+from metalk8s_expand.platform.ssh.client import SshClient
 from tests.fakes.scripts import build_script_result
 from tests.process.metalk8s_expand.conftest import Sshd
 from tests.unit.metalk8s_expand.test_visible_text import HOSTILE, SHOWN, is_clean
@@ -24,16 +23,9 @@ DECLARED = {
 }
 
 
-class World:
-    """A cluster of which only the master's options are used."""
-
-    def __init__(self) -> None:
-        self.opts: dict[str, Any] = {}
-
-
 def test_login_shell_of_host_is_escaped(sshd: Sshd) -> None:
     sshd.force(r"printf '\033[2J\033]0;owned\007' >&2; exit 1")
-    error = check_ssh([sshd.target()], 10.0)["w-1"]
+    error = check_ssh(SshClient(), [sshd.target()], 10.0)["w-1"]
     assert isinstance(error, UnreachableError)
     assert r"\x1b[2J\x1b]0;owned\x07" in str(error)
     assert "\x1b" not in str(error)
@@ -47,10 +39,10 @@ BANNER = r"printf '\033[2J\033]0;owned\007\nforged: line\n' >&2; exit 3"
 def test_stderr_of_preflight_is_escaped(sshd: Sshd) -> None:
     sshd.force(BANNER)
     target = sshd.target()
-    response = run_script(target, host_facts, "", 10.0)
+    response = SshClient().run_script(target, host_facts, "", 10.0)
     # Even if the other checks of SSH find nothing.
     with mock.patch.object(hosts.ssh, "check_ssh", lambda *_: {target.name: None}):
-        error = hosts._diagnose_script_failure(target, response, 10.0)
+        error = hosts._diagnose_script_failure(SshClient(), target, response, 10.0)
         assert r"\x1b[2J\x1b]0;owned\x07\nforged" in error.message
         assert is_clean(error.message)
 
@@ -64,7 +56,7 @@ def test_stderr_of_removal_is_escaped(sshd: Sshd) -> None:
     ):
         node = settings.parse(DECLARED).node("w-1")
         with pytest.raises(UnreachableError) as caught:
-            host_reset.run_action(World(), settings.parse(DECLARED), node, "look")  # type: ignore[arg-type]
+            host_reset.run_action(ClusterContext({}), settings.parse(DECLARED), node, "look")
         assert r"\x1b[2J" in caught.value.message
         assert is_clean(caught.value.message)
 
@@ -78,9 +70,9 @@ def test_host_reset_response_is_escaped(sshd: Sshd) -> None:
     with (
         mock.patch.object(host_reset, "read_master_key", return_value=""),
         mock.patch.object(host_reset, "build_target", lambda *_: sshd.target()),
-        mock.patch.object(host_reset, "run_script", return_value=response),
+        mock.patch.object(SshClient, "run_script", return_value=response),
     ):
         declared = settings.parse(DECLARED)
-        facts = host_reset.run_action(World(), declared, declared.node("w-1"), "look")  # type: ignore[arg-type]
+        facts = host_reset.run_action(ClusterContext({}), declared, declared.node("w-1"), "look")
         assert (facts["machine_id"], facts["names"], facts["traces"]) == (SHOWN, [SHOWN], [SHOWN])
         assert facts["master_key"] == "a\nb"

@@ -6,7 +6,7 @@ import logging
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cached_property
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from metalk8s_expand.cluster.config import settings
 from metalk8s_expand.cluster.config.cluster_defaults import complete_settings
@@ -41,6 +41,11 @@ from metalk8s_expand.platform.salt.minions import Minions, RetryPolicy
 from metalk8s_expand.platform.salt.pillar.compilation import PILLAR_KEY, read_master_pillar
 from metalk8s_expand.platform.sanitize import sanitize
 
+if TYPE_CHECKING:
+    from metalk8s_expand.platform.salt.salt_ssh import SaltSsh
+    from metalk8s_expand.platform.salt.states.orchestrations import Orchestrations
+    from metalk8s_expand.platform.ssh.client import SshClient
+
 log = logging.getLogger(__name__)
 
 
@@ -49,7 +54,7 @@ VERSION_ANNOTATION = "metalk8s.scality.com/cluster-version"
 
 
 class ClusterContext:
-    """Access to a cluster: its settings in the pillar, and Kubernetes, etcd and Salt clients."""
+    """Access to a cluster: its settings, and Kubernetes, etcd, Salt and SSH clients."""
 
     # The cluster's CA certificate, for connecting to individual API servers.
     ca_path = "/etc/kubernetes/pki/ca.crt"
@@ -157,6 +162,24 @@ class ClusterContext:
 
     def keys(self) -> Keys:
         return Keys(self.opts)
+
+    # The next three are imported on use: the external pillar and most states never need them.
+
+    def orchestrations(self, declared: int = 0) -> Orchestrations:
+        """Return a new client for orchestrations. ``declared`` is the number of declared nodes."""
+        from metalk8s_expand.platform.salt.states.orchestrations import Orchestrations
+
+        return Orchestrations(self.opts, declared)
+
+    def ssh(self) -> SshClient:
+        from metalk8s_expand.platform.ssh.client import SshClient
+
+        return SshClient()
+
+    def salt_ssh(self) -> SaltSsh:
+        from metalk8s_expand.platform.salt.salt_ssh import SaltSsh
+
+        return SaltSsh(self.opts)
 
     def connect_etcd(self, nodes: Sequence[NodeObject] | None = None) -> Etcd | None:
         """Return a client for the etcd Nodes, or None if none of them has reported an address.

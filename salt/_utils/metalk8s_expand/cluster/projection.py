@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd.client import Etcd
@@ -14,6 +14,11 @@ from metalk8s_expand.platform.kubernetes.metadata import get_name
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.salt.keys import Keys
 from metalk8s_expand.platform.salt.minions import Minions
+
+if TYPE_CHECKING:
+    from metalk8s_expand.platform.salt.salt_ssh import SaltSsh
+    from metalk8s_expand.platform.salt.states.orchestrations import Orchestrations
+    from metalk8s_expand.platform.ssh.client import SshClient
 
 
 class ClusterWithoutNode(ClusterContext):
@@ -45,6 +50,15 @@ class ClusterWithoutNode(ClusterContext):
 
     def minions(self, resends: bool = True) -> Minions:
         return cast(Minions, _MinionsWithoutNode(self._cluster.minions(resends), self.hidden_name))
+
+    def orchestrations(self, declared: int = 0) -> Orchestrations:
+        return self._cluster.orchestrations(declared)
+
+    def ssh(self) -> SshClient:
+        return self._cluster.ssh()
+
+    def salt_ssh(self) -> SaltSsh:
+        return self._cluster.salt_ssh()
 
 
 class _KubeWithoutNode(Kube):

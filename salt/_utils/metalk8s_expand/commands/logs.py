@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import logging
 from collections.abc import Callable
+from typing import TYPE_CHECKING
 
 from metalk8s_expand.cluster.config import arguments
 from metalk8s_expand.cluster.config.selection import parse_node_name
@@ -26,8 +27,11 @@ from metalk8s_expand.platform.problems import to_problem
 from metalk8s_expand.platform.remote import read_logs
 from metalk8s_expand.platform.salt.minions import Minions
 from metalk8s_expand.platform.salt.states import orchestration_result
-from metalk8s_expand.platform.ssh.scripts import build_ssh_hint, run_script
+from metalk8s_expand.platform.ssh.scripts import build_ssh_hint
 from metalk8s_expand.platform.ssh.target import Target
+
+if TYPE_CHECKING:
+    from metalk8s_expand.platform.ssh.client import SshClient
 
 log = logging.getLogger(__name__)
 
@@ -53,6 +57,7 @@ def logs(ctx: CommandContext, node: object, lines: object) -> Result:
         name,
         max_lines,
         ctx.cluster.minions(),
+        ctx.cluster.ssh(),
         lambda: _build_ssh_target(ctx, settings, name),
         settings.ssh_timeout,
     )
@@ -88,6 +93,7 @@ def fetch_node_logs(
     node: str,
     max_lines: int,
     minions: Minions,
+    ssh: SshClient,
     get_ssh_target: Callable[[], Target],
     ssh_timeout_s: float,
 ) -> LogsData:
@@ -107,7 +113,7 @@ def fetch_node_logs(
 
     log.debug("Cannot read the logs of %s over Salt; trying SSH", node)
     try:
-        parts = _fetch_over_ssh(node, max_lines, get_ssh_target(), ssh_timeout_s)
+        parts = _fetch_over_ssh(node, max_lines, ssh, get_ssh_target(), ssh_timeout_s)
     except ExpandError as error:
         raise UnreachableError(
             "cannot read its logs over Salt or SSH",
@@ -137,10 +143,12 @@ def _fetch_over_salt(node: str, max_lines: int, minions: Minions) -> list[LogPar
     return parts
 
 
-def _fetch_over_ssh(node: str, max_lines: int, target: Target, timeout_s: float) -> list[LogPart]:
+def _fetch_over_ssh(
+    node: str, max_lines: int, ssh: SshClient, target: Target, timeout_s: float
+) -> list[LogPart]:
     """Run ``remote/read_logs.py`` on the host and return the logs that it prints."""
     request = json.dumps({"lines": max_lines, "node": node, "seconds": SCRIPT_TIMEOUT_S})
-    result = run_script(
+    result = ssh.run_script(
         target, read_logs, request, timeout_s + SCRIPT_TIMEOUT_S + SCRIPT_OVERHEAD_S
     )
     parts = sanitize_logs((result.response or {}).get("parts"), max_lines)

@@ -53,7 +53,9 @@ def check_ssh(ctx: CommandContext, nodes: Names = None, profiles: Names = None) 
 
     def log_in(hosts: Sequence[NodeSpec]) -> Mapping[str, ssh.ReachableHost | ExpandError]:
         targets = roster.build_ssh_targets(hosts, shared)
-        return ssh.check_ssh(targets, settings.ssh_timeout, settings.ssh_parallel)
+        return ssh.check_ssh(
+            ctx.cluster.ssh(), targets, settings.ssh_timeout, settings.ssh_parallel
+        )
 
     # The logins may add keys to known_hosts, so look at it first.
     warnings = unverified_hosts.find_warnings(ctx.opts, settings, settings.select_nodes(names))
@@ -101,7 +103,7 @@ def host_keys(ctx: CommandContext, nodes: Names = None, profiles: Names = None) 
 
     def scan(node: NodeSpec) -> ScannedHostData:
         entry = pillar_entries.get(node.name) or _build_pillar_entry(node)
-        return _scan_host(node, entry, settings.ssh_timeout)
+        return _scan_host(ctx, node, entry, settings.ssh_timeout)
 
     hosts = {}
     unreachable = {}
@@ -170,10 +172,12 @@ def _build_pillar_entry(node: NodeSpec) -> dict[str, Any]:
     }
 
 
-def _scan_host(node: NodeSpec, pillar_entry: Mapping[str, Any], timeout: float) -> ScannedHostData:
+def _scan_host(
+    ctx: CommandContext, node: NodeSpec, pillar_entry: Mapping[str, Any], timeout: float
+) -> ScannedHostData:
     """Fetch the SSH host keys of one node's host. Raise UnreachableError if it presents none."""
     target = vouched_keys.build_scan_target(node)
-    scan = key_scan.scan(target, timeout)
+    scan = ctx.cluster.ssh().scan_keys(target, timeout)
     keys = scan.keys
     if not keys:
         raise _build_scan_error(target, scan)

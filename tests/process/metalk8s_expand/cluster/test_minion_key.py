@@ -15,6 +15,7 @@ from metalk8s_expand.platform.errors import (
     UnreachableError,
 )
 from metalk8s_expand.platform.salt.fingerprint import compute_fingerprint
+from metalk8s_expand.platform.ssh.client import SshClient
 from tests.fakes.clock import FakeClock
 from tests.fakes.keys import FakeKeys
 from tests.fakes.minions import FakeMinions
@@ -39,7 +40,7 @@ def host(sshd: Sshd) -> Sshd:
 
 
 def accept(keys: Any, minions: Any, sshd: Sshd, timeout: float = 60.0) -> dict[str, str]:
-    return minion_key.accept(keys, minions, sshd.target(), timeout, keys.clock)
+    return minion_key.accept(keys, minions, SshClient(), sshd.target(), timeout, keys.clock)
 
 
 def test_key_of_host_is_accepted(host: Sshd, clock: FakeClock) -> None:
@@ -150,7 +151,7 @@ def test_minion_that_never_responds_is_an_error(host: Sshd, clock: FakeClock) ->
 
 
 def reconnect(keys: FakeKeys, minions: FakeMinions, sshd: Sshd, clock: FakeClock) -> None:
-    steps = minion_key.reconnect(keys, minions, sshd.target(), clock)  # type: ignore[arg-type]
+    steps = minion_key.reconnect(keys, minions, SshClient(), sshd.target(), clock)  # type: ignore[arg-type]
     for pause in steps:
         clock.sleep(pause)
 
@@ -231,5 +232,7 @@ def test_host_without_key_is_an_error(sshd: Sshd, clock: FakeClock, script: str)
 def test_unreachable_host_is_an_error(sshd: Sshd, clock: FakeClock) -> None:
     keys = key_of(clock)
     with pytest.raises(UnreachableError, match="connection refused"):
-        minion_key.accept(keys, minions_of(keys), sshd.target(port=free_port()), 5, clock)  # type: ignore[arg-type]
+        minion_key.accept(
+            keys, minions_of(keys), SshClient(), sshd.target(port=free_port()), 5, clock
+        )  # type: ignore[arg-type]
     assert keys.accepted == []

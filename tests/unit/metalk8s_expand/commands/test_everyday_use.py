@@ -21,6 +21,7 @@ from metalk8s_expand.operations.registration.ownership_record import KEY, NAMESP
 from metalk8s_expand.platform.errors import SettingsError
 from metalk8s_expand.platform.remote import host_facts
 from metalk8s_expand.platform.salt import cache, running_jobs
+from metalk8s_expand.platform.ssh.client import SshClient
 from tests import extension
 from tests.fakes import journal
 from tests.fakes.clock import FakeClock
@@ -376,7 +377,7 @@ def preflight(make: Make, place: Path, changes: dict[str, Any]) -> dict[str, Any
         return build_script_result(target.name, host_facts, facts)
 
     with (
-        mock.patch.object(preflight_hosts, "run_script", answer),
+        mock.patch.object(SshClient, "run_script", side_effect=answer),
         mock.patch.object(
             preflight_hosts, "collect_cluster_facts", return_value=ClusterFacts(version="2.0")
         ),

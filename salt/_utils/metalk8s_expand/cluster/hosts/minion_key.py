@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from dataclasses import replace
+from typing import TYPE_CHECKING
 
 from metalk8s_expand.platform.clock import Clock, Pending, Task, Wait, poll, retry_until, wait_until
 from metalk8s_expand.platform.errors import (
@@ -18,8 +19,10 @@ from metalk8s_expand.platform.salt.fingerprint import compute_fingerprint
 from metalk8s_expand.platform.salt.keys import Keys
 from metalk8s_expand.platform.salt.minions import PING, Minions
 from metalk8s_expand.platform.salt.repeated_job import RepeatedJob
-from metalk8s_expand.platform.ssh import command as ssh_command
 from metalk8s_expand.platform.ssh.target import Target
+
+if TYPE_CHECKING:
+    from metalk8s_expand.platform.ssh.client import SshClient
 
 log = logging.getLogger(__name__)
 
@@ -48,12 +51,12 @@ CONNECTION_HINT = Hint(
 )
 
 
-def read_fingerprint(target: Target) -> str:
+def read_fingerprint(ssh: SshClient, target: Target) -> str:
     """Read the minion's public key over SSH and return its fingerprint.
 
     Raises UnreachableError if the key cannot be read.
     """
-    result = ssh_command.run(target, ["cat", PUBLIC_KEY_PATH])
+    result = ssh.run(target, ["cat", PUBLIC_KEY_PATH])
     if result.returncode or not result.stdout.strip():
         reason = result.stderr.strip() or f"{PUBLIC_KEY_PATH} is empty"
         raise UnreachableError(
@@ -80,7 +83,7 @@ def predict_change(keys: Keys, name: str) -> str | None:
 
 
 def accept(
-    keys: Keys, minions: Minions, target: Target, timeout: float, clock: Clock
+    keys: Keys, minions: Minions, ssh: SshClient, target: Target, timeout: float, clock: Clock
 ) -> dict[str, str]:
     """Wait for the minion's key, verify it over SSH, accept it, and wait for the minion to respond.
 
@@ -101,7 +104,7 @@ def accept(
         log=LOG_LOCATION,
         code="minion-key-missing",
     )
-    _wait_for_key(keys, target, key_arrival, clock)
+    _wait_for_key(keys, ssh, target, key_arrival, clock)
 
     # The key on the master may be an impostor's that arrived before the minion created its own.
     key_creation = replace(
@@ -111,7 +114,7 @@ def accept(
         error=UnreachableError,
         code="minion-key-unreadable",
     )
-    fingerprint = retry_until(key_creation, lambda: read_fingerprint(target), clock)
+    fingerprint = retry_until(key_creation, lambda: read_fingerprint(ssh, target), clock)
     was_accepted = _verify_stored_key(keys, name, fingerprint) == ACCEPTED
 
     response = replace(key_arrival, what="the minion to respond", code="minion-unresponsive")
@@ -174,7 +177,9 @@ def wait_for_response(
     retry_until(wait, lambda: _accept_and_ping(keys, ping, name, fingerprint), clock)
 
 
-def reconnect(keys: Keys, minions: Minions, target: Target, clock: Clock) -> Task[None]:
+def reconnect(
+    keys: Keys, minions: Minions, ssh: SshClient, target: Target, clock: Clock
+) -> Task[None]:
     """Restart the minion, accept its key if it matches the host's, and poll until it responds.
 
     The restart makes a minion whose key was deleted send it again.
@@ -182,7 +187,7 @@ def reconnect(keys: Keys, minions: Minions, target: Target, clock: Clock) -> Tas
     Raises ConflictError if the key on the master is not the host's, and DeployError if the minion
     cannot be started or does not respond.
     """
-    restart(target)
+    restart(ssh, target)
     wait = Wait(
         "the minion to respond",
         RECONNECT_TIMEOUT_S,
@@ -197,20 +202,20 @@ def reconnect(keys: Keys, minions: Minions, target: Target, clock: Clock) -> Tas
 
     def attempt() -> Pending | None:
         try:
-            return _accept_and_ping(keys, ping, target.name, read_fingerprint(target))
+            return _accept_and_ping(keys, ping, target.name, read_fingerprint(ssh, target))
         except UnreachableError as error:
             return Pending([to_problem(error.summary)])
 
     yield from poll(wait, attempt, clock)
 
 
-def restart(target: Target) -> None:
+def restart(ssh: SshClient, target: Target) -> None:
     """Start or restart the minion over SSH.
 
     Raises DeployError if the command fails, for example because the minion is not installed.
     """
     log.debug("minion %s: restarting it over SSH", target.name)
-    result = ssh_command.run(target, RESTART_COMMAND)
+    result = ssh.run(target, RESTART_COMMAND)
     if result.returncode:
         reason = result.stderr.strip() or "no reason given"
         raise DeployError(
@@ -222,7 +227,7 @@ def restart(target: Target) -> None:
         )
 
 
-def _wait_for_key(keys: Keys, target: Target, wait: Wait, clock: Clock) -> None:
+def _wait_for_key(keys: Keys, ssh: SshClient, target: Target, wait: Wait, clock: Clock) -> None:
     """Wait until the master has a key for this minion, restarting the minion once if necessary.
 
     A running minion whose key was deleted does not send it again until it restarts.
@@ -238,7 +243,7 @@ def _wait_for_key(keys: Keys, target: Target, wait: Wait, clock: Clock) -> None:
     try:
         wait_until(before_restart, check_key, clock)
     except DeadlineError:
-        restart(target)
+        restart(ssh, target)
         wait_until(after_restart, check_key, clock)
 
 

@@ -15,7 +15,6 @@ from metalk8s_expand.cluster.hosts import roster
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.parsing import scalars
-from metalk8s_expand.platform.ssh import key_scan
 from metalk8s_expand.platform.ssh.host_keys import KEYSCAN_TYPES, HostKey
 from metalk8s_expand.platform.ssh.process import run_on_all
 from metalk8s_expand.platform.ssh.target import Target
@@ -64,7 +63,7 @@ def learn(
     minions = cluster.minions().accepted(hosts) if hosts else set()
 
     def scan(target: Target) -> Sequence[HostKey]:
-        return key_scan.scan(target, settings.ssh_timeout).keys
+        return cluster.ssh().scan_keys(target, settings.ssh_timeout).keys
 
     targets = [build_scan_target(hosts[minion]) for minion in sorted(minions)]
     scans = run_on_all(targets, scan, settings.ssh_parallel)

@@ -33,7 +33,7 @@ from metalk8s_expand.platform.kubernetes.types import PodObject
 from metalk8s_expand.platform.parsing.addresses import canonicalize
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.salt import saltenv
-from metalk8s_expand.platform.salt.states import orchestration_result, orchestrations
+from metalk8s_expand.platform.salt.states import orchestration_result
 from metalk8s_expand.platform.sanitize import sanitize
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.operation import Operation
@@ -259,7 +259,7 @@ def _find_upgrade_problems(kube: Kube, version: str) -> list[Problem]:
 def _orchestrate(run: RunContext, sls: str, version: str) -> list[Problem]:
     """Run an SLS as an orchestration, wait for its result, and return its failures."""
     run.ensure_step_can_start("references")
-    jobs = orchestrations.Orchestrations(run.cluster.opts)
+    jobs = run.cluster.orchestrations()
     job = jobs.generate_job_id()
 
     def read_failures() -> list[Problem] | Pending:

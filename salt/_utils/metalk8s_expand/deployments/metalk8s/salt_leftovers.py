@@ -12,7 +12,6 @@ from metalk8s_expand.platform.errors import DeployError
 from metalk8s_expand.platform.problems import to_problem
 from metalk8s_expand.platform.remote import reset_host
 from metalk8s_expand.platform.sanitize import sanitize
-from metalk8s_expand.platform.ssh.scripts import run_script
 from metalk8s_expand.runs.context import RunContext
 
 SCRIPT_TIMEOUT_S = reset_host.SERVICE_STOP_TIMEOUT_S + reset_host.COMMAND_TIMEOUT_S
@@ -27,9 +26,10 @@ def clear(run: RunContext, settings: Settings, node: NodeSpec) -> None:
         "keeps_os_grains": not systems or "centos" in systems,
     }
     [target] = roster.build_ssh_targets([node], roster.build_settings(run.cluster.opts, settings))
+    ssh = run.cluster.ssh()
     run.lock.check()
     with run.keep_alive():
-        result = run_script(target, reset_host, json.dumps(request), SCRIPT_TIMEOUT_S)
+        result = ssh.run_script(target, reset_host, json.dumps(request), SCRIPT_TIMEOUT_S)
     response = result.require({"failed": [str], "refused": str})
     if failure := response["refused"] or "; ".join(response["failed"]):
         raise DeployError(

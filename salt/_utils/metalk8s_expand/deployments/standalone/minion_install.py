@@ -14,7 +14,7 @@ import json
 import logging
 import tarfile
 from collections.abc import Mapping
-from typing import Any, TypedDict
+from typing import TYPE_CHECKING, Any, TypedDict
 
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.hosts import minion_key
@@ -25,8 +25,10 @@ from metalk8s_expand.platform.parsing.schema import derive_schema
 from metalk8s_expand.platform.salt.file_server import FileServer
 from metalk8s_expand.platform.salt.master import read_master_key
 from metalk8s_expand.platform.sanitize import sanitize, sanitize_json
-from metalk8s_expand.platform.ssh.scripts import run_script
 from metalk8s_expand.platform.ssh.target import Target
+
+if TYPE_CHECKING:
+    from metalk8s_expand.platform.ssh.client import SshClient
 
 log = logging.getLogger(__name__)
 
@@ -157,27 +159,28 @@ def ensure_minion_running(
     cluster = ClusterContext.from_opts(opts)
     keys = cluster.keys()
     minions = cluster.minions()
-    response = _run_minion_script(target, "install", request, INSTALL_TIMEOUT_S)
+    ssh = cluster.ssh()
+    response = _run_minion_script(ssh, target, "install", request, INSTALL_TIMEOUT_S)
     changes = dict.fromkeys(response["changed"], "written")
     public_key = str(response["public_key"])
     if minion_key.preaccept(keys, target.name, public_key):
         changes["key"] = "accepted"
     if response["start"]:
-        _run_minion_script(target, "start", {}, START_TIMEOUT_S)
+        _run_minion_script(ssh, target, "start", {}, START_TIMEOUT_S)
         changes["minion"] = "started"
     minion_key.wait_for_response(keys, minions, target.name, public_key, clock)
     return changes
 
 
 def _run_minion_script(
-    target: Target, mode: str, request: Mapping[str, object], timeout_s: float
+    ssh: SshClient, target: Target, mode: str, request: Mapping[str, object], timeout_s: float
 ) -> _ScriptResponse:
     """Send ``minion_script.py`` to the host over SSH, run it, and return its parsed JSON result.
 
     ``mode`` is ``install`` or ``start``. Raise DeployError if the script reports an error.
     """
     log.debug("Running the minion installer on %r in mode %s", target.name, mode)
-    result = run_script(target, minion_script, mode, timeout_s, request)
+    result = ssh.run_script(target, minion_script, mode, timeout_s, request)
     response = result.require(derive_schema(_ScriptResponse), invalid_code="script-failed")
     if "error" in response:
         subject = sanitize(response.get("subject", ""))

@@ -22,7 +22,6 @@ from metalk8s_expand.platform.hints import Hint, build_command
 from metalk8s_expand.platform.problems import to_problem
 from metalk8s_expand.platform.salt import minions as salt_minions
 from metalk8s_expand.platform.salt.repeated_job import RepeatedJob
-from metalk8s_expand.platform.ssh import command as ssh_command
 from metalk8s_expand.platform.ssh import process
 from metalk8s_expand.platform.ssh.target import Target
 from metalk8s_expand.runs.context import RunContext
@@ -206,7 +205,7 @@ class HostWatch:
         def log_in(target: Target) -> object:
             # sshd and fail2ban penalize clients that connect without logging in.
             timeout_s = SSH_TIMEOUTS_S[len(self._failures.get(target.name, ()))]
-            return ssh_command.run(target, ["true"], timeout=timeout_s)
+            return self._run.cluster.ssh().run(target, ["true"], timeout=timeout_s)
 
         results = process.run_on_all(targets, log_in, self._settings.ssh_parallel)
         return {

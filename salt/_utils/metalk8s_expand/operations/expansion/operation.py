@@ -86,7 +86,7 @@ class Expansion(Operation):
         return cls(
             run,
             settings,
-            orchestrations=Orchestrations(run.cluster.opts, declared=len(settings.nodes)),
+            orchestrations=run.cluster.orchestrations(declared=len(settings.nodes)),
             heartbeats=watch_heartbeats(run.cluster.kube),
             created=set(run.journal.record.created),
             resumed=frozenset(run.journal.record.joining),

@@ -100,7 +100,9 @@ def reconnect_minion(expansion: Expansion, node: NodeSpec) -> Task[None]:
     cluster = run.cluster
     access = roster.build_settings(cluster.opts, expansion.settings)
     [target] = roster.build_ssh_targets([node], access)
-    attempts = minion_key.reconnect(cluster.keys(), cluster.minions(), target, run.clock)
+    attempts = minion_key.reconnect(
+        cluster.keys(), cluster.minions(), cluster.ssh(), target, run.clock
+    )
     notice = WaitNotice(run.progress, run.clock, node.name, StepName.RECONNECT)
     while True:
         # An attempt blocks for half a minute if the host accepts the connection but then hangs.

@@ -49,7 +49,7 @@ from metalk8s_expand.platform.problems import (
     serialize_texts,
     to_problem,
 )
-from metalk8s_expand.platform.salt import job_cache, salt_ssh
+from metalk8s_expand.platform.salt import job_cache
 from metalk8s_expand.runs import orphaned_jobs
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.operation import build_node_error
@@ -353,4 +353,4 @@ def create_salt_ssh_files(run: RunContext, plan: Plan) -> None:
     """
     if any(each.traits.uses_salt_ssh and not each.is_prepared for each in plan.nodes):
         with run.keep_alive():
-            salt_ssh.create_shared_files(run.cluster.opts)
+            run.cluster.salt_ssh().create_shared_files()

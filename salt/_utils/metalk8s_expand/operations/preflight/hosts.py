@@ -9,7 +9,7 @@ import json
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import cast
+from typing import TYPE_CHECKING, cast
 
 from metalk8s_expand.cluster.config.check_names import CheckName
 from metalk8s_expand.cluster.config.settings import Settings
@@ -42,9 +42,12 @@ from metalk8s_expand.platform.salt.master import read_extension_options
 from metalk8s_expand.platform.salt.minions import Minions
 from metalk8s_expand.platform.ssh import process
 from metalk8s_expand.platform.ssh.diagnosis import build_error
-from metalk8s_expand.platform.ssh.scripts import ScriptResult, run_script
+from metalk8s_expand.platform.ssh.scripts import ScriptResult
 from metalk8s_expand.platform.ssh.target import Target
 from metalk8s_expand.runs.steps import StepName
+
+if TYPE_CHECKING:
+    from metalk8s_expand.platform.ssh.client import SshClient
 
 log = logging.getLogger(__name__)
 
@@ -90,7 +93,7 @@ def run_host_preflight(
     sources = _read_source_overrides(cluster)
     minions = cluster.minions(resends=False)
     result = gather_facts_and_check_hosts(
-        nodes, settings, cluster_facts, targets, clock, minions, sources
+        cluster.ssh(), nodes, settings, cluster_facts, targets, clock, minions, sources
     )
     # These come last, because they would see the facts script listening on the etcd ports. On a
     # host that has already failed, they would mostly repeat the findings.
@@ -145,7 +148,7 @@ def find_missing_files(
             "leftovers": list(files[target.name]),
             "sources": sources.get(target.name) or {},
         }
-        facts = _gather_facts(target, request, settings)
+        facts = _gather_facts(cluster.ssh(), target, request, settings)
         existing = facts.get("leftovers")
         if facts.get("uid") != 0 or not isinstance(existing, list):
             raise UnreachableError(
@@ -160,6 +163,7 @@ def find_missing_files(
 
 
 def gather_facts_and_check_hosts(
+    client: SshClient,
     nodes: Sequence[NodeSpec],
     settings: Settings,
     cluster_facts: ClusterFacts,
@@ -184,13 +188,13 @@ def gather_facts_and_check_hosts(
         requests[node.name] = build_request(node, cluster_facts, thresholds, new_members, overrides)
 
     def gather(target: Target) -> _FactsResponse:
-        facts = _gather_facts(target, requests[target.name], settings)
+        facts = _gather_facts(client, target, requests[target.name], settings)
         received_at = clock.now()
         if CheckName.BGP in settings.get_skipped_checks(target.name):
             return _FactsResponse(facts, received_at)
         node = nodes_by_name[target.name]
         host = CheckContext(node, facts, {}, received_at, cluster_facts, thresholds=thresholds)
-        bgp = bgp_port.probe(host, lambda request: _gather_facts(target, request, settings))
+        bgp = bgp_port.probe(host, lambda request: _gather_facts(client, target, request, settings))
         return _FactsResponse(facts, received_at, bgp)
 
     # New etcd members listen only briefly, and all of them must do so while the existing members
@@ -283,16 +287,18 @@ def _read_source_overrides(cluster: ClusterContext) -> Mapping[str, HostReadOver
     return read_extension_options(cluster.opts).get("probe_sources") or {}
 
 
-def _gather_facts(target: Target, request: FactsRequest, settings: Settings) -> HostFacts:
+def _gather_facts(
+    client: SshClient, target: Target, request: FactsRequest, settings: Settings
+) -> HostFacts:
     """Run the facts script on a host over SSH, and return the facts that it prints.
 
     Raises UnreachableError if stdout has no valid facts, or if it has other text as well, such as a
     banner from the login shell.
     """
     timeout = settings.ssh_timeout + settings.thresholds.probe_timeout_s
-    result = run_script(target, host_facts, json.dumps(request), timeout)
+    result = client.run_script(target, host_facts, json.dumps(request), timeout)
     if result.response is None:
-        raise _diagnose_script_failure(target, result, settings.ssh_timeout)
+        raise _diagnose_script_failure(client, target, result, settings.ssh_timeout)
     facts = cast("HostFacts", result.require(FACTS_SCHEMA))
     if result.other_lines:
         raise build_error(target, ssh.build_noise_failure(target, "\n".join(result.other_lines)))
@@ -300,14 +306,14 @@ def _gather_facts(target: Target, request: FactsRequest, settings: Settings) -> 
 
 
 def _diagnose_script_failure(
-    target: Target, result: ScriptResult, timeout: float
+    client: SshClient, target: Target, result: ScriptResult, timeout: float
 ) -> UnreachableError:
     """Find out why the facts script printed no facts on a host, and return the error.
 
     The diagnosis needs a second SSH call, which is why it is only made after a failure.
     """
     log.debug("node %s: the host returned no facts; diagnosing SSH", target.name)
-    diagnosis = ssh.check_ssh([target], timeout)[target.name]
+    diagnosis = ssh.check_ssh(client, [target], timeout)[target.name]
     if isinstance(diagnosis, UnreachableError):
         return diagnosis
     return result.build_error(

@@ -6,15 +6,19 @@ import re
 import secrets
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
 
 from metalk8s_expand.operations.preflight.results import ReachableHostData
 from metalk8s_expand.platform.errors import ExpandError
 from metalk8s_expand.platform.hints import Command, Hint
-from metalk8s_expand.platform.ssh import command, known_messages, process, thin
+from metalk8s_expand.platform.ssh import known_messages, process, thin
 from metalk8s_expand.platform.ssh.command import CommandResult
 from metalk8s_expand.platform.ssh.diagnosis import build_error
 from metalk8s_expand.platform.ssh.failures import SSHFailure
 from metalk8s_expand.platform.ssh.target import Target
+
+if TYPE_CHECKING:
+    from metalk8s_expand.platform.ssh.client import SshClient
 
 # The names under which salt-ssh looks for Python 3.
 INTERPRETERS = "python3 /usr/libexec/platform-python python"
@@ -100,7 +104,7 @@ class _ScriptOutput:
 
 
 def check_ssh(
-    hosts: Sequence[Target], timeout: float, max_parallel: int = 32
+    client: SshClient, hosts: Sequence[Target], timeout: float, max_parallel: int = 32
 ) -> dict[str, ReachableHost | ExpandError]:
     """Test in parallel whether salt-ssh will work on each host: SSH login, Python and sudo.
 
@@ -111,7 +115,7 @@ def check_ssh(
     def check_host(target: Target) -> ReachableHost:
         marker = secrets.token_hex(8)
         # The script looks for Python as the login user and runs sudo itself.
-        result = command.run(
+        result = client.run(
             replace(target, sudo=False),
             ["/bin/sh", "-c", build_script(target.sudo, marker)],
             timeout=timeout,

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import json
 import logging
-import threading
 from collections.abc import Mapping
 from functools import partial
 from typing import TypedDict, cast
@@ -32,10 +31,8 @@ from metalk8s_expand.platform.parsing.schema import derive_schema
 from metalk8s_expand.platform.problems import to_problem
 from metalk8s_expand.platform.remote import reset_host
 from metalk8s_expand.platform.salt.master import read_master_key
-from metalk8s_expand.platform.salt_calls.ssh import list_thin_directories
 from metalk8s_expand.platform.sanitize import sanitize, sanitize_json
 from metalk8s_expand.platform.ssh.process import run_on_all
-from metalk8s_expand.platform.ssh.scripts import run_script
 from metalk8s_expand.platform.ssh.target import Target
 
 log = logging.getLogger(__name__)
@@ -113,10 +110,6 @@ _INSPECTION_SCHEMA = derive_schema(InspectionResponse)
 _CHANGE_SCHEMA = derive_schema(ChangeResponse)
 # Completes the sentence "the host could not ...".
 _ACTIONS = {STOP_API_SERVER: "stop its API server", RESET: "complete the reset"}
-
-# The directories of salt-ssh on a host, by SSH user.
-_thin_directories: dict[str, list[str]] = {}
-_thin_directories_lock = threading.Lock()
 
 
 def build_target(cluster: ClusterContext, settings: Settings, node: NodeSpec) -> Target:
@@ -268,16 +261,17 @@ def run_action(
         "identity": identity,
         "master_key": read_master_key(cluster.opts),
         "pod_networks": _read_pod_networks(cluster, settings) if mode == RESET else [],
-        "thin_directories": _list_thin_directories(target.user),
+        "thin_directories": cluster.salt_ssh().list_thin_directories(target.user),
         "seconds": script_timeout_s,
     }
     timeout_s = settings.ssh_timeout + script_timeout_s + SSH_MARGIN_S
 
     log.debug("running reset_host.py on %s: mode %s, epoch %s", sanitize(node.name), mode, epoch)
-    result = run_script(target, reset_host, json.dumps(request), timeout_s)
+    ssh = cluster.ssh()
+    result = ssh.run_script(target, reset_host, json.dumps(request), timeout_s)
     if result.response is None:
         # Diagnose the failure like every other command that uses SSH.
-        ssh_result = check_ssh([target], settings.ssh_timeout)[target.name]
+        ssh_result = check_ssh(ssh, [target], settings.ssh_timeout)[target.name]
         if isinstance(ssh_result, ExpandError):
             raise ssh_result
         hint = Hint(
@@ -291,14 +285,6 @@ def run_action(
         field: value if field == "master_key" else sanitize_json(value)
         for field, value in response.items()
     }
-
-
-def _list_thin_directories(user: str) -> list[str]:
-    """Ask Salt once for all hosts: it looks up the master's name, which is slow if DNS is down."""
-    with _thin_directories_lock:
-        if user not in _thin_directories:
-            _thin_directories[user] = list_thin_directories(user)
-        return _thin_directories[user]
 
 
 def _read_pod_networks(cluster: ClusterContext, settings: Settings) -> list[str]:

@@ -5,11 +5,16 @@ from __future__ import annotations
 import copy
 import json
 import logging
+import threading
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from metalk8s_expand.platform.salt_calls.ssh import build_archives, generate_key
+from metalk8s_expand.platform.salt_calls.ssh import (
+    build_archives,
+    generate_key,
+    list_thin_directories,
+)
 from metalk8s_expand.platform.ssh.process import run_program
 
 log = logging.getLogger(__name__)
@@ -17,43 +22,63 @@ log = logging.getLogger(__name__)
 # The first call may install Python.
 CALL_TIMEOUT_S = 600.0
 
-
-def run(opts: Mapping[str, Any], roster: str, target: str, command: Sequence[str]) -> object:
-    """Run salt-ssh for one host. Return its result, or a text that says why there is none."""
-    ensure_roster_file(opts)
-    options = [f"--config-dir={Path(opts['conf_file']).parent}", f"--roster={roster}"]
-    arguments = ["salt-ssh", *options, "--out=json", "--static", target, *command]
-    try:
-        result = run_program(arguments, timeout=CALL_TIMEOUT_S)
-    except FileNotFoundError:
-        return "the master has no salt-ssh on its PATH"
-    if result.returncode is None:
-        return f"salt-ssh was killed after {result.elapsed:.0f} s"
-    try:
-        return json.loads(result.stdout)[target]
-    except (ValueError, LookupError, TypeError):
-        return f"salt-ssh returned no result: {result.stdout}\n{result.stderr}"
+# The directories of salt-ssh on a host, by SSH user.
+_thin_directories: dict[str, list[str]] = {}
+_thin_directories_lock = threading.Lock()
 
 
-def create_shared_files(opts: Mapping[str, Any]) -> None:
-    """Create salt-ssh's key and the archives that it sends to every host (thin, modules).
+class SaltSsh:
+    """The master's salt-ssh."""
 
-    Otherwise, concurrent salt-ssh processes would write them at the same time. One could then
-    send a partial file, and its host would return nothing.
+    def __init__(self, opts: Mapping[str, Any]) -> None:
+        self._opts = opts
 
-    Salt has made the write of the thin atomic (https://github.com/saltstack/salt/pull/51561), but
-    as of 3008.3, ``mod_data`` still writes the modules in place.
-    """
-    ssh_opts = copy.deepcopy(dict(opts))
-    # With this option salt-ssh would rely on the master's maintenance process, which updates the
-    # file server only for the master's own processes.
-    ssh_opts.pop("__fs_update", None)
-    log.debug("salt-ssh: creating the roster file, key, thin and modules")
-    ensure_roster_file(ssh_opts)
-    key = Path(ssh_opts.get("ssh_priv") or Path(ssh_opts["pki_dir"]) / "ssh" / "salt-ssh.rsa")
-    if not key.is_file():
-        generate_key(str(key))
-    build_archives(ssh_opts)
+    def run(self, roster: str, target: str, command: Sequence[str]) -> object:
+        """Run salt-ssh for one host. Return its result, or a text that says why there is none."""
+        ensure_roster_file(self._opts)
+        options = [f"--config-dir={Path(self._opts['conf_file']).parent}", f"--roster={roster}"]
+        arguments = ["salt-ssh", *options, "--out=json", "--static", target, *command]
+        try:
+            result = run_program(arguments, timeout=CALL_TIMEOUT_S)
+        except FileNotFoundError:
+            return "the master has no salt-ssh on its PATH"
+        if result.returncode is None:
+            return f"salt-ssh was killed after {result.elapsed:.0f} s"
+        try:
+            return json.loads(result.stdout)[target]
+        except (ValueError, LookupError, TypeError):
+            return f"salt-ssh returned no result: {result.stdout}\n{result.stderr}"
+
+    def create_shared_files(self) -> None:
+        """Create salt-ssh's key and the archives that it sends to every host (thin, modules).
+
+        Otherwise, concurrent salt-ssh processes would write them at the same time. One could then
+        send a partial file, and its host would return nothing.
+
+        Salt has made the write of the thin atomic (https://github.com/saltstack/salt/pull/51561),
+        but as of 3008.3, ``mod_data`` still writes the modules in place.
+        """
+        ssh_opts = copy.deepcopy(dict(self._opts))
+        # With this option salt-ssh would rely on the master's maintenance process, which updates
+        # the file server only for the master's own processes.
+        ssh_opts.pop("__fs_update", None)
+        log.debug("salt-ssh: creating the roster file, key, thin and modules")
+        ensure_roster_file(ssh_opts)
+        key = Path(ssh_opts.get("ssh_priv") or Path(ssh_opts["pki_dir"]) / "ssh" / "salt-ssh.rsa")
+        if not key.is_file():
+            generate_key(str(key))
+        build_archives(ssh_opts)
+
+    def list_thin_directories(self, user: str) -> list[str]:
+        """Return where the thin may be unpacked on a host after a login as ``user``.
+
+        Salt is asked once for all hosts: it looks up the master's name, which is slow if DNS is
+        down.
+        """
+        with _thin_directories_lock:
+            if user not in _thin_directories:
+                _thin_directories[user] = list_thin_directories(user)
+            return _thin_directories[user]
 
 
 def ensure_roster_file(opts: Mapping[str, Any]) -> None:

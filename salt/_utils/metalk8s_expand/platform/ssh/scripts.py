@@ -1,4 +1,4 @@
-"""Send a remote script to a host, run it, and parse its response.
+"""Build the source of a remote script, and parse its response.
 
 A remote script is a module that needs nothing but Python 3.6. It takes one argument, and prints its
 response on one line: its constant ``MARK``, followed by a JSON object.
@@ -17,9 +17,8 @@ from typing import Any, cast
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.hints import Hint, Text, build_command
 from metalk8s_expand.platform.parsing.schema import Schema, find_schema_error
-from metalk8s_expand.platform.ssh.command import CommandResult, run_python
+from metalk8s_expand.platform.ssh.command import CommandResult
 from metalk8s_expand.platform.ssh.failures import SSHD_LOG
-from metalk8s_expand.platform.ssh.target import Target
 
 
 @dataclass(frozen=True)
@@ -72,24 +71,14 @@ class ScriptResult:
         return f"the script {self.script.__name__.rpartition('.')[2]}.py"
 
 
-def run_script(
-    target: Target,
-    script: ModuleType,
-    argument: str,
-    timeout: float,
-    request: Mapping[str, object] | None = None,
-) -> ScriptResult:
-    """Run a script in one SSH call. Raise UnreachableError if that call fails or times out.
-
-    ``argument`` appears in process lists. Pass large or secret input as ``request``, which travels
-    on standard input and becomes the script's global ``REQUEST``.
-    """
+def build_source(script: ModuleType, request: Mapping[str, object] | None) -> str:
+    """Return the source of a script, with ``request`` as its global ``REQUEST``."""
     # Ask the loader, because the modules of an installed archive are not separate files.
     loader = cast("InspectLoader", script.__loader__)
     source = cast("str", loader.get_source(script.__name__))
     if request is not None:
         source = f"import json\nREQUEST = json.loads({json.dumps(request)!r})\n{source}"
-    return ScriptResult(target.name, script, run_python(target, source, argument, timeout))
+    return source
 
 
 def parse_response(output: str, mark: str) -> dict[str, Any] | None:

@@ -18,6 +18,7 @@ from metalk8s_expand.commands.preflight import host_keys
 from metalk8s_expand.operations.preflight.render import render_host_keys
 from metalk8s_expand.platform.errors import SettingsError
 from metalk8s_expand.platform.ssh import host_keys as ssh_host_keys
+from metalk8s_expand.platform.ssh.client import SshClient
 from metalk8s_expand.platform.ssh.host_keys import HostKey, scan_keys
 from tests.fakes.minions import FakeMinions
 from tests.fakes.runner import PILLAR
@@ -32,7 +33,7 @@ class Context:
         entry = {**PILLAR["nodes"]["w-1"], "ssh": {"host": "127.0.0.1", **ssh}}
         self.pillar = {**PILLAR, "nodes": {"w-1": entry}}
         self.opts = {"cachedir": "/nonexistent"}
-        self.cluster = SimpleNamespace(minions=FakeMinions)
+        self.cluster = SimpleNamespace(minions=FakeMinions, ssh=SshClient)
 
     def read_raw_declaration(self) -> tuple[settings.Settings, dict[str, Any]]:
         return settings.parse(self.pillar), dict(self.pillar["nodes"])

@@ -33,6 +33,7 @@ from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import PreflightError, UnreachableError
 from metalk8s_expand.platform.remote import host_facts
 from metalk8s_expand.platform.ssh import command, process
+from metalk8s_expand.platform.ssh.client import SshClient
 from metalk8s_expand.platform.ssh.target import Target
 from tests.ports import free_port
 from tests.process.metalk8s_expand.conftest import Sshd
@@ -83,7 +84,9 @@ def run_preflight(
     cluster = options.pop("cluster", ClusterFacts())
     targets = [sshd.target(spec.name) for spec in nodes]
     clock = options.pop("clock", Clock())
-    return gather_facts_and_check_hosts(nodes, settings, cluster, targets, clock, **options)
+    return gather_facts_and_check_hosts(
+        SshClient(), nodes, settings, cluster, targets, clock, **options
+    )
 
 
 def test_probe_reports_facts_of_host(sshd: Sshd) -> None:
@@ -174,7 +177,7 @@ def test_unreachable_and_unfit_hosts_are_reported_together(sshd: Sshd) -> None:
     unfit = good_node(1)
     targets = [Target("gone", "127.0.0.1", free_port()), sshd.target(unfit.name)]
     result = gather_facts_and_check_hosts(
-        [node("gone"), unfit], STRICT, hosts.CLUSTER, targets, Clock()
+        SshClient(), [node("gone"), unfit], STRICT, hosts.CLUSTER, targets, Clock()
     )
     assert result.failed == ("gone", "host-1")
     error = result.error()
@@ -276,11 +279,15 @@ class TestProbeOutput:
         targets = [Target("silent", "127.0.0.1", silent_port), sshd.target("good")]
         settings = replace(NO_CHECKS, ssh_timeout=HANG_S)
         with mock.patch.object(command, "MAX_BANNER_TIMEOUT_S", 5.0), does_not_hang():
-            result = gather_facts_and_check_hosts(nodes, settings, ClusterFacts(), targets, Clock())
+            result = gather_facts_and_check_hosts(
+                SshClient(), nodes, settings, ClusterFacts(), targets, Clock()
+            )
         assert (list(result.unreachable), list(result.facts)) == (["silent"], ["good"])
 
     def test_empty_list_of_nodes_has_no_findings(self) -> None:
-        result = gather_facts_and_check_hosts([], NO_CHECKS, ClusterFacts(), [], Clock())
+        result = gather_facts_and_check_hosts(
+            SshClient(), [], NO_CHECKS, ClusterFacts(), [], Clock()
+        )
         assert (result.error(), result.as_dict()) == (
             None,
             {"hosts": {}, "findings": [], "unreachable": {}, "retcode": 0},

@@ -11,6 +11,7 @@ import pytest
 
 from metalk8s_expand.operations.preflight.ssh import ReachableHost, build_script, check_ssh
 from metalk8s_expand.platform.errors import UnreachableError
+from metalk8s_expand.platform.ssh.client import SshClient
 from metalk8s_expand.platform.ssh.target import Target
 from tests.ports import free_port
 from tests.process.metalk8s_expand.conftest import Sshd
@@ -19,7 +20,9 @@ from tests.timing import GENEROUS_S
 
 def test_good_and_bad_hosts_at_once(sshd: Sshd) -> None:
     result = check_ssh(
-        [sshd.target("good"), Target("gone", "127.0.0.1", free_port())], timeout=GENEROUS_S
+        SshClient(),
+        [sshd.target("good"), Target("gone", "127.0.0.1", free_port())],
+        timeout=GENEROUS_S,
     )
     assert isinstance(result["good"], ReachableHost)
     assert result["good"].python >= (3, 6)
@@ -29,7 +32,7 @@ def test_good_and_bad_hosts_at_once(sshd: Sshd) -> None:
 
 def test_a_shell_that_fails(sshd: Sshd) -> None:
     sshd.force("exit 5")
-    result = check_ssh([sshd.target()], timeout=GENEROUS_S)["w-1"]
+    result = check_ssh(SshClient(), [sshd.target()], timeout=GENEROUS_S)["w-1"]
     assert isinstance(result, UnreachableError)
     assert result.cause == "shell-runs-no-command"
     assert "exited with 5" in result.message
@@ -48,14 +51,14 @@ def test_a_shell_that_fails(sshd: Sshd) -> None:
 )
 def test_noise_on_login(sshd: Sshd, noise: str) -> None:
     sshd.force(f'{noise}; eval "$SSH_ORIGINAL_COMMAND"')
-    result = check_ssh([sshd.target()], timeout=GENEROUS_S)["w-1"]
+    result = check_ssh(SshClient(), [sshd.target()], timeout=GENEROUS_S)["w-1"]
     assert isinstance(result, UnreachableError)
     assert result.cause == "shell-noise"
 
 
 def test_noise_afterwards(sshd: Sshd) -> None:
     sshd.force('eval "$SSH_ORIGINAL_COMMAND"; echo Goodbye')
-    result = check_ssh([sshd.target()], timeout=GENEROUS_S)["w-1"]
+    result = check_ssh(SshClient(), [sshd.target()], timeout=GENEROUS_S)["w-1"]
     assert isinstance(result, UnreachableError)
     assert result.cause == "shell-noise"
 
@@ -70,7 +73,7 @@ def test_old_python_is_a_note_where_the_master_has_a_pre_flight_script(
     sshd.force(f'PATH={tmp_path}:$PATH; export PATH; eval "$SSH_ORIGINAL_COMMAND"')
     script = "/etc/salt/ssh-preflight.sh"
     hosts = [sshd.target("refused"), replace(sshd.target("noted"), pre_flight=script)]
-    result = check_ssh(hosts, timeout=GENEROUS_S)
+    result = check_ssh(SshClient(), hosts, timeout=GENEROUS_S)
     refused, noted = result["refused"], result["noted"]
     assert isinstance(refused, UnreachableError)
     assert refused.cause == "python-too-old"
@@ -80,14 +83,16 @@ def test_old_python_is_a_note_where_the_master_has_a_pre_flight_script(
 
 
 def test_new_python_needs_no_note(sshd: Sshd) -> None:
-    result = check_ssh([replace(sshd.target(), pre_flight="/x")], timeout=GENEROUS_S)["w-1"]
+    result = check_ssh(SshClient(), [replace(sshd.target(), pre_flight="/x")], timeout=GENEROUS_S)[
+        "w-1"
+    ]
     assert isinstance(result, ReachableHost)
     assert "note" not in result.as_dict()
 
 
 def test_interrupted_command_is_an_error(sshd: Sshd) -> None:
     sshd.force('eval "$(echo "$SSH_ORIGINAL_COMMAND" | sed \'s/p=;.*/exit 3\'"\'"\'/\')"')
-    result = check_ssh([sshd.target()], timeout=GENEROUS_S)["w-1"]
+    result = check_ssh(SshClient(), [sshd.target()], timeout=GENEROUS_S)["w-1"]
     assert isinstance(result, UnreachableError)
     assert result.cause == "shell-runs-no-command"
 

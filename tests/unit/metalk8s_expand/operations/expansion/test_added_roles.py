@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import mock
 import pytest
 
@@ -10,7 +12,6 @@ from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.deployments.metalk8s import references, releases
 from metalk8s_expand.platform.errors import QuorumError
 from metalk8s_expand.platform.problems import to_problem
-from metalk8s_expand.platform.salt.states import orchestrations
 from metalk8s_expand.runs.reports import current_notes
 from tests.fakes.orchestrations import SUCCESS
 from tests.results import read_deployment
@@ -307,14 +308,20 @@ def test_record_of_an_earlier_node_of_the_same_name_is_ignored(cluster):
 
 
 def test_ingress_forgets_a_master_that_fails_its_verification(cluster, patches):
-    sls = cluster.master.tree / f"{releases.CONTROL_PLANE_INGRESS.names[0].replace('.', '/')}.sls"
-    sls.parent.mkdir(parents=True)
-    sls.touch()
+    ingress = releases.CONTROL_PLANE_INGRESS.names[0]
+    cluster.master.write_sls(ingress)
     addresses = ["192.0.2.1", cluster.pillar["nodes"]["w-1"]["address"]]
     collection, _, name = references.INGRESS_SERVICE.rpartition("/")
     cluster.kube.put(collection, {"metadata": {"name": name}, "spec": {"externalIPs": addresses}})
-    jobs = patches.enter_context(mock.patch.object(orchestrations, "Orchestrations")).return_value
-    jobs.result.return_value = SUCCESS
+    start, update = cluster.master.start, mock.Mock()
+
+    def start_job(jid, sls, *arguments, **keywords):
+        if sls != ingress:
+            return start(jid, sls, *arguments, **keywords)
+        cluster.master.jobs[jid] = SimpleNamespace(node="", result=SUCCESS, ended=0)
+        return update()
+
+    patches.enter_context(mock.patch.object(cluster.master, "start", start_job))
     declare(cluster, "node", "master")
 
     with mock.patch.object(
@@ -323,7 +330,7 @@ def test_ingress_forgets_a_master_that_fails_its_verification(cluster, patches):
         assert add_roles(cluster)["retcode"] == 8
 
     # The first update had no effect.
-    jobs.start.side_effect = lambda *arguments: addresses.pop()
+    update.side_effect = addresses.pop
     declare(cluster, "node")
     assert cluster.plan()["pending_work"] == {"unlist-master": ["w-1"]}
     assert cluster.expand()["retcode"] == 0

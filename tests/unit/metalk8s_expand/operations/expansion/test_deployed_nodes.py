@@ -20,7 +20,7 @@ from metalk8s_expand.operations.expansion.planning.minion_checks import (
 from metalk8s_expand.platform.errors import SettingsError, UnreachableError
 from metalk8s_expand.platform.kubernetes.client import NODES_PATH
 from metalk8s_expand.platform.kubernetes.metadata import format_micro_time
-from metalk8s_expand.platform.salt import salt_ssh
+from metalk8s_expand.platform.salt.salt_ssh import SaltSsh
 from metalk8s_expand.platform.salt.states import orchestrations
 from metalk8s_expand.runs.reports.current_notes import DRAIN_CODE, PROXY_RESTART_CODE
 from tests.fakes import journal
@@ -433,20 +433,19 @@ class TestMinionContact:
         runner.cluster.salt.answers = {"w-1": None}
         reached: list[str] = []
 
-        def reconnect(keys: Any, minions: Any, target: Any, clock: Any) -> Any:
+        def reconnect(keys: Any, minions: Any, ssh: Any, target: Any, clock: Any) -> Any:
             reached.append(target.name)
             runner.cluster.salt.answers = {}
             yield 1.0
 
-        created: list[Any] = []
         with (
             mock.patch.object(minion_key, "reconnect", reconnect),
-            mock.patch.object(salt_ssh, "create_shared_files", created.append),
+            mock.patch.object(SaltSsh, "create_shared_files") as create,
         ):
             report = runner.expand()
             [found] = report["nodes"]
             assert [step["name"] for step in found["steps"]] == ["reconnect", "verify"]
-            assert (report["ok"], reached, created) == (True, ["w-1"], [])
+            assert (report["ok"], reached, create.called) == (True, ["w-1"], False)
             assert runner.expand()["unchanged"] is True
 
 

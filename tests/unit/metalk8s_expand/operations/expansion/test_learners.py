@@ -10,7 +10,6 @@ import pytest
 
 from metalk8s_expand.deployments.metalk8s import releases
 from metalk8s_expand.deployments.metalk8s.adjustments import inspection as adjustments_inspection
-from metalk8s_expand.deployments.metalk8s.adjustments import stale_etcd
 from metalk8s_expand.platform.errors import QuorumError, UnreachableError
 from metalk8s_expand.platform.remote import clear_etcd
 from tests.fakes.scripts import build_script_result
@@ -163,7 +162,12 @@ def test_reset_is_suggested_only_for_the_nodes_own_stale_etcd(metalk8s, is_other
     response = {"changes": ["removed x"], "error": "failed", "is_other_member": is_other_member}
     result = build_script_result("cp-1", clear_etcd, response)
 
-    with mock.patch.object(stale_etcd, "run_script", return_value=result):
+    simulate = metalk8s.ssh.run_script
+
+    def run_script(target, script, *arguments):
+        return result if script is clear_etcd else simulate(target, script, *arguments)
+
+    with mock.patch.object(metalk8s.ssh, "run_script", run_script):
         [node] = metalk8s.expand()["nodes"]
 
     assert "already done on the host: removed x" in node["error"]["problems"]

@@ -17,7 +17,7 @@ from metalk8s_expand.commands.context import CommandContext
 from metalk8s_expand.deployments.metalk8s.adjustments import inspection
 from metalk8s_expand.deployments.metalk8s.installer import INSTALLER
 from metalk8s_expand.platform.errors import UnreachableError
-from metalk8s_expand.platform.salt import capacity, salt_ssh
+from metalk8s_expand.platform.salt import capacity
 from metalk8s_expand.platform.salt.states.no_op_states import OVERRIDES_KEY
 from metalk8s_expand.runs.journal.reader import read_journal
 from tests.extension import ROOT
@@ -117,7 +117,7 @@ def test_expand_does_not_repeat_the_preparation(site):
     site.prepare()
     assert read_deployment(site.plan(), "w-1")["prepared"]
 
-    with mock.patch.object(salt_ssh, "create_shared_files", side_effect=AssertionError):
+    with mock.patch.object(site.salt_ssh, "create_shared_files", side_effect=AssertionError):
         assert site.expand(plan=digest)["retcode"] == 0
 
     [deployment] = site.deployments_of("w-1")

@@ -4,10 +4,12 @@ import mock
 import pytest
 from salt.exceptions import SaltClientError
 
+from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.platform.salt import minions
 from metalk8s_expand.platform.salt.states.no_op_states import OVERRIDES_KEY
 from tests.results import error_of
 from tests.simulation.cluster import SPARE_ADDRESS, Cluster
+from tests.simulation.library import SimulatedContext
 from tests.simulation.machines import MINION
 
 pytestmark = pytest.mark.heavy
@@ -108,13 +110,13 @@ def test_own_job_is_published_again_while_the_workers_are_stalled(site, timeouts
         *[mock.MagicMock()] * 100,
     ]
 
-    def connect(opts, retries):
-        minions.Minions(opts, retries).send_job(["boot"], "test.ping", [], 0)
+    def connect(context, resends=True):
+        ClusterContext.minions(context, resends).send_job(["boot"], "test.ping", [], 0)
         return site.minions
 
     with (
         mock.patch.object(minions, "JobReturns", side_effect=responses),
-        mock.patch("metalk8s_expand.cluster.context.Minions", connect),
+        mock.patch.object(SimulatedContext, "minions", connect),
     ):
         assert site.prepare()["retcode"] == retcode
 

@@ -10,10 +10,10 @@ import pytest
 from metalk8s_expand.cluster.etcd.members import format_peer_url
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.deployments.standalone import sls_names
-from metalk8s_expand.operations.preflight import hosts as preflight_hosts
 from metalk8s_expand.platform.kubernetes.client import NODES_PATH
 from metalk8s_expand.platform.salt import minions
 from metalk8s_expand.platform.salt.saltenv import ORCHESTRATION
+from metalk8s_expand.platform.ssh.client import SshClient
 from tests.fakes.expansion import FakeSite
 from tests.fakes.orchestrations import FAILURE
 from tests.fakes.runner import node
@@ -88,7 +88,7 @@ def test_host_is_checked_for_the_new_roles(site, added, changes, failed):
 
 
 def test_host_is_asked_about_the_new_roles(site):
-    with mock.patch.object(preflight_hosts, "run_script", wraps=preflight_hosts.run_script) as run:
+    with mock.patch.object(SshClient, "run_script", wraps=SshClient.run_script) as run:
         site.runner.preflight()
 
     request = json.loads(run.call_args.args[2])

@@ -8,10 +8,11 @@ from __future__ import annotations
 import pytest
 
 from metalk8s_expand.operations.preflight.ssh import build_script, check_ssh
+from metalk8s_expand.platform.ssh.client import SshClient
 
 
 def test_empty_list_of_hosts() -> None:
-    assert check_ssh([], timeout=5) == {}
+    assert check_ssh(SshClient(), [], timeout=5) == {}
 
 
 @pytest.mark.parametrize("sudo", [False, True])

@@ -3,6 +3,7 @@
 import pytest
 
 from metalk8s_expand.cluster.nodes import ssh_annotations
+from metalk8s_expand.platform.salt.salt_ssh import SaltSsh
 from tests.results import step_names
 from tests.simulation.machines import API_SERVER, MASTER_KEY
 from tests.simulation.removal import ADDRESSES
@@ -125,10 +126,15 @@ def test_clone_with_the_machine_id_of_a_dead_node_is_not_wiped(cluster, facts):
 
 def test_host_is_told_the_directory_of_this_masters_salt_ssh(cluster, monkeypatch):
     monkeypatch.setattr("salt.utils.network.get_fqhostname", lambda: "boot.example")
+    # The real client caches the directories of each user for the life of the process.
+    user = cluster.machine("w-1").user = "thin-user"
+    cluster.pillar["nodes"]["w-1"]["ssh"] = {"user": user, "sudo": True}
+    cluster.salt_ssh = SaltSsh(cluster.opts)
 
     cluster.remove("w-1")
 
-    assert cluster.machine("w-1").requests[0]["thin_directories"] == ["/var/tmp/.root_a49e20_salt"]
+    [request, *_] = cluster.machine("w-1").requests
+    assert request["thin_directories"] == ["/var/tmp/.thin-user_a49e20_salt"]
 
 
 def use_ordinary_user(cluster, annotations):

@@ -16,11 +16,11 @@ from metalk8s_expand.deployments.standalone import sls_names
 from metalk8s_expand.operations.removal import cleanup
 from metalk8s_expand.platform.child_process import ensure_can_fork
 from metalk8s_expand.platform.errors import UnreachableError
-from metalk8s_expand.platform.salt.states import orchestrations
 from tests.fakes.kube import CONFIG_MAPS
 from tests.fakes.nodes import ready_node
 from tests.fakes.orchestrations import FAILURE, SUCCESS
 from tests.simulation.cluster import METALK8S, Cluster
+from tests.simulation.library import SimulatedContext
 from tests.simulation.removal import ADDRESSES, create_cluster
 
 pytestmark = pytest.mark.heavy
@@ -54,7 +54,9 @@ class NodeLists:
             result=lambda job: self.job_result,
             is_dead=lambda job: self.job_is_dead,
         )
-        patches.enter_context(mock.patch.object(orchestrations, "Orchestrations", lambda _: jobs))
+        patches.enter_context(
+            mock.patch.object(SimulatedContext, "orchestrations", return_value=jobs)
+        )
 
     def set_ingress(self, *addresses: str) -> None:
         spec = {"externalIPs": list(addresses)}

@@ -9,6 +9,7 @@ import pytest
 from metalk8s_expand.commands import logs
 from metalk8s_expand.operations.status.node_logs import LogsData
 from metalk8s_expand.platform.errors import ExpandError, SettingsError, UnreachableError
+from metalk8s_expand.platform.ssh.client import SshClient
 from metalk8s_expand.platform.ssh.target import Target
 from tests.fakes.minions import FakeMinions
 from tests.fakes.runner_scenarios import MakeRunner, unreachable
@@ -31,7 +32,7 @@ def forbid_ssh() -> Target:
 
 
 def fetch(minions: Any, target: Any, timeout: float = GENEROUS_S) -> LogsData:
-    return logs.fetch_node_logs("w-1", 5, minions, target, timeout)
+    return logs.fetch_node_logs("w-1", 5, minions, SshClient(), target, timeout)
 
 
 def test_logs_are_read_over_salt_and_redacted() -> None:

@@ -24,7 +24,6 @@ from metalk8s_expand.platform.parsing.schema import Schema
 from metalk8s_expand.platform.problems import to_problem
 from metalk8s_expand.platform.remote import clear_etcd
 from metalk8s_expand.platform.sanitize import sanitize
-from metalk8s_expand.platform.ssh.scripts import run_script
 from metalk8s_expand.runs.context import RunContext
 
 log = logging.getLogger(__name__)
@@ -61,7 +60,7 @@ def clear(run: RunContext, settings: Settings, node: NodeSpec) -> None:
     run.lock.check()
     log.debug("node %s: clearing the etcd Pod and data of an earlier deployment", node.name)
     with run.keep_alive():
-        result = run_script(target, clear_etcd, peer_url, SCRIPT_TIMEOUT_S)
+        result = run.cluster.ssh().run_script(target, clear_etcd, peer_url, SCRIPT_TIMEOUT_S)
     response = result.require(RESPONSE_SCHEMA, invalid_code="script-failed")
     error = response["error"]
     changes = ", ".join(response["changes"])

@@ -34,7 +34,6 @@ from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.salt.minions import find_unreachable_minions
 from metalk8s_expand.platform.salt.states import orchestration_result
-from metalk8s_expand.platform.salt.states.orchestrations import Orchestrations
 from metalk8s_expand.runs.journal.reader import read_journal
 
 log = logging.getLogger(__name__)
@@ -50,7 +49,7 @@ def read_unfinished_deployments(
     """
     journal = read_journal(cluster.kube) if names else None
     unfinished_jobs = journal.unfinished if journal else {}
-    orchestrations = Orchestrations(cluster.opts)
+    orchestrations = cluster.orchestrations()
     deployments = {}
     for name in names:
         if name not in unfinished_jobs:

@@ -1,0 +1,41 @@
+"""The client through which the other tiers reach hosts over SSH."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from types import ModuleType
+
+from metalk8s_expand.platform.ssh import command, key_scan, scripts
+from metalk8s_expand.platform.ssh.command import CommandResult
+from metalk8s_expand.platform.ssh.key_scan import Scan
+from metalk8s_expand.platform.ssh.scripts import ScriptResult
+from metalk8s_expand.platform.ssh.target import Target
+
+
+class SshClient:
+    """Runs commands and scripts on hosts. It keeps no connections, so threads can share it."""
+
+    def run(self, target: Target, arguments: Sequence[str], timeout: float = 10.0) -> CommandResult:
+        """Run an idempotent command. See ``command.run`` for the timeout and the errors."""
+        return command.run(target, arguments, timeout=timeout)
+
+    def run_script(
+        self,
+        target: Target,
+        script: ModuleType,
+        argument: str,
+        timeout: float,
+        request: Mapping[str, object] | None = None,
+    ) -> ScriptResult:
+        """Run a script in one SSH call. Raise UnreachableError if that call fails or times out.
+
+        ``argument`` appears in process lists. Pass large or secret input as ``request``, which
+        travels on standard input and becomes the script's global ``REQUEST``.
+        """
+        source = scripts.build_source(script, request)
+        process = command.run_python(target, source, argument, timeout)
+        return ScriptResult(target.name, script, process)
+
+    def scan_keys(self, target: Target, timeout: float) -> Scan:
+        """Fetch a host's public keys without logging in. See ``key_scan.scan`` for the errors."""
+        return key_scan.scan(target, timeout)
