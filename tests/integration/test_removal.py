@@ -116,9 +116,9 @@ def test_two_members_leave_in_one_run_with_the_leader_last(
 ) -> None:
     leader, staying, follower = by_leadership(trio)
     # Only etcd is real, and it needs real waits.
-    etcd, post = staying.etcd([staying], own=True), Etcd._post
+    etcd, post = staying.etcd([staying], own=True), Etcd.post
     patches.enter_context(library.connect(uses_threads=True))
-    patches.enter_context(mock.patch.object(Etcd, "_post", post))
+    patches.enter_context(mock.patch.object(Etcd, "post", post))
     patches.enter_context(mock.patch.object(ClusterContext, "connect_etcd", return_value=etcd))
     cluster = Cluster(tmp_path, STANDALONE)
     cluster.on_tick = lambda: time.sleep(0.3)

@@ -43,8 +43,7 @@ from tests.simulation import ssh
 # ``cluster`` is the one that was last created or called.
 current = SimpleNamespace(cluster=None)
 # Rendering an SLS takes seconds, so all clusters share the results.
-_INSPECTIONS = {}
-_RealInspector = inspection._Inspector
+_RENDERED = {}
 # What ``status`` gets instead of a child process that renders the deployment.
 _NO_INSPECTION = SimpleNamespace(
     is_done=lambda wait_s: True, result=Inspection, cancel=lambda: None
@@ -118,14 +117,14 @@ def _forward(method):
 
 
 def _list_other_systems():
-    yield client.Etcd, "_post", staticmethod(_forward("etcd.post"))
+    yield client.Etcd, "post", staticmethod(_forward("etcd.post"))
     yield etcd_snapshot, "take_etcd_snapshot", _forward("take_snapshot")
     yield file_server, "Fileserver", lambda opts: current.cluster.master
     yield running_jobs, "list_runners", _forward("master.list_runners")
     yield running_jobs, "kill", _forward("master.kill_runner")
     yield tcp, "try_connections", _forward("try_connections")
-    yield holder, "_read_pid_scope", lambda: ("boot", "pids")
-    yield holder, "_read_process_fingerprint", lambda pid: f"boot/pids/1/{current.cluster.calls}"
+    yield holder, "read_pid_scope", lambda: ("boot", "pids")
+    yield holder, "read_process_fingerprint", lambda pid: f"boot/pids/1/{current.cluster.calls}"
     for module in (discovery, verification):
         yield module, "find_api_server_problems", _forward("check_api_server")
     for module in (compilation, sources):
@@ -134,9 +133,8 @@ def _list_other_systems():
 
 def _list_shortcuts():
     yield findings, "CHECKS", {name: findings.CHECKS[name] for name in ssh.CHECKS}
-    yield inspection, "open_renderer", lambda *arguments: nullcontext(arguments)
-    yield inspection, "_Inspector", _CachingInspector
-    yield sources, "_read_bootstrap_file", lambda path: sources.ClusterConfiguration()
+    yield inspection, "open_renderer", _open_caching_renderer
+    yield sources, "DEFAULT_BOOTSTRAP_FILE", "/nonexistent/bootstrap.yaml"
     yield responses, "canonicalize_url", cache(responses.canonicalize_url)
     yield client, "ThreadPoolExecutor", lambda max_workers: nullcontext(SimpleNamespace(map=map))
     yield os, "fsync", lambda descriptor: None
@@ -151,20 +149,25 @@ def _list_thread_replacements():
         yield module, "threading", SimpleNamespace(Thread=_InlineThread)
 
 
-class _CachingInspector:
-    def __init__(self, files, renderer_arguments, node):
-        self._files = files
-        self._arguments = renderer_arguments
-        self._node = node
+@contextmanager
+def _open_caching_renderer(opts, saltenv, pillar):
+    """Like ``open_renderer``, but start Salt only for an SLS that has not been rendered yet."""
+    paths = sorted(Path(opts["file_roots"][saltenv][0]).rglob("*.sls"))
+    tree = (json.dumps(pillar), *(path.name + path.read_text() for path in paths))
+    rendered = _RENDERED.setdefault(tree, {})
+    with ExitStack() as resources:
 
-    def inspect(self):
-        opts, saltenv, pillar = self._arguments
-        paths = sorted(Path(opts["file_roots"][saltenv][0]).rglob("*.sls"))
-        key = (json.dumps(pillar), *(path.name + path.read_text() for path in paths))
-        if key not in _INSPECTIONS:
-            with sls_renderer.open_renderer(*self._arguments) as renderer:
-                _INSPECTIONS[key] = _RealInspector(self._files, renderer, self._node).inspect()
-        return _INSPECTIONS[key]
+        @cache
+        def open_renderer():
+            return resources.enter_context(sls_renderer.open_renderer(opts, saltenv, pillar))
+
+        def render(*arguments):
+            key = json.dumps(arguments)
+            if key not in rendered:
+                rendered[key] = open_renderer().render(*arguments)
+            return rendered[key]
+
+        yield SimpleNamespace(render=render)
 
 
 def _run_at_once(executor, function, /, *arguments, **keywords):

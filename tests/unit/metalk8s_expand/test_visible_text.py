@@ -190,7 +190,7 @@ def test_journal_is_escaped() -> None:
 
 def test_name_of_etcd_member_is_escaped() -> None:
     listed = {"ID": "1", "name": HOSTILE, "peerURLs": [f"https://{HOSTILE}"]}
-    with mock.patch.object(Etcd, "_post", return_value={"members": [listed]}):
+    with mock.patch.object(Etcd, "post", return_value={"members": [listed]}):
         [member] = Etcd(["https://192.0.2.1:2379"]).members()
         assert is_clean(member.display_name + "".join(member.peer_urls))
 

@@ -140,7 +140,7 @@ class Etcd:
 
         This is a linearizable read, so it raises UnreachableError if etcd has no quorum.
         """
-        self._post(url, "/v3/kv/range", {"key": base64.b64encode(b"health").decode()})
+        self.post(url, "/v3/kv/range", {"key": base64.b64encode(b"health").decode()})
 
     def read_version(self) -> str:
         """Return the version of the first member that responds."""
@@ -171,7 +171,7 @@ class Etcd:
         for member in self._fetch_member_list().members:
             if member.id == leader_id and member.client_url:
                 body = {"targetID": str(target_id)}
-                self._post(member.client_url, "/v3/maintenance/transfer-leadership", body)
+                self.post(member.client_url, "/v3/maintenance/transfer-leadership", body)
                 return
         raise ConflictError(
             f"etcd has no started member {leader_id:x} that can transfer the leadership",
@@ -272,7 +272,7 @@ class Etcd:
 
     def _request(self, url: str, path: str, body: RequestBody, parse: Callable[[Response], T]) -> T:
         """Send a request to one endpoint. Raises UnreachableError for a malformed response."""
-        response = self._post(url, path, body)
+        response = self.post(url, path, body)
         try:
             return parse(response)
         except responses.PARSE_ERRORS as exc:
@@ -304,7 +304,7 @@ class Etcd:
             Command("crictl ps --all --name etcd"),
         )
 
-    def _post(self, url: str, path: str, body: RequestBody) -> Response:
+    def post(self, url: str, path: str, body: RequestBody) -> Response:
         """Send a request to one endpoint and decode the JSON response.
 
         Raises ConflictError if etcd rejects the request, and UnreachableError if it is unavailable.

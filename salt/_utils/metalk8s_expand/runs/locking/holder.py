@@ -41,7 +41,7 @@ def describe_this_process(run: str, command: str) -> LeaseHolder:
 
 def identify_process() -> str:
     """Return the fingerprint of this process; see ``has_ended``."""
-    return _read_process_fingerprint(os.getpid())
+    return read_process_fingerprint(os.getpid())
 
 
 def _describe_user() -> str:
@@ -97,19 +97,19 @@ def has_ended(fingerprint: str) -> bool:
     if len(parts) != 4:
         return False
     boot_id, pid_namespace, pid, _start_time = parts
-    if (boot_id, pid_namespace) != _read_pid_scope() or not pid.isdigit():
+    if (boot_id, pid_namespace) != read_pid_scope() or not pid.isdigit():
         # We cannot see processes on other hosts or in other containers.
         return False
-    return _read_process_fingerprint(int(pid)) != fingerprint
+    return read_process_fingerprint(int(pid)) != fingerprint
 
 
 def is_running(fingerprint: str) -> bool:
     """Return whether a process is known to run, which it can only be in this container."""
     pid = "".join(fingerprint.split("/")[2:3])
-    return pid.isdigit() and _read_process_fingerprint(int(pid)) == fingerprint
+    return pid.isdigit() and read_process_fingerprint(int(pid)) == fingerprint
 
 
-def _read_process_fingerprint(pid: int) -> str:
+def read_process_fingerprint(pid: int) -> str:
     """Return a globally unique ID for a process, or an empty string if it is not running.
 
     The format is BOOT_ID/PID_NAMESPACE/PID/START_TIME.
@@ -120,13 +120,13 @@ def _read_process_fingerprint(pid: int) -> str:
         return ""
     # Skip the program name in parentheses, which may contain any character.
     fields = stat.rpartition(")")[2].split()
-    boot_id, pid_namespace = _read_pid_scope()
+    boot_id, pid_namespace = read_pid_scope()
     if not boot_id or not pid_namespace or fields[_STAT_STATE] in _EXITED_STATES:
         return ""
     return f"{boot_id}/{pid_namespace}/{pid}/{fields[_STAT_START_TIME]}"
 
 
-def _read_pid_scope() -> tuple[str, str]:
+def read_pid_scope() -> tuple[str, str]:
     """Return the boot ID and PID namespace of this process, or empty strings if unavailable."""
     try:
         boot_id = Path("/proc/sys/kernel/random/boot_id").read_text(encoding="utf-8").strip()

@@ -361,7 +361,7 @@ def test_any_response_yields_a_member_or_an_error(members: Any, status: Any) -> 
     """Another program may listen on the port. One bad response must not affect other members."""
     etcd = Etcd(["https://one:2379"])
     answers = {"/v3/cluster/member/list": members, "/v3/maintenance/status": status}
-    with mock.patch.object(etcd, "_post", lambda url, path, body: answers[path]):
+    with mock.patch.object(etcd, "post", lambda url, path, body: answers[path]):
         with suppress(UnreachableError):
             assert all(parsed.id is not None and parsed.display_name for parsed in etcd.members())
         with suppress(UnreachableError):
