@@ -73,7 +73,7 @@ from metalk8s_expand.platform.salt import minions
 from metalk8s_expand.platform.salt.master import get_master_node
 from metalk8s_expand.platform.salt_calls.terminal_logs import hide_logs_from_terminal
 from metalk8s_expand.runs import unfinished_removals
-from metalk8s_expand.runs.journal.reader import read_removals
+from metalk8s_expand.runs.journal.reader import read_journal, read_removals
 
 log = logging.getLogger(__name__)
 
@@ -350,7 +350,10 @@ def _read_unfinished_deployments(
     """
     deployed = set(deployed_names)
     nodes = [node for node in selected if node.name in deployed]
-    last_deployments = read_unfinished_deployments(ctx.cluster, [node.name for node in nodes])
+    journal = read_journal(ctx.cluster.kube) if nodes else None
+    last_deployments = read_unfinished_deployments(
+        ctx.cluster, journal, [node.name for node in nodes]
+    )
     return find_unfinished_deployments(ctx.cluster, nodes, observed, last_deployments)
 
 

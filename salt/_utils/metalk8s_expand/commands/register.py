@@ -32,6 +32,7 @@ from metalk8s_expand.platform.hints import Hint, build_command
 from metalk8s_expand.platform.problems import label_with_node, serialize_details, serialize_texts
 from metalk8s_expand.platform.salt.master import get_pillar_id
 from metalk8s_expand.platform.salt.pillar.compilation import PILLAR_KEY, read_declared_pillar
+from metalk8s_expand.runs.journal.reader import read_journal
 from metalk8s_expand.runs.plans import EXPANSION_PLAN_COMMAND, build_rejection
 
 
@@ -71,7 +72,7 @@ def register(
     node = settings.node(name)
     node_obj = observation.nodes.get(name)
     blocker = find_blocker(node, node_obj) if node_obj is not None else None
-    blocker = blocker or find_unwiped_hosts(ctx.cluster, [node]).get(name)
+    blocker = blocker or find_unwiped_hosts(ctx.cluster, read_journal(kube), [node]).get(name)
     if not blocker and not node.is_etcd:
         blocker = find_unlabeled_member(node, node_obj, ctx.cluster.list_members() or ())
     if blocker:

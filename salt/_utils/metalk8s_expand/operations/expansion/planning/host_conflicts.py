@@ -17,15 +17,16 @@ from metalk8s_expand.platform.hints import Hint, build_command
 from metalk8s_expand.platform.kubernetes.metadata import get_name
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import Problem, to_problem
-from metalk8s_expand.runs.journal.reader import read_journal
+from metalk8s_expand.runs.journal.record import JournalRecord
 
 # Skipping this preflight check also lets the plan accept the address of an existing Node.
 ADDRESS_CHECK = "address"
 
 
-def find_unwiped_hosts(cluster: ClusterContext, nodes: Sequence[NodeSpec]) -> dict[str, Problem]:
+def find_unwiped_hosts(
+    cluster: ClusterContext, record: JournalRecord | None, nodes: Sequence[NodeSpec]
+) -> dict[str, Problem]:
     """Reject each node whose previous host can still run a kubelet under its name."""
-    record = read_journal(cluster.kube)
     blockers = {}
     for node in nodes:
         address = record.get_unwiped_address(node.name) if record else None

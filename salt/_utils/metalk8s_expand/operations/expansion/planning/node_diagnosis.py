@@ -34,20 +34,19 @@ from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.salt.minions import find_unreachable_minions
 from metalk8s_expand.platform.salt.states import orchestration_result
-from metalk8s_expand.runs.journal.reader import read_journal
+from metalk8s_expand.runs.journal.record import JournalRecord
 
 log = logging.getLogger(__name__)
 
 
 def read_unfinished_deployments(
-    cluster: ClusterContext, names: Sequence[str]
+    cluster: ClusterContext, journal: JournalRecord | None, names: Sequence[str]
 ) -> dict[str, LastDeployment]:
     """Return the last deployment of each of these nodes that no run has recorded as successful.
 
     The journal lists these deployments. An orchestration keeps running if its runner is killed, so
     it may have finished since. Its result is therefore looked up in the master's job cache.
     """
-    journal = read_journal(cluster.kube) if names else None
     unfinished_jobs = journal.unfinished if journal else {}
     orchestrations = cluster.orchestrations()
     deployments = {}

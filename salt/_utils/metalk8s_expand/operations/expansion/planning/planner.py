@@ -42,6 +42,7 @@ from metalk8s_expand.platform.hints import Hint, Text, build_command
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.salt import capacity
+from metalk8s_expand.runs.journal.reader import read_journal
 from metalk8s_expand.runs.steps import StepName
 
 log = logging.getLogger(__name__)
@@ -81,10 +82,13 @@ def compute_plan(
         len(selected) - len(active),
     )
 
-    last_deployments = read_unfinished_deployments(cluster, [node.name for node in deployed])
+    journal = read_journal(cluster.kube)
+    last_deployments = read_unfinished_deployments(
+        cluster, journal, [node.name for node in deployed]
+    )
     # Any node may have a member, whatever its entry and its Node say.
     members = list_etcd_members(cluster, deployed) or cluster.list_members()
-    role_planner = RolePlanner(cluster, deployed, observed.nodes)
+    role_planner = RolePlanner(cluster, journal, observed.nodes)
     as_deployed = [role_planner.omit_added_roles(node) for node in deployed]
     conditions = diagnose_nodes(
         cluster, settings, as_deployed, observed.nodes, members, last_deployments, clock
@@ -95,10 +99,12 @@ def compute_plan(
 
     blockers = verification.find_broken_members(cluster, active, settings.nodes, members)
     blockers |= find_interrupted_upgrades(cluster, deployed, observed.nodes, conditions)
-    for node in active:
-        if problem := find_unlabeled_member(node, observed.nodes.get(node.name), members or ()):
-            blockers[node.name] = problem
-    blockers |= host_conflicts.find_unwiped_hosts(cluster, active)
+    blockers |= {
+        node.name: problem
+        for node in active
+        if (problem := find_unlabeled_member(node, observed.nodes.get(node.name), members or ()))
+    }
+    blockers |= host_conflicts.find_unwiped_hosts(cluster, journal, active)
     if new:
         # If a single node was named, only its own Node has been read so far.
         has_read_one_node = len(selected) == 1 and bool(names)

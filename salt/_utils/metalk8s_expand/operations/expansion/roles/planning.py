@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import replace
 
 from metalk8s_expand.cluster.context import ClusterContext
@@ -12,8 +12,7 @@ from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.operations.expansion.roles.withdrawal import find_served_roles
 from metalk8s_expand.operations.expansion.step_reasons import NodeDiagnosis, RoleChange
 from metalk8s_expand.platform.kubernetes.types import NodeObject
-from metalk8s_expand.runs.journal.reader import read_journal
-from metalk8s_expand.runs.journal.record import RoleAddition
+from metalk8s_expand.runs.journal.record import JournalRecord, RoleAddition
 
 
 class RolePlanner:
@@ -22,12 +21,12 @@ class RolePlanner:
     def __init__(
         self,
         cluster: ClusterContext,
-        nodes: Sequence[NodeSpec],
+        journal: JournalRecord | None,
         node_objects: Mapping[str, NodeObject],
     ) -> None:
         self._cluster = cluster
         self._node_objects = node_objects
-        self._journal = read_journal(cluster.kube) if nodes else None
+        self._journal = journal
 
     def omit_added_roles(self, node: NodeSpec) -> NodeSpec:
         """Return the node without its new roles, whose absence is no health problem."""
