@@ -121,7 +121,7 @@ def build_manifest(node: NodeSpec) -> NodeObject:
     return node_obj
 
 
-def build_new_node_object(node: NodeSpec) -> NodeObject:
+def build_new_node_object(node: NodeSpec, is_proxy_stale: bool = False) -> NodeObject:
     """Build the Node object to create in the API before the node is deployed.
 
     This is the result of ``build_manifest``, plus the fields that make the Node safe until its
@@ -136,6 +136,8 @@ def build_new_node_object(node: NodeSpec) -> NodeObject:
     metadata["annotations"][ATTACH_DETACH_ANNOTATION] = "true"
     metadata["labels"][EXCLUDE_DISRUPTION_LABEL] = ""
     metadata["labels"][HOSTNAME_LABEL] = node.name
+    if is_proxy_stale:
+        metadata["labels"][STALE_PROXY_LABEL] = "true"
     spec: NodeObjectSpec = {"unschedulable": True}
     spec.update(node_obj.get("spec", {}))
     node_obj["spec"] = spec
@@ -175,7 +177,10 @@ def find_drift(
 
 
 def build_merge_patch(
-    node: NodeSpec, node_obj: NodeObject, owned: OwnedFields = NOTHING_OWNED
+    node: NodeSpec,
+    node_obj: NodeObject,
+    owned: OwnedFields = NOTHING_OWNED,
+    is_proxy_stale: bool = False,
 ) -> dict[str, Any] | None:
     """Build a JSON merge patch that gives a Node the annotations and labels of ``node``.
 
@@ -185,7 +190,10 @@ def build_merge_patch(
     metadata = {}
     if annotations := _diff_annotations(node, node_obj):
         metadata["annotations"] = annotations
-    if labels := _diff_labels(node, node_obj, owned.restrict_to(node_obj)):
+    labels = _diff_labels(node, node_obj, owned.restrict_to(node_obj))
+    if is_proxy_stale:
+        labels[STALE_PROXY_LABEL] = "true"
+    if labels:
         metadata["labels"] = labels
     return {"metadata": metadata} if metadata else None
 

@@ -28,7 +28,6 @@ from metalk8s_expand.cluster.nodes.cordon import (
 )
 from metalk8s_expand.cluster.nodes.manifest import NOTHING_OWNED, OwnedFields
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
-from metalk8s_expand.deployments.cluster_wide.stale_proxies import mark_stale
 from metalk8s_expand.deployments.health import versions
 from metalk8s_expand.operations.registration import ownership_record
 from metalk8s_expand.operations.registration.blockers import find_blocker
@@ -306,18 +305,13 @@ def _apply(
             raise
     write_record(kube, node.name, owned, interim)
     if node_obj is None:
-        new_node = manifest.build_new_node_object(node)
-        if is_proxy_stale:
-            new_node["metadata"]["labels"][manifest.STALE_PROXY_LABEL] = "true"
-        created = kube.create_node(new_node)
+        created = kube.create_node(manifest.build_new_node_object(node, is_proxy_stale))
         final = ownership_record.bind_to_uid(final, created)
     else:
         if manifest.is_self_registered(node_obj):
             # Once it has its labels, only the cordon shows that no run has verified it.
             cordon(kube, node.name)
-        if is_proxy_stale:
-            mark_stale(kube, [node.name])
-        _patch_node(kube, node, node_obj, owned)
+        _patch_node(kube, node, node_obj, owned, is_proxy_stale)
     # A conflict here is harmless. Either another command has taken the cluster-wide lock, or the
     # record keeps listing labels or taints that the Node no longer has, which the next command
     # corrects.
@@ -325,7 +319,9 @@ def _apply(
         write_record(kube, node.name, interim, final)
 
 
-def _patch_node(kube: Kube, node: NodeSpec, node_obj: NodeObject, owned: OwnedFields) -> None:
+def _patch_node(
+    kube: Kube, node: NodeSpec, node_obj: NodeObject, owned: OwnedFields, is_proxy_stale: bool
+) -> None:
     """Patch the Node's taints, then its labels and annotations."""
     # Both patches require this UID, because another Node may have taken the name meanwhile.
     uid = node_obj["metadata"]["uid"]
@@ -335,7 +331,7 @@ def _patch_node(kube: Kube, node: NodeSpec, node_obj: NodeObject, owned: OwnedFi
         patched = kube.json_patch_node(node.name, [uid_test, *taint_operations])
         _ensure_node_exists(patched, node.name)
         termination.ensure_not_terminating(patched, "register", node)
-    merge_patch = manifest.build_merge_patch(node, node_obj, owned)
+    merge_patch = manifest.build_merge_patch(node, node_obj, owned, is_proxy_stale)
     if merge_patch:
         metadata = {"uid": uid, **merge_patch["metadata"]}
         patched = kube.merge_patch_node(node.name, {"metadata": metadata})

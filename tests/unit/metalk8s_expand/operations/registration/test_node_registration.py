@@ -9,6 +9,7 @@ import json
 from collections.abc import Callable
 from typing import Any
 
+import mock
 import pytest
 
 from metalk8s_expand.cluster.nodes import manifest, roles
@@ -57,6 +58,16 @@ def test_new_node_is_created_cordoned() -> None:
     assert kube.stored["spec"]["unschedulable"] is True
     assert manifest.is_created_by_us(kube.stored)
     assert is_cordoned_by_us(kube.stored)
+
+
+def test_stale_proxy_label_does_not_reach_another_node_of_the_name() -> None:
+    kube = FakeKube(stored())
+
+    with mock.patch.object(kube, "merge_patch_node", wraps=kube.merge_patch_node) as patch:
+        node_registration.register(kube, NODE, is_proxy_stale=True)
+
+    metadata = {"uid": "u-1", "labels": {manifest.STALE_PROXY_LABEL: "true"}}
+    patch.assert_called_once_with("w-1", {"metadata": metadata})
 
 
 def test_second_run_writes_nothing() -> None:
