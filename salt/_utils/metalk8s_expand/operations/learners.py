@@ -77,8 +77,9 @@ def find_leftovers(
 def clean_up(operation: Operation, peer_urls: Mapping[str, str]) -> list[str]:
     """Promote or remove the learners of these nodes, whose deployments must have ended.
 
-    A learner blocks every other change of etcd's members. After an error, it stays in the journal.
-    Return the nodes that no longer have one.
+    A learner blocks every other change of etcd's members. After an error, the next plan finds it
+    again: in the journal if a run has recorded it, or else among etcd's members. Return the nodes
+    that no longer have one.
     """
     run = operation.run
     cleaned = []

@@ -47,9 +47,8 @@ def finish_run(
     ``already_unready`` names the Pods that were not Ready before the run. The cluster has been
     changed by now, so errors are recorded in ``expansion`` instead of being raised.
     """
-    run = expansion.run
     clean_up_learners(expansion)
-    for name in {**expansion.leftover_learners, **run.journal.record.learners}:
+    for name in _collect_learners(expansion):
         message = (
             "its etcd member may still be a learner; run the same command again before you add"
             " another etcd node, even from MetalK8s's UI"
@@ -111,11 +110,16 @@ def _fail_unverified_nodes(expansion: Expansion, plan: Plan) -> None:
 
 def clean_up_learners(expansion: Expansion) -> None:
     """Clean up the recorded and leftover learners, unless their deployment is still running."""
-    peer_urls = {**expansion.run.journal.record.learners, **expansion.leftover_learners}
+    peer_urls = _collect_learners(expansion)
     with expansion.attempt("the cleanup of the etcd learners"):
         idle = {name: url for name, url in peer_urls.items() if not _is_deploying(expansion, name)}
         for name in learners.clean_up(expansion, idle):
             expansion.leftover_learners.pop(name, None)
+
+
+def _collect_learners(expansion: Expansion) -> dict[str, str]:
+    """Return the peer URL of each recorded or leftover learner, by node name."""
+    return {**expansion.run.journal.record.learners, **expansion.leftover_learners}
 
 
 def _is_deploying(expansion: Expansion, name: str) -> bool:
