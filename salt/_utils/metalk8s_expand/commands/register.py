@@ -78,12 +78,12 @@ def register(
     if blocker:
         raise build_rejection(EXPANSION_PLAN_COMMAND, ConflictError, name, [blocker])
     node_registration.ensure_only_host(ctx.cluster, node, node_obj)
-    is_returning = node_registration.is_returning(ctx.cluster, name, node_obj)
+    is_proxy_stale = node_registration.may_have_stale_proxy(ctx.cluster, name, node_obj)
     warnings = []
     if node_obj is not None:
         drift = find_drift(node, node_obj, observation.owned.get(name, NOTHING_OWNED))
         warnings = predict_evictions(kube, [NodeUpdate(node, drift)])
-    changes = node_registration.register(kube, node, test=dry_run, is_proxy_stale=is_returning)
+    changes = node_registration.register(kube, node, test=dry_run, is_proxy_stale=is_proxy_stale)
     result: Result = {"node": name, "changes": changes}
     if node.is_master and prepared_hosts.read(ctx.cluster, observation.nodes, [name]):
         message = Hint(

@@ -77,7 +77,7 @@ def register_node(expansion: Expansion, node: NodeSpec) -> Task[None]:
     """
     kube = expansion.run.cluster.kube
     node_obj = kube.node(node.name)
-    if node_registration.is_returning(expansion.run.cluster, node.name, node_obj):
+    if node_registration.may_have_stale_proxy(expansion.run.cluster, node.name, node_obj):
         expansion.returning.add(node.name)
     if node_obj is None:
         yield from wait_for_orphaned_pods(expansion.run, node.name)

@@ -94,7 +94,7 @@ def observe(kube: Kube, names: Sequence[str] | None = None) -> Observation:
     return Observation(nodes, owned, record_errors)
 
 
-def is_returning(cluster: ClusterContext, name: str, node_obj: NodeObject | None) -> bool:
+def may_have_stale_proxy(cluster: ClusterContext, name: str, node_obj: NodeObject | None) -> bool:
     """Return whether a host may have run without its Node, and so missed updates of its proxy."""
     if node_obj is not None:
         return health.is_deployed(node_obj) and manifest.is_self_registered(node_obj)
