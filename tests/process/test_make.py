@@ -30,7 +30,7 @@ settings:
 silent:
 \t@echo waiting; timeout {HANG_S} cat pipe
 endless:
-\t@exec cat pipe
+\t@exec timeout --foreground {HANG_S} cat pipe
 """
 
 
