@@ -61,6 +61,22 @@ def test_only_newer_releases_require_the_disruptive_states(cluster, expected):
         assert dependents == expected
 
 
+@pytest.mark.parametrize("release", ["134.0.5"])
+def test_updated_pillar_renders_like_a_new_renderer(cluster):
+    def build_pillar(roles):
+        nodes = {"new": {"version": VERSION, "roles": roles}}
+        return {"orchestrate": {"node_name": "new"}, "metalk8s": {"nodes": nodes}}
+
+    def render(first, *updates):
+        with open_renderer(cluster.opts, f"metalk8s-{VERSION}", build_pillar(first)) as renderer:
+            for roles in updates:
+                renderer.render(ORCHESTRATION, {"manage.up": []})
+                renderer.update_pillar(build_pillar(roles))
+            return list(renderer.render(ORCHESTRATION, {"manage.up": []}))
+
+    assert render(ROLES, ["node"]) == render(["node"]) != render(ROLES) == render(["node"], ROLES)
+
+
 @pytest.mark.parametrize("release", ["133.0.13"])
 def test_preparation_renders_with_the_images_of_the_release(cluster):
     images = dict.fromkeys(["pause", "etcd", "coredns"], 1)

@@ -153,21 +153,24 @@ def _list_thread_replacements():
 def _open_caching_renderer(opts, saltenv, pillar):
     """Like ``open_renderer``, but start Salt only for an SLS that has not been rendered yet."""
     paths = sorted(Path(opts["file_roots"][saltenv][0]).rglob("*.sls"))
-    tree = (json.dumps(pillar), *(path.name + path.read_text() for path in paths))
-    rendered = _RENDERED.setdefault(tree, {})
+    rendered = _RENDERED.setdefault(tuple(path.name + path.read_text() for path in paths), {})
+    # Each of the library's updates replaces all values of the previous one.
+    pillars = [pillar]
+
+    def render(*arguments):
+        key = json.dumps([pillars[-1], arguments])
+        if key not in rendered:
+            rendered[key] = open_renderer(json.dumps(pillars[-1])).render(*arguments)
+        return rendered[key]
+
     with ExitStack() as resources:
 
         @cache
-        def open_renderer():
-            return resources.enter_context(sls_renderer.open_renderer(opts, saltenv, pillar))
+        def open_renderer(text):
+            renderer = sls_renderer.open_renderer(opts, saltenv, json.loads(text))
+            return resources.enter_context(renderer)
 
-        def render(*arguments):
-            key = json.dumps(arguments)
-            if key not in rendered:
-                rendered[key] = open_renderer().render(*arguments)
-            return rendered[key]
-
-        yield SimpleNamespace(render=render)
+        yield SimpleNamespace(render=render, update_pillar=pillars.append)
 
 
 def _run_at_once(executor, function, /, *arguments, **keywords):

@@ -41,6 +41,16 @@ class StateRenderer:
         nodes = (pillar.get("metalk8s") or {}).get("nodes") or {}
         return list(pillar.get("_errors") or nodes.get("_errors") or ())
 
+    def update_pillar(self, pillar: Dict[str, Any]) -> None:
+        """Merge more data into the compiled pillar. Lists are replaced."""
+        import salt.utils.dictupdate
+
+        state = self._high_state.state
+        state.opts["pillar"] = salt.utils.dictupdate.update(state.opts["pillar"], pillar)
+        # Each loader has its own copy of the pillar.
+        state.load_modules()
+        self._replace_runner_function()
+
     def render(
         self, sls: str, runner_results: Mapping[str, object]
     ) -> Tuple[Dict[str, Any], List[Any]]:

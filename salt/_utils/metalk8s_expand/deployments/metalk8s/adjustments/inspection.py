@@ -152,11 +152,15 @@ def _inspect_nodes(
 
     The SLS is only inspected once for all nodes that have the same version and roles.
     """
-    samples = {(node.version, node.roles): node for node in nodes}
+    samples_by_version: dict[str, dict[tuple[str, ...], NodeSpec]] = {}
+    for node in nodes:
+        samples_by_version.setdefault(node.version, {})[node.roles] = node
     inspections = {}
-    for key, sample in samples.items():
-        inspections[key] = inspect_deployment(cluster, settings, sample)
-        log.debug("deployment for version and roles %s: %r", key, inspections[key])
+    for version, samples in samples_by_version.items():
+        results = _inspect_saltenv(cluster, settings, list(samples.values()))
+        for node_roles, inspection in zip(samples, results, strict=True):
+            log.debug("deployment of %s for the roles %s: %r", version, node_roles, inspection)
+            inspections[version, node_roles] = _check_dns_permission(cluster, inspection)
     return {node.name: inspections[node.version, node.roles] for node in nodes}
 
 
@@ -165,30 +169,61 @@ def inspect_deployment(cluster: ClusterContext, settings: Settings, node: NodeSp
 
     If the SLS cannot be read or rendered, the result allows no changes to it and says why.
     """
-    unadjusted = Inspection(
-        kills_controller_manager=True, restarts_dns=roles.INFRA in node.roles, uncordons=True
-    )
+    return _inspect_nodes(cluster, settings, [node])[node.name]
+
+
+def _inspect_saltenv(
+    cluster: ClusterContext, settings: Settings, samples: Sequence[NodeSpec]
+) -> list[Inspection]:
+    """Inspect the deployment of each of these nodes, which have the same version."""
     if not settings.adjust_deployment:
-        return replace(unadjusted, reason=SETTING_IS_OFF)
-    environment = saltenv.format_saltenv(node.version)
-    pillar = {
-        "orchestrate": {"node_name": SAMPLE_NAME},
-        # MetalK8s's external pillar only lists registered Nodes.
-        "metalk8s": {"nodes": {SAMPLE_NAME: {"version": node.version, "roles": list(node.roles)}}},
-    }
+        return [_leave_unadjusted(node, SETTING_IS_OFF) for node in samples]
+    environment = saltenv.format_saltenv(samples[0].version)
     try:
         source = cluster.files.read_sls(saltenv.ORCHESTRATION, environment)
         # Rendering takes seconds, so skip an SLS that cannot have anything to adjust.
         uses_other_files = any(word in source for word in ("include", "import", "state.orch"))
         if not uses_other_files and not rules.mentions_subject(source):
-            return Inspection()
-        with open_renderer(cluster.opts, environment, pillar) as renderer:
-            inspection = _Inspector(cluster.files, renderer, node).inspect()
-    except (DeployError, UnreachableError) as error:
+            return [Inspection() for _ in samples]
+        inspections = []
+        with open_renderer(cluster.opts, environment, _build_pillar(samples[0])) as renderer:
+            for node in samples:
+                if node is not samples[0]:
+                    renderer.update_pillar(_build_pillar(node))
+                inspections.append(_inspect_roles(cluster.files, renderer, node))
+    except UnreachableError as error:
+        log.info("cannot inspect the deployment in %s: %s", environment, error.message)
+        return [_leave_unadjusted(node, error.message, has_failed=True) for node in samples]
+    return inspections
+
+
+def _build_pillar(node: NodeSpec) -> dict[str, object]:
+    return {
+        "orchestrate": {"node_name": SAMPLE_NAME},
+        # MetalK8s's external pillar only lists registered Nodes.
+        "metalk8s": {"nodes": {SAMPLE_NAME: {"version": node.version, "roles": list(node.roles)}}},
+    }
+
+
+def _inspect_roles(files: FileServer, renderer: SlsRenderer, node: NodeSpec) -> Inspection:
+    try:
+        return _Inspector(files, renderer, node).inspect()
+    except DeployError as error:
         log.info("cannot inspect the deployment of %s: %s", node.name, error.message)
-        return replace(
-            unadjusted, reason=error.message, has_failed=isinstance(error, UnreachableError)
-        )
+        return _leave_unadjusted(node, error.message)
+
+
+def _leave_unadjusted(node: NodeSpec, reason: str, has_failed: bool = False) -> Inspection:
+    return Inspection(
+        kills_controller_manager=True,
+        restarts_dns=roles.INFRA in node.roles,
+        uncordons=True,
+        reason=reason,
+        has_failed=has_failed,
+    )
+
+
+def _check_dns_permission(cluster: ClusterContext, inspection: Inspection) -> Inspection:
     if inspection.deferred and not coredns.may_restart(cluster.kube):
         return replace(inspection, deferred=(), restarts_dns=True, reason=MAY_NOT_RESTART_DNS)
     return inspection

@@ -25,6 +25,10 @@ class SlsRenderer:
         self._renderer = renderer
         self._saltenv = saltenv
 
+    def update_pillar(self, pillar: Mapping[str, Any]) -> None:
+        """Merge ``pillar`` into the compiled one, which is much faster than a new renderer."""
+        self._renderer.update_pillar(dict(pillar))
+
     def render(self, sls: str, runner_results: Mapping[str, object]) -> dict[str, Any]:
         """Return the states of an orchestration by ID. Raises DeployError if rendering fails.
 
