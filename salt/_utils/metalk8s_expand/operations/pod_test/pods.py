@@ -61,7 +61,7 @@ successes=0
 while [ $successes -lt {REQUIRED_SUCCESSES} ]; do
   case $(wget -S -t 1 -T 3 -O /dev/null "http://$1/" 2>&1) in
     *HTTP/1.*) successes=$((successes + 1)) ;;
-    *) successes=0; sleep 1 ;;
+    *) successes=0; sleep 0.2 || sleep 1 ;;
   esac
 done
 """

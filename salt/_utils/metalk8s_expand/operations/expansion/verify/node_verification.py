@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
+from functools import partial
 
 from metalk8s_expand.cluster.nodes import termination
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
@@ -17,8 +18,15 @@ from metalk8s_expand.operations.expansion.verify import (
     pod_verification,
 )
 from metalk8s_expand.operations.expansion.verify.bgp_startup import BgpStartup
+from metalk8s_expand.operations.expansion.verify.early_test import EarlyTest
 from metalk8s_expand.operations.pod_test import routes
-from metalk8s_expand.platform.clock import Task, Wait, poll_problems
+from metalk8s_expand.platform.clock import (
+    Task,
+    Wait,
+    call_while_waiting,
+    collect_problems,
+    poll_problems,
+)
 from metalk8s_expand.platform.errors import DeployError, UnreachableError
 from metalk8s_expand.platform.hints import Hint
 from metalk8s_expand.platform.problems import Problem, label_with_node
@@ -52,15 +60,17 @@ def verify_node(expansion: Expansion, node: NodeSpec) -> Task[None]:
 
 def _verify_and_explain(expansion: Expansion, node: NodeSpec) -> Task[None]:
     run = expansion.run
+    test = EarlyTest(partial(pod_verification.run_test, expansion, node.name), run.clock)
     try:
-        yield from _wait_until_healthy(expansion, node)
+        with closing(test):
+            yield from _wait_until_healthy(expansion, node, test)
     except DeployError as error:
         if error.code in NETWORK_POD_SYMPTOMS:
             network_pods.explain_failure(error, run.cluster.kube, node.name, run.clock.now())
         raise
 
 
-def _wait_until_healthy(expansion: Expansion, node: NodeSpec) -> Task[None]:
+def _wait_until_healthy(expansion: Expansion, node: NodeSpec, test: EarlyTest) -> Task[None]:
     run = expansion.run
     node_plan = expansion.plans[node.name]
     notice = WaitNotice(run.progress, run.clock, node.name, StepName.VERIFY)
@@ -73,15 +83,11 @@ def _wait_until_healthy(expansion: Expansion, node: NodeSpec) -> Task[None]:
     checks_pod_network = expansion.monitors_pod_network and node_plan.enters_service
     bgp = BgpStartup(expansion, node.name)
     if checks_pod_network:
-        yield from _wait_for_pod_network(expansion, node, notice, bgp)
+        report = _wait_for_pod_network(expansion, node, notice, bgp)
+        can_test = partial(_can_test, expansion, node, bgp)
+        yield from call_while_waiting(report, lambda: test.advance(can_test))
 
-    def find_problems() -> list[Problem]:
-        cluster = expansion.run.cluster
-        problems = verification.find_node_problems(
-            cluster, node, restarting_components=KILLED_COMPONENTS
-        )
-        return [*problems, *expansion.heartbeats.find_problems(node.name)]
-
+    find_problems = partial(_find_problems, expansion, node)
     wait = Wait(
         "the node to be healthy and match its declaration",
         VERIFY_TIMEOUT_S,
@@ -107,8 +113,21 @@ def _wait_until_healthy(expansion: Expansion, node: NodeSpec) -> Task[None]:
         )
         expansion.notes.append(label_with_node("pod-network-unverified", node.name, message))
     if node_plan.enters_service:
-        yield from pod_verification.verify_pods(expansion, node.name, notice)
+        yield from pod_verification.verify_pods(expansion, node.name, test, notice)
         yield from cordons.end_hold(expansion, node.name)
+
+
+def _find_problems(expansion: Expansion, node: NodeSpec) -> list[Problem]:
+    problems = verification.find_node_problems(
+        expansion.run.cluster, node, restarting_components=KILLED_COMPONENTS
+    )
+    return [*problems, *expansion.heartbeats.find_problems(node.name)]
+
+
+def _can_test(expansion: Expansion, node: NodeSpec, bgp: BgpStartup) -> bool:
+    if expansion.options.probe is False:
+        return False
+    return not collect_problems(partial(_find_problems, expansion, node)) and not bgp.explain_wait()
 
 
 def _wait_for_bgp(

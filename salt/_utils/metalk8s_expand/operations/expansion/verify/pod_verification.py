@@ -25,7 +25,8 @@ from metalk8s_expand.operations.expansion import cordons
 from metalk8s_expand.operations.expansion.operation import RETRY_HINT, Expansion
 from metalk8s_expand.operations.expansion.planning.plan import Plan
 from metalk8s_expand.operations.expansion.rollback import describe_final_state
-from metalk8s_expand.operations.pod_test.runner import INCONCLUSIVE_HINT, is_node_at_fault
+from metalk8s_expand.operations.expansion.verify.early_test import EarlyTest
+from metalk8s_expand.operations.pod_test.runner import INCONCLUSIVE_HINT, NodeTest, is_node_at_fault
 from metalk8s_expand.platform.clock import Task, Wait, poll_problems, run_task
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.errors import DeployError
@@ -68,10 +69,12 @@ def wait_for_subnet(expansion: Expansion, name: str) -> Task[None]:
         raise
 
 
-def verify_pods(expansion: Expansion, name: str, notice: WaitNotice) -> Task[None]:
+def verify_pods(
+    expansion: Expansion, name: str, early: EarlyTest, notice: WaitNotice
+) -> Task[None]:
     """Test a deployed node. If it is at fault, cordon it and raise DeployError."""
     if expansion.options.probe is not False:
-        for pause in _test_node(expansion, name):
+        for pause in _test_node(expansion, name, early):
             notice.update("waiting for the test Pods")
             yield pause
     error = expansion.pod_test_results.get(name)
@@ -82,10 +85,14 @@ def verify_pods(expansion: Expansion, name: str, notice: WaitNotice) -> Task[Non
         yield from _annotate(expansion, name, None)
 
 
-def _test_node(expansion: Expansion, name: str) -> Task[None]:
+def run_test(expansion: Expansion, name: str) -> NodeTest:
+    """Run the test, without acting on its result."""
     yield from _read_earlier_failure(expansion, name)
-    test = expansion.pod_test.test_node(name, _is_optional(expansion, name))
-    expansion.pod_test_results[name] = yield from test
+    return (yield from expansion.pod_test.test_node(name, _is_optional(expansion, name)))
+
+
+def _test_node(expansion: Expansion, name: str, early: EarlyTest) -> Task[None]:
+    expansion.pod_test_results[name] = yield from early.finish()
     if expansion.pod_test_results[name] is None:
         expansion.run.progress(name, StepName.VERIFY, expansion.pod_test.describe_pass(name))
 
