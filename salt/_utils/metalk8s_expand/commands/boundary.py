@@ -13,7 +13,9 @@ see https://github.com/saltstack/salt/issues/61173.
 
 from __future__ import annotations
 
+import atexit
 import functools
+import gc
 import inspect
 import logging
 from collections.abc import Callable, Iterator, Mapping, MutableMapping
@@ -110,6 +112,8 @@ def runner_boundary(
             if is_salt_run(opts):
                 hide_resource_warnings()
                 discard_unread_output()
+                # Otherwise Python spends most of a second on collecting garbage before it exits.
+                atexit.register(gc.freeze)
             if is_called_by_operator(opts):
                 hide_routine_logs()
             caller_kwargs = drop_salt_kwargs(kwargs)
