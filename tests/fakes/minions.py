@@ -47,6 +47,9 @@ class FakeMinions:
     def grains(self, names: Iterable[str]) -> list[tuple[str, dict[str, Any]]]:
         return []
 
+    def prefetch(self, minions: Iterable[str], function: str) -> None:
+        """Jobs take no time."""
+
     def run_job(
         self,
         minions: Iterable[str],

@@ -122,6 +122,9 @@ class Minions:
             _, key = self._cluster.keys.known.get(name, (None, ""))
             yield name, {"ipv4": key.split(" at ")[1:], **self.cached_grains.get(name, {})}
 
+    def prefetch(self, minions, function):
+        """Jobs take no time."""
+
     def send_job(self, minions, function, arguments, timeout_s):
         returns = self.run_job(minions, function, arguments, waits_if_silent=True)
         job_id = str(len(self._late_returns))

@@ -70,11 +70,20 @@ def test_two_responses_from_one_host_are_not_a_copy(cluster, prepared):
         assert cluster.expand("cp-4")["ok"]
 
 
-def test_only_the_minions_to_deploy_are_queried(cluster, prepared):
+@pytest.mark.parametrize(("search_s", "searches"), [(0, 1), (6, 2)])
+def test_only_the_minions_to_deploy_are_queried(cluster, prepared, search_s, searches):
+    collect = cluster.minions.collect_all_returns
+
+    def collect_slowly(*arguments):
+        cluster.clock.time += search_s
+        return collect(*arguments)
+
     cluster.minions.asked.clear()
-    assert cluster.expand("cp-4")["ok"]
+    with mock.patch.object(cluster.minions, "collect_all_returns", collect_slowly):
+        assert cluster.expand("cp-4")["ok"]
     targets = [names for names, function, _ in cluster.minions.asked if "ip_addrs" in function]
-    assert targets == [["cp-4"], ["cp-4"]]
+    # The steps only share the preflight's search if that has just begun.
+    assert targets == [["cp-4"]] * searches
 
 
 def test_health_names_the_copy_of_a_node(cluster):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
@@ -38,6 +38,7 @@ from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.salt.file_server import FileServer
 from metalk8s_expand.platform.salt.keys import Keys
 from metalk8s_expand.platform.salt.minions import Minions, RetryPolicy
+from metalk8s_expand.platform.salt.open_jobs import PrefetchedJobs
 from metalk8s_expand.platform.salt.pillar.compilation import PILLAR_KEY, read_master_pillar
 from metalk8s_expand.platform.sanitize import sanitize
 
@@ -72,6 +73,8 @@ class ClusterContext:
         self._kube = kube
         # One cache of etcd members for each active ``cache_reads`` block, the innermost last.
         self._member_caches: list[list[Member]] = []
+        # Set during such a block.
+        self._prefetched_jobs: PrefetchedJobs | None = None
 
     @classmethod
     def from_opts(cls, opts: Mapping[str, Any]) -> ClusterContext:
@@ -158,7 +161,7 @@ class ClusterContext:
 
     def minions(self, resends: bool = True) -> Minions:
         """Turn ``resends`` off for a job that is optional, or that must not run twice."""
-        return Minions(self.opts, self.salt_retries if resends else None)
+        return Minions(self.opts, self.salt_retries if resends else None, self._prefetched_jobs)
 
     def keys(self) -> Keys:
         return Keys(self.opts)
@@ -211,17 +214,20 @@ class ClusterContext:
 
     @contextmanager
     def cache_reads(self) -> Iterator[None]:
-        """Cache Node lists and etcd's members for the duration of the ``with`` block.
+        """Cache Node lists, etcd's members and prefetched jobs during the ``with`` block.
 
         This saves seconds per query if an etcd member hangs. The block must not change Nodes or
         members, or wait for them to change. Decisions made from cached data cannot endanger etcd's
         quorum, because the members are queried again before each membership change.
         """
         self._member_caches.append([])
+        outer_jobs = self._prefetched_jobs
+        self._prefetched_jobs = PrefetchedJobs()
         try:
-            with self.kube.cache_node_lists():
+            with closing(self._prefetched_jobs), self.kube.cache_node_lists():
                 yield
         finally:
+            self._prefetched_jobs = outer_jobs
             self._member_caches.pop()
 
 

@@ -62,6 +62,8 @@ class Survey:
     duplicates: list[Duplicate] = field(default_factory=list)
     # Traces of machines that may be off again.
     warnings: list[Problem] = field(default_factory=list)
+    # The queried minions for which a machine has responded.
+    responsive: set[str] = field(default_factory=set)
     # The queried minions for which no machine has responded.
     unresponsive: set[str] = field(default_factory=set)
 
@@ -84,6 +86,13 @@ class Survey:
                 node=node.name,
                 hint=conflict.hint,
             )
+
+
+def prefetch_machines(cluster: ClusterContext, queried: Mapping[str, str]) -> None:
+    """Start the search for copies, so that ``find_duplicates`` need not wait for it later."""
+    accepted = filter(cluster.keys().is_accepted, queried)
+    for function, names in _group_by_function(queried, accepted).items():
+        cluster.minions().prefetch(names, function)
 
 
 def find_duplicates(
@@ -121,6 +130,7 @@ def _add_copies(
         if not machines:
             survey.unresponsive.add(name)
             continue
+        survey.responsive.add(name)
         is_other_machine = machines[0] and queried[name] not in machines[0]
         if len(machines) > 1 or is_other_machine:
             survey.duplicates.append(describe_copies(name, queried[name], machines))
@@ -132,11 +142,18 @@ def list_machines(
     """Return the machines that respond for each accepted minion in ``queried``."""
     accepted = [name for name in queried if cluster.keys().is_accepted(name)]
     returns: dict[str, list[object]] = {}
-    for version, function in ADDRESS_FUNCTIONS.items():
-        if names := [name for name in accepted if ip.is_ipv6(queried[name]) == (version == 6)]:
-            returns |= cluster.minions().collect_all_returns(names, function, timeout_s)
+    for function, names in _group_by_function(queried, accepted).items():
+        returns |= cluster.minions().collect_all_returns(names, function, timeout_s)
     # Around a restart, two processes on one machine can respond.
     return {name: sorted(set(map(_parse_machine, returns.get(name, ())))) for name in accepted}
+
+
+def _group_by_function(queried: Mapping[str, str], names: Iterable[str]) -> dict[str, list[str]]:
+    groups: dict[str, list[str]] = {}
+    for name in names:
+        function = ADDRESS_FUNCTIONS[6 if ip.is_ipv6(queried[name]) else 4]
+        groups.setdefault(function, []).append(name)
+    return groups
 
 
 def _parse_machine(value: object) -> Machine:

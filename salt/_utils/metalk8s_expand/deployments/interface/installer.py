@@ -12,6 +12,7 @@ from metalk8s_expand.deployments.interface.traits import Adjustments, Preparatio
 from metalk8s_expand.platform.hints import Text
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import Problem
+from metalk8s_expand.platform.salt.minions import Minions
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.reports.schema import FollowUpData
 
@@ -81,7 +82,7 @@ class Installer:
         ``leftovers`` has the paths that the preflight found, or is None if it could not check.
         """
 
-    def read_chosen_address(self, cluster: ClusterContext, name: str) -> str | None:
+    def read_chosen_address(self, minions: Minions, name: str) -> str | None:
         """Return the node's control-plane address, if the states have chosen one themselves."""
         return None
 

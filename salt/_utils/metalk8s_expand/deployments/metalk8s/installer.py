@@ -16,6 +16,7 @@ from metalk8s_expand.deployments.metalk8s import (
     host_profile,
     package_versions,
     preparation,
+    proxies,
     salt_leftovers,
 )
 from metalk8s_expand.deployments.metalk8s.adjustments import inspection, stale_etcd
@@ -24,6 +25,7 @@ from metalk8s_expand.platform.hints import Command
 from metalk8s_expand.platform.kubernetes.metadata import get_annotations
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import Problem
+from metalk8s_expand.platform.salt.minions import PING, Minions
 from metalk8s_expand.platform.sanitize import sanitize
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.reports.schema import FollowUpData
@@ -108,6 +110,10 @@ class MetalK8sInstaller(Installer):
     def plan_adjustments(
         self, cluster: ClusterContext, settings: Settings, nodes: Sequence[NodeSpec]
     ) -> AdjustmentPlan:
+        # Rendering takes seconds, in which the minions can answer what the plan will ask next.
+        minions = cluster.minions()
+        minions.prefetch(minions.accepted(), PING)
+        proxies.prefetch_states(cluster)
         return inspection.plan_adjustments(cluster, settings, nodes)
 
     def predict_side_effects(
@@ -148,9 +154,9 @@ class MetalK8sInstaller(Installer):
         if stale_etcd.may_have_leftovers(leftovers):
             stale_etcd.clear(run, settings, node)
 
-    def read_chosen_address(self, cluster: ClusterContext, name: str) -> str | None:
+    def read_chosen_address(self, minions: Minions, name: str) -> str | None:
         # The deployment sets this grain well before it installs etcd.
-        for _, grains in cluster.minions().grains([name]):
+        for _, grains in minions.grains([name]):
             metalk8s_grains = grains.get("metalk8s")
             if not isinstance(metalk8s_grains, Mapping):
                 continue

@@ -267,6 +267,13 @@ def _list_ready_api_servers(
     return _list_api_servers(usable)
 
 
+def prefetch_states(cluster: ClusterContext) -> None:
+    """Let the minions read their proxies now, for a later ``inspect``."""
+    nodes = _list_metalk8s_nodes(cluster)
+    ready = [name for name, node_obj in nodes.items() if not health.find_ready_problems(node_obj)]
+    cluster.minions().prefetch(ready, READ_FUNCTION)
+
+
 def read_states(
     client: Minions, names: Sequence[str], waits_if_silent: bool = False
 ) -> dict[str, ProxyState]:

@@ -99,6 +99,10 @@ class HostWatch:
     def is_minion_unresponsive(self, name: str) -> bool:
         return self._missed_pings[name] >= salt_minions.MAX_PING_ATTEMPTS
 
+    def record_unique(self, names: Collection[str], searched_at: float) -> None:
+        """Let the next steps share a search that has found only one machine for each name."""
+        self._surveys |= dict.fromkeys(names, (duplicates.Survey(), searched_at))
+
     def ensure_only_host(self, node: NodeSpec, step: str, must_respond: bool) -> Task[None]:
         """Raise ConflictError if another machine uses the node's name.
 
@@ -136,8 +140,8 @@ class HostWatch:
         if not run.cluster.keys().is_accepted(name):
             return duplicates.find_duplicates(run.cluster, {name: node.address})
         if name in self._surveys:
-            survey, finished_at = self._surveys.pop(name)
-            if run.clock.monotonic() - finished_at < MAX_SURVEY_AGE_S:
+            survey, surveyed_at = self._surveys[name]
+            if run.clock.monotonic() - surveyed_at < MAX_SURVEY_AGE_S:
                 return survey
         self._awaiting_survey[name] = node.address
         yield NEXT_TURN

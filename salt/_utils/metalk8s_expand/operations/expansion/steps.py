@@ -234,11 +234,13 @@ def _set_up_etcd_member(expansion: Expansion, node: NodeSpec, etcd_join: EtcdJoi
     facts = expansion.etcd_host_facts[node.name]
     other_addresses = set(facts.get("addresses") or ()) - {node.address}
     installer = get_installer(run.cluster, node)
+    # The address is read on every poll, and each new client would load Salt's cache module.
+    minions = run.cluster.minions()
 
     def find_other_address() -> str | None:
         if not other_addresses:
             return None
-        address = installer.read_chosen_address(run.cluster, node.name)
+        address = installer.read_chosen_address(minions, node.name)
         return address if address in other_addresses else None
 
     learner = Learner(

@@ -270,9 +270,11 @@ def check_hosts(expansion: Expansion, plan: Plan) -> PreflightResult:
     run = expansion.run
     for node in plan.hosts_to_check:
         run.progress.step(node.name, StepName.CHECK_SSH, StepState.STARTED)
+    started_at = run.clock.monotonic()
     hosts = preflight_hosts.run_host_preflight(
         run.cluster, plan.hosts_to_check, expansion.settings, run.clock, run.progress
     )
+    expansion.hosts.record_unique(hosts.unique_hosts, started_at)
     expansion.record_host_checks(plan, hosts)
     run.ensure_not_stopped()
     run.journal.try_save()

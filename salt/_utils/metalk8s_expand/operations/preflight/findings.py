@@ -234,6 +234,8 @@ class PreflightResult:
     findings: tuple[Finding, ...] = ()
     # The hosts that have a kubelet from an earlier deployment of their node.
     former_nodes: frozenset[str] = frozenset()
+    # The hosts whose minion has responded, and whose name no other machine uses.
+    unique_hosts: frozenset[str] = frozenset()
     # When the checks began, and how many seconds they took. All hosts are checked together.
     started: float = 0.0
     elapsed: float = 0.0

@@ -85,6 +85,7 @@ def run_host_preflight(
     started = clock.now()
     started_monotonic = clock.monotonic()
     announce_hosts(progress, nodes)
+    duplicates.prefetch_machines(cluster, {node.name: node.address for node in nodes})
     cluster_facts = collect_cluster_facts(cluster, settings, [node.name for node in nodes])
     # Nothing done on the host can make a terminating Node deployable, so its host is not checked.
     terminating = findings.find_terminating(nodes, cluster_facts)
@@ -99,23 +100,24 @@ def run_host_preflight(
     # host that has already failed, they would mostly repeat the findings.
     failed = set(result.failed)
     passed = [node for node in nodes if node.name not in failed]
-    copies = _find_duplicates(cluster, passed)
-    # A copy would respond to the deployment's checks too.
-    unique = [node for node in passed if node.name not in copies]
-    rejections = run_deployment_checks(cluster, unique, cluster_facts.preparations)
+    rejections = run_deployment_checks(cluster, passed, cluster_facts.preparations)
+    survey = duplicates.find_duplicates(cluster, {node.name: node.address for node in passed})
+    copies = _describe_duplicates(survey, passed)
+    # The response to the deployment's checks may have been that of the copy.
+    rejections = [finding for finding in rejections if finding.node not in copies]
     return replace(
         result,
         findings=(*terminating.values(), *result.findings, *copies.values(), *rejections),
+        unique_hosts=frozenset(survey.responsive - copies.keys()),
         started=started,
         elapsed=clock.monotonic() - started_monotonic,
     )
 
 
-def _find_duplicates(
-    cluster: ClusterContext, nodes: Sequence[NodeSpec]
+def _describe_duplicates(
+    survey: duplicates.Survey, nodes: Sequence[NodeSpec]
 ) -> dict[str, findings.Finding]:
     """Return an error, which cannot be skipped, for each name that another machine uses."""
-    survey = duplicates.find_duplicates(cluster, {node.name: node.address for node in nodes})
     return {
         node.name: findings.Finding(
             node.name,

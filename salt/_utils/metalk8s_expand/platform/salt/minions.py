@@ -18,6 +18,7 @@ from metalk8s_expand.platform.hints import Hint
 from metalk8s_expand.platform.parsing.addresses import parse_address
 from metalk8s_expand.platform.salt import job_cache
 from metalk8s_expand.platform.salt.keys import Keys
+from metalk8s_expand.platform.salt.open_jobs import POLL_INTERVAL_S, OpenJob, PrefetchedJobs
 from metalk8s_expand.platform.salt_calls.minions import JobReturns, MinionCache, MinionJob
 from metalk8s_expand.platform.salt_calls.runners import JobCache
 from metalk8s_expand.platform.sanitize import sanitize, sanitize_json
@@ -30,8 +31,6 @@ RESPONSE_TIMEOUT_S = 5
 GATHER_JOB_TIMEOUT_S = 5
 # Salt itself would wait forever for a hanging job, as long as the minion reports it as running.
 JOB_TIMEOUT_S = 60.0
-# Salt's non-blocking iterator does not sleep while it waits for returns.
-POLL_INTERVAL_S = 0.02
 NO_KEY = "the master has no accepted key of its minion"
 NO_RESPONSE = "its minion does not answer the master"
 PING = "test.ping"
@@ -40,9 +39,9 @@ BATCH_SIZE = 1_000
 # A busy minion may miss one job.
 MAX_PING_ATTEMPTS = 2
 FIRST_RETURN_TIMEOUT_S = RESPONSE_TIMEOUT_S + GATHER_JOB_TIMEOUT_S
-# How much later than the first machine a second one with the same minion ID may return.
-SECOND_RETURN_TIMEOUT_S = 2.0
-MAX_RETURNS_PER_MINION = 20
+# Prefetching saves a fixed time, and can double the load on the master.
+MAX_PREFETCH_MINIONS = 100
+PREFETCH_REQUEST_TIMEOUT_S = 1
 # Salt's client wraps all errors in one class, so only the text identifies a timeout.
 REQUEST_TIMEOUT = "Salt request timed out"
 
@@ -62,14 +61,34 @@ class RetryPolicy:
 class Minions:
     """Runs jobs on the minions of this master."""
 
-    def __init__(self, opts: Mapping[str, Any], retries: RetryPolicy | None = None) -> None:
+    def __init__(
+        self,
+        opts: Mapping[str, Any],
+        retries: RetryPolicy | None = None,
+        prefetched: PrefetchedJobs | None = None,
+    ) -> None:
         self._opts = dict(opts)
         self._retries = retries or RetryPolicy()
+        self._prefetched = prefetched
 
     def accepted(self, names: Iterable[str] | None = None) -> set[str]:
         """Return the minions with an accepted key, optionally restricted to ``names``."""
         known = set(Keys(self._opts).accepted())
         return known if names is None else known.intersection(names)
+
+    def prefetch(self, minions: Iterable[str], function: str) -> None:
+        """Publish a read-only function without arguments that a later call will ask for.
+
+        This only saves time. It does nothing outside ``ClusterContext.cache_reads``, for many
+        minions, or if the master does not respond at once.
+        """
+        if self._prefetched is None:
+            return
+        targets = sorted(self.accepted(minions))
+        if 0 < len(targets) <= MAX_PREFETCH_MINIONS:
+            with suppress(SaltException):
+                job = self._open_job(targets, function, [], PREFETCH_REQUEST_TIMEOUT_S)
+                self._prefetched.add(function, job)
 
     def run_job(
         self,
@@ -94,10 +113,11 @@ class Minions:
         """
         accepted = self.accepted()
         targets = [minion for minion in minions if minion in accepted]
-        if not targets:
-            # Salt would print on stdout that no minion matched.
-            return {}
-        returns: dict[str, Any] = {}
+        prefetched = {} if arguments else self._read_prefetched(function)
+        returns = {minion: parse(prefetched[minion]) for minion in targets if minion in prefetched}
+        if len(returns) == len(targets):
+            # Without any target, Salt would also print on stdout that no minion matched.
+            return dict(sanitize_json(returns))
         job_ids: set[str] = set()
 
         def receive(job: MinionJob) -> Pending | None:
@@ -153,20 +173,16 @@ class Minions:
         the job.
         """
 
-        def send() -> tuple[str, dict[str, Any]]:
-            returns: dict[str, Any] = {}
-            with closing(self._open_job(minions, function, arguments)) as job:
+        publish = partial(self._open_job, minions, function, arguments, RESPONSE_TIMEOUT_S)
+        with closing(self._publish(minions, publish)) as job:
 
-                def receive() -> Pending | None:
-                    returns.update(each for each in job.read() if each[0] in minions)
-                    return None if len(returns) == len(minions) else Pending(())
+            def check_returns() -> Pending | None:
+                return None if len(job.read_first_returns()) == len(minions) else Pending(())
 
-                wait = Wait(f"the returns of {function}", timeout_s, interval=POLL_INTERVAL_S)
-                with suppress(DeadlineError):
-                    poll_until(wait, receive, Clock())
-                return job.get_job_id(), dict(sanitize_json(returns))
-
-        return self._publish(minions, send)
+            wait = Wait(f"the returns of {function}", timeout_s, interval=POLL_INTERVAL_S)
+            with suppress(DeadlineError):
+                poll_until(wait, check_returns, Clock())
+            return job.get_id(), dict(sanitize_json(job.read_first_returns()))
 
     def read_returns(self, job_id: str) -> dict[str, Any]:
         """Return a job's results by minion name. There are none if the job cache is disabled."""
@@ -181,15 +197,15 @@ class Minions:
         ``timeout_s`` limits the wait for the next minion that has not returned yet.
         Raises UnreachableError if the master cannot publish the job.
         """
-
-        def send(batch: list[str]) -> dict[str, list[Any]]:
-            with closing(self._open_job(batch, function, [])) as job:
-                return _read_all_returns(job, set(batch), timeout_s)
-
+        prefetched = self._find_prefetched(function)
+        if prefetched and prefetched.minions.issuperset(minions):
+            return dict(sanitize_json(prefetched.wait_for_all_returns(minions, timeout_s)))
         returns: dict[str, list[Any]] = {}
         for start in range(0, len(minions), BATCH_SIZE):
-            batch = list(minions[start : start + BATCH_SIZE])
-            returns |= self._publish(batch, partial(send, batch))
+            batch = minions[start : start + BATCH_SIZE]
+            publish = partial(self._open_job, batch, function, [], None)
+            with closing(self._publish(batch, publish)) as job:
+                returns |= sanitize_json(job.wait_for_all_returns(batch, timeout_s))
         return returns
 
     def grains(self, minions: Iterable[str]) -> Iterator[tuple[str, Mapping[str, Any]]]:
@@ -199,9 +215,8 @@ class Minions:
         """
         if not self._opts.get("minion_data_cache", False):
             return
-        cache = MinionCache(dict(self._opts))
         for minion in minions:
-            grains = cache.read_grains(minion)
+            grains = self._minion_cache.read_grains(minion)
             if isinstance(grains, dict) and grains:
                 yield minion, grains
 
@@ -209,10 +224,23 @@ class Minions:
     def _job_cache(self) -> JobCache:
         return JobCache(self._opts)
 
+    @cached_property
+    def _minion_cache(self) -> MinionCache:
+        return MinionCache(dict(self._opts))
+
+    def _find_prefetched(self, function: str) -> OpenJob | None:
+        return self._prefetched.find(function) if self._prefetched else None
+
+    def _read_prefetched(self, function: str) -> dict[str, Any]:
+        job = self._find_prefetched(function)
+        return job.read_first_returns() if job else {}
+
     def _open_job(
-        self, minions: Sequence[str], function: str, arguments: Sequence[Any]
-    ) -> JobReturns:
-        return JobReturns(str(self._opts["conf_file"]), list(minions), function, list(arguments))
+        self, minions: Sequence[str], function: str, arguments: Sequence[Any], timeout_s: int | None
+    ) -> OpenJob:
+        conf_file = str(self._opts["conf_file"])
+        source = JobReturns(conf_file, list(minions), function, list(arguments), timeout_s)
+        return OpenJob(source, minions)
 
     def _publish(self, minions: Sequence[str], send: Callable[[], Result]) -> Result:
         while True:
@@ -224,23 +252,6 @@ class Minions:
             else:
                 self._retries.record_response()
                 return result
-
-
-def _read_all_returns(job: JobReturns, minions: set[str], timeout_s: float) -> dict[str, list[Any]]:
-    returns: dict[str, list[Any]] = {}
-    progressed_at = time.monotonic()
-    while True:
-        for minion, value in job.read():
-            if minion in minions and minion not in returns:
-                returns[minion] = []
-                progressed_at = time.monotonic()
-            if minion in returns and len(returns[minion]) < MAX_RETURNS_PER_MINION:
-                returns[minion].append(sanitize_json(value))
-        if len(returns) == len(minions):
-            timeout_s = SECOND_RETURN_TIMEOUT_S
-        if time.monotonic() - progressed_at > timeout_s:
-            return returns
-        time.sleep(POLL_INTERVAL_S)
 
 
 def list_grain_addresses(grains: Mapping[str, Any]) -> tuple[str, ...]:

@@ -5,6 +5,11 @@ from typing import Any, Dict, Iterator, List, Optional, Tuple
 
 from metalk8s_expand.platform.salt_calls.dispatch import runs_in_salt
 
+# A busy master never stops sending events.
+MAX_EVENTS_PER_READ = 5_000
+# With a timeout of zero, Salt would wait forever.
+READ_TIMEOUT_S = 0.01
+
 
 @runs_in_salt
 class MinionJob:
@@ -53,25 +58,41 @@ class JobReturns:
     """Publishes a job, and reads its returns. The caller must ``close`` it.
 
     Salt's own iterators stop once each minion ID has returned, which would hide a second machine.
+    ``timeout_s`` limits each request to the master. None stands for its configured timeout.
     """
 
     def __init__(
-        self, conf_file: str, minions: List[str], function: str, arguments: List[Any]
+        self,
+        conf_file: str,
+        minions: List[str],
+        function: str,
+        arguments: List[Any],
+        timeout_s: Optional[int],
     ) -> None:
         with ExitStack() as resources:
             client = resources.enter_context(_open_client(conf_file))
-            job = client.run_job(minions, function, arguments, tgt_type="list", listen=True)
+            job = client.run_job(
+                minions, function, arguments, tgt_type="list", timeout=timeout_s, listen=True
+            )
             self._job_id = str(job.get("jid"))
-            self._events = client.get_returns_no_block(f"salt/job/{self._job_id}/ret/")
+            self._bus = client.event
             self._resources = resources.pop_all()
 
     def get_job_id(self) -> str:
         return self._job_id
 
-    def read(self) -> List[Tuple[str, Any]]:
-        """Return the minion ID and the value of each return since the last call."""
-        events = iter(lambda: next(self._events), None)
-        return [(str(event["data"].get("id")), event["data"].get("return")) for event in events]
+    def read(self) -> List[Tuple[str, Any, str]]:
+        """Return the minion ID, value and timestamp of each return since the last call."""
+        returns = []
+        for _ in range(MAX_EVENTS_PER_READ):
+            # With a tag, Salt's None would not tell an empty queue from one with other events.
+            event = self._bus.get_event(wait=READ_TIMEOUT_S, full=True)
+            if event is None:
+                break
+            if event["tag"].startswith(f"salt/job/{self._job_id}/ret/"):
+                data = event["data"]
+                returns.append((str(data.get("id")), data.get("return"), str(data.get("_stamp"))))
+        return returns
 
     def close(self) -> None:
         self._resources.close()

@@ -1,4 +1,8 @@
-"""Wait for an unready or slow Salt master, and recognize the failures that it causes."""
+"""Wait for an unready or slow Salt master, and recognize the failures that it causes.
+
+MetalK8s's pillar lists only the ready addresses of a Service:
+https://github.com/scality/metalk8s/blob/128.0.1/salt/_modules/metalk8s_kubernetes_utils.py#L169
+"""
 
 from __future__ import annotations
 
