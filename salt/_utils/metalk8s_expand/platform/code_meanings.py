@@ -204,6 +204,7 @@ MEANINGS = {
         "A host was left untouched because it is off, is not known to be the node's, or is no"
         " longer at the declared address."
     ),
+    "host-rebooted": "The host rebooted during each of four attempts at a step.",
     "host-rejected-request": "The host refused a step of its reset, and nothing was changed there.",
     "host-reset-failed": "A part of the host's reset failed. The problems list which.",
     "hostname-duplicate": "The host has the hostname of another node.",
