@@ -97,7 +97,8 @@ class FakeMinions:
 
     def read_returns(self, job_id: str) -> dict[str, Any]:
         arrival, minion = self._ping_returns.get(job_id, (float("inf"), ""))
-        return {minion: True} if arrival <= self.keys.clock.monotonic() else {}
+        has_arrived = arrival <= self.keys.clock.monotonic()
+        return {minion: self.answers.get(minion, True)} if has_arrived else {}
 
 
 def certificate(days: float) -> Callable[[str], dict[str, Any]]:

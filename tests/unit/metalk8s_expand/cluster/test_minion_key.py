@@ -91,6 +91,13 @@ class TestAdmission:
         self.wait(keys, FakeMinions(keys=keys, ping_delay_s=delay_s), clock)
         assert delay_s <= clock.time - 1000 <= delay_s + ATTEMPT_S
 
+    def test_error_from_the_minion_is_no_response(self, clock: FakeClock) -> None:
+        keys = key_of(clock, directory=minion_key.ACCEPTED)
+        minions = FakeMinions(keys=keys, answers={"w-1": "'test.ping' is not available."})
+        with pytest.raises(DeployError) as error:
+            self.wait(keys, minions, clock)
+        assert error.value.code == "minion-unresponsive"
+
     def test_silent_minion_gets_ever_fewer_pings(self, clock: FakeClock) -> None:
         keys = key_of(clock, directory=minion_key.ACCEPTED)
         minions = minions_of(keys, answers=200)

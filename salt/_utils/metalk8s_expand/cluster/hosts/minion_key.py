@@ -272,7 +272,8 @@ def _accept_and_ping(keys: Keys, ping: RepeatedJob, name: str, fingerprint: str)
                 )
             ]
         )
-    if not (ping.read_late_returns([name]) or ping.send([name])):
+    returns = ping.read_late_returns([name]) or ping.send([name])
+    if name not in returns or returns[name].value is not True:
         return Pending([to_problem("the minion does not respond to test.ping")])
     return None
 

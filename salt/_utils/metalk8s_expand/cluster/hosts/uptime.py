@@ -14,8 +14,10 @@ OUTPUT_PATTERN = re.compile(r"(?P<kernel>\d+\.\d+) .*\)(?: \S+){19} (?P<start>\d
 
 
 def parse_uptime(output: object) -> float | None:
-    """Return the seconds since the host started, or None if the minion has returned an error."""
+    """Return the seconds since the host started, or None if the output does not tell."""
     match = OUTPUT_PATTERN.match(output) if isinstance(output, str) else None
     if match is None:
         return None
-    return float(match["kernel"]) - float(match["start"]) / TICKS_PER_SECOND
+    seconds = float(match["kernel"]) - float(match["start"]) / TICKS_PER_SECOND
+    # A container's runtime may adjust one of the two files, but not the other.
+    return seconds if seconds >= 0 else None

@@ -9,7 +9,7 @@ import itertools
 import logging
 import math
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from contextlib import closing
 from typing import TypeVar
 
@@ -146,18 +146,23 @@ class HostWatch:
         self._awaiting_survey[name] = node.address
         yield NEXT_TURN
         if name in self._awaiting_survey:
-            timeout_s: float = salt_minions.FIRST_RETURN_TIMEOUT_S
-            if not self._slow_minions.isdisjoint(self._awaiting_survey):
-                timeout_s = SLOW_SURVEY_TIMEOUT_S
-            with run.keep_alive():
-                survey = duplicates.find_duplicates(
-                    run.cluster, self._awaiting_survey, timeout_s=timeout_s
-                )
-            self._surveys |= dict.fromkeys(self._awaiting_survey, (survey, run.clock.monotonic()))
+            awaiting = dict(self._awaiting_survey)
+            slow = {each: awaiting.pop(each) for each in self._slow_minions & awaiting.keys()}
+            # The others go last, so that their result is still recent.
+            self._search(slow, SLOW_SURVEY_TIMEOUT_S)
+            self._search(awaiting, salt_minions.FIRST_RETURN_TIMEOUT_S)
             self._awaiting_survey = {}
         # The step began before this pause.
         run.lock.check()
         return self._surveys[name][0]
+
+    def _search(self, addresses: Mapping[str, str], timeout_s: float) -> None:
+        if not addresses:
+            return
+        run = self._run
+        with run.keep_alive():
+            survey = duplicates.find_duplicates(run.cluster, addresses, timeout_s=timeout_s)
+        self._surveys |= dict.fromkeys(addresses, (survey, run.clock.monotonic()))
 
     def _check_if_due(self) -> None:
         run = self._run

@@ -135,6 +135,7 @@ class PodTest:
             yield NEXT_TURN
         self._active_tests += 1
         self._gaps[name] = []
+        self.blocked_by_dns.discard(name)
         try:
             status = yield from self.routes.check(name)
             if status.missing:

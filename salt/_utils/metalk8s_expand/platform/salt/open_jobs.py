@@ -6,6 +6,7 @@ that knows what it will ask can publish that job early, and do other work meanwh
 
 from __future__ import annotations
 
+import itertools
 import time
 from collections.abc import Collection, Sequence
 from datetime import datetime, timezone
@@ -18,6 +19,8 @@ POLL_INTERVAL_S = 0.02
 # How much later than the first machine a second one with the same minion ID may return.
 SECOND_RETURN_TIMEOUT_S = 2.0
 MAX_RETURNS_PER_MINION = 20
+# On a busy machine, Salt can report an empty queue while an event is waiting.
+MIN_READS = 3
 # A prefetched job that is older no longer says what a minion would return now.
 MAX_PREFETCH_AGE_S = 15.0
 
@@ -31,6 +34,7 @@ class OpenJob:
         self.published_at = time.monotonic()
         self._values: dict[str, list[Any]] = {}
         self._first_arrivals: dict[str, float] = {}
+        self._has_been_read = False
 
     def get_id(self) -> str:
         return self._source.get_job_id()
@@ -47,17 +51,17 @@ class OpenJob:
 
         ``timeout_s`` limits the wait for the next minion that has not returned yet.
         """
-        while True:
+        for reads in itertools.count(1):
             self._receive()
             returned = self._values.keys() & minions
             if len(returned) == len(minions):
                 timeout_s = SECOND_RETURN_TIMEOUT_S
-            progressed_at = max(
-                [self.published_at, *map(self._first_arrivals.__getitem__, returned)]
-            )
-            if time.monotonic() - progressed_at > timeout_s:
-                return {minion: self._values[minion] for minion in returned}
+            arrivals = [self._first_arrivals[minion] for minion in returned]
+            silent_s = time.monotonic() - max([self.published_at, *arrivals])
+            if reads >= MIN_READS and silent_s > timeout_s:
+                break
             time.sleep(POLL_INTERVAL_S)
+        return {minion: self._values[minion] for minion in returned}
 
     def close(self) -> None:
         self._source.close()
@@ -66,10 +70,13 @@ class OpenJob:
         for minion, value, stamp in self._source.read():
             if minion not in self.minions:
                 continue
-            self._first_arrivals.setdefault(minion, time.monotonic() - _compute_age(stamp))
+            # A later event is only old if the bus lags, which delays a second machine's too.
+            age_s = 0.0 if self._has_been_read else _compute_age(stamp)
+            self._first_arrivals.setdefault(minion, time.monotonic() - age_s)
             values = self._values.setdefault(minion, [])
             if len(values) < MAX_RETURNS_PER_MINION:
                 values.append(value)
+        self._has_been_read = True
 
 
 class PrefetchedJobs:

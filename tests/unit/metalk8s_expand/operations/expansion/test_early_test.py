@@ -59,3 +59,30 @@ def test_failure_long_before_the_report_is_tested_again(site, recovers, retcode)
     report_after(site, 115, "False", faults.clear if recovers else lambda: None)
 
     assert site.expand()["retcode"] == retcode
+
+
+def test_old_pass_does_not_vouch_for_a_node_that_has_broken_since(site):
+    report_after(
+        site, 100, "False", lambda: site.kube.pod_network.faults.update({"w-1": "runtime"})
+    )
+
+    assert site.expand()["nodes"][0]["error"]["code"] == "probe-failed"
+
+
+def test_earlier_outage_of_dns_does_not_excuse_a_broken_infra_node(metalk8s):
+    metalk8s.monitor_pod_network()
+    metalk8s.declare("infra-1", pod_network=None)
+    faults = metalk8s.kube.pod_network.faults
+    faults["*"] = "dns"
+
+    def report():
+        faults.update({"*": None, "infra-1": "runtime"})
+        metalk8s.behaviors["infra-1"].pod_network = "False"
+        metalk8s.controllers.report_pod_network("infra-1", "False")
+
+    metalk8s.when(
+        lambda: metalk8s.nodes_with("kubelet started"), lambda: metalk8s.after(110, report)
+    )
+
+    assert metalk8s.expand()["nodes"][0]["error"]["code"] == "probe-failed"
+    assert metalk8s.node("infra-1")["spec"]["unschedulable"]

@@ -23,6 +23,8 @@ class Master:
         # The targets of each job so far.
         self.published = []
         self.open_clients = 0
+        # How long the event bus takes to deliver an event.
+        self.lag_s = 0.0
 
     def connect(self, c_path):
         self.open_clients += 1
@@ -40,7 +42,11 @@ class Master:
             return {"jid": 1}
 
         def get_event(wait, full):
-            return events.pop(0)[1] if events and events[0][0] <= self.clock.now() else None
+            return (
+                events.pop(0)[1]
+                if events and events[0][0] + self.lag_s <= self.clock.now()
+                else None
+            )
 
         def cmd_iter_no_block(targets, *arguments, **keywords):
             self.published.append(targets)
@@ -91,6 +97,12 @@ def test_job_outlasts_the_first_return_of_each_minion(
             master.clock.sleep(prefetched_s)
         assert cluster.minions().collect_all_returns(["a", "b"], PING, timeout_s=10) == expected
     assert len(master.published) == 1
+
+
+def test_lagging_bus_does_not_shorten_the_wait_for_a_second_machine(master, cluster):
+    master.lag_s = 3.0
+    master.arrivals = [(0.5, "a"), (2.0, "a")]
+    assert cluster.minions().collect_all_returns(["a"], PING, timeout_s=10) == {"a": [0.5, 2.0]}
 
 
 @pytest.mark.parametrize(("other_work_s", "total_s"), [(1.0, 2.2), (5.0, 5.0)])

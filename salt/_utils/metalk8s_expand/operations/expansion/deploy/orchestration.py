@@ -6,6 +6,7 @@ import itertools
 import logging
 import re
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
 
@@ -256,7 +257,9 @@ def _recover_from_reboot(expansion: Expansion, node: NodeSpec, step: str) -> Tas
     deadline = run.clock.monotonic() + expansion.settings.deploy_timeout
     # The orchestration may have sent the minion another job since the reboot.
     idle = master_delays.wait_for_minions(run, node, step, {node.name}, deadline)
-    yield from expansion.hosts.run_while_up(node.name, step, idle)
+    # If the minion is down again, the orchestration repairs it or reports that.
+    with suppress(DeadlineError):
+        yield from expansion.hosts.run_while_up(node.name, step, idle)
     yield from expansion.hosts.ensure_only_host(node, step, must_respond=False)
     run.ensure_step_can_start(step)
 

@@ -13,6 +13,10 @@ from metalk8s_expand.platform.errors import DeployError
 
 # A test that had a longer head start may have failed only because the network was not up yet.
 MAX_HEAD_START_S = 10.0
+# Since an older pass, the node may have broken.
+MAX_PASS_AGE_S = 60.0
+# Each check whether the test can start takes several requests.
+START_POLL_INTERVAL_S = 1.0
 
 
 class EarlyTest:
@@ -32,6 +36,7 @@ class EarlyTest:
             return
         if self._test is None:
             if not can_start():
+                self._due_at = self._clock.monotonic() + START_POLL_INTERVAL_S
                 return
             self._test = self._create_test()
             self._started_at = self._clock.monotonic()
@@ -44,11 +49,11 @@ class EarlyTest:
             self._due_at = self._clock.monotonic() + pause
 
     def finish(self) -> NodeTest:
-        """Return the result, from a new test if this one has not started or failed too early."""
+        """Return the result, from a new test if this one has not started or started too early."""
         if self._test is not None:
             head_start_s = self._clock.monotonic() - self._started_at
             error = self._error if self._has_finished else (yield from self._test)
-            if error is None or head_start_s <= MAX_HEAD_START_S:
+            if head_start_s <= (MAX_HEAD_START_S if error else MAX_PASS_AGE_S):
                 return error
         return (yield from self._create_test())
 
