@@ -111,8 +111,8 @@ def test_comparisons_have_the_expected_limits() -> None:
     }
     assert limits[("expand", "hand")] == (0.85, 0.45)
     assert limits[("expand on MetalK8s", "hand on MetalK8s")] == (0.6, 0.5)
-    assert limits[("prepared on MetalK8s", "hand on MetalK8s")] == (0.35, 0.2)
-    assert limits[("prepared worker on MetalK8s", "unprepared worker on MetalK8s")] == (0.35, 0.15)
+    assert limits[("prepared on MetalK8s", "hand on MetalK8s")] == (0.22, 0.2)
+    assert limits[("prepared worker on MetalK8s", "deploy step of a prepared worker")] == (1.3, 1.2)
     assert limits[("snapshot", "etcdctl snapshot")] == (1.5, 1)
     assert limits[("expand", "ssh script")] == (2.3, 1.2)
     assert limits[("expand", "playbook")] == (1, 2)

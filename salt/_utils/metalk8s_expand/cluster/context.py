@@ -66,6 +66,8 @@ class ClusterContext:
     hidden_name: str | None = None
     # Set during a run, which waits for a slow Salt master. Other commands report it at once.
     salt_retries: RetryPolicy | None = None
+    # Set during a ``cache_reads`` block.
+    _prefetched_jobs: PrefetchedJobs | None = None
 
     def __init__(self, opts: Mapping[str, Any], kube: Kube | None = None) -> None:
         # The Salt master's configuration.
@@ -73,8 +75,6 @@ class ClusterContext:
         self._kube = kube
         # One cache of etcd members for each active ``cache_reads`` block, the innermost last.
         self._member_caches: list[list[Member]] = []
-        # Set during such a block.
-        self._prefetched_jobs: PrefetchedJobs | None = None
 
     @classmethod
     def from_opts(cls, opts: Mapping[str, Any]) -> ClusterContext:

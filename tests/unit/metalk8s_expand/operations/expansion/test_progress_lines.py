@@ -228,7 +228,7 @@ def test_states_of_metalk8s_add_only_reminders(metalk8s, capsys):
         "etcd: promoted to a voter",
         "deploy: node deployed in 2 min 22 s",
         "verify: Pod test passed",
-        "ready in 2 min 23 s",
+        "ready in 2 min 22 s",
     ]
 
 
