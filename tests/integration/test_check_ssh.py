@@ -307,6 +307,7 @@ def test_missing_route_and_name_service_are_reported(tmp_path: Path) -> None:
     code = """
 import json, socket
 from metalk8s_expand.platform.ssh import command
+from metalk8s_expand.platform.ssh.client import SshClient
 from metalk8s_expand.platform.ssh.command import Target
 from metalk8s_expand.operations.preflight.ssh import check_ssh
 # The diagnosis starts `ssh -G`, which must not time out on a busy machine.

@@ -13,6 +13,7 @@ import pytest
 
 from metalk8s_expand.cluster.config import settings
 from metalk8s_expand.commands.preflight import host_keys
+from metalk8s_expand.platform.ssh.client import SshClient
 from tests.fakes.minions import FakeMinions
 from tests.integration.sshd import keygen
 from tests.integration.test_ssh_proxy import JumpHost, jump, server, silent_port
@@ -38,7 +39,7 @@ def fetch(port: int, timeout: float = GENEROUS_S, **ssh: Any) -> dict[str, Any]:
     context = mock.Mock(
         read_raw_declaration=lambda: (settings.parse(pillar), {"w-1": entry}),
         opts={"cachedir": "/nonexistent"},
-        cluster=mock.Mock(minions=FakeMinions),
+        cluster=mock.Mock(minions=FakeMinions, ssh=SshClient),
         render=lambda _, data: data,
     )
     return host_keys(context)
