@@ -6,7 +6,6 @@ import time
 from collections.abc import Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
-from datetime import datetime, timezone
 from typing import Any
 
 from tests.lab.hosts import lab, on, runner, until
@@ -35,9 +34,12 @@ def reboot(name: str, function: str, step: str) -> float:
         started_at = _read_minion_start(name)
     exit_code, report, _ = run.result()
     assert exit_code == 0, report
-    # A job ID is the time at which the job started.
-    job_time = datetime.strptime(find_step(report, step)["job"], "%Y%m%d%H%M%S%f")
-    return job_time.replace(tzinfo=timezone.utc).timestamp() - started_at
+    # The report has the states of the last attempt, each with the start of that attempt.
+    [node] = report["nodes"]
+    states = [each for each in node["steps"] if each["name"].startswith(f"{step}: ")]
+    delay_s = float(states[0]["started"]) - started_at
+    assert delay_s > 0, "the step was not repeated"
+    return delay_s
 
 
 def find_step(report: Mapping[str, Any], name: str) -> Any:
