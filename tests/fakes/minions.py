@@ -9,6 +9,7 @@ from typing import Any
 from metalk8s_expand.cluster.certificates import collection
 from metalk8s_expand.cluster.hosts.minion_key import ACCEPTED, PENDING
 from metalk8s_expand.platform.errors import UnreachableError
+from metalk8s_expand.platform.salt.minions import PING
 from metalk8s_expand.platform.sanitize import sanitize_json
 from tests.fakes.keys import FakeKeys
 
@@ -79,7 +80,8 @@ class FakeMinions:
     def send_job(
         self, minions: Sequence[str], function: str, arguments: Sequence[Any], timeout_s: float
     ) -> tuple[str, dict[str, Any]]:
-        """Ping one minion."""
+        if function != PING:
+            return "", self.run_job(minions, function, arguments)
         [minion] = minions
         self.asked.append(([minion], function, []))
         job_id = str(len(self.asked))
