@@ -35,8 +35,15 @@ def start(tmp_path: Path) -> Iterator[Start]:
     processes: list[subprocess.Popen[bytes]] = []
 
     def started(*arguments: str, name: str = "salt-run") -> int:
-        processes.append(subprocess.Popen([write_sleeper(tmp_path / name), *arguments]))
-        return processes[-1].pid
+        script = write_sleeper(tmp_path / name)
+        processes.append(subprocess.Popen([script, *arguments]))
+        pid = processes[-1].pid
+        # The command line is empty at first, and Salt would delete the job file of such a process.
+        deadline = time.monotonic() + GENEROUS_S
+        while script.encode() not in Path(f"/proc/{pid}/cmdline").read_bytes():
+            assert time.monotonic() < deadline
+            time.sleep(0.01)
+        return pid
 
     yield started
     for process in processes:
