@@ -3,7 +3,7 @@
 import pytest
 
 from tests.fakes.pods import pod
-from tests.simulation.cluster import SPARE_ADDRESS
+from tests.simulation.cluster import METALK8S, SPARE_ADDRESS
 from tests.simulation.machines import MINION
 from tests.simulation.storage import OUT_OF_SERVICE, is_out_of_service
 
@@ -145,6 +145,21 @@ def test_reboot_before_a_step_does_not_repeat_it(cluster):
 
     assert cluster.expand()["ok"]
     assert len(cluster.deployments_of("w-2")) == 1
+
+
+@pytest.mark.parametrize("operator", [METALK8S], indirect=True)
+def test_minion_that_stops_again_after_a_reboot_is_repaired_by_the_repeated_step(cluster):
+    cluster.declare("w-2")
+    cluster.when(
+        lambda: cluster.nodes_with("deployment started"), lambda: reboot(cluster, "w-2", 5)
+    )
+    cluster.when(
+        lambda: cluster.deployments_of("w-2") and not cluster.master.running_jobs,
+        lambda: cluster.stop("w-2", MINION),
+    )
+
+    assert cluster.expand()["ok"]
+    assert len(cluster.deployments_of("w-2")) == 2
 
 
 def test_host_that_keeps_rebooting_fails(operator, cluster):

@@ -25,6 +25,8 @@ class Master:
         self.open_clients = 0
         # How long the event bus takes to deliver an event.
         self.lag_s = 0.0
+        # The number of reads that find the queue empty although it is not.
+        self.missed_reads = 0
 
     def connect(self, c_path):
         self.open_clients += 1
@@ -42,6 +44,9 @@ class Master:
             return {"jid": 1}
 
         def get_event(wait, full):
+            if self.missed_reads:
+                self.missed_reads -= 1
+                return None
             return (
                 events.pop(0)[1]
                 if events and events[0][0] + self.lag_s <= self.clock.now()
@@ -103,6 +108,15 @@ def test_lagging_bus_does_not_shorten_the_wait_for_a_second_machine(master, clus
     master.lag_s = 3.0
     master.arrivals = [(0.5, "a"), (2.0, "a")]
     assert cluster.minions().collect_all_returns(["a"], PING, timeout_s=10) == {"a": [0.5, 2.0]}
+
+
+def test_one_empty_read_does_not_end_an_old_job(master, cluster):
+    master.arrivals = [(0.1, "a"), (1.0, "a")]
+    master.missed_reads = 1
+    with cluster.cache_reads():
+        cluster.minions().prefetch(["a"], PING)
+        master.clock.sleep(12)
+        assert cluster.minions().collect_all_returns(["a"], PING, timeout_s=10) == {"a": [0.1, 1.0]}
 
 
 @pytest.mark.parametrize(("other_work_s", "total_s"), [(1.0, 2.2), (5.0, 5.0)])
