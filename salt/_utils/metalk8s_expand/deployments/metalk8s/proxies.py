@@ -169,13 +169,8 @@ def inspect(
     if not existing_servers:
         return Proxies()
     # MetalK8s still lists the API server of a terminating Node, but its own proxy is left alone.
-    nodes = {
-        name: node_obj
-        for name, node_obj in all_nodes.items()
-        if health.is_deployed(node_obj) and not termination.is_terminating(node_obj)
-    }
-    ready = [name for name, node_obj in nodes.items() if not health.find_ready_problems(node_obj)]
-    selected = [name for name in ready if only is None or name in only]
+    nodes = _select_maintained(all_nodes)
+    selected = [name for name in _list_ready(nodes) if only is None or name in only]
     # Right after a deployment, a minion may be too busy to respond within Salt's usual timeout.
     responses = read_states(cluster.minions(), selected, waits_if_silent=bool(new_masters))
     return Proxies(
@@ -238,6 +233,19 @@ def _list_metalk8s_nodes(cluster: ClusterContext) -> dict[str, NodeObject]:
     return {get_name(obj): obj for obj in nodes if get_labels(obj).get(VERSION_LABEL) in versions}
 
 
+def _select_maintained(nodes: NodesByName) -> dict[str, NodeObject]:
+    """Return the Nodes whose proxy a run keeps up to date."""
+    return {
+        name: node_obj
+        for name, node_obj in nodes.items()
+        if health.is_deployed(node_obj) and not termination.is_terminating(node_obj)
+    }
+
+
+def _list_ready(nodes: NodesByName) -> list[str]:
+    return [name for name, node_obj in nodes.items() if not health.find_ready_problems(node_obj)]
+
+
 def _list_api_servers(nodes: NodesByName) -> frozenset[str]:
     """Return the host:port of each master, using its SSH host if it has no InternalIP yet."""
     addresses = [
@@ -269,9 +277,8 @@ def _list_ready_api_servers(
 
 def prefetch_states(cluster: ClusterContext) -> None:
     """Let the minions read their proxies now, for a later ``inspect``."""
-    nodes = _list_metalk8s_nodes(cluster)
-    ready = [name for name, node_obj in nodes.items() if not health.find_ready_problems(node_obj)]
-    cluster.minions().prefetch(ready, READ_FUNCTION)
+    nodes = _select_maintained(_list_metalk8s_nodes(cluster))
+    cluster.minions().prefetch(_list_ready(nodes), READ_FUNCTION)
 
 
 def read_states(
