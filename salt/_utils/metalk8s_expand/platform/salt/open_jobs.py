@@ -1,7 +1,7 @@
 """Collect the returns of published jobs, also of those that were published before they are needed.
 
-A minion takes half a second for any job, and a second machine with its ID gets two more. A command
-that knows what it will ask can publish that job early, and do other work meanwhile.
+A minion takes half a second for any job, and the wait for a second machine with its ID adds two
+seconds. A command that knows what it will ask can publish that job early, and work meanwhile.
 """
 
 from __future__ import annotations

@@ -84,14 +84,14 @@ def run_orchestration(
     """
     for retries in itertools.count():
         try:
-            return (yield from _run_with_retries(expansion, node, step, sls, build_options, no_ops))
+            return (yield from _run_on_same_boot(expansion, node, step, sls, build_options, no_ops))
         except DeployError as error:
             if error.code != HOST_REBOOTED_CODE or retries >= MAX_REBOOT_RETRIES:
                 raise
         yield from _recover_from_reboot(expansion, node, step)
 
 
-def _run_with_retries(
+def _run_on_same_boot(
     expansion: Expansion,
     node: NodeSpec,
     step: str,
@@ -99,7 +99,7 @@ def _run_with_retries(
     build_options: Callable[[], Mapping[str, object]],
     no_ops: Sequence[str],
 ) -> Task[None]:
-    """Run an orchestration, and repeat it after the failures that need no repair.
+    """Run an orchestration, and repeat it after the failures that need no repair, except a reboot.
 
     A minion applies one state job at a time, and rejects a second one before making any change. If
     that happens, for example because of a scheduled highstate, the step waits for the other job and

@@ -13,7 +13,7 @@ from metalk8s_expand.platform.errors import DeployError
 
 # A test that had a longer head start may have failed only because the network was not up yet.
 MAX_HEAD_START_S = 10.0
-# Since an older pass, the node may have broken.
+# A test that passed with a longer head start is repeated, because the node may have broken since.
 MAX_PASS_AGE_S = 60.0
 # Each check whether the test can start takes several requests.
 START_POLL_INTERVAL_S = 1.0

@@ -74,7 +74,7 @@ def verify_pods(
 ) -> Task[None]:
     """Test a deployed node. If it is at fault, cordon it and raise DeployError."""
     if expansion.options.probe is not False:
-        for pause in _test_node(expansion, name, early):
+        for pause in _record_result(expansion, name, early):
             notice.update("waiting for the test Pods")
             yield pause
     error = expansion.pod_test_results.get(name)
@@ -91,7 +91,7 @@ def run_test(expansion: Expansion, name: str) -> NodeTest:
     return (yield from expansion.pod_test.test_node(name, _is_optional(expansion, name)))
 
 
-def _test_node(expansion: Expansion, name: str, early: EarlyTest) -> Task[None]:
+def _record_result(expansion: Expansion, name: str, early: EarlyTest) -> Task[None]:
     expansion.pod_test_results[name] = yield from early.finish()
     if expansion.pod_test_results[name] is None:
         expansion.run.progress(name, StepName.VERIFY, expansion.pod_test.describe_pass(name))
