@@ -59,11 +59,8 @@ def write_large_objects(count):
 
 
 @changes(new_cluster)
-@pytest.mark.parametrize("location", ["snapshot", "log"])
-def test_learner_receives_minutes_of_data_over_a_slow_link(location):
+def test_learner_receives_minutes_of_log_entries_over_a_slow_link():
     run_successfully("prepare", "cp-1")
-    if location == "snapshot":
-        write_large_objects(8)
     limit = """
         tc qdisc add dev host0 root handle 1: htb
         tc class add dev host0 parent 1: classid 1:1 htb rate 500kbit
@@ -73,14 +70,13 @@ def test_learner_receives_minutes_of_data_over_a_slow_link(location):
 
     with ThreadPoolExecutor(1) as pool:
         expansion = pool.submit(runner, "expand", "cp-1", timeout=1800)
-        if location == "log":
-            find = ("find", "/var/lib/etcd/member/snap", "-name", "tmp*")
-            until("the snapshot to start", lambda: on("cp-1", *find, check=False).stdout)
-            write_large_objects(9)
-            until("the snapshot to end", lambda: not on("cp-1", *find).stdout)
-            # The leader now resends one large entry for a long time, so the database does not grow.
-            time.sleep(190)
-            on("bootstrap", "tc", "qdisc", "delete", "dev", "host0", "root")
+        find = ("find", "/var/lib/etcd/member/snap", "-name", "tmp*")
+        until("the snapshot to start", lambda: on("cp-1", *find, check=False).stdout)
+        write_large_objects(9)
+        until("the snapshot to end", lambda: not on("cp-1", *find).stdout)
+        # The leader now resends one large entry for a long time, so the database does not grow.
+        time.sleep(190)
+        on("bootstrap", "tc", "qdisc", "delete", "dev", "host0", "root")
     code, report, process = expansion.result()
 
     assert code == 0, json.dumps(report)

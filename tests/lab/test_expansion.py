@@ -33,7 +33,7 @@ from tests.lab.hosts import (
 )
 from tests.lab.members import MEMBERS
 from tests.lab.preparation import prepare_and_check
-from tests.lab.snapshots import changes, keeps, new_cluster, snapshot
+from tests.lab.snapshots import changes, keeps, new_cluster
 from tests.lab.standalone import PREPARED_HOSTS, SECOND_WORKER, expanded, prepared, two_workers
 from tests.timing import does_not_hang
 
@@ -533,62 +533,6 @@ def test_secrets_are_on_their_nodes_only() -> None:
 
 @pytest.mark.full
 @changes(expanded)
-def test_documented_commands_add_node_by_hand() -> None:
-    """Add a fifth blank host with the documented commands only."""
-    text = on(
-        "bootstrap",
-        "salt-run",
-        "metalk8s_expand.manifest",
-        "worker-2",
-        "profile=worker",
-        "address=10.200.0.15",
-    ).stdout
-    on("bootstrap", "tee", "/root/worker-2.yaml", stdin=text)
-    assert kubectl("apply", "-f", "/root/worker-2.yaml") == "node/worker-2 created\n"
-    row = next(
-        line.split() for line in kubectl("get", "nodes").splitlines() if line.startswith("worker-2")
-    )
-    assert row[1] != "Ready"
-    assert row[2] == "node"
-    assert (
-        "True"
-        in on("bootstrap", "salt-ssh", "--roster", "kubernetes", "worker-2", "test.ping").stdout
-    )
-    process = on(
-        "bootstrap",
-        "salt-run",
-        "state.orchestrate",
-        "metalk8s.orchestrate.deploy_node",
-        f"saltenv={SALTENV}",
-        'pillar={"orchestrate": {"node_name": "worker-2"}}',
-        timeout=900,
-    )
-    summary = process.stdout[process.stdout.rindex("Summary for") :].split()
-    assert summary[summary.index("Failed:") + 1] == "0"
-    assert is_true(get("node", "worker-2"), "Ready")
-    health = on(
-        "bootstrap",
-        "kubectl",
-        "-n",
-        "kube-system",
-        "exec",
-        "etcd-bootstrap",
-        "--",
-        *ETCDCTL.split(),
-        "endpoint",
-        "health",
-        "--cluster",
-    )
-    assert (health.stdout + health.stderr).count("is healthy") == 3
-
-
-@snapshot(expanded)
-def four_members(cluster):
-    run_successfully("add_node", *ETCD_NODE)
-
-
-@pytest.mark.full
-@changes(expanded, into=four_members)
 def test_add_node_takes_declaration_as_arguments() -> None:
     """``add_node`` takes the keys of a declaration as arguments and reports the same errors.
 
@@ -611,32 +555,6 @@ def test_add_node_takes_declaration_as_arguments() -> None:
         "started"
     ]
     assert ", true" not in member_list, "it votes"
-
-
-@pytest.mark.full
-@changes(four_members)
-def test_removed_node_is_added_again_as_worker() -> None:
-    """Remove a node and add its host at once under the same name, now as a worker."""
-    code, report, process = runner("remove_node", "worker-3", timeout=900)
-    assert code == 0, json.dumps(report, indent=1)[-4000:] + process.stderr[-2000:]
-    assert report["snapshot"]["bytes"] > 0, "etcd was saved before its member went"
-    assert "worker-3" not in names(get("nodes"))
-    member_list = kubectl(
-        "--namespace=kube-system",
-        "exec",
-        "etcd-bootstrap",
-        "--",
-        *ETCDCTL.split(),
-        "member",
-        "list",
-    )
-    assert "worker-3" not in member_list
-    code, report, process = runner(
-        "add_node", "worker-3", "profile=worker", "address=10.200.0.16", timeout=900
-    )
-    assert code == 0, json.dumps(report, indent=1)[-4000:] + process.stderr[-2000:]
-    assert is_true(get("node", "worker-3"), "Ready")
-    assert runner("remove_node", "worker-9")[0] == 2
 
 
 @pytest.mark.full

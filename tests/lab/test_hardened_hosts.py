@@ -9,6 +9,7 @@ from tests.lab.clusters import runs_on
 from tests.lab.hosts import get, is_true, lab, on, run_successfully, runner
 from tests.lab.imitation import (
     BOTH_VERSIONS,
+    METALK8S_134,
     assert_host_is_hardened,
     assert_host_is_reset,
     assert_packages_are_locked,
@@ -36,6 +37,8 @@ FAULTS = """
 sed -i 's/^VERSION_ID=.*/VERSION_ID="10.0"/' /usr/lib/os-release
 echo repo_gpgcheck=1 >>/etc/dnf/dnf.conf
 rm /usr/bin/scp
+ip link add cni0 type bridge
+systemd-run --unit=firewalld sleep infinity
 echo 'deploy ALL=(ALL) ALL, NOPASSWD: /usr/bin/python3, /usr/libexec/platform-python' >/etc/sudoers.d/deploy
 """
 # What a host had after 0.4.0 had removed it from MetalK8s 133.
@@ -78,10 +81,12 @@ def test_preflight_rejects_what_the_first_states_would():
     on("cp-1", "sh", "-ec", FAULTS)
 
     assert list_errors("cp-1").keys() == {
+        "leftovers-interfaces",
         "os",
         "packages-no-scp",
         "privilege-sudo-restricted",
         "repositories-signature-required",
+        "services",
     }
     lab("reset", "cp-1")
 
@@ -126,6 +131,7 @@ def test_working_node_stays_until_its_new_host_passes_the_check_of_metalk8s():
     assert_host_is_reset(NODE)
 
 
+@runs_on(METALK8S_134)
 @changes(moved)
 def test_removed_host_is_added_again(imitation):
     run_successfully("remove_node", NODE)
@@ -137,3 +143,4 @@ def test_removed_host_is_added_again(imitation):
     assert is_true(get("node", NODE), "Ready")
     assert_packages_are_locked(NEW_HOST, imitation)
     assert_host_is_hardened(NEW_HOST)
+    on(NEW_HOST, "systemctl", "is-active", "containerd-image-preload.timer")

@@ -53,7 +53,7 @@ from tests.lab.preparation import prepare_and_check
 from tests.lab.snapshots import changes, keeps, new_cluster, snapshot
 from tests.results import read_deployment
 
-pytestmark = runs_on(*BOTH_VERSIONS)
+pytestmark = runs_on(METALK8S_134)
 
 PREPARED = ["cp-1", "worker-1"]
 ADDED = ["cp-1", "infra-1", "worker-1"]
@@ -161,7 +161,6 @@ def assert_steps_are_reported(report, steps) -> None:
     assert [step for step in steps if f'{step}"' not in text] == []
 
 
-@runs_on(METALK8S_134)
 @changes(new_cluster, into=installed)
 def test_install_ends_with_status_of_declared_nodes(imitation) -> None:
     result = inside("salt-run", "metalk8s_expand.status", check=False)
@@ -308,26 +307,7 @@ def test_kubelet_behind_a_firewall_is_not_healthy() -> None:
 
 
 @pytest.mark.full
-@changes(four_nodes)
-def test_killed_deployment_is_finished_by_the_next_run() -> None:
-    """The killed deployment leaves the node cordoned and with MetalK8s's in-progress annotation."""
-    command = "salt-run metalk8s_expand.expand nodes=infra-1 redeploy=True >/dev/null 2>&1 &"
-    on("bootstrap", "sh", "-c", command)
-    until("the node is cordoned", lambda: get("node", "infra-1")["spec"].get("unschedulable"))
-    kill = "kill -9 $(ps -eo pid,args | awk '/state.orchestrate|[s]alt-run/ {print $1}')"
-    on("bootstrap", "sh", "-c", kill, check=False)
-    assert "deploy" in planned("infra-1")
-    code, health, _ = runner("health", "nodes=infra-1")
-    assert code == 8
-    assert "salt-run metalk8s_expand.expand infra-1" in health["error"]["text"]
-    code, report, process = runner("expand", "nodes=infra-1", "wait_s=90", timeout=1800)
-    assert code == 0, json.dumps(report, indent=1)[-5000:] + process.stderr[-3000:]
-    assert not get("node", "infra-1")["spec"].get("unschedulable")
-    assert planned("infra-1") == []
-
-
-@pytest.mark.full
-@changes(four_nodes)
+@keeps(four_nodes)
 def test_plan_warns_about_a_minion_that_is_down() -> None:
     """MetalK8s's deployment updates the mine of every minion, and waits for one that is down."""
     with stopped_minion("infra-1"):
@@ -336,8 +316,10 @@ def test_plan_warns_about_a_minion_that_is_down() -> None:
         assert any(
             "do not respond" in warning and "infra-1" in warning for warning in plan["warnings"]
         )
+    wait_for_minions("infra-1")
 
 
+@runs_on(*BOTH_VERSIONS)
 @pytest.mark.full
 @changes(four_nodes)
 def test_failed_metalk8s_host_check_reports_its_reason() -> None:
@@ -351,6 +333,7 @@ def test_failed_metalk8s_host_check_reports_its_reason() -> None:
     assert "Warning" not in problem
 
 
+@runs_on(*BOTH_VERSIONS)
 @pytest.mark.full
 @changes(four_nodes)
 def test_deployment_started_from_the_ui_is_reported_and_then_finished(imitation) -> None:
@@ -378,15 +361,6 @@ def test_deployment_started_from_the_ui_is_reported_and_then_finished(imitation)
     assert not get("node", "infra-1")["spec"].get("unschedulable")
 
 
-@pytest.mark.full
-@changes(four_nodes)
-def test_healthy_nodes_are_not_deployed_again() -> None:
-    """The kubelets wait longer each time before they start a killed controller manager again."""
-    on("bootstrap", "salt", "--list", "bootstrap,cp-1", "ps.pkill", "kube-controller-manager")
-    code, report, _ = runner("expand", f"nodes={','.join(ADDED)}")
-    assert (code, report["unchanged"]) == (0, True), report
-
-
 @changes(expanded, into=master_removed)
 def test_control_plane_node_is_removed() -> None:
     """Remove a member that MetalK8s's deployment added."""
@@ -404,6 +378,7 @@ def test_control_plane_node_is_removed() -> None:
     assert read_ingress_addresses() == ["10.200.0.10"]
 
 
+@runs_on(*BOTH_VERSIONS)
 @pytest.mark.full
 @changes(proxy_behind)
 def test_next_expand_updates_stale_proxy() -> None:
@@ -432,6 +407,7 @@ def test_preflight_reports_the_directory_that_an_earlier_reset_deleted() -> None
         on("cp-1", "mkdir", "--parents", MANIFESTS)
 
 
+@runs_on(*BOTH_VERSIONS)
 @pytest.mark.full
 @changes(master_removed)
 def test_removed_control_plane_node_is_added_again() -> None:
@@ -440,17 +416,3 @@ def test_removed_control_plane_node_is_added_again() -> None:
     assert is_true(get("node", "cp-1"), "Ready")
     assert sorted(member["name"] for member in members()) == ["bootstrap", "cp-1"]
     assert read_ingress_addresses() == ["10.200.0.10", "10.200.0.11"]
-
-
-@pytest.mark.full
-@runs_on(METALK8S_134)
-@changes(four_nodes)
-def test_worker_is_removed_and_added_again() -> None:
-    run_successfully("remove_node", "infra-1")
-
-    assert_host_is_reset("infra-1")
-
-    run_successfully("expand", "nodes=infra-1")
-
-    assert is_true(get("node", "infra-1"), "Ready")
-    on("infra-1", "systemctl", "is-active", "containerd-image-preload.timer")

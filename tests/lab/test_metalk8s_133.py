@@ -1,6 +1,6 @@
 """Install the archive for Salt 3002 on an imitation of MetalK8s 133, use it, and upgrade to 134.
 
-The master and the minions run Salt 3002.9 on Python 3.6. In ``make test-full``, the tests of the
+The master and the minions run Salt 3002.9 on Python 3.6. In ``make test-full``, some tests of the
 imitation of 134 also run on this one.
 """
 

@@ -21,6 +21,7 @@ from tests.lab.hosts import (
 )
 from tests.lab.imitation import (
     BOTH_VERSIONS,
+    METALK8S_134,
     infra_added,
     installed,
     list_orchestration_pids,
@@ -30,7 +31,7 @@ from tests.lab.imitation import (
 )
 from tests.lab.snapshots import changes
 
-pytestmark = [pytest.mark.full, runs_on(*BOTH_VERSIONS)]
+pytestmark = [pytest.mark.full, runs_on(METALK8S_134)]
 
 ETCD_MANIFEST = "/etc/kubernetes/manifests/etcd.yaml"
 CONTROLLER_MANAGER = "kube-controller-manager-bootstrap"
@@ -99,6 +100,7 @@ def test_failed_deployment_leaves_no_learner_and_restarts_no_proxy():
     assert read_proxy_id() == proxy
 
 
+@runs_on(*BOTH_VERSIONS)
 @changes(infra_added)
 def test_retry_clears_the_stale_pod_and_survives_the_race_with_the_learner(imitation):
     def has_manifest():

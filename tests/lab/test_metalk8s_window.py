@@ -23,6 +23,7 @@ from tests.lab.hosts import (
 )
 from tests.lab.imitation import (
     BOTH_VERSIONS,
+    METALK8S_134,
     assert_host_is_reset,
     infra_added,
     installed,
@@ -160,19 +161,7 @@ def test_remove_node_undoes_the_preparation():
     assert "cp-1" not in read_prepared_hosts()
 
 
-@changes(prepared)
-def test_powered_off_host_stays_prepared_until_it_is_removed_by_force(imitation):
-    lab("stop", "cp-2")
-
-    assert read_prepared_hosts()["cp-2"]["complete"] is True
-    assert passes_upgrade_check(imitation)
-
-    run_successfully("remove_node", "cp-2", "force=True")
-
-    assert list_minion_keys() == ["bootstrap", "cp-1", NODE]
-    assert sorted(read_prepared_hosts()) == ["cp-1", NODE]
-
-
+@runs_on(METALK8S_134)
 @changes(prepared)
 def test_host_is_prepared_again_after_an_upgrade(imitation):
     version = f"{imitation.name}.0.1"

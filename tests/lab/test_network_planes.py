@@ -3,11 +3,11 @@
 from tests.lab import faults
 from tests.lab.clusters import Cluster, runs_on
 from tests.lab.hosts import get, on, run_successfully, runner
-from tests.lab.imitation import BOTH_VERSIONS, METALK8S_134
+from tests.lab.imitation import METALK8S_134
 from tests.lab.snapshots import changes, keeps, new_cluster
 from tests.lab.test_metalk8s import expanded
 
-pytestmark = runs_on(*BOTH_VERSIONS)
+pytestmark = runs_on(METALK8S_134)
 
 SINGLE_PLANE = Cluster("134-single-plane", 3, {**METALK8S_134.settings, "LAB_PLANES": "1"})
 

@@ -215,6 +215,7 @@ def test_cluster_starts_with_two_members_and_three_workers(imitation):
     assert_control_plane(imitation, {"cp-1": "cp-1"}, WORKERS)
 
 
+@runs_on(METALK8S_134, STANDALONE)
 @changes(two_members)
 def test_worker_gains_the_infra_role_only_with_redeploy():
     declare("infra-1", roles=["node", "infra"])
@@ -263,6 +264,7 @@ def test_worker_gains_the_control_plane_roles(imitation):
     assert_repetition_changes_nothing("expand", "cp-2")
 
 
+@runs_on(METALK8S_134)
 @changes(three_members)
 def test_new_host_that_fails_its_checks_changes_nothing():
     before = read_identities()

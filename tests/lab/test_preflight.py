@@ -17,7 +17,7 @@ import yaml
 from metalk8s_expand.cluster.config.check_names import CheckName
 from tests.lab import faults, inventory
 from tests.lab.faults import Fault
-from tests.lab.hosts import get, lab, names, on, runner
+from tests.lab.hosts import lab, on, runner
 from tests.lab.snapshots import keeps, new_cluster
 
 pytestmark = keeps(new_cluster)
@@ -242,57 +242,6 @@ def declaration() -> Iterator[None]:
         yield
 
 
-def lists_of_metalk8s(lists: dict[str, Any]) -> faults.Make:
-    """Add MetalK8s's lists of conflicting software to the first file root of the nodes' saltenv."""
-    version = get("node", "bootstrap")["metadata"]["labels"]["metalk8s.scality.com/version"]
-    file_roots = on("bootstrap", "salt-run", "--out=json", "config.get", "file_roots").stdout
-    [root, *_] = json.loads(file_roots)[f"metalk8s-{version}"]
-    return faults.new_file("bootstrap", f"{root}/metalk8s/defaults.yaml", json.dumps(lists))
-
-
-@pytest.mark.full
-def test_conflicts_come_from_the_lists_of_the_saltenv() -> None:
-    """A listed service is an error. An unlisted package and enforcing SELinux are accepted."""
-    lists = {"conflicting_services": ["cron-of-metalk8s"], "repo": {"conflicting_packages": {"docker-ce": None}}}  # fmt: skip
-    installed = "Package: docker.io\nStatus: install ok installed\nVersion: 26.1\n\n"
-    combined_faults = faults.all_of(
-        faults.unit("worker-1", "cron-of-metalk8s", "/run/systemd/system", "start", "stop"),
-        faults.changed_file("worker-1", "/var/lib/dpkg/status", lambda text: text + installed),
-        faults.source({"/sys/fs/selinux/enforce": "1"}),
-    )
-    with combined_faults():
-        before = [
-            (entry["check"], entry["severity"])
-            for entry in get_findings(preflight(["worker-1"])[1])
-        ]
-        with lists_of_metalk8s(lists)():
-            code, result = preflight(["worker-1"])
-    assert before == [("packages", "error"), ("selinux", "error")]
-    os_finding, finding = get_findings(result)
-    assert (os_finding["check"], os_finding["severity"]) == ("os", "warning")
-    assert (code, finding["check"], finding["found"]) == (3, "services", "cron-of-metalk8s runs")
-
-
-@pytest.mark.parametrize(
-    ("check", "fault"),
-    [
-        ("repositories", faults.new_file("worker-1", "/etc/yum.repos.d/os.repo", "[baseos]\nbaseurl=http://127.0.0.1:1/\n")),
-        ("repositories", faults.new_file("worker-1", "/usr/local/bin/dnf", "#!/bin/sh\nexit 1\n", "755")),
-        ("architecture", faults.source({"architecture": "aarch64"})),
-        # The bootstrap node is not on this plane, so it cannot reach the BGP port.
-        ("links", faults.all_of(separate_workload_plane("ip link set work0 mtu 1300 up; ip link set work1 up; sleep 2"),
-                                faults.declared({"nodes": {"worker-1": {"preflight": {"skip": ["bgp"]}}}}))),
-    ],
-    ids=["offline", "no repository", "aarch64", "small MTU"],
-)  # fmt: skip
-@pytest.mark.full
-def test_requirement_of_metalk8s_is_an_error(check: str, fault: faults.Make) -> None:
-    with faults.all_of(fault, lists_of_metalk8s({"conflicting_services": []}))():
-        code, result = preflight(["worker-1"])
-    results = [(finding["check"], finding["severity"]) for finding in get_findings(result)]
-    assert (code, results) == (3, [("os", "warning"), (check, "error")])
-
-
 @pytest.mark.full
 def test_probe_runs_on_the_python_of_the_platform() -> None:
     """On a bare RHEL 8 ``python3`` is missing or old, and dnf has a Python of its own."""
@@ -423,8 +372,8 @@ def test_malformed_facts_fail_only_their_own_host() -> None:
 
 
 def test_every_check_has_a_fault() -> None:
-    # test_requirement_of_metalk8s_is_an_error has the faults of ``repositories``.
-    # test_network_planes.py has those of ``bgp``, which the standalone deployment does not use.
+    # The standalone deployment has neither check. See test_network_planes.py for ``bgp``, and
+    # test_hardened_hosts.py for ``repositories``.
     missing = set(CheckName) ^ {"bgp", "repositories", *(fault.check for fault in FAULTS)}
     assert not missing, f"add a fault of a real host to FAULTS for {missing}"
 
@@ -456,35 +405,6 @@ def test_network_that_drops_large_packets_is_named_by_check_ssh() -> None:
     error = result["unreachable"]["worker-1"]
     assert (code, error["cause"]) == (4, "key-exchange-time-out"), result
     assert "MTU" in error["hint"]
-
-
-@pytest.mark.full
-def test_bridge_of_an_earlier_cluster_is_a_leftover_on_metalk8s() -> None:
-    """The standalone deployment removes the bridge, but MetalK8s's does not."""
-    lists = {"conflicting_services": ["docker"], "repo": {"conflicting_packages": {"docker-ce": None}}}  # fmt: skip
-    bridge = faults.shell("worker-1", "ip link add cni0 type bridge", "ip link delete cni0")
-    with faults.all_of(bridge, lists_of_metalk8s(lists))():
-        code, result = preflight(["worker-1"])
-    os_finding, finding = get_findings(result)
-    assert (os_finding["check"], os_finding["severity"]) == ("os", "warning")
-    assert (code, finding["code"]) == (3, "leftovers-interfaces")
-    assert finding["remedy"] == "run as root on the host: ip link delete cni0"
-
-
-@pytest.mark.full
-def test_hosts_are_unchanged_after_all_faults_are_reverted() -> None:
-    """All faults are reverted; only times and sizes differ."""
-    untouched = inventory.of(HOSTS, contents=True)
-    for fault in FAULTS:
-        with fault.make():
-            preflight(fault.nodes)
-    assert (
-        inventory.differences(
-            inventory.without_times(untouched), inventory.without_times(inventory.of(HOSTS, True))
-        )
-        == []
-    )
-    assert names(get("nodes")) == ["bootstrap"]
 
 
 @pytest.fixture

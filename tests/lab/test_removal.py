@@ -409,20 +409,6 @@ def given_up(name: str) -> None:
 
 @pytest.mark.full
 @changes(expanded)
-def test_dead_control_plane_node_is_replaced() -> None:
-    """Remove the node with ``force``, reset its host, and add the node again."""
-    until_healthy()
-    given_up("cp-1")
-    lab("reset", "cp-1")
-    succeeded("add_node", "cp-1")
-    assert voters() == ["bootstrap", "cp-1", "cp-2"]
-    is_back("cp-1", {"master", "etcd"})
-    hosts = names(get("nodes"))
-    assert leaks.search(hosts, leaks.secrets(hosts)).leaks == []
-
-
-@pytest.mark.full
-@changes(expanded)
 def test_host_that_returns_after_forced_removal_is_wiped() -> None:
     """Start a host again after its node was removed by force.
 

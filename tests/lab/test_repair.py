@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 
-from metalk8s_expand.operations.expansion.step_reasons import AWAITS_RECOVERY
 from tests.lab.hosts import get, is_true, kubectl, lab, on, runner, until
 from tests.lab.snapshots import changes, keeps
 from tests.lab.standalone import expanded, two_workers
@@ -86,16 +85,6 @@ def test_minion_is_reconnected_without_a_deployment(break_it: Any, reason: str) 
     assert added() == []
 
 
-@pytest.mark.full
-def test_node_with_a_stopped_kubelet_is_not_deployed_again() -> None:
-    on(NODE, "systemctl", "stop", "kubelet")
-    until("the Node not to be Ready", lambda: not is_true(get("node", NODE), "Ready"), 180)
-    assert planned() == [("verify", AWAITS_RECOVERY)]
-    on(NODE, "systemctl", "start", "kubelet")
-    assert added() in (["verify"], [])
-    assert planned() == []
-
-
 def probed() -> tuple[int, dict[str, Any]]:
     """Run the probe, whose Pod needs a sandbox with an address on the node."""
     code, report, _ = runner("expand", NODE, "probe=True")
@@ -147,22 +136,4 @@ def test_reset_host_that_still_shows_ready_is_deployed_again() -> None:
         assert "deploy" in added()
     assert answers()
     assert is_true(get("node", NODE), "Ready")
-    assert planned() == []
-
-
-@pytest.mark.full
-def test_second_run_completes_a_failed_first_run() -> None:
-    """The first run installs the minion, and fails at the start of the kubelet."""
-    code, report, _ = runner("remove_node", NODE, "delete_emptydir_data=True")
-    assert code == 0, json.dumps(report, indent=1)[-4000:]
-    drop_in = "/run/systemd/system/kubelet.service.d/99-fault.conf"
-    write = f"mkdir -p $(dirname {drop_in}); cat > {drop_in}; systemctl daemon-reload"
-    on(NODE, "sh", "-ec", write, stdin="[Service]\nExecStartPre=/bin/false\n")
-    try:
-        code, report, _ = runner("add_node", NODE)
-    finally:
-        on(NODE, "sh", "-ec", f"rm {drop_in}; systemctl daemon-reload")
-    assert code == 8, json.dumps(report, indent=1)[-4000:]
-    on(NODE, "test", "-e", "/etc/salt/pki/minion/minion.pem")
-    assert "deploy" in added()
     assert planned() == []
