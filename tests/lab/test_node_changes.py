@@ -170,6 +170,9 @@ def two_members(cluster):
     declare("cp-1", profile="control-plane")
     for name in WORKERS:
         declare(name, profile="worker")
+    if cluster is STANDALONE:
+        # Its proxy lists the masters of the lab's own declaration, among them cp-2.
+        kubectl("label", "node", "bootstrap", "metalk8s-expand.scality.com/api-proxy-behind=true")
 
     run_successfully("expand")
 
