@@ -23,7 +23,9 @@ MINUTES = 10
 NOTICED_S = 300
 SERVERS = ("10.200.0.10", "10.200.0.11", "10.200.0.12")
 IMAGE = "docker.io/library/busybox:1.37"
-AUTHORITIES = ("ca", "etcd/ca", "front-proxy-ca")
+# The lifetime of these does not depend on ``certificate_days``.
+FIXED_LIFETIME = ("ca", "etcd/ca", "front-proxy-ca", "salt-api")
+YEAR_S = 365 * 86400
 CLOSED = "use of closed network connection"
 REFUSED = ("certificate has expired", "Unauthorized")
 
@@ -63,7 +65,7 @@ def renew() -> list[str]:
 
 
 def told() -> Told:
-    """Return the certificates that every node reports, without the CAs."""
+    """Return the certificates that every node reports, except those with a fixed lifetime."""
     process = on(
         "bootstrap", "salt", "--out=json", "--static", "*", "metalk8s_expand_host.certificates"
     )
@@ -73,17 +75,17 @@ def told() -> Told:
         node: {
             purpose: entry
             for purpose, entry in node_certificates.items()
-            if purpose not in AUTHORITIES
+            if purpose not in FIXED_LIFETIME
         }
         for node, node_certificates in responses.items()
     }
 
 
-def moments(certificates: Told, key: str) -> dict[tuple[str, str], float]:
-    """Return ``not_before`` or ``not_after`` of each certificate, in epoch seconds."""
+def list_expiries(certificates: Told) -> dict[tuple[str, str], float]:
+    """Return when each certificate expires. Its start is backdated, so only this shows a renewal."""
     return {
         (node, purpose): datetime.datetime.fromisoformat(
-            entry[key].replace("Z", "+00:00")
+            entry["not_after"].replace("Z", "+00:00")
         ).timestamp()
         for node, node_certificates in certificates.items()
         for purpose, entry in node_certificates.items()
@@ -182,7 +184,7 @@ def test_renewal_leaves_long_lived_certificates_unchanged() -> None:
     before = told()
     assert served_problems(before) == []
     assert renew() == []
-    assert moments(told(), "not_before") == moments(before, "not_before")
+    assert list_expiries(told()) == list_expiries(before)
     code, status, _ = runner("status")
     assert code == 0
     assert sorted(status["certificates"]) == names(get("nodes"))
@@ -201,9 +203,9 @@ def issue_short_lived_certificates() -> Told:
     describe(certificate_days=MINUTES / 1440, certificate_renew_days=400)
     assert len(renew()) > 0
     first = told()
-    expiry_times = moments(first, "not_after")
+    expiry_times = list_expiries(first)
     assert all(0 < expiry - time.time() <= MINUTES * 60 for expiry in expiry_times.values())
-    assert set(expiry_times) == set(moments(before, "not_after"))
+    assert set(expiry_times) == set(list_expiries(before))
     serials = {
         (node, purpose): entry["serial"]
         for node, node_certificates in before.items()
@@ -232,11 +234,11 @@ def assert_due_certificates_are_renewed(first: Told) -> None:
     assert len(renew()) > 0
     renewed = told()
     assert served_problems(renewed) == []
-    old, new = moments(first, "not_before"), moments(renewed, "not_before")
-    max_interval_s = max(new[key] - old[key] for key in old)
-    print(f"at most {max_interval_s:.0f} s between both signatures")
-    assert 0 < max_interval_s < MINUTES * 60 - NOTICED_S, "the clients would notice too late"
-    assert min(moments(renewed, "not_after").values()) > time.time() + 300 * 86400
+    old, new = list_expiries(first), list_expiries(renewed)
+    margin_s = min(old[key] - (new[key] - YEAR_S) for key in old)
+    print(f"each was renewed at least {margin_s:.0f} s before it expired")
+    assert margin_s > NOTICED_S, "the clients would notice too late"
+    assert min(list_expiries(renewed).values()) > time.time() + 300 * 86400
     for server in SERVERS:
         let_notice(server)
     everything_works(SERVERS[:1], "renewed-in-time")
@@ -244,7 +246,7 @@ def assert_due_certificates_are_renewed(first: Told) -> None:
 
 def assert_cluster_works_after_expiry(first: Told) -> None:
     """No process uses an expired certificate."""
-    last_expiry = max(moments(first, "not_after").values())
+    last_expiry = max(list_expiries(first).values())
     while time.time() < last_expiry + 10:
         assert kubectl("get", "--raw", "/readyz") == "ok"
         time.sleep(min(15, max(1, last_expiry + 10 - time.time())))
@@ -256,7 +258,7 @@ def assert_cluster_works_after_expiry(first: Told) -> None:
 
 def assert_logs_show_no_authentication_error(first: Told) -> None:
     """Search the logs of all static Pods since the first certificates expired."""
-    since = int(time.time() - max(moments(first, "not_after").values()))
+    since = int(time.time() - max(list_expiries(first).values()))
     for pod in containers():
         lines = kubectl(
             "--namespace=kube-system", "logs", pod, f"--since={max(1, since)}s"
@@ -281,7 +283,7 @@ def test_certificates_with_minutes_left_are_renewed_without_a_restart() -> None:
 def test_renewal_of_single_node_leaves_other_nodes_unchanged() -> None:
     """The renewal of worker-1 changes no certificate of another node."""
     describe(certificate_renew_days=400)
-    before = moments(told(), "not_before")
+    before = list_expiries(told())
     arguments = [
         "state.orchestrate",
         "metalk8s.orchestrate.renew_certificates",
@@ -294,8 +296,8 @@ def test_renewal_of_single_node_leaves_other_nodes_unchanged() -> None:
         'pillar={"orchestrate": {"node_name": "worker-1"}}',
         timeout=300,
     )
-    after = moments(told(), "not_before")
+    after = list_expiries(told())
     describe(certificate_renew_days=None)
     assert {
-        node for (node, purpose), issued_at in after.items() if issued_at != before[node, purpose]
+        node for (node, purpose), expiry in after.items() if expiry != before[node, purpose]
     } == {"worker-1"}
