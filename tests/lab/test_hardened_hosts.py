@@ -38,7 +38,8 @@ sed -i 's/^VERSION_ID=.*/VERSION_ID="10.0"/' /usr/lib/os-release
 echo repo_gpgcheck=1 >>/etc/dnf/dnf.conf
 rm /usr/bin/scp
 ip link add cni0 type bridge
-systemd-run --unit=firewalld sleep infinity
+printf '[Service]\nExecStart=/bin/sleep infinity\n' >/etc/systemd/system/firewalld.service
+systemctl start firewalld
 echo 'deploy ALL=(ALL) ALL, NOPASSWD: /usr/bin/python3, /usr/libexec/platform-python' >/etc/sudoers.d/deploy
 """
 # What a host had after 0.4.0 had removed it from MetalK8s 133.
