@@ -23,8 +23,9 @@ MINUTES = 10
 NOTICED_S = 300
 SERVERS = ("10.200.0.10", "10.200.0.11", "10.200.0.12")
 IMAGE = "docker.io/library/busybox:1.37"
+AUTHORITIES = ("ca", "etcd/ca", "front-proxy-ca")
 # The lifetime of these does not depend on ``certificate_days``.
-FIXED_LIFETIME = ("ca", "etcd/ca", "front-proxy-ca", "salt-api")
+FIXED_LIFETIME = (*AUTHORITIES, "salt-api")
 YEAR_S = 365 * 86400
 CLOSED = "use of closed network connection"
 REFUSED = ("certificate has expired", "Unauthorized")
@@ -64,8 +65,8 @@ def renew() -> list[str]:
     ]
 
 
-def told() -> Told:
-    """Return the certificates that every node reports, except those with a fixed lifetime."""
+def told(excluded: tuple[str, ...] = AUTHORITIES) -> Told:
+    """Return the certificates that every node reports, except those with these purposes."""
     process = on(
         "bootstrap", "salt", "--out=json", "--static", "*", "metalk8s_expand_host.certificates"
     )
@@ -75,7 +76,7 @@ def told() -> Told:
         node: {
             purpose: entry
             for purpose, entry in node_certificates.items()
-            if purpose not in FIXED_LIFETIME
+            if purpose not in excluded
         }
         for node, node_certificates in responses.items()
     }
@@ -199,10 +200,10 @@ def issue_short_lived_certificates() -> Told:
 
     ``status`` reports the remaining days, and ``health`` fails for this reason alone.
     """
-    before = told()
+    before = told(FIXED_LIFETIME)
     describe(certificate_days=MINUTES / 1440, certificate_renew_days=400)
     assert len(renew()) > 0
-    first = told()
+    first = told(FIXED_LIFETIME)
     expiry_times = list_expiries(first)
     assert all(0 < expiry - time.time() <= MINUTES * 60 for expiry in expiry_times.values())
     assert set(expiry_times) == set(list_expiries(before))

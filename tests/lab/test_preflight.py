@@ -390,7 +390,7 @@ def test_faults_of_several_hosts_are_printed_in_one_table() -> None:
         process = on("bootstrap", "salt-run", "metalk8s_expand.preflight", check=False)
     assert process.returncode == 3
     rows = [line.split() for line in process.stdout.splitlines()]
-    assert "4 hosts: 3 errors" in process.stdout
+    assert "Preflight of 4 hosts: 3 errors, 1 inconclusive check" in process.stdout.splitlines()
     assert [row[:3] for row in rows if row[:1] == ["error"]] == [
         ["error", "cp-1", "leftovers:"],
         ["error", "infra-1", "artifacts:"],
