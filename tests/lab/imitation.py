@@ -81,8 +81,8 @@ METALK8S_133 = Imitation(
     "133", 5, {"LAB_TREE": "133", "LAB_INSTALL": "synced", "SALT_VERSION": "3002.9"}
 )
 METALK8S_134 = Imitation("134", 5, {"LAB_TREE": "134", "LAB_INSTALL": "synced"})
-# Only `make test-full` repeats a test on 133. That is for what depends on Salt 3002 or on the states
-# of 133, unless test_metalk8s_133.py covers it.
+# Only `make test-full` repeats a test on 133. Use this for a test that depends on Salt 3002 or on
+# the states of 133, unless test_metalk8s_133.py covers the same behavior.
 BOTH_VERSIONS = (METALK8S_134, pytest.param(METALK8S_133, marks=pytest.mark.full))
 
 

@@ -73,21 +73,6 @@ def of(hosts: Sequence[str], contents: bool = False) -> dict[str, Inventory]:
         return dict(zip(hosts, pool.map(lambda host: _quiet(host, mode), hosts), strict=True))
 
 
-def without_times(inventories: Mapping[str, Inventory]) -> dict[str, Inventory]:
-    """Return the inventories without times and sizes.
-
-    Files on these hosts were written and restored. The size of a directory depends on what it held
-    before.
-    """
-    return {
-        host: {
-            **inventory,
-            "files": {path: {"what": entry["what"]} for path, entry in inventory["files"].items()},
-        }
-        for host, inventory in inventories.items()
-    }
-
-
 def differences(before: Mapping[str, Inventory], after: Mapping[str, Inventory]) -> list[str]:
     """Return one line for each entry that was added, removed or changed."""
     return [line for host in before for line in _of_host(host, before[host], after[host])]

@@ -11,6 +11,7 @@ from contextlib import contextmanager
 
 import pytest
 
+from metalk8s_expand.cluster.nodes.manifest import STALE_PROXY_LABEL
 from tests.lab import writer
 from tests.lab.clusters import STANDALONE, runs_on
 from tests.lab.drain_workloads import LABEL, workload
@@ -172,7 +173,7 @@ def two_members(cluster):
         declare(name, profile="worker")
     if cluster is STANDALONE:
         # Its proxy lists the masters of the lab's own declaration, among them cp-2.
-        kubectl("label", "node", "bootstrap", "metalk8s-expand.scality.com/api-proxy-behind=true")
+        kubectl("label", "node", "bootstrap", f"{STALE_PROXY_LABEL}=true")
 
     run_successfully("expand")
 
