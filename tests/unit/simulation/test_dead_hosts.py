@@ -197,3 +197,21 @@ def test_minion_that_returns_late_is_still_checked_and_added(cluster, delay_s, h
     [node] = cluster.expand()["nodes"]
 
     assert (node["error"] or {}).get("code") == ("duplicate-host" if has_copy else None)
+
+
+def test_late_minion_does_not_extend_the_search_for_copies_of_another(cluster, monkeypatch):
+    cluster.declare("w-2")
+    cluster.declare("w-3")
+    delays, collect = cluster.minions.delays, cluster.minions.collect_all_returns
+    cluster.when(lambda: cluster.nodes_with("minion installed"), lambda: delays.update({"w-2": 47}))
+    long_searches = []
+
+    def keep_both_nodes_waiting(names, function, timeout_s):
+        if timeout_s > delays.get("w-2", timeout_s):
+            long_searches.append(names)
+        return collect(names, function, timeout_s) if long_searches else {}
+
+    monkeypatch.setattr(cluster.minions, "collect_all_returns", keep_both_nodes_waiting)
+
+    assert cluster.expand()["ok"]
+    assert long_searches == [["w-2"]]

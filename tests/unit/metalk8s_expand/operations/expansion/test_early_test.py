@@ -1,7 +1,9 @@
 """The Pod test overlaps the wait for the Pod network's monitor, without changing any verdict."""
 
+import mock
 import pytest
 
+from metalk8s_expand.operations.expansion.verify.early_test import EarlyTest
 from tests.simulation.cluster import Cluster
 
 pytestmark = pytest.mark.heavy
@@ -86,3 +88,14 @@ def test_earlier_outage_of_dns_does_not_excuse_a_broken_infra_node(metalk8s):
 
     assert metalk8s.expand()["nodes"][0]["error"]["code"] == "probe-failed"
     assert metalk8s.node("infra-1")["spec"]["unschedulable"]
+
+
+def test_node_that_cannot_be_tested_yet_is_checked_once_a_second(clock):
+    early = EarlyTest(mock.Mock(), clock)
+    can_start = mock.Mock(return_value=False)
+
+    for _ in range(20):
+        early.advance(can_start)
+        clock.sleep(0.5)
+
+    assert can_start.call_count == 10
