@@ -8,7 +8,7 @@ import pytest
 
 from tests.lab import master_faults
 from tests.lab.clusters import runs_on
-from tests.lab.hosts import kubectl, on, run_successfully, until
+from tests.lab.hosts import kubectl, lab, on, run_successfully, until
 from tests.lab.imitation import BOTH_VERSIONS, installed
 from tests.lab.preparation import assert_host_only_waits
 from tests.lab.snapshots import keeps
@@ -43,3 +43,5 @@ def test_preparation_survives_an_unready_and_then_stalled_master():
     assert was_stalled
     assert_host_only_waits(name)
     run_successfully("remove_node", name)
+    # A removal leaves the packages, but the next tests need a blank host.
+    lab("reset", name)
