@@ -1,5 +1,7 @@
 """Reboot a host during its jobs, and delay the responses of a minion."""
 
+import json
+
 import pytest
 
 from tests.lab import crashes
@@ -33,7 +35,8 @@ def test_minion_that_answers_every_ping_late_is_accepted():
     run_successfully("prepare", NODE)
     on(NODE, "sh", "-ec", SLOW_PING)
 
-    state = ("metalk8s_expand_key.accepted", NODE, "timeout=90")
-    result = on("bootstrap", "salt-run", "--out=json", "state.orchestrate_single", *state).stdout
+    # On Salt 3002, state.orchestrate_single passes `pillar` to the state as an argument.
+    states = json.dumps({NODE: {"metalk8s_expand_key": ["accepted", {"timeout": 90}]}})
+    result = on("bootstrap", "salt-run", "--out=json", "state.orchestrate_high", states).stdout
 
     assert '"result": true' in result
