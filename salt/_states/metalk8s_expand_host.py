@@ -86,9 +86,8 @@ def own_pod_network(name, network):
     Remove the interfaces, routes and rules of a Pod network that this node does not belong to. No
     Pod can start while the bridge of an earlier Node or cluster exists.
 
-    This also covers a running kubelet whose Node was deleted and recreated with a different
-    podCIDR. Its Pods are then restarted. If the bridge has an address in the Node's current
-    podCIDR, nothing is changed.
+    This also covers a running kubelet whose Node was deleted and recreated. flannel is then
+    restarted, and so are the Pods if the Node has a different podCIDR.
 
     name
         Name of the node.

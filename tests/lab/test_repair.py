@@ -93,20 +93,22 @@ def probed() -> tuple[int, dict[str, Any]]:
 
 @pytest.mark.full
 def test_deleted_node_gets_the_pod_network_of_its_new_node() -> None:
-    """The kubelet and the bridge of the Pods outlive the Node, which gets another network."""
+    """The kubelet, flannel and the bridge of the Pods outlive the Node.
+
+    A controller manager that has just started assigns the same podCIDR again, and then the next.
+    """
     assert probed()[0] == 0
-    before = get("node", NODE)["spec"]["podCIDR"]
-    kubectl("delete", "node", NODE)
-    code, report = probed()
-    assert code == 0, json.dumps(report, indent=1)[-4000:]
-    network = ip_network(get("node", NODE)["spec"]["podCIDR"])
-    output = on(NODE, "ip", "-json", "-4", "address", "show", "dev", "cni0").stdout
-    addresses = [
-        ip_address(address_info["local"]) for address_info in json.loads(output)[0]["addr_info"]
-    ]
-    print(f"\nthe network was {before} and is {network}; the bridge has {addresses}")
-    assert addresses
-    assert all(address in network for address in addresses)
+    for _ in range(2):
+        before = get("node", NODE)["spec"]["podCIDR"]
+        kubectl("delete", "node", NODE)
+        code, report = probed()
+        assert code == 0, json.dumps(report["nodes"], indent=1)[-4000:]
+        network = ip_network(get("node", NODE)["spec"]["podCIDR"])
+        output = on(NODE, "ip", "-json", "-4", "address", "show", "dev", "cni0").stdout
+        addresses = [ip_address(entry["local"]) for entry in json.loads(output)[0]["addr_info"]]
+        print(f"\nthe network was {before} and is {network}; the bridge has {addresses}")
+        assert addresses
+        assert all(address in network for address in addresses)
 
 
 @pytest.mark.full

@@ -1320,28 +1320,37 @@ def remove_stale_network(host, pod_cidr):
         remove_tunnel_addresses(host, networks)
         remove_iptables_rules(host)
     elif find_stale_interfaces(host, pod_cidr):
-        restart_pod_network(host, ipaddress.ip_network(pod_cidr))
+        restart_pods(host)
 
 
-def restart_pod_network(host, network):
-    """Move this host's Pods to the Pod CIDR ``network`` by killing them, so that they restart.
+def read_flannel_address(host):
+    """Return this host's address in the subnet that flannel has set up, or None."""
+    subnet_file = host.read(FLANNEL_SUBNET_FILE)
+    subnet = re.search(r"^FLANNEL_(?:IPV6_)?SUBNET=([^/\s]+)", subnet_file, re.M)
+    return ipaddress.ip_address(subnet.group(1)) if subnet else None
 
-    The CNI bridge is deleted, and flannel is killed too if it still uses another subnet. Pods on
-    the host network are otherwise left running.
+
+def restart_flannel(host):
+    """Kill flannel, so that it restarts and registers with this host's current Node."""
+
+    def is_flannel_process(cgroups, command_line):
+        return "kubepods" in cgroups and FLANNEL_PROGRAM in command_line
+
+    # No Pod starts without this file, which the restarted flannel writes again.
+    os.unlink(host.add_root(FLANNEL_SUBNET_FILE))
+    kill_all(host.find_processes(is_flannel_process))
+    host.changes.append("restarted flannel, which had registered with an earlier Node")
+
+
+def restart_pods(host):
+    """Delete the CNI bridge and kill its Pods, so that they restart with new addresses.
+
+    Pods on the host network are left running.
     """
 
     def is_pod_process(cgroups, _command_line):
         return "kubepods" in cgroups
 
-    def is_flannel_process(cgroups, command_line):
-        return "kubepods" in cgroups and FLANNEL_PROGRAM in command_line
-
-    subnet_file = host.read(FLANNEL_SUBNET_FILE)
-    subnet = re.search(r"^FLANNEL_(?:IPV6_)?SUBNET=([^/\s]+)", subnet_file, re.M)
-    if subnet and ipaddress.ip_address(subnet.group(1)) not in network:
-        # No Pod starts without this file. The restarted flannel writes it and registers the subnet.
-        os.unlink(host.add_root(FLANNEL_SUBNET_FILE))
-        kill_all(host.find_processes(is_flannel_process))
     remove_interface(host, BRIDGE)
 
     namespace_mounts = [point for point in host.list_mounts() if NETNS_PATTERN.fullmatch(point)]

@@ -14,7 +14,8 @@ from metalk8s_expand.platform.errors import DeadlineError
 from metalk8s_expand.platform.remote import reset_host
 from tests.fakes.clock import FakeClock
 
-NETWORK, OWN = "10.233.0.0/16", "10.233.5.0/24"
+NETWORK, EARLIER, OWN = "10.233.0.0/16", "10.233.3.0/24", "10.233.5.0/24"
+SUBNET_FILE = "/run/flannel/subnet.env"
 Ensure = Callable[..., dict[str, Any]]
 
 
@@ -41,8 +42,11 @@ def program(place: Path, name: str, script: str) -> None:
     path.chmod(0o755)
 
 
-def ensured(place: Path, cidr: str | None = OWN, test: bool = False) -> dict[str, Any]:
-    node = {"spec": {"podCIDR": cidr}}
+def ensured(
+    place: Path, cidr: str | None = OWN, test: bool = False, is_annotated: bool = True
+) -> dict[str, Any]:
+    annotations = {"flannel.alpha.coreos.com/backend-type": "host-gw"} if is_annotated else {}
+    node = {"metadata": {"annotations": annotations}, "spec": {"podCIDR": cidr}}
     return kubelet.remove_stale_pod_network(
         "w-1", NETWORK, FakeClock(), test, read=lambda _: node, root=str(place)
     )
@@ -62,15 +66,29 @@ def test_host_without_kubelet_keeps_no_pod_network(place: Path) -> None:
     assert calls(place) == ["link delete cni0"]
 
 
-@pytest.mark.parametrize("cidr", [OWN, "10.233.3.0/24"])
-def test_running_node_has_the_network_of_its_node(place: Path, cidr: str) -> None:
+@pytest.mark.parametrize(
+    ("cidr", "is_annotated", "has_bridge", "stale"),
+    [
+        pytest.param(EARLIER, True, True, [], id="healthy"),
+        pytest.param(EARLIER, True, False, [], id="healthy-without-pods"),
+        pytest.param(EARLIER, False, True, [SUBNET_FILE], id="same-cidr"),
+        pytest.param(OWN, False, True, ["cni0", SUBNET_FILE], id="other-cidr"),
+        pytest.param(OWN, False, False, [SUBNET_FILE], id="other-cidr-without-pods"),
+        pytest.param(OWN, True, True, ["cni0", SUBNET_FILE], id="copied-annotations"),
+    ],
+)
+def test_running_node_has_the_network_of_its_node(
+    place: Path, cidr: str, is_annotated: bool, has_bridge: bool, stale: list[str]
+) -> None:
     """The Node was deleted and registered again. A healthy node is left alone."""
     program(place, "systemctl", "echo ActiveState=active")
-    is_other = cidr == OWN
-    assert ensured(place, cidr, test=True) == ({"would remove": ["cni0"]} if is_other else {})
-    assert bool(ensured(place, cidr)) is is_other
-    assert calls(place) == (["link delete cni0"] if is_other else [])
-    assert os.path.exists(place / "run/flannel/subnet.env") is not is_other
+    if not has_bridge:
+        (place / "sys/class/net/cni0").rmdir()
+    preview = ensured(place, cidr, test=True, is_annotated=is_annotated)
+    assert preview == ({"would remove": stale} if stale else {})
+    assert bool(ensured(place, cidr, is_annotated=is_annotated)) is bool(stale)
+    assert calls(place) == (["link delete cni0"] if "cni0" in stale else [])
+    assert os.path.exists(f"{place}{SUBNET_FILE}") is (SUBNET_FILE not in stale)
 
 
 def test_node_without_network_is_an_error(place: Path) -> None:

@@ -10,13 +10,16 @@ import json
 import logging
 import ssl
 from collections.abc import Callable
+from ipaddress import IPv4Address, IPv6Address, ip_network
 from typing import Any, cast
 from urllib.parse import quote
 
 from metalk8s_expand.cluster.nodes import health
+from metalk8s_expand.cluster.nodes.pod_routes import FLANNEL_PREFIX
 from metalk8s_expand.platform.clock import Clock, Wait, wait_until
 from metalk8s_expand.platform.errors import DeadlineError, DeployError, UnreachableError
 from metalk8s_expand.platform.hints import Command, Hint
+from metalk8s_expand.platform.kubernetes.metadata import get_annotations
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.parsing.addresses import join_host_port
 from metalk8s_expand.platform.problems import Problem, to_problem
@@ -131,18 +134,26 @@ def remove_stale_pod_network(
 
     ``network`` is the cluster's Pod CIDR, and ``root`` is a prefix for all paths on the host.
     Return the ``changes`` for the Salt state, which are empty if nothing was stale. With ``test``,
-    only list the interfaces that would be removed. Raise DeployError if the removal fails.
+    only list what would be removed. Raise DeployError if the removal fails.
     """
     host: Any = reset_host.Host({"pod_networks": [network], "root": root})  # type: ignore[no-untyped-call]
     node_cidr = ""
-    has_bridge = host.exists(f"/sys/class/net/{reset_host.BRIDGE}")
+    is_flannel_stale = False
+    flannel_address = reset_host.read_flannel_address(host)  # type: ignore[no-untyped-call]
+    has_network = flannel_address or host.exists(f"/sys/class/net/{reset_host.BRIDGE}")
     # Without a running kubelet, the host has no Pods, and the API may not be reachable yet.
-    if has_bridge and reset_host.is_running_or_enabled(host, "kubelet"):  # type: ignore[no-untyped-call]
-        node_cidr = _wait_for_pod_cidr(name, clock, read)
+    if has_network and reset_host.is_running_or_enabled(host, "kubelet"):  # type: ignore[no-untyped-call]
+        node_obj = _wait_for_pod_cidr(name, clock, read)
+        node_cidr = _get_pod_cidr(node_obj)
+        is_flannel_stale = bool(flannel_address) and not _is_registered(flannel_address, node_obj)
     if test:
-        interfaces = reset_host.find_stale_interfaces(host, node_cidr)  # type: ignore[no-untyped-call]
-        return {"would remove": interfaces} if interfaces else {}
+        stale = reset_host.find_stale_interfaces(host, node_cidr)  # type: ignore[no-untyped-call]
+        if is_flannel_stale:
+            stale.append(reset_host.FLANNEL_SUBNET_FILE)
+        return {"would remove": stale} if stale else {}
 
+    if is_flannel_stale:
+        reset_host.restart_flannel(host)  # type: ignore[no-untyped-call]
     reset_host.remove_stale_network(host, node_cidr)  # type: ignore[no-untyped-call]
     if host.failed:
         raise DeployError(
@@ -155,16 +166,28 @@ def remove_stale_pod_network(
     return {"removed": host.changes} if host.changes else {}
 
 
-def _wait_for_pod_cidr(name: str, clock: Clock, read: ReadNode) -> str:
-    """Return the Node's podCIDR, once the controller manager has assigned it."""
-    pod_cidr = ""
+def _is_registered(flannel_address: IPv4Address | IPv6Address, node_obj: NodeObject) -> bool:
+    """Return whether the flannel that gave the host this address has registered with this Node.
+
+    The other nodes route a podCIDR only if its Node has flannel's annotations. flannel writes them
+    only at startup, so a recreated Node lacks them even if it has the same podCIDR as before.
+    """
+    is_annotated = f"{FLANNEL_PREFIX}backend-type" in get_annotations(node_obj)
+    return is_annotated and flannel_address in ip_network(_get_pod_cidr(node_obj))
+
+
+def _get_pod_cidr(node_obj: NodeObject) -> str:
+    return (node_obj.get("spec") or {}).get("podCIDR") or ""
+
+
+def _wait_for_pod_cidr(name: str, clock: Clock, read: ReadNode) -> NodeObject:
+    """Return the Node, once the controller manager has assigned its podCIDR."""
+    node_obj: NodeObject = {}
 
     def find_problems() -> list[Problem]:
-        nonlocal pod_cidr
+        nonlocal node_obj
         node_obj = read(name) or {}
-        spec = node_obj.get("spec") or {}
-        pod_cidr = spec.get("podCIDR") or ""
-        return [] if pod_cidr else [to_problem(f"Node {name} has no podCIDR")]
+        return [] if _get_pod_cidr(node_obj) else [to_problem(f"Node {name} has no podCIDR")]
 
     wait = Wait(
         "the Node to be assigned a Pod network",
@@ -180,4 +203,4 @@ def _wait_for_pod_cidr(name: str, clock: Clock, read: ReadNode) -> str:
         code="pod-cidr-missing",
     )
     wait_until(wait, find_problems, clock)
-    return pod_cidr
+    return node_obj
