@@ -5,7 +5,6 @@ The tests cover logs and caches, an impostor, a kubelet, and the kubeconfig of t
 
 from __future__ import annotations
 
-import hashlib
 import json
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -80,7 +79,7 @@ def test_impostor_with_earlier_key_is_rejected_until_its_key_is_deleted() -> Non
     assert "has the fingerprint" in text
     assert "over SSH" in text
     for host in (WORKER, VICTIM):
-        assert fingerprint(on(host, "cat", "/etc/salt/pki/minion/minion.pub").stdout) in text, host
+        assert read_fingerprint(host) in text, host
     assert not is_accepted()
 
     on("bootstrap", "rm", "-f", f"{KEYS}/minions_pre/{VICTIM}", f"{KEYS}/minions_denied/{VICTIM}")
@@ -90,13 +89,12 @@ def test_impostor_with_earlier_key_is_rejected_until_its_key_is_deleted() -> Non
     assert is_true(get("node", VICTIM), "Ready")
 
 
-def fingerprint(public_key: str) -> str:
-    """Return the fingerprint of a public key in the format of the messages and of ``salt-key``.
-
-    The digest covers the text between the PEM header and footer.
-    """
-    digest = hashlib.sha256("".join(public_key.split("-----")[2].split()).encode()).hexdigest()
-    return ":".join(digest[offset : offset + 2] for offset in range(0, len(digest), 2))
+def read_fingerprint(host: str) -> str:
+    """Return the fingerprint of a host's minion key, as Salt computes it."""
+    output = on(host, "salt-call", "--local", "--out=json", "key.finger").stdout
+    fingerprint: str = json.loads(output)["local"]
+    assert fingerprint
+    return fingerprint
 
 
 # Secrets
