@@ -1,4 +1,4 @@
-"""Read the IP addresses that kubelets report in the status of their Nodes."""
+"""Read the IP addresses and the Pod subnet of a Node."""
 
 from __future__ import annotations
 
@@ -38,6 +38,11 @@ def get_internal_ip(node_obj: NodeObject) -> str:
     """Return the Node's primary InternalIP, or "" if its kubelet has not reported one yet."""
     addresses = list_internal_ips(node_obj)
     return addresses[0] if addresses else ""
+
+
+def get_pod_cidr(node_obj: NodeObject) -> str:
+    """Return the Node's Pod subnet, or an empty string if none is assigned."""
+    return (node_obj.get("spec") or {}).get("podCIDR") or ""
 
 
 def collect_node_addresses(

@@ -14,7 +14,7 @@ from ipaddress import ip_address, ip_network
 
 from metalk8s_expand.cluster.nodes import health
 from metalk8s_expand.cluster.nodes.cordon import awaits_pod_test
-from metalk8s_expand.cluster.nodes.node_addresses import list_calico_addresses
+from metalk8s_expand.cluster.nodes.node_addresses import get_pod_cidr, list_calico_addresses
 from metalk8s_expand.platform.kubernetes.metadata import get_annotations, get_name
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.parsing.addresses import canonicalize
@@ -58,7 +58,7 @@ class Peer:
             gateway = calico_addresses[0]
             pod_address = annotations.get(f"{CALICO_PREFIX}IPv4IPIPTunnelAddr", "")
         elif annotations.get(f"{FLANNEL_PREFIX}backend-type") == "host-gw":
-            pod_address = (node_obj.get("spec") or {}).get("podCIDR", "").partition("/")[0]
+            pod_address = get_pod_cidr(node_obj).partition("/")[0]
             key = "public-ipv6" if ":" in pod_address else "public-ip"
             gateway = canonicalize(sanitize(annotations.get(FLANNEL_PREFIX + key, "")))
         return cls(

@@ -10,6 +10,7 @@ from collections.abc import Collection, Iterable
 from ipaddress import ip_network
 
 from metalk8s_expand.cluster.nodes.health import NODE_DAEMON_LABEL
+from metalk8s_expand.cluster.nodes.node_addresses import get_pod_cidr
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.kubernetes.api import JsonObject
 from metalk8s_expand.platform.kubernetes.client import Kube
@@ -31,7 +32,7 @@ def find_missing_subnets(nodes: Iterable[NodeObject]) -> list[Problem]:
     return [
         describe_node("pod-cidr-missing", get_name(node_obj), message)
         for node_obj in nodes
-        if not _get_subnet(node_obj)
+        if not get_pod_cidr(node_obj)
     ]
 
 
@@ -44,9 +45,9 @@ def predict_shortage(kube: Kube, names: Collection[str]) -> list[Problem]:
     except ValueError:
         return []
     subnets = {
-        get_name(node_obj): ip_network(_get_subnet(node_obj), strict=False)
+        get_name(node_obj): ip_network(get_pod_cidr(node_obj), strict=False)
         for node_obj in kube.nodes()
-        if _get_subnet(node_obj)
+        if get_pod_cidr(node_obj)
     }
     used = {subnet for subnet in subnets.values() if subnet.network_address in network}
     if not used:
@@ -61,10 +62,6 @@ def predict_shortage(kube: Kube, names: Collection[str]) -> list[Problem]:
         f" node without one will fail: {format_first_names(waiting)}; {HINT}"
     )
     return [Problem("pod-cidr-exhausted", message)]
-
-
-def _get_subnet(node_obj: NodeObject) -> str:
-    return (node_obj.get("spec") or {}).get("podCIDR") or ""
 
 
 def _read_cluster_cidr(kube: Kube) -> str:

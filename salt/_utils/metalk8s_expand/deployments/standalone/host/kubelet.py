@@ -15,6 +15,7 @@ from typing import Any, cast
 from urllib.parse import quote
 
 from metalk8s_expand.cluster.nodes import health
+from metalk8s_expand.cluster.nodes.node_addresses import get_pod_cidr
 from metalk8s_expand.cluster.nodes.pod_routes import FLANNEL_PREFIX
 from metalk8s_expand.platform.clock import Clock, Wait, wait_until
 from metalk8s_expand.platform.errors import DeadlineError, DeployError, UnreachableError
@@ -144,7 +145,7 @@ def remove_stale_pod_network(
     # Without a running kubelet, the host has no Pods, and the API may not be reachable yet.
     if has_network and reset_host.is_running_or_enabled(host, "kubelet"):  # type: ignore[no-untyped-call]
         node_obj = _wait_for_pod_cidr(name, clock, read)
-        node_cidr = _get_pod_cidr(node_obj)
+        node_cidr = get_pod_cidr(node_obj)
         is_flannel_stale = bool(flannel_address) and not _is_registered(flannel_address, node_obj)
     if test:
         stale = reset_host.find_stale_interfaces(host, node_cidr)  # type: ignore[no-untyped-call]
@@ -173,11 +174,7 @@ def _is_registered(flannel_address: IPv4Address | IPv6Address, node_obj: NodeObj
     only at startup, so a recreated Node lacks them even if it has the same podCIDR as before.
     """
     is_annotated = f"{FLANNEL_PREFIX}backend-type" in get_annotations(node_obj)
-    return is_annotated and flannel_address in ip_network(_get_pod_cidr(node_obj))
-
-
-def _get_pod_cidr(node_obj: NodeObject) -> str:
-    return (node_obj.get("spec") or {}).get("podCIDR") or ""
+    return is_annotated and flannel_address in ip_network(get_pod_cidr(node_obj))
 
 
 def _wait_for_pod_cidr(name: str, clock: Clock, read: ReadNode) -> NodeObject:
@@ -187,7 +184,7 @@ def _wait_for_pod_cidr(name: str, clock: Clock, read: ReadNode) -> NodeObject:
     def find_problems() -> list[Problem]:
         nonlocal node_obj
         node_obj = read(name) or {}
-        return [] if _get_pod_cidr(node_obj) else [to_problem(f"Node {name} has no podCIDR")]
+        return [] if get_pod_cidr(node_obj) else [to_problem(f"Node {name} has no podCIDR")]
 
     wait = Wait(
         "the Node to be assigned a Pod network",
