@@ -117,8 +117,8 @@ def _build_remote_command() -> str:
 
 
 def _run_xargs(targets: Sequence[Target]) -> None:
-    # setsid gives every ssh its own session, as check_ssh does: the kernel may schedule by session.
     """Run the command of ``check_ssh`` on all targets, with parallel ssh processes."""
+    # setsid gives every ssh its own session, as check_ssh does: the kernel may schedule by session.
     arguments = [
         "setsid",
         *targets[0].build_ssh_command(connect_timeout=DEADLINE_S),

@@ -20,6 +20,9 @@ from metalk8s_expand.platform.ssh.target import Target
 SSHD = "/usr/sbin/sshd"
 # A part of 127/8 that tests and resolvers do not use.
 NETWORK = "127.77"
+# What OpenSSH 8.0 of Rocky Linux 8 negotiates. The post-quantum default of OpenSSH 9 takes three
+# quarters of a login's time here, which would hide the differences between the compared tools.
+KEY_EXCHANGE = "curve25519-sha256"
 
 
 class SimulatedHosts:
@@ -42,6 +45,7 @@ class SimulatedHosts:
             " none\nStrictModes no\nUsePAM no\nUseDNS no\nAuthorizedKeysFile"
             f" {base}/client.pub\nPermitRootLogin yes\nMaxStartups 1000\nLogLevel ERROR\nPrintMotd"
             f" no\nSubsystem sftp internal-sftp\nSetEnv HOME={base}/home\n"
+            f"KexAlgorithms {KEY_EXCHANGE}\n"
         )
         self._unresponsive_listener = socket.create_server(("0.0.0.0", 0), backlog=1024)
 
