@@ -12,11 +12,13 @@ CACHE := $(or $(METALK8S_LAB_CACHE),$(or $(XDG_CACHE_HOME),$(HOME)/.cache)/metal
 endif
 # The name of a virtual environment includes a hash of its inputs, so changing them creates a new one.
 venv = $(CACHE)/venv-$(shell cat $(1) tests/setup 2>/dev/null | sha256sum | cut -c1-12)
-VENV := $(call venv,tests/requirements.txt)
 VENV_3006 := $(call venv,tests/requirements-3006.txt)
 VENV_3007 := $(call venv,tests/requirements-3007.txt)
+VENV_3008 := $(call venv,tests/requirements.txt)
 VENV_DOCS := $(call venv,docs/requirements.txt)
 VENV_RELEASE := $(call venv,packaging/release/requirements.txt)
+# To select another Salt version: make 'VENV=$(VENV_3006)'.
+VENV := $(VENV_3008)
 BIN := $(VENV)/bin
 # The timeout in seconds for one test and its fixtures, or 0 for none. A timeout prints the stack of each thread.
 TEST_S := 300
@@ -211,11 +213,11 @@ salt-3007-synced: $(VENV_3007)/.done
 salt-3007-installed: $(VENV_3007)/.done
 	INSTALLED=installed tests/sandbox $(VENV_3007)/bin/python -m pytest $(LIMIT) $(WHEEL_TESTS)
 
-salt-3008-synced: $(VENV)/.done
-	tests/sandbox $(VENV)/bin/python -m pytest $(LIMIT) $(TESTS)
+salt-3008-synced: $(VENV_3008)/.done
+	tests/sandbox $(VENV_3008)/bin/python -m pytest $(LIMIT) $(TESTS)
 
-salt-3008-installed: $(VENV)/.done
-	INSTALLED=installed tests/sandbox $(VENV)/bin/python -m pytest $(LIMIT) $(WHEEL_TESTS)
+salt-3008-installed: $(VENV_3008)/.done
+	INSTALLED=installed tests/sandbox $(VENV_3008)/bin/python -m pytest $(LIMIT) $(WHEEL_TESTS)
 
 bench: $(VENV)/.done lab-build ## Run the benchmarks and check their limits; select some with PARTS=api (root)
 	$(BIN)/python -m bench $(PARTS)
@@ -254,9 +256,9 @@ clean: ## Delete build output from this directory
 	rm -rf build dist docs/_build salt/_utils/*.egg-info .mypy_cache .pytest_cache .ruff_cache .hypothesis .coverage
 
 # Another checkout may need the same environment at the same time. The lock ensures that only one creates it.
-$(VENV)/.done: | tests/requirements.txt
 $(VENV_3006)/.done: | tests/requirements-3006.txt
 $(VENV_3007)/.done: | tests/requirements-3007.txt
+$(VENV_3008)/.done: | tests/requirements.txt
 $(VENV_DOCS)/.done: | docs/requirements.txt
 $(VENV_RELEASE)/.done: | packaging/release/requirements.txt
 $(CACHE)/venv-%/.done:

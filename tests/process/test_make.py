@@ -1,6 +1,7 @@
 """Test the default target of the Makefile, and the runner behind ``make test``."""
 
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -81,6 +82,18 @@ def test_bare_make_only_prints_help():
     assert make("--dry-run") == make("--dry-run", "help")
     targets = {line.split()[0] for line in make().splitlines() if line.startswith("  ")}
     assert targets >= {"demo", "check", "test"}
+
+
+def test_selected_environment_is_created_from_its_own_requirements(tmp_path):
+    output = subprocess.check_output(
+        ["make", "--dry-run", "bench", "VENV=$(VENV_3006)", f"CACHE={tmp_path}"],
+        cwd=ROOT,
+        env=ENVIRONMENT,
+        text=True,
+        timeout=GENEROUS_S,
+    )
+
+    assert re.findall(r"requirements\S*\.txt", output) == ["requirements-3006.txt"]
 
 
 def test_suites_do_not_overlap(start_suites):
