@@ -2,7 +2,15 @@
 
 from __future__ import annotations
 
-from tests import extension
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from metalk8s_expand.platform.salt.states import no_op_states, orchestration_result
+from tests import extension, old_salt
 from tests.functional.test_metalk8s_tree import PREPARED, run
 
 SLS = """
@@ -49,3 +57,66 @@ def test_no_ops_do_nothing_and_satisfy_their_dependents(tmp_path):
 
     assert done.exists()
     assert not marker.exists()
+
+
+@pytest.fixture(params=["current", "3002"])
+def apply(request, tmp_path):
+    """Return a function that applies an SLS with no-ops, and returns the names and results."""
+    programs = old_salt.find_programs() if request.param == "3002" else Path(sys.executable).parent
+    for name in ("tree", "states"):
+        (tmp_path / name).mkdir()
+    (tmp_path / f"tree/{no_op_states.SLS}.sls").write_text(no_op_states.SOURCE)
+    (tmp_path / "states/unrelated.py").write_text(f"open('{tmp_path}/loaded', 'w').close()")
+    options = {
+        "id": "boot",
+        "root_dir": str(tmp_path),
+        "file_roots": {"base": [str(tmp_path / "tree")]},
+        "states_dirs": [str(tmp_path / "states")],
+        "enable_fqdns_grains": False,
+    }
+    (tmp_path / "minion").write_text(json.dumps(options))
+
+    def apply(sls, no_ops):
+        (tmp_path / "tree/deploy.sls").write_text(sls)
+        salt_call = [programs / "salt-call", "--local", "--out=json", f"--config-dir={tmp_path}"]
+        pillar = json.dumps({no_op_states.PILLAR_KEY: no_ops})
+        command = [*salt_call, "state.sls", f"deploy,{no_op_states.SLS}", f"pillar={pillar}"]
+        result = subprocess.run(command, capture_output=True, text=True, timeout=240, check=False)
+        assert result.stdout, result.stderr
+        states = orchestration_result.parse_states(json.loads(result.stdout))
+        return [(state.name, state.ok) for state in states]
+
+    return apply
+
+
+def test_no_ops_keep_their_order_and_load_no_other_state_modules(apply, tmp_path):
+    sls = """
+highstate: test.succeed_with_changes
+uncordon: {test.fail_with_changes: [require: [highstate]]}
+mark: {test.nop: [require: [uncordon]]}
+on changes: {test.fail_without_changes: [onchanges: [uncordon]]}
+on failure: {test.fail_without_changes: [onfail: [mark], require: [uncordon]]}
+last: test.nop
+"""
+
+    results = apply(sls, ["uncordon"])
+
+    names = ["highstate", "uncordon", "mark", "on changes", "on failure", "last"]
+    assert results == [(name, True) for name in names]
+    assert not (tmp_path / "loaded").exists()
+
+
+def test_no_ops_ignore_their_triggers_and_pass_on_failures(apply):
+    sls = """
+changed: test.succeed_with_changes
+failed: test.fail_without_changes
+onchanges: {test.fail_with_changes: [onchanges: [changed]]}
+onfail: {test.fail_with_changes: [onfail: [failed]]}
+watch: {test.fail_with_changes: [watch: [changed]]}
+require: {test.nop: [require: [failed]]}
+dependent: {test.nop: [require: [require]]}
+"""
+
+    results = apply(sls, ["onchanges", "onfail", "watch", "require"])
+
+    assert [name for name, ok in results if not ok] == ["failed", "require", "dependent"]

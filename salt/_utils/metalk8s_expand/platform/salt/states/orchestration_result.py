@@ -16,6 +16,7 @@ from typing import Any, TypedDict, cast
 from metalk8s_expand.platform.console.names import MAX_FIRST_NAMES
 from metalk8s_expand.platform.hints import Hint, Text, join_hints, load_hint
 from metalk8s_expand.platform.problems import Problem, label_with_node, to_problem
+from metalk8s_expand.platform.salt.states.no_op_states import UNCHANGED_STATE
 from metalk8s_expand.platform.sanitize import sanitize
 
 # If a runner raises TypeError, Salt returns this text and gives no other sign of failure.
@@ -114,13 +115,14 @@ def parse_state_event(data: object) -> str:
 def parse_states(
     job_return: object, is_node: Callable[[str], bool] = lambda minion: True
 ) -> tuple[State, ...]:
-    """Return the states of an orchestration in the order in which they ran.
+    """Return the orchestration's own states in the order in which they ran.
 
     A successful state only lists the failures of minions that are nodes. A job for all minions also
     reaches prepared hosts, which lack the pillar for it.
     """
     raw_states = _sort_states(_unwrap(job_return))
-    return tuple(_parse_state(key, raw_state, is_node) for key, raw_state in raw_states)
+    states = (_parse_state(key, raw_state, is_node) for key, raw_state in raw_states)
+    return tuple(state for state in states if state.name != UNCHANGED_STATE)
 
 
 def restore_ssh_output(job_return: object, read_job: Callable[[str], object]) -> None:
