@@ -42,8 +42,8 @@ class OpenJob:
     def read_first_returns(self) -> dict[str, Any]:
         """Return the first value of each minion that has returned so far."""
         # Salt takes a tenth of a second to find that there is no further event.
-        if len(self._values) < len(self.minions):
-            self._receive()
+        if missing := self.minions.difference(self._values):
+            self._receive(awaited=missing)
         return {minion: values[0] for minion, values in self._values.items()}
 
     def wait_for_all_returns(self, minions: Collection[str], timeout_s: float) -> dict[str, Any]:
@@ -66,8 +66,8 @@ class OpenJob:
     def close(self) -> None:
         self._source.close()
 
-    def _receive(self) -> None:
-        for minion, value, stamp in self._source.read():
+    def _receive(self, awaited: Collection[str] = ()) -> None:
+        for minion, value, stamp in self._source.read(list(awaited)):
             if minion not in self.minions:
                 continue
             # A later event is only old if the bus lags, which delays a second machine's too.

@@ -81,9 +81,13 @@ class JobReturns:
     def get_job_id(self) -> str:
         return self._job_id
 
-    def read(self) -> List[Tuple[str, Any, str]]:
-        """Return the minion ID, value and timestamp of each return since the last call."""
+    def read(self, awaited: List[str]) -> List[Tuple[str, Any, str]]:
+        """Return the minion ID, value and timestamp of each return since the last call.
+
+        If ``awaited`` names minions, the returns after theirs are left for the next call.
+        """
         returns = []
+        missing = set(awaited)
         for _ in range(MAX_EVENTS_PER_READ):
             # With a tag, Salt's None would not tell an empty queue from one with other events.
             event = self._bus.get_event(wait=READ_TIMEOUT_S, full=True)
@@ -91,7 +95,11 @@ class JobReturns:
                 break
             if event["tag"].startswith(f"salt/job/{self._job_id}/ret/"):
                 data = event["data"]
-                returns.append((str(data.get("id")), data.get("return"), str(data.get("_stamp"))))
+                minion = str(data.get("id"))
+                returns.append((minion, data.get("return"), str(data.get("_stamp"))))
+                missing.discard(minion)
+                if awaited and not missing:
+                    break
         return returns
 
     def close(self) -> None:

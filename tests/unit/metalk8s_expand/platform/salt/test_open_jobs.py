@@ -27,6 +27,8 @@ class Master:
         self.lag_s = 0.0
         # The number of reads that find the queue empty although it is not.
         self.missed_reads = 0
+        # The number of reads so far that have waited for an event in vain.
+        self.empty_reads = 0
 
     def connect(self, c_path):
         self.open_clients += 1
@@ -47,11 +49,10 @@ class Master:
             if self.missed_reads:
                 self.missed_reads -= 1
                 return None
-            return (
-                events.pop(0)[1]
-                if events and events[0][0] + self.lag_s <= self.clock.now()
-                else None
-            )
+            if events and events[0][0] + self.lag_s <= self.clock.now():
+                return events.pop(0)[1]
+            self.empty_reads += 1
+            return None
 
         def cmd_iter_no_block(targets, *arguments, **keywords):
             self.published.append(targets)
@@ -144,6 +145,19 @@ def test_only_minions_without_a_recent_return_are_asked_again(master, cluster, a
         assert cluster.minions().run_job(["a", "b"], PING, []) == expected
     asked_again = [name for targets in master.published[1:] for name in targets]
     assert asked_again == [name for name, value in expected.items() if value == "again"]
+
+
+def test_first_returns_need_no_wait_and_hide_no_second_machine(master, cluster):
+    master.arrivals = [(0.1, "a"), (0.2, "a"), (0.3, "stranger"), (0.4, "b"), (0.5, "b")]
+    with cluster.cache_reads():
+        cluster.minions().prefetch(["a", "b"], PING)
+        master.clock.sleep(5)
+
+        assert cluster.minions().run_job(["a", "b"], PING, []) == {"a": 0.1, "b": 0.4}
+        assert master.empty_reads == 0
+
+        returns = cluster.minions().collect_all_returns(["a", "b"], PING, timeout_s=10)
+        assert returns == {"a": [0.1, 0.2], "b": [0.4, 0.5]}
 
 
 def test_prefetched_job_only_serves_the_same_call_in_its_block(master, cluster):
