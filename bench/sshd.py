@@ -40,14 +40,18 @@ class SimulatedHosts:
         host_key = _generate_key(base / "host")
         kind, body = Path(f"{host_key}.pub").read_text().split()[:2]
         self.known_hosts.write_text(f"[{NETWORK}.*]:{self.port} {kind} {body}\n")
+        # sshd can list only 16 addresses, so it listens on all those of the loopback interface.
         (base / "sshd_config").write_text(
-            f"Port {self.port}\nListenAddress 0.0.0.0\nHostKey {host_key}\nPidFile"
+            f"Port {self.port}\nListenAddress 0.0.0.0 rdomain lo\nHostKey {host_key}\nPidFile"
             " none\nStrictModes no\nUsePAM no\nUseDNS no\nAuthorizedKeysFile"
             f" {base}/client.pub\nPermitRootLogin yes\nMaxStartups 1000\nLogLevel ERROR\nPrintMotd"
             f" no\nSubsystem sftp internal-sftp\nSetEnv HOME={base}/home\n"
             f"KexAlgorithms {KEY_EXCHANGE}\n"
         )
-        self._unresponsive_listener = socket.create_server(("0.0.0.0", 0), backlog=1024)
+        self._unresponsive_listener = socket.socket()
+        self._unresponsive_listener.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, b"lo")
+        self._unresponsive_listener.bind(("0.0.0.0", 0))
+        self._unresponsive_listener.listen(1024)
 
     def targets(self, count: int, unresponsive: int = 0) -> list[Target]:
         """Return ``count`` SSH targets. ``unresponsive`` of them, evenly spread, never respond."""
