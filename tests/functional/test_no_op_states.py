@@ -120,3 +120,20 @@ dependent: {test.nop: [require: [require]]}
     results = apply(sls, ["onchanges", "onfail", "watch", "require"])
 
     assert [name for name, ok in results if not ok] == ["failed", "require", "dependent"]
+
+
+@pytest.mark.parametrize(
+    "requisite",
+    ["prereq: [test: kill]", "require_any: [kill, failed]", "watch_any: [kill, failed]"],
+)
+def test_no_ops_satisfy_uncommon_requisites(apply, requisite):
+    sls = f"""
+failed: test.fail_without_changes
+restart: test.fail_with_changes
+dependent: {{test.nop: [{requisite}]}}
+kill: test.fail_with_changes
+"""
+
+    results = apply(sls, ["restart", "kill"])
+
+    assert dict(results) == {"failed": False, "restart": True, "dependent": True, "kill": True}

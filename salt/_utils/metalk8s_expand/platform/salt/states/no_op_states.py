@@ -23,14 +23,22 @@ UNCHANGED_STATE = "metalk8s_expand_unchanged"
 # Extending a missing ID is an error, and a state can disappear between the plan and the job if its
 # template depends on the cluster. Only Python can see which states the job has rendered.
 SOURCE = f"""#!py
+from copy import deepcopy
+
 from salt.state import HighState
+
+# These fail on a state that onchanges has skipped. A false match only costs time.
+INCOMPATIBLE_REQUISITES = ("prereq", "require_any", "watch_any")
 
 
 def run():
     states = HighState.get_active().building_highstate
+    no_op = {{"creates": "/"}}
+    if not any(requisite in repr(states) for requisite in INCOMPATIBLE_REQUISITES):
+        no_op["onchanges"] = [{{"test": "{UNCHANGED_STATE}"}}]
     overrides = dict(__pillar__.get("orchestrate", {{}}).get("{OVERRIDES_KEY}", {{}}))
     for state_id in __pillar__["{PILLAR_KEY}"]:
-        overrides[state_id] = {{"creates": "/", "onchanges": [{{"test": "{UNCHANGED_STATE}"}}]}}
+        overrides[state_id] = deepcopy(no_op)
     extensions = {{}}
     for state_id, arguments in overrides.items():
         for module in states.get(state_id, ()):
