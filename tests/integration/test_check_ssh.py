@@ -483,3 +483,17 @@ def test_host_that_blocks_the_master_after_a_failed_login(
     with mock.patch.object(command, "RETRY_WINDOW_S", GENEROUS_S):
         error = refused(server.target("mk-nobody-of-that-name", port=port, options=options))
     assert error.cause == "key-refused-or-user-unknown"
+
+
+def test_unknown_host_key_is_diagnosed_and_fetched_with_few_connections(
+    server: Server, listener: Callable[[Serve], int], tmp_path: Path
+) -> None:
+    """PerSourcePenalties blocks a client after about 15 connections without a login."""
+    serve = mock.Mock(wraps=relayed(server.port, 0.0))
+    target = server.target(port=listener(serve), options=trusting(tmp_path / "none"))
+
+    with mock.patch.object(command, "RETRY_WINDOW_S", GENEROUS_S):
+        assert refused(target).cause == "host-key-unknown"
+    assert SshClient().scan_keys(target, TIMEOUT).keys
+
+    assert serve.call_count <= 8

@@ -2,6 +2,7 @@
 
 from pathlib import Path
 
+import mock
 import pytest
 import yaml
 
@@ -101,6 +102,16 @@ def test_imported_master_is_replaced(operator, cluster, new, keeps_host):
 
     assert operator.run(f"replace_node cp-1 new={new}").exit_code == 0
     assert "wiped" in old_machine.history
+
+
+def test_host_is_scanned_once_for_both_of_its_names(operator, cluster):
+    operator.import_nodes()
+    cluster.declare_like("w-1", "w-9")
+
+    with mock.patch.object(cluster.ssh, "scan_keys", wraps=cluster.ssh.scan_keys) as scan_keys:
+        assert operator.run("replace_node w-1 new=w-9").exit_code == 0
+
+    assert scan_keys.call_count == 1
 
 
 @pytest.mark.parametrize(

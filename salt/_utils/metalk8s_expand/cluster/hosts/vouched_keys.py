@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
@@ -74,7 +75,10 @@ def learn(
             presented[minion] = keys[0]
     confirmed = confirm(cluster, presented)
     for minion in confirmed:
-        roster.save_vouched_key(hosts[minion], presented[minion].line, shared)
+        host = hosts[minion]
+        # A replacement logs in under both names, and a second scan could get the master blocked.
+        for name in {minion, host.name}:
+            roster.save_vouched_key(replace(host, name=name), presented[minion].line, shared)
     return confirmed
 
 

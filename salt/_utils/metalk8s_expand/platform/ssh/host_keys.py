@@ -20,6 +20,9 @@ from metalk8s_expand.platform.ssh.process import TimeBudget, run
 KeysByType = dict[str, set[str]]
 # The names that ``ssh-keyscan -t`` uses. All other types are ECDSA.
 KEYSCAN_TYPES = {"ssh-ed25519": "ed25519", "ssh-rsa": "rsa", "ssh-dss": "dsa"}
+# Each type takes a connection without a login, and sshd 9.8 blocks a client after about 15 of
+# those: https://man.openbsd.org/sshd_config#PerSourcePenalties. The default adds two FIDO types.
+SCANNED_TYPES = "ed25519,ecdsa,rsa"
 PREFERRED_TYPE = "ssh-ed25519"
 # A key from the pillar is stored under this prefix plus the node's name, a HostKeyAlias that
 # appears in no other known_hosts file.
@@ -54,7 +57,7 @@ def scan_keys(host: str, port: int, timeout: float, family: str = "any") -> list
     The keys are not authenticated. The list is empty if no SSH server responds.
     """
     config = {"hostname": host, "port": str(port), "addressfamily": family}
-    return select_valid_keys(_scan(config, [], TimeBudget(timeout)))
+    return select_valid_keys(_scan(config, SCANNED_TYPES, TimeBudget(timeout)))
 
 
 def select_valid_keys(offered: KeysByType) -> list[HostKey]:
@@ -85,8 +88,8 @@ def find_host_key_problem(config: Mapping[str, str], budget: TimeBudget) -> SSHF
         return None
     # Each key type needs a connection, so scan all types only if the host has no known one.
     kinds = ",".join(sorted({KEYSCAN_TYPES.get(kind, "ecdsa") for kind in known}))
-    offered = _scan(config, ["-t", kinds], budget) if kinds else {}
-    offered = offered or _scan(config, [], budget)
+    offered = _scan(config, kinds, budget) if kinds else {}
+    offered = offered or _scan(config, SCANNED_TYPES, budget)
     offered_revoked = {key for keys in offered.values() for key in keys & revoked}
     if offered_revoked:
         return SSHFailure(
@@ -216,13 +219,11 @@ def _read_known_keys(
     return known, revoked, is_complete
 
 
-def _scan(config: Mapping[str, str], kinds: list[str], budget: TimeBudget) -> KeysByType:
+def _scan(config: Mapping[str, str], kinds: str, budget: TimeBudget) -> KeysByType:
     family = {"inet": ["-4"], "inet6": ["-6"]}.get(config.get("addressfamily", "any"), [])
     seconds = str(max(1, int(budget.left)))
-    result = run(
-        ["ssh-keyscan", *family, *kinds, "-T", seconds, "-p", config["port"], config["hostname"]],
-        budget,
-    )
+    options = [*family, "-t", kinds, "-T", seconds, "-p", config["port"]]
+    result = run(["ssh-keyscan", *options, config["hostname"]], budget)
     return parse_keys(result.stdout)
 
 
