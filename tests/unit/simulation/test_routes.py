@@ -259,14 +259,35 @@ def test_health_reports_the_network_pod_of_a_master_once(cluster):
     assert REASON in problem
 
 
-def test_health_quotes_why_a_network_pod_is_missing(cluster):
+def put_daemon_set(cluster, name, pod_labels):
     daemon_set = cluster.kube.objects[DAEMON_SETS]["kube-proxy"]
-    cluster.kube.put(DAEMON_SETS, {**daemon_set, "metadata": {"name": "calico-node"}})
+    template = {**daemon_set["spec"]["template"], "metadata": {"labels": pod_labels}}
+    changes = {"metadata": {"name": name}, "spec": {"template": template}}
+    cluster.kube.put(DAEMON_SETS, {**daemon_set, **changes})
+
+
+def test_health_quotes_why_a_network_pod_is_missing(cluster):
+    put_daemon_set(cluster, "calico-node", {"k8s-app": "calico-node"})
     put_event(cluster, "DaemonSet", "calico-node", "FailedCreate")
 
     [problem] = cluster.call("health", "w-1")["error"]["problems"]
 
     assert REASON in problem
+
+
+@pytest.mark.parametrize("operator", [STANDALONE], indirect=True)
+def test_flannel_pod_with_the_labels_of_the_first_release_is_not_missing(cluster):
+    labels = {"app": "flannel"}
+    put_daemon_set(cluster, "flannel", labels)
+    owner = {"apiVersion": "apps/v1", "kind": "DaemonSet", "name": "flannel"}
+    pod = {
+        "metadata": {"name": "flannel-w-1", "labels": labels, "ownerReferences": [owner]},
+        "spec": {"nodeName": "w-1"},
+        "status": {"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]},
+    }
+    cluster.kube.put(SYSTEM_PODS, pod)
+
+    assert cluster.call("health", "w-1")["healthy"]
 
 
 @pytest.mark.parametrize("output", [None, "[]", "", "[1]", "'cmd.run_stdout' is not available."])

@@ -223,6 +223,7 @@ class PodObject(ApiObject, total=False):
 
 
 class PodTemplate(TypedDict, total=False):
+    metadata: ObjectMeta
     spec: PodSpec
 
 

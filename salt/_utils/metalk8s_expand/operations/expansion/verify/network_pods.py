@@ -16,7 +16,7 @@ from metalk8s_expand.platform.errors import DeployError, UnreachableError
 from metalk8s_expand.platform.hints import Command, Hint
 from metalk8s_expand.platform.kubernetes.client import Kube, read_if_allowed
 from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE, get_labels, get_name
-from metalk8s_expand.platform.kubernetes.types import NodeObject, PodObject
+from metalk8s_expand.platform.kubernetes.types import NodeObject, PodObject, PodTemplate
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.sanitize import sanitize
 
@@ -76,16 +76,13 @@ def _explain_containers(pod: PodObject) -> str:
 def _find_missing(
     kube: Kube, nodes: Sequence[NodeObject], pods: Sequence[PodObject], now: float
 ) -> list[Problem]:
-    served = {
-        pod["spec"].get("nodeName")
-        for pod in pods
-        if get_labels(pod).get(health.NODE_DAEMON_LABEL) in health.NETWORK_DAEMONS
-    }
+    served = {pod["spec"].get("nodeName") for pod in pods if _is_network_pod(pod)}
     unserved = [node_obj for node_obj in nodes if get_name(node_obj) not in served]
     if not unserved:
         return []
     all_daemon_sets = read_if_allowed(lambda: kube.daemon_sets(SYSTEM_NAMESPACE)) or ()
-    plugins = [each for each in all_daemon_sets if get_name(each) in health.NETWORK_DAEMONS]
+    # ``pods`` was selected by label, so it says nothing about a DaemonSet whose Pods lack it.
+    plugins = [each for each in all_daemon_sets if _is_network_pod(each["spec"]["template"])]
     reasons = rejected_pods.read_reasons(kube, now) if plugins else {}
     return [
         to_problem(
@@ -95,3 +92,7 @@ def _find_missing(
         for node_obj in unserved
         for plugin in daemon_sets.find_missing(node_obj, plugins, pods=())
     ]
+
+
+def _is_network_pod(pod: PodObject | PodTemplate) -> bool:
+    return get_labels(pod).get(health.NODE_DAEMON_LABEL) in health.NETWORK_DAEMONS
