@@ -82,10 +82,14 @@ def run_lab(*arguments: str, timeout: float = 900, tree: str = "own") -> None:
 
 
 def run_on(host: str, *command: str, data: str | None = None, timeout: float = 120) -> str:
-    """Run a command on a host and return its output.
+    """Run a command on a host and return its standard output."""
+    return run_process(host, *command, data=data, timeout=timeout).stdout
 
-    Raise ``RuntimeError`` with the end of its output if it fails.
-    """
+
+def run_process(
+    host: str, *command: str, data: str | None = None, timeout: float
+) -> subprocess.CompletedProcess[str]:
+    """Run a command on a host. Raise ``RuntimeError`` with the end of its output if it fails."""
     process = subprocess.run(
         [LAB, "exec", host, "--", *command],
         env=ENVIRONMENT,
@@ -100,7 +104,7 @@ def run_on(host: str, *command: str, data: str | None = None, timeout: float = 1
         raise RuntimeError(
             f"{host}: {' '.join(command)[:300]}: exit code {process.returncode}\n{output}"
         )
-    return process.stdout
+    return process
 
 
 def wait_until(

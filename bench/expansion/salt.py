@@ -9,7 +9,7 @@ from typing import Any
 
 from bench import rows
 from bench.expansion.cluster import verify
-from bench.expansion.lab import BOOTSTRAP, NODES, Node, Run, measure_run, run_on
+from bench.expansion.lab import BOOTSTRAP, NODES, Node, Run, measure_run, run_on, run_process
 
 TIMEOUT_S = 3600
 # How many times a short runner function is called to get its median time.
@@ -46,13 +46,15 @@ def expand(
     """
     selection = [f"nodes={','.join(names)}"] if names else []
     with measure_run(*_list_hosts(nodes), port=PROXY_PORT if measure_downtime else 0) as run:
-        text = run_on(
+        process = run_process(
             BOOTSTRAP,
             *_build_runner_command("metalk8s_expand.expand", *selection),
             timeout=TIMEOUT_S,
         )
+    # Only the progress lines say why a step had to wait or was repeated.
+    print(process.stderr, end="", flush=True)
     verify(names or [node.name for node in nodes])
-    report: dict[str, Any] = json.loads(text)
+    report: dict[str, Any] = json.loads(process.stdout)
     for node in report["nodes"]:
         steps = (f"{step['name']} {step['elapsed']:.1f}" for step in node["steps"])
         print(f"   {node['name']}: {'; '.join(steps)}", flush=True)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+import subprocess
 from pathlib import Path
 from typing import Any
 
@@ -9,7 +11,7 @@ import mock
 import pytest
 import yaml
 
-from bench.expansion import cluster, measure, playbook, write_etcd
+from bench.expansion import cluster, measure, playbook, salt, write_etcd
 from bench.expansion.lab import NODES, Run, read_cgroup_cpu_seconds
 from bench.expansion.measure import (
     Results,
@@ -192,3 +194,16 @@ def test_inventory_defines_what_the_playbook_uses() -> None:
     assert "coredns" in inventory["hosts"]["infra-1"]["images"]
     plays = yaml.safe_load((cluster.HERE / "playbook.yaml").read_text())
     assert {play["hosts"] for play in plays} == set(inventory["children"])
+
+
+def test_expansion_prints_its_progress_lines(capsys: pytest.CaptureFixture[str]) -> None:
+    report = make_report(("prepare", 1, 80))
+    progress = "[02:47] cp-1      prepare: retrying\n"
+    process = subprocess.CompletedProcess([], 0, json.dumps(report), progress)
+    with (
+        mock.patch("subprocess.run", return_value=process),
+        mock.patch("bench.expansion.lab.read_cpu_seconds", return_value=0.0),
+        mock.patch.object(salt, "verify"),
+    ):
+        assert salt.expand()[1] == report
+    assert progress in capsys.readouterr().out
