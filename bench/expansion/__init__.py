@@ -17,7 +17,7 @@ These use the lab's imitation of MetalK8s's Salt states:
 * ``metalk8s``: add six nodes with ``expand``;
 * ``metalk8s-prepared``: the same after ``prepare``, then remove one control-plane node;
 * ``metalk8s-hand``: add the same nodes with ``deploy_node``, one at a time;
-* ``metalk8s-single``: add one prepared and one unprepared worker;
+* ``metalk8s-single``: add one prepared worker;
 * ``metalk8s-workers``: controller manager restarts and downtime while adding four workers;
 * ``metalk8s-snapshot``: snapshot a 1.5 GB etcd database, with this extension and with etcdctl;
 * ``metalk8s-member``: the longest gap between writes while that etcd gets a second member.
