@@ -101,7 +101,7 @@ class AbsoluteLimit:
 
 
 # The limits against deploy_node by hand (four hosts), the SSH script and salt-run test.arg catch
-# regressions. They were set just above the worst ratios on two cores then: 0.83, 2.2 and 1.9.
+# regressions. When they were set, the worst ratios on two cores were 0.83, 2.2 and 1.9.
 COMPARISONS = (
     Comparison(FOUR_NODE_TITLE, "expand", "hand", "deploy_node by hand, four times", 0.85, 0.45),
     Comparison(
