@@ -13,7 +13,7 @@ from tests.extension import ROOT
 
 FIRST = "211ce0a"
 # The commit of each release that introduced a stored format, oldest first.
-RELEASES = (FIRST, "b8444001", "6f47812a", "9143b68a", "604795ca")
+RELEASES = (FIRST, "b8444001", "6f47812a", "9143b68a", "604795ca", "6518b02c")
 # One directory for each release, with what it offered and stored.
 CONTRACTS = ROOT / "tests" / "contract"
 

@@ -23,6 +23,7 @@ CORRECTED = {
         "replace_master_without_kubelet",
     },
     "604795ca": set(),
+    "6518b02c": set(),
 }
 
 
