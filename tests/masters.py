@@ -26,6 +26,12 @@ LIMIT_S = 300
 # Linux's limit for the path of a Unix socket. With a longer path, there is no bus and commands
 # wait.
 LONGEST_SOCKET = 107
+QUICK_OPTIONS = {
+    "log_level_logfile": "error",
+    # Otherwise each command, and each runner in an orchestration, collects the grains again.
+    "grains_cache": True,
+    "enable_fqdns_grains": False,
+}
 
 
 def master(
@@ -88,10 +94,7 @@ def _options(
     section: str, plugins: Mapping[str, Any] | None, options: Mapping[str, Any]
 ) -> dict[str, Any]:
     return {
-        "log_level_logfile": "error",
-        # Otherwise each command, and each runner in an orchestration, collects the grains again.
-        "grains_cache": True,
-        "enable_fqdns_grains": False,
+        **QUICK_OPTIONS,
         # Commands would send each record to the tests.
         section: {"log": {"disabled": True}},
         **(extension.options() if plugins is None else plugins),

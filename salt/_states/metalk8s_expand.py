@@ -7,6 +7,7 @@ they perform a dry run when called with test=True.
 
 from metalk8s_expand.commands.state_result import build_state_result
 from metalk8s_expand.loader import detect_mixed_installation
+from metalk8s_expand.platform.salt_calls.runners import call_runner
 
 __virtualname__ = "metalk8s_expand"
 
@@ -68,9 +69,4 @@ def _call_runner(name, function, dry_run, kwargs):
     # The runner validates the arguments, with test=True as well.
     arguments = {key: value for key, value in kwargs.items() if not key.startswith("__")}
     arguments["dry_run"] = bool(__opts__.get("test")) or dry_run
-    result = __salt__["saltutil.runner"](
-        f"metalk8s_expand.{function}", kwarg=arguments, full_return=True
-    )
-    if isinstance(result, dict):
-        result = result.get("return")
-    return build_state_result(name, result)
+    return build_state_result(name, call_runner(__opts__, f"metalk8s_expand.{function}", arguments))

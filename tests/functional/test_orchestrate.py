@@ -122,6 +122,15 @@ class TestOurs:
     def test_progress_is_printed_outside_of_document(self, outcomes: Any) -> None:
         assert "checking the cluster" in outcomes("done")[0].stderr
 
+    def test_state_runs_as_the_user_of_the_master(self, salt_factories, tmp_path) -> None:
+        """Salt attributes a job from sudo, a reactor or salt-api to another user."""
+        master = ExpandingMaster(salt_factories, tmp_path, drifted("w-1"))
+        pillar = {"metalk8s_expand_run": {"nodes": "w-1"}}
+
+        result = master.salt_run(SUDO_USER="operator").run("state.orchestrate", OURS, pillar=pillar)
+
+        assert (result.returncode, master.label("w-1")) == (0, "2.0"), result
+
 
 class TestDocumented:
     """An SLS of an operator, with other states before and after."""

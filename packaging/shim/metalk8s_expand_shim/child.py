@@ -142,16 +142,6 @@ class Proxy:
         self._process.released.append(self._object_id)
 
 
-class SaltFunctions:
-    """The real plugin's ``__salt__``."""
-
-    def __init__(self, call: Proxy) -> None:
-        self._call = call
-
-    def __getitem__(self, name: str) -> Callable[..., Any]:
-        return lambda *args, **kwargs: self._call.call_salt_function(name, args, kwargs)
-
-
 class SaltLogHandler(logging.StreamHandler[TextIO]):
     """Passes log messages to Salt's handlers, which have its format and its log file.
 
@@ -201,7 +191,7 @@ def set_up_logging(process: SaltProcess, terminal_level: int, file_level: int) -
     root.addHandler(SaltLogHandler(process, file_level, to_terminal=False))
 
 
-def call_function(call: Proxy, description: dict[str, Any]) -> dict[str, Any]:
+def call_function(description: dict[str, Any]) -> dict[str, Any]:
     """Load the plugin as Salt's loader would, call the function, and return the outcome."""
     spec = importlib.util.spec_from_file_location("plugin", description["plugin"])
     assert spec is not None and spec.loader is not None
@@ -210,7 +200,6 @@ def call_function(call: Proxy, description: dict[str, Any]) -> dict[str, Any]:
     vars(plugin).update(
         __opts__=description["opts"],
         __pillar__=description["pillar"],
-        __salt__=SaltFunctions(call),
         __context__=context,
     )
     outcome: dict[str, Any] = {}
@@ -245,7 +234,7 @@ def main(control_fd: int, parent_pid: int) -> None:
         os.environ.update(description["environment"])
         install_salt_modules(description["salt_version"])
         set_up_logging(process, description["terminal_log_level"], description["file_log_level"])
-        call.finish(call_function(call, description))
+        call.finish(call_function(description))
     except Interrupted:
         # Die from the signal, so that Salt's process lets its own handler deal with it.
         signal.signal(signal.SIGINT, signal.SIG_DFL)

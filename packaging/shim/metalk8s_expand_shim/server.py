@@ -52,10 +52,6 @@ class PluginCall:
             "file_log_level": _find_lowest_level(_list_log_handlers(to_terminal=False)),
         }
 
-    def call_salt_function(self, name: str, args: Tuple[Any, ...], kwargs: Dict[str, Any]) -> Any:
-        """Call an execution function, on behalf of the real plugin's ``__salt__``."""
-        return self._dunders["__salt__"][name](*args, **kwargs)
-
     def write_log(self, name: str, level: int, message: str, to_terminal: bool) -> None:
         """Pass a log message either to Salt's handlers for the terminal, or to all the others."""
         # Salt's logger class requires this entry in ``extra``.

@@ -28,17 +28,15 @@ def load(name: str, test: bool, **salt: Any) -> Any:
 
 
 class Runner:
-    """``saltutil.runner``; it returns a report, or the plan of a dry run."""
+    """``call_runner``; it returns a report, or the plan of a dry run."""
 
     def __init__(self, **workers: str) -> None:
         self.called: list[Any] = []
         self.workers = [planned(name.replace("_", "-"), step) for name, step in workers.items()]
 
-    def __call__(self, name: str, kwarg: dict[str, Any], full_return: bool) -> dict[str, Any]:
-        assert full_return
+    def __call__(self, opts: Any, name: str, kwarg: dict[str, Any]) -> dict[str, Any]:
         self.called.append((name, kwarg))
-        answer = {**PLAN, "workers": self.workers} if kwarg["dry_run"] else REPORT
-        return {"return": answer, "success": True}
+        return {**PLAN, "workers": self.workers} if kwarg["dry_run"] else REPORT
 
 
 @pytest.mark.parametrize(
@@ -47,7 +45,8 @@ class Runner:
 )
 def test_expanded(test: bool, dry_run: Any, asked: Any) -> None:
     runner = Runner(w_1="register")
-    states = load("metalk8s_expand", test, **{"saltutil.runner": runner})
+    states = load("metalk8s_expand", test)
+    states.call_runner = runner
     result = states.expanded(
         "any", dry_run=dry_run, nodes="w-*", max_parallel=3, __env__="base", wrong=1
     )
@@ -63,7 +62,8 @@ def test_expanded(test: bool, dry_run: Any, asked: Any) -> None:
 
 def test_added() -> None:
     runner = Runner()
-    states = load("metalk8s_expand", True, **{"saltutil.runner": runner})
+    states = load("metalk8s_expand", True)
+    states.call_runner = runner
     result = states.added("w-9", profile="worker", address="192.0.2.9")
     assert runner.called == [
         (
@@ -74,11 +74,10 @@ def test_added() -> None:
     assert (result["name"], result["result"], result["changes"]) == ("w-9", True, {})
 
 
-@pytest.mark.parametrize(
-    "answer", [None, "Exception occurred in runner metalk8s_expand.expand", {"success": False}]
-)
+@pytest.mark.parametrize("answer", [None, "Exception occurred in runner metalk8s_expand.expand"])
 def test_runner_without_result_fails(answer: Any) -> None:
-    states = load("metalk8s_expand", False, **{"saltutil.runner": lambda *_, **__: answer})
+    states = load("metalk8s_expand", False)
+    states.call_runner = lambda *_: answer
     assert states.expanded("any")["result"] is False
 
 

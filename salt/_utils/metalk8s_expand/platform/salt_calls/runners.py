@@ -1,11 +1,11 @@
-"""Start runner jobs in processes of their own, and find out what became of them."""
+"""Call runners or start them in processes of their own, and find out what became of those."""
 
 import copy
 import os
 import tempfile
 from contextlib import suppress
 from multiprocessing.connection import Pipe
-from typing import Any, Dict, List
+from typing import Any, Dict, List, Mapping
 
 from metalk8s_expand.platform.salt_calls.dispatch import runs_in_salt
 
@@ -27,22 +27,47 @@ def generate_job_id(opts: Dict[str, Any]) -> str:
     return str(salt.utils.jid.gen_jid(opts))
 
 
+def _get_own_user() -> str:
+    """Return the user of this process, to whom all our jobs are attributed.
+
+    An orchestration stores the user who started it in the option ``user``. Since 3006.26, Salt
+    switches to that account to call a runner or a wheel function. That fails for any other name,
+    such as ``Reactor``, ``sudo_NAME`` or a login of salt-api:
+    https://github.com/saltstack/salt/issues/69833 and https://github.com/saltstack/salt/issues/70251
+    """
+    import salt.utils.user
+
+    return str(salt.utils.user.get_user())
+
+
+@runs_in_salt
+def call_runner(opts: Mapping[str, Any], function: str, keywords: Dict[str, Any]) -> Any:
+    """Return the result of a runner function. Unlike ``saltutil.runner``, never switch users."""
+    import salt.config
+    import salt.runner
+
+    if "master_job_cache" not in opts:
+        # These are the options of a minion on the master's host.
+        opts = salt.config.master_config(os.path.join(os.path.dirname(opts["conf_file"]), "master"))
+    client = salt.runner.RunnerClient({**opts, "user": _get_own_user()})
+    job = client.cmd(function, kwarg=keywords, print_event=False, full_return=True)
+    return job.get("return") if isinstance(job, dict) else job
+
+
 @runs_in_salt
 class RunnerJob:
     """Starts a runner function in a forked process that outlives this one.
 
-    ``low`` has the function's ``arg`` and ``kwarg``. ``user`` appears in the job cache.
+    ``low`` has the function's ``arg`` and ``kwarg``.
     """
 
-    def __init__(
-        self, opts: Dict[str, Any], jid: str, function: str, low: Dict[str, Any], user: str
-    ) -> None:
+    def __init__(self, opts: Dict[str, Any], jid: str, function: str, low: Dict[str, Any]) -> None:
         client = _create_client(copy.deepcopy(opts))
         # The forked process inherits one end of the pipe, which closes when that process exits.
         self._receiver, sender = Pipe(duplex=False)
         pub = {"jid": jid, "tag": f"salt/run/{jid}"}
         try:
-            client.asynchronous(function, low, user=user, pub=pub)
+            client.asynchronous(function, low, user=_get_own_user(), pub=pub)
         finally:
             sender.close()
             # Early releases of Salt 3006 lack this method, and have nothing to close.

@@ -37,7 +37,7 @@ def run_job(cachedir, serialize):
             salt.payload, "Serial", return_value=mock.Mock(dumps=serialize), create=True
         ),
     ):
-        runners.RunnerJob(opts, JID, "state.orchestrate", {"arg": ["example"]}, "root").close()
+        runners.RunnerJob(opts, JID, "state.orchestrate", {"arg": ["example"]}).close()
     return files_during_job
 
 

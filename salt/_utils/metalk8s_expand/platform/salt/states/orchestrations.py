@@ -13,7 +13,6 @@ from typing import Any
 from metalk8s_expand.platform.child_process import ensure_can_fork
 from metalk8s_expand.platform.salt import running_jobs
 from metalk8s_expand.platform.salt.event_bus import StateEvents
-from metalk8s_expand.platform.salt.pillar.compilation import PILLAR_KEY
 from metalk8s_expand.platform.salt.pillar.overlay import PillarOverlay
 from metalk8s_expand.platform.salt.states import generated_sls, no_op_states, orchestration_result
 from metalk8s_expand.platform.salt_calls.runners import JobCache, RunnerJob, generate_job_id
@@ -94,7 +93,7 @@ class Orchestrations:
         if extends_states or generated_sls.exists(self._opts, sls):
             options.update(generated_sls.build_options(self._opts, saltenv))
         low = {"arg": [mods], "kwarg": keywords}
-        job = RunnerJob(options, jid, "state.orchestrate", low, user=PILLAR_KEY)
+        job = RunnerJob(options, jid, "state.orchestrate", low)
         log.debug(
             "Salt: started job %s: %s in %s, node %s",
             jid,
