@@ -12,13 +12,15 @@ CACHE := $(or $(METALK8S_LAB_CACHE),$(or $(XDG_CACHE_HOME),$(HOME)/.cache)/metal
 endif
 # The name of a virtual environment includes a hash of its inputs, so changing them creates a new one.
 venv = $(CACHE)/venv-$(shell cat $(1) tests/setup 2>/dev/null | sha256sum | cut -c1-12)
-VENV_3006 := $(call venv,tests/requirements-3006.txt)
-VENV_3007 := $(call venv,tests/requirements-3007.txt)
-VENV_3008 := $(call venv,tests/requirements.txt)
 VENV_DOCS := $(call venv,docs/requirements.txt)
 VENV_RELEASE := $(call venv,packaging/release/requirements.txt)
-# To select another Salt version: make 'VENV=$(VENV_3006)'.
-VENV := $(VENV_3008)
+# The Salt of MetalK8s 134.0.0. To test another release: make pytest SALT=3007.17.
+SALT := 3006.27
+# The oldest release that setup.cfg accepts, those of MetalK8s 134, and the newest.
+SALT_VERSIONS := 3006.12 3006.27 3006.30 3008.7
+# The releases of a series share their dependencies. Those of 3006 are in requirements.txt.
+REQUIREMENTS := $(or $(wildcard tests/requirements-$(basename $(SALT)).txt),tests/requirements.txt)
+VENV := $(call venv,$(REQUIREMENTS))-$(SALT)
 BIN := $(VENV)/bin
 # The timeout in seconds for one test and its fixtures, or 0 for none. A timeout prints the stack of each thread.
 TEST_S := 300
@@ -43,17 +45,16 @@ COVERAGE := --cov=metalk8s_expand --cov-branch --cov-report=
 CHAOS_SEED := 70
 SEARCHES := tests/unit/simulation/test_searches.py
 OLD_IMITATION := tests/lab/test_metalk8s_133.py
-# The tests to run for each Salt version. `make test-slow` runs a subset on MetalK8s's version: the loader, exit codes
-# and the archive, which the services suite therefore skips. The lab's nodes run that version too, and cover the rest.
+# The tests to run for each Salt version. `make test-slow` runs a subset on the newest: the loader, exit codes,
+# orchestrations and the archive, which the services suite therefore skips.
 TESTS := tests/functional tests/process/metalk8s_expand tests/unit/metalk8s_expand
 ARCHIVE := tests/functional/test_bundle.py
 SERVICE_TESTS := --ignore=$(ARCHIVE) tests/integration tests/functional
 # The archive's tests never use the wheel, so they would only repeat the synced run. A file named in TESTS still runs.
 WHEEL_TESTS = --ignore=$(ARCHIVE) $(TESTS)
 OTHER_SALT_TESTS := -m 'not full' $(ARCHIVE) tests/functional/test_boundary.py tests/functional/test_loader.py \
-	tests/process/metalk8s_expand/platform/salt tests/unit/metalk8s_expand/platform/salt
+	tests/functional/test_deployment_job.py tests/process/metalk8s_expand/platform/salt tests/unit/metalk8s_expand/platform/salt
 
-SALT_TARGETS := $(foreach series,3006 3007 3008,salt-$(series)-synced salt-$(series)-installed)
 LINTERS := lint-types lint-style lint-imports
 TEST_SUITES := setup static unit services imitation
 # The suites without a cluster come first, to fail early. A chaos case that fails leaves its lab running, so it comes last.
@@ -61,7 +62,7 @@ SLOW_SUITES := setup sweep coverage slow-services other-salt release-tests nodes
 
 .PHONY: help demo check test test-slow test-full pytest properties simulate versions lint $(LINTERS) \
 	$(TEST_SUITES) $(SLOW_SUITES) lab-check lab-build docs compile-tests browser chromium \
-	$(SALT_TARGETS) bench chaos samples bundle bundle-3002 runtime old-salt release clean
+	salt-synced salt-installed bench chaos samples bundle bundle-3002 runtime old-salt release clean
 
 help:
 	@echo 'Usage: make TARGET'
@@ -169,7 +170,7 @@ slow-services: setup
 	$(RUN_BY_FILE) -m "$(IN_TEST_SLOW)" $(SERVICE_TESTS)
 
 other-salt:
-	$(MAKE) --no-print-directory salt-3006-installed TESTS="$(OTHER_SALT_TESTS)"
+	$(MAKE) --no-print-directory salt-installed SALT=$(lastword $(SALT_VERSIONS)) TESTS="$(OTHER_SALT_TESTS)"
 
 # ./lab/lab writes no bytecode into the checkout, but the tests start it so often that compiling it pays off.
 lab-build:
@@ -198,26 +199,17 @@ chromium:
 	@command -v chromium >/dev/null || { apt-get update -qq && apt-get install -y -qq chromium; }
 	@command -v npm >/dev/null || { apt-get update -qq && apt-get install -y -qq npm; }
 
-versions: $(SALT_TARGETS) ## Run the unit, process and functional tests on every supported Salt
-	@echo "== unit, process and functional tests passed: $^"
+versions: ## Run the unit, process and functional tests on the oldest and newest Salt, and on MetalK8s's
+	for salt in $(SALT_VERSIONS); do \
+		$(MAKE) --no-print-directory salt-synced salt-installed SALT=$$salt || exit; \
+	done
+	@echo "== unit, process and functional tests passed on Salt $(SALT_VERSIONS)"
 
-salt-3006-synced: $(VENV_3006)/.done
-	tests/sandbox $(VENV_3006)/bin/python -m pytest $(LIMIT) $(TESTS)
+salt-synced: $(VENV)/.done
+	tests/sandbox $(PYTEST) $(TESTS)
 
-salt-3006-installed: $(VENV_3006)/.done
-	INSTALLED=installed tests/sandbox $(VENV_3006)/bin/python -m pytest $(LIMIT) $(WHEEL_TESTS)
-
-salt-3007-synced: $(VENV_3007)/.done
-	tests/sandbox $(VENV_3007)/bin/python -m pytest $(LIMIT) $(TESTS)
-
-salt-3007-installed: $(VENV_3007)/.done
-	INSTALLED=installed tests/sandbox $(VENV_3007)/bin/python -m pytest $(LIMIT) $(WHEEL_TESTS)
-
-salt-3008-synced: $(VENV_3008)/.done
-	tests/sandbox $(VENV_3008)/bin/python -m pytest $(LIMIT) $(TESTS)
-
-salt-3008-installed: $(VENV_3008)/.done
-	INSTALLED=installed tests/sandbox $(VENV_3008)/bin/python -m pytest $(LIMIT) $(WHEEL_TESTS)
+salt-installed: $(VENV)/.done
+	INSTALLED=installed tests/sandbox $(PYTEST) $(WHEEL_TESTS)
 
 bench: $(VENV)/.done lab-build ## Run the benchmarks and check their limits; select some with PARTS=api (root)
 	$(BIN)/python -m bench $(PARTS)
@@ -256,11 +248,9 @@ clean: ## Delete build output from this directory
 	rm -rf build dist docs/_build salt/_utils/*.egg-info .mypy_cache .pytest_cache .ruff_cache .hypothesis .coverage
 
 # Another checkout may need the same environment at the same time. The lock ensures that only one creates it.
-$(VENV_3006)/.done: | tests/requirements-3006.txt
-$(VENV_3007)/.done: | tests/requirements-3007.txt
-$(VENV_3008)/.done: | tests/requirements.txt
-$(VENV_DOCS)/.done: | docs/requirements.txt
-$(VENV_RELEASE)/.done: | packaging/release/requirements.txt
+$(VENV)/.done: SETUP := $(REQUIREMENTS) $(SALT)
+$(VENV_DOCS)/.done: SETUP := docs/requirements.txt
+$(VENV_RELEASE)/.done: SETUP := packaging/release/requirements.txt
 $(CACHE)/venv-%/.done:
 	@mkdir -p $(CACHE)
-	flock $(@D).lock sh -c 'test -e $@ || ./tests/setup $(@D) $|'
+	flock $(@D).lock sh -c 'test -e $@ || ./tests/setup $(@D) $(SETUP)'

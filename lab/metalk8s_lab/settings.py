@@ -7,12 +7,13 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from metalk8s_lab.errors import LabError
+from metalk8s_lab.shipped import BY_FIRST_RELEASE
 
 LAB_DIR = Path(__file__).resolve().parent.parent
 KUBERNETES_VERSION = "v1.34.3"
-SALT_VERSION = "3006.28"
+SALT_VERSION = BY_FIRST_RELEASE["134.0.0"].salt
 # The Salt of MetalK8s 128 to 133, which runs on Python 3.6.
-OLD_SALT_VERSION = "3002.9"
+OLD_SALT_VERSION = BY_FIRST_RELEASE["133.0.0"].salt
 # The release of Rocky Linux on the hosts of each imitation.
 _ROCKY_RELEASES = {"133": "8.10", "134": "9.6"}
 _CONDA_CHANNEL = "conda-forge"
@@ -20,7 +21,6 @@ _DEFAULT_NAME = "metalk8s-lab"
 # Labs with different names can run at the same time. Each has its own network namespace, cgroups
 # and disks; they share only the cache.
 LAB_NAME = os.environ.get("METALK8S_LAB_NAME") or _DEFAULT_NAME
-KUBERNETES_CLIENT_VERSION = "37.0.2"
 
 
 @dataclass(frozen=True)
@@ -99,8 +99,9 @@ class Settings:
 
     @property
     def constraints(self) -> Path:
-        """The pip constraints for Salt's dependencies. Not every Salt version has such a file."""
-        return LAB_DIR / "salt" / f"constraints-{self.salt_version}.txt"
+        """The pinned versions of Salt's dependencies, which all releases of a series share."""
+        series = self.salt_version.partition(".")[0]
+        return LAB_DIR / "salt" / f"constraints-{series}.txt"
 
 
 def from_environment() -> Settings:
@@ -133,6 +134,11 @@ def check_combination(settings: Settings) -> None:
         raise LabError(
             f"LAB_TREE is {settings.tree} and SALT_VERSION is {settings.salt_version}:"
             f" set LAB_TREE=133 and SALT_VERSION={OLD_SALT_VERSION} together, or neither"
+        )
+    if not settings.constraints.exists():
+        raise LabError(
+            f"SALT_VERSION is {settings.salt_version}, but {settings.constraints} does not exist:"
+            " choose a release of a series that has such a file"
         )
     if is_old_tree and settings.install == "wheel":
         raise LabError(

@@ -44,11 +44,15 @@ WIPED = (
 
 
 class Imitation(Cluster):
-    """A cluster that imitates the MetalK8s release of its name. It starts without the extension."""
+    """A cluster that imitates a MetalK8s release. It starts without the extension."""
+
+    @property
+    def major(self):
+        return self.settings["LAB_TREE"]
 
     @property
     def version(self):
-        return f"{self.name}.0.0"
+        return f"{self.major}.0.0"
 
     @property
     def saltenv(self):
@@ -57,7 +61,7 @@ class Imitation(Cluster):
     @property
     def is_134(self):
         """Whether it has Salt 3006 and the image cache."""
-        return self.name == "134"
+        return self.major == "134"
 
     def create(self):
         super().create()
@@ -161,7 +165,7 @@ def assert_packages_are_locked(name: str, imitation) -> None:
     """Check that a host has the packages of this MetalK8s. Their release is its major version."""
     query = ("rpm", "--query", "--queryformat=%{NAME}-0:%{VERSION}-%{RELEASE}.* ")
     packages = on(name, *query, "containerd.io", "kubelet", "salt-minion").stdout.split()
-    assert all(package.endswith(f"-{imitation.name}.*") for package in packages), packages
+    assert all(package.endswith(f"-{imitation.major}.*") for package in packages), packages
     assert set(packages) <= set(on(name, "dnf", "versionlock", "list").stdout.split())
 
 

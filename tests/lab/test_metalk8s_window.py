@@ -164,7 +164,7 @@ def test_remove_node_undoes_the_preparation():
 @runs_on(METALK8S_134)
 @changes(prepared)
 def test_host_is_prepared_again_after_an_upgrade(imitation):
-    version = f"{imitation.name}.0.1"
+    version = f"{imitation.major}.0.1"
     # Older releases install this package, which newer ones list as a conflict.
     on(
         NODE,

@@ -13,22 +13,13 @@ import pytest
 
 from tests.lab import faults
 from tests.lab.clusters import Cluster, runs_on
-from tests.lab.hosts import REPOSITORY, get, is_true, names, on, run_successfully, runner
+from tests.lab.hosts import get, is_true, names, on, run_successfully, runner
 from tests.lab.snapshots import changes, keeps, new_cluster, snapshot
+from tests.salt_versions import read_tested_versions
 
 ADDED = ["cp-1", "worker-1"]
-
-
-def newest() -> str:
-    """Return the newest version whose dependencies the lab pins."""
-    pinned = (
-        path.stem.removeprefix("constraints-")
-        for path in (REPOSITORY / "lab" / "salt").glob("constraints-*.txt")
-    )
-    return max(pinned, key=lambda version: tuple(map(int, version.split("."))))
-
-
-NEWEST_SALT = Cluster("newest-salt", 4, {"LAB_TREE": "own", "SALT_VERSION": newest()})
+NEWEST = read_tested_versions()[-1]
+NEWEST_SALT = Cluster("newest-salt", 4, {"LAB_TREE": "own", "SALT_VERSION": NEWEST})
 pytestmark = [pytest.mark.full, runs_on(NEWEST_SALT)]
 
 
@@ -58,8 +49,8 @@ def saltversion(where: str) -> str:
 @keeps(new_cluster)
 def test_master_and_minion_run_newest_version() -> None:
     output = on("bootstrap", "salt-run", "--version").stdout
-    assert re.search(r"\b" + re.escape(newest()) + r"\b", output), output
-    assert saltversion("bootstrap") == newest()
+    assert re.search(r"\b" + re.escape(NEWEST) + r"\b", output), output
+    assert saltversion("bootstrap") == NEWEST
 
 
 @keeps(new_cluster)
@@ -78,7 +69,7 @@ def test_expand_adds_nodes_and_second_run_changes_nothing() -> None:
     code, report, process = runner("expand", f"nodes={','.join(ADDED)}", timeout=1800)
     assert code == 0, json.dumps(report, indent=1)[-5000:] + process.stderr[-3000:]
     assert sorted(ready()) == ["bootstrap", *ADDED]
-    assert [saltversion(name) for name in ADDED] == [newest(), newest()]
+    assert [saltversion(name) for name in ADDED] == [NEWEST, NEWEST]
     code, report, _ = runner("expand", f"nodes={','.join(ADDED)}")
     assert (code, report["unchanged"]) == (0, True), report
 

@@ -86,14 +86,14 @@ def test_bare_make_only_prints_help():
 
 def test_selected_environment_is_created_from_its_own_requirements(tmp_path):
     output = subprocess.check_output(
-        ["make", "--dry-run", "bench", "VENV=$(VENV_3006)", f"CACHE={tmp_path}"],
+        ["make", "--dry-run", "bench", "SALT=3007.9", f"CACHE={tmp_path}"],
         cwd=ROOT,
         env=ENVIRONMENT,
         text=True,
         timeout=GENEROUS_S,
     )
 
-    assert re.findall(r"requirements\S*\.txt", output) == ["requirements-3006.txt"]
+    assert re.findall(r"requirements\S*\.txt [\d.]+", output) == ["requirements-3007.txt 3007.9"]
 
 
 def test_suites_do_not_overlap(start_suites):

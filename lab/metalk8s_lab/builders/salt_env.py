@@ -8,16 +8,12 @@ from pathlib import Path
 from metalk8s_lab.builders import chroot, rootfs, salt_3002, salt_python, tarball
 from metalk8s_lab.builders.cache import digest, file_digest, get_or_build
 from metalk8s_lab.registries import PYPI, explain_download_errors
-from metalk8s_lab.settings import (
-    KUBERNETES_CLIENT_VERSION,
-    OLD_SALT_VERSION,
-    SALT_VERSION,
-    Settings,
-)
+from metalk8s_lab.settings import OLD_SALT_VERSION, SALT_VERSION, Settings
 
 _VENV = "opt/salt"
 # Increase this to invalidate the cache when a change to the code below changes its output.
 _RECIPE_VERSION = 3
+_PINNED = "--constraint=/constraints.txt"
 _PIP_PREFIXES = ("pip/", "pip-")
 # The drivers of salt-cloud, and the asyncio half of the Kubernetes client.
 _UNUSED_PREFIXES = ("libcloud/", "kubernetes/aio/")
@@ -28,15 +24,11 @@ def compute_cache_key(settings: Settings) -> str:
     if settings.salt_version == OLD_SALT_VERSION:
         salt_3006_key = compute_cache_key(replace(settings, salt_version=SALT_VERSION))
         return digest(salt_3006_key, *salt_3002.list_cache_inputs(settings))
-    constraints_digest = (
-        file_digest(settings.constraints) if settings.constraints.exists() else None
-    )
     python = salt_python.list_cache_inputs(settings.salt_version)
     return digest(
         rootfs.compute_cache_key(),
         settings.salt_version,
-        KUBERNETES_CLIENT_VERSION,
-        constraints_digest,
+        file_digest(settings.constraints),
         _PIP_PREFIXES,
         _UNUSED_PREFIXES,
         _RECIPE_VERSION,
@@ -63,26 +55,27 @@ def _install_and_pack(settings: Settings, output: Path) -> None:
         python = salt_python.install(system, settings.salt_version, f"/{_VENV}/python")
         system.run(python, "-m", "venv", f"/{_VENV}", timeout=300)
 
-        _pip_install(system, settings, f"salt=={settings.salt_version}")
+        (system.root / "constraints.txt").write_text(settings.constraints.read_text())
+        _pip_install(system, "salt", _PINNED)
+        # Another release replaces only Salt itself, because the newest ones can require versions
+        # of their dependencies that a registry does not have yet.
+        _pip_install(system, f"salt=={settings.salt_version}", "--no-deps")
         minion_files = _list_files(system, with_pip=False)
         _compile(system, minion_files)
         # List the files again to include the new bytecode.
         tarball.write(output / "salt-minion.tar", _list_files(system, with_pip=False))
 
-        _pip_install(system, settings, f"kubernetes=={KUBERNETES_CLIENT_VERSION}")
+        _pip_install(system, "kubernetes", _PINNED)
         _compile(system, _list_files(system, with_pip=True) - minion_files)
         tarball.write(output / "salt-master.tar", _list_files(system, with_pip=True))
         (output / "freeze.txt").write_text(system.run(f"/{_VENV}/bin/pip", "freeze"))
 
 
-def _pip_install(system: chroot.Chroot, settings: Settings, requirement: str) -> None:
+def _pip_install(system: chroot.Chroot, requirement: str, option: str) -> None:
     # pip's bytecode is validated by timestamps, which our archives do not keep.
     pip = [f"/{_VENV}/bin/pip", "install", "--quiet", "--no-compile"]
-    if settings.constraints.exists():
-        (system.root / "constraints.txt").write_text(settings.constraints.read_text())
-        pip += ["--constraint", "/constraints.txt"]
     with explain_download_errors(requirement, PYPI):
-        system.run(*pip, requirement, timeout=1800)
+        system.run(*pip, option, requirement, timeout=1800)
 
 
 def _list_files(system: chroot.Chroot, *, with_pip: bool) -> set[tarball.Entry]:
