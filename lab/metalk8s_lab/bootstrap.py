@@ -109,6 +109,35 @@ MINION_PATCHES = (
     ("cluster.bootstrap.address", 'pillar.metalk8s.endpoints["salt-master"][0].ip'),
     ("Fetch {{ name }}:", "include: [metalk8s.salt.minion.installed]\n\nFetch {{ name }}:"),
 )
+MINION_CONFIG_PATCHES = (("grains_cache: false", "grains_cache: true"),)
+# MetalK8s's CoreDNS has no disruption budget, and its replicas may share a node.
+COREDNS_PATCHES = (
+    (
+        """apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata: {name: coredns, namespace: kube-system}
+spec:
+  maxUnavailable: 1
+  selector: {matchLabels: {k8s-app: kube-dns}}
+---
+""",
+        "",
+    ),
+    (
+        """          # Two on one node would be one: the second waits for a second infra node.
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector: {matchLabels: {k8s-app: kube-dns}}
+""",
+        """          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 1
+              podAffinityTerm:
+                topologyKey: kubernetes.io/hostname
+                labelSelector: {matchLabels: {k8s-app: kube-dns}}
+""",
+    ),
+    (", maxSurge: 0", ""),
+)
 KUBE_PROXY_PATCHES = (("mode: nftables", "mode: iptables"),)
 # flannel stands in for Calico. It takes the first of these interfaces that the host has.
 FLANNEL_PATCHES = (("--iface=$(HOST_IP)", "--iface=host1, --iface=$(HOST_IP)"),)
@@ -291,6 +320,8 @@ def _overlay_imitation(tree: Path) -> None:
     _patch_role_file(roles, "master/init.sls", MASTER_ROLE_PATCHES)
     _patch_role_file(roles, "map.jinja", KUBECONFIG_PATCHES + NODE_PATCHES)
     _patch_role_file(roles, "minion.sls", MINION_PATCHES)
+    _patch_role_file(roles, "node/files/minion.j2", MINION_CONFIG_PATCHES)
+    _patch_role_file(roles, "addons/files/coredns.yaml.j2", COREDNS_PATCHES)
     _patch_role_file(roles, "addons/files/kube-proxy.yaml.j2", KUBE_PROXY_PATCHES)
     _patch_role_file(roles, "addons/files/flannel.yaml.j2", FLANNEL_PATCHES)
 
@@ -366,6 +397,7 @@ def render_template(lab: Lab, filename: str) -> str:
         "VERSION": lab.settings.metalk8s_version,
         "SALTENV": lab.settings.saltenv,
         "MINE": MINE_CONFIG,
+        "GRAINS_CACHE": str(uses_imitation),
         "ADDRESS": str(lab.bootstrap.address),
         "NETWORK": str(subnet),
         "WORKLOAD_NETWORK": str(WORKLOAD_SUBNET if lab.settings.has_workload_plane else subnet),

@@ -36,6 +36,7 @@ _DEPLOYMENT_PATCHES = {
     _DEPLOY_NODE: (
         (r"MetalK8s 134\.0\.5", "MetalK8s 133.0.18"),
         (r"(minion\.configured\]\n    - timeout:) 300$", r"\1 200"),
+        (r"^ +- expected_salt_version: .*\n", ""),
         (r"(highstate: True\n.*\n)    - timeout: 300\n", r"\1"),
     ),
     "metalk8s/orchestrate/register_etcd.sls": (

@@ -19,13 +19,6 @@ from metalk8s_lab import imitation_133
 DEPLOY_NODE = "metalk8s/orchestrate/deploy_node.sls"
 DEFAULTS = "metalk8s/defaults.yaml"
 PROBLEM_DETECTOR = "metalk8s/addons/node-problem-detector"
-UPDATE_PEERS = """Update NPD workload plane peers:
-  salt.runner:
-    - name: state.orchestrate
-    - mods: [metalk8s.addons.node-problem-detector.deployed.wp-monitor]
-    - saltenv: {{ saltenv }}
-    - require: [{metalk8s_cordon: Uncordon the node}]
-"""
 # Its peers are all nodes in the mine, whether or not their deployment has finished.
 PEERS_MAP = """{%- set addresses = salt.saltutil.runner("mine.get", tgt="*", fun="workload_plane_ip") %}
 List the peers for WorkloadPlaneNetworkUnavailable:
@@ -49,14 +42,8 @@ def _copy_imitation(tree: Path) -> None:
 def _revert_to_133_0_14(tree: Path) -> None:
     """Take node-problem-detector's peers from a ConfigMap, which each deployment rewrites."""
     (tree / PROBLEM_DETECTOR / "deployed/wp-monitor.sls").write_text(PEERS_MAP)
-    deployment = (
-        (r"^(?=Mark node .* as running)", UPDATE_PEERS),
-        (r"(final_states = \[)\{.*?\}", r'\1{"salt": "Update NPD workload plane peers"}'),
-    )
     monitor = (("PodNetworkUnavailable", "WorkloadPlaneNetworkUnavailable"),)
-    imitation_133.patch_files(
-        tree, {DEPLOY_NODE: deployment, f"{PROBLEM_DETECTOR}/files/monitor.py": monitor}
-    )
+    imitation_133.patch_files(tree, {f"{PROBLEM_DETECTOR}/files/monitor.py": monitor})
 
 
 def _revert_to_133_0_13(tree: Path) -> None:

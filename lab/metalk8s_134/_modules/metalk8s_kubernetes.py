@@ -84,6 +84,15 @@ def apply_service(namespace, name, spec):
     return True
 
 
+def apply_config_map(manifest):
+    """Create a ConfigMap, or replace the existing one."""
+    api = _connect("CoreV1Api")
+    name, namespace = manifest["metadata"]["name"], manifest["metadata"]["namespace"]
+    if not _create(api.create_namespaced_config_map, namespace, manifest):
+        api.replace_namespaced_config_map(name, namespace, manifest)
+    return True
+
+
 def _create(create, *arguments):
     """Create an object; return False if it already exists."""
     try:

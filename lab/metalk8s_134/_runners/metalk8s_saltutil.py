@@ -3,31 +3,33 @@
 import time
 
 import salt.client
-import salt.wheel
 from salt.exceptions import CommandExecutionError
 
 
 def accept_minion(minion):
     """Accept the pending key of this minion. Raise CommandExecutionError if it is not accepted."""
-    wheel = salt.wheel.WheelClient(__opts__)
-    wheel.cmd("key.accept", [minion], print_event=False)
-    accepted = wheel.cmd("key.list", ["accepted"], print_event=False).get("minions", [])
+    __salt__["salt.cmd"]("saltutil.wheel", "key.accept", minion)
+    listed = __salt__["salt.cmd"]("saltutil.wheel", "key.list", "accepted")
+    accepted = listed["return"].get("minions", [])
     if minion not in accepted:
         raise CommandExecutionError(f"the key of {minion} is not accepted; accepted: {accepted}")
     return True
 
 
-def wait_minions(tgt="*", retry=10):
+def wait_minions(tgt="*", retry=10, expected_salt_version=None):
     """Wait until all targeted minions respond and have no running state; return a summary.
 
+    With ``expected_salt_version``, the package salt-minion must have that version too.
     Raise CommandExecutionError after ``retry`` attempts.
     """
+    job = ("pkg.version", ["salt-minion"]) if expected_salt_version else ("test.ping", [])
+    expected = expected_salt_version or True
     client = salt.client.get_local_client(__opts__["conf_file"])
     try:
         for _ in range(retry):
-            responses = client.cmd(tgt, "test.ping", timeout=2)
+            responses = client.cmd(tgt, *job, timeout=2)
             running = client.cmd(tgt, "saltutil.is_running", arg=["state.*"], timeout=5)
-            if responses and all(responses.values()) and not any(running.values()):
+            if set(responses.values()) == {expected} and not any(running.values()):
                 names = ", ".join(responses)
                 return f'All minions matching "{tgt}" responded, and run no state: {names}'
             time.sleep(2)

@@ -1,4 +1,4 @@
-"""Manage the labels and annotations of Nodes."""
+"""Manage ConfigMaps, and the labels and annotations of Nodes."""
 
 
 def labels_exist(name, labels, **_kwargs):
@@ -8,6 +8,12 @@ def labels_exist(name, labels, **_kwargs):
     if missing:
         __salt__["metalk8s_kubernetes.set_metadata"](name, "labels", missing)
     return {"name": name, "result": True, "changes": missing, "comment": ""}
+
+
+def object_present(name, manifest, **_kwargs):
+    """Create or replace a ConfigMap."""
+    __salt__["metalk8s_kubernetes.apply_config_map"](manifest)
+    return {"name": name, "result": True, "changes": {}, "comment": ""}
 
 
 def object_updated(name, patch, **_kwargs):

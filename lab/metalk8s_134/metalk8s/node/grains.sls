@@ -6,8 +6,12 @@ Set {{ plane }}_ip grain:
   grains.present:
     - name: metalk8s:{{ plane }}_ip
     - value: {{ address | json }}
+    - onchanges_in: [{module: Drop the cached grains}]
 {%- else %}
 No interface of the host is in the {{ plane }} network:
   test.fail_without_changes
 {%- endif %}
 {% endfor %}
+Drop the cached grains:
+  module.run:
+    - saltutil.sync_grains: []

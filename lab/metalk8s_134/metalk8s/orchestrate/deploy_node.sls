@@ -149,6 +149,7 @@ Wait minion available:
   salt.runner:
     - name: metalk8s_saltutil.wait_minions
     - tgt: {{ node }}
+    - expected_salt_version: 3006-134
     - retry: {attempts: 5, interval: 30}
     - require: [{test: Wait minion available}]
     - require_in: [{http: Wait for API server to be available before highstate}]
@@ -226,7 +227,7 @@ Kill kube-controller-manager on all master nodes:
     - fail_minions: "{{ masters }}"
     - kwarg: {pattern: kube-controller-manager}
     - require: [{salt: Run the highstate}]
-{%- set final_states = [{"metalk8s_cordon": "Uncordon the node"}, {"salt": "Kill kube-controller-manager on all master nodes"}] %}
+{%- set final_states = [{"salt": "Update NPD workload plane peers"}, {"salt": "Kill kube-controller-manager on all master nodes"}] %}
 {% if "infra" in roles %}
 {%- do final_states.append({"module": "Restart CoreDNS pods"}) %}
 Restart CoreDNS pods:
@@ -247,6 +248,13 @@ Reconfigure Control Plane Ingress:
     - saltenv: {{ saltenv }}
     - require: [{metalk8s_cordon: Uncordon the node}]
 {% endif %}
+Update NPD workload plane peers:
+  salt.runner:
+    - name: state.orchestrate
+    - mods: [metalk8s.addons.node-problem-detector.deployed.wp-monitor]
+    - saltenv: {{ saltenv }}
+    - require: [{metalk8s_cordon: Uncordon the node}]
+
 Mark node {{ node }} as running {{ about.version }}:
   metalk8s_kubernetes.object_updated:
     - name: {{ node }}

@@ -1,9 +1,9 @@
 {%- import_text "metalk8s/addons/node-problem-detector/files/monitor.py" as script %}
-Write the add-on node-problem-detector:
-  file.managed:
-    - name: /etc/kubernetes/addons/node-problem-detector.yaml
-    - source: salt://metalk8s/addons/node-problem-detector/files/daemon-set.yaml.j2
-    - template: jinja
-    - context:
-        image: {{ pillar.metalk8s.cluster.images.busybox }}
-        script: {{ script | json }}
+{%- set comment = "# Unlike the original, this script finds its peers without CoreDNS.\n" %}
+Apply v1/ConfigMap 'metalk8s-monitoring/npd-wp-scripts':
+  metalk8s_kubernetes.object_present:
+    - manifest:
+        apiVersion: v1
+        kind: ConfigMap
+        metadata: {name: npd-wp-scripts, namespace: metalk8s-monitoring}
+        data: {monitor.py: {{ (comment ~ script) | json }}}
