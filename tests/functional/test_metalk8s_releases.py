@@ -36,8 +36,12 @@ def test_plan_has_all_adjustments(cluster):
     cluster.declare("cp-1")
     cluster.pillar["nodes"]["cp-1"] = {"roles": ROLES, "address": "192.0.2.2"}
 
-    plan = read_deployment(cluster.plan(), "cp-1")
+    result = cluster.plan()
 
+    assert [
+        warning for warning in result["warnings"] if "MetalK8s's deployment of" in warning
+    ] == []
+    plan = read_deployment(result, "cp-1")
     assert "prepare" in [step["name"] for step in plan["steps"]]
     adjustments = plan["adjustments"]
     assert adjustments == {

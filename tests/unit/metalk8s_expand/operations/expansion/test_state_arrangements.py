@@ -92,6 +92,49 @@ def test_states_that_do_something_else_run_with_a_warning(metalk8s):
     assert warnings == 2
 
 
+def apply_object(kind, name, namespace="kube-system"):
+    metadata = f"{{name: {name}, namespace: {namespace}}}"
+    data = "{script: 'uncordon, etcdctl, CoreDNS and kube-controller-manager'}"
+    manifest = f"{{kind: {kind}, metadata: {metadata}, data: {data}}}"
+    return f"metalk8s_kubernetes.object_present: [manifest: {manifest}]"
+
+
+def patch_object(kind, name, patch):
+    return f"metalk8s_kubernetes.object_updated: [kind: {kind}, name: {name}, patch: {patch}]"
+
+
+def test_objects_of_other_components_cause_no_warning(metalk8s):
+    states = {
+        "Mention CoreDNS": apply_object("ConfigMap", "scripts"),
+        "other kind": apply_object("ServiceMonitor", "kube-controller-manager"),
+        "other namespace": apply_object("ConfigMap", "coredns-dashboard", "monitoring"),
+        "module": "module.run: [metalk8s_kubernetes.update_object: [kind: Secret, name: coredns]]",
+        "file": "metalk8s_kubernetes.object_present: [name: salt://a.j2, defaults: {b: coredns}]",
+        "annotation": patch_object("Node", "a", "{metadata: {annotations: {next: uncordon}}}"),
+        "nested": NESTED,
+        "add": ADD,
+    }
+    inner = {"scripts": apply_object("ConfigMap", "scripts"), "command": "cmd.run: []"}
+
+    adjustments, warnings = plan_node(metalk8s, "cp-1", states, inner)
+
+    assert (adjustments["etcd_join"], warnings) == ("learner", 0)
+
+
+@pytest.mark.parametrize(
+    "state",
+    [
+        apply_object("Deployment", "coredns"),
+        "metalk8s_kubernetes.object_absent: [kind: Pod, name: kube-controller-manager-boot]",
+        "metalk8s_kubernetes.object_present: [name: salt://coredns-deployment.yaml.j2]",
+        patch_object("Node", "a", "{spec: {unschedulable: false}}"),
+    ],
+    ids=["Deployment", "Pod", "file", "Node"],
+)
+def test_object_of_a_protected_component_causes_a_warning(metalk8s, state):
+    assert plan_node(metalk8s, "w-1", {"change": state})[1] == 1
+
+
 def test_included_state_is_adjusted_under_each_nodes_own_id(metalk8s):
     metalk8s.declare("w-1", "w-2")
     metalk8s.master.write_sls("metalk8s.orchestrate.deploy_node", "include: [.inner]")

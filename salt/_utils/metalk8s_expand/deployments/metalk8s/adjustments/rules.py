@@ -22,6 +22,7 @@ from signal import SIGKILL, SIGTERM
 
 from metalk8s_expand.deployments.metalk8s import releases
 from metalk8s_expand.deployments.metalk8s.adjustments.state_calls import Call
+from metalk8s_expand.platform.parsing.schema import get_nested_string
 
 # What each state of ``deploy_node`` calls, by state ID.
 StateCalls = Mapping[str, Sequence[Call]]
@@ -52,12 +53,15 @@ HARMLESS_FUNCTIONS = (
     "saltutil.sync_",
     "test.",
 )
+KUBERNETES_MODULE = "metalk8s_kubernetes."
 # Kubernetes objects do not affect etcd's membership either.
-LEARNER_SAFE_FUNCTIONS = (*HARMLESS_FUNCTIONS, "metalk8s_kubernetes.")
+LEARNER_SAFE_FUNCTIONS = (*HARMLESS_FUNCTIONS, KUBERNETES_MODULE)
+# Changing an object of these kinds in kube-system can restart the component that it is named after.
+COMPONENT_KINDS = ("ConfigMap", "DaemonSet", "Deployment", "Pod", "ReplicaSet", "StatefulSet")
 
 CONTROLLER_MANAGER_PATTERN = re.compile(r"controller.?manager|kube-controller\b", re.IGNORECASE)
 DNS_PATTERN = re.compile(r"coredns|kube-dns", re.IGNORECASE)
-UNCORDON_PATTERN = re.compile(r"uncordon", re.IGNORECASE)
+UNCORDON_PATTERN = re.compile(r"uncordon|unschedulable", re.IGNORECASE)
 ETCD_CLIENT_PATTERN = re.compile(r"metalk8s_etcd\.|etcdctl")
 
 
@@ -106,7 +110,8 @@ def find_unknown_states(
     unknown = []
     for state_id, calls in deployment.items():
         changes = [call for call in calls if not call.function.startswith(HARMLESS_FUNCTIONS)]
-        if changes and state_id not in known and subject.search(f"{state_id} {changes}"):
+        targets = [_describe_target(call, state_id) for call in changes]
+        if state_id not in known and any(map(subject.search, targets)):
             unknown.append(state_id)
     return tuple(unknown)
 
@@ -114,8 +119,40 @@ def find_unknown_states(
 def find_registration(deployment: StateCalls) -> tuple[str, ...]:
     """Return the IDs of the states that talk to etcd."""
     return tuple(
-        state_id for state_id, calls in deployment.items() if ETCD_CLIENT_PATTERN.search(str(calls))
+        state_id
+        for state_id, calls in deployment.items()
+        if any(ETCD_CLIENT_PATTERN.search(_describe_target(call)) for call in calls)
     )
+
+
+def _describe_target(call: Call, state_id: str = "") -> str:
+    """Return the text that tells what a call acts on.
+
+    For a Kubernetes object, only its kind and name count, because its data can mention anything.
+    Of any other call, the whole of it and the ID of its state are all that is known.
+    """
+    arguments = call.bind("name")
+    is_about_object = "object" in call.function or "kind" in arguments
+    if not call.function.startswith(KUBERNETES_MODULE) or not is_about_object:
+        return f"{state_id} {call}"
+    manifest = arguments.get("manifest")
+
+    def get_field(*path: str) -> str | None:
+        return get_nested_string(manifest, *path) or arguments.get(path[-1])
+
+    kind, name = get_field("kind"), str(get_field("metadata", "name"))
+    if kind is None:
+        # The object is in a file, and the name is its path.
+        return f"{state_id} {name}"
+    if kind == "Node":
+        return "uncordon" if _is_schedulable(manifest or arguments.get("patch")) else ""
+    is_in_kube_system = get_field("metadata", "namespace") in ("kube-system", None)
+    return name if kind in COMPONENT_KINDS and is_in_kube_system else ""
+
+
+def _is_schedulable(node_fields: object) -> bool:
+    spec = node_fields.get("spec") if isinstance(node_fields, Mapping) else None
+    return isinstance(spec, Mapping) and not spec.get("unschedulable", True)
 
 
 def accepts_learner(deployment: StateCalls, peer_url: str) -> bool:
