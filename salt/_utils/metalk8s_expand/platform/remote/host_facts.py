@@ -1357,12 +1357,14 @@ def benchmark_fsync(host):
 
 def open_temporary_file(directory):
     """Open a file that the kernel removes when it is closed, even if this script is killed."""
-    try:
-        return os.open(directory, os.O_RDWR | os.O_TMPFILE, 0o600)
-    except OSError as error:
-        # These errors mean that the kernel or the file system does not support O_TMPFILE.
-        if error.errno not in (errno.EOPNOTSUPP, errno.EISDIR, errno.EINVAL):
-            raise
+    # A Python that was built for an old C library lacks the flag.
+    if hasattr(os, "O_TMPFILE"):
+        try:
+            return os.open(directory, os.O_RDWR | os.O_TMPFILE, 0o600)
+        except OSError as error:
+            # These errors mean that the kernel or the file system does not support it.
+            if error.errno not in (errno.EOPNOTSUPP, errno.EISDIR, errno.EINVAL):
+                raise
     path = os.path.join(directory, f".metalk8s-expand-{os.getpid()}")
     descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
     os.unlink(path)

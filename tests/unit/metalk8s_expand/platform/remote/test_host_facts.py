@@ -638,6 +638,14 @@ def test_temporary_file_is_unlinked_without_o_tmpfile(tmp_path: Path, number: in
         assert list(tmp_path.iterdir()) == []
 
 
+def test_fsync_is_measured_by_a_python_without_o_tmpfile(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.delattr(os, "O_TMPFILE")
+    host = host_facts.InspectedHost({"fsync": {"path": str(tmp_path), "writes": 1, "seconds": 1}})
+
+    assert host_facts.benchmark_fsync(host)["writes"] == 1
+    assert list(tmp_path.iterdir()) == []
+
+
 def test_fsync_is_not_measured_unless_requested() -> None:
     assert host_facts.benchmark_fsync(host_facts.InspectedHost({})) is None
 
