@@ -144,8 +144,6 @@ class Job:
         self.cluster.minions.configure_proxy(self.machine)
         self.cluster.minions.give_secrets(self.node)
         self.machine.start(KUBELET)
-        if self.machine.has_old_grains:
-            self.machine.kubelet_version = "v0"
         self.cluster.record("kubelet started", self.node)
 
     def start_etcd(self):

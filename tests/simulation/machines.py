@@ -58,7 +58,9 @@ class Machine:
     # Whether /var/lib/kubelet is a link, whose target survives a reset.
     has_linked_data: bool = False
     lacks_systemd: bool = False
-    # Whether MetalK8s 133 has left its OS grains, with which 134 keeps the old kubelet.
+    # The ID and the version in its os-release.
+    system: str = "rocky 9.6"
+    # Whether MetalK8s 133 has left its OS grains.
     has_old_grains: bool = False
     kubelet_version: str = "v1"
     # What MetalK8s's own check of the host finds.

@@ -20,7 +20,10 @@ from tests.simulation.machines import MASTER_KEY
 IMITATION = ROOT / "lab" / "metalk8s_134"
 DEFAULT_OPTIONS = salt.config.master_config(None)
 ENDPOINT_SLICES = "/apis/discovery.k8s.io/v1/namespaces/kube-system/endpointslices"
-VERSIONS = {"kubernetes": {"version": "1"}, "packages": {"redhat": {"8": {}, "9": {}}}}
+VERSIONS = {
+    **json.loads((IMITATION / "metalk8s/versions.json").read_text()),
+    "kubernetes": {"version": "1"},
+}
 PILLAR = {
     "networks": {"pod": "10.233.0.0/16", "service": "10.96.0.0/12"},
     "metalk8s": {"ca": {"minion": "boot"}},

@@ -16,7 +16,16 @@ from tests.fakes.scripts import build_script_result
 from tests.simulation.machines import API_SERVER, ETCD, MASTER_KEY, MINION, build_host_key
 
 # The preflight checks for which a machine has the facts.
-CHECKS = ("address", "etcd-peers", "leftovers", "machine-id", "ports", "stale-node", "systemd")
+CHECKS = (
+    "address",
+    "etcd-peers",
+    "leftovers",
+    "machine-id",
+    "os",
+    "ports",
+    "stale-node",
+    "systemd",
+)
 
 
 class Ssh:
@@ -124,6 +133,7 @@ class Ssh:
         return {
             **dict.fromkeys(FACTS_SCHEMA),
             "uid": 0,
+            "system": dict(zip(("id", "version"), machine.system.split(), strict=True)),
             "machine_id": found["machine_id"],
             "addresses": [machine.address, *filter(None, [other_address])],
             "address_conflicts": {},

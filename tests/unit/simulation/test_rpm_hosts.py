@@ -41,17 +41,30 @@ def test_grains_of_an_older_release_are_cleared(cluster, is_registered):
         cluster.call("register", "w-9")
 
     assert cluster.expand("w-9")["ok"]
-    assert cluster.machine("w-9").kubelet_version == "v1"
+    assert not cluster.machine("w-9").has_old_grains
 
 
-@pytest.mark.parametrize("versions", ['{"packages": {"centos": {"8": {}}}}', "{", "[]"])
-def test_grains_stay_unless_the_saltenv_is_known_to_do_without(cluster, versions):
-    (cluster.master.tree / "metalk8s/versions.json").write_text(versions)
+def test_grains_stay_if_the_saltenv_sets_them(cluster):
+    cluster.master.write_sls("metalk8s.node.rocky-linux-grains")
     cluster.declare("w-9")
     cluster.machine("w-9").has_old_grains = True
 
     assert cluster.expand("w-9")["ok"]
     assert cluster.machine("w-9").has_old_grains
+
+
+@pytest.mark.parametrize(
+    ("system", "exit_code"),
+    [("centos 7", 0), ("centos 8", 3), ("centos 9", 3), ("rhel 9.6", 0), ("rocky 8.10", 0)],
+)
+def test_centos_stream_is_rejected_although_it_has_packages(cluster, system, exit_code):
+    releases = dict.fromkeys("789", ())
+    versions = {"packages": {"centos": releases, "redhat": releases}}
+    (cluster.master.tree / "metalk8s/versions.json").write_text(json.dumps(versions))
+    cluster.declare("w-9")
+    cluster.machine("w-9").system = system
+
+    assert cluster.call("preflight", "w-9")["retcode"] == exit_code
 
 
 @pytest.mark.parametrize("probe", [True, False])

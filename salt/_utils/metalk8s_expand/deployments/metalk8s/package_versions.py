@@ -1,4 +1,4 @@
-"""Read which systems a saltenv has packages for, and which kubelet it installs."""
+"""Read which systems a saltenv supports, and which kubelet it installs."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from metalk8s_expand.platform.salt.saltenv import format_saltenv
 log = logging.getLogger(__name__)
 
 VERSIONS_FILE = "metalk8s/versions.json"
+FIRST_ROCKY_RELEASE = 8
 
 
 def read_systems(cluster: ClusterContext, version: str) -> dict[str, tuple[str, ...]]:
@@ -24,11 +25,17 @@ def read_systems(cluster: ClusterContext, version: str) -> dict[str, tuple[str, 
     systems = {}
     for name, by_release in packages.items():
         keys = map(str, by_release) if isinstance(by_release, Mapping) else ()
-        if releases := tuple(filter(str.isdecimal, keys)):
+        releases = tuple(filter(str.isdecimal, keys))
+        if name == "centos":
+            # The later entries are for Rocky Linux with the grain ``os: CentOS``. MetalK8s does not
+            # support CentOS Stream.
+            releases = tuple(each for each in releases if int(each) < FIRST_ROCKY_RELEASE)
+        if releases:
             systems["rhel" if name == "redhat" else str(name)] = releases
-    # Rocky Linux, which began with 8, gets RHEL's packages. Before 134, it has no entry of its own.
+    # Rocky Linux gets RHEL's packages. Before 134, it has no entry of its own.
     if "rhel" in systems:
-        systems.setdefault("rocky", tuple(each for each in systems["rhel"] if int(each) >= 8))
+        releases = tuple(each for each in systems["rhel"] if int(each) >= FIRST_ROCKY_RELEASE)
+        systems.setdefault("rocky", releases)
     return systems
 
 

@@ -53,6 +53,8 @@ API_SERVERS = Sls("metalk8s.orchestrate.apiserver")
 GRAINS = Sls("metalk8s.node.grains")
 MINION_ROLE = Sls("metalk8s.roles.minion")
 MINION_CONFIGURATION = Sls("metalk8s.salt.minion.configured")
+# Before 134, this passes Rocky Linux off as CentOS.
+ROCKY_GRAINS = Sls("metalk8s.node.rocky-linux-grains")
 # These install software, but neither start the kubelet nor request certificates. The second needs
 # the first. 134 has no M2Crypto.
 KUBELET_PACKAGES = Sls("metalk8s.kubernetes.kubelet.installed")

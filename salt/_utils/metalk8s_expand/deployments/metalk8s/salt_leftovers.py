@@ -7,7 +7,7 @@ import json
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.hosts import roster
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
-from metalk8s_expand.deployments.metalk8s import package_versions
+from metalk8s_expand.deployments.metalk8s import releases
 from metalk8s_expand.platform.errors import DeployError
 from metalk8s_expand.platform.problems import to_problem
 from metalk8s_expand.platform.remote import reset_host
@@ -19,11 +19,10 @@ SCRIPT_TIMEOUT_S = reset_host.SERVICE_STOP_TIMEOUT_S + reset_host.COMMAND_TIMEOU
 
 def clear(run: RunContext, settings: Settings, node: NodeSpec) -> None:
     """Run ``reset_host.clear_salt_leftovers`` over SSH. Raise DeployError if that fails."""
-    systems = package_versions.read_systems(run.cluster, node.version)
     request = {
         "mode": "clear",
         "node": node.name,
-        "keeps_os_grains": not systems or "centos" in systems,
+        "keeps_os_grains": releases.ROCKY_GRAINS.exists(run.cluster.files.has_sls, node.version),
     }
     [target] = roster.build_ssh_targets([node], roster.build_settings(run.cluster.opts, settings))
     ssh = run.cluster.ssh()

@@ -70,8 +70,8 @@ SALT_SSH_DIRECTORIES = "/var/tmp/.*_??????_salt"
 THIN_DIRECTORY = "/opt/metalk8s-expand-salt-ssh"
 GRAINS = "/etc/salt/grains"
 GRAINS_CACHE = "/var/cache/salt/minion/grains.cache.p"
-# Before 134, MetalK8s writes these lines on Rocky Linux, which Salt 3002 does not know. 134 has no
-# packages for CentOS: https://github.com/scality/metalk8s/pull/5014.
+# Before 134, MetalK8s writes these lines on Rocky Linux, which Salt 3002 does not know. 134 deletes
+# them: https://github.com/scality/metalk8s/pull/5014.
 OS_GRAINS = ("os: CentOS", "os_family: RedHat")
 FLANNEL_SUBNET_FILE = "/run/flannel/subnet.env"
 BACKUPS = "/var/lib/metalk8s/backups"

@@ -68,7 +68,7 @@ def _check_saltenv_systems(host: CheckContext, found: str) -> CheckFailure | Non
     systems = ", ".join(f"{name} {' or '.join(majors)}" for name, majors in supported.items())
     return CheckFailure(
         found,
-        f"a system that version {host.node.version} has packages for: {systems}",
+        f"a system that version {host.node.version} supports: {systems}",
         "reinstall the host with one of these",
         Severity.WARNING if host.keeps_installation else Severity.ERROR,
     )
