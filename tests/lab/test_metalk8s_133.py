@@ -132,6 +132,13 @@ def test_host_needs_the_python_of_the_master() -> None:
     lab("reset", INFRA)
 
 
+@keeps(installed)
+def test_disk_of_an_etcd_node_is_measured() -> None:
+    findings = runner("preflight", "cp-1")[1]["findings"]
+
+    assert ("fsync", "unknown") not in [(each["check"], each["severity"]) for each in findings]
+
+
 @changes(installed, into=prepared)
 def test_control_plane_host_and_worker_are_prepared() -> None:
     declare_worker_and_record_events()
@@ -328,9 +335,13 @@ def work_after_an_interruption() -> None:
 
 
 def add_prepared_and_wiped_hosts() -> None:
-    run_successfully("expand", f"cp-1,{INFRA}")
+    code, _, process = runner("expand", f"cp-1,{INFRA}", timeout=1800)
 
+    assert code == 0
+    # A job that is lost in the upgrade of Salt would make the run repeat a step.
+    assert "retrying" not in process.stderr
     for name in ("cp-1", INFRA):
+        assert "-upgrade" in on(name, "journalctl", "--unit", "metalk8s-salt-minion-*").stdout
         assert get("node", name)["metadata"]["labels"][VERSION_LABEL] == METALK8S_134.version
         assert_packages_are_locked(name, METALK8S_134)
         assert "3006" in inside("salt", name, "test.version").stdout

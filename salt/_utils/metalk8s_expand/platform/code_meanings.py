@@ -321,6 +321,7 @@ MEANINGS = {
     "minion-key-unreadable": "The minion's public key could not be read over SSH.",
     "minion-restart-failed": "The minion could not be restarted over SSH.",
     "minion-unresponsive": "The node's minion does not respond.",
+    "minion-upgrade-unfinished": "MetalK8s is still upgrading or restarting the host's minion.",
     "monitoring-volumes": (
         "Create Volumes on the new infra nodes, because the monitoring Pods stay Pending without"
         " them."

@@ -168,7 +168,7 @@ def live(host: Sshd) -> Sshd:
     (host.base / "restarts").unlink(missing_ok=True)
     script = host.base / "answer"
     script.write_text(
-        f'case "$SSH_ORIGINAL_COMMAND" in *systemctl*salt-minion*) echo x >> {host.base}/restarts;;'
+        f'case "$SSH_ORIGINAL_COMMAND" in *restart*salt-minion*) echo x >> {host.base}/restarts;;'
         f" *) cat {host.base}/minion.pub;; esac\n"
     )
     host.force(f"sh {script}")
@@ -217,6 +217,37 @@ def test_acceptance_restarts_a_minion_that_presents_no_key(live: Sshd, clock: Fa
     keys = key_of(clock, arrives=minion_key.KEY_ARRIVAL_TIMEOUT_S + 5)
     assert "accepted" in accept(keys, minions_of(keys), live)
     assert restarts(live) == 1
+
+
+def upgrade_in_background(host: Sshd, polls: int) -> None:
+    """Let the host list MetalK8s's unit this often, and record each command in ``commands``."""
+    log = host.base / "commands"
+    log.write_text("")
+    host.force(f"""
+        echo "$SSH_ORIGINAL_COMMAND" >> {log}
+        case "$SSH_ORIGINAL_COMMAND" in
+        *list-units*)
+            test "$(grep -c list-units {log})" -gt {polls} || echo metalk8s-salt-minion-upgrade;;
+        *) cat {host.base}/minion.pub;;
+        esac
+    """)
+
+
+def test_minion_that_is_being_upgraded_is_not_ready(host: Sshd, clock: FakeClock) -> None:
+    upgrade_in_background(host, polls=1000)
+    keys = key_of(clock)
+    with pytest.raises(DeadlineError) as error:
+        accept(keys, minions_of(keys), host, 3.0)
+    assert error.value.code == "minion-upgrade-unfinished"
+    assert keys.accepted == ["w-1"]
+
+
+def test_minion_is_not_restarted_during_its_upgrade(host: Sshd, clock: FakeClock) -> None:
+    upgrade_in_background(host, polls=1)
+    keys = key_of(clock, arrives=minion_key.KEY_ARRIVAL_TIMEOUT_S + 5)
+    assert "accepted" in accept(keys, minions_of(keys), host)
+    commands = (host.base / "commands").read_text()
+    assert commands.partition("restart")[0].count("list-units") == 2
 
 
 @pytest.mark.parametrize("script", ["exit 0", "echo 'no such file' >&2; exit 1"])

@@ -15,6 +15,7 @@ from metalk8s_expand.platform.errors import (
 )
 from metalk8s_expand.platform.hints import Command, Hint, build_command
 from metalk8s_expand.platform.problems import Problem, to_problem
+from metalk8s_expand.platform.remote.reset_host import LIST_MINION_UNITS, MINION_UNIT_PREFIX
 from metalk8s_expand.platform.salt.fingerprint import compute_fingerprint
 from metalk8s_expand.platform.salt.keys import Keys
 from metalk8s_expand.platform.salt.minions import PING, Minions
@@ -92,6 +93,9 @@ def accept(
     ConflictError if the key on the master is not the host's, which means that it belongs to an
     impostor or to an earlier installation.
 
+    A minion that MetalK8s is about to upgrade or restart would lose the next jobs, so only a
+    response after that counts.
+
     The key is accepted again on each attempt until the minion responds. A master that is handling
     the minion's next request at that moment may write it back as pending (seen with Salt 3008.3).
     """
@@ -115,12 +119,16 @@ def accept(
         code="minion-key-unreadable",
     )
     fingerprint = retry_until(key_creation, lambda: read_fingerprint(ssh, target), clock)
-    was_accepted = _verify_stored_key(keys, name, fingerprint) == ACCEPTED
+    directory = _verify_stored_key(keys, name, fingerprint)
+    if directory == PENDING:
+        # Accept it now, or a restarted minion would be turned away and wait before it asks again.
+        keys.accept(name)
+    _wait_until_settled(ssh, target, timeout, clock)
 
     response = replace(key_arrival, what="the minion to respond", code="minion-unresponsive")
     ping = RepeatedJob(minions, clock, PING)
     retry_until(response, lambda: _accept_and_ping(keys, ping, name, fingerprint), clock)
-    return {} if was_accepted else {"accepted": fingerprint}
+    return {} if directory == ACCEPTED else {"accepted": fingerprint}
 
 
 def preaccept(keys: Keys, name: str, public_key: str) -> bool:
@@ -243,8 +251,31 @@ def _wait_for_key(keys: Keys, ssh: SshClient, target: Target, wait: Wait, clock:
     try:
         wait_until(before_restart, check_key, clock)
     except DeadlineError:
+        _wait_until_settled(ssh, target, wait.timeout, clock)
         restart(ssh, target)
         wait_until(after_restart, check_key, clock)
+
+
+def _wait_until_settled(ssh: SshClient, target: Target, timeout: float, clock: Clock) -> None:
+    """Wait until MetalK8s is no longer upgrading or restarting the minion in the background."""
+
+    def check_units() -> Pending | None:
+        if MINION_UNIT_PREFIX not in ssh.run(target, LIST_MINION_UNITS).stdout:
+            return None
+        return Pending([to_problem(f"a systemd unit {MINION_UNIT_PREFIX}* is still running")])
+
+    wait = Wait(
+        "MetalK8s to upgrade or restart the minion",
+        timeout,
+        interval=2.0,
+        node=target.name,
+        hint=Hint(
+            "run the same command again once that has ended; to follow it on the host: ",
+            Command(f"journalctl --unit '{MINION_UNIT_PREFIX}*'"),
+        ),
+        code="minion-upgrade-unfinished",
+    )
+    retry_until(wait, check_units, clock)
 
 
 def _format_redeploy_hint(name: str) -> Hint:

@@ -85,6 +85,13 @@ DPKG_FILE_LISTS = "/var/lib/dpkg/info/*.list"
 # In the order in which they are stopped. The kubelet is first, or it would restart the containers.
 # The minion is last, because it identifies the node.
 SERVICES = ("kubelet", "containerd", "apiserver-proxy", "salt-minion")
+# MetalK8s 134 upgrades or restarts the minion from a transient unit, seconds after its states have
+# returned. This command prints nothing once those units have ended.
+MINION_UNIT_PREFIX = "metalk8s-salt-minion-"
+LIST_MINION_UNITS = (
+    *("systemctl", "list-units", "--plain", "--no-legend", "--state=active,activating"),
+    MINION_UNIT_PREFIX + "*",
+)
 # MetalK8s imports its image cache with these units. They start containerd, even if it is disabled.
 IMAGE_CACHE_UNITS = (
     "containerd-image-preload.timer",
@@ -1612,7 +1619,8 @@ def clear_salt_leftovers(host: Host) -> None:
             delete_path(host, path)
     if host.request["keeps_os_grains"] or not has_os_grains(host):
         return
-    # Salt 3002 cannot install packages without those grains, so salt-ssh has to upgrade it.
+    # Salt 3002 cannot install packages without those grains, so its minion must not be the one
+    # that applies the new states. salt-ssh starts it again, and has it upgraded in the background.
     stop_service(host, "salt-minion")
     delete_path(host, GRAINS_CACHE)
     # The grains go last, so that a retry repeats the rest.
@@ -1624,6 +1632,10 @@ def clear_salt_leftovers(host: Host) -> None:
 
 
 ACTIONS = {"withdraw": stop_api_server, "retire": reset}
+
+
+def is_minion_settled(host: Host) -> bool:
+    return MINION_UNIT_PREFIX not in host.read_output(*LIST_MINION_UNITS)
 
 
 def handle_request(host):
@@ -1640,6 +1652,9 @@ def handle_request(host):
     try:
         if not host.wait_until(lambda: try_lock(lock_fd), host.request["seconds"] / 2.0):
             raise RequestRejectedError("an earlier command is still running on this host")
+        # That would start the minion and lock its package again. Stopping it could break RPM.
+        if not host.wait_until(lambda: is_minion_settled(host), host.request["seconds"] / 2.0):
+            raise RequestRejectedError("MetalK8s is still upgrading or restarting its minion")
         if mode == "clear":
             clear_salt_leftovers(host)
         else:

@@ -826,6 +826,17 @@ def test_repositories_are_cleared_until_the_minion_has_run(blank: HostFiles, has
     assert before - blank.files() == (set() if has_minion else repositories)
 
 
+@pytest.mark.parametrize("mode", ["clear", "retire"])
+def test_host_is_not_changed_while_salt_is_being_upgraded(node: HostFiles, mode) -> None:
+    node.write({THIN_GRAINS: "an error"})
+    units = {"systemctl list-units": (0, "metalk8s-salt-minion-upgrade.service loaded active")}
+
+    response = reset_host.handle_request(node.host(units, mode=mode, seconds=0))
+
+    assert response["refused"]
+    assert response["changes"] == []
+
+
 def test_another_node_is_not_cleared(blank: HostFiles) -> None:
     blank.write({**ROCKY, THIN_GRAINS: "an error"})
 
