@@ -200,8 +200,9 @@ def declare(nodes=None):
 
     Prints YAML on a terminal. Otherwise returns ``declaration`` (the pillar data), ``yaml``,
     ``undescribed`` (the Nodes that cannot be declared, such as the bootstrap node, each with the
-    reason) and ``left_out`` (by node, the labels and taints that cannot be declared, and other
-    clients' NoExecute taints). Exits with 5 if a Node named in ``nodes`` cannot be declared.
+    reason) and ``left_out`` (by node, the labels and taints that cannot be declared or that an
+    agent may maintain, and other clients' NoExecute taints). Exits with 5 if a Node named in
+    ``nodes`` cannot be declared.
 
     nodes
         Node names or globs, as a list or comma-separated. Defaults to all Nodes in the cluster.

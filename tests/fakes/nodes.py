@@ -37,3 +37,27 @@ def ready_node(name, *node_roles, address):
             "addresses": [{"type": "InternalIP", "address": address}],
         },
     }
+
+
+def write_labels(node, manager, labels):
+    """Set labels, or remove those that are None, and record their manager as an API server does."""
+    metadata = node["metadata"]
+    changed = {key: value for key, value in labels.items() if metadata["labels"].get(key) != value}
+    if not changed:
+        return
+    merged = metadata["labels"] | changed
+    metadata["labels"] = {key: value for key, value in merged.items() if value is not None}
+    entries = metadata.setdefault("managedFields", [])
+    for entry in entries:
+        for key in changed:
+            entry["fieldsV1"].get("f:metadata", {}).get("f:labels", {}).pop(f"f:{key}", None)
+    fields = {f"f:{key}": {} for key, value in changed.items() if value is not None}
+    entries.append({"manager": manager, "fieldsV1": {"f:metadata": {"f:labels": fields}}})
+
+
+def forget_cordon_manager(node):
+    """The API server drops a manager along with its field."""
+    entries = node["metadata"].pop("managedFields", ())
+    kept = [each for each in entries if "f:unschedulable" not in each["fieldsV1"].get("f:spec", {})]
+    if kept:
+        node["metadata"]["managedFields"] = kept

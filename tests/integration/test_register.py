@@ -14,6 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
+import mock
 import pytest
 import yaml
 from kubernetes import client, config
@@ -32,11 +33,12 @@ from metalk8s_expand.cluster.nodes.spec import NodeSpec, SshSpec
 from metalk8s_expand.operations.registration import node_registration, ownership_record
 from metalk8s_expand.operations.registration.node_registration import MAX_ATTEMPTS
 from metalk8s_expand.platform.errors import ConflictError, UnreachableError
-from metalk8s_expand.platform.kubernetes.api import PAGE_SIZE
+from metalk8s_expand.platform.kubernetes.api import MERGE_PATCH, PAGE_SIZE
 from metalk8s_expand.platform.kubernetes.client import NODES_PATH, Kube
 from tests.integration import metrics
 from tests.integration.apiserver import ApiServer
 from tests.integration.etcd_host import Host, Site
+from tests.simulation.cluster import Cluster
 from tests.timing import GENEROUS_S
 
 GOLDEN = Path(__file__).resolve().parents[1] / "unit/metalk8s_expand/cluster/nodes/golden"
@@ -757,3 +759,46 @@ def test_released_cordon_of_a_deployment_leaves_no_manager(kube: Kube, node: Nod
 
     assert not cordon.has_claimed_cordon(found(kube, node))
     assert cordon.is_cordoned_by_us(found(kube, node))
+
+
+@pytest.mark.usefixtures("simulation")
+def test_declare_imports_what_operators_set(
+    server: ApiServer, kube: Kube, node: NodeSpec, tmp_path: Path
+) -> None:
+    cluster = Cluster(tmp_path)
+
+    def patch(manager: str, body: Mapping[str, Any]) -> None:
+        path = f"{NODES_PATH}/{node.name}"
+        kube.request("PATCH", path, body, {"fieldManager": manager}, MERGE_PATCH)
+
+    def add_taint(manager: str, key: str) -> None:
+        taints = [*found(kube, node)["spec"]["taints"], {"key": key, "effect": "NoSchedule"}]
+        patch(manager, {"spec": {"taints": taints}})
+
+    def declare() -> tuple[dict[str, Any], set[str]]:
+        with mock.patch.object(type(cluster.context), "kube", kube):
+            result = cluster.call("declare", node.name)
+        entries = result["declaration"]["metalk8s_expand"]["nodes"]
+        return entries[node.name], set(result["left_out"][node.name])
+
+    body = manifest.build_manifest(dataclasses.replace(node, labels={"rack": "a"}))
+    kube.request("POST", NODES_PATH, body, {"fieldManager": "Terraform"})
+    assert server.kubectl("label", "node", node.name, "node.kubernetes.io/pool=b").returncode == 0
+    patch("kubelet", {"metadata": {"labels": {"beta.kubernetes.io/os": "linux"}}})
+    patch("manager", {"metadata": {"labels": {"cache.example.com/images": "synced"}}})
+    add_taint("kubectl-taint", "slow")
+    add_taint("kube-controller-manager", "node.kubernetes.io/unreachable")
+
+    entry, left_out = declare()
+
+    assert entry["labels"] == {"rack": "a", "node.kubernetes.io/pool": "b"}
+    assert {"key": "slow", "effect": "NoSchedule"} in entry["taints"]
+    assert left_out == {"label cache.example.com/images"}
+
+    # The last writer manages the whole list, so the operator's taint looks like the agent's.
+    add_taint("manager", "starting")
+
+    entry, left_out = declare()
+
+    assert entry["profile"] == "control-plane"
+    assert left_out > {"taint slow:NoSchedule", "taint starting:NoSchedule"}

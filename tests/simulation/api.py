@@ -12,6 +12,7 @@ from metalk8s_expand.platform.kubernetes.client import NODES_PATH
 from tests.fakes.kube import PODS
 from tests.fakes.kubelets import NAMESPACE, KubeWithKubelets
 from tests.fakes.leases import LEASES
+from tests.fakes.nodes import forget_cordon_manager
 from tests.fakes.pod_network import FakePodNetwork
 from tests.simulation.storage import is_out_of_service
 
@@ -87,9 +88,8 @@ class Api(KubeWithKubelets):
         return response
 
     def _note_update(self, name, node, before):
-        # Only the cordon has a manager here. The API server drops it along with the field.
         if not cordon.is_cordoned(node):
-            node["metadata"].pop("managedFields", None)
+            forget_cordon_manager(node)
         for event, value in _summarize(node).items():
             if value != before[event]:
                 self._cluster.record(event, name)

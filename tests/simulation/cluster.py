@@ -27,7 +27,7 @@ from metalk8s_expand.runs.output.events import StepState
 from metalk8s_expand.runs.output.progress import Progress
 from tests.fakes.clock import FakeClock
 from tests.fakes.leases import LEASES
-from tests.fakes.nodes import ready_node
+from tests.fakes.nodes import forget_cordon_manager, ready_node
 from tests.fakes.operator import FakeOperator
 from tests.fakes.runner import Heard, load_runner
 from tests.simulation import jobs, library
@@ -267,14 +267,14 @@ class Cluster:
         if not node["spec"].get("unschedulable"):
             node["spec"]["unschedulable"] = True
             entry = {"manager": "kubectl-cordon", "fieldsV1": {"f:spec": {"f:unschedulable": {}}}}
-            node["metadata"]["managedFields"] = [entry]
+            node["metadata"].setdefault("managedFields", []).append(entry)
             self.intentions.cordoned.add(node["metadata"]["uid"])
             self.kube.changed(node)
 
     def uncordon(self, name):
         node = self.node(name)
         node["spec"].pop("unschedulable", None)
-        node["metadata"].pop("managedFields", None)
+        forget_cordon_manager(node)
         self.intentions.cordoned.discard(node["metadata"]["uid"])
         self.kube.changed(node)
         self.settle()

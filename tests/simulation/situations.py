@@ -6,6 +6,7 @@ from functools import partial
 from pathlib import Path
 
 from metalk8s_expand.cluster.nodes.manifest import STALE_PROXY_LABEL
+from tests.fakes.nodes import write_labels
 from tests.simulation.cluster import LONG_PAUSE_S, METALK8S, SPARE_ADDRESS, Cluster
 from tests.simulation.machines import KUBELET, MINION
 from tests.simulation.operator import Operator
@@ -36,7 +37,7 @@ def inherit_cluster(directory):
     cluster.add_by_hand("infra-1", "infra", user="admin")
     cluster.add_by_hand("w-1", "node")
     cluster.add_by_hand("w-2", "node")
-    cluster.node("w-1")["metadata"]["labels"]["example.com/rack"] = "a"
+    write_labels(cluster.node("w-1"), "kubectl-label", {"example.com/rack": "a"})
     cluster.node("cp-2")["spec"]["taints"] = [{"key": "example.com/slow", "effect": "NoSchedule"}]
     cluster.node("infra-1")["spec"]["taints"] = [
         {"key": "example.com/repair", "effect": "NoExecute"}

@@ -8,6 +8,7 @@ import yaml
 
 from metalk8s_expand.cluster.nodes import ssh_annotations
 from metalk8s_expand.deployments.metalk8s.releases import NETWORK_TAINT
+from tests.fakes.nodes import write_labels
 from tests.simulation import situations
 from tests.simulation.cluster import SPARE_ADDRESS
 from tests.simulation.machines import MINION, build_host_key
@@ -80,6 +81,30 @@ def test_temporary_taint_does_not_return(operator, cluster, key, effect, is_ment
 
     assert cluster.expand()["unchanged"]
     assert ("w-1" in result["left_out"]) == is_mentioned
+
+
+def test_label_of_an_agent_is_no_drift_and_fails_no_replacement(cluster):
+    def run_agent(value):
+        if "status" in (node := cluster.kube.nodes_by_name.get("w-1", {})):
+            write_labels(node, "manager", {"cache.example.com/images": value})
+
+    cluster.power_on("w-2")
+    cluster.lift_cordons()
+    run_agent("synced")
+    listings = cluster.kube.lists
+
+    result = cluster.call("declare", "w-1")
+
+    assert cluster.kube.lists == listings + 1
+    cluster.pillar["nodes"] = result["declaration"]["metalk8s_expand"]["nodes"]
+    for value in ("pending", None):
+        run_agent(value)
+        assert cluster.call("health", "w-1")["healthy"]
+    cluster.declare_like("w-1", "w-1", address=SPARE_ADDRESS, ssh={})
+    cluster.on_tick = lambda: run_agent("pending")
+    assert cluster.replace("w-1")["ok"]
+    assert cluster.node("w-1")["metadata"]["labels"]["example.com/rack"] == "a"
+    assert result["left_out"] == {"w-1": ("label cache.example.com/images",)}
 
 
 @pytest.mark.parametrize("entries", ["none", "imported", "without ssh"])

@@ -108,7 +108,7 @@ def declare(ctx: CommandContext, nodes: Names = None) -> Result | str:
     """
     selected = selection.parse_selection(nodes)
     requested_names = selected.nodes or ()
-    observation = node_registration.observe(ctx.cluster.kube)
+    observation = node_registration.observe(ctx.cluster.kube, with_managers=True)
     names = select_names(selected, observation.nodes)
     for name in requested_names:
         raise_if_error(observation.record_errors.get(name))
@@ -164,7 +164,7 @@ def _describe_observed_nodes(
 def render_declaration(description: GeneratedPillar, master_id: str) -> str:
     """Render generated pillar data as the text of a YAML file.
 
-    Comments at the top list the Nodes, labels and taints that the pillar cannot express.
+    Comments at the top list the Nodes, labels and taints that are left out.
     """
     import yaml
 

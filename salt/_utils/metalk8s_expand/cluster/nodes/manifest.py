@@ -40,6 +40,22 @@ HOSTNAME_LABEL = "kubernetes.io/hostname"
 ATTACH_DETACH_ANNOTATION = "volumes.kubernetes.io/controller-managed-attach-detach"
 # The label that excludes a Node from the node controller's count of unhealthy Nodes.
 EXCLUDE_DISRUPTION_LABEL = "node.kubernetes.io/exclude-disruption"
+# The kubelet and the registration set these.
+AUTOMATIC_LABELS = (
+    "beta.kubernetes.io/arch",
+    "beta.kubernetes.io/os",
+    "kubernetes.io/arch",
+    "kubernetes.io/os",
+    EXCLUDE_DISRUPTION_LABEL,
+    HOSTNAME_LABEL,
+    STALE_PROXY_LABEL,
+    VERSION_LABEL,
+)
+# MetalK8s's deployment sets these on a Node that has no other value.
+DEFAULT_LABELS = {
+    "topology.kubernetes.io/region": "default",
+    "topology.kubernetes.io/zone": "default",
+}
 # Tells Kubernetes that a node's host is off. Our value marks the taint as that of a removal, so
 # registering the node again takes it away.
 OUT_OF_SERVICE_TAINT = Taint("node.kubernetes.io/out-of-service", "NoExecute", "metalk8s-expand")
@@ -148,6 +164,11 @@ def predict_labels(node: NodeSpec, node_obj: NodeObject) -> dict[str, str]:
     """Return the labels that a Node will have once it is deployed, as far as they are known."""
     from_kubelet = {HOSTNAME_LABEL: node.name, "kubernetes.io/os": "linux"}
     return {**from_kubelet, **get_labels(node_obj), **build_desired_labels(node)}
+
+
+def is_routine_label(key: str, value: str) -> bool:
+    """Return whether every new node gets this label without anyone asking for it."""
+    return key in AUTOMATIC_LABELS or DEFAULT_LABELS.get(key) == value
 
 
 def build_desired_labels(node: NodeSpec) -> dict[str, str]:

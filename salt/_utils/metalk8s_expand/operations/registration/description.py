@@ -1,8 +1,8 @@
 """Generate a declaration from existing Nodes.
 
 This is the inverse of creating Node objects from the pillar. A Node is included only if applying
-the generated entry would not change it. Labels and taints that are set automatically by the
-kubelet, Kubernetes controllers, MetalK8s's deployment or this project are omitted.
+the generated entry would not change it. Labels and taints that an agent may maintain are omitted,
+because a declaration would fight that agent over them.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from metalk8s_expand.cluster.nodes.manifest import NOTHING_OWNED, OwnedFields
 from metalk8s_expand.cluster.nodes.node_addresses import get_internal_ip
 from metalk8s_expand.cluster.nodes.roles import PROFILES, Profile, Taint
 from metalk8s_expand.cluster.nodes.spec import DEFAULT_KEY_DIRECTORY, KEY_NAME, SshSpec
+from metalk8s_expand.operations.registration import field_managers
 from metalk8s_expand.platform.errors import InvalidField, SettingsError
 from metalk8s_expand.platform.hints import Command, Hint, Text, join_hints
 from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_name
@@ -34,14 +35,7 @@ from metalk8s_expand.platform.parsing import scalars
 from metalk8s_expand.platform.parsing.suggestions import join_names, suggest_names
 from metalk8s_expand.platform.sanitize import sanitize
 
-# Kubelets and cloud controllers set these labels.
-KUBELET_LABEL_PREFIXES = ("beta.kubernetes.io/", "kubelet.kubernetes.io/", "node.kubernetes.io/")
-# MetalK8s's deployment gives these labels to each node that has none of its own.
-METALK8S_DEFAULT_LABELS = {
-    "topology.kubernetes.io/region": "default",
-    "topology.kubernetes.io/zone": "default",
-}
-# Controllers set and remove these taints.
+# Controllers set and remove these taints. Unlike a label, one taint has no manager to show that.
 CONTROLLER_TAINT_PREFIXES = (
     RESERVED_TAINT_PREFIX,
     "node.cloudprovider.kubernetes.io/",
@@ -85,7 +79,7 @@ class GeneratedPillar:
     pillar: DeclarationData
     # Why each omitted Node cannot be declared, by node name.
     undescribed: Mapping[str, Hint] = field(default_factory=dict)
-    # Labels and taints that cannot be declared and will stay on the Node, by node name.
+    # Labels and taints that are not declared and will stay on the Node, by node name.
     left_out: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
 
 
@@ -163,7 +157,7 @@ def select_names(selection: Selection, names: Collection[str]) -> list[str]:
 def _build_entry(
     name: str, node_obj: NodeObject, owned: OwnedFields, defaults: NodeDefaults
 ) -> tuple[EntryData, tuple[str, ...]]:
-    """Return a Node's pillar entry, and the labels and taints that the pillar cannot express.
+    """Return a Node's pillar entry, and the labels and taints that are left out.
 
     The entry still includes values that equal the defaults. Raises _NotDescribableError if the
     Node's roles, version, address or SSH annotations are missing or invalid.
@@ -185,7 +179,7 @@ def _build_entry(
         ssh = ssh_annotations.parse_annotations(name, annotations, defaults.key_directory)
     except SettingsError as error:
         raise _NotDescribableError(error.summary) from error
-    custom_labels, undeclarable_labels = _split_labels(labels, owned)
+    custom_labels, undeclarable_labels = _split_labels(node_obj, owned)
     taints, undeclarable_taints = _split_taints(node_obj, owned, defaults.profiles)
     profile = _find_profile(node_roles, taints, custom_labels, defaults.profiles)
     entry: EntryData
@@ -227,25 +221,27 @@ def _find_address(node_obj: NodeObject, ssh: SshSpec) -> str:
 
 
 def _split_labels(
-    labels: Mapping[str, str], owned: OwnedFields
+    node_obj: NodeObject, owned: OwnedFields
 ) -> tuple[dict[str, str], tuple[str, ...]]:
-    """Return the Node labels to put in its pillar entry, and those the pillar cannot express.
+    """Return the Node labels to put in its pillar entry, and those that are left out.
 
-    The latter are the labels of unknown roles, each as "label KEY". Reserved labels and those of
-    known roles are in neither result. Nor are labels that are set automatically, unless ``owned``
-    shows that this project set them from the pillar.
+    The latter are the labels of unknown roles and those that an agent may maintain, each as
+    "label KEY". Reserved labels, routine labels and those of known roles are in neither result.
+    A custom label is always included if this project has set it.
     """
+    agent_labels = field_managers.find_agent_labels(node_obj)
     custom = {}
     undeclarable = []
-    for key, value in labels.items():
+    for key, value in get_labels(node_obj).items():
         if key in roles.format_label_keys(roles.KNOWN) or key in RESERVED_LABELS:
             continue
-        is_automatic = (
-            key.startswith(KUBELET_LABEL_PREFIXES) or METALK8S_DEFAULT_LABELS.get(key) == value
-        )
-        if key.startswith(roles.LABEL_PREFIX) and key not in owned.labels:
-            undeclarable.append(f"label {key}")
-        elif key in owned.labels or not is_automatic:
+        if key in owned.labels:
+            custom[key] = str(value)
+        elif manifest.is_routine_label(key, value):
+            continue
+        elif key in agent_labels or key.startswith(roles.LABEL_PREFIX):
+            undeclarable.append(sanitize(f"label {key}"))
+        else:
             custom[key] = str(value)
     return custom, tuple(undeclarable)
 
@@ -257,9 +253,11 @@ def _split_taints(
 
     The latter are the taints of the bootstrap role and other clients' NoExecute taints, each as
     "taint KEY:EFFECT". If one of those were temporary, restoring it would evict the node's Pods.
+    If an agent has changed the list last, any custom taint may be its own, and is left out too.
     Taints that controllers manage are in neither result. A taint is always included if this
     project has set it, or if a profile has it.
     """
+    is_agents_list = field_managers.has_agent_written_taints(node_obj)
     in_profiles = {taint for profile in profiles.values() for taint in profile.taints}
     declarable = []
     undeclarable = []
@@ -269,7 +267,11 @@ def _split_taints(
             declarable.append(taint)
         elif taint.key.startswith(CONTROLLER_TAINT_PREFIXES):
             continue
-        elif taint.effect == "NoExecute" or taint.key == roles.format_label_key(roles.BOOTSTRAP):
+        elif (
+            taint.effect == "NoExecute"
+            or taint.key == roles.format_label_key(roles.BOOTSTRAP)
+            or (is_agents_list and not roles.is_core_role_key(taint.key))
+        ):
             undeclarable.append(f"taint {taint.key}:{taint.effect}")
         else:
             declarable.append(taint)

@@ -78,17 +78,21 @@ class Observation:
         return to_problem(join_hints([error.message, error.hint]))
 
 
-def observe(kube: Kube, names: Sequence[str] | None = None) -> Observation:
+def observe(
+    kube: Kube, names: Sequence[str] | None = None, with_managers: bool = False
+) -> Observation:
     """Read Nodes, and their ownership records.
 
     If ``names`` has exactly one name, only that Node is read. Otherwise all Nodes are returned.
     Records are returned for the nodes in ``names``, or for all nodes if it is None.
+    ``with_managers`` keeps the ``managedFields`` in a list of all Nodes, which costs memory.
     """
     owned, record_errors = read_records(kube, names, kube.config_map(*LEGACY_CONFIG_MAP))
     # Read the Nodes last. Many clients write them, and fresher data causes fewer conflicts.
     nodes = {}
     if names is None or len(names) != 1:
-        nodes = {node_obj["metadata"]["name"]: node_obj for node_obj in kube.nodes()}
+        listed = kube.nodes_with_managers() if with_managers else kube.nodes()
+        nodes = {node_obj["metadata"]["name"]: node_obj for node_obj in listed}
     elif (node_obj := kube.node(names[0])) is not None:
         nodes[names[0]] = node_obj
     return Observation(nodes, owned, record_errors)

@@ -13,22 +13,6 @@ from metalk8s_expand.platform.kubernetes.types import NodeObject, TaintData
 from metalk8s_expand.platform.problems import Problem
 from metalk8s_expand.platform.sanitize import sanitize
 
-# The kubelet and the registration set these.
-AUTOMATIC_LABELS = (
-    "beta.kubernetes.io/arch",
-    "beta.kubernetes.io/os",
-    "kubernetes.io/arch",
-    "kubernetes.io/os",
-    manifest.EXCLUDE_DISRUPTION_LABEL,
-    manifest.HOSTNAME_LABEL,
-    manifest.STALE_PROXY_LABEL,
-    manifest.VERSION_LABEL,
-)
-# MetalK8s's deployment sets these on a Node that has no other value.
-DEFAULT_LABELS = {
-    "topology.kubernetes.io/region": "default",
-    "topology.kubernetes.io/zone": "default",
-}
 # Such taints reflect the state of one machine, such as being unreachable.
 CONDITION_TAINT_PREFIX = "node.kubernetes.io/"
 
@@ -54,7 +38,7 @@ class Losses:
             Problem(
                 code,
                 f"the replacement does not get these {noun} of the old node: {', '.join(items)};"
-                f" to keep them, declare them for {new_name}",
+                f" to keep them, declare them for {new_name}, unless an agent maintains them",
             )
             for code, noun, items in kinds
             if items
@@ -71,11 +55,13 @@ def find_losses(observed: Observation, dropped: OwnedFields, new_node: NodeObjec
         **get_labels(new_node or {}),
         **manifest.build_desired_labels(observed.new),
     }
-    ignored = {*AUTOMATIC_LABELS, *roles.format_label_keys(roles.CORE), *dropped.labels}
+    ignored = {*roles.format_label_keys(roles.CORE), *dropped.labels}
     labels = {
         sanitize(key): sanitize(value)
         for key, value in sorted(get_labels(old_node).items())
-        if key not in ignored and value not in (kept_labels.get(key), DEFAULT_LABELS.get(key))
+        if key not in ignored
+        and value != kept_labels.get(key)
+        and not manifest.is_routine_label(key, value)
     }
 
     declared_taints = [taint.as_dict() for taint in observed.new.taints]

@@ -12,6 +12,7 @@ from metalk8s_expand.platform.kubernetes.metadata import (
     LEASE_NAME,
     LEASE_NAMESPACE,
     SYSTEM_NAMESPACE,
+    get_metadata,
 )
 from metalk8s_expand.platform.kubernetes.repairs import Repairs
 from metalk8s_expand.platform.kubernetes.types import (
@@ -60,6 +61,10 @@ class Kube(KubeApi):
                 "list[NodeObject]", self.list_all(NODES_PATH, query, _trim_node)
             )
         return list(cached[selector])
+
+    def nodes_with_managers(self) -> list[NodeObject]:
+        """Return all Nodes, with the ``managedFields`` of everything but their status."""
+        return cast("list[NodeObject]", self.list_all(NODES_PATH, None, _trim_status))
 
     def cordoned_nodes(self) -> list[NodeObject]:
         """Return the cordoned Nodes, without ``status.images`` and most of ``managedFields``."""
@@ -260,6 +265,13 @@ def _trim_node(node: JsonObject) -> None:
             for entry in managed_fields
             if _is_cordon_manager(entry)
         ]
+
+
+def _trim_status(node: JsonObject) -> None:
+    """Remove ``status.images``, and the records of who manages the status, to save memory."""
+    (node.get("status") or {}).pop("images", None)
+    for entry in get_metadata(node).get("managedFields") or ():
+        entry.get("fieldsV1", {}).pop("f:status", None)
 
 
 def _is_cordon_manager(entry: ManagedFieldsEntry) -> bool:

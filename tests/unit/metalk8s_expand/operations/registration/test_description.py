@@ -29,7 +29,7 @@ from metalk8s_expand.operations.registration.description import (
     select_names,
 )
 from metalk8s_expand.platform.errors import SettingsError
-from tests.fakes.nodes import READY
+from tests.fakes.nodes import READY, write_labels
 
 ROOT = Path(__file__).resolve().parents[5]
 SCHEMA = jsonschema.Draft202012Validator(
@@ -237,12 +237,44 @@ def test_key_directory_of_pillar_is_stated() -> None:
 
 def test_labels_of_kubelet_are_left_to_it_unless_registration_set_them() -> None:
     node_obj = node()
-    node_obj["metadata"]["labels"]["node.kubernetes.io/instance-type"] = "big"
+    write_labels(node_obj, "kubelet", {"node.kubernetes.io/instance-type": "big"})
     assert "labels" not in entry(node_obj)
     ours = {
         "w-1": OwnedFields(frozenset({"node.kubernetes.io/instance-type"}), frozenset(), "u-w-1")
     }
     assert entry(node_obj, **ours)["labels"] == {"node.kubernetes.io/instance-type": "big"}
+
+
+def test_routine_labels_of_kubelet_are_not_named() -> None:
+    node_obj = node()
+    write_labels(node_obj, "kubelet", {"beta.kubernetes.io/os": "linux", "kubernetes.io/arch": "x"})
+    assert ("labels" in entry(node_obj), described(node_obj).left_out) == (False, {})
+
+
+@pytest.mark.parametrize(
+    ("manager", "also_sets", "is_imported"),
+    [
+        ("kubectl", {}, True),
+        ("kubectl-client-side-apply", {}, True),
+        ("Mozilla", {}, True),
+        ("metalk8s-expand", {}, True),
+        ("Terraform", {"node-role.kubernetes.io/infra": ""}, True),
+        ("Terraform", {}, False),
+        ("manager", {}, False),
+        ("manager", {"node-role.kubernetes.io/gpu": ""}, False),
+        # An upgrade has the same manager as any agent in Python.
+        ("OpenAPI-Generator", {manifest.VERSION_LABEL: "134.0.1"}, False),
+        ("ancient-changes", {"node-role.kubernetes.io/infra": ""}, False),
+    ],
+)
+def test_label_is_imported_or_named_by_its_manager(
+    manager: str, also_sets: dict[str, str], is_imported: bool
+) -> None:
+    key = "node.kubernetes.io/pool"
+    node_obj = node()
+    write_labels(node_obj, manager, {key: "a", **also_sets})
+    assert (key in entry(node_obj).get("labels", {})) == is_imported
+    assert (f"label {key}" in described(node_obj).left_out.get("w-1", ())) != is_imported
 
 
 def test_topology_that_metalk8s_sets_is_left_to_it_unless_operator_changed_it() -> None:
