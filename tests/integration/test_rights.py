@@ -17,6 +17,7 @@ import pytest
 import yaml
 from saltfactories.manager import FactoriesManager
 
+from metalk8s_expand.cluster import calico
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.hosts import roster
 from metalk8s_expand.cluster.nodes import roles
@@ -316,6 +317,7 @@ def empty(admin: Kube, kube: Kube) -> None:
     assert [kube.list_all(kind.path, kind.query) for kind in dependents.DEPENDENTS] == [[], [], []]
     assert list_archives(kube) == {}
     assert kube.daemon_sets("kube-system") == []
+    assert kube.get(calico.BGP_CONFIGURATION) is None
     assert rejected_pods.read_reasons(kube, now=0) == {}
     assert kube.delete_node("leaving", uid)
 

@@ -5,6 +5,7 @@ import json
 # BIRD's default for "graceful restart wait".
 STARTUP_WAIT_S = 240
 CALICO_ADDRESS = "projectcalico.org/IPv4Address"
+TUNNEL_ADDRESS = "projectcalico.org/IPv4IPIPTunnelAddr"
 FLANNEL = "flannel.alpha.coreos.com/"
 
 
@@ -17,6 +18,8 @@ class Routing:
         self._machines = {}
         # Until when each new node waits for its peers, with no routes to or from it.
         self.waiting = {}
+        # Felix takes the routes from the API, so they need no session.
+        self.felix_programs_routes = False
 
     def start(self, machine, node):
         annotations = node["metadata"].setdefault("annotations", {})
@@ -25,7 +28,9 @@ class Routing:
             annotations[f"{FLANNEL}public-ip"] = machine.address
         elif CALICO_ADDRESS not in annotations or self._machines.get(machine.name) is not machine:
             annotations[CALICO_ADDRESS] = f"{machine.address}/24"
-            self.waiting[machine.name] = self._cluster.clock.time + STARTUP_WAIT_S
+            annotations[TUNNEL_ADDRESS] = f"{_format_block_prefix(machine.address)}.1"
+            if not self.felix_programs_routes:
+                self.waiting[machine.name] = self._cluster.clock.time + STARTUP_WAIT_S
         self._machines[machine.name] = machine
 
     def settle(self):
@@ -50,9 +55,9 @@ class Routing:
             {"type": "blackhole", "dst": "10.233.255.0/26", "protocol": "bird"},
         ]
         for peer in self._list_peers(name):
-            if self.connects(name, peer):
+            if self.felix_programs_routes or self.connects(name, peer):
                 address = self._machines[peer].address
-                block = f"10.233.{address.rpartition('.')[2]}.0/26"
+                block = f"{_format_block_prefix(address)}.0/26"
                 routes.append({"dst": block, "gateway": address, "dev": "eth0", "protocol": "bird"})
         return json.dumps(routes)
 
@@ -65,3 +70,7 @@ class Routing:
         machine = self._machines.get(peer)
         is_running = bool(machine) and machine.is_on and machine.name == peer
         return is_running and not any(names <= {name, peer} for names in self.blocked)
+
+
+def _format_block_prefix(address):
+    return f"10.233.{address.rpartition('.')[2]}"

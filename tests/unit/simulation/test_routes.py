@@ -2,21 +2,25 @@
 
 import json
 
+import mock
 import pytest
 
 from metalk8s_expand.operations.expansion.deferred.rejected_pods import EVENTS_PATH
 from metalk8s_expand.operations.pod_test.routes import READ_FUNCTION
+from metalk8s_expand.platform.errors import UnreachableError
+from metalk8s_expand.platform.kubernetes.api import FORBIDDEN
 from metalk8s_expand.platform.kubernetes.metadata import format_micro_time
 from tests.results import read_deployment
 from tests.simulation import situations
 from tests.simulation.cluster import METALK8S, SPARE_ADDRESS, STANDALONE
 from tests.simulation.controllers import DAEMON_SETS, SYSTEM_PODS
 from tests.simulation.machines import MINION
-from tests.simulation.routing import CALICO_ADDRESS, STARTUP_WAIT_S
+from tests.simulation.routing import CALICO_ADDRESS, STARTUP_WAIT_S, TUNNEL_ADDRESS
 
 pytestmark = pytest.mark.heavy
 
 REASON = "BIRD is not ready: BGP not established"
+BGP_CONFIGURATIONS = "/apis/crd.projectcalico.org/v1/bgpconfigurations"
 
 
 @pytest.fixture
@@ -109,6 +113,55 @@ def test_replacement_waits_only_for_other_dead_nodes(cluster, is_another_dead):
 
     assert ("dead-bgp-peers" in json.dumps(plan)) == is_another_dead
     assert cluster.replace("cp-1", force=True)["ok"]
+
+
+def run_calico(cluster, tag):
+    """Add calico-node's DaemonSet. It selects no node, so that none lacks its Pod."""
+    container = {"name": "calico-node", "image": f"192.0.2.1:8080/metalk8s/calico-node{tag}"}
+    spec = {"containers": [container], "nodeSelector": {"no": "node"}}
+    daemon_set = {"metadata": {"name": "calico-node"}, "spec": {"template": {"spec": spec}}}
+    cluster.kube.put(DAEMON_SETS, daemon_set)
+
+
+def test_dead_peer_is_announced_only_if_bird_may_program_the_routes(cluster):
+    def is_announced(tag):
+        run_calico(cluster, tag)
+        return bool(select(cluster.plan("w-2")["warning_details"], "dead-bgp-peers"))
+
+    def forbid(request):
+        if BGP_CONFIGURATIONS in request:
+            raise UnreachableError("403", cause=FORBIDDEN)
+
+    cluster.power_off("w-1")
+    cluster.declare("w-2")
+
+    assert not any(map(is_announced, [":v3.33.0", ":v4.0.1@sha256:0"]))
+    assert all(map(is_announced, [":v3.32.0", ":v3.9.0", ":latest", "@sha256:0"]))
+    for setting, is_bird in [("Enabled", True), ("EnabledNoEncapOnly", False)]:
+        spec = {"programClusterRoutes": setting}
+        cluster.kube.put(BGP_CONFIGURATIONS, {"metadata": {"name": "default"}, "spec": spec})
+        assert is_announced(":v3.33.0") == is_bird
+    with mock.patch.object(cluster.kube, "fail", forbid):
+        assert is_announced(":v3.33.0")
+    for node in cluster.kube.nodes_by_name.values():
+        del node["metadata"]["annotations"][TUNNEL_ADDRESS]
+    assert is_announced(":v3.33.0")
+
+
+def test_missing_route_of_felix_is_not_blamed_on_bgp(cluster):
+    run_calico(cluster, ":v3.33.0")
+    cluster.routing.felix_programs_routes = True
+    cluster.power_off("w-1")
+    cluster.declare("w-2", "w-3")
+    cluster.minions.answers["w-3", READ_FUNCTION] = "[]"
+
+    report = cluster.expand("w-2,w-3")
+
+    assert read_deployment(report, "w-2")["error"] is None
+    error = read_deployment(report, "w-3")["error"]
+    assert select(error["problem_details"], "pod-route-missing")
+    assert time_verification(report, "w-3") < STARTUP_WAIT_S / 2
+    assert "179" not in error["hint"]
 
 
 def test_dead_peer_may_delay_the_readiness_of_calico(cluster):
@@ -309,7 +362,7 @@ def test_unrecognized_network_is_unchecked(cluster, output):
 )
 def test_route_has_to_cover_the_pods_of_the_peer(cluster, address, is_routed):
     annotations = cluster.node("boot")["metadata"]["annotations"]
-    annotations["projectcalico.org/IPv4IPIPTunnelAddr"] = address
+    annotations[TUNNEL_ADDRESS] = address
 
     assert cluster.call("health", "w-1", probe=True)["healthy"] == is_routed
 

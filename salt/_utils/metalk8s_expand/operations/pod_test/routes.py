@@ -10,7 +10,9 @@ import logging
 import math
 from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 
+from metalk8s_expand.cluster import calico
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.nodes import pod_routes
 from metalk8s_expand.cluster.nodes.pod_routes import Peer, RoutingTable
@@ -104,8 +106,9 @@ class RouteCheck:
         controls = {key: value for key, value in self._read_controls().items() if key != name}
         return _compare(table, peers, controls)
 
-    def uses_bgp(self) -> bool:
-        return any(peer.uses_bgp for peer in self._list_peers())
+    @cached_property
+    def need_bgp(self) -> bool:
+        return calico.routes_need_bgp(self._cluster.kube, self._list_peers())
 
     def list_dead_peers(self, name: str) -> list[str]:
         others = [peer for peer in self._list_peers(MAX_CACHE_AGE_S) if peer.name != name]
@@ -119,7 +122,7 @@ class RouteCheck:
     def build_hint(self, name: str) -> Hint:
         """Return the advice for a node with missing routes."""
         advice = "check the network Pods of these nodes"
-        if self.uses_bgp():
+        if self.need_bgp:
             advice = (
                 "allow TCP 179 between these nodes on the workload plane, and check their"
                 " calico-node Pods (one blocked peer withholds all routes of a new node for"

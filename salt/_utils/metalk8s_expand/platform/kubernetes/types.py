@@ -165,6 +165,7 @@ class ContainerPort(TypedDict, total=False):
 
 class Container(TypedDict, total=False):
     name: str
+    image: str
     command: list[str]
     args: list[str]
     ports: list[ContainerPort]

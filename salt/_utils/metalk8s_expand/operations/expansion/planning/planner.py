@@ -132,7 +132,7 @@ def compute_plan(
         get_traits(each.node).network_monitor for each in nodes if each.enters_service
     )
     cluster_nodes = cluster.kube.nodes() if is_monitored else []
-    dead_names = dead_peers.find(cluster_nodes, nodes)
+    dead_names = dead_peers.find(cluster.kube, cluster_nodes, nodes)
     verified = {name: each.role_change.verified for name, each in conditions.items()}
     plan = Plan(
         nodes=nodes,

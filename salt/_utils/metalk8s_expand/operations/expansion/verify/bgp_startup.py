@@ -53,7 +53,7 @@ class BgpStartup:
 
     def _find_reasons(self) -> list[Problem]:
         now = self._run.clock.monotonic()
-        if not self._routes.uses_bgp():
+        if not self._routes.need_bgp:
             peers = []
         elif self._is_cut_off(self._name):
             is_early = now - self._started_at < READINESS_DELAY_S
