@@ -61,3 +61,35 @@ def eviction_webhook(name, url, pod_prefix=None, ca_bundle=None, **settings):
         "metadata": {"name": name},
         "webhooks": [webhook],
     }
+
+
+DISKS_PATH = "/apis/metalk8s.scality.com/v1alpha1/discoveredphysicaldisks"
+
+
+def disk_definition(is_selectable):
+    """Return the CRD of MetalK8s's disk agent, with or without its selectable field."""
+    spec = {"type": "object", "properties": {"nodeName": {"type": "string"}}}
+    status = {"type": "object", "properties": {"available": {"type": "boolean"}}}
+    schema = {"type": "object", "properties": {"spec": spec, "status": status}}
+    version = {"name": "v1alpha1", "served": True, "storage": True}
+    version["schema"] = {"openAPIV3Schema": schema}
+    version["selectableFields"] = [{"jsonPath": ".spec.nodeName"}] if is_selectable else []
+    return {
+        "metadata": {"name": "discoveredphysicaldisks.metalk8s.scality.com"},
+        "spec": {
+            "group": "metalk8s.scality.com",
+            "scope": "Cluster",
+            "names": {"kind": "DiscoveredPhysicalDisk", "plural": "discoveredphysicaldisks"},
+            "versions": [version],
+        },
+    }
+
+
+def discovered_disk(node, slot):
+    return {
+        "apiVersion": "metalk8s.scality.com/v1alpha1",
+        "kind": "DiscoveredPhysicalDisk",
+        "metadata": {"name": f"{node}-megaraid-0-{slot}"},
+        "spec": {"nodeName": node},
+        "status": {"available": True},
+    }

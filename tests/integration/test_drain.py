@@ -1,8 +1,10 @@
 """Remove a worker from a real API server. Its host and Salt are fakes, and no controller runs."""
 
 import json
+import os
 import re
 import shlex
+import subprocess
 import time
 
 import mock
@@ -18,12 +20,14 @@ from metalk8s_expand.platform.errors import ConflictError
 from metalk8s_expand.platform.kubernetes.client import Kube, LeaseClient
 from tests import manifests
 from tests.results import error_of
+from tests.simulation.cluster import SPARE_ADDRESS
 from tests.simulation.removal import create_cluster
-from tests.timing import eventually
+from tests.timing import GENEROUS_S, eventually
 
 PODS = "/api/v1/namespaces/default/pods"
 BUDGETS = "/apis/policy/v1/namespaces/default/poddisruptionbudgets"
 WEBHOOKS = "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations"
+DEFINITIONS = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"
 OTHER_UID = "00000000-0000-0000-0000-000000000000"
 
 
@@ -33,6 +37,9 @@ def kube(server):
     for namespace in ("default", "kube-system"):
         eventually(namespace, lambda name=namespace: client.namespace(name))
     client.create("/api/v1/namespaces/default/serviceaccounts", {"metadata": {"name": "default"}})
+    # The API server delays each creation for a resource that it has only just started to serve.
+    for definition in (manifests.VOLUME_DEFINITION, manifests.disk_definition(is_selectable=True)):
+        client.create(DEFINITIONS, definition)
     return client
 
 
@@ -210,8 +217,6 @@ def test_node_with_a_finalizer_is_gone_after_the_suggested_command(cluster, kube
 
 def test_volume_is_deleted_after_the_removal_by_the_suggested_commands(cluster, kube, server):
     finalizers = ["storage.metalk8s.scality.com/volume-protection"]
-    definitions = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"
-    kube.create(definitions, manifests.VOLUME_DEFINITION)
     eventually("the Volume resource", lambda: kube.get(dependents.VOLUMES.path))
     volume = manifests.operator_volume("logs", "w-1")
     volume["metadata"]["finalizers"] = finalizers
@@ -233,6 +238,55 @@ def test_volume_is_deleted_after_the_removal_by_the_suggested_commands(cluster, 
     assert (plan["refusal_codes"], report["retcode"]) == (["operator-volumes"], 0)
     run_kubectl_commands(server, ";".join(report["notes"]), "delete|patch")
     assert kube.list_all(dependents.VOLUMES.path) == kube.list_all(PERSISTENT_VOLUMES) == []
+
+
+@pytest.fixture
+def disks(kube, request):
+    """Give w-1 two disks and w-2 one. Return a function that lists the names of those left."""
+    path = manifests.DISKS_PATH
+    definition = manifests.disk_definition(is_selectable=request.param)
+    kube.merge_patch(f"{DEFINITIONS}/{definition['metadata']['name']}", definition)
+    query = {"fieldSelector": "spec.nodeName=w-1"}
+    status = 200 if request.param else 400
+    eventually("the disks", lambda: kube.request_status("GET", path, None, query)[0] == status)
+    for node, slot in (("w-1", 0), ("w-1", 1), ("w-2", 0)):
+        kube.create(path, manifests.discovered_disk(node, slot))
+    yield lambda: [disk["metadata"]["name"] for disk in kube.list_all(path)]
+    kube.request("DELETE", path)
+
+
+def run_disk_command(server, details):
+    """Run the command for the disks in a shell, as printed."""
+    [task] = [each for each in details if each["code"] == "discovered-disks-orphaned"]
+    environment = {
+        "PATH": f"{os.path.dirname(server.programs['kubectl'])}:{os.defpath}",
+        "KUBECONFIG": str(server.admin),
+        "KUBECACHEDIR": str(server.root / "cache"),
+    }
+    [command] = task["commands"]
+    argv = ["bash", "-o", "pipefail", "-c", command]
+    subprocess.run(argv, env=environment, timeout=GENEROUS_S, check=True)
+
+
+@pytest.mark.parametrize("disks", [True], indirect=True, ids=["selectable"])
+def test_disks_are_deleted_after_the_removal_by_the_suggested_command(cluster, server, disks):
+    run_disk_command(server, cluster.remove("w-1")["follow_up"])
+
+    assert disks() == ["w-2-megaraid-0-0"]
+
+
+@pytest.mark.parametrize("disks", [False], indirect=True, ids=["not-selectable"])
+def test_suggested_command_spares_the_disks_of_a_new_host(cluster, kube, server, disks):
+    cluster.declare_like("w-1", "w-1", address=SPARE_ADDRESS)
+    warnings = cluster.replace("w-1", dry_run=True)["removal"]["warning_details"]
+    # The new host has no disk in this slot, and w-2 has lost its own.
+    for name in ("w-1-megaraid-0-1", "w-2-megaraid-0-0"):
+        kube.merge_patch(f"{manifests.DISKS_PATH}/{name}", {"status": {"available": False}})
+
+    for _ in range(2):
+        run_disk_command(server, warnings)
+
+    assert disks() == ["w-1-megaraid-0-0", "w-2-megaraid-0-0"]
 
 
 def test_objects_with_another_uid_are_left_alone(cluster, kube):

@@ -313,8 +313,8 @@ def empty(admin: Kube, kube: Kube) -> None:
     [pod] = list_pods(kube, "leaving")
     assert drain_api.evict(kube, pod).accepted
     assert list_attachments(kube) == {}
-    assert dependents.Dependents(kube).warn_about_unlisted() == []
-    assert [kube.list_all(kind.path, kind.query) for kind in dependents.DEPENDENTS] == [[], [], []]
+    assert dependents.Dependents(kube, ["leaving"]).warn_about_unlisted() == []
+    assert not any(kube.list_all(kind.path, kind.query) for kind in dependents.DEPENDENTS)
     assert list_archives(kube) == {}
     assert kube.daemon_sets("kube-system") == []
     assert kube.get(calico.BGP_CONFIGURATION) is None

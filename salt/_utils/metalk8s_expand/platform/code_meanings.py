@@ -117,6 +117,12 @@ MEANINGS = {
     "deployment-unfinished": (
         "The node's deployment or verification was started and has not finished."
     ),
+    "discovered-disks-kept": (
+        "The node's DiscoveredPhysicalDisk objects stay, because it keeps its name and its host."
+    ),
+    "discovered-disks-orphaned": (
+        "DiscoveredPhysicalDisk objects will still describe the disks of the removed host."
+    ),
     "dns-loopback-only": "The host has only name servers on loopback, which Pods cannot reach.",
     "dns-server-unreachable": "One or more of the host's name servers do not respond.",
     "dns-unresolved": "The host cannot resolve names that it needs.",

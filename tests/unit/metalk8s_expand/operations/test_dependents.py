@@ -1,10 +1,12 @@
-"""Plans and reports name the Volumes, virtual IPs and registry copies that depend on a node."""
+"""Plans and reports name the Volumes, disks, virtual IPs and registry copies of a node."""
 
+import mock
 import pytest
 
 from metalk8s_expand.deployments.metalk8s import dependents
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.kubernetes.api import FORBIDDEN
+from tests.manifests import DISKS_PATH, discovered_disk
 from tests.simulation.cluster import SPARE_ADDRESS, Cluster
 
 pytestmark = pytest.mark.heavy
@@ -49,8 +51,21 @@ def test_removal_names_what_depends_on_the_node(site):
     }
 
 
+def test_only_the_disks_of_departing_nodes_are_listed(site):
+    for name in ("infra-1", "w-1"):
+        site.kube.put(DISKS_PATH, discovered_disk(name, 0))
+
+    with mock.patch.object(site.kube, "list_all", wraps=site.kube.list_all) as list_all:
+        plan = site.remove("w-1", dry_run=True)
+
+    assert "discovered-disks-orphaned" in list_warnings(plan)
+    queries = [call.args[1] for call in list_all.call_args_list if call.args[0] == DISKS_PATH]
+    assert queries == [{"fieldSelector": "spec.nodeName=w-1"}]
+
+
 @pytest.mark.parametrize("resumes", [False, True])
 def test_new_host_gets_the_command_that_prepares_the_volumes(site, resumes):
+    site.kube.put(DISKS_PATH, discovered_disk("infra-1", 0))
     site.declare_like("infra-1", "infra-1", address=SPARE_ADDRESS)
     if resumes:
         site.run_until_killed(
@@ -61,6 +76,7 @@ def test_new_host_gets_the_command_that_prepares_the_volumes(site, resumes):
 
     command = f"salt infra-1 state.sls metalk8s.volumes saltenv={site.saltenv}"
     assert follow_up["volumes-need-preparing"] == [command]
+    assert resumes or "discovered-disks-orphaned" in follow_up
 
 
 @pytest.mark.parametrize(
@@ -92,10 +108,14 @@ def test_unlisted_volumes_are_left_to_check(site, details):
     assert list(list_follow_up(site.expand())) == ["dependents-unknown"]
 
 
-def test_same_host_keeps_its_volumes_but_not_its_registry(site):
+def test_same_host_keeps_its_volumes_and_disks_but_not_its_registry(site):
     site.declare_like("infra-1", "infra-1", profile="worker")
+    site.kube.put(DISKS_PATH, discovered_disk("infra-1", 0))
 
-    assert list(list_follow_up(site.replace("infra-1", volumes=True))) == ["registry-copy-lost"]
+    report = site.replace("infra-1", volumes=True)
+
+    assert list(list_follow_up(report)) == ["registry-copy-lost"]
+    assert "discovered-disks-kept" in [note["code"] for note in report["note_details"]]
 
 
 @pytest.mark.parametrize(("name", "moves"), [("infra-2", True), ("w-2", False), ("infra-1", False)])

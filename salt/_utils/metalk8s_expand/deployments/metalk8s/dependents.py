@@ -18,7 +18,9 @@ from metalk8s_expand.deployments.interface.departure import (
 )
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.documentation import locate_document
+from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.hints import Command, Hint
+from metalk8s_expand.platform.kubernetes.api import JsonObject
 from metalk8s_expand.platform.kubernetes.client import Kube, read_if_allowed
 from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_name
 from metalk8s_expand.platform.kubernetes.types import NodeObject
@@ -27,6 +29,8 @@ from metalk8s_expand.platform.sanitize import sanitize
 from metalk8s_expand.runs.reports import current_notes
 
 UNKNOWN_CODE = "dependents-unknown"
+# How an API server rejects a field selector that a resource does not offer.
+UNSUPPORTED_FIELD = "field label not supported"
 
 # Returns the names of the objects that depend on a Node.
 Lookup = Callable[[NodeObject], Sequence[str]]
@@ -59,16 +63,33 @@ class Dependent:
     # The warning for each outcome of a removal. One with a command is also the follow-up.
     warnings: Mapping[Outcome, Advice]
     query: Mapping[str, str] = field(default_factory=dict)
+    # Whether every node has many of them, so that only those of the departing nodes are listed.
+    is_listed_by_node: bool = False
 
-    def load(self, kube: Kube) -> Lookup | None:
+    def load(self, kube: Kube, departing: Sequence[str] = ()) -> Lookup | None:
         """Return None if RBAC forbids the list. A cluster without the resource has no objects."""
-        objects = read_if_allowed(lambda: kube.list_all(self.path, self.query))
+        objects = read_if_allowed(lambda: self._list(kube, departing))
         if objects is None:
             return None
         ordered = sorted(objects, key=get_name)
         return self.build_lookup(
             [(sanitize(get_name(obj)), obj.get("spec") or {}) for obj in ordered]
         )
+
+    def _list(self, kube: Kube, departing: Sequence[str]) -> list[JsonObject]:
+        if self.is_listed_by_node:
+            queries = [{"fieldSelector": f"spec.nodeName={name}"} for name in departing]
+            try:
+                return [obj for query in queries for obj in kube.list_all(self.path, query)]
+            except UnreachableError as error:
+                if UNSUPPORTED_FIELD not in error.message:
+                    raise
+        return kube.list_all(self.path, self.query, _keep_name_and_spec)
+
+
+def _keep_name_and_spec(obj: JsonObject) -> None:
+    obj["metadata"] = {"name": get_name(obj)}
+    obj.pop("status", None)
 
 
 def _index_by_node(specs: Sequence[tuple[str, Any]]) -> Lookup:
@@ -151,7 +172,41 @@ REGISTRY_COPIES = Dependent(
     },
     query={"labelSelector": "app=repositories"},
 )
-DEPENDENTS = (VOLUMES, VIRTUAL_IPS, REGISTRY_COPIES)
+_DISK_RESOURCE = "discoveredphysicaldisks.metalk8s.scality.com"
+_DISKS_ORPHANED_CODE = "discovered-disks-orphaned"
+DISKS = Dependent(
+    _DISK_RESOURCE,
+    "/apis/metalk8s.scality.com/v1alpha1/discoveredphysicaldisks",
+    _index_by_node,
+    {
+        Outcome.REMOVED: Advice(
+            _DISKS_ORPHANED_CODE,
+            "the DiscoveredPhysicalDisks {names} keep referring to {node}. After the removal,"
+            " delete them on the bootstrap node",
+            Command(f"kubectl delete --ignore-not-found {_DISK_RESOURCE} {{names}}"),
+        ),
+        Outcome.SAME_HOST: Advice(
+            "discovered-disks-kept",
+            "the DiscoveredPhysicalDisks {names} stay, and apply again once {node} has rejoined",
+        ),
+        # An object is named after its node and slot, so the new host's agent takes it over, and
+        # marks it as unavailable if that slot is empty.
+        Outcome.NEW_HOST: Advice(
+            _DISKS_ORPHANED_CODE,
+            "the DiscoveredPhysicalDisks {names} describe the old host of {node}. Once the disk"
+            " agent of the new host has updated them, delete those that it lacks, on the bootstrap"
+            " node",
+            Command(
+                f"kubectl get --ignore-not-found {_DISK_RESOURCE} {{names}} --no-headers"
+                " --output=custom-columns=NAME:.metadata.name,AVAILABLE:.status.available"
+                """ | awk '$2 == "false" {{print $1}}'"""
+                f" | xargs --no-run-if-empty kubectl delete {_DISK_RESOURCE}"
+            ),
+        ),
+    },
+    is_listed_by_node=True,
+)
+DEPENDENTS = (VOLUMES, VIRTUAL_IPS, REGISTRY_COPIES, DISKS)
 
 # The storage operator only prepares a Volume that has no PersistentVolume yet.
 VOLUME_PREPARATION = Advice(
@@ -164,10 +219,10 @@ VOLUME_PREPARATION = Advice(
 
 
 class Dependents:
-    """The cluster's dependent objects, listed once for all departing nodes."""
+    """The objects that may depend on the departing nodes."""
 
-    def __init__(self, kube: Kube) -> None:
-        self._lookups = {kind.path: kind.load(kube) for kind in DEPENDENTS}
+    def __init__(self, kube: Kube, departing: Sequence[str]) -> None:
+        self._lookups = {kind.path: kind.load(kube, departing) for kind in DEPENDENTS}
 
     def select(self, kind: Dependent, node: DepartingNode) -> Sequence[str]:
         node_obj: NodeObject = node.node_obj or {"metadata": {"name": node.name}}
