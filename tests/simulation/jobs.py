@@ -15,6 +15,7 @@ from metalk8s_expand.deployments.standalone import proxies
 from metalk8s_expand.operations.registration import node_registration
 from metalk8s_expand.platform.errors import DeployError, ExpandError
 from metalk8s_expand.platform.salt.keys import ACCEPTED
+from tests.fakes.nodes import forget_cordon_manager
 from tests.simulation.machines import API_SERVER, ETCD, KUBELET
 
 KILL_CONTROLLER_MANAGER_STATE = "Kill kube-controller-manager on all master nodes"
@@ -200,7 +201,7 @@ class MetalK8sDeployment(Job):
             node["spec"]["unschedulable"] = True
             fields = {"f:spec": {"f:unschedulable": {}}}
             entry = {"manager": cordon.METALK8S_MANAGER, "fieldsV1": fields}
-            node["metadata"]["managedFields"] = [entry]
+            node["metadata"].setdefault("managedFields", []).append(entry)
 
     def _add_voter(self):
         if self.cluster.etcd.find(self.machine.address) is None:
@@ -216,7 +217,7 @@ class MetalK8sDeployment(Job):
     def _uncordon(self):
         node = self.read_node()
         node["spec"].pop("unschedulable", None)
-        node["metadata"].pop("managedFields", None)
+        forget_cordon_manager(node)
 
     def _finish(self):
         fail_if(self.behavior.fails_late, self.behavior.fails_late)
