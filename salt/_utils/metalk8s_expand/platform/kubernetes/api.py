@@ -112,15 +112,11 @@ class KubeApi:
         repairs = Repairs(path, opts or {})
         configuration = client.Configuration()
         configuration.connection_pool_maxsize = MAX_CONNECTIONS
-        # The official client takes a proxy from the environment, even for a loopback address. The
-        # API is inside the cluster, so only the kubeconfig may configure a proxy for it.
-        # Version 34.1.0 even ignores NO_PROXY:
-        # https://github.com/kubernetes-client/python/issues/2460
-        configuration.proxy = None
         try:
             config.load_kube_config(
                 config_file=path, context=context, client_configuration=configuration
             )
+            configuration.proxy = _read_proxy_url(path, context)
             # Otherwise an unusable certificate or key would look like a network failure.
             if configuration.cert_file:
                 ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_cert_chain(
@@ -419,3 +415,19 @@ def _parse_status_message(data: bytes) -> str:
         return sanitize(text, MAX_REASON_LENGTH)
     new_details = [detail for detail in details if detail not in message]
     return sanitize(" ".join([message, *new_details]), MAX_REASON_LENGTH)
+
+
+def _read_proxy_url(path: str, context: str | None) -> str | None:
+    """Return the ``proxy-url`` of a kubeconfig, the only proxy that applies to the cluster's API.
+
+    The client 33.1 of MetalK8s 134 ignores that field. Later ones also take a proxy from the
+    environment, even for a loopback address, and 34.1.0 does so despite NO_PROXY:
+    https://github.com/kubernetes-client/python/issues/2460
+    """
+    from kubernetes.config.kube_config import KubeConfigMerger
+
+    kubeconfig = KubeConfigMerger(path).config
+    selected = kubeconfig["contexts"].get_with_name(context or kubeconfig["current-context"])
+    cluster = kubeconfig["clusters"].get_with_name(selected["context"]["cluster"])["cluster"]
+    url: str | None = cluster.safe_get("proxy-url")
+    return url
