@@ -24,7 +24,7 @@ Call a wheel function:
     - name: salt.cmd
     - arg: [saltutil.wheel, key.list, accepted]
 Call a function on the minion:
-  salt.function: [name: test.echo, tgt: {{ node }}, arg: [echoed], expect_minions: True]
+  salt.function: [name: test.echo, tgt: {{ node }}, arg: [{{ pillar.word }}], expect_minions: True]
 Apply states on the minion:
   salt.state: [tgt: {{ node }}, sls: host, saltenv: {{ saltenv }}]
 Start a nested orchestration:
@@ -52,7 +52,8 @@ from metalk8s_expand.platform.salt.states import orchestration_result, orchestra
 
 
 def start():
-    jobs = orchestrations.Orchestrations(__opts__)
+    # Salt 3006.27 gives a runner these options if an orchestration in "base" calls it.
+    jobs = orchestrations.Orchestrations({{**__opts__, "saltenv": "base", "pillarenv": "base"}})
     job = jobs.generate_job_id()
     pillar = {{"orchestrate": {{"node_name": {MINION!r}}}}}
     jobs.start(job, "deploy", {SALTENV!r}, pillar, ["Skip this state"])
@@ -71,8 +72,13 @@ def master(salt_factories, tmp_path_factory):
     """Start a master that serves ``TREE``, and its minion."""
     # The path of a socket must be short.
     base = tmp_path_factory.mktemp("m")
-    files = {f"tree/{name}": text for name, text in TREE.items()}
-    for name, text in {**files, "runners/deployment.py": RUNNER}.items():
+    files = {
+        **{f"tree/{name}": text for name, text in TREE.items()},
+        "runners/deployment.py": RUNNER,
+        "archive-pillar/top.sls": json.dumps({SALTENV: {"*": ["words"]}}),
+        "archive-pillar/words.sls": "word: echoed",
+    }
+    for name, text in files.items():
         (base / name).parent.mkdir(exist_ok=True)
         (base / name).write_text(text)
     master = masters.master(
@@ -80,6 +86,7 @@ def master(salt_factories, tmp_path_factory):
         base,
         {"runner_dirs": [str(base / "runners")]},
         file_roots={SALTENV: [str(base / "tree")]},
+        pillar_roots={SALTENV: [str(base / "archive-pillar")]},
         worker_threads=3,
     )
     minion = master.salt_minion_daemon(

@@ -92,6 +92,7 @@ class Wire:
             yield {name: told or (state if fun.startswith("state.") else plain)}
 
 salt.client.get_local_client = Wire
+opts["pillar_roots"] = {"metalk8s-2.0": [base + "/pillar"]}
 jobs = orchestrations.Orchestrations(opts)
 # Fill the cache of grains, or all jobs would collect them at the same time.
 salt.config.mminion_config(opts["conf_file"], opts)
@@ -344,7 +345,7 @@ def chained(theirs: Path, tmp_path_factory: pytest.TempPathFactory) -> Any:
     del nodes["w-unlabelled"]
     (base / "pillar").mkdir()
     (base / "empty").mkdir()
-    (base / "pillar" / "top.sls").write_text(json.dumps({"base": {"boot_master": ["nodes"]}}))
+    (base / "pillar" / "top.sls").write_text(json.dumps({THEIRS: {"boot_master": ["nodes"]}}))
     (base / "pillar" / "nodes.sls").write_text(json.dumps({"metalk8s": {"nodes": nodes}}))
     runs = [(name, THEIRS) for name in VERDICTS] + [("w-good", "metalk8s-9")]
     roots = {THEIRS: [str(theirs)], "metalk8s-empty": [str(base / "empty")]}

@@ -44,6 +44,10 @@ class Orchestrations:
         # would leave storing them to minions, but an orchestration runs on the master. A cached
         # pillar may lack the new node and, on Salt 3006, lacks the orchestration's arguments.
         self._opts = {**opts, "job_cache": True, "ext_job_cache": "", "pillar_cache": False}
+        if opts.get("pillarenv") == opts.get("saltenv"):
+            # Up to Salt 3006.27, an orchestration that calls this runner sets its own saltenv as
+            # the pillarenv, which would hide the pillar of the node's saltenv.
+            self._opts["pillarenv"] = None
         self._overlay = PillarOverlay(opts, declared)
         self._last_polled: dict[str, float] = {}
         self._results: dict[str, Any] = {}
