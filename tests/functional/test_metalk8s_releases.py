@@ -81,6 +81,15 @@ def test_updated_pillar_renders_like_a_new_renderer(cluster):
     assert render(ROLES, ["node"]) == render(["node"]) != render(ROLES) == render(["node"], ROLES)
 
 
+@pytest.mark.parametrize("release", ["134.0.5"])
+def test_renderer_ignores_the_pillarenv_of_a_calling_orchestration(cluster):
+    cluster.master.write_sls("example", "{{ pillar.metalk8s.ca.minion }}: test.nop")
+    opts = {**cluster.opts, "saltenv": "other", "pillarenv": "other"}
+
+    with open_renderer(opts, f"metalk8s-{VERSION}", {}) as renderer:
+        assert list(renderer.render("example", {})) == ["boot"]
+
+
 @pytest.mark.parametrize("release", ["133.0.13"])
 def test_preparation_renders_with_the_images_of_the_release(cluster):
     images = dict.fromkeys(["pause", "etcd", "coredns"], 1)

@@ -14,6 +14,7 @@ from metalk8s_expand.platform.child_process import ensure_can_fork
 from metalk8s_expand.platform.salt import running_jobs
 from metalk8s_expand.platform.salt.event_bus import StateEvents
 from metalk8s_expand.platform.salt.pillar.overlay import PillarOverlay
+from metalk8s_expand.platform.salt.saltenv import clear_inherited_pillarenv
 from metalk8s_expand.platform.salt.states import generated_sls, no_op_states, orchestration_result
 from metalk8s_expand.platform.salt_calls.runners import JobCache, RunnerJob, generate_job_id
 from metalk8s_expand.platform.sanitize import sanitize
@@ -43,11 +44,8 @@ class Orchestrations:
         # Results are read from the master's job cache, so that must be enabled. ``ext_job_cache``
         # would leave storing them to minions, but an orchestration runs on the master. A cached
         # pillar may lack the new node and, on Salt 3006, lacks the orchestration's arguments.
-        self._opts = {**opts, "job_cache": True, "ext_job_cache": "", "pillar_cache": False}
-        if opts.get("pillarenv") == opts.get("saltenv"):
-            # Up to Salt 3006.27, an orchestration that calls this runner sets its own saltenv as
-            # the pillarenv, which would hide the pillar of the node's saltenv.
-            self._opts["pillarenv"] = None
+        self._opts = clear_inherited_pillarenv(opts)
+        self._opts.update(job_cache=True, ext_job_cache="", pillar_cache=False)
         self._overlay = PillarOverlay(opts, declared)
         self._last_polled: dict[str, float] = {}
         self._results: dict[str, Any] = {}

@@ -8,6 +8,7 @@ from contextlib import closing, contextmanager
 from typing import Any
 
 from metalk8s_expand.platform.errors import DeployError, StoppedError, UnreachableError
+from metalk8s_expand.platform.salt.saltenv import clear_inherited_pillarenv
 from metalk8s_expand.platform.salt.states.orchestration_result import summarize_return
 from metalk8s_expand.platform.salt_calls.states import StateRenderer
 
@@ -55,8 +56,9 @@ def open_renderer(
     Raises UnreachableError if Salt cannot be set up or the pillar has errors. Unlike the
     DeployError from ``SlsRenderer.render``, this does not mean that an SLS is broken.
     """
+    options = clear_inherited_pillarenv(opts)
     try:
-        with closing(StateRenderer(dict(opts), saltenv, dict(pillar))) as renderer:
+        with closing(StateRenderer(options, saltenv, dict(pillar))) as renderer:
             if errors := renderer.list_pillar_errors():
                 raise UnreachableError(
                     f"the master's pillar is incomplete: {summarize_return(errors[0])}",
