@@ -1,4 +1,4 @@
-"""Call runners or start them in processes of their own, and find out what became of those."""
+"""Call runner functions, start runner jobs in the background, and read their results."""
 
 import copy
 import os
@@ -42,15 +42,17 @@ def _get_own_user() -> str:
 
 @runs_in_salt
 def call_runner(opts: Mapping[str, Any], function: str, keywords: Dict[str, Any]) -> Any:
-    """Return the result of a runner function. Unlike ``saltutil.runner``, never switch users."""
-    import salt.config
+    """Return the result of a runner function, without switching to an orchestration's user."""
+    import salt.loader
     import salt.runner
 
-    if "master_job_cache" not in opts:
-        # These are the options of a minion on the master's host.
-        opts = salt.config.master_config(os.path.join(os.path.dirname(opts["conf_file"]), "master"))
-    client = salt.runner.RunnerClient({**opts, "user": _get_own_user()})
-    job = client.cmd(function, kwarg=keywords, print_event=False, full_return=True)
+    if "master_job_cache" in opts:
+        client = salt.runner.RunnerClient({**opts, "user": _get_own_user()})
+        job = client.cmd(function, kwarg=keywords, print_event=False, full_return=True)
+    else:
+        # On a minion of the master's host, Salt reads the master's options, with its real user.
+        run = salt.loader.minion_mods(dict(opts))["saltutil.runner"]
+        job = run(function, kwarg=keywords, full_return=True)
     return job.get("return") if isinstance(job, dict) else job
 
 
