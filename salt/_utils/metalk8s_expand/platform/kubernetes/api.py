@@ -35,6 +35,7 @@ JsonObject = dict[str, Any]
 
 # The size of the pool: one connection for each thread that may send requests concurrently.
 MAX_CONNECTIONS = 16
+PROXY_SCHEMES = ("http://", "https://")
 PAGE_SIZE = 500
 # A paginated list starts over if it takes so long that its continue token expires.
 MAX_LIST_ATTEMPTS = 3
@@ -137,6 +138,13 @@ class KubeApi:
         configuration.ssl_ca_cert = (
             configuration.ssl_ca_cert or ssl.get_default_verify_paths().cafile
         )
+        if configuration.proxy and not configuration.proxy.lower().startswith(PROXY_SCHEMES):
+            # The URL may contain credentials.
+            raise UnreachableError(
+                f"cannot use the proxy-url in {path}: only http and https are supported",
+                code="kubeconfig-unreadable",
+                hint=f"correct or remove proxy-url in {path}",
+            )
         api = client.ApiClient(configuration)
         headers = {
             setting["key"]: setting["value"]

@@ -445,6 +445,18 @@ def test_proxy_error_omits_proxy_password(tmp_path: Path) -> None:
     assert "hunter2" not in str(caught.value)
 
 
+def test_socks_proxy_is_rejected(tmp_path: Path) -> None:
+    path = tmp_path / "kubeconfig"
+    kubeconfig(path, "https://192.0.2.1:6443")
+    config = json.loads(path.read_text())
+    config["clusters"][0]["cluster"]["proxy-url"] = "socks5://me:hunter2@127.0.0.1:1"
+    path.write_text(json.dumps(config))
+    with pytest.raises(UnreachableError) as caught:
+        Kube.from_kubeconfig(str(path))
+    assert caught.value.code == "kubeconfig-unreadable"
+    assert "hunter2" not in str(caught.value)
+
+
 def test_blocked_eviction_is_not_repeated(api: Api, kube: Kube) -> None:
     api.respond = lambda request: (429, {"message": "the budget web"}, {"Retry-After": "10"})
     assert kube.request_status("POST", "/api/v1/namespaces/ns/pods/p/eviction", {}) == (
