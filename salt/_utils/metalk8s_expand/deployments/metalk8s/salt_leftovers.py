@@ -14,7 +14,9 @@ from metalk8s_expand.platform.remote import reset_host
 from metalk8s_expand.platform.sanitize import sanitize
 from metalk8s_expand.runs.context import RunContext
 
-SCRIPT_TIMEOUT_S = reset_host.SERVICE_STOP_TIMEOUT_S + reset_host.COMMAND_TIMEOUT_S
+# For all waits of the script. It gives a background upgrade of Salt half of that.
+WAIT_S = 240
+SCRIPT_TIMEOUT_S = WAIT_S + reset_host.SERVICE_STOP_TIMEOUT_S + reset_host.COMMAND_TIMEOUT_S
 
 
 def clear(run: RunContext, settings: Settings, node: NodeSpec) -> None:
@@ -22,6 +24,7 @@ def clear(run: RunContext, settings: Settings, node: NodeSpec) -> None:
     request = {
         "mode": "clear",
         "node": node.name,
+        "seconds": WAIT_S,
         "keeps_os_grains": releases.ROCKY_GRAINS.exists(run.cluster.files.has_sls, node.version),
     }
     [target] = roster.build_ssh_targets([node], roster.build_settings(run.cluster.opts, settings))

@@ -1634,8 +1634,20 @@ def clear_salt_leftovers(host: Host) -> None:
 ACTIONS = {"withdraw": stop_api_server, "retire": reset}
 
 
-def is_minion_settled(host: Host) -> bool:
-    return MINION_UNIT_PREFIX not in host.read_output(*LIST_MINION_UNITS)
+def wait_for_minion_units(host: Host) -> None:
+    """Wait for a background upgrade, which would start the minion and lock its package again.
+
+    Stopping it instead could break RPM's database.
+    """
+
+    def have_ended() -> bool:
+        return MINION_UNIT_PREFIX not in host.read_output(*LIST_MINION_UNITS)
+
+    if not host.wait_until(have_ended, host.request["seconds"] / 2.0):
+        raise RequestRejectedError(
+            "MetalK8s is still upgrading or restarting the minion; wait until the units"
+            f" {MINION_UNIT_PREFIX}* have ended, and run the same command again"
+        )
 
 
 def handle_request(host):
@@ -1652,9 +1664,8 @@ def handle_request(host):
     try:
         if not host.wait_until(lambda: try_lock(lock_fd), host.request["seconds"] / 2.0):
             raise RequestRejectedError("an earlier command is still running on this host")
-        # That would start the minion and lock its package again. Stopping it could break RPM.
-        if not host.wait_until(lambda: is_minion_settled(host), host.request["seconds"] / 2.0):
-            raise RequestRejectedError("MetalK8s is still upgrading or restarting its minion")
+        if mode != "withdraw":
+            wait_for_minion_units(host)
         if mode == "clear":
             clear_salt_leftovers(host)
         else:
