@@ -111,6 +111,7 @@ def test_objects_of_other_components_cause_no_warning(metalk8s):
         "module": "module.run: [metalk8s_kubernetes.update_object: [kind: Secret, name: coredns]]",
         "file": "metalk8s_kubernetes.object_present: [name: salt://a.j2, defaults: {b: coredns}]",
         "annotation": patch_object("Node", "a", "{metadata: {annotations: {next: uncordon}}}"),
+        "cordon": "cmd.run: [name: ./set unschedulable=true]",
         "nested": NESTED,
         "add": ADD,
     }

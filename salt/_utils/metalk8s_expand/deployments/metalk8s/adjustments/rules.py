@@ -56,19 +56,20 @@ HARMLESS_FUNCTIONS = (
 KUBERNETES_MODULE = "metalk8s_kubernetes."
 # Kubernetes objects do not affect etcd's membership either.
 LEARNER_SAFE_FUNCTIONS = (*HARMLESS_FUNCTIONS, KUBERNETES_MODULE)
-# Changing an object of these kinds in kube-system can restart the component that it is named after.
-COMPONENT_KINDS = ("ConfigMap", "DaemonSet", "Deployment", "Pod", "ReplicaSet", "StatefulSet")
+# Changing an object of these kinds in kube-system can disrupt the component that it is named after.
+COMPONENT_KINDS = ("ConfigMap", "DaemonSet", "Deployment", "Pod", "ReplicaSet", "Service")
 
 CONTROLLER_MANAGER_PATTERN = re.compile(r"controller.?manager|kube-controller\b", re.IGNORECASE)
 DNS_PATTERN = re.compile(r"coredns|kube-dns", re.IGNORECASE)
-UNCORDON_PATTERN = re.compile(r"uncordon|unschedulable", re.IGNORECASE)
+UNCORDON_PATTERN = re.compile(r"uncordon", re.IGNORECASE)
 ETCD_CLIENT_PATTERN = re.compile(r"metalk8s_etcd\.|etcdctl")
 
 
 def mentions_subject(text: str) -> bool:
     """Return whether the text mentions the controller manager, CoreDNS, etcd or an uncordon."""
     patterns = (CONTROLLER_MANAGER_PATTERN, DNS_PATTERN, UNCORDON_PATTERN)
-    return "etcd" in text.lower() or any(pattern.search(text) for pattern in patterns)
+    has_word = any(word in text.lower() for word in ("etcd", "unschedulable"))
+    return has_word or any(pattern.search(text) for pattern in patterns)
 
 
 def is_controller_manager_kill(call: Call) -> bool:
