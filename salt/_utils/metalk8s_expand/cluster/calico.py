@@ -27,7 +27,7 @@ BIRD_SETTINGS = ("Enabled", "EnabledIPIPOnly")
 
 
 def routes_need_bgp(kube: Kube, peers: Iterable[Peer]) -> bool:
-    """Return whether BIRD programs the routes. In a BGP mesh, assume so if it cannot be told."""
+    """Return whether BIRD programs the routes. In a BGP mesh, assume so if in doubt."""
     mesh = [peer for peer in peers if peer.uses_bgp]
     # Calico gives a Node such an address only for the tunnel of an IP-in-IP pool.
     if not any(peer.pod_address for peer in mesh):

@@ -24,7 +24,8 @@ NODE_CONTROLLER = "kube-controller-manager"
 def find_agent_labels(node_obj: NodeObject) -> set[str]:
     """Return the keys of the labels that have a manager, but no operator among their managers.
 
-    A label without any manager is not one that an agent keeps writing, or it would have one.
+    A label has no manager only if it predates that record, or the record was cleared. Nothing then
+    suggests an agent.
     """
     operators = _find_operators(node_obj)
     by_operators: set[str] = set()
