@@ -1,10 +1,13 @@
 """The workload plane of the imitations: its BGP port, its addresses and the routes to Pods."""
 
+import pytest
+
 from tests.lab import faults
 from tests.lab.clusters import Cluster, runs_on
 from tests.lab.hosts import get, on, run_successfully, runner
 from tests.lab.imitation import METALK8S_134
 from tests.lab.snapshots import changes, keeps, new_cluster
+from tests.lab.test_existing_cluster import built_by_hand
 from tests.lab.test_metalk8s import expanded
 
 pytestmark = runs_on(METALK8S_134)
@@ -50,7 +53,9 @@ def test_preflight_finds_a_bgp_port_that_is_blocked_in_either_direction():
         assert list_errors("cp-2,infra-1") == {("cp-2", "bgp"), ("infra-1", "bgp")}
 
 
-@keeps(expanded)
+# The run waits a minute for the route. The slow tests build this snapshot anyway.
+@pytest.mark.slow
+@keeps(built_by_hand)
 def test_health_names_the_peer_whose_route_is_withheld():
     with withhold_route("worker-1", "cp-1"):
         code, result, _ = runner("health", "worker-1", "probe=True")
