@@ -174,7 +174,7 @@ IMITATION_EXT_PILLARS = """  - metalk8s: /etc/metalk8s/bootstrap.yaml
 IMITATION_API_AUTH = """netapi_enable_clients: [local, local_async, runner, runner_async, wheel]
 external_auth:
   sharedsecret:
-    operator: ['.*', '@runner', '@wheel', '@jobs']
+    root: ['.*', '@runner', '@wheel', '@jobs']
 sharedsecret: lab
 """
 COMMAND_TIMEOUT_S = 600

@@ -139,7 +139,7 @@ def deploy_through_api(name: str, saltenv: str) -> str:
     job = {
         "client": "runner_async",
         "eauth": "sharedsecret",
-        "username": "operator",
+        "username": "root",
         "password": "lab",
         "fun": "state.orchestrate",
         "arg": ["metalk8s.orchestrate.deploy_node"],

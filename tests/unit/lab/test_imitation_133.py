@@ -72,7 +72,7 @@ def test_patch_that_no_longer_applies_is_an_error():
 @pytest.mark.parametrize(
     ("options", "hint"),
     [
-        ({"salt_version": "3006.28"}, "together, or neither"),
+        ({"salt_version": "3006.27"}, "together, or neither"),
         ({"tree": "134"}, "together, or neither"),
         ({"install": "wheel"}, "unset LAB_INSTALL"),
     ],

@@ -104,7 +104,7 @@ def test_program_imports_only_the_standard_library():
     assert "metalk8s_lab" not in source
 
 
-def load_extension_config(install, version="3006.28"):
+def load_extension_config(install, version="3006.27"):
     lab_settings = settings.Settings(Path("/s"), Path("/c"), version, None, install)
     return json.loads(bootstrap.render_extension_config(Lab(lab_settings)))
 
@@ -124,7 +124,7 @@ def test_extension_is_served_after_the_tree_of_metalk8s():
     }
 
 
-@pytest.mark.parametrize(("version", "python"), [("3006.28", "3.11"), ("3008.3", "3.13")])
+@pytest.mark.parametrize(("version", "python"), [("3006.27", "3.11"), ("3008.3", "3.13")])
 def test_master_with_wheel_serves_only_what_minions_need(version, python):
     package = f"/opt/salt/lib/python{python}/site-packages/metalk8s_expand"
     assert load_extension_config("wheel", version)["file_roots"]["metalk8s-134.0.0"] == [

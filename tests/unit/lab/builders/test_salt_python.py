@@ -14,7 +14,7 @@ from metalk8s_lab.builders import chroot, salt_python
 
 @pytest.mark.parametrize(
     ("version", "needs_older"),
-    [("3006.28", True), ("3006.9", True), ("3007.15", False), ("3008.3", False)],
+    [("3006.27", True), ("3006.9", True), ("3007.15", False), ("3008.3", False)],
 )
 def test_older_python_is_installed_only_for_salt_3006(version: str, needs_older: bool) -> None:
     commands: list[tuple[str, ...]] = []
