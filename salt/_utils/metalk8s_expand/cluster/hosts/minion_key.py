@@ -93,8 +93,8 @@ def accept(
     ConflictError if the key on the master is not the host's, which means that it belongs to an
     impostor or to an earlier installation.
 
-    A minion that MetalK8s is about to upgrade or restart would lose the next jobs, so only a
-    response after that counts.
+    A minion that MetalK8s is about to upgrade or restart would lose its next jobs, so it is
+    pinged only after that has finished.
 
     The key is accepted again on each attempt until the minion responds. A master that is handling
     the minion's next request at that moment may write it back as pending (seen with Salt 3008.3).
@@ -121,9 +121,9 @@ def accept(
     fingerprint = retry_until(key_creation, lambda: read_fingerprint(ssh, target), clock)
     directory = _verify_stored_key(keys, name, fingerprint)
     if directory == PENDING:
-        # Accept it now, or a restarted minion would be turned away and wait before it asks again.
+        # Accept the key first, or the restarted minion would have to retry its authentication.
         keys.accept(name)
-    _wait_until_settled(ssh, target, timeout, clock)
+    _wait_for_minion_units(ssh, target, timeout, clock)
 
     response = replace(key_arrival, what="the minion to respond", code="minion-unresponsive")
     ping = RepeatedJob(minions, clock, PING)
@@ -251,12 +251,12 @@ def _wait_for_key(keys: Keys, ssh: SshClient, target: Target, wait: Wait, clock:
     try:
         wait_until(before_restart, check_key, clock)
     except DeadlineError:
-        _wait_until_settled(ssh, target, wait.timeout, clock)
+        _wait_for_minion_units(ssh, target, wait.timeout, clock)
         restart(ssh, target)
         wait_until(after_restart, check_key, clock)
 
 
-def _wait_until_settled(ssh: SshClient, target: Target, timeout: float, clock: Clock) -> None:
+def _wait_for_minion_units(ssh: SshClient, target: Target, timeout: float, clock: Clock) -> None:
     """Wait until MetalK8s is no longer upgrading or restarting the minion in the background."""
 
     def check_units() -> Pending | None:

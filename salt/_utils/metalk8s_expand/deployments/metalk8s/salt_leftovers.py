@@ -14,9 +14,9 @@ from metalk8s_expand.platform.remote import reset_host
 from metalk8s_expand.platform.sanitize import sanitize
 from metalk8s_expand.runs.context import RunContext
 
-# For all waits of the script. It gives a background upgrade of Salt half of that.
-WAIT_S = 240
-SCRIPT_TIMEOUT_S = WAIT_S + reset_host.SERVICE_STOP_TIMEOUT_S + reset_host.COMMAND_TIMEOUT_S
+# The time limit for all waits of the script. A background upgrade of Salt may take half of it.
+MAX_WAIT_S = 240
+SCRIPT_TIMEOUT_S = MAX_WAIT_S + reset_host.SERVICE_STOP_TIMEOUT_S + reset_host.COMMAND_TIMEOUT_S
 
 
 def clear(run: RunContext, settings: Settings, node: NodeSpec) -> None:
@@ -24,7 +24,7 @@ def clear(run: RunContext, settings: Settings, node: NodeSpec) -> None:
     request = {
         "mode": "clear",
         "node": node.name,
-        "seconds": WAIT_S,
+        "seconds": MAX_WAIT_S,
         "keeps_os_grains": releases.ROCKY_GRAINS.exists(run.cluster.files.has_sls, node.version),
     }
     [target] = roster.build_ssh_targets([node], roster.build_settings(run.cluster.opts, settings))

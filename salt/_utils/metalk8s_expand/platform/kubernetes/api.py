@@ -139,7 +139,7 @@ class KubeApi:
             configuration.ssl_ca_cert or ssl.get_default_verify_paths().cafile
         )
         if configuration.proxy and not configuration.proxy.lower().startswith(PROXY_SCHEMES):
-            # The URL may contain credentials.
+            # The message omits the URL, because it may contain credentials.
             raise UnreachableError(
                 f"cannot use the proxy-url in {path}: only http and https are supported",
                 code="kubeconfig-unreadable",

@@ -130,7 +130,7 @@ def _describe_target(call: Call, state_id: str = "") -> str:
     """Return the text that tells what a call acts on.
 
     For a Kubernetes object, only its kind and name count, because its data can mention anything.
-    Of any other call, the whole of it and the ID of its state are all that is known.
+    For any other call, the text has the state's ID, the function and all its arguments.
     """
     arguments = call.bind("name")
     is_about_object = "object" in call.function or "kind" in arguments
@@ -141,7 +141,8 @@ def _describe_target(call: Call, state_id: str = "") -> str:
     def get_field(*path: str) -> str | None:
         return get_nested_string(manifest, *path) or arguments.get(path[-1])
 
-    kind, name = get_field("kind"), str(get_field("metadata", "name"))
+    kind = get_field("kind")
+    name = str(get_field("metadata", "name"))
     if kind is None:
         # The object is in a file, and the name is its path.
         return f"{state_id} {name}"
