@@ -219,10 +219,10 @@ def test_removal_executes_all_steps_and_second_removal_is_empty(
                 {"id": "lab_master", "cachedir": str(tmp_path), "pki_dir": str(tmp_path)}, cluster
             )
 
-            def run_exclusively(ctx, command, wait_s, scope, begin, work):
+            def run_exclusively(ctx, command, resume, wait_s, scope, begin, work):
                 lock: Any = FakeLock(ctx.clock)
                 journal: Any = watch_writer()
-                return work(RunContext(world, ctx.clock, ctx.progress, lock, journal, lambda: ""))
+                return work(RunContext(world, ctx.clock, ctx.progress, lock, journal, str, resume))
 
             with (
                 mock.patch.object(lifecycle, "run_exclusively", run_exclusively),

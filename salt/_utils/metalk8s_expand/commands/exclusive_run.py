@@ -12,7 +12,7 @@ from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.platform import signals
 from metalk8s_expand.platform.errors import ExpandError, StoppedError
-from metalk8s_expand.platform.hints import Hint
+from metalk8s_expand.platform.hints import Command, Hint
 from metalk8s_expand.platform.signals import SignalFlag
 from metalk8s_expand.runs import orphaned_jobs, slow_master
 from metalk8s_expand.runs.context import RunContext
@@ -52,6 +52,7 @@ class RunScope:
 def run_exclusively(
     ctx: CommandContext,
     command: str,
+    build_command: Callable[..., Command],
     wait_s: float,
     scope: RunScope,
     begin: Callable[[RunContext], None],
@@ -89,6 +90,7 @@ def run_exclusively(
             lock,
             journal,
             lambda: signal.name or stop_notice.announce_once(lock.stop_requested_by),
+            build_command,
             signal=signal,
         )
         outcome = "failed"

@@ -14,7 +14,7 @@ from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.commands.exclusive_run import RunScope
 from metalk8s_expand.commands.lifecycle import Preview, perform
 from metalk8s_expand.operations.expansion import workflow
-from metalk8s_expand.operations.expansion.options import ExpandOptions, build_resume_command
+from metalk8s_expand.operations.expansion.options import ExpandOptions, build_expand_command
 from metalk8s_expand.operations.expansion.planning.plan import Plan, SelectPlan
 from metalk8s_expand.operations.expansion.planning.preview import (
     apply_saved_plan,
@@ -78,9 +78,8 @@ class Expand:
     def title(self) -> str:
         return f"expand {self.request.selection}"
 
-    @property
-    def resume_command(self) -> Command:
-        return build_resume_command(self.request, self.options)
+    def build_command(self, **overrides: object) -> Command:
+        return build_expand_command(self.request, self.options, **overrides)
 
     @property
     def no_terminal_hint(self) -> Hint:
@@ -134,7 +133,7 @@ class Expand:
         result = workflow.execute_expansion(planned)
         if self.request.options.redeploy and not result.report.ok:
             remaining = _omit_finished_deployments(self.request, planned.plan, result.report)
-            command = build_resume_command(remaining, self.options)
+            command = build_expand_command(remaining, self.options, confirm=False)
             result = result.with_details({"command": command.text})
         yield result
 

@@ -62,8 +62,8 @@ class Action(Protocol):
     def title(self) -> str:
         """What the lock, the journal and events call the run, such as "remove_node w-1"."""
 
-    @property
-    def resume_command(self) -> Command: ...
+    def build_command(self, **overrides: object) -> Command:
+        """Return the command that repeats this call. ``overrides`` add or replace options."""
 
     @property
     def no_terminal_hint(self) -> Text:
@@ -101,7 +101,9 @@ def run_and_report(ctx: CommandContext, action: Action) -> Result:
     """
     settings = action.read_settings(ctx)
     scope = action.build_scope(ctx, settings)
-    attempt = Attempt(ctx.opts, action.title, ctx.progress.started, action.resume_command.text)
+    # ``confirm`` is up to whoever resumes the run.
+    resume = partial(action.build_command, confirm=False)
+    attempt = Attempt(ctx.opts, action.title, ctx.progress.started, resume().text)
 
     def begin(run: RunContext) -> None:
         with run.keep_alive():
@@ -115,7 +117,7 @@ def run_and_report(ctx: CommandContext, action: Action) -> Result:
         return report
 
     try:
-        return run_exclusively(ctx, action.title, action.options.wait_s, scope, begin, work)
+        return run_exclusively(ctx, action.title, resume, action.options.wait_s, scope, begin, work)
     except Exception as exception:
         error = convert_exception(ctx.opts, exception, action.title)
         _save_failure(ctx, attempt, error)
@@ -178,7 +180,7 @@ def _execute(ctx: CommandContext, action: Action, settings: Settings, run: RunCo
     data = {
         **report.as_dict(),
         "unchanged": result.is_unchanged,
-        "command": action.resume_command.text,
+        "command": run.build_command().text,
         "cluster": cluster,
         "phases": [*phases.as_list(), *result.phases],
         **result.details,

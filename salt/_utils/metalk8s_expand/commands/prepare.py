@@ -16,7 +16,7 @@ from metalk8s_expand.operations.expansion.planning.schema import PreviewData
 from metalk8s_expand.operations.expansion.request import ExpandRequest
 from metalk8s_expand.operations.preflight import hosts as preflight_hosts
 from metalk8s_expand.operations.preparation import planner, workflow
-from metalk8s_expand.operations.preparation.options import PrepareOptions, build_resume_command
+from metalk8s_expand.operations.preparation.options import PrepareOptions
 from metalk8s_expand.operations.preparation.render import render_dry_run, render_plan
 from metalk8s_expand.platform.errors import ExpandError
 from metalk8s_expand.platform.hints import Command, Hint, build_command
@@ -53,9 +53,9 @@ class Prepare:
     def title(self) -> str:
         return f"prepare {self.request.selection}"
 
-    @property
-    def resume_command(self) -> Command:
-        return build_resume_command(self.request, self.options)
+    def build_command(self, **overrides: object) -> Command:
+        arguments = collect_arguments(self.request.options, self.options, **overrides)
+        return build_command("prepare", **self.request.selection.arguments(), **arguments)
 
     @property
     def no_terminal_hint(self) -> Hint:

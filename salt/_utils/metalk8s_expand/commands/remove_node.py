@@ -55,9 +55,8 @@ class RemoveNode:
     def title(self) -> str:
         return f"remove_node {Selection(self.request.names)}"
 
-    @property
-    def resume_command(self) -> Command:
-        return self.request.build_command(wait_s=self.options.wait_s, confirm=False)
+    def build_command(self, **overrides: object) -> Command:
+        return self.request.build_command(**{"wait_s": self.options.wait_s, **overrides})
 
     @property
     def no_terminal_hint(self) -> Hint:

@@ -95,9 +95,8 @@ class ReplaceNode:
         new = "" if self.request.keeps_name else f" new={self.request.new}"
         return f"replace_node {self.request.old}{new}"
 
-    @property
-    def resume_command(self) -> Command:
-        return self.request.build_command(confirm=False)
+    def build_command(self, **overrides: object) -> Command:
+        return self.request.build_command(**overrides)
 
     @property
     def no_terminal_hint(self) -> Hint:

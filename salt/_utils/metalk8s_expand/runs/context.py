@@ -15,7 +15,7 @@ from metalk8s_expand.platform import tracebacks
 from metalk8s_expand.platform.child_process import forbid_forks
 from metalk8s_expand.platform.clock import Clock, TickingClock
 from metalk8s_expand.platform.errors import ExpandError, StoppedError
-from metalk8s_expand.platform.hints import Hint, Text
+from metalk8s_expand.platform.hints import Command, Hint, Text
 from metalk8s_expand.platform.problems import Problem
 from metalk8s_expand.platform.sanitize import escape_control_chars
 from metalk8s_expand.platform.signals import SignalFlag
@@ -42,6 +42,9 @@ class RunContext:
     journal: JournalWriter
     # Returns the signal or user that requested a stop, or an empty string if there is no request.
     stop_requested: Callable[[], str]
+    # Returns the command that repeats this run's request, with its nodes and options. Keyword
+    # arguments override options of that command, as in ``build_command(probe=False)``.
+    build_command: Callable[..., Command]
     signal: SignalFlag = field(default_factory=SignalFlag)
     # The nodes on which a job of an earlier run is still running, with a description of that job.
     # ``kill_jobs`` updates it, for all later operations of the run.

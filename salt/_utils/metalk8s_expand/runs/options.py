@@ -13,6 +13,7 @@ import re
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import MISSING, Field, dataclass, field, fields
 from functools import partial
+from itertools import chain
 from typing import Any, TypeVar
 
 from metalk8s_expand.cluster.config.arguments import parse_all, parse_seconds, validate_flags
@@ -82,14 +83,14 @@ def parse_options(declaration: Callable[..., T], arguments: Mapping[str, object]
     return declaration(**{entry.name: value for entry, value in zip(declared, values, strict=True)})
 
 
-def collect_arguments(options: object, **overrides: object) -> dict[str, object]:
+def collect_arguments(*options: object, **overrides: object) -> dict[str, object]:
     """Return the arguments with which a suggested command repeats these options.
 
     ``overrides`` set options, even those that are not suggested. Defaults are omitted.
     """
     defaults = {}
     arguments = {}
-    for entry, value in _flatten(options):
+    for entry, value in chain.from_iterable(map(_flatten, options)):
         defaults[entry.name] = entry.default
         if _get_option(entry).is_suggested and value != entry.default:
             arguments[entry.name] = value

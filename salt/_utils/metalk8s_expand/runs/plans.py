@@ -46,18 +46,22 @@ def compute_digest(content: Mapping[str, Any]) -> str:
 
 
 def build_rejection(
-    plan_command: Text, error_class: type[ExpandError], node: str, problems: Sequence[Problem]
+    plan_command: Text,
+    error_class: type[ExpandError],
+    node: str,
+    problems: Sequence[Problem],
+    hint: Hint | None = None,
 ) -> ExpandError:
     """Build the error for a command that cannot add or remove any node because of ``problems``.
 
-    ``plan_command`` is the command line that prints the plan. The error's hint suggests it.
+    ``plan_command`` is the command line that prints the plan. The default hint suggests it.
     """
     return error_class(
         "the plan is refused, so nothing was started",
         code="plan-rejected",
         node=node,
         problems=problems,
-        hint=build_rejection_hint(plan_command),
+        hint=hint or build_rejection_hint(plan_command),
     )
 
 

@@ -12,7 +12,7 @@ from metalk8s_expand.cluster.config import arguments, settings
 from metalk8s_expand.operations.expansion.options import (
     ExpandOptions,
     build_apply_command,
-    build_resume_command,
+    build_expand_command,
 )
 from metalk8s_expand.operations.expansion.request import (
     ExpandRequest,
@@ -79,7 +79,7 @@ W_9 = {"profile": "worker", "address": "192.0.2.9"}
 def test_command_resumes_the_request_with_its_options(
     asked: ExpandRequest, options: dict[str, Any], words: str
 ) -> None:
-    assert build_resume_command(asked, parse_options(ExpandOptions, options)).text == words
+    assert build_expand_command(asked, parse_options(ExpandOptions, options)).text == words
 
 
 def test_request_is_applied_to_the_declaration() -> None:
@@ -247,7 +247,7 @@ def test_new_option_is_validated_and_suggested():
         extra: bool = False
 
     options = parse_options(Extended, {"extra": True})
-    assert build_resume_command(ExpandRequest(), options).text.endswith(" extra=True")
+    assert build_expand_command(ExpandRequest(), options).text.endswith(" extra=True")
     assert build_apply_command("a" * 64, options).text.endswith(" extra=True")
     with pytest.raises(SettingsError):
         parse_options(Extended, {"extra": "no"})
@@ -259,7 +259,7 @@ def test_resume_command_calls_add_node_if_it_has_the_option(name):
         return declaration(**{name: True}) if hasattr(declaration, name) else declaration()
 
     request = replace(build_single_node_request("w-1"), options=build(PlanOptions))
-    command = build_resume_command(request, build(ExpandOptions)).text
+    command = build_expand_command(request, build(ExpandOptions)).text
 
     parameters = inspect.signature(load_runner({}, None).add_node).parameters
     assert (".add_node " in command) == (name in parameters)

@@ -36,7 +36,9 @@ class Chain:
     actions: tuple
     options = RunOptions()
     title = "chain"
-    resume_command = build_command("expand")
+
+    def build_command(self, **overrides):
+        return build_command("expand")
 
     def read_settings(self, ctx):
         return ctx.settings()

@@ -65,7 +65,7 @@ def test_long_pause_holds_up_neither_the_lock_nor_the_journal_nor_other_nodes(cl
 )
 @mock.patch("metalk8s_expand.platform.salt.states.orchestrations.RunnerJob", None)
 def test_fork_is_rejected_while_the_lock_is_kept_alive(cluster, clock, fork):
-    run = RunContext(cluster.context, clock, None, FakeLock(clock), None, str)
+    run = RunContext(cluster.context, clock, None, FakeLock(clock), None, str, None)
     with run.keep_alive():
         with run.keep_alive(interruptible=True):
             pass

@@ -35,9 +35,11 @@ def build_apply_command(digest: str, options: ExpandOptions) -> Command:
     return build_command("expand", plan=digest[:SHORT_DIGEST_LENGTH], **collect_arguments(options))
 
 
-def build_resume_command(request: ExpandRequest, options: ExpandOptions) -> Command:
-    """Return the command that resumes this run. ``confirm`` is up to whoever runs it."""
-    arguments = collect_arguments(request.options) | collect_arguments(options, confirm=False)
+def build_expand_command(
+    request: ExpandRequest, options: ExpandOptions, **overrides: object
+) -> Command:
+    """Return the command that repeats a request. ``overrides`` add or replace options."""
+    arguments = collect_arguments(request.options, options, **overrides)
     batch_arguments = {name: arguments.pop(name, None) for name in _BATCH_ARGUMENTS}
     is_batch = any(value is not None for value in batch_arguments.values())
 

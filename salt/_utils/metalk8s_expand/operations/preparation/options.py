@@ -1,12 +1,10 @@
-"""The options of ``prepare``, and the commands that repeat them."""
+"""The options of ``prepare``."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
-from metalk8s_expand.operations.expansion.request import ExpandRequest
-from metalk8s_expand.platform.hints import Command, build_command
-from metalk8s_expand.runs.options import RunOptions, collect_arguments, option, parse_digest
+from metalk8s_expand.runs.options import RunOptions, option, parse_digest
 
 
 @dataclass(frozen=True)
@@ -15,8 +13,3 @@ class PrepareOptions(RunOptions):
 
     skip_failed: bool = False
     plan: str | None = option(None, parse_digest, is_suggested=False)
-
-
-def build_resume_command(request: ExpandRequest, options: PrepareOptions) -> Command:
-    arguments = collect_arguments(request.options) | collect_arguments(options, confirm=False)
-    return build_command("prepare", **request.selection.arguments(), **arguments)

@@ -38,6 +38,7 @@ from metalk8s_expand.platform.errors import (
     SettingsError,
     UnreachableError,
 )
+from metalk8s_expand.platform.hints import Command
 from metalk8s_expand.platform.kubernetes.client import NODES_PATH
 from metalk8s_expand.platform.salt.saltenv import PREPARATION
 from metalk8s_expand.runs.context import RunContext
@@ -103,6 +104,7 @@ class Setting:
             self.lock,  # type: ignore[arg-type]
             self.journal,  # type: ignore[arg-type]
             lambda: self.asked,
+            lambda **options: Command(f"expand {options}"),
         )
         self.expansion = Expansion(
             run,

@@ -379,13 +379,13 @@ class Plan:
         names = [plan.name for plan in rejected]
         blockers = [plan.blocker for plan in rejected if plan.blocker]
         error_class = SettingsError if is_only_misdeclared else ConflictError
-        error = build_rejection(self.preview_command, error_class, ", ".join(names), blockers)
+        hint = None
         if all(blocker.code == REDEPLOY_REQUIRED_CODE for blocker in blockers):
             command = rejected[0].node.command(redeploy=True)
             if len(names) > 1:
                 command = build_command("expand", ",".join(names), redeploy=True)
-            error.hint = Hint("add the roles: ", command)
-        return error
+            hint = Hint("add the roles: ", command)
+        return build_rejection(self.preview_command, error_class, ", ".join(names), blockers, hint)
 
     @property
     def digest(self) -> str:
