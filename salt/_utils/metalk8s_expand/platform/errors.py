@@ -7,10 +7,10 @@ from dataclasses import dataclass
 from typing import Any, ClassVar, TypedDict
 
 from metalk8s_expand.platform.hints import (
+    RUNNER_PREFIX,
     Command,
     Hint,
     Text,
-    build_command,
     join_hints,
     serialize_commands,
 )
@@ -26,7 +26,7 @@ from metalk8s_expand.platform.sanitize import (
 # The hint for unexpected errors.
 INTERNAL_HINT = Hint(
     "this is a bug, so please see 'Report a bug' in docs/recover.md, and send the output of: ",
-    Command(f"{build_command('report').text} --out=json"),
+    Command(f"{RUNNER_PREFIX}report --out=json"),
 )
 MAX_MESSAGE_LENGTH = 8_000
 # The same mistake can occur in a thousand nodes. An error lists this many and counts the rest.

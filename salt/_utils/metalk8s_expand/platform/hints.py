@@ -10,8 +10,8 @@ from __future__ import annotations
 import json
 import re
 import shlex
-from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field
 from decimal import Decimal
 from typing import Protocol
 
@@ -43,6 +43,10 @@ class Command:
     """A command line that is ready to be pasted into a shell."""
 
     text: str
+    # What ``build_command`` was given. Empty for any other command, and after a trip through JSON.
+    function: str = field(default="", compare=False)
+    args: tuple[object, ...] = field(default=(), compare=False)
+    kwargs: Mapping[str, object] = field(default_factory=dict, compare=False)
 
     def __str__(self) -> str:
         return self.text
@@ -80,11 +84,13 @@ class Hint:
         Limits and secrets apply to the text as a whole. A command that is no longer in the text is
         dropped, so that it cannot reveal what was removed.
         """
-        return load_hint(function(self.text), [function(command.text) for command in self.commands])
+        texts = {each: function(each.text) for each in self.commands}
+        commands = [each if text == each.text else Command(text) for each, text in texts.items()]
+        return Hint(*_split_at_commands(function(self.text), commands))
 
     def split_at_commands(self) -> list[str | Command]:
         """Return the commands and the text around them, in reading order."""
-        return _split_at_commands(self.text, serialize_commands(self))
+        return _split_at_commands(self.text, self.commands)
 
 
 # A plain string suggests no command.
@@ -110,17 +116,16 @@ def load_hint(text: str | None, commands: Iterable[str] | None) -> Hint:
 
     Data that an earlier release stored has no commands.
     """
-    return Hint(*_split_at_commands(text or "", commands or ()))
+    return Hint(*_split_at_commands(text or "", map(Command, commands or ())))
 
 
-def _split_at_commands(text: str, commands: Iterable[str]) -> list[str | Command]:
-    present = [command for command in commands if command and command in text]
+def _split_at_commands(text: str, commands: Iterable[Command]) -> list[str | Command]:
+    present = {each.text: each for each in commands if each.text and each.text in text}
     if not present:
         return [text]
     # One command can be the start of another, so the longest has to match first.
-    present.sort(key=len, reverse=True)
-    pieces = re.split(f"({'|'.join(map(re.escape, present))})", text)
-    return [Command(piece) if piece in present else piece for piece in pieces]
+    pattern = "|".join(map(re.escape, sorted(present, key=len, reverse=True)))
+    return [present.get(piece, piece) for piece in re.split(f"({pattern})", text)]
 
 
 def chain_commands(*commands: Command) -> Command:
@@ -139,7 +144,8 @@ def build_command(function: str, *args: object, **kwargs: object) -> Command:
     for name, value in kwargs.items():
         if value is not None:
             words.append(f"{name}={_format_yaml_value(value)}")
-    return Command(" ".join([RUNNER_PREFIX + function, *map(_quote_for_shell, words)]))
+    text = " ".join([RUNNER_PREFIX + function, *map(_quote_for_shell, words)])
+    return Command(text, function, args, kwargs)
 
 
 def _quote_for_shell(word: str) -> str:

@@ -87,8 +87,8 @@ class Problem:
         if not whole.text.startswith(prefix):
             prefix = ""
         node = None if self.node is None else function(self.node)
-        message = load_hint(whole.text.removeprefix(prefix), serialize_commands(whole))
-        return Problem(self.code, message, node, prefix)
+        start, *rest = whole.split_at_commands()
+        return Problem(self.code, Hint(str(start).removeprefix(prefix), *rest), node, prefix)
 
     def as_dict(self) -> ProblemData:
         return {
