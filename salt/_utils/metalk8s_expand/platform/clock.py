@@ -91,9 +91,12 @@ class Wait:
     timeout: float
     # The seconds between two attempts, or a function that returns them.
     interval: float | Callable[[], float] = 0.5
-    # The next five fields describe the error that is raised on timeout.
+    # The next six fields describe the error that is raised on timeout.
     node: str | None = None
-    hint: Text | None = None
+    # A function receives the error's problems.
+    hint: Text | Callable[[Sequence[Problem]], Text | None] | None = None
+    # Turns the last reasons into the error's problems. It may make requests too costly to poll.
+    explain: Callable[[Sequence[Problem]], Sequence[Problem]] = tuple
     log: Text | None = None
     error: type[ExpandError] = DeadlineError
     code: str | None = None
@@ -131,13 +134,16 @@ def poll(wait: Wait, attempt: Callable[[], Result | Pending], clock: Clock) -> T
             progressed_at = now
         elapsed = now - progressed_at
         if elapsed >= wait.timeout:
-            raise result.error or wait.error(
+            if result.error:
+                raise result.error
+            problems = wait.explain(result.reasons)
+            raise wait.error(
                 f"waited {now - started:.0f} s for {wait.what}",
                 code=wait.code,
                 node=wait.node,
-                hint=wait.hint,
+                hint=wait.hint(problems) if callable(wait.hint) else wait.hint,
                 log=wait.log,
-                problems=result.reasons,
+                problems=problems,
             )
         pause = wait.interval() if callable(wait.interval) else wait.interval
         # The last attempt happens at the deadline, not after it.

@@ -148,6 +148,15 @@ def _serialize_problem_details(problem: InvalidField | Problem) -> ProblemData:
     return to_problem(problem).as_dict()
 
 
+def _format_prefix(node: str | None) -> str:
+    return f"node {node}: " if node else ""
+
+
+def _format_details(job: str | None, log: Text | None) -> list[Hint]:
+    """Return a labeled line for each of the job ID and the log, if set."""
+    return [Hint(label, value) for label, value in (("job: ", job), ("log: ", log)) if value]
+
+
 class ExpandError(Exception):
     """The base class of all errors. The message says what was attempted and what went wrong."""
 
@@ -158,8 +167,6 @@ class ExpandError(Exception):
     code: str = "internal-error"
     # Whether the same call may succeed later, without any action by the operator.
     retry: bool = False
-    # Why a connection failed; see UnreachableError.
-    cause: str | None = None
     # Whether a stored report has this error.
     is_reported = False
 
@@ -174,6 +181,7 @@ class ExpandError(Exception):
         problems: Sequence[InvalidField | Problem] = (),
         job: str | None = None,
         retry: bool | None = None,
+        cause: str | None = None,
     ) -> None:
         # The message together with the commands in it.
         self.headline = Hint(message).transform(lambda text: sanitize(text, MAX_MESSAGE_LENGTH))
@@ -184,17 +192,22 @@ class ExpandError(Exception):
         self.log = None if log is None else Hint(log)
         self.problems = tuple(_sanitize_problem(problem) for problem in problems)
         self.job = job
+        # The reason in machine-readable form, such as why a connection failed.
+        self.cause = cause
         if code is not None:
             self.code = code
         if retry is not None:
             self.retry = retry
 
     def __str__(self) -> str:
-        lines = [f"{self._prefix}{self.message}"]
+        return self._format(self.node, self.job, self.log)
+
+    def _format(self, node: str | None, job: str | None, log: Text | None) -> str:
+        lines = [f"{_format_prefix(node)}{self.message}"]
         lines += [f"  - {problem!s}" for problem in self.problems]
         if self.hint:
             lines.append(f"  do next: {self.hint!s}")
-        lines += [f"  {detail.text}" for detail in self._format_details()]
+        lines += [f"  {detail.text}" for detail in _format_details(job, log)]
         return "\n".join(lines)
 
     @property
@@ -206,20 +219,17 @@ class ExpandError(Exception):
     def as_problem(self) -> Problem:
         """Return the whole error as a one-line message, to include in another error or a note."""
         # The label "do next" belongs to the error that contains this one.
-        message = join_hints([self.summary, self.hint, *self._format_details()])
-        return Problem(self.code, message, self.node, self._prefix)
+        message = join_hints([self.summary, self.hint, *_format_details(self.job, self.log)])
+        return Problem(self.code, message, self.node, _format_prefix(self.node))
 
-    @property
-    def _prefix(self) -> str:
-        """Return ``node NAME: `` if the error is about a node, or else an empty string."""
-        return f"node {self.node}: " if self.node else ""
+    def as_dict(
+        self, node: str | None = None, job: str | None = None, log: Text | None = None
+    ) -> ErrorData:
+        """Serialize the error, with the context that a report has.
 
-    def _format_details(self) -> list[Hint]:
-        """Return a labeled line for each of the job ID and the log, if set."""
-        details: dict[str, Text | None] = {"job": self.job, "log": self.log}
-        return [Hint(f"{label}: ", value) for label, value in details.items() if value]
-
-    def as_dict(self) -> ErrorData:
+        ``node`` and ``job`` apply unless the error has its own. ``log`` replaces the error's.
+        """
+        node, job, log = self.node or node, self.job or job, log or self.log
         return {
             "type": type(self).__name__,
             "code": self.code,
@@ -227,17 +237,17 @@ class ExpandError(Exception):
             "retry": self.retry,
             "cause": self.cause,
             "message": self.message,
-            "node": self.node,
+            "node": node,
             "hint": None if self.hint is None else str(self.hint),
-            "log": None if self.log is None else str(self.log),
-            "commands": serialize_commands(self.headline, self.hint, self.log),
-            "job": self.job,
+            "log": None if log is None else str(log),
+            "commands": serialize_commands(self.headline, self.hint, log),
+            "job": job,
             "problems": [
                 problem.as_dict() if isinstance(problem, InvalidField) else str(problem)
                 for problem in self.problems
             ],
             "problem_details": [_serialize_problem_details(problem) for problem in self.problems],
-            "text": str(self),
+            "text": self._format(node, job, log),
         }
 
 
@@ -284,18 +294,11 @@ class PreflightError(ExpandError):
 
 
 class UnreachableError(ExpandError):
-    """A host, etcd or the API server did not respond, or rejected the credentials.
-
-    ``cause`` gives the reason in machine-readable form.
-    """
+    """A host, etcd or the API server did not respond, or rejected the credentials."""
 
     retcode = 4
     code = "unreachable"
     retry = True
-
-    def __init__(self, message: Text, *, cause: str | None = None, **kwargs: Any) -> None:
-        super().__init__(message, **kwargs)
-        self.cause = cause
 
 
 class ConflictError(ExpandError):

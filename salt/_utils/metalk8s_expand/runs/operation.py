@@ -15,6 +15,7 @@ from metalk8s_expand.platform.clock import Task
 from metalk8s_expand.platform.errors import (
     INTERNAL_HINT,
     DeployError,
+    ErrorData,
     ExpandError,
     LockedError,
     StoppedError,
@@ -34,14 +35,11 @@ STOPPED_NOTE = "the run was stopped, so its final checks were skipped"
 
 
 def build_node_error(node: str, error: Exception) -> ExpandError:
-    """Convert an exception from a node's step into an error for the report."""
-    if not isinstance(error, ExpandError):
-        log.error("node %s: unexpected %s", node, type(error).__name__, exc_info=error)
-        error = ExpandError(tracebacks.record(error), hint=INTERNAL_HINT)
-    error.node = error.node or node
-    # The ``logs`` command saves the operator from searching the logs on the node.
-    error.log = join_hints([build_command("logs", node), error.log or MASTER_LOG])
-    return error
+    """Return the error with which an exception ends a node's steps."""
+    if isinstance(error, ExpandError):
+        return error
+    log.error("node %s: unexpected %s", node, type(error).__name__, exc_info=error)
+    return ExpandError(tracebacks.record(error), hint=INTERNAL_HINT)
 
 
 @dataclass
@@ -179,11 +177,19 @@ class Operation:
             name=name,
             steps=tuple(self.steps.get(name, ())),
             ok=error is None and name not in self.skipped,
-            error=None if error is None else error.as_dict(),
+            error=None if error is None else self._serialize_error(name, error),
             skipped=self.skipped.get(name),
             undone=tuple(self.rolled_back.get(name, ())),
             state=self.states.get(name),
         )
+
+    def _serialize_error(self, name: str, error: ExpandError) -> ErrorData:
+        """Report an error with its node, the job of the failed step, and where to find the logs."""
+        failed = [step.name for step in self.steps.get(name, ()) if not step.ok]
+        job = self.jobs.get((name, failed[-1])) if failed else None
+        # The ``logs`` command saves the operator from searching the logs on the node.
+        logs = join_hints([build_command("logs", name), error.log or MASTER_LOG])
+        return error.as_dict(name, job, logs)
 
     def build_report(self, nodes: Sequence[NodeReport], stopped: bool = False) -> Report:
         """Build the report of the run from the reports of its nodes.

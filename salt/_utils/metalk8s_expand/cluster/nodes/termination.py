@@ -6,6 +6,8 @@ finalizer is removed, so nothing is deployed to it and it is never reported as h
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.platform.console.names import format_first_names
@@ -82,18 +84,21 @@ def ensure_not_terminating(
 
 
 def build_error(
-    node_obj: NodeObject, operation: str, declared: NodeSpec | None = None
+    node_obj: NodeObject,
+    operation: str,
+    declared: NodeSpec | None = None,
+    problems: Sequence[Problem] = (),
 ) -> ConflictError:
     """Build the error for an operation that is rejected because the Node is terminating."""
-    error = ConflictError(
+    return ConflictError(
         f"cannot {operation} the node: {describe(node_obj).text}",
         code="node-terminating",
         node=get_name(node_obj),
         hint=build_hint(node_obj, declared),
+        problems=problems,
         retry=False,
+        cause=CAUSE,
     )
-    error.cause = CAUSE
-    return error
 
 
 def is_cause_of(error: ExpandError | None) -> bool:

@@ -6,8 +6,9 @@ The rules themselves are in ``nodes.health``, ``nodes.member_health`` and ``etcd
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd import members as etcd_members
@@ -243,7 +244,7 @@ def wait_until_healthy(
     seconds.
     """
     watch = watch_kubelet(cluster.kube, node.name, renewed)
-    return _wait_for_node(
+    return wait_until(
         _build_wait("the node to match its declaration", timeout, node.name),
         lambda: find_node_problems(cluster, node) + watch.find_problems(node.name),
         clock,
@@ -257,7 +258,7 @@ def wait_until_running(cluster: ClusterContext, name: str, timeout: float, clock
     seconds. Raises DeployError with the remaining problems after ``timeout`` seconds.
     """
     watch = watch_kubelet(cluster.kube, name)
-    return _wait_for_node(
+    return wait_until(
         _build_wait("the node to become healthy", timeout, name),
         lambda: find_running_problems(cluster, name) + watch.find_problems(name),
         clock,
@@ -357,10 +358,9 @@ def find_etcd_problems(etcd: Etcd, members: Sequence[Member] | None = None) -> l
     return quorum.find_health_problems(members)
 
 
-def choose_hint(name: str, problems: Iterable[object]) -> Hint | None:
+def choose_hint(name: str, problems: Iterable[Problem]) -> Hint | None:
     """Return a hint for the first of a node's health problems that has any, or None."""
-    codes = [problem.code for problem in problems if isinstance(problem, Problem)]
-    for code in codes:
+    for code in (problem.code for problem in problems):
         if code in KUBELET_CODES:
             return Hint(
                 f"to see why, run as root on {name}: ",
@@ -377,22 +377,12 @@ def choose_hint(name: str, problems: Iterable[object]) -> Hint | None:
     return None
 
 
-def _wait_for_node(
-    wait: Wait, find_problems: Callable[[], Sequence[Problem]], clock: Clock
-) -> float:
-    """Wait until a node has no problems. On timeout, the hint is that of a remaining problem."""
-    try:
-        return wait_until(wait, find_problems, clock)
-    except DeployError as error:
-        error.hint = error.hint or choose_hint(str(wait.node), error.problems)
-        raise
-
-
 def _build_wait(what: str, timeout: float, node_name: str) -> Wait:
     return Wait(
         what,
         timeout,
         node=node_name,
+        hint=partial(choose_hint, node_name),
         log=LOG_LOCATION,
         error=DeployError,
         code="node-unhealthy",

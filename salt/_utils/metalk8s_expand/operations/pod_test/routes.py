@@ -36,6 +36,7 @@ ROUTE_TIMEOUT_S = 60.0
 MAX_CACHE_AGE_S = 15.0
 # Besides the tested node and any one peer, this leaves at least two.
 MAX_CONTROLS = 4
+MISSING_CODE = "pod-route-missing"
 
 
 @dataclass(frozen=True)
@@ -194,7 +195,7 @@ class RouteCheck:
 
 def describe_missing(name: str, peers: Sequence[str]) -> Problem:
     message = f"{name} has no route to the Pods of {format_names(peers)}"
-    return Problem("pod-route-missing", message, name)
+    return Problem(MISSING_CODE, message, name)
 
 
 def _compare(

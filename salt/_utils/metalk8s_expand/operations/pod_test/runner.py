@@ -247,11 +247,11 @@ class PodTest:
                 ),
                 retry=True,
             )
-        yield from self._wait_for_admission(name)
-        return (yield from self._test_with_peers(name, peers))
+        rejection = yield from self._wait_for_admission(name)
+        return rejection or (yield from self._test_with_peers(name, peers))
 
-    def _wait_for_admission(self, name: str) -> Task[None]:
-        """Set up the namespace. Raise the API's error if it does not accept a test Pod."""
+    def _wait_for_admission(self, name: str) -> NodeTest:
+        """Set up the namespace. The test is inconclusive if the API does not accept a test Pod."""
         kube = self._kube
         if self._namespace_deadline is None:
             timeout = 0.0
@@ -269,9 +269,10 @@ class PodTest:
             except UnreachableError as error:
                 if self._clock.monotonic() >= self._namespace_deadline:
                     # MetalK8s's deployment may have killed the controller manager.
-                    error.retry = error.retry or "serviceaccount" in error.message
-                    raise
+                    retry = error.retry or "serviceaccount" in error.message
+                    return _build_inconclusive(name, [error.summary], retry, error.hint)
                 yield POLL_INTERVAL_S
+        return None
 
     def _test_with_peers(self, name: str, peers: Sequence[str]) -> NodeTest:
         with self._run_pair(name, peers[0]) as first:

@@ -212,11 +212,17 @@ def apply_action(
         response = cast(
             "ChangeResponse", run_action(cluster, settings, node, mode, epoch, identity)
         )
-    except ExpandError as error:
-        error.hint = join_hints(
-            ["make the host reachable and run the same command again", error.hint]
-        )
-        raise
+    except UnreachableError as error:
+        raise UnreachableError(
+            Hint(f"cannot {_ACTIONS[mode]}: ", error.headline),
+            code=error.code,
+            node=node.name,
+            problems=error.problems,
+            hint=join_hints(["make the host reachable and run the same command again", error.hint]),
+            log=error.log,
+            retry=error.retry,
+            cause=error.cause,
+        ) from error
     if response["refused"]:
         raise ConflictError(
             f"the host rejected the request to {_ACTIONS[mode]}: {response['refused']}",

@@ -13,6 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
+from weakref import WeakSet
 
 from metalk8s_expand.platform import tracebacks
 from metalk8s_expand.platform.errors import ExpandError
@@ -28,6 +29,9 @@ log = logging.getLogger(__name__)
 
 MAX_STORED_ATTEMPTS = 20
 MAX_LISTED_ATTEMPTS = 3
+
+# An error that a run has saved passes the runner's boundary too, which knows less about it.
+_saved_errors: WeakSet[ExpandError] = WeakSet()
 
 
 @dataclass
@@ -65,6 +69,7 @@ class Attempt:
             if (earlier.get("attempt"), code) == (self.title, error.code):
                 _delete(path)
         self._write({**self._describe(error, now), "tracebacks": tracebacks.take()})
+        _saved_errors.add(error)
         error.is_reported = True
 
     def discard(self) -> None:
@@ -107,6 +112,10 @@ class Attempt:
             )
         except OSError as error:
             log.warning("the report of %s was not written: %s", self.title, error)
+
+
+def is_saved(error: ExpandError) -> bool:
+    return error in _saved_errors
 
 
 def index_latest(opts: Mapping[str, Any], max_runs: int) -> dict[str, Path]:

@@ -9,7 +9,7 @@ import http.client
 import json
 import logging
 import ssl
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from ipaddress import IPv4Address, IPv6Address, ip_network
 from typing import Any, cast
 from urllib.parse import quote
@@ -18,12 +18,12 @@ from metalk8s_expand.cluster.nodes import health
 from metalk8s_expand.cluster.nodes.node_addresses import get_pod_cidr
 from metalk8s_expand.cluster.nodes.pod_routes import FLANNEL_PREFIX
 from metalk8s_expand.platform.clock import Clock, Wait, wait_until
-from metalk8s_expand.platform.errors import DeadlineError, DeployError, UnreachableError
+from metalk8s_expand.platform.errors import DeployError, UnreachableError
 from metalk8s_expand.platform.hints import Command, Hint
 from metalk8s_expand.platform.kubernetes.metadata import get_annotations
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.parsing.addresses import join_host_port
-from metalk8s_expand.platform.problems import Problem, to_problem
+from metalk8s_expand.platform.problems import Problem, describe_node, to_problem
 from metalk8s_expand.platform.remote import reset_host
 from metalk8s_expand.platform.sanitize import sanitize
 
@@ -86,41 +86,34 @@ def wait_until_ready(
     A kubelet whose Node has no capacity yet rejects static Pods and never retries them. It reports
     the capacity before it reports Ready, so static Pods are safe to start after this wait.
     """
-    is_api_reachable = False
 
     def find_problems() -> list[Problem]:
-        nonlocal is_api_reachable
-        # If the request raises an error, the wait continues with this value.
-        is_api_reachable = False
         node_obj = read(name)
-        is_api_reachable = True
         if node_obj is None:
-            return [to_problem(f"Node {name} is not registered")]
+            return [describe_node("node-not-registered", name, "is not registered")]
         return health.find_ready_problems(node_obj)
+
+    def choose_hint(problems: Sequence[Problem]) -> Hint:
+        if problems[0].node:
+            command = Command("journalctl --unit kubelet --lines 30")
+            return Hint(f"to see why, run as root on {name}: ", command)
+        # The problem is not about the Node, so the request for it has failed.
+        return Hint(
+            f"allow TCP 6443 from {name} to the API servers; if nothing blocks it, read the log"
+            f" of the local API proxy, as root on {name}: ",
+            Command("journalctl --unit apiserver-proxy --lines 30"),
+        )
 
     wait = Wait(
         "the kubelet to report Ready",
         timeout_s,
         interval=0.2,
         node=name,
-        hint=Hint(
-            f"to see why, run as root on {name}: ", Command("journalctl --unit kubelet --lines 30")
-        ),
-        log=Hint(Command("journalctl --unit kubelet"), " on the node"),
+        hint=choose_hint,
         code="node-not-ready",
     )
     log.debug("Waiting up to %s s for Node %r to be Ready", timeout_s, name)
-    try:
-        wait_until(wait, find_problems, clock)
-    except DeadlineError as error:
-        if not is_api_reachable:
-            error.hint = Hint(
-                f"allow TCP 6443 from {name} to the API servers; if nothing blocks it, read the log"
-                f" of the local API proxy, as root on {name}: ",
-                Command("journalctl --unit apiserver-proxy --lines 30"),
-            )
-            error.log = None
-        raise
+    wait_until(wait, find_problems, clock)
 
 
 def remove_stale_pod_network(

@@ -37,7 +37,6 @@ from metalk8s_expand.platform.hints import Command, Hint, join_hints
 from metalk8s_expand.platform.problems import Problem, label_with_node, to_problem
 from metalk8s_expand.platform.salt.saltenv import format_saltenv
 from metalk8s_expand.platform.salt.states import orchestration_result
-from metalk8s_expand.platform.sanitize import sanitize
 from metalk8s_expand.runs.orphaned_jobs import JobWatch, kill_orchestration
 from metalk8s_expand.runs.output.events import StepState
 from metalk8s_expand.runs.output.wait_notice import WaitNotice
@@ -131,8 +130,7 @@ def _run_on_same_boot(
             was_delayed = master_retries < MAX_MASTER_RETRIES and (
                 yield from _recover_from_master_delay(expansion, node, step, result, deadline)
             )
-        except ExpandError as error:
-            error.job = job
+        except ExpandError:
             _record_states(expansion, node, step, result, started_at, no_ops)
             raise
         if was_delayed:
@@ -146,7 +144,7 @@ def _run_on_same_boot(
 
     _record_states(expansion, node, step, result, started_at, no_ops)
     if problems:
-        _raise_if_terminating(expansion, node, step, problems, job)
+        _raise_if_terminating(expansion, node, step, problems)
         traits = expansion.plans[node.name].traits
         explanation = explain_failure(result, node.name, job, traits.failure_rules)
         hint = explanation.hint
@@ -229,7 +227,6 @@ def _wait_for_result(
         return (yield from hosts.run_while_up(node.name, step, wait()))
     except DeployError as error:
         if error.code in (HOST_DOWN_CODE, HOST_REBOOTED_CODE):
-            error.job = job
             # It would wait minutes for a job that the minion has lost, and hold up what follows.
             kill_orchestration(expansion.run, node.name, job)
         raise
@@ -452,7 +449,7 @@ def _record_tolerated_failures(
 
 
 def _raise_if_terminating(
-    expansion: Expansion, node: NodeSpec, step: str, problems: Sequence[Problem], job: str
+    expansion: Expansion, node: NodeSpec, step: str, problems: Sequence[Problem]
 ) -> None:
     """Raise ConflictError if the Node of a failed job is terminating, since no retry can work."""
     try:
@@ -461,7 +458,4 @@ def _raise_if_terminating(
         # The failed deployment may have taken the API down. Its own error is more useful then.
         return
     if node_obj is not None and termination.is_terminating(node_obj):
-        error = termination.build_error(node_obj, step, node)
-        error.problems = tuple(problem.transform(sanitize) for problem in problems)
-        error.job = job
-        raise error
+        raise termination.build_error(node_obj, step, node, problems)

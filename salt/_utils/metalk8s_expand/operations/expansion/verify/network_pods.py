@@ -7,27 +7,25 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
-from typing import TypeVar
 
 from metalk8s_expand.cluster.nodes import health
 from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.operations.expansion.deferred import daemon_sets, rejected_pods
-from metalk8s_expand.platform.errors import DeployError, UnreachableError
+from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.hints import Command, Hint
 from metalk8s_expand.platform.kubernetes.client import Kube, read_if_allowed
 from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE, get_labels, get_name
 from metalk8s_expand.platform.kubernetes.types import NodeObject, PodObject, PodTemplate
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.sanitize import sanitize
+from metalk8s_expand.runs.context import RunContext
 
 log = logging.getLogger(__name__)
 
-Other = TypeVar("Other")
-
 
 def add_problems(
-    known: Sequence[Other], kube: Kube, nodes: Sequence[NodeObject], now: float
-) -> list[Other | Problem]:
+    known: Sequence[Problem], kube: Kube, nodes: Sequence[NodeObject], now: float
+) -> list[Problem]:
     """Return ``known`` and the problems of these Nodes' Pods, which take at most four lists."""
     pods = verification.list_node_daemon_pods(kube, list(map(get_name, nodes)))
     # Another check may have reported the same Pods, without their reasons.
@@ -39,13 +37,14 @@ def add_problems(
     ]
 
 
-def explain_failure(error: DeployError, kube: Kube, name: str, now: float) -> None:
-    """Add the problems of a node's Pods to the error of its verification."""
+def explain(run: RunContext, name: str, problems: Sequence[Problem]) -> Sequence[Problem]:
+    """Return the problems of a node's failed verification, followed by those of its Pods."""
     try:
-        if node_obj := kube.node(name):
-            error.problems = tuple(add_problems(error.problems, kube, [node_obj], now))
+        if node_obj := run.cluster.kube.node(name):
+            return add_problems(problems, run.cluster.kube, [node_obj], run.clock.now())
     except UnreachableError as failure:
         log.warning("cannot read the network Pod of %s: %s", name, failure.summary)
+    return problems
 
 
 def _find_unready(kube: Kube, pods: Sequence[PodObject], now: float) -> list[Problem]:

@@ -28,7 +28,7 @@ from metalk8s_expand.platform.clock import (
     poll_problems,
 )
 from metalk8s_expand.platform.errors import DeployError, UnreachableError
-from metalk8s_expand.platform.hints import Hint
+from metalk8s_expand.platform.hints import Text
 from metalk8s_expand.platform.problems import Problem, label_with_node
 from metalk8s_expand.runs.output.wait_notice import WaitNotice, describe_problems
 from metalk8s_expand.runs.steps import StepName
@@ -39,8 +39,6 @@ VERIFY_TIMEOUT_S = 420.0
 POD_NETWORK_TIMEOUT_S = 120.0
 # A deployment may kill these components on all masters, unless that state is skipped.
 KILLED_COMPONENTS = ("kube-controller-manager",)
-# The errors that an unready or missing network Pod can cause.
-NETWORK_POD_SYMPTOMS = ("node-unhealthy", "pod-network-unavailable", "probe-failed")
 
 
 def verify_node(expansion: Expansion, node: NodeSpec) -> Task[None]:
@@ -52,22 +50,16 @@ def verify_node(expansion: Expansion, node: NodeSpec) -> Task[None]:
     The controller manager is not checked, because the deployment may just have killed it. The run
     waits for it once, at the end, so that it does not hold up the next node.
     """
-    task = _verify_and_explain(expansion, node)
+    task = _verify(expansion, node)
     if expansion.plans[node.name].has_step(StepName.DEPLOY):
         return expansion.hosts.run_while_up(node.name, StepName.VERIFY, task)
     return task
 
 
-def _verify_and_explain(expansion: Expansion, node: NodeSpec) -> Task[None]:
-    run = expansion.run
-    test = EarlyTest(partial(pod_verification.run_test, expansion, node.name), run.clock)
-    try:
-        with closing(test):
-            yield from _wait_until_healthy(expansion, node, test)
-    except DeployError as error:
-        if error.code in NETWORK_POD_SYMPTOMS:
-            network_pods.explain_failure(error, run.cluster.kube, node.name, run.clock.now())
-        raise
+def _verify(expansion: Expansion, node: NodeSpec) -> Task[None]:
+    test = EarlyTest(partial(pod_verification.run_test, expansion, node.name), expansion.run.clock)
+    with closing(test):
+        yield from _wait_until_healthy(expansion, node, test)
 
 
 def _wait_until_healthy(expansion: Expansion, node: NodeSpec, test: EarlyTest) -> Task[None]:
@@ -91,16 +83,15 @@ def _wait_until_healthy(expansion: Expansion, node: NodeSpec, test: EarlyTest) -
     wait = Wait(
         "the node to be healthy and match its declaration",
         VERIFY_TIMEOUT_S,
+        hint=lambda problems: (
+            node_plan.hint or verification.choose_hint(node.name, problems) or RETRY_HINT
+        ),
+        explain=partial(network_pods.explain, run, node.name),
         log=verification.LOG_LOCATION,
         error=DeployError,
         code="node-unhealthy",
     )
-    try:
-        yield from poll_problems(wait, notice.watch(find_problems), run.clock)
-    except DeployError as error:
-        hint = verification.choose_hint(node.name, error.problems)
-        error.hint = error.hint or Hint(node_plan.hint or hint or RETRY_HINT)
-        raise
+    yield from poll_problems(wait, notice.watch(find_problems), run.clock)
     if node_plan.enters_service:
         yield from kubelet_version.verify(run, node)
         yield from _wait_for_bgp(expansion, node, notice, bgp)
@@ -158,10 +149,22 @@ def _wait_for_pod_network(
             return [pod_network.describe_missing_report(node.name)]
         return pod_network.find_problems(node_obj)
 
+    def explain(problems: Sequence[Problem]) -> Sequence[Problem]:
+        with suppress(UnreachableError):
+            if missing := expansion.pod_test.routes.read_status(node.name).missing:
+                problems = [*problems, routes.describe_missing(node.name, missing)]
+        return network_pods.explain(expansion.run, node.name, problems)
+
+    def choose_hint(problems: Sequence[Problem]) -> Text:
+        if any(problem.code == routes.MISSING_CODE for problem in problems):
+            return expansion.pod_test.routes.build_hint(node.name)
+        return "repair its network Pod or workload plane, and run the same command again"
+
     wait = Wait(
         "the node to reach the Pods of the other nodes",
         POD_NETWORK_TIMEOUT_S,
-        hint="repair its network Pod or workload plane, and run the same command again",
+        hint=choose_hint,
+        explain=explain,
         log=verification.LOG_LOCATION,
         error=DeployError,
         code="pod-network-unavailable",
@@ -169,18 +172,10 @@ def _wait_for_pod_network(
     )
     try:
         yield from poll_problems(wait, notice.watch(find_problems), expansion.run.clock)
-    except DeployError as error:
+    except DeployError:
         # If the node has not reported at all, continue: the other checks may reveal why.
         if _has_pod_network_report(expansion, node):
-            _add_missing_routes(error, expansion.pod_test.routes, node.name)
             raise
-
-
-def _add_missing_routes(error: DeployError, check: routes.RouteCheck, name: str) -> None:
-    with suppress(UnreachableError):
-        if missing := check.read_status(name).missing:
-            error.problems = (*error.problems, routes.describe_missing(name, missing))
-            error.hint = check.build_hint(name)
 
 
 def _has_pod_network_report(expansion: Expansion, node: NodeSpec) -> bool:

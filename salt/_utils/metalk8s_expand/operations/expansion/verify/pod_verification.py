@@ -25,6 +25,7 @@ from metalk8s_expand.operations.expansion import cordons
 from metalk8s_expand.operations.expansion.operation import RETRY_HINT, Expansion
 from metalk8s_expand.operations.expansion.planning.plan import Plan
 from metalk8s_expand.operations.expansion.rollback import describe_final_state
+from metalk8s_expand.operations.expansion.verify import network_pods
 from metalk8s_expand.operations.expansion.verify.early_test import EarlyTest
 from metalk8s_expand.operations.pod_test.runner import INCONCLUSIVE_HINT, NodeTest, is_node_at_fault
 from metalk8s_expand.platform.clock import Task, Wait, poll_problems, run_task
@@ -80,7 +81,7 @@ def verify_pods(
     error = expansion.pod_test_results.get(name)
     if error and _must_hold(expansion, name, error) and not _may_restore_dns(expansion, name):
         yield from _hold(expansion, name)
-        raise _explain_hold(error)
+        raise _explain_hold(expansion, name, error)
     if not _needs_second_test(expansion, name):
         yield from _annotate(expansion, name, None)
 
@@ -111,19 +112,22 @@ def _may_restore_dns(expansion: Expansion, name: str) -> bool:
     return is_infra and name in expansion.pod_test.blocked_by_dns
 
 
-def _explain_hold(error: DeployError) -> DeployError:
+def _explain_hold(expansion: Expansion, name: str, error: DeployError) -> DeployError:
     message = error.message
     if not is_node_at_fault(error):
         message = f"the node failed an earlier test, and {message}"
-    return _build_failure(error, message, join_hints([RELEASE_HINT, error.hint]))
+    return _build_failure(expansion, name, error, message, join_hints([RELEASE_HINT, error.hint]))
 
 
-def _build_failure(error: DeployError, message: str, hint: Text | None) -> DeployError:
+def _build_failure(
+    expansion: Expansion, name: str, error: DeployError, message: str, hint: Text | None
+) -> DeployError:
+    problems = [each for each in error.problems if isinstance(each, Problem)]
     return DeployError(
         message,
         code="probe-failed",
-        node=error.node,
-        problems=error.problems,
+        node=name,
+        problems=network_pods.explain(expansion.run, name, problems),
         hint=hint,
         log=error.log,
         retry=error.retry,
@@ -162,10 +166,12 @@ def verify_remaining_nodes(expansion: Expansion, plan: Plan, names: Sequence[str
         if error is None:
             continue
         if name in repeated and _must_hold(expansion, name, error):
-            expansion.errors[name] = _explain_hold(error)
+            expansion.errors[name] = _explain_hold(expansion, name, error)
         elif expansion.options.probe and error.code == "probe-inconclusive":
             # Callers of probe=True rely on one code for a test that did not pass.
-            expansion.errors[name] = _build_failure(error, error.message, error.hint)
+            expansion.errors[name] = _build_failure(
+                expansion, name, error, error.message, error.hint
+            )
         elif expansion.options.probe:
             expansion.errors[name] = error
     for name in sorted(repeated):

@@ -24,7 +24,6 @@ from metalk8s_expand.platform.hints import Hint, join_hints
 from metalk8s_expand.platform.kubernetes.metadata import get_name
 from metalk8s_expand.platform.problems import Problem, describe_node, to_problem
 from metalk8s_expand.runs.context import RunContext
-from metalk8s_expand.runs.operation import build_node_error
 from metalk8s_expand.runs.output.wait_notice import WaitNotice
 from metalk8s_expand.runs.reports.report import StepResult
 from metalk8s_expand.runs.steps import StepName
@@ -77,11 +76,7 @@ def wait_for_recovery(
         has_recovered = not monitor.node_problems[name]
         expansion.record(name, StepResult(StepName.VERIFY, started_at, elapsed, has_recovered))
         if not has_recovered and not skip_if_stopped(expansion, name):
-            error = monitor.build_error(node_plan, elapsed)
-            if monitor.may_recover(name):
-                run.clock.tick()
-                network_pods.explain_failure(error, run.cluster.kube, name, run.clock.now())
-            expansion.errors[name] = build_node_error(name, error)
+            expansion.errors[name] = monitor.build_error(node_plan, elapsed)
     return monitor.pod_problems
 
 
@@ -151,6 +146,10 @@ class _RecoveryMonitor:
             # This explanation already includes the commands to run.
             problems = [self._unrecoverable[node_plan.name]]
             hint = None
+        if self.may_recover(node_plan.name):
+            run = self._expansion.run
+            run.clock.tick()
+            problems = list(network_pods.explain(run, node_plan.name, problems))
         return DeployError(
             f"the node is deployed, but still not healthy after {elapsed:.0f} s",
             code="node-unhealthy",
