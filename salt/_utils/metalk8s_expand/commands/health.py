@@ -78,8 +78,6 @@ from metalk8s_expand.runs.journal.reader import read_journal, read_removals
 log = logging.getLogger(__name__)
 
 MAX_HISTORY_ENTRIES = 3
-# What is reported instead of a node's certificates if the master cannot reach its minion.
-UNREACHABLE_REASONS = (minions.NO_KEY, minions.NO_RESPONSE)
 
 
 def health(
@@ -493,6 +491,6 @@ def _build_hint(
         subject = "node" if len(unregistered) == 1 else "nodes"
         command = build_command("expand", ",".join(unregistered))
         hints.append(Hint(f"otherwise add the unregistered {subject}: ", command))
-    unreachable = [name for name, result in certificates.items() if result in UNREACHABLE_REASONS]
+    unreachable = [name for name, each in certificates.items() if isinstance(each, minions.Silence)]
     hints += cluster_checks.format_minion_hints(settings.nodes, unreachable)
     return join_hints(hints) or "fix these problems, then run the same command again"

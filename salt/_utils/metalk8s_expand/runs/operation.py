@@ -155,7 +155,7 @@ class Operation:
         self.record(node, StepResult(step, started_at, elapsed, ok=True, detail=detail or ""))
         if detail:
             log.debug("node %s: result of %s: %r", node, step, detail)
-        if message := step_messages.describe_success(step, str(detail or ""), elapsed):
+        if message := step_messages.describe_success(step, detail or "", elapsed):
             progress(node, step, message)
         progress.step(node, step, StepState.DONE, elapsed, self.jobs.get((node, step)))
 

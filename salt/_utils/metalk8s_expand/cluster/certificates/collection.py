@@ -15,7 +15,7 @@ from metalk8s_expand.cluster.certificates.expiry import (
 )
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.hints import Hint, Text, join_hints, serialize_commands
-from metalk8s_expand.platform.salt.minions import BATCH_SIZE, NO_KEY, NO_RESPONSE, Minions
+from metalk8s_expand.platform.salt.minions import BATCH_SIZE, Minions, Silence
 from metalk8s_expand.platform.salt.states import orchestration_result
 from metalk8s_expand.platform.sanitize import sanitize_json
 
@@ -83,7 +83,7 @@ def _parse_response(
 ) -> NodeCertificates | Text:
     """Return the certificates in a minion's response, or why it contains none."""
     if response is None or response is False:
-        return NO_RESPONSE if has_accepted_key else NO_KEY
+        return Silence.NO_RESPONSE if has_accepted_key else Silence.NO_KEY
     if isinstance(response, Mapping) and list(response) == [material.RESPONSE_KEY]:
         try:
             # Parsing yields new text from the host, such as the subjects of its certificates.

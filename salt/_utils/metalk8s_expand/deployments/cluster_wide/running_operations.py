@@ -55,13 +55,12 @@ def list_operations(cluster: ClusterContext, ignored_jobs: Collection[str] = ())
             continue
         if runner.is_ours and (active_run := active_run or _describe_active_run(cluster)):
             continue
-        description = f"{operation} runs on this master, process {runner.pid}"
+        description = f"{operation or UNKNOWN_SLS_DESCRIPTION} runs on this master"
+        description += f", process {runner.pid}"
         if runner.job:
             description += f", job {runner.job}"
-        if operation == UNKNOWN_SLS_DESCRIPTION:
-            deploying = _list_deploying_nodes(cluster)
-            if deploying:
-                description += f"; MetalK8s deploys {format_first_names(deploying)}"
+        if not operation and (deploying := _list_deploying_nodes(cluster)):
+            description += f"; MetalK8s deploys {format_first_names(deploying)}"
         descriptions.append(to_problem(description))
     if active_run:
         descriptions.append(active_run)
@@ -123,8 +122,8 @@ def _list_deploying_nodes(cluster: ClusterContext) -> list[str]:
 def _identify_operation(runner: RunnerProcess) -> str | None:
     """Work out from a runner process's command line which orchestration it is executing.
 
-    Return the name of a MetalK8s SLS, or a general description if the orchestration comes from this
-    extension or its SLS is unknown. Return None for the backup replication and for any other
+    Return the name of a MetalK8s SLS, a general description if the orchestration comes from this
+    extension, or "" if its SLS is unknown. Return None for the backup replication and for any other
     process. The result omits the runner's arguments, because they may include pillar data.
     """
     words = [word.removeprefix("mods=") for word in runner.command]
@@ -140,4 +139,4 @@ def _identify_operation(runner: RunnerProcess) -> str | None:
     if runner.is_ours:
         return EARLIER_RUN_DESCRIPTION
     # Any further arguments name an SLS that does not conflict with a run.
-    return UNKNOWN_SLS_DESCRIPTION if len(words) == 1 else None
+    return "" if len(words) == 1 else None

@@ -70,7 +70,6 @@ SYMPTOMS = {
     Stage.TRAFFIC: "Pods on {nodes} do not reliably reach each other through Services",
     Stage.DNS: "a Pod on {node} does not reliably resolve the name of a Service",
 }
-INCONCLUSIVE_HINT = "fix these problems, then run the same command again"
 START_HINT = "repair the node's container runtime or network Pod, then run the same command again"
 NETWORK_HINT = (
     "check that the host forwards IP packets, that no other host has its address, that no firewall"
@@ -448,6 +447,6 @@ def _build_inconclusive(
         code="probe-inconclusive",
         node=name,
         problems=[to_problem(reason) for reason in reasons],
-        hint=hint or INCONCLUSIVE_HINT,
+        hint=hint,
         retry=retry,
     )

@@ -13,6 +13,7 @@ from salt.exceptions import SaltException
 
 from metalk8s_expand.platform.clock import Clock, Pending, Wait, poll_until
 from metalk8s_expand.platform.console.names import format_names
+from metalk8s_expand.platform.enums import StrEnum
 from metalk8s_expand.platform.errors import DeadlineError, SettingsError, UnreachableError
 from metalk8s_expand.platform.hints import Hint
 from metalk8s_expand.platform.parsing.addresses import parse_address
@@ -31,8 +32,6 @@ RESPONSE_TIMEOUT_S = 5
 GATHER_JOB_TIMEOUT_S = 5
 # Salt itself would wait forever for a hanging job, as long as the minion reports it as running.
 JOB_TIMEOUT_S = 60.0
-NO_KEY = "the master has no accepted key of its minion"
-NO_RESPONSE = "its minion does not answer the master"
 PING = "test.ping"
 # The maximum number of minions that one job targets.
 BATCH_SIZE = 1_000
@@ -46,6 +45,13 @@ PREFETCH_REQUEST_TIMEOUT_S = 1
 REQUEST_TIMEOUT = "Salt request timed out"
 
 Result = TypeVar("Result")
+
+
+class Silence(StrEnum):
+    """Why the master cannot reach a minion."""
+
+    NO_KEY = "the master has no accepted key of its minion"
+    NO_RESPONSE = "its minion does not answer the master"
 
 
 class RetryPolicy:
@@ -278,16 +284,15 @@ def _build_publish_error(
     )
 
 
-def find_unreachable_minions(minions: Minions, names: Sequence[str]) -> dict[str, str]:
+def find_unreachable_minions(minions: Minions, names: Sequence[str]) -> dict[str, Silence]:
     """Ping these minions, and map the name of each unreachable one to the reason.
 
-    The reason is either that it has no accepted key or that it does not respond. Raises
-    UnreachableError if the master cannot publish a job.
+    Raises UnreachableError if the master cannot publish a job.
     """
     accepted = minions.accepted(names)
-    reasons = {name: NO_KEY for name in names if name not in accepted}
+    reasons = {name: Silence.NO_KEY for name in names if name not in accepted}
     unresponsive = find_unresponsive_minions(minions, [name for name in names if name in accepted])
-    return {**reasons, **dict.fromkeys(unresponsive, NO_RESPONSE)}
+    return {**reasons, **dict.fromkeys(unresponsive, Silence.NO_RESPONSE)}
 
 
 def find_unresponsive_minions(minions: Minions, names: Sequence[str]) -> list[str]:

@@ -9,13 +9,20 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from metalk8s_expand.platform.console.formatting import format_duration
+from metalk8s_expand.platform.enums import StrEnum
 from metalk8s_expand.platform.errors import ExpandError, StoppedError
-from metalk8s_expand.platform.hints import join_hints
+from metalk8s_expand.platform.hints import Text, join_hints
 from metalk8s_expand.platform.sanitize import sanitize
 from metalk8s_expand.runs.steps import StepName
 
-# The result of a step that found nothing to change.
-NOTHING_TO_DO = "already done"
+
+class FixedResult(StrEnum):
+    """A result of a step that code acts on. Any other is only shown."""
+
+    NOTHING_TO_DO = "already done"
+
+
+NOTHING_TO_DO = FixedResult.NOTHING_TO_DO
 # A duration below this is not worth reading.
 MIN_DURATION_S = 1.0
 
@@ -47,14 +54,14 @@ END_MESSAGES: Mapping[str, str] = {
 }
 
 
-def describe_success(step: str, result: str, seconds: float) -> str:
+def describe_success(step: str, result: Text, seconds: float) -> str:
     """Return the line for a step that has succeeded, or "" if it needs none."""
     if step not in END_MESSAGES:
         return ""
-    if result == NOTHING_TO_DO:
+    if result is NOTHING_TO_DO:
         # A step that has announced its start must not seem to be running still.
-        return NOTHING_TO_DO if step in START_MESSAGES else ""
-    return append_duration(END_MESSAGES[step].format(result=result), seconds)
+        return NOTHING_TO_DO.value if step in START_MESSAGES else ""
+    return append_duration(END_MESSAGES[step].format(result=str(result)), seconds)
 
 
 def describe_failure(error: Exception, seconds: float) -> str:

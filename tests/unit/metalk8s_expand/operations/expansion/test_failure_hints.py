@@ -14,6 +14,11 @@ from metalk8s_expand.platform.problems import to_problem
 from metalk8s_expand.platform.salt.states import orchestration_result
 
 
+def read_hint(result):
+    _, hint = explain_failure(result, "w-1", "7", TRAITS.failure_rules)
+    return hint.text
+
+
 def failed(comment: str, number: int = 0, **more: Any) -> dict[str, Any]:
     return {"result": False, "comment": comment, "__run_num__": number, **more}
 
@@ -41,7 +46,7 @@ def fail_on(minion: str, states: dict[str, Any]) -> dict[str, Any]:
 )  # fmt: skip
 def test_message_of_a_state_on_the_node(comment: str, advice: str) -> None:
     result = fail_on("w-1", {"pkg_|-a_|-a_|-installed": failed(comment)})
-    assert explain_failure(result, "w-1", "7", TRAITS.failure_rules).hint.text.endswith(advice)
+    assert read_hint(result).endswith(advice)
 
 
 @pytest.mark.parametrize(
@@ -56,7 +61,7 @@ def test_message_of_a_state_on_the_node(comment: str, advice: str) -> None:
 def test_failed_check_of_metalk8s(stderr: str, advice: str) -> None:
     changes = {"w-1": {"retcode": 1, "stderr": stderr}}
     result = orchestrate(failed("Running function failed on minions: w-1", changes=changes))
-    assert explain_failure(result, "w-1", "7", TRAITS.failure_rules).hint.text.endswith(advice)
+    assert read_hint(result).endswith(advice)
 
 
 @pytest.mark.parametrize(
@@ -64,18 +69,14 @@ def test_failed_check_of_metalk8s(stderr: str, advice: str) -> None:
 )
 def test_minion_that_does_not_reach_the_master(text: str) -> None:
     result = orchestrate(failed("Runner function failed.", changes={"return": text}))
-    assert (
-        "TCP 4505 and 4506" in explain_failure(result, "w-1", "7", TRAITS.failure_rules).hint.text
-    )
+    assert "TCP 4505 and 4506" in read_hint(result)
 
 
 @pytest.mark.parametrize(
     "result", [fail_on("w-1", False), orchestrate(failed("No minions responded"))]
 )
 def test_host_that_lost_power(result: object) -> None:
-    assert explain_failure(result, "w-1", "7", TRAITS.failure_rules).hint.text.startswith(
-        "check that w-1 is powered on"
-    )
+    assert read_hint(result).startswith("check that w-1 is powered on")
 
 
 def test_advice_is_for_the_first_failure_and_for_its_minion() -> None:
@@ -91,16 +92,12 @@ def test_advice_is_for_the_first_failure_and_for_its_minion() -> None:
 def test_failure_in_a_nested_orchestration() -> None:
     inner = fail_on("w-1", {"service_|-a_|-containerd_|-running": failed("is dead")})
     result = orchestrate(failed("Runner failed", changes={"return": inner}))
-    assert (
-        "--unit containerd" in explain_failure(result, "w-1", "7", TRAITS.failure_rules).hint.text
-    )
+    assert "--unit containerd" in read_hint(result)
 
 
 @pytest.mark.parametrize("result", [orchestrate(failed("KeyError: 'x'")), ["Rendering failed"]])
 def test_unknown_cause_gets_no_specific_advice(result: object) -> None:
-    assert explain_failure(result, "w-1", "7", TRAITS.failure_rules).hint.text.endswith(
-        "salt-run jobs.lookup_jid 7"
-    )
+    assert read_hint(result).endswith("salt-run jobs.lookup_jid 7")
 
 
 def test_hint_of_our_own_state_is_printed_once() -> None:
@@ -122,10 +119,7 @@ def test_hint_of_our_own_state_is_printed_once() -> None:
 )
 def test_file_system_error_of_a_runner_is_not_blamed_on_the_node(error: str) -> None:
     result = orchestrate(failed("Runner function failed.", changes={"return": f"OSError: {error}"}))
-    assert (
-        " on the Salt master; "
-        in explain_failure(result, "w-1", "7", TRAITS.failure_rules).hint.text
-    )
+    assert " on the Salt master; " in read_hint(result)
 
 
 DOWNLOADS = "(1/9): kubelet-1.34.3.x86_64.rpm   5.1 MB/s |  15 MB   00:02\n" * 50

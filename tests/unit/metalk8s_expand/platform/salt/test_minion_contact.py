@@ -7,7 +7,7 @@ from typing import Any
 import mock
 
 from metalk8s_expand.platform.salt import minions as salt_minions
-from metalk8s_expand.platform.salt.minions import NO_KEY, NO_RESPONSE, find_unreachable_minions
+from metalk8s_expand.platform.salt.minions import Silence, find_unreachable_minions
 from tests.fakes.minions import FakeMinions, live_minions
 
 
@@ -20,9 +20,9 @@ def test_unreachable_minion_is_reported_with_reason() -> None:
     minions.without_key = {"a"}
     minions.answers = {"b": "Minion did not return.", "c": False}
     assert unreached(minions, "a", "b", "c", "d") == {
-        "a": NO_KEY,
-        "b": NO_RESPONSE,
-        "c": NO_RESPONSE,
+        "a": Silence.NO_KEY,
+        "b": Silence.NO_RESPONSE,
+        "c": Silence.NO_RESPONSE,
     }
     assert [names for names, _, _ in minions.asked] == [["b", "c", "d"], ["b", "c"]]
 

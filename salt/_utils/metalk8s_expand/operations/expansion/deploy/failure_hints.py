@@ -10,7 +10,6 @@ from __future__ import annotations
 import re
 import shlex
 from collections.abc import Sequence
-from typing import NamedTuple
 
 from metalk8s_expand.deployments.interface.traits import FailureRule
 from metalk8s_expand.platform.hints import Command, Hint
@@ -19,8 +18,14 @@ from metalk8s_expand.platform.salt.states import orchestration_result
 from metalk8s_expand.platform.salt.states.orchestration_result import Failure
 
 NO_RESPONSE_PATTERN = (
-    r"failed to respond after \d+ retries|Minion did not return|No minions (responded|returned)|"
-    + re.escape(orchestration_result.NO_RESPONSE)
+    r"failed to respond after \d+ retries|Minion did not return|No minions (responded|returned)"
+)
+_NO_RESPONSE_RULE = FailureRule(
+    NO_RESPONSE_PATTERN,
+    "check that {host} is powered on, and that its minion is running and reaches TCP 4505 and"
+    " 4506 on the Salt master; then run the same command again; to see what the minion"
+    " reports, run as root on its host",
+    Command("journalctl --unit salt-minion --lines 30"),
 )
 # These come first, because a full disk also causes the errors that other rules match.
 _FILE_SYSTEM_RULES = (
@@ -66,26 +71,13 @@ _GENERAL_RULES = (
         " reports, run as root there",
         Command("journalctl --unit salt-minion --lines 30"),
     ),
-    FailureRule(
-        NO_RESPONSE_PATTERN,
-        "check that {host} is powered on, and that its minion is running and reaches TCP 4505 and"
-        " 4506 on the Salt master; then run the same command again; to see what the minion"
-        " reports, run as root on its host",
-        Command("journalctl --unit salt-minion --lines 30"),
-    ),
+    _NO_RESPONSE_RULE,
 )
-
-
-class Explanation(NamedTuple):
-    """The problems and the hint for the error of a failed orchestration."""
-
-    problems: list[Problem]
-    hint: Hint
 
 
 def explain_failure(
     job_return: object, node: str, job: str, rules: Sequence[FailureRule]
-) -> Explanation:
+) -> tuple[list[Problem], Hint]:
     """Return what failed in the orchestration that deploys ``node``, and what to do about it."""
     problems = orchestration_result.find_problems(job_return)
     failure = orchestration_result.find_first_failure(job_return)
@@ -93,16 +85,13 @@ def explain_failure(
         # The state's hint is taken out of the problem, so that it is printed once.
         inline_hint = orchestration_result.format_inline_hint(failure.hint)
         problems[0] = problems[0].transform(lambda text: text.replace(inline_hint, "", 1))
-        return Explanation(problems, failure.hint)
+        return problems, failure.hint
     if failure and (hint := _choose_hint(failure, node, rules)):
-        return Explanation(problems, hint)
-    return Explanation(
-        problems,
-        Hint(
-            "fix the first of these problems and run the same command again; for the whole result,"
-            " run on the Salt master: ",
-            Command(f"salt-run jobs.lookup_jid {job}"),
-        ),
+        return problems, hint
+    return problems, Hint(
+        "fix the first of these problems and run the same command again; for the whole result,"
+        " run on the Salt master: ",
+        Command(f"salt-run jobs.lookup_jid {job}"),
     )
 
 
@@ -112,8 +101,13 @@ def _choose_hint(failure: Failure, node: str, rules: Sequence[FailureRule]) -> H
     # A runner's own file operations fail on the master, although its other errors concern the node.
     state_host = failure.minion or "the Salt master"
     for rule in (*_FILE_SYSTEM_RULES, *rules, *_GENERAL_RULES):
-        if match := re.search(rule.pattern, failure.text):
-            values = {"host": host, "state_host": state_host, **match.groupdict()}
+        match = re.search(rule.pattern, failure.text)
+        if match or (failure.is_silent and rule is _NO_RESPONSE_RULE):
+            values = {
+                "host": host,
+                "state_host": state_host,
+                **(match.groupdict() if match else {}),
+            }
             text = rule.hint.format_map(values)
             if not rule.command:
                 return Hint(text)

@@ -46,6 +46,7 @@ class JobActivity:
         self._notice = WaitNotice(run.progress, run.clock, node.name, step, FIRST_LINE_S)
         self._state = ""
         self._activity: Text = "starting the orchestration"
+        self._awaits_learner = False
         self._checked_at = run.clock.monotonic()
 
     def update(self, started_states: Sequence[str], is_minion_unresponsive: bool) -> None:
@@ -54,20 +55,23 @@ class JobActivity:
         for state in started_states:
             log.debug("node %s: state started: %s", self._node.name, state)
             self._state = state
+            self._awaits_learner = False
             self._activity = _describe_state(state, self._node.name, self._traits)
             self._checked_at = now
         if self._state and now - self._checked_at >= CHECK_INTERVAL_S:
             self._activity = self._explain_delay()
             self._checked_at = self._run.clock.monotonic()
         # The copy can saturate the link, which also delays the minion.
-        is_explained = self._activity == LEARNER_ACTIVITY or not is_minion_unresponsive
+        is_explained = self._awaits_learner or not is_minion_unresponsive
         self._notice.update(self._activity if is_explained else UNRESPONSIVE_MINION)
 
     def _explain_delay(self) -> Text:
         name = self._node.name
         is_joining = self._state == self._traits.join_state.format(node=name)
+        self._awaits_learner = False
         try:
             if (is_joining or self._state == NESTED_ORCHESTRATION) and self._has_learner():
+                self._awaits_learner = True
                 return LEARNER_ACTIVITY
             problems = self._find_join_problems() if is_joining else []
         except ExpandError as error:

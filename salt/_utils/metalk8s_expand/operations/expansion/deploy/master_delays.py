@@ -102,7 +102,7 @@ def recover(
     if traits.no_endpoint_pattern and re.search(traits.no_endpoint_pattern, text):
         yield from wait_for_services(run, node, step, traits)
         return "the salt-master or the repositories Pod was not Ready"
-    if not re.search(TIMEOUT_PATTERN, text):
+    if not (failure and failure.is_silent) and not re.search(TIMEOUT_PATTERN, text):
         return None
     # A check of the pillar returns False, which looks like a minion that does not respond.
     was_unready = yield from wait_for_services(run, node, step, traits)

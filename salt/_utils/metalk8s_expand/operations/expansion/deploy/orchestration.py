@@ -7,7 +7,6 @@ import logging
 import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import cache
 
 from metalk8s_expand.cluster.hosts import prepared_hosts
@@ -50,22 +49,13 @@ MAX_REBOOT_RETRIES = 3
 HOST_REBOOTED_CODE = "host-rebooted"
 # Salt's error for a minion that is already applying states for another job.
 CONFLICTING_JOB_PATTERN = re.compile(
-    r'on (?P<minion>\S+): The function "(?P<function>state\.\w+)" is running as PID \d+ and was'
+    r'The function "(?P<function>state\.\w+)" is running as PID \d+ and was'
     r" started at .*? with jid (?P<job>\d+)"
 )
 SLOW_LEARNER_HINT = (
     "if etcd's log on the node shows that it was still receiving the database, raise"
     " metalk8s_expand:learner_timeout in the pillar, and keep deploy_timeout above it"
 )
-
-
-@dataclass(frozen=True)
-class ConflictingJob:
-    """A state job from outside this run that made a minion reject the orchestration's states."""
-
-    minion: str
-    job: str
-    function: str
 
 
 def run_orchestration(
@@ -136,9 +126,7 @@ def _run_on_same_boot(
         if was_delayed:
             master_retries += 1
             deadline = run.clock.monotonic() + expansion.settings.deploy_timeout
-        elif conflict := _find_conflicting_job(problems):
-            yield from _wait_for_conflicting_job(expansion, node, step, conflict, deadline)
-        else:
+        elif not (yield from _wait_for_conflicting_job(expansion, node, step, result, deadline)):
             break
         yield from expansion.hosts.ensure_only_host(node, step, must_respond=False)
 
@@ -146,8 +134,7 @@ def _run_on_same_boot(
     if problems:
         _raise_if_terminating(expansion, node, step, problems)
         traits = expansion.plans[node.name].traits
-        explanation = explain_failure(result, node.name, job, traits.failure_rules)
-        hint = explanation.hint
+        problems, hint = explain_failure(result, node.name, job, traits.failure_rules)
         if not has_retried_for_learner and _find_failed_registration(expansion, node, result):
             hint = join_hints(
                 [SLOW_LEARNER_HINT, traits.slow_learner_hint, Hint("otherwise, ", hint)]
@@ -157,7 +144,7 @@ def _run_on_same_boot(
             f"{sls} failed",
             code="orchestration-failed",
             node=node.name,
-            problems=[*explanation.problems, *rejections],
+            problems=[*problems, *rejections],
             hint=rejected_pods.build_hint(run.clock.now()) if rejections else hint,
             job=job,
         )
@@ -345,35 +332,28 @@ def _find_failed_registration(
     return failed_states[0] if all(state.name in registration for state in failed_states) else None
 
 
-def _find_conflicting_job(problems: Sequence[Problem]) -> ConflictingJob | None:
-    match = CONFLICTING_JOB_PATTERN.search("\n".join(map(str, problems)))
-    if match is None:
-        return None
-    return ConflictingJob(match["minion"], match["job"], match["function"])
-
-
 def _wait_for_conflicting_job(
-    expansion: Expansion, node: NodeSpec, step: str, conflict: ConflictingJob, deadline: float
-) -> Task[None]:
-    """Wait for the unrelated state job that keeps a minion busy, and print which job it is.
+    expansion: Expansion, node: NodeSpec, step: str, result: object, deadline: float
+) -> Task[bool]:
+    """If an unrelated state job has made a minion reject the states, name it and wait for it.
 
-    Raises LockedError if it is still running at ``deadline``.
+    Return whether there was one. Raises LockedError if it is still running at ``deadline``.
     """
+    failure = orchestration_result.find_first_failure(result)
+    conflict = failure and CONFLICTING_JOB_PATTERN.search(failure.text)
+    if not (failure and failure.minion and conflict):
+        return False
     run = expansion.run
-    minion = conflict.minion
-    description = f"job {conflict.job} ({conflict.function}) on {minion}"
+    minion, job = failure.minion, conflict["job"]
+    description = f"job {job} ({conflict['function']}) on {minion}"
     printed_description = None
     watch = JobWatch(run)
     while True:
         running_jobs = watch.query([minion]).get(minion, {})
         # Go through the loop at least once, so that every retry is announced and checks the time.
-        if (
-            printed_description
-            and conflict.job not in running_jobs
-            and not watch.list_possibly_busy()
-        ):
-            return
-        description = running_jobs.get(conflict.job, description)
+        if printed_description and job not in running_jobs and not watch.list_possibly_busy():
+            return True
+        description = running_jobs.get(job, description)
         if description != printed_description:
             printed_description = description
             run.progress(node.name, step, f"waiting for {description}; this run did not start it")
@@ -388,7 +368,7 @@ def _wait_for_conflicting_job(
                 hint=(
                     Hint(
                         "wait for the job to finish, or kill it: ",
-                        Command(f"salt {minion} saltutil.kill_job {conflict.job}"),
+                        Command(f"salt {minion} saltutil.kill_job {job}"),
                         "; then run the same command again",
                     )
                 ),

@@ -27,11 +27,11 @@ from metalk8s_expand.operations.expansion.planning.plan import Plan
 from metalk8s_expand.operations.expansion.rollback import describe_final_state
 from metalk8s_expand.operations.expansion.verify import network_pods
 from metalk8s_expand.operations.expansion.verify.early_test import EarlyTest
-from metalk8s_expand.operations.pod_test.runner import INCONCLUSIVE_HINT, NodeTest, is_node_at_fault
+from metalk8s_expand.operations.pod_test.runner import NodeTest, is_node_at_fault
 from metalk8s_expand.platform.clock import Task, Wait, poll_problems, run_task
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.errors import DeployError
-from metalk8s_expand.platform.hints import Hint, Text, build_command, join_hints
+from metalk8s_expand.platform.hints import Hint, build_command, join_hints
 from metalk8s_expand.platform.kubernetes.metadata import get_name
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.runs.output.wait_notice import WaitNotice
@@ -81,7 +81,7 @@ def verify_pods(
     error = expansion.pod_test_results.get(name)
     if error and _must_hold(expansion, name, error) and not _may_restore_dns(expansion, name):
         yield from _hold(expansion, name)
-        raise _explain_hold(expansion, name, error)
+        raise _build_failure(expansion, name, error, is_held=True)
     if not _needs_second_test(expansion, name):
         yield from _annotate(expansion, name, None)
 
@@ -112,23 +112,20 @@ def _may_restore_dns(expansion: Expansion, name: str) -> bool:
     return is_infra and name in expansion.pod_test.blocked_by_dns
 
 
-def _explain_hold(expansion: Expansion, name: str, error: DeployError) -> DeployError:
-    message = error.message
-    if not is_node_at_fault(error):
-        message = f"the node failed an earlier test, and {message}"
-    return _build_failure(expansion, name, error, message, join_hints([RELEASE_HINT, error.hint]))
-
-
 def _build_failure(
-    expansion: Expansion, name: str, error: DeployError, message: str, hint: Text | None
+    expansion: Expansion, name: str, error: DeployError, is_held: bool
 ) -> DeployError:
+    """Return the error of a node that has not passed the test. ``error`` is the test's result."""
+    message = error.message
+    if is_held and not is_node_at_fault(error):
+        message = f"the node failed an earlier test, and {message}"
     problems = [each for each in error.problems if isinstance(each, Problem)]
     return DeployError(
         message,
         code="probe-failed",
         node=name,
         problems=network_pods.explain(expansion.run, name, problems),
-        hint=hint,
+        hint=join_hints([RELEASE_HINT if is_held else "", error.hint or RETRY_HINT]),
         log=error.log,
         retry=error.retry,
     )
@@ -166,12 +163,10 @@ def verify_remaining_nodes(expansion: Expansion, plan: Plan, names: Sequence[str
         if error is None:
             continue
         if name in repeated and _must_hold(expansion, name, error):
-            expansion.errors[name] = _explain_hold(expansion, name, error)
+            expansion.errors[name] = _build_failure(expansion, name, error, is_held=True)
         elif expansion.options.probe and error.code == "probe-inconclusive":
             # Callers of probe=True rely on one code for a test that did not pass.
-            expansion.errors[name] = _build_failure(
-                expansion, name, error, error.message, error.hint
-            )
+            expansion.errors[name] = _build_failure(expansion, name, error, is_held=False)
         elif expansion.options.probe:
             expansion.errors[name] = error
     for name in sorted(repeated):
@@ -202,9 +197,8 @@ def list_untested(expansion: Expansion, plan: Plan) -> list[Problem]:
     names_by_reason: dict[Hint, list[str]] = {}
     for name, error in expansion.pod_test_results.items():
         if error and not is_node_at_fault(error):
-            # A repeated run does not test a node that is in service.
-            hint = None if str(error.hint) == INCONCLUSIVE_HINT else error.hint
-            names_by_reason.setdefault(join_hints([error.summary, hint]), []).append(name)
+            names_by_reason.setdefault(join_hints([error.summary, error.hint]), []).append(name)
+    # A repeated run does not test a node that is in service.
     advice = Hint("; to test again: ", build_command("health", probe=True))
     return expansion.pod_test.list_gaps() + [
         to_problem(Hint(f"whether Pods work on {format_first_names(names)}: ", reason, advice))

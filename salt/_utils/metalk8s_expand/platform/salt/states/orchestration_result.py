@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, TypedDict, cast
 
 from metalk8s_expand.platform.console.names import MAX_FIRST_NAMES
@@ -101,6 +101,8 @@ class Failure:
     minion: str | None = None
     # Only this project's states have one.
     hint: Hint | None = None
+    # Whether the minion returned nothing, or False.
+    is_silent: bool = False
 
 
 def parse_state_event(data: object) -> str:
@@ -171,13 +173,16 @@ def find_first_failure(job_return: object) -> Failure | None:
         changes = _as_mapping(raw_state.get("changes"))
         if nested := find_first_failure(changes.get("return")):
             return nested
-        for minion, minion_return in _get_minion_returns(changes, state.comment).items():
+        returns = _get_minion_returns(changes, state.comment)
+        for minion, minion_return in returns.items():
             for minion_key, minion_state in _sort_states(minion_return):
                 if minion_state["result"] is False and not _is_requisite_failure(minion_state):
                     text = str(_summarize_comment(minion_state))
                     return _build_failure(minion_key, minion_state, text, sanitize(minion))
         text = str(state.failures[0] if state.failures else state.reason)
-        return _build_failure(key, raw_state, text, next(iter(state.failed_minions), None))
+        first = next(iter(state.failed_minions), None)
+        is_silent = first in returns and not returns[str(first)]
+        return replace(_build_failure(key, raw_state, text, first), is_silent=is_silent)
     return None
 
 
