@@ -17,6 +17,7 @@ import salt.config
 
 from metalk8s_expand.cluster.config import settings
 from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.cluster.snapshot import read_snapshot
 from metalk8s_expand.operations.expansion.planning import planner
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.kubernetes.client import Kube
@@ -41,7 +42,9 @@ def main(kubeconfig: str, pillar: str) -> None:
     for _ in sys.stdin:
         declared = json.loads(text)
         started = time.perf_counter()
-        plan = planner.compute_plan(cluster, settings.parse(declared), None, Clock())
+        plan = planner.compute_plan(
+            cluster, read_snapshot(cluster), settings.parse(declared), None, Clock()
+        )
         plan_data = plan.as_dict()
         seconds = time.perf_counter() - started
         peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024

@@ -21,6 +21,7 @@ from metalk8s_expand.cluster import calico
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.hosts import roster
 from metalk8s_expand.cluster.nodes import roles
+from metalk8s_expand.cluster.snapshot import read_snapshot
 from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.deployments.metalk8s import dependents, references
 from metalk8s_expand.deployments.metalk8s.registry import list_archives
@@ -227,7 +228,9 @@ def look(master: Master) -> None:
     cluster = ClusterContext.from_opts(master.opts)
     declared = cluster.settings()
     nodes = list(declared.nodes.values())
-    assert cluster_checks.check_cluster(cluster, declared, nodes) is not None, "no etcd answers"
+    assert (
+        cluster_checks.check_cluster(cluster, read_snapshot(cluster), declared, nodes) is not None
+    ), "no etcd answers"
     cluster_facts.collect_cluster_facts(cluster, declared)
     for node in nodes:
         with contextlib.suppress(DeployError):

@@ -98,8 +98,8 @@ def test_full_disk_does_not_bring_back_the_earlier_success(cluster):
 @pytest.mark.parametrize(
     ("command", "part", "method"),
     [
-        ("plan", "kube", "cordoned_nodes"),
-        ("expand", "kube", "cordoned_nodes"),
+        ("plan", "kube", "config_maps"),
+        ("expand", "kube", "config_maps"),
         ("expand", "master", "start"),
         ("preflight w-2", "ssh", "run_script"),
     ],

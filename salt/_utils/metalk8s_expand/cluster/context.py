@@ -59,11 +59,6 @@ class ClusterContext:
 
     # The cluster's CA certificate, for connecting to individual API servers.
     ca_path = "/etc/kubernetes/pki/ca.crt"
-    # Only in a ``ClusterWithoutNode``: the hidden Node, if a new node takes over its host. What
-    # that Node has installed there is wiped before the deployment.
-    wiped_node: NodeObject | None = None
-    # The node that a projection leaves out.
-    hidden_name: str | None = None
     # Set during a run, which waits for a slow Salt master. Other commands report it at once.
     salt_retries: RetryPolicy | None = None
     # Set during a ``cache_reads`` block.
@@ -195,11 +190,6 @@ class ClusterContext:
         if etcd and self._member_caches:
             etcd.member_cache = self._member_caches[-1]
         return etcd
-
-    @property
-    def actual(self) -> ClusterContext:
-        """The cluster as it is now, even if this is a ``ClusterWithoutNode``."""
-        return self
 
     def list_members(self) -> list[Member] | None:
         """Return etcd's members with their health, or None if etcd is unavailable."""

@@ -27,6 +27,7 @@ from metalk8s_expand.cluster.nodes.heartbeats import watch_heartbeats
 from metalk8s_expand.cluster.nodes.node_addresses import collect_node_addresses, get_internal_ip
 from metalk8s_expand.cluster.nodes.presence import Presence
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.cluster.snapshot import ClusterSnapshot
 from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.commands.report import list_recent_runs
 from metalk8s_expand.deployments.health import pod_subnets, verification
@@ -143,7 +144,7 @@ def health(
     problems = causes + sorted(problems, key=_is_about_kubelet, reverse=True) + failures
 
     warnings = [
-        *cluster_checks.find_version_problems(cluster, selected),
+        *cluster_checks.find_version_problems(cluster, ClusterSnapshot(observed, None), selected),
         *survey.warnings,
         *expiry.find_warnings(certificates, settings.certificates, renewal),
     ]
@@ -184,7 +185,8 @@ def _check_cluster(
     names: Sequence[str] | None,
 ) -> list[Problem]:
     members = [each for each in overview.members or () if names is None or each.name in names]
-    missing = verification.find_undeclared_without_member(cluster, settings.nodes, overview.members)
+    snapshot = ClusterSnapshot(observed, overview.members)
+    missing = verification.find_undeclared_without_member(cluster, snapshot, settings.nodes)
     return [
         *verification.find_cluster_problems(cluster, overview.members),
         *(each for each in missing if names is None or each.node in names),

@@ -9,12 +9,14 @@ from typing import Any, cast
 
 from metalk8s_expand.cluster.config.arguments import parse_all
 from metalk8s_expand.cluster.config.settings import Settings
+from metalk8s_expand.cluster.snapshot import read_snapshot
 from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.commands.exclusive_run import RunScope
 from metalk8s_expand.commands.lifecycle import Preview, perform
 from metalk8s_expand.operations.expansion.planning.schema import PreviewData
 from metalk8s_expand.operations.expansion.request import ExpandRequest
 from metalk8s_expand.operations.preflight import hosts as preflight_hosts
+from metalk8s_expand.operations.preflight.cluster_checks import check_cluster
 from metalk8s_expand.operations.preparation import planner, workflow
 from metalk8s_expand.operations.preparation.options import PrepareOptions
 from metalk8s_expand.operations.preparation.render import render_dry_run, render_plan
@@ -93,8 +95,9 @@ class Prepare:
         """Compute and save the plan. Also return the first error that would stop the run."""
         cluster, request, options = ctx.cluster, self.request, self.options
         with cluster.cache_reads():
-            errors = [planner.check_cluster(cluster, settings)]
-            plan = planner.compute_plan(cluster, settings, request, ctx.clock)
+            snapshot = read_snapshot(cluster)
+            errors = [check_cluster(cluster, snapshot, settings, [])]
+            plan = planner.compute_plan(cluster, snapshot, settings, request, ctx.clock)
             errors += [find_plan_change(plan, options.plan, request.saved), plan.rejection]
             saved_request = request.to_saved(request.selection.resolve(settings))
             data = cast(PreviewData, {**plan.as_dict(), **saved_request})
@@ -103,7 +106,7 @@ class Prepare:
             cache.save_plan(ctx.opts, data, PLAN_KIND)
             if options.dry_run:
                 hosts = preflight_hosts.run_host_preflight(
-                    cluster, plan.hosts_to_check, settings, ctx.clock, ctx.progress
+                    cluster, plan.hosts_to_check, settings, ctx.clock, ctx.progress, snapshot
                 )
                 data["preflight"] = hosts.as_dict()
                 errors.append(None if options.skip_failed else hosts.error())

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 
+from metalk8s_expand.cluster.snapshot import read_snapshot
 from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.commands.expand import Expand
 from metalk8s_expand.commands.lifecycle import run_and_report
@@ -41,7 +42,9 @@ def work(ctx: CommandContext) -> Result:
         ctx.cluster.kube,
         ctx.cluster.leases(),
         ctx.settings,
-        lambda settings, names: planner.compute_plan(ctx.cluster, settings, names, ctx.clock),
+        lambda settings, names: planner.compute_plan(
+            ctx.cluster, read_snapshot(ctx.cluster), settings, names, ctx.clock
+        ),
         partial(find_holds, ctx.cluster),
         expand_nodes,
         ctx.clock,

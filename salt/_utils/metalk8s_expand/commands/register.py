@@ -72,7 +72,7 @@ def register(
     node = settings.node(name)
     node_obj = observation.nodes.get(name)
     blocker = find_blocker(node, node_obj) if node_obj is not None else None
-    blocker = blocker or find_unwiped_hosts(ctx.cluster, read_journal(kube), [node]).get(name)
+    blocker = blocker or find_unwiped_hosts(read_journal(kube), [node]).get(name)
     if not blocker and not node.is_etcd:
         blocker = find_unlabeled_member(node, node_obj, ctx.cluster.list_members() or ())
     if blocker:

@@ -14,6 +14,7 @@ from metalk8s_expand.cluster.context import ClusterContext, build_etcd_client
 from metalk8s_expand.cluster.etcd.members import Alarm, Member
 from metalk8s_expand.cluster.nodes import manifest, roles
 from metalk8s_expand.cluster.nodes.spec import NodeSpec, SshSpec
+from metalk8s_expand.cluster.snapshot import read_snapshot
 from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.platform.errors import DeployError, QuorumError
 from metalk8s_expand.platform.problems import serialize_texts
@@ -403,7 +404,9 @@ class TestBrokenMember:
         kube.put_pod({"metadata": metadata, "status": status}, "e-1")
         node = replace(ETCD, address=address)
         clients = access(kube, voter(1, name="boot"), member)
-        return verification.find_broken_members(clients, [node, WORKER], {"e-1": node})
+        return verification.find_broken_members(
+            clients, read_snapshot(clients), [node, WORKER], {"e-1": node}
+        )
 
     @pytest.mark.parametrize(
         ("code", "state", "broken"),

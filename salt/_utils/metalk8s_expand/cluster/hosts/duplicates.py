@@ -101,24 +101,23 @@ def find_duplicates(
     node_objects: Mapping[str, NodeObject] | None = None,
     joining: Container[str] = (),
     timeout_s: float = FIRST_RETURN_TIMEOUT_S,
+    removed: str = "",
 ) -> Survey:
     """Look for copies and returned hosts of the nodes in ``queried``, which has their addresses.
 
     With ``node_objects``, the Nodes that the caller has read, returned hosts of any name count.
     ``joining`` has the names that the caller is about to put in service. A minion that is silent
-    for ``timeout_s`` is unresponsive.
+    for ``timeout_s`` is unresponsive. The node ``removed`` is about to lose its minion key, and its
+    host to be wiped.
     """
-    actual = cluster.actual
     names = set(queried)
     if node_objects is not None:
-        names = abandoned_hosts.list_names(actual) | actual.keys().list_denied()
-    survey = find_returned_hosts(actual, sorted(names), node_objects or {}, joining)
-    _add_copies(survey, queried, list_machines(cluster, queried, timeout_s))
-    # The removal that a projection assumes also wipes such a host.
+        names = abandoned_hosts.list_names(cluster) | cluster.keys().list_denied()
+    survey = find_returned_hosts(cluster, sorted(names), node_objects or {}, joining)
+    staying = {name: address for name, address in queried.items() if name != removed}
+    _add_copies(survey, queried, list_machines(cluster, staying, timeout_s))
     survey.duplicates = [
-        each
-        for each in survey.duplicates
-        if not (each.sole_address and each.name == cluster.hidden_name)
+        each for each in survey.duplicates if not (each.sole_address and each.name == removed)
     ]
     return survey
 

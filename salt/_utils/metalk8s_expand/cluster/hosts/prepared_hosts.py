@@ -38,8 +38,12 @@ def read(
     cluster: ClusterContext,
     node_objects: Mapping[str, NodeObject],
     names: Iterable[str] | None = None,
+    removed: str = "",
 ) -> dict[str, Preparation]:
-    """Return the preparations of the named hosts, or of all. No host is contacted."""
+    """Return the preparations of the named hosts, or of all. No host is contacted.
+
+    The node ``removed`` is about to lose its minion key, which voids its preparation.
+    """
     recorded = list_names(cluster)
     if names is not None:
         recorded.intersection_update(names)
@@ -51,7 +55,7 @@ def read(
     waiting = sorted(recorded - deployed)
     if not waiting:
         return {}
-    keys = _read_fingerprints(cluster, waiting)
+    keys = _read_fingerprints(cluster, set(waiting) - {removed})
     return {
         name: _parse(cache.load_report(_locate_record(cluster, name)) or {}, keys.get(name))
         for name in waiting

@@ -6,7 +6,7 @@ fixed list of API servers.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
@@ -20,6 +20,7 @@ from metalk8s_expand.deployments.resolver import DEPLOYMENTS
 from metalk8s_expand.deployments.standalone import proxies as standalone_proxies
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.kubernetes.metadata import get_name
+from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import to_problem
 from metalk8s_expand.runs.operation import Operation
 
@@ -53,13 +54,17 @@ def find_pending(cluster: ClusterContext) -> list[str]:
 
 
 def find_restarts(
-    cluster: ClusterContext, names: Collection[str], new_versions: Mapping[str, str]
+    cluster: ClusterContext,
+    names: Collection[str],
+    new_versions: Mapping[str, str],
+    removed: str = "",
 ) -> dict[str, str]:
     """Return those of these nodes whose proxy an update would restart, with the reasons.
 
-    ``new_versions`` has the version of each node that is about to be deployed.
+    ``new_versions`` has the version of each node that is about to be deployed. The node
+    ``removed`` leaves before that.
     """
-    return metalk8s_proxies.find_obstacles(cluster, names, new_versions) if names else {}
+    return metalk8s_proxies.find_obstacles(cluster, names, new_versions, removed) if names else {}
 
 
 def may_restart_in_deployment(cluster: ClusterContext, version: str) -> bool:
@@ -70,11 +75,11 @@ def may_restart_in_deployment(cluster: ClusterContext, version: str) -> bool:
     return detection.is_metalk8s(cluster, version)
 
 
-def list_proxies(cluster: ClusterContext) -> list[str]:
+def list_proxies(nodes: Iterable[NodeObject]) -> list[str]:
     """Return the nodes whose proxy is affected when an API server is added or removed."""
     return [
         get_name(node_obj)
-        for node_obj in cluster.kube.nodes()
+        for node_obj in nodes
         if health.is_deployed(node_obj) and not termination.is_terminating(node_obj)
     ]
 
@@ -105,7 +110,7 @@ def select_for_removal(
     """
     names: set[str] = set()
     if masters := [name for name in leaving if roles.MASTER in leaving[name]]:
-        names.update(list_proxies(cluster))
+        names.update(list_proxies(cluster.kube.nodes()))
         if all(_is_declared_master(settings, name) for name in masters):
             # Standalone proxies list every declared master, whether it exists or not.
             names -= _list_standalone_nodes(cluster)

@@ -36,7 +36,9 @@ def find_missing_subnets(nodes: Iterable[NodeObject]) -> list[Problem]:
     ]
 
 
-def predict_shortage(kube: Kube, names: Collection[str]) -> list[Problem]:
+def predict_shortage(
+    kube: Kube, nodes: Iterable[NodeObject], names: Collection[str]
+) -> list[Problem]:
     """Return a warning if the Pod network has too few free subnets for these nodes."""
     if not names or not are_used(kube):
         return []
@@ -46,7 +48,7 @@ def predict_shortage(kube: Kube, names: Collection[str]) -> list[Problem]:
         return []
     subnets = {
         get_name(node_obj): ip_network(get_pod_cidr(node_obj), strict=False)
-        for node_obj in kube.nodes()
+        for node_obj in nodes
         if get_pod_cidr(node_obj)
     }
     used = {subnet for subnet in subnets.values() if subnet.network_address in network}

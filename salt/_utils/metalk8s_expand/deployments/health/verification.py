@@ -27,6 +27,7 @@ from metalk8s_expand.cluster.nodes.member_health import (
 )
 from metalk8s_expand.cluster.nodes.node_addresses import collect_node_addresses, get_internal_ip
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.cluster.snapshot import ClusterSnapshot
 from metalk8s_expand.deployments.health import pod_network
 from metalk8s_expand.platform.clock import Clock, Wait, wait_until
 from metalk8s_expand.platform.errors import DeployError, ExpandError, QuorumError
@@ -266,17 +267,17 @@ def wait_until_running(cluster: ClusterContext, name: str, timeout: float, clock
 
 
 def find_undeclared_without_member(
-    cluster: ClusterContext, declared: Collection[str], members: Sequence[Member] | None
+    cluster: ClusterContext, snapshot: ClusterSnapshot, declared: Collection[str]
 ) -> list[Problem]:
     """Report the etcd Nodes that no run would add back, as after the restore of a snapshot."""
-    nodes = cluster.kube.nodes(roles.format_label_key(roles.ETCD)) if members else []
+    nodes = snapshot.select_nodes(roles.ETCD) if snapshot.members else []
     addresses = collect_node_addresses({}, nodes)
     problems = []
     for node_obj in nodes:
         name = get_name(node_obj)
         if name in declared or not health.is_deployed(node_obj):
             continue
-        if find_by_node(members or (), name, addresses) is None:
+        if find_by_node(snapshot.members or (), name, addresses) is None:
             message = Hint(
                 "has the etcd role, but no member; expand adds one once you have declared the"
                 " entry from: ",
@@ -289,9 +290,9 @@ def find_undeclared_without_member(
 
 def find_broken_members(
     cluster: ClusterContext,
+    snapshot: ClusterSnapshot,
     nodes: Iterable[NodeSpec],
     declared: Mapping[str, NodeSpec],
-    members: Sequence[Member] | None = None,
 ) -> dict[str, Problem]:
     """Find the nodes whose etcd member cannot recover and must be replaced.
 
@@ -300,20 +301,13 @@ def find_broken_members(
     for each, by node name.
 
     Only ``nodes`` are checked, but ``declared`` must contain all nodes in the pillar, because
-    members are matched with nodes by address. Pass ``members`` to avoid querying etcd again.
+    members are matched with nodes by address.
     """
     etcd_nodes = [node for node in nodes if node.is_etcd]
-    if not etcd_nodes:
-        return {}
-    if members is None:
-        members = cluster.list_members()
-    if not members:
-        return {}
-    registered = cluster.kube.nodes(roles.format_label_key(roles.ETCD))
-    addresses = collect_node_addresses(declared, registered)
+    addresses = collect_node_addresses(declared, snapshot.select_nodes(roles.ETCD))
     broken = {}
     for node in etcd_nodes:
-        member = find_by_node(members, node.name, addresses)
+        member = find_by_node(snapshot.members or (), node.name, addresses)
         if member is None or member.healthy is True:
             continue
         if etcd_members.format_peer_url(node.address) not in member.peer_urls:

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.cluster.etcd.members import Member
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.interface.traits import Adjustments, PreparationStates, Traits
 from metalk8s_expand.platform.hints import Text
@@ -34,7 +35,11 @@ class Installer:
         self.traits = traits
 
     def plan_adjustments(
-        self, cluster: ClusterContext, settings: Settings, nodes: Sequence[NodeSpec]
+        self,
+        cluster: ClusterContext,
+        settings: Settings,
+        nodes: Sequence[NodeSpec],
+        members: Sequence[Member],
     ) -> AdjustmentPlan:
         """Decide which states to skip or postpone for these nodes, and how they join etcd."""
         return AdjustmentPlan()

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.cluster.etcd.members import Member
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.interface.installer import AdjustmentPlan, Installer
 from metalk8s_expand.deployments.interface.traits import FailureRule, PreparationStates, Traits
@@ -108,13 +109,17 @@ class MetalK8sInstaller(Installer):
     """Protects the running cluster from the disruptive states of MetalK8s's deployment."""
 
     def plan_adjustments(
-        self, cluster: ClusterContext, settings: Settings, nodes: Sequence[NodeSpec]
+        self,
+        cluster: ClusterContext,
+        settings: Settings,
+        nodes: Sequence[NodeSpec],
+        members: Sequence[Member],
     ) -> AdjustmentPlan:
         # Rendering takes seconds, in which the minions can answer what the plan will ask next.
         minions = cluster.minions()
         minions.prefetch(minions.accepted(), PING)
         proxies.prefetch_states(cluster)
-        return inspection.plan_adjustments(cluster, settings, nodes)
+        return inspection.plan_adjustments(cluster, settings, nodes, members)
 
     def predict_side_effects(
         self, cluster: ClusterContext, nodes: Sequence[NodeSpec], current: Mapping[str, NodeObject]

@@ -189,13 +189,17 @@ def inspect(
 
 
 def find_obstacles(
-    cluster: ClusterContext, names: Collection[str], new_versions: Mapping[str, str]
+    cluster: ClusterContext,
+    names: Collection[str],
+    new_versions: Mapping[str, str],
+    removed: str = "",
 ) -> dict[str, str]:
     """Return why a reload cannot work, for those of these nodes to which that applies.
 
-    ``new_versions`` has the version of each node that is about to be deployed.
+    ``new_versions`` has the version of each node that is about to be deployed. The node
+    ``removed`` leaves before that.
     """
-    proxies = inspect(cluster, only=set(names))
+    proxies = inspect(cluster, only=set(names), stopping=removed)
     obstacles = {}
     for name in proxies.nodes.keys() & set(names):
         if obstacle := find_node_obstacle(cluster, proxies.nodes[name]):

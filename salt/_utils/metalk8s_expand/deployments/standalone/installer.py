@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.cluster.etcd.members import Member
 from metalk8s_expand.cluster.nodes import role_files, roles
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.interface.installer import AdjustmentPlan, Installer
@@ -34,7 +35,11 @@ class StandaloneInstaller(Installer):
     """Its states manage the etcd member themselves, so only a rollback needs help."""
 
     def plan_adjustments(
-        self, cluster: ClusterContext, settings: Settings, nodes: Sequence[NodeSpec]
+        self,
+        cluster: ClusterContext,
+        settings: Settings,
+        nodes: Sequence[NodeSpec],
+        members: Sequence[Member],
     ) -> AdjustmentPlan:
         saltenvs = {format_saltenv(node.version) for node in nodes}
         sources = {

@@ -138,7 +138,7 @@ def do_deferred_work(expansion: Expansion, plan: Plan) -> None:
     if not run.journal.record.deferred:
         return
     run.ensure_not_stopped()
-    nodes_by_kind = find_deferred_work(run.cluster.kube, run.journal.record)
+    nodes_by_kind = find_deferred_work(run.cluster.kube.node, run.journal.record)
 
     def list_nodes(kind: str) -> list[str]:
         planned = plan.deploying.union(plan.deferred_work.get(kind, ())) - expansion.errors.keys()

@@ -11,6 +11,7 @@ from functools import partial
 from metalk8s_expand.cluster.etcd import members as etcd_members
 from metalk8s_expand.cluster.hosts import abandoned_hosts, minion_key, prepared_hosts, roster
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.cluster.snapshot import read_snapshot
 from metalk8s_expand.deployments.cluster_wide.stale_proxies import unmark_stale
 from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.deployments.interface.traits import EtcdJoin
@@ -55,8 +56,13 @@ def wait_for_control_plane(expansion: Expansion, node: NodeSpec) -> Task[None]:
     node_plan = expansion.plans[node.name]
 
     def find_problems() -> list[Problem]:
-        problems = cluster_checks.find_health_problems(cluster, expansion.settings, [node])
-        return problems or voter_restarts.find_problems(cluster, [node_plan])
+        snapshot = read_snapshot(cluster)
+        problems = cluster_checks.find_health_problems(
+            cluster, snapshot, expansion.settings, [node]
+        )
+        return problems or voter_restarts.find_problems(
+            cluster, snapshot.members or (), [node_plan]
+        )
 
     wait = Wait(
         "the control plane to be healthy",

@@ -12,6 +12,7 @@ from functools import partial
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.cluster.snapshot import read_snapshot
 from metalk8s_expand.deployments.cluster_wide import running_operations
 from metalk8s_expand.deployments.health.verification import COREDNS
 from metalk8s_expand.operations.expansion.completion import (
@@ -91,16 +92,19 @@ def plan_expansion(
     started = run.clock.now()
     with run.keep_alive(interruptible=True), run.cluster.cache_reads():
         run.progress("", "plan", "checking the cluster")
-        raise_if_error(preview.check_cluster(run.cluster, settings, request, run.earlier_jobs))
-        plan = preview.plan_request(run.cluster, settings, request, run.base_clock)
+        snapshot = read_snapshot(run.cluster)
+        raise_if_error(
+            preview.check_cluster(run.cluster, snapshot, settings, request, run.earlier_jobs)
+        )
+        plan = preview.plan_request(run.cluster, snapshot, settings, request, run.base_clock)
         # Otherwise a cordon by this run would revive a removal that the operator has withdrawn.
         for name in run.journal.record.removals.keys() - plan.removals.keys():
             run.journal.record_removal(name, None)
         raise_if_error(find_plan_change(plan, options.plan, request.saved))
         if select_plan:
             plan = select_plan(plan)
-        raise_if_error(preview.check_plan(run.cluster, settings, plan.without(run.busy)))
-        warnings = preview.list_warnings(run.cluster, settings, plan)
+        raise_if_error(preview.check_plan(run.cluster, snapshot, settings, plan.without(run.busy)))
+        warnings = preview.list_warnings(run.cluster, snapshot, settings, plan)
 
         cluster_before = read_cluster_state(run.cluster)
         expansion = Expansion.create(run, settings, options)

@@ -20,6 +20,7 @@ from metalk8s_expand.cluster.nodes import health, roles, termination
 from metalk8s_expand.cluster.nodes.manifest import VERSION_LABEL
 from metalk8s_expand.cluster.nodes.node_addresses import collect_node_addresses
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.cluster.snapshot import ClusterSnapshot
 from metalk8s_expand.deployments.cluster_wide import running_operations
 from metalk8s_expand.deployments.health import verification, versions
 from metalk8s_expand.operations.learners import find_leftovers
@@ -28,7 +29,6 @@ from metalk8s_expand.platform.errors import ConflictError, ExpandError, QuorumEr
 from metalk8s_expand.platform.hints import Hint, Text, build_command, join_hints
 from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE, get_labels, get_name
 from metalk8s_expand.platform.kubernetes.readiness import find_api_problems
-from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.salt.file_server import FileServer
 from metalk8s_expand.platform.salt.master import get_master_node
@@ -43,6 +43,7 @@ MAX_MINIONS_PER_HINT = 20
 
 def check_cluster(
     cluster: ClusterContext,
+    snapshot: ClusterSnapshot,
     settings: Settings,
     nodes: Sequence[NodeSpec],
     ignored_jobs: Collection[str] = (),
@@ -51,17 +52,16 @@ def check_cluster(
 
     The cluster is not ready if it is unhealthy, if another orchestration is running on the Salt
     master, or if the control plane is only partly upgraded. The error lists all problems, and the
-    most serious one determines its class. Raises UnreachableError if the API server does not
-    respond at all.
+    most serious one determines its class.
 
     A caller that will change the cluster must hold the lock. Another run that is
     merely waiting for that lock is not reported, but its node deployments are if they are still
     running. ``ignored_jobs`` are the IDs of Salt jobs to disregard, because the caller will not
     touch their nodes.
     """
-    health_problems = find_health_problems(cluster, settings, nodes)
+    health_problems = find_health_problems(cluster, snapshot, settings, nodes)
     operations = running_operations.list_operations(cluster, ignored_jobs)
-    version_problems = find_version_problems(cluster, nodes)
+    version_problems = find_version_problems(cluster, snapshot, nodes)
     log.debug(
         "cluster preflight: %d health problems, %d other operations, %d version problems",
         len(health_problems),
@@ -74,7 +74,7 @@ def check_cluster(
             "the cluster is not healthy, so nothing was started",
             code="cluster-unhealthy",
             problems=problems,
-            hint=_build_health_hint(cluster.actual, settings),
+            hint=_build_health_hint(cluster, settings),
             log=verification.LOG_LOCATION,
         )
     if operations:
@@ -90,18 +90,22 @@ def check_cluster(
 
 
 def find_health_problems(
-    cluster: ClusterContext, settings: Settings, nodes: Sequence[NodeSpec]
+    cluster: ClusterContext,
+    snapshot: ClusterSnapshot,
+    settings: Settings,
+    nodes: Sequence[NodeSpec],
 ) -> list[Problem]:
     """Return a message for each API server or etcd problem that prevents adding these nodes."""
-    etcd = cluster.connect_etcd()
     problems = find_api_problems(cluster.kube)
-    if etcd is None:
+    if snapshot.etcd_error:
+        return [*problems, snapshot.etcd_error.as_problem]
+    if snapshot.members is None:
         return [*problems, to_problem("no Node has the etcd role")]
     try:
-        members = _exclude_pending_members(cluster, etcd.members(), settings, nodes)
+        members = _exclude_pending_members(cluster, snapshot.members, settings, nodes)
     except ExpandError as error:
         return [*problems, error.as_problem]
-    etcd_nodes = cluster.kube.nodes(roles.format_label_key(roles.ETCD))
+    etcd_nodes = snapshot.select_nodes(roles.ETCD)
     addresses = collect_node_addresses(settings.nodes, etcd_nodes)
     terminating = {get_name(node) for node in etcd_nodes if termination.is_terminating(node)}
     # Terminating Nodes, and nodes whose etcd member has a different address, are left out here
@@ -122,14 +126,17 @@ def find_health_problems(
 
 
 def find_version_blockers(
-    cluster: ClusterContext, settings: Settings, nodes: Sequence[NodeSpec]
+    cluster: ClusterContext,
+    snapshot: ClusterSnapshot,
+    settings: Settings,
+    nodes: Sequence[NodeSpec],
 ) -> dict[str, Problem]:
     """Return a message for each node whose version in the pillar is not the cluster's, by name.
 
     Nodes for which the ``version`` preflight check is skipped are not compared. The result is empty
     if the cluster's version is unknown.
     """
-    version = cluster.version(select_control_plane(cluster)) if nodes else None
+    version = cluster.version(snapshot.control_plane) if nodes else None
     if version is None:
         return {}
     blockers = {}
@@ -148,21 +155,15 @@ def find_version_blockers(
     return blockers
 
 
-def select_control_plane(cluster: ClusterContext) -> list[NodeObject]:
-    """Return the bootstrap Nodes, then the master Nodes. A Node with both roles appears twice."""
-    return [
-        *cluster.kube.nodes(roles.format_label_key(roles.BOOTSTRAP)),
-        *cluster.kube.nodes(roles.format_label_key(roles.MASTER)),
-    ]
-
-
-def find_version_problems(cluster: ClusterContext, nodes: Sequence[NodeSpec]) -> list[Problem]:
+def find_version_problems(
+    cluster: ClusterContext, snapshot: ClusterSnapshot, nodes: Sequence[NodeSpec]
+) -> list[Problem]:
     """Return one message if the control-plane Nodes have different versions, else none.
 
     That indicates an unfinished upgrade. A Node that is among ``nodes`` (those being added) and is
     not deployed yet is ignored, because this run corrects its version label.
     """
-    control_plane = select_control_plane(cluster)
+    control_plane = snapshot.control_plane
     version = cluster.version(control_plane)
     if version is None:
         return []

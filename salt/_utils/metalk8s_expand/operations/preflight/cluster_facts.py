@@ -29,6 +29,7 @@ from metalk8s_expand.cluster.nodes.node_addresses import (
     collect_node_addresses,
     list_calico_addresses,
 )
+from metalk8s_expand.cluster.snapshot import ClusterSnapshot, read_snapshot
 from metalk8s_expand.deployments.cluster_wide.known_profiles import ALL_PROFILES
 from metalk8s_expand.deployments.interface.host_profile import HostProfile
 from metalk8s_expand.deployments.resolver import resolve_deployment
@@ -54,33 +55,37 @@ FAIL_CGROUP_V1_SINCE = (1, 35)
 
 
 def collect_cluster_facts(
-    cluster: ClusterContext, settings: Settings, names: Iterable[str] | None = None
+    cluster: ClusterContext,
+    settings: Settings,
+    names: Iterable[str] | None = None,
+    snapshot: ClusterSnapshot | None = None,
 ) -> ClusterFacts:
     """Collect what the preflight checks need to know about the cluster: Nodes, networks, keys.
 
-    The Nodes are listed only once. Facts that cannot be determined are left empty, and the checks
-    that need them then report an unknown result. Minion keys and saltenvs are looked up for the
-    nodes in ``names``, by default all nodes in the pillar.
+    Facts that cannot be determined are left empty, and the checks that need them then report an
+    unknown result. Minion keys and saltenvs are looked up for the nodes in ``names``, by default
+    all nodes in the pillar.
     """
-    nodes = cluster.kube.nodes()
-    bootstrap_node = _find_bootstrap_node(nodes)
+    names = list(settings.nodes if names is None else names)
+    needs_etcd = any(
+        settings.nodes[name].is_control_plane for name in names if name in settings.nodes
+    )
+    snapshot = snapshot or read_snapshot(cluster, None if needs_etcd else ())
+    nodes = list(snapshot.nodes.values())
+    bootstrap_node = next(iter(snapshot.select_nodes(roles.BOOTSTRAP)), None)
     cluster_pillar = _read_cluster_pillar(cluster, bootstrap_node)
     config = _read_configuration(cluster, settings, cluster_pillar)
     version = cluster.version(nodes)
     if version:
         config = config.with_value(cluster_values.VERSION, version)
     master_key = read_master_key(cluster.opts)
-    names = list(settings.nodes if names is None else names)
-    minion_keys = cluster.keys().public_keys(names)
+    minion_keys = cluster.keys().public_keys(name for name in names if name != snapshot.removed)
     profiles, unreadable_versions = _read_profiles(cluster, settings, names)
     # The host of a terminating Node may already be reset, so new hosts need not reach it.
     active_nodes = [node for node in nodes if not termination.is_terminating(node)]
-    needs_etcd = any(
-        settings.nodes[name].is_control_plane for name in names if name in settings.nodes
-    )
-    members = cluster.list_members() if needs_etcd else None
+    members = snapshot.members if needs_etcd else None
     kubelet_options = cluster_pillar.get("kubelet") or {}
-    added_roles = _find_added_roles(cluster, settings, names, nodes)
+    added_roles = _find_added_roles(cluster, snapshot, settings, names)
     facts = ClusterFacts(
         nodes=_describe_nodes(cluster, nodes, settings.nodes),
         endpoints=list_endpoints(cluster, cluster_pillar, active_nodes, profiles.values()),
@@ -107,9 +112,11 @@ def collect_cluster_facts(
         resolv_conf=kubelet_options.get("resolvConf"),
         has_proxy=any(config.items(cluster_values.PROXIES[key]) for key in ("http", "https")),
         added_roles=added_roles,
-        host_ports={name: _list_host_ports(cluster, name) for name in added_roles},
-        wiped_node=get_name(cluster.wiped_node) if cluster.wiped_node else None,
-        preparations=prepared_hosts.read(cluster, {get_name(node): node for node in nodes}),
+        host_ports={
+            name: _list_host_ports(cluster, name) for name in added_roles.keys() & snapshot.nodes
+        },
+        wiped_node=snapshot.removed if snapshot.wiped_node else None,
+        preparations=prepared_hosts.read(cluster, snapshot.nodes, removed=snapshot.removed),
     )
     log.debug(
         "cluster facts: version %r, %d Nodes, %d etcd members, %d endpoints",
@@ -142,14 +149,13 @@ def _find_etcd_peers(
 
 
 def _find_added_roles(
-    cluster: ClusterContext, settings: Settings, names: Sequence[str], nodes: Sequence[NodeObject]
+    cluster: ClusterContext, snapshot: ClusterSnapshot, settings: Settings, names: Sequence[str]
 ) -> dict[str, tuple[str, ...]]:
     """Return the roles that are new to the running host of each of the named nodes."""
-    node_objects = {get_name(node_obj): node_obj for node_obj in nodes}
     read_record = cache(lambda: read_journal(cluster.kube))
     added_roles = {}
     for name in settings.nodes.keys() & names:
-        node_obj = node_objects.get(name, cluster.wiped_node)
+        node_obj = snapshot.nodes.get(name, snapshot.wiped_node)
         if node_obj and (added := health.list_added_roles(settings.nodes[name], node_obj)):
             # An unfinished rollback has removed the labels, but not yet the files.
             record = read_record()
@@ -169,11 +175,6 @@ def _list_host_ports(cluster: ClusterContext, name: str) -> list[HostPort]:
         for port in container.get("ports") or ()
         if port.get("hostPort") and port.get("protocol", "TCP") == "TCP"
     ]
-
-
-def _find_bootstrap_node(nodes: Iterable[NodeObject]) -> NodeObject | None:
-    label = roles.format_label_key(roles.BOOTSTRAP)
-    return next((node for node in nodes if label in get_labels(node)), None)
 
 
 def _get_architecture(node: NodeObject) -> str:

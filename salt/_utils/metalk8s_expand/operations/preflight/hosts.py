@@ -16,6 +16,7 @@ from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.hosts import duplicates, roster
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.cluster.snapshot import ClusterSnapshot
 from metalk8s_expand.operations.preflight import bgp_port, findings, ssh
 from metalk8s_expand.operations.preflight.checks.context import (
     BgpConnections,
@@ -80,13 +81,16 @@ def run_host_preflight(
     settings: Settings,
     clock: Clock,
     progress: ProgressCallback,
+    snapshot: ClusterSnapshot | None = None,
 ) -> PreflightResult:
     """Collect facts from the cluster and from these nodes' hosts, and run all checks."""
     started = clock.now()
     started_monotonic = clock.monotonic()
     announce_hosts(progress, nodes)
-    duplicates.prefetch_machines(cluster, {node.name: node.address for node in nodes})
-    cluster_facts = collect_cluster_facts(cluster, settings, [node.name for node in nodes])
+    addresses = {node.name: node.address for node in nodes}
+    removed = snapshot.removed if snapshot else ""
+    duplicates.prefetch_machines(cluster, addresses)
+    cluster_facts = collect_cluster_facts(cluster, settings, addresses, snapshot)
     # Nothing done on the host can make a terminating Node deployable, so its host is not checked.
     terminating = findings.find_terminating(nodes, cluster_facts)
     nodes = [node for node in nodes if node.name not in terminating]
@@ -101,7 +105,8 @@ def run_host_preflight(
     failed = set(result.failed)
     passed = [node for node in nodes if node.name not in failed]
     rejections = run_deployment_checks(cluster, passed, cluster_facts.preparations)
-    survey = duplicates.find_duplicates(cluster, {node.name: node.address for node in passed})
+    queried = {node.name: node.address for node in passed}
+    survey = duplicates.find_duplicates(cluster, queried, removed=removed)
     copies = _describe_duplicates(survey, passed)
     # The response to the deployment's checks may have been that of the copy.
     rejections = [finding for finding in rejections if finding.node not in copies]

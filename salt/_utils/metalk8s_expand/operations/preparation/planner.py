@@ -8,17 +8,15 @@ from dataclasses import dataclass, replace
 from metalk8s_expand.cluster.config.settings import PILLAR, Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.nodes import health
+from metalk8s_expand.cluster.snapshot import ClusterSnapshot
 from metalk8s_expand.deployments.interface.traits import Adjustments
 from metalk8s_expand.operations.expansion.planning import planner
 from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan
 from metalk8s_expand.operations.expansion.planning.schema import WaveData
 from metalk8s_expand.operations.expansion.request import ExpandRequest
-from metalk8s_expand.operations.preflight import cluster_checks
 from metalk8s_expand.operations.queue.diagnosis import predict_early_joins
 from metalk8s_expand.platform.clock import Clock
-from metalk8s_expand.platform.errors import ExpandError
 from metalk8s_expand.platform.hints import Command, Hint, build_command
-from metalk8s_expand.platform.kubernetes.metadata import get_name
 from metalk8s_expand.platform.problems import Problem
 from metalk8s_expand.platform.salt.saltenv import format_saltenv
 from metalk8s_expand.runs.steps import StepName
@@ -54,13 +52,6 @@ class PreparationPlan(Plan):
         return min(self.max_parallel, len(self.preparing))
 
 
-def check_cluster(
-    cluster: ClusterContext, settings: Settings, earlier_jobs: Collection[str] = ()
-) -> ExpandError | None:
-    # No node joins, so etcd need not be able to take another member.
-    return cluster_checks.check_cluster(cluster, settings, [], earlier_jobs)
-
-
 def reject_former_nodes(plan: Plan, names: Collection[str]) -> Plan:
     """Return the plan with those hosts rejected on which the preflight has found a node."""
     blockers = {name: _describe_used_host(name, "the files of a node") for name in names}
@@ -68,12 +59,16 @@ def reject_former_nodes(plan: Plan, names: Collection[str]) -> Plan:
 
 
 def compute_plan(
-    cluster: ClusterContext, settings: Settings, request: ExpandRequest, clock: Clock
+    cluster: ClusterContext,
+    snapshot: ClusterSnapshot,
+    settings: Settings,
+    request: ExpandRequest,
+    clock: Clock,
 ) -> PreparationPlan:
     selected = [node.name for node in settings.select_nodes(request.selection.resolve(settings))]
-    deployed = {get_name(obj) for obj in cluster.kube.nodes() if health.is_deployed(obj)}
+    deployed = {name for name, obj in snapshot.nodes.items() if health.is_deployed(obj)}
     new = [name for name in selected if name not in deployed]
-    node_plans = planner.compute_plan(cluster, settings, new, clock).nodes if new else ()
+    node_plans = planner.compute_plan(cluster, snapshot, settings, new, clock).nodes if new else ()
     prepared = tuple(each.name for each in node_plans if each.is_prepared)
     unchanged = deployed.union(prepared)
     plan = PreparationPlan(

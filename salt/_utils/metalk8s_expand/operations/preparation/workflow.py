@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.cluster.snapshot import read_snapshot
 from metalk8s_expand.deployments.cluster_wide import running_operations
 from metalk8s_expand.operations.expansion import workflow
 from metalk8s_expand.operations.expansion.operation import Expansion
@@ -12,6 +13,7 @@ from metalk8s_expand.operations.expansion.planning.plan import Plan
 from metalk8s_expand.operations.expansion.request import ExpandRequest
 from metalk8s_expand.operations.expansion.scheduling.failure_streak import FailureStreak
 from metalk8s_expand.operations.expansion.scheduling.scheduler import prepare_node
+from metalk8s_expand.operations.preflight.cluster_checks import check_cluster
 from metalk8s_expand.operations.preparation import planner
 from metalk8s_expand.operations.preparation.options import PrepareOptions
 from metalk8s_expand.platform.clock import Task
@@ -34,8 +36,10 @@ def prepare_hosts(
     started = run.clock.now()
     with run.keep_alive(interruptible=True), cluster.cache_reads():
         run.progress("", "plan", "checking the cluster")
-        raise_if_error(planner.check_cluster(cluster, settings, run.earlier_jobs))
-        plan = planner.compute_plan(cluster, settings, request, run.base_clock)
+        snapshot = read_snapshot(cluster)
+        # No node joins, so etcd need not be able to take another member.
+        raise_if_error(check_cluster(cluster, snapshot, settings, [], run.earlier_jobs))
+        plan = planner.compute_plan(cluster, snapshot, settings, request, run.base_clock)
         raise_if_error(find_plan_change(plan, options.plan, request.saved) or plan.rejection)
         cluster_before = read_cluster_state(cluster)
         expansion = Expansion.create(run, settings, ExpandOptions())

@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from typing import Any, cast
+from typing import Any
 
 from metalk8s_expand.cluster.config.check_names import CheckName
 from metalk8s_expand.cluster.config.settings import Settings
@@ -14,13 +14,11 @@ from metalk8s_expand.cluster.hosts import duplicates, prepared_hosts
 from metalk8s_expand.cluster.nodes.manifest import NOTHING_OWNED
 from metalk8s_expand.cluster.nodes.node_addresses import collect_node_addresses, list_internal_ips
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
-from metalk8s_expand.cluster.projection import ClusterWithoutNode
-from metalk8s_expand.deployments.cluster_wide import proxy_update
+from metalk8s_expand.cluster.snapshot import read_snapshot
 from metalk8s_expand.operations.expansion.operation import RETRY_HINT
 from metalk8s_expand.operations.expansion.options import ExpandOptions
 from metalk8s_expand.operations.expansion.planning.plan import ExpansionPreview
 from metalk8s_expand.operations.expansion.planning.preview import preview_expansion
-from metalk8s_expand.operations.expansion.planning.schema import PreviewData
 from metalk8s_expand.operations.expansion.request import build_single_node_request
 from metalk8s_expand.operations.preflight.findings import PreflightResult
 from metalk8s_expand.operations.registration import node_registration
@@ -56,7 +54,7 @@ from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.journal.reader import read_journal
 from metalk8s_expand.runs.journal.record import REMOVAL_STARTED
 from metalk8s_expand.runs.output.progress import Progress
-from metalk8s_expand.runs.plans import UPDATE_PROXIES, build_rejection_hint
+from metalk8s_expand.runs.plans import build_rejection_hint
 from metalk8s_expand.runs.reports.current_notes import EVEN_MEMBERS_CODE
 
 # The errors of an expansion whose hints only apply to ``expand``.
@@ -233,8 +231,12 @@ class Planner:
 
     def _plan_expansion(self, observed: Observation, order: Order) -> ExpansionPreview:
         is_second = order is Order.REMOVE_FIRST
+        snapshot = None
+        if is_second:
+            current = read_snapshot(self.cluster, observed.members)
+            snapshot = current.without(observed.name, observed.member, observed.keeps_host)
         preview = preview_expansion(
-            self._project_removal(observed) if is_second else self.cluster,
+            self.cluster,
             self.settings,
             build_single_node_request(self.request.new),
             ExpandOptions(),
@@ -243,8 +245,9 @@ class Planner:
             preflight=observed.new_host.report is not None,
             run=self.run,
             save=False,
+            snapshot=snapshot,
         )
-        if is_second:
+        if is_second and observed.keeps_host:
             preview = self._assume_removal(preview, observed)
         data = preview.data.copy()
         # If a member leaves too, the stages show their number, and the report has the final one.
@@ -269,20 +272,10 @@ class Planner:
         return replace(preview, data=data, warnings=warnings)
 
     def _assume_removal(self, preview: ExpansionPreview, observed: Observation) -> ExpansionPreview:
-        """Return the preview, adjusted to the state of the hosts after the old node's removal."""
-        plan, hosts = preview.plan, preview.hosts
-        work = dict(plan.deferred_work)
-        # Most of these only look outdated because they list the old node.
-        listed = set(work.pop(UPDATE_PROXIES, ()))
-        if listed and (outdated := listed.intersection(proxy_update.find_pending(self.cluster))):
-            work[UPDATE_PROXIES] = sorted(outdated)
-        plan = replace(plan, deferred_work=work)
-        error = preview.error
-        if observed.keeps_host:
-            hosts = replace(hosts, former_nodes=frozenset())
-            error = _merge_errors(error, self._check_kept_data(observed, hosts))
-        data = cast(PreviewData, {**preview.data, **plan.as_dict()})
-        return replace(preview, plan=plan, data=data, hosts=hosts, error=error)
+        """Return the preview, adjusted to a kept host that the old node's removal has wiped."""
+        hosts = replace(preview.hosts, former_nodes=frozenset())
+        error = _merge_errors(preview.error, self._check_kept_data(observed, hosts))
+        return replace(preview, hosts=hosts, error=error)
 
     def _check_kept_data(
         self, observed: Observation, hosts: PreflightResult
@@ -309,12 +302,6 @@ class Planner:
             node=name,
             problems=[Problem("leftovers-files", message, name)],
         )
-
-    def _project_removal(self, observed: Observation) -> ClusterContext:
-        members = [member for member in observed.members if member != observed.member]
-        node: NodeObject = observed.node or {"metadata": {"name": observed.name}}
-        wiped_node = node if observed.keeps_host else None
-        return ClusterWithoutNode(self.cluster, observed.name, members, wiped_node)
 
 
 def _merge_errors(first: ExpandError | None, second: ExpandError | None) -> ExpandError | None:

@@ -494,7 +494,7 @@ def test_probe_sources_come_from_the_master_configuration(sshd: Sshd, tmp_path: 
     with mock.patch.object(
         preflight_hosts,
         "collect_cluster_facts",
-        lambda cluster, settings, names: hosts.CLUSTER,
+        lambda *arguments: hosts.CLUSTER,
     ):
         settings = replace(NO_CHECKS, skip=_all_but("clock"))
         result = preflight_hosts.run_host_preflight(

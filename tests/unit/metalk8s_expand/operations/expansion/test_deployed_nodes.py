@@ -12,6 +12,7 @@ import pytest
 from metalk8s_expand.cluster.config import settings as config_settings
 from metalk8s_expand.cluster.hosts import minion_key
 from metalk8s_expand.cluster.nodes import manifest
+from metalk8s_expand.cluster.snapshot import read_snapshot
 from metalk8s_expand.deployments import detection
 from metalk8s_expand.operations.expansion.planning import planner
 from metalk8s_expand.operations.expansion.planning.minion_checks import (
@@ -498,11 +499,14 @@ class TestUnresponsiveMinions:
             runner.cluster.salt.answers = {"gone": None}
             assert runner.plan("w-1")["refusal"] is None
             settings = runner.settings()
-            planned = planner.compute_plan(runner.cluster, settings, ["w-1"], runner.clock)
-            [note] = describe_unresponsive_minions(runner.cluster, settings, planned)
+            snapshot = read_snapshot(runner.cluster)
+            planned = planner.compute_plan(
+                runner.cluster, snapshot, settings, ["w-1"], runner.clock
+            )
+            [note] = describe_unresponsive_minions(runner.cluster, snapshot, settings, planned)
             assert "do not respond, which does not stop the run: gone" in note.text
             runner.cluster.salt.limit = 0
-            [note] = describe_unresponsive_minions(runner.cluster, settings, planned)
+            [note] = describe_unresponsive_minions(runner.cluster, snapshot, settings, planned)
             assert note.text == "cannot check whether all minions respond: no master"
 
     def test_plan_without_deployment_asks_no_other_minion(self, make_runner: MakeRunner) -> None:

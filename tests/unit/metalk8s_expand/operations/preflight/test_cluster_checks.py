@@ -13,6 +13,7 @@ from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd.members import Member
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.cluster.snapshot import read_snapshot
 from metalk8s_expand.operations.preflight import cluster_checks
 from metalk8s_expand.platform.errors import (
     ConflictError,
@@ -60,7 +61,7 @@ def running() -> Iterator[list[RunnerProcess]]:
 def check_cluster(
     context: ClusterContext, *nodes: NodeSpec, settings: Settings = SETTINGS
 ) -> ExpandError | None:
-    return cluster_checks.check_cluster(context, settings, nodes)
+    return cluster_checks.check_cluster(context, read_snapshot(context), settings, nodes)
 
 
 def test_healthy_cluster_is_accepted() -> None:
@@ -244,11 +245,15 @@ class TestOperations:
 
 
 class TestVersions:
+    def find_blockers(self, settings, nodes):
+        cluster = make_cluster()
+        return cluster_checks.find_version_blockers(
+            cluster, read_snapshot(cluster), settings, nodes
+        )
+
     def test_node_of_other_version_is_rejected_alone(self) -> None:
         nodes = [WORKER, replace(FIFTH, version="2.1")]
-        [(name, reason)] = cluster_checks.find_version_blockers(
-            make_cluster(), SETTINGS, nodes
-        ).items()
+        [(name, reason)] = self.find_blockers(SETTINGS, nodes).items()
         assert name == "e-5"
         assert reason.text.startswith(
             "e-5 is declared with the version 2.1, but the cluster's version is 2.0, from label"
@@ -259,7 +264,7 @@ class TestVersions:
     def test_skipped_version_check_accepts_other_version(self) -> None:
         settings = replace(SETTINGS, node_skip={"e-5": ("version",)})
         nodes = [replace(FIFTH, version="2.1")]
-        assert cluster_checks.find_version_blockers(make_cluster(), settings, nodes) == {}
+        assert self.find_blockers(settings, nodes) == {}
 
     def test_half_upgraded_control_plane_is_rejected(self) -> None:
         nodes = [

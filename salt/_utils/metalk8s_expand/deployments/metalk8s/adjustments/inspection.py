@@ -85,7 +85,10 @@ class Inspection:
 
 
 def plan_adjustments(
-    cluster: ClusterContext, settings: Settings, nodes: Sequence[NodeSpec]
+    cluster: ClusterContext,
+    settings: Settings,
+    nodes: Sequence[NodeSpec],
+    members: Sequence[Member],
 ) -> AdjustmentPlan:
     """Decide which states to skip or postpone for each node, and how it joins etcd.
 
@@ -93,8 +96,7 @@ def plan_adjustments(
     its SLS.
     """
     inspections = _inspect_nodes(cluster, settings, nodes)
-    members = cluster.list_members() if any(node.is_etcd for node in nodes) else None
-    voters = quorum.list_voters(members or ())
+    voters = quorum.list_voters(members)
 
     cluster_images = images.ClusterImages(cluster.kube)
 

@@ -7,7 +7,7 @@ later run can finish it if this one is interrupted.
 
 from __future__ import annotations
 
-from collections.abc import Container, Sequence
+from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass
 
 from metalk8s_expand.cluster import coredns
@@ -35,7 +35,6 @@ from metalk8s_expand.platform.errors import (
 )
 from metalk8s_expand.platform.hints import Command, Hint, Text
 from metalk8s_expand.platform.kubernetes.api import FORBIDDEN
-from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.conflicts import TimeLimit, retry_on_conflict
 from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE
 from metalk8s_expand.platform.kubernetes.types import NodeObject
@@ -56,7 +55,9 @@ API_OUTAGE_TIMEOUT_S = 120.0
 
 
 def find_deferred_work(
-    kube: Kube, record: JournalRecord | None, finishing: Container[str] = ()
+    read_node: Callable[[str], NodeObject | None],
+    record: JournalRecord | None,
+    finishing: Container[str] = (),
 ) -> dict[str, list[str]]:
     """Return the postponed work that can be done now, such as ``{"restart-coredns": ["node-1"]}``.
 
@@ -71,7 +72,7 @@ def find_deferred_work(
     if record.learners:
         nodes_by_kind[CLEAN_UP_LEARNER] = list(record.learners)
     for name, kinds in record.deferred.items():
-        if name in finishing or UNLIST_MASTER in kinds or _is_in_service(kube.node(name)):
+        if name in finishing or UNLIST_MASTER in kinds or _is_in_service(read_node(name)):
             for kind in kinds:
                 nodes_by_kind.setdefault(kind, []).append(name)
     return nodes_by_kind

@@ -24,13 +24,13 @@ ADDRESS_CHECK = "address"
 
 
 def find_unwiped_hosts(
-    cluster: ClusterContext, record: JournalRecord | None, nodes: Sequence[NodeSpec]
+    record: JournalRecord | None, nodes: Sequence[NodeSpec]
 ) -> dict[str, Problem]:
     """Reject each node whose previous host can still run a kubelet under its name."""
     blockers = {}
     for node in nodes:
         address = record.get_unwiped_address(node.name) if record else None
-        if address and address != node.address and node.name != cluster.hidden_name:
+        if address and address != node.address:
             message = Hint(
                 f"the removal of {node.name} has not wiped its previous host, {address}; finish it"
                 " first: ",

@@ -7,12 +7,12 @@ from dataclasses import dataclass, replace
 
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.hosts import prepared_hosts
+from metalk8s_expand.cluster.snapshot import ClusterSnapshot
 from metalk8s_expand.operations.expansion.planning.builder import add_prepare_step
 from metalk8s_expand.operations.expansion.planning.plan import NodePlan
 from metalk8s_expand.operations.expansion.step_reasons import NEVER_DEPLOYED
 from metalk8s_expand.operations.expansion.step_table import PREPARE_STEP
 from metalk8s_expand.platform.hints import Hint, build_command
-from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import Problem, label_with_node
 from metalk8s_expand.platform.salt.minions import find_unreachable_minions
 from metalk8s_expand.runs.steps import PlannedStep, StepName
@@ -49,7 +49,7 @@ class NewHosts:
 
 
 def inspect_new_hosts(
-    cluster: ClusterContext, node_plans: Iterable[NodePlan], node_objects: Mapping[str, NodeObject]
+    cluster: ClusterContext, snapshot: ClusterSnapshot, node_plans: Iterable[NodePlan]
 ) -> NewHosts:
     new = {
         each.name: each.node
@@ -58,15 +58,17 @@ def inspect_new_hosts(
     }
     if not new:
         return NewHosts({}, ())
-    records = prepared_hosts.read(cluster, node_objects, list(new))
+    records = prepared_hosts.read(cluster, snapshot.nodes, list(new), snapshot.removed)
     gaps = {name: record.explain_gap(new[name]) for name, record in records.items()}
     minions = cluster.minions()
     if prepared := [name for name, gap in gaps.items() if gap is None]:
         gaps.update(find_unreachable_minions(minions, prepared))
     # With both a Node and a minion, a waiting master would enter the other nodes' API proxies.
-    unrecorded = new.keys() - records.keys() - node_objects.keys()
+    unrecorded = new.keys() - records.keys() - snapshot.nodes.keys()
     # An accepted minion may be a former or half-deployed node, with a kubelet and certificates.
-    blank = unrecorded - minions.accepted(cluster.keys().public_keys(unrecorded))
+    blank = unrecorded - minions.accepted(
+        cluster.keys().public_keys(unrecorded - {snapshot.removed})
+    )
     gaps.update(dict.fromkeys(blank, NEVER_DEPLOYED))
 
     return NewHosts(gaps, records.keys())

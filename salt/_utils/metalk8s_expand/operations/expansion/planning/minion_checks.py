@@ -8,6 +8,7 @@ from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.hosts import prepared_hosts
 from metalk8s_expand.cluster.nodes import termination
+from metalk8s_expand.cluster.snapshot import ClusterSnapshot
 from metalk8s_expand.operations.expansion.planning.plan import Plan
 from metalk8s_expand.operations.preflight.cluster_checks import (
     MAX_MINIONS_PER_HINT,
@@ -45,7 +46,7 @@ def check_ca_minion(
 
 
 def describe_unresponsive_minions(
-    cluster: ClusterContext, settings: Settings, plan: Plan
+    cluster: ClusterContext, snapshot: ClusterSnapshot, settings: Settings, plan: Plan
 ) -> list[Problem]:
     """Return a warning if minions outside the plan do not respond, which slows deployments down."""
     if not plan.deploying:
@@ -53,24 +54,22 @@ def describe_unresponsive_minions(
     minions = cluster.minions()
     planned_names = {node_plan.name for node_plan in plan.nodes}
     try:
-        other_minions = sorted(minions.accepted() - planned_names)
+        other_minions = sorted(minions.accepted() - planned_names - {snapshot.removed})
         unresponsive = find_unresponsive_minions(minions, other_minions)
-        if not unresponsive:
-            return []
-        node_objects = cluster.kube.nodes()
     except ExpandError as error:
         return [to_problem(f"cannot check whether all minions respond: {error.message}")]
+    if not unresponsive:
+        return []
 
     impact = "which does not stop the run"
     if any(node_plan.traits.waits_for_all_minions for node_plan in plan.nodes):
         # Salt first waits for a response, and then for a sign that the job is still running.
         delay_s = sum(int(cluster.opts.get(key) or 0) for key in ("timeout", "gather_job_timeout"))
         impact += f", but the deployment of each node waits {delay_s} s or more for them"
-    nodes_by_name = {get_name(node_obj): node_obj for node_obj in node_objects}
-    prepared = prepared_hosts.read(cluster, nodes_by_name, unresponsive)
+    prepared = prepared_hosts.read(cluster, snapshot.nodes, unresponsive)
     # The usual advice, to run expand, would add a prepared host to the cluster.
     others = [name for name in unresponsive if name not in prepared]
-    advice = _list_hints(settings, others, node_objects) if others else []
+    advice = _list_hints(settings, others, snapshot.nodes.values()) if others else []
     if prepared:
         advice.append(_advise_on_prepared_hosts(list(prepared)[:MAX_MINIONS_PER_HINT]))
     hints = join_hints(advice)

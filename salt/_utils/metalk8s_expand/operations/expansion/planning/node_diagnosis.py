@@ -14,6 +14,7 @@ from metalk8s_expand.cluster.nodes import health, termination
 from metalk8s_expand.cluster.nodes.cordon import is_cordoned_by_deployment
 from metalk8s_expand.cluster.nodes.heartbeats import find_unresponsive_kubelets
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.cluster.snapshot import ClusterSnapshot
 from metalk8s_expand.deployments.health import verification, versions
 from metalk8s_expand.operations.expansion.installers import get_installer
 from metalk8s_expand.operations.expansion.planning.repair_rules import (
@@ -25,7 +26,6 @@ from metalk8s_expand.operations.expansion.planning.repair_rules import (
     list_deployed_files,
 )
 from metalk8s_expand.operations.expansion.step_reasons import NodeDiagnosis
-from metalk8s_expand.operations.preflight.cluster_checks import select_control_plane
 from metalk8s_expand.operations.preflight.hosts import find_missing_files
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import UnreachableError
@@ -214,23 +214,23 @@ def find_component_problems(
 
 def find_interrupted_upgrades(
     cluster: ClusterContext,
+    snapshot: ClusterSnapshot,
     nodes: Sequence[NodeSpec],
-    node_objects: Mapping[str, NodeObject],
     conditions: Mapping[str, NodeDiagnosis],
 ) -> dict[str, Problem]:
     """Return an error message, by node name, for each node whose upgrade was interrupted.
 
     Only nodes that the run would deploy, or that a deployment has left cordoned, are examined.
     """
+    control_plane = snapshot.control_plane
     blockers = {}
     for node in nodes:
-        node_obj = node_objects[node.name]
+        node_obj = snapshot.nodes[node.name]
         condition = conditions[node.name]
         would_deploy = condition.deploy_reason or condition.redeploy
         is_candidate = would_deploy or is_cordoned_by_deployment(node_obj)
         if not is_candidate or not get_installer(cluster, node).traits.runs_in_upgrades:
             continue
-        control_plane = select_control_plane(cluster)
         if blocker := versions.explain_interrupted_upgrade(node, node_obj, control_plane):
             blockers[node.name] = blocker
     return blockers

@@ -8,6 +8,7 @@ from dataclasses import replace
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.nodes.manifest import STALE_PROXY_LABEL
+from metalk8s_expand.cluster.snapshot import ClusterSnapshot
 from metalk8s_expand.deployments.cluster_wide import proxy_update
 from metalk8s_expand.deployments.interface.traits import CLEAN_UP_LEARNER, UNLIST_MASTER
 from metalk8s_expand.operations import learners
@@ -16,7 +17,7 @@ from metalk8s_expand.operations.expansion.planning.plan import Plan
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.hints import Hint, build_command
-from metalk8s_expand.platform.kubernetes.metadata import get_name
+from metalk8s_expand.platform.kubernetes.metadata import get_labels
 from metalk8s_expand.platform.problems import Problem, label_with_node
 from metalk8s_expand.runs import unfinished_removals
 from metalk8s_expand.runs.journal.reader import read_journal
@@ -27,28 +28,30 @@ from metalk8s_expand.runs.reports.current_notes import PROXY_RESTART_CODE
 from metalk8s_expand.runs.steps import StepName
 
 
-def add_pending_work(cluster: ClusterContext, settings: Settings, plan: Plan) -> Plan:
+def add_pending_work(
+    cluster: ClusterContext, snapshot: ClusterSnapshot, settings: Settings, plan: Plan
+) -> Plan:
     """Return the plan with what earlier runs left undone, and with the API proxies to update."""
     record = read_journal(cluster.kube)
-    blocking = _find_blocking_learners(cluster, settings, record, plan) if record else {}
-    work = _find_recorded_work(cluster, record, plan, blocking) if record else {}
+    blocking = _find_blocking_learners(snapshot, settings, record, plan) if record else {}
+    work = _find_recorded_work(snapshot, record, plan, blocking) if record else {}
     warnings = list(plan.warnings)
     removals: unfinished_removals.Removals = {}
     if record:
-        removals = unfinished_removals.select_wanted(cluster.kube.node, record, settings.nodes)
-        warnings += _describe_undone_removals(plan.without([cluster.hidden_name or ""]), removals)
+        removals = unfinished_removals.select_wanted(snapshot.nodes.get, record, settings.nodes)
+        warnings += _describe_undone_removals(plan.without([snapshot.removed]), removals)
         warnings += _describe_abandoned_learners(settings, {**record.learners, **blocking})
-        warnings += _describe_unfinished_roles(cluster, record, plan)
+        warnings += _describe_unfinished_roles(snapshot, record, plan)
 
     try:
-        if outdated := proxy_update.find_pending(cluster):
-            work[UPDATE_PROXIES] = outdated
+        if outdated := set(proxy_update.find_pending(cluster)) - {snapshot.removed}:
+            work[UPDATE_PROXIES] = sorted(outdated)
     except UnreachableError as error:
         message = Hint("cannot read the API proxies: ", error.as_problem)
         warnings.append(Problem("api-proxies-unknown", message))
-    proxies = sorted(_find_affected_proxies(cluster, plan).union(work.get(UPDATE_PROXIES, ())))
+    proxies = sorted(_find_affected_proxies(snapshot, plan).union(work.get(UPDATE_PROXIES, ())))
     warnings += _describe_redeployed_proxies(cluster, plan)
-    if restarts := _find_proxy_restarts(cluster, plan, proxies):
+    if restarts := _find_proxy_restarts(cluster, snapshot, plan, proxies):
         work[RESTART_PROXIES] = list(restarts)
         warnings += _describe_proxy_restarts(restarts)
 
@@ -64,10 +67,13 @@ def add_pending_work(cluster: ClusterContext, settings: Settings, plan: Plan) ->
 
 
 def _find_recorded_work(
-    cluster: ClusterContext, record: JournalRecord, plan: Plan, blocking_learners: Mapping[str, str]
+    snapshot: ClusterSnapshot,
+    record: JournalRecord,
+    plan: Plan,
+    blocking_learners: Mapping[str, str],
 ) -> dict[str, list[str]]:
     uncordoning = {node.name for node in plan.nodes if node.has_step(StepName.UNCORDON)}
-    work = find_deferred_work(cluster.kube, record, uncordoning - plan.deploying)
+    work = find_deferred_work(snapshot.nodes.get, record, uncordoning - plan.deploying)
     if blocking_learners:
         work[CLEAN_UP_LEARNER] = list({**record.learners, **blocking_learners})
     if reverted := {node.name for node in plan.nodes if node.reverts_master}:
@@ -96,14 +102,14 @@ def _describe_abandoned_learners(settings: Settings, peer_urls: Mapping[str, str
 
 
 def _find_blocking_learners(
-    cluster: ClusterContext, settings: Settings, record: JournalRecord, plan: Plan
+    snapshot: ClusterSnapshot, settings: Settings, record: JournalRecord, plan: Plan
 ) -> dict[str, str]:
     """Return the leftover learners that are undeclared, or in the way of the plan's etcd nodes.
 
     The learner of the first etcd node is not in its way, because its deployment reuses it.
     """
     first = next((node.name for node in plan.nodes if node.deploys_etcd), None)
-    members = cluster.list_members() if first or record.host_learners else None
+    members = snapshot.members if first or record.host_learners else None
     leftovers = learners.find_leftovers(settings, record, members or ())
     return {
         name: peer_url
@@ -113,14 +119,14 @@ def _find_blocking_learners(
 
 
 def _describe_unfinished_roles(
-    cluster: ClusterContext, record: JournalRecord, plan: Plan
+    snapshot: ClusterSnapshot, record: JournalRecord, plan: Plan
 ) -> list[Problem]:
     """Warn about half-added roles outside the plan, because deployments trust their labels."""
     warnings = []
     for name in sorted(record.role_additions.keys() - {node.name for node in plan.nodes}):
         if record.role_additions[name].is_verified:
             continue
-        if addition := record.get_role_addition(cluster.kube.node(name) or {}):
+        if addition := record.get_role_addition(snapshot.nodes.get(name) or {}):
             message = Hint(
                 f"the addition of {', '.join(addition.roles)} is unfinished, so it may be labeled"
                 " with roles that it does not serve; finish it: ",
@@ -132,7 +138,7 @@ def _describe_unfinished_roles(
     return warnings
 
 
-def _find_affected_proxies(cluster: ClusterContext, plan: Plan) -> set[str]:
+def _find_affected_proxies(snapshot: ClusterSnapshot, plan: Plan) -> set[str]:
     """Return the proxies that the nodes' steps may make outdated, or make reachable again."""
     changing = {node.name for node in plan.nodes if node.changes_node}
     masters = [
@@ -142,8 +148,10 @@ def _find_affected_proxies(cluster: ClusterContext, plan: Plan) -> set[str]:
     ]
     masters += [node_plan for node_plan in plan.nodes if node_plan.reverts_master]
     if masters:
-        return plan.deploying.union(proxy_update.list_proxies(cluster))
-    return changing.intersection(map(get_name, cluster.kube.nodes(STALE_PROXY_LABEL)))
+        return plan.deploying.union(proxy_update.list_proxies(snapshot.nodes.values()))
+    return {
+        name for name in changing if STALE_PROXY_LABEL in get_labels(snapshot.nodes.get(name, {}))
+    }
 
 
 def _describe_redeployed_proxies(cluster: ClusterContext, plan: Plan) -> list[Problem]:
@@ -165,13 +173,13 @@ def _describe_redeployed_proxies(cluster: ClusterContext, plan: Plan) -> list[Pr
 
 
 def _find_proxy_restarts(
-    cluster: ClusterContext, plan: Plan, proxies: Sequence[str]
+    cluster: ClusterContext, snapshot: ClusterSnapshot, plan: Plan, proxies: Sequence[str]
 ) -> dict[str, str]:
     """Return why some of these proxies cannot be reloaded. The run restarts no others."""
     deploying = plan.deploying
     versions = {each.name: each.node.version for each in plan.nodes if each.name in deploying}
     try:
-        return proxy_update.find_restarts(cluster, proxies, versions)
+        return proxy_update.find_restarts(cluster, proxies, versions, snapshot.removed)
     except UnreachableError:
         # The plan already warns that the proxies cannot be read.
         return {}

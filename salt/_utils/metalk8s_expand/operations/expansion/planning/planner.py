@@ -12,6 +12,7 @@ from metalk8s_expand.cluster.hosts import duplicates
 from metalk8s_expand.cluster.nodes import health, termination
 from metalk8s_expand.cluster.nodes.manifest import list_kept_annotations
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.cluster.snapshot import ClusterSnapshot
 from metalk8s_expand.deployments.cluster_wide.optional_roles import find_role_blockers
 from metalk8s_expand.deployments.health import pod_network, pod_subnets, verification
 from metalk8s_expand.deployments.health.pod_network import ANY_CONDITION
@@ -25,7 +26,6 @@ from metalk8s_expand.operations.expansion.planning.host_preparation import inspe
 from metalk8s_expand.operations.expansion.planning.node_diagnosis import (
     diagnose_nodes,
     find_interrupted_upgrades,
-    list_etcd_members,
     read_unfinished_deployments,
 )
 from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan
@@ -36,8 +36,11 @@ from metalk8s_expand.operations.preflight import cluster_checks
 from metalk8s_expand.operations.registration import node_registration
 from metalk8s_expand.operations.registration.blockers import find_unlabeled_member
 from metalk8s_expand.operations.registration.evictions import NodeUpdate, predict_evictions
+from metalk8s_expand.operations.registration.ownership_record import LEGACY_CONFIG_MAP
+from metalk8s_expand.operations.registration.ownership_store import read_records
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.console.names import format_first_names
+from metalk8s_expand.platform.errors import raise_if_error
 from metalk8s_expand.platform.hints import Hint, Text, build_command
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import Problem, to_problem
@@ -50,6 +53,7 @@ log = logging.getLogger(__name__)
 
 def compute_plan(
     cluster: ClusterContext,
+    snapshot: ClusterSnapshot,
     settings: Settings,
     names: Sequence[str] | None,
     clock: Clock,
@@ -66,11 +70,14 @@ def compute_plan(
     """
     selected = settings.select_nodes(names)
     selected_names = None if names is None else [node.name for node in selected]
-    observed = node_registration.observe(cluster.kube, selected_names)
-    deployed_names = {name for name, obj in observed.nodes.items() if health.is_deployed(obj)}
+    records = read_records(
+        cluster.kube, selected_names, cluster.kube.config_map(*LEGACY_CONFIG_MAP)
+    )
+    observed = node_registration.Observation(snapshot.nodes, *records)
+    deployed_names = {name for name, obj in snapshot.nodes.items() if health.is_deployed(obj)}
     # A terminating Node is rejected anyway, so neither its host nor its minion is queried.
     active = [
-        node for node in selected if not termination.is_terminating(observed.nodes.get(node.name))
+        node for node in selected if not termination.is_terminating(snapshot.nodes.get(node.name))
     ]
     deployed = [node for node in active if node.name in deployed_names]
     new = [node for node in active if node.name not in deployed_names]
@@ -86,35 +93,39 @@ def compute_plan(
     last_deployments = read_unfinished_deployments(
         cluster, journal, [node.name for node in deployed]
     )
+    if any(node.is_etcd for node in deployed):
+        raise_if_error(snapshot.etcd_error)
     # Any node may have a member, whatever its entry and its Node say.
-    members = list_etcd_members(cluster, deployed) or cluster.list_members()
-    role_planner = RolePlanner(cluster, journal, observed.nodes)
+    members = snapshot.members
+    role_planner = RolePlanner(cluster, journal, snapshot.nodes)
     as_deployed = [role_planner.omit_added_roles(node) for node in deployed]
     conditions = diagnose_nodes(
-        cluster, settings, as_deployed, observed.nodes, members, last_deployments, clock
+        cluster, settings, as_deployed, snapshot.nodes, members, last_deployments, clock
     )
     for node in deployed:
         condition = replace(conditions[node.name], redeploy=redeploy)
         conditions[node.name] = role_planner.add_role_change(node, condition)
 
-    blockers = verification.find_broken_members(cluster, active, settings.nodes, members)
-    blockers |= find_interrupted_upgrades(cluster, deployed, observed.nodes, conditions)
+    blockers = verification.find_broken_members(cluster, snapshot, active, settings.nodes)
+    blockers |= find_interrupted_upgrades(cluster, snapshot, deployed, conditions)
     blockers |= {
         node.name: problem
         for node in active
-        if (problem := find_unlabeled_member(node, observed.nodes.get(node.name), members or ()))
+        if (problem := find_unlabeled_member(node, snapshot.nodes.get(node.name), members or ()))
     }
-    blockers |= host_conflicts.find_unwiped_hosts(cluster, journal, active)
-    if new:
-        # If a single node was named, only its own Node has been read so far.
-        has_read_one_node = len(selected) == 1 and bool(names)
-        all_nodes = cluster.kube.nodes() if has_read_one_node else observed.nodes.values()
-        blockers |= host_conflicts.find_voter_conflicts(new, members or ())
-        blockers |= host_conflicts.find_address_conflicts(cluster, settings, new, all_nodes)
+    blockers |= host_conflicts.find_unwiped_hosts(
+        journal, [node for node in active if node.name != snapshot.removed]
+    )
+    blockers |= host_conflicts.find_voter_conflicts(new, members or ())
+    blockers |= host_conflicts.find_address_conflicts(
+        cluster, settings, new, snapshot.nodes.values()
+    )
     blockers |= {name: observed.describe_record_error(name) for name in observed.record_errors}
     # The preflight looks for copies, together with the other faults of a host.
     joining = {node.name for node in active}
-    survey = duplicates.find_duplicates(cluster, node_objects=observed.nodes, joining=joining)
+    survey = duplicates.find_duplicates(
+        cluster, node_objects=snapshot.nodes, joining=joining, removed=snapshot.removed
+    )
     for node in active:
         if conflict := survey.find_conflict(node):
             blockers[node.name] = conflict.problem
@@ -124,14 +135,14 @@ def compute_plan(
     def get_traits(node: NodeSpec) -> Traits:
         return get_installer(cluster, node).traits
 
-    draft = build_plan(settings, observed.nodes, names, conditions, observed.owned, get_traits)
-    nodes, warnings = _plan_deployments(cluster, settings, draft.nodes, observed.nodes, undeclared)
+    draft = build_plan(settings, snapshot.nodes, names, conditions, observed.owned, get_traits)
+    nodes, warnings = _plan_deployments(cluster, snapshot, settings, draft.nodes, undeclared)
     warnings += [each for each in survey.problems if each != blockers.get(each.node or "")]
-    warnings += survey.warnings + _describe_undeclared_logins(deployed, draft, observed.nodes)
+    warnings += survey.warnings + _describe_undeclared_logins(deployed, draft, snapshot.nodes)
     is_monitored = any(
         get_traits(each.node).network_monitor for each in nodes if each.enters_service
     )
-    cluster_nodes = cluster.kube.nodes() if is_monitored else []
+    cluster_nodes = list(snapshot.nodes.values()) if is_monitored else []
     dead_names = dead_peers.find(cluster.kube, cluster_nodes, nodes)
     verified = {name: each.role_change.verified for name, each in conditions.items()}
     plan = Plan(
@@ -155,7 +166,7 @@ def compute_plan(
     )
     warnings += dead_peers.list_warnings(dead_names, plan.pod_network)
     warnings += _list_pod_network_warnings(cluster, plan)
-    warnings += pod_subnets.predict_shortage(cluster.kube, entering)
+    warnings += pod_subnets.predict_shortage(cluster.kube, snapshot.nodes.values(), entering)
     plan = limit_to_master_capacity(cluster, plan, plan.deploying)
     _log_plan(plan)
     return replace(plan, warnings=tuple(warnings))
@@ -182,14 +193,14 @@ def _describe_undeclared_logins(
 
 def _plan_deployments(
     cluster: ClusterContext,
+    snapshot: ClusterSnapshot,
     settings: Settings,
     drafts: Sequence[NodePlan],
-    node_objects: Mapping[str, NodeObject],
     undeclared: Collection[str],
 ) -> tuple[tuple[NodePlan, ...], list[Problem]]:
     """Decide whether and how each node can be deployed. Return their plans, and any warnings."""
     changing = [each.node for each in drafts if each.changes_node]
-    mismatched = cluster_checks.find_version_blockers(cluster, settings, changing)
+    mismatched = cluster_checks.find_version_blockers(cluster, snapshot, settings, changing)
     deploying = [
         each.node
         for each in drafts
@@ -200,10 +211,10 @@ def _plan_deployments(
         **cluster_checks.find_saltenv_blockers(cluster.files, deploying),
     }
     supported = [node for node in deploying if node.name not in misdeclared]
-    planned = _plan_adjustments(cluster, settings, supported)
+    planned = _plan_adjustments(cluster, snapshot, settings, supported)
     rejected = {*mismatched, *misdeclared, *planned.blockers}
     accepted = [each for each in drafts if each.name not in rejected]
-    hosts = inspect_new_hosts(cluster, accepted, node_objects)
+    hosts = inspect_new_hosts(cluster, snapshot, accepted)
 
     def complete(draft: NodePlan) -> NodePlan:
         name = draft.name
@@ -220,18 +231,21 @@ def _plan_deployments(
     warnings = [*planned.warnings, *hosts.list_warnings(node_plans)]
     registering = [each.node for each in node_plans if each.changes_node]
     for installer, group in group_by_installer(cluster, registering).items():
-        warnings += installer.predict_side_effects(cluster, group, node_objects)
+        warnings += installer.predict_side_effects(cluster, group, snapshot.nodes)
     return node_plans, warnings
 
 
 def _plan_adjustments(
-    cluster: ClusterContext, settings: Settings, nodes: Sequence[NodeSpec]
+    cluster: ClusterContext,
+    snapshot: ClusterSnapshot,
+    settings: Settings,
+    nodes: Sequence[NodeSpec],
 ) -> AdjustmentPlan:
     adjustments: dict[str, Adjustments] = {}
     blockers: dict[str, Text] = {}
     warnings: list[Problem] = []
     for installer, group in group_by_installer(cluster, nodes).items():
-        planned = installer.plan_adjustments(cluster, settings, group)
+        planned = installer.plan_adjustments(cluster, settings, group, snapshot.members or ())
         adjustments.update(planned.adjustments)
         blockers.update(planned.blockers)
         warnings += planned.warnings

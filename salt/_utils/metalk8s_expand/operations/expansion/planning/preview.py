@@ -11,6 +11,7 @@ from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd.snapshots.backup import predict_failure
 from metalk8s_expand.cluster.hosts import unverified_hosts
+from metalk8s_expand.cluster.snapshot import ClusterSnapshot, read_snapshot
 from metalk8s_expand.operations.expansion.options import ExpandOptions
 from metalk8s_expand.operations.expansion.planning import planner, voter_restarts
 from metalk8s_expand.operations.expansion.planning.minion_checks import (
@@ -52,21 +53,24 @@ def preview_expansion(
     preflight: bool,
     run: RunContext | None = None,
     save: bool = True,
+    snapshot: ClusterSnapshot | None = None,
 ) -> ExpansionPreview:
     """Plan an expansion without taking the lock. With ``preflight``, also check its hosts.
 
     With ``save``, the plan is saved in the master's cache under its digest. If
     ``expand plan=DIGEST`` later computes a different plan, it uses the saved one to report what has
-    changed. A caller that already holds the lock passes its ``run``.
+    changed. A caller that already holds the lock passes its ``run``. Without a ``snapshot``, the
+    cluster is planned as it is now.
     """
     names = request.selection.resolve(settings)
     earlier_jobs = run.earlier_jobs if run else ()
     with cluster.cache_reads():
-        errors = [check_cluster(cluster, settings, request, earlier_jobs)]
-        plan = plan_request(cluster, settings, request, clock)
+        snapshot = snapshot or read_snapshot(cluster)
+        errors = [check_cluster(cluster, snapshot, settings, request, earlier_jobs)]
+        plan = plan_request(cluster, snapshot, settings, request, clock)
         errors.append(find_plan_change(plan, options.plan, request.saved))
-        errors.append(check_plan(cluster, settings, plan))
-        warnings = list_warnings(cluster, settings, plan)
+        errors.append(check_plan(cluster, snapshot, settings, plan))
+        warnings = list_warnings(cluster, snapshot, settings, plan)
         if save:
             # A report must not have this advice, because its run may have undone the removal.
             warnings += [removal.problem for removal in plan.removals.values()]
@@ -80,12 +84,11 @@ def preview_expansion(
         if save:
             cache.save_plan(cluster.opts, data)
         if adds_etcd_member(plan):
-            members = cluster.list_members()
-            errors.append(predict_failure(settings.etcd_snapshot, members or ()))
+            errors.append(predict_failure(settings.etcd_snapshot, snapshot.members or ()))
         hosts = PreflightResult()
         if preflight:
             hosts = preflight_hosts.run_host_preflight(
-                cluster, plan.hosts_to_check, settings, clock, progress
+                cluster, plan.hosts_to_check, settings, clock, progress, snapshot
             )
             data["preflight"] = hosts.as_dict()
             if not options.skip_failed:
@@ -99,13 +102,14 @@ def preview_expansion(
 
 def check_cluster(
     cluster: ClusterContext,
+    snapshot: ClusterSnapshot,
     settings: Settings,
     request: ExpandRequest,
     earlier_jobs: Collection[str],
 ) -> ExpandError | None:
     """Return why the cluster cannot take the requested nodes now, or None."""
     nodes = settings.select_nodes(request.selection.resolve(settings))
-    error = cluster_checks.check_cluster(cluster, settings, nodes, earlier_jobs)
+    error = cluster_checks.check_cluster(cluster, snapshot, settings, nodes, earlier_jobs)
     if error:
         # The error may be the very reason why the journal cannot be read.
         with suppress(UnreachableError):
@@ -118,29 +122,37 @@ def check_cluster(
 
 
 def plan_request(
-    cluster: ClusterContext, settings: Settings, request: ExpandRequest, clock: Clock
+    cluster: ClusterContext,
+    snapshot: ClusterSnapshot,
+    settings: Settings,
+    request: ExpandRequest,
+    clock: Clock,
 ) -> Plan:
     """Plan the steps of the requested nodes, and the work that follows them."""
     names = request.selection.resolve(settings)
     undeclared = names if names and request.overrides else ()
     plan = planner.compute_plan(
-        cluster, settings, names, clock, request.options.redeploy, undeclared
+        cluster, snapshot, settings, names, clock, request.options.redeploy, undeclared
     )
-    return add_pending_work(cluster, settings, plan)
+    return add_pending_work(cluster, snapshot, settings, plan)
 
 
-def check_plan(cluster: ClusterContext, settings: Settings, plan: Plan) -> ExpandError | None:
+def check_plan(
+    cluster: ClusterContext, snapshot: ClusterSnapshot, settings: Settings, plan: Plan
+) -> ExpandError | None:
     """Return the first reason why the plan must not start, or None."""
     return (
         plan.rejection
-        or voter_restarts.find_error(cluster, plan.nodes)
+        or voter_restarts.find_error(cluster, snapshot.members or (), plan.nodes)
         or check_ca_minion(cluster, settings, plan)
     )
 
 
-def list_warnings(cluster: ClusterContext, settings: Settings, plan: Plan) -> list[Problem]:
-    warnings = find_warnings(cluster, settings, plan)
-    warnings += describe_unresponsive_minions(cluster, settings, plan)
+def list_warnings(
+    cluster: ClusterContext, snapshot: ClusterSnapshot, settings: Settings, plan: Plan
+) -> list[Problem]:
+    warnings = find_warnings(cluster, snapshot, settings, plan)
+    warnings += describe_unresponsive_minions(cluster, snapshot, settings, plan)
     return unfinished_removals.correct_problems(plan.removals, warnings)
 
 

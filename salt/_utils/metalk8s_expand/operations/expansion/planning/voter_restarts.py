@@ -25,16 +25,18 @@ INITIAL_CLUSTER_FLAG = "--initial-cluster="
 MIN_VOTERS_FOR_RESTART = 3
 
 
-def find_error(cluster: ClusterContext, node_plans: Iterable[NodePlan]) -> QuorumError | None:
+def find_error(
+    cluster: ClusterContext, members: Sequence[Member], node_plans: Iterable[NodePlan]
+) -> QuorumError | None:
     """Return an error if deploying any of these nodes could make etcd lose its quorum."""
-    problems = find_problems(cluster, node_plans)
+    problems = find_problems(cluster, members, node_plans)
     if not problems:
         return None
     return QuorumError(
         "a deployment may restart an etcd voter that the quorum needs, so nothing was started",
         code="voter-restart-unsafe",
         problems=problems,
-        hint=_choose_hint(cluster.list_members() or [], str(problems[0].node)),
+        hint=_choose_hint(members, str(problems[0].node)),
         log=verification.LOG_LOCATION,
     )
 
@@ -53,17 +55,15 @@ def _choose_hint(members: Sequence[Member], name: str) -> Text | None:
     return None
 
 
-def find_problems(cluster: ClusterContext, node_plans: Iterable[NodePlan]) -> list[Problem]:
+def find_problems(
+    cluster: ClusterContext, members: Sequence[Member], node_plans: Iterable[NodePlan]
+) -> list[Problem]:
     """Return a message for each way in which deploying these nodes could cost etcd its quorum.
 
     Deploying an etcd node again may restart its member. Each node is considered separately, because
     they are deployed one at a time.
     """
     etcd_plans = [node_plan for node_plan in node_plans if node_plan.deploys_etcd]
-    if not etcd_plans:
-        return []
-    # If etcd does not respond, the cluster checks report that.
-    members = cluster.list_members() or []
     problems: list[Problem] = []
     for node_plan in etcd_plans:
         member = find_by_peer_url(members, etcd_members.format_peer_url(node_plan.node.address))

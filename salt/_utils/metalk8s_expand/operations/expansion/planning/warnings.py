@@ -8,7 +8,12 @@ from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd.members import find_by_peer_url, format_peer_url
 from metalk8s_expand.cluster.hosts import unverified_hosts
 from metalk8s_expand.cluster.nodes import health, termination
-from metalk8s_expand.cluster.nodes.cordon import describe_external_cordon, is_cordoned_by_deployment
+from metalk8s_expand.cluster.nodes.cordon import (
+    describe_external_cordon,
+    is_cordoned,
+    is_cordoned_by_deployment,
+)
+from metalk8s_expand.cluster.snapshot import ClusterSnapshot
 from metalk8s_expand.deployments.health.verification import find_undeclared_without_member
 from metalk8s_expand.operations.expansion.planning.plan import Plan, adds_etcd_member
 from metalk8s_expand.platform.console.names import format_names
@@ -19,11 +24,13 @@ from metalk8s_expand.platform.salt import capacity
 from metalk8s_expand.runs.reports import current_notes
 
 
-def find_warnings(cluster: ClusterContext, settings: Settings, plan: Plan) -> list[Problem]:
+def find_warnings(
+    cluster: ClusterContext, snapshot: ClusterSnapshot, settings: Settings, plan: Plan
+) -> list[Problem]:
     """Return all warnings about the plan and the cluster, in the order in which they are shown."""
-    warnings = _describe_even_member_count(cluster, settings, plan)
-    warnings += find_undeclared_without_member(cluster, settings.nodes, cluster.list_members())
-    warnings += _describe_external_cordons(cluster, settings, plan)
+    warnings = _describe_even_member_count(snapshot, settings, plan)
+    warnings += find_undeclared_without_member(cluster, snapshot, settings.nodes)
+    warnings += _describe_external_cordons(snapshot, settings, plan)
     warnings += _describe_late_failures(settings, plan)
     warnings += _describe_disruptions(plan)
     warnings += unverified_hosts.find_warnings(cluster.opts, settings, plan.hosts_to_check)
@@ -38,10 +45,10 @@ def find_warnings(cluster: ClusterContext, settings: Settings, plan: Plan) -> li
 
 
 def _describe_even_member_count(
-    cluster: ClusterContext, settings: Settings, plan: Plan
+    snapshot: ClusterSnapshot, settings: Settings, plan: Plan
 ) -> list[Problem]:
     """Warn if the members that this plan adds to etcd make their number even."""
-    members = cluster.list_members() if adds_etcd_member(plan) else None
+    members = snapshot.members if adds_etcd_member(plan) else None
     # If etcd is unavailable, the check of the cluster's health reports that.
     if members is None:
         return []
@@ -65,7 +72,7 @@ def _describe_even_member_count(
 
 
 def _describe_external_cordons(
-    cluster: ClusterContext, settings: Settings, plan: Plan
+    snapshot: ClusterSnapshot, settings: Settings, plan: Plan
 ) -> list[Problem]:
     """Warn about declared nodes that were cordoned outside this tool.
 
@@ -80,7 +87,7 @@ def _describe_external_cordons(
         if node_plan.traits.drains_node and not node_plan.adjustments.skipped_uncordon
     }
     warnings: list[Problem] = []
-    for node_obj in cluster.kube.cordoned_nodes():
+    for node_obj in filter(is_cordoned, snapshot.nodes.values()):
         if termination.is_terminating(node_obj):
             continue
         if get_name(node_obj) in candidates and describe_external_cordon(node_obj):

@@ -8,6 +8,7 @@ from contextlib import suppress
 from metalk8s_expand.cluster.nodes import termination
 from metalk8s_expand.cluster.nodes.heartbeat_rules import find_stale
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.cluster.snapshot import ClusterSnapshot
 from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.operations.expansion.operation import Expansion
 from metalk8s_expand.operations.expansion.planning.node_diagnosis import (
@@ -176,8 +177,9 @@ class _RecoveryMonitor:
             problems[name].append(problem)
 
         unhealthy = [node for node in self._nodes if problems[node.name]]
+        snapshot = ClusterSnapshot(node_objects, members)
         self._unrecoverable.update(
-            verification.find_broken_members(cluster, unhealthy, expansion.settings.nodes, members)
+            verification.find_broken_members(cluster, snapshot, unhealthy, expansion.settings.nodes)
         )
         for node in registered:
             node_obj = node_objects[node.name]
