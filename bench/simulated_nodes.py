@@ -43,7 +43,7 @@ from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.cluster.nodes.spec import NodeSpec, SshSpec
 from metalk8s_expand.deployments.metalk8s.proxies import TEMPLATE
 from metalk8s_expand.platform.kubernetes.api import MERGE_PATCH
-from metalk8s_expand.platform.kubernetes.readiness import KUBELET_PORT
+from metalk8s_expand.platform.kubernetes.ports import KUBELET_PORT
 from tests.integration.apiserver import ADVERTISED
 
 ROOT = Path(__file__).resolve().parents[1]

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from metalk8s_expand.cluster.etcd.members import Member
+from metalk8s_expand.cluster.hosts.verdict import Identity
 from metalk8s_expand.platform.clock import Clock, run_task
 
 
@@ -31,7 +32,7 @@ def removal_of(etcd: Any, name: str, admit: Callable[[], None] = _allow_change) 
         run=run,
         name=name,
         batch=SimpleNamespace(settings=None, snapshot=None, departing_member_ids=set()),
-        inventory=SimpleNamespace(is_host_confirmed=True),
+        inventory=SimpleNamespace(verdict=SimpleNamespace(identity=Identity.THIS_NODE)),
         connect_to_etcd=lambda: etcd,
         find_member=find_member,
     )

@@ -26,6 +26,7 @@ from metalk8s_expand.operations.preflight.findings import PreflightResult
 from metalk8s_expand.operations.removal import host_reset
 from metalk8s_expand.operations.removal.planning import discovery
 from metalk8s_expand.platform.salt import running_jobs
+from metalk8s_expand.platform.salt.fingerprint import compute_fingerprint
 from metalk8s_expand.platform.salt.salt_ssh import SaltSsh
 from metalk8s_expand.platform.ssh import command as ssh_command
 from metalk8s_expand.platform.ssh.diagnosis import build_error
@@ -141,7 +142,7 @@ def jobs_of(patches: ExitStack) -> Callable[[RunnerCalls], FakeOrchestrations]:
             (FakeCluster, "orchestrations", jobs),
             (SaltSsh, "create_shared_files", None),
             (host_reset, "apply_action", ([], [])),
-            (discovery, "read_master_key", LIVES["master_key"]),
+            (discovery, "read_master_fingerprint", compute_fingerprint(LIVES["master_key"])),
             (discovery, "find_api_server_problems", []),
             (discovery, "connect_to_remaining_members", runner.cluster.etcd),
         ):

@@ -8,6 +8,7 @@ import mock
 import pytest
 
 from metalk8s_expand.cluster.etcd import quorum
+from metalk8s_expand.cluster.hosts import verdict
 from metalk8s_expand.cluster.nodes import health, manifest
 from metalk8s_expand.deployments.interface.traits import EtcdJoin
 from metalk8s_expand.deployments.metalk8s.adjustments import inspection
@@ -18,7 +19,6 @@ from metalk8s_expand.operations.removal import (
     step_reasons,
 )
 from metalk8s_expand.operations.removal.planning import builder
-from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
 from metalk8s_expand.operations.removal.step_table import REMOVAL_STEPS
 from metalk8s_expand.operations.replacement import rules
 from tests.simulation import lives
@@ -80,12 +80,12 @@ MISTAKES = {
     ),
     "any machine at the address is the node": (
         "remove_name_at_the_address_of_another_node",
-        mock.patch.object(NodeInventory, "host_mismatch", None),
+        mock.patch.object(verdict, "identify", return_value=verdict.Identity.THIS_NODE),
         "destroys_only_named_nodes",
     ),
     "force ignores the signs of life": (
         "force_out_worker_with_only_a_minion",
-        mock.patch.object(NodeInventory, "signs_of_life", []),
+        mock.patch.object(verdict, "_list_responders", return_value=[]),
         "refuses_force_for_running_hosts",
     ),
     "a NotReady host is tainted although it runs": (

@@ -58,6 +58,12 @@ def is_deployed(node_obj: NodeObject) -> bool:
     return bool(node_info.get("kubeletVersion"))
 
 
+def get_machine_id(node_obj: NodeObject) -> str:
+    """Return the machine ID that the Node's kubelet reports, or an empty string."""
+    status = node_obj.get("status") or {}
+    return (status.get("nodeInfo") or {}).get("machineID") or ""
+
+
 def list_added_roles(node: NodeSpec, node_obj: NodeObject) -> tuple[str, ...]:
     """Return the declared core roles that a Node was deployed without."""
     if not is_deployed(node_obj) or manifest.is_self_registered(node_obj):

@@ -28,7 +28,8 @@ from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.hints import Command, Hint, build_command
 from metalk8s_expand.platform.kubernetes.client import Kube
 from metalk8s_expand.platform.kubernetes.metadata import get_annotations, get_labels, get_name
-from metalk8s_expand.platform.kubernetes.readiness import API_PORT, find_api_problems
+from metalk8s_expand.platform.kubernetes.ports import API_PORT
+from metalk8s_expand.platform.kubernetes.readiness import find_api_problems
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.parsing.addresses import join_host_port
 from metalk8s_expand.platform.parsing.schema import Schema, find_schema_error

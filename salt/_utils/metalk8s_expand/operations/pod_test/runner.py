@@ -38,7 +38,7 @@ from metalk8s_expand.platform.errors import (
 )
 from metalk8s_expand.platform.hints import Command, Hint, Text
 from metalk8s_expand.platform.kubernetes.metadata import get_name
-from metalk8s_expand.platform.kubernetes.readiness import KUBELET_PORT
+from metalk8s_expand.platform.kubernetes.ports import KUBELET_PORT
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.parsing.addresses import join_host_port
 from metalk8s_expand.platform.problems import Problem, to_problem

@@ -40,7 +40,7 @@ from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_name
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.parsing.addresses import canonicalize
 from metalk8s_expand.platform.salt.fingerprint import compute_fingerprint
-from metalk8s_expand.platform.salt.master import read_master_key
+from metalk8s_expand.platform.salt.master import read_master_fingerprint
 from metalk8s_expand.platform.salt.pillar.compilation import read_master_pillar
 from metalk8s_expand.platform.salt_calls.master import get_python_version
 from metalk8s_expand.platform.salt_calls.ssh import list_compiled_files
@@ -78,7 +78,6 @@ def collect_cluster_facts(
     version = cluster.version(nodes)
     if version:
         config = config.with_value(cluster_values.VERSION, version)
-    master_key = read_master_key(cluster.opts)
     minion_keys = cluster.keys().public_keys(name for name in names if name != snapshot.removed)
     profiles, unreadable_versions = _read_profiles(cluster, settings, names)
     # The host of a terminating Node may already be reset, so new hosts need not reach it.
@@ -92,7 +91,7 @@ def collect_cluster_facts(
         etcd_peers=_find_etcd_peers(active_nodes, members),
         down_members=frozenset(member.name for member in members or () if member.healthy is None),
         keys={name: compute_fingerprint(key) for name, key in minion_keys.items()},
-        master_key=compute_fingerprint(master_key) if master_key else "",
+        master_key=read_master_fingerprint(cluster.opts),
         master_python=get_python_version(),
         compiled_files=list_compiled_files(str(cluster.opts.get("thin_extra_mods") or "")),
         adjusts_deployment=settings.adjust_deployment,

@@ -19,13 +19,13 @@ from metalk8s_expand.deployments.interface.host_profile import HostProfile
 from metalk8s_expand.operations.preflight.checks.context import Endpoint
 from metalk8s_expand.platform.kubernetes.client import read_if_allowed
 from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE, get_labels, get_name
+from metalk8s_expand.platform.kubernetes.ports import API_PORT
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.parsing.addresses import canonicalize
 from metalk8s_expand.platform.salt.master import read_extension_options
 
 log = logging.getLogger(__name__)
 
-API_PORT = 6443
 DEFAULT_PORT_BY_SCHEME = {"http": 80, "https": 443}
 DESCRIPTIONS = {CheckName.ARTIFACTS: "artifact store", CheckName.SALT_MASTER: "Salt master"}
 

@@ -16,9 +16,9 @@ from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.config.sources import read_cluster_configuration
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.hosts import roster, vouched_keys
+from metalk8s_expand.cluster.hosts.observation import HostInventory, HostReport
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.operations.preflight.ssh import check_ssh
-from metalk8s_expand.operations.removal.planning.inventory import HostInventory, HostReport
 from metalk8s_expand.platform.errors import (
     ConflictError,
     DeployError,
@@ -163,7 +163,6 @@ def inspect_host(
             failure=error.message,
             hint=error.hint,
             responds=error.cause not in NO_RESPONSE_CAUSES,
-            has_new_host_key=error.cause == "host-key-changed",
             cause=error.cause,
         )
     return HostInventory(parse_host_report(cast("InspectionResponse", response)))

@@ -8,6 +8,7 @@ from functools import cached_property
 
 from metalk8s_expand.cluster.etcd.client import Etcd
 from metalk8s_expand.cluster.etcd.members import Member, find_by_node
+from metalk8s_expand.cluster.hosts.verdict import Verdict
 from metalk8s_expand.operations.removal.drain.api import Evictions, list_attachments
 from metalk8s_expand.operations.removal.drain.blocked_pods import BlockedPod
 from metalk8s_expand.operations.removal.options import RemovalOptions
@@ -63,10 +64,10 @@ class Batch(Operation):
         return SharedRead(lambda: list_attachments(kube), self.run.clock, MAX_ATTACHMENTS_AGE_S)
 
     @cached_property
-    def signs_of_life(self) -> SharedRead[dict[str, list[str]]]:
-        """What responds now of each node that was found dead, and still has its Pods."""
+    def verdicts(self) -> SharedRead[dict[str, Verdict]]:
+        """The current verdict on each node that was found dead, and still has its Pods."""
 
-        def recheck() -> dict[str, list[str]]:
+        def recheck() -> dict[str, Verdict]:
             dead = [node for node in self.plan.nodes if node.has_step(StepName.OUT_OF_SERVICE)]
             waiting = [node.inventory for node in dead if node.name not in self.released]
             with self.run.keep_alive():

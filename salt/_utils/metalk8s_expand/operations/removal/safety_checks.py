@@ -6,13 +6,15 @@ can change the cluster whenever a step yields, so it must not yield between a ch
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
+from metalk8s_expand.cluster.hosts.verdict import Identity, Sign
 from metalk8s_expand.cluster.nodes.heartbeats import read_renewal
 from metalk8s_expand.deployments.cluster_wide import running_operations
 from metalk8s_expand.operations.removal.operation import Batch, Removal
 from metalk8s_expand.operations.removal.planning import discovery, liveness
 from metalk8s_expand.operations.removal.planning.blockers import find_control_plane_blockers
+from metalk8s_expand.operations.removal.planning.host_advice import describe_signs
 from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
 from metalk8s_expand.operations.removal.planning.order import order_nodes
 from metalk8s_expand.platform.clock import Pending, Task, Wait, retry, retry_until
@@ -100,7 +102,7 @@ def ensure_safe_to_continue(removal: Removal) -> None:
     run.lock.check()
     # MetalK8s's user interface and upgrade script do not take our lock.
     running_operations.ensure_none_running(run.cluster, run.earlier_jobs, "the removal has stopped")
-    if removal.inventory.is_host_confirmed:
+    if removal.inventory.verdict.identity is Identity.THIS_NODE:
         return
     wait = Wait(
         "the Lease of its kubelet",
@@ -110,27 +112,27 @@ def ensure_safe_to_continue(removal: Removal) -> None:
         code="kubelet-state-unknown",
     )
     renewal = retry_until(wait, lambda: read_renewal(run.cluster.kube, removal.name), run.clock)
-    if renewal and renewal != removal.inventory.last_renewal:
-        raise _build_alive_error(removal, ["its kubelet has started to renew its Lease again"])
+    if renewal and renewal != removal.inventory.observation.last_renewal:
+        raise _build_alive_error(removal, {Sign.LEASE: ""})
 
 
 def ensure_machine_is_down(removal: Removal) -> None:
     """Raise ConflictError if the node's Pods may still run. Call this before releasing them."""
     run = removal.run
     if removal.plan.has_step(StepName.OUT_OF_SERVICE):
-        signs = removal.batch.signs_of_life.read()
+        verdicts = removal.batch.verdicts.read()
     else:
         # The machine that was just wiped may have been a copy of the host.
         with run.keep_alive():
-            signs = liveness.recheck(run.cluster, [removal.inventory])
-    if signs[removal.name]:
-        raise _build_alive_error(removal, signs[removal.name])
+            verdicts = liveness.recheck(run.cluster, [removal.inventory])
+    if signs := verdicts[removal.name].signs:
+        raise _build_alive_error(removal, signs)
     ensure_safe_to_continue(removal)
 
 
-def _build_alive_error(removal: Removal, signs: Sequence[str]) -> ConflictError:
+def _build_alive_error(removal: Removal, signs: Mapping[Sign, str]) -> ConflictError:
     return ConflictError(
-        f"{', '.join(signs)}, so its host is not off",
+        f"{describe_signs(signs)}, so its host is not off",
         code="node-is-alive",
         node=removal.name,
         hint=Hint("drain the node and wipe its host: ", removal.request.build_command(force=False)),

@@ -11,6 +11,8 @@ from metalk8s_expand.cluster.config.check_names import CheckName
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.hosts import duplicates, prepared_hosts
+from metalk8s_expand.cluster.hosts.observation import HostInventory
+from metalk8s_expand.cluster.hosts.verdict import Sign
 from metalk8s_expand.cluster.nodes.manifest import NOTHING_OWNED
 from metalk8s_expand.cluster.nodes.node_addresses import collect_node_addresses, list_internal_ips
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
@@ -24,7 +26,7 @@ from metalk8s_expand.operations.preflight.findings import PreflightResult
 from metalk8s_expand.operations.registration import node_registration
 from metalk8s_expand.operations.removal import host_reset
 from metalk8s_expand.operations.removal.planning import discovery
-from metalk8s_expand.operations.removal.planning.inventory import HostInventory, NodeInventory
+from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
 from metalk8s_expand.operations.removal.request import RemovalRequest, Replacement
 from metalk8s_expand.operations.removal.workflow import preview_removal
 from metalk8s_expand.operations.replacement import old_host
@@ -182,7 +184,7 @@ class Planner:
 
     def _check_old_minion(self, old: NodeInventory) -> ConflictError | None:
         """Return an error if the old node is unreachable, and only its minion shows it alive."""
-        if not old.minion_is_elsewhere or old.presence.is_deployed:
+        if Sign.MINION not in old.verdict.signs or old.presence.is_deployed:
             return None
         return ConflictError(
             "the old node is alive, but its host cannot be reached, so nothing was changed",

@@ -11,11 +11,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from metalk8s_expand.cluster.etcd.members import Member, find_by_node
-from metalk8s_expand.cluster.nodes import termination
+from metalk8s_expand.cluster.hosts.observation import HostInventory
+from metalk8s_expand.cluster.nodes import health, termination
 from metalk8s_expand.cluster.nodes.node_addresses import list_internal_ips
 from metalk8s_expand.cluster.nodes.presence import Presence
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
-from metalk8s_expand.operations.removal.planning.inventory import HostInventory
 from metalk8s_expand.platform.enums import StrEnum
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.parsing.addresses import parse_address
@@ -91,8 +91,7 @@ class Observation:
 
     @property
     def machine_id(self) -> str:
-        status = (self.node or {}).get("status") or {}
-        return (status.get("nodeInfo") or {}).get("machineID") or ""
+        return health.get_machine_id(self.node or {})
 
     @property
     def member(self) -> Member | None:

@@ -11,14 +11,13 @@ from collections.abc import Mapping
 
 from metalk8s_expand.platform import tcp
 from metalk8s_expand.platform.kubernetes.client import Kube
+from metalk8s_expand.platform.kubernetes.ports import API_PORT, KUBELET_PORT
 from metalk8s_expand.platform.parsing.addresses import join_host_port, parse_address
 from metalk8s_expand.platform.problems import Problem, to_problem
 
 log = logging.getLogger(__name__)
 
-API_PORT = 6443
 READYZ_TIMEOUT_S = 5
-KUBELET_PORT = 10250
 # The timeout for one batch of kubelet connections. It leaves room for the kernel to retransmit a
 # lost SYN, which happens after one second.
 KUBELET_TIMEOUT_S = 2.5

@@ -8,6 +8,7 @@ from typing import Any
 
 from metalk8s_expand.platform.errors import SettingsError
 from metalk8s_expand.platform.hints import Command, Hint
+from metalk8s_expand.platform.salt.fingerprint import compute_fingerprint
 from metalk8s_expand.platform.salt_calls.master import read_master_id
 from metalk8s_expand.platform.sanitize import sanitize
 
@@ -20,6 +21,11 @@ def read_master_key(opts: Mapping[str, Any]) -> str:
         return (Path(str(opts["pki_dir"])) / "master.pub").read_text(encoding="utf-8")
     except OSError:
         return ""
+
+
+def read_master_fingerprint(opts: Mapping[str, Any]) -> str:
+    key = read_master_key(opts)
+    return compute_fingerprint(key) if key.strip() else ""
 
 
 def get_configured_id(opts: Mapping[str, Any]) -> str:

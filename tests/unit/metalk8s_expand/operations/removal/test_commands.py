@@ -8,16 +8,14 @@ import mock
 import pytest
 
 from metalk8s_expand.cluster.config import settings as config_settings
+from metalk8s_expand.cluster.hosts.observation import HostInventory, HostObservation, HostReport
 from metalk8s_expand.cluster.nodes import manifest
 from metalk8s_expand.cluster.nodes.cordon import is_cordoned
 from metalk8s_expand.operations.removal import host_reset
 from metalk8s_expand.operations.removal.planning import discovery
-from metalk8s_expand.operations.removal.planning.inventory import (
-    HostInventory,
-    HostReport,
-    NodeInventory,
-)
+from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
 from metalk8s_expand.platform.errors import ExpandError, LockedError, SettingsError
+from metalk8s_expand.platform.salt.fingerprint import compute_fingerprint
 from metalk8s_expand.runs.locking.holder import describe_this_process
 from metalk8s_expand.runs.locking.lock import acquire
 from tests.fakes.etcd_members import voter
@@ -29,7 +27,10 @@ from tests.fakes.runner_scenarios import CONTROL_PLANE, NO_SNAPSHOT, MakeRunner
 def test_remove_node_dry_run_returns_steps(make_runner: MakeRunner) -> None:
     report = HostReport(names=("w-1",), cluster_paths=("/etc/salt/minion",), master_key="key")
     inventory = NodeInventory(
-        "w-1", key_directory="minions", host=HostInventory(report), master_key="key"
+        "w-1",
+        key_directory="minions",
+        observation=HostObservation(HostInventory(report)),
+        master_fingerprint=compute_fingerprint("key"),
     )
     with mock.patch.object(discovery, "discover_nodes", return_value=[inventory]):
         runner = make_runner(node("w-1"))

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from metalk8s_expand.cluster.etcd.members import Member
+from metalk8s_expand.cluster.hosts.observation import HostInventory, HostObservation
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.cluster.nodes.drain_rules import AllowedLosses
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
@@ -22,19 +23,21 @@ from metalk8s_expand.operations.removal.planning.credentials import (
     build_credential_notes,
     list_credentials,
 )
-from metalk8s_expand.operations.removal.planning.inventory import HostInventory, NodeInventory
+from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
 from metalk8s_expand.operations.removal.planning.plan import RemovalPlan
 from metalk8s_expand.operations.removal.planning.render import render_removal_plan
 from metalk8s_expand.operations.removal.request import RemovalRequest
 from metalk8s_expand.operations.removal.step_table import REMOVAL_STEPS
 from metalk8s_expand.platform.console.text import render_text
+from metalk8s_expand.platform.salt.fingerprint import compute_fingerprint
 from metalk8s_expand.runs.steps import StepName
 from tests.fakes.inventories import BLANK, LIVES
 from tests.fakes.pods import EMPTY, pod
 
 MASTER = ("master", "etcd")
 FORCE = RemovalOptions(force=True)
-UNREACHABLE = HostInventory(failure="no answer")
+UNREACHABLE = HostObservation(HostInventory(failure="no answer"))
+FINGERPRINT = compute_fingerprint(LIVES["master_key"])
 
 
 def node(
@@ -49,9 +52,9 @@ def node(
     }
 
 
-def inspected(response: dict[str, Any], **changes: Any) -> HostInventory:
-    """Return the inventory of a host that sends this response, with some fields changed."""
-    return HostInventory(parse_host_report({**response, **changes}))
+def inspected(response: dict[str, Any], **changes: Any) -> HostObservation:
+    """Return the observation of a host that sends this response, with some fields changed."""
+    return HostObservation(HostInventory(parse_host_report({**response, **changes})))
 
 
 def member(number: int, name: str, healthy: bool | None = True, **changes: Any) -> Member:
@@ -70,8 +73,8 @@ VOTERS = (member(1, "boot"), member(2, "cp-1"), member(3, "cp-2"))
 def control_plane(**changes: Any) -> NodeInventory:
     """Return the inventory of a healthy control-plane node with these changes."""
     fields: dict[str, Any] = {
-        "name": "cp-1", "node": node(), "members": VOTERS, "leader_id": 1, "key_directory": "minions", "host": inspected(LIVES),
-        "pods": (pod(),), "other_masters": ("boot", "cp-2"), "master_key": "key",
+        "name": "cp-1", "node": node(), "members": VOTERS, "leader_id": 1, "key_directory": "minions", "observation": inspected(LIVES),
+        "pods": (pod(),), "other_masters": ("boot", "cp-2"), "master_fingerprint": FINGERPRINT,
         "other_addresses": {"boot": ["", "192.0.2.1"], "cp-2": ["", "192.0.2.3"]},
     }  # fmt: skip
     return NodeInventory(**{**fields, **changes})
@@ -82,7 +85,7 @@ def worker(**changes: Any) -> NodeInventory:
         **{
             "name": "w-1",
             "node": node("w-1", ("node",)),
-            "host": inspected(LIVES, names=["w-1"], api_server=False),
+            "observation": inspected(LIVES, names=["w-1"], api_server=False),
             "members": VOTERS,
             **changes,
         }
@@ -92,7 +95,7 @@ def worker(**changes: Any) -> NodeInventory:
 def powered_off(**changes: Any) -> NodeInventory:
     members = (member(1, "boot"), member(2, "cp-1", None), member(3, "cp-2"))
     return control_plane(
-        **{"node": node(ready="Unknown"), "host": UNREACHABLE, "members": members, **changes}
+        **{"node": node(ready="Unknown"), "observation": UNREACHABLE, "members": members, **changes}
     )
 
 
@@ -136,7 +139,7 @@ def test_plan_of_worker_has_no_etcd_steps() -> None:
         ({"pods": (pod("ds", "DaemonSet"),)}, set()),
         ({"leader_id": 1}, {"leadership"}),
         ({"members": (VOTERS[0], VOTERS[2]), "leader_id": 1}, {"leadership", "member"}),
-        ({"host": inspected(LIVES, api_server=False)}, {"api_server"}),
+        ({"observation": inspected(LIVES, api_server=False)}, {"api_server"}),
         ({"key_directory": None}, {"key"}),
         ({"node": None}, {"cordon", "drain", "node"}),
     ],
@@ -154,7 +157,7 @@ def test_plan_of_recorded_node_deletes_the_record() -> None:
         "w-1",
         has_ownership_record=True,
         declared=NodeSpec("w-1", "2", ("node",), ()),
-        host=inspected(BLANK, names=[]),
+        observation=inspected(BLANK, names=[]),
     )
     assert step_names(build_plan(gone)) == ["guard", "node"]
 
@@ -165,9 +168,11 @@ DECLARED = NodeSpec("w-1", "2", ("node",), (), address="192.0.2.9")
 @pytest.mark.parametrize(
     "gone",
     [
-        NodeInventory("w-1", declared=DECLARED, host=UNREACHABLE, members=VOTERS),
-        NodeInventory("w-1", declared=DECLARED, host=inspected(BLANK), members=VOTERS),
-        NodeInventory("w-1", declared=DECLARED, host=inspected(LIVES, names=["x"]), members=VOTERS),
+        NodeInventory("w-1", declared=DECLARED, observation=UNREACHABLE, members=VOTERS),
+        NodeInventory("w-1", declared=DECLARED, observation=inspected(BLANK), members=VOTERS),
+        NodeInventory(
+            "w-1", declared=DECLARED, observation=inspected(LIVES, names=["x"]), members=VOTERS
+        ),
         NodeInventory("w-1", was_removed=True, members=VOTERS),
     ],
     ids=["unreachable", "blank", "host of another node", "removed before"],
@@ -184,8 +189,8 @@ def test_host_that_returns_after_removal_is_wiped() -> None:
         "w-1",
         declared=DECLARED,
         other_masters=("boot",),
-        master_key="key",
-        host=inspected(LIVES, names=["w-1"]),
+        master_fingerprint=FINGERPRINT,
+        observation=inspected(LIVES, names=["w-1"]),
         members=VOTERS,
     )
     assert step_names(build_plan(back)) == ["guard", "api_server", "retire"]
@@ -210,7 +215,9 @@ def test_volumes_of_a_dead_node_are_named_also_with_force() -> None:
 
 
 def test_volumes_of_a_removed_node_block_nothing() -> None:
-    gone = NodeInventory("w-1", declared=DECLARED, host=UNREACHABLE, add_ons=with_volumes("data-1"))
+    gone = NodeInventory(
+        "w-1", declared=DECLARED, observation=UNREACHABLE, add_ons=with_volumes("data-1")
+    )
     assert (build_plan(gone).has_work, build_plan(gone).blockers) == (False, ())
 
 
@@ -235,7 +242,7 @@ def blocker_codes(
         (control_plane(is_salt_master=True), RemovalOptions(), BlockerCode.INDISPENSABLE),
         (control_plane(is_ca=True), RemovalOptions(), BlockerCode.INDISPENSABLE),
         (
-            control_plane(host=inspected(LIVES, authority=True)),
+            control_plane(observation=inspected(LIVES, authority=True)),
             RemovalOptions(),
             BlockerCode.INDISPENSABLE,
         ),
@@ -253,33 +260,39 @@ def blocker_codes(
         ),
         (powered_off(), RemovalOptions(), BlockerCode.HOST_IS_MISSING),
         (
-            control_plane(host=inspected(LIVES, names=["cp-1", "cp-2"])),
+            control_plane(observation=inspected(LIVES, names=["cp-1", "cp-2"])),
             RemovalOptions(),
             BlockerCode.NODE_IS_ALIVE,
         ),
         (
-            control_plane(host=inspected(LIVES, machine_id="other")),
+            control_plane(observation=inspected(LIVES, machine_id="other")),
             RemovalOptions(),
             BlockerCode.NODE_IS_ALIVE,
         ),
         (
-            control_plane(host=inspected(LIVES, master_key="other")),
+            control_plane(observation=inspected(LIVES, master_key="other")),
             RemovalOptions(),
             BlockerCode.NODE_IS_ALIVE,
         ),
         (
-            control_plane(host=inspected(LIVES, names=[])),
+            control_plane(observation=inspected(LIVES, names=[])),
             RemovalOptions(),
             BlockerCode.NODE_IS_ALIVE,
         ),
         (control_plane(pods=(pod("p", "ReplicaSet", EMPTY),)), RemovalOptions(), BlockerCode.PODS),
-        (powered_off(host=inspected(LIVES)), FORCE, BlockerCode.HOST_IS_ON),
+        (powered_off(observation=inspected(LIVES)), FORCE, BlockerCode.HOST_IS_ON),
         (
-            powered_off(host=HostInventory(failure="key refused", responds=True)),
+            powered_off(
+                observation=HostObservation(HostInventory(failure="key refused", responds=True))
+            ),
             FORCE,
             BlockerCode.LOGIN_FAILED,
         ),
-        (powered_off(kubelet_is_alive=True), FORCE, BlockerCode.NODE_IS_ALIVE),
+        (
+            powered_off(observation=HostObservation(renews_lease=True)),
+            FORCE,
+            BlockerCode.NODE_IS_ALIVE,
+        ),
         (powered_off(members=VOTERS), FORCE, BlockerCode.NODE_IS_ALIVE),
     ],
 )
@@ -384,7 +397,9 @@ def test_plan_with_force_does_not_contact_dead_host() -> None:
 
 def test_blank_host_of_same_machine_needs_no_force() -> None:
     for options in (RemovalOptions(), FORCE):
-        plan = build_plan(powered_off(host=inspected(BLANK), pods=(pod("b", "", EMPTY),)), options)
+        plan = build_plan(
+            powered_off(observation=inspected(BLANK), pods=(pod("b", "", EMPTY),)), options
+        )
         assert (step_names(plan), plan.nodes[0].host_abandoned) == (
             ["guard", "cordon", "member", "key", "node"],
             False,
@@ -392,7 +407,7 @@ def test_blank_host_of_same_machine_needs_no_force() -> None:
 
 
 def test_new_machine_at_address_of_dead_host_is_not_contacted() -> None:
-    plan = build_plan(powered_off(host=inspected(BLANK, machine_id="new")), FORCE)
+    plan = build_plan(powered_off(observation=inspected(BLANK, machine_id="new")), FORCE)
     assert (step_names(plan), plan.nodes[0].host_abandoned) == (
         ["guard", "cordon", "member", "key", "node"],
         True,
@@ -411,7 +426,7 @@ def test_member_that_never_started_is_found_by_address() -> None:
 
 
 def test_digest_ignores_the_number_of_containers() -> None:
-    busier = control_plane(host=inspected(LIVES, containers=40))
+    busier = control_plane(observation=inspected(LIVES, containers=40))
     assert build_plan(busier).digest == build_plan(control_plane()).digest
 
 

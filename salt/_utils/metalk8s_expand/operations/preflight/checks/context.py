@@ -16,6 +16,8 @@ from typing import TypeVar
 
 from metalk8s_expand.cluster.config.check_names import CheckName
 from metalk8s_expand.cluster.config.thresholds import Thresholds
+from metalk8s_expand.cluster.hosts.observation import HostInventory, HostReport
+from metalk8s_expand.cluster.hosts.verdict import NAMED, ExpectedHost, Identity, identify
 from metalk8s_expand.cluster.nodes.address_conflicts import ConflictingNode
 from metalk8s_expand.cluster.nodes.preparation import Preparation
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
@@ -24,7 +26,6 @@ from metalk8s_expand.deployments.interface.host_profile import HostProfile
 from metalk8s_expand.operations.preflight.checks.facts import HostFacts, InterfaceFacts
 from metalk8s_expand.platform.enums import StrEnum
 from metalk8s_expand.platform.hints import Text
-from metalk8s_expand.platform.salt.fingerprint import compute_fingerprint
 
 T = TypeVar("T")
 
@@ -359,11 +360,15 @@ class CheckContext:
     @property
     def has_own_minion(self) -> bool:
         """Whether the host's minion has the node's name, and trusts no other Salt master."""
-        trusted_key = self.facts.get("master_key")
-        expected = self.cluster.master_key
-        if trusted_key and expected and compute_fingerprint(str(trusted_key)) != expected:
-            return False
-        return self.facts.get("minion_id") in self.minion_ids
+        return any(self.identify_as(name) in NAMED for name in self.minion_ids)
+
+    def identify_as(self, name: str) -> Identity:
+        """Return what the host is in relation to a node of this name, judging by its minion."""
+        minion_id = self.facts.get("minion_id")
+        report = HostReport(
+            names=(minion_id,) if minion_id else (), master_key=self.facts.get("master_key") or ""
+        )
+        return identify(ExpectedHost(name, self.cluster.master_key), HostInventory(report))
 
     @property
     def preparation(self) -> Preparation | None:

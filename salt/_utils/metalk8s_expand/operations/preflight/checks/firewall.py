@@ -31,9 +31,8 @@ from metalk8s_expand.operations.preflight.checks.packet_filter.rules import (
 )
 from metalk8s_expand.operations.preflight.checks.registry import check
 from metalk8s_expand.platform.hints import Command, Hint
+from metalk8s_expand.platform.kubernetes.ports import API_PORT, KUBELET_PORT
 
-KUBELET_PORT = 10250
-API_PORT = 6443
 DNS_PORT = 53
 ANY_PORT = (1, 65_535)
 EPHEMERAL_PORTS = (32_768, 60_999)

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from posixpath import dirname
 
 from metalk8s_expand.cluster.config.check_names import CheckName
+from metalk8s_expand.cluster.hosts.verdict import Identity
 from metalk8s_expand.cluster.nodes import health, roles
 from metalk8s_expand.cluster.nodes.manifest import VERSION_LABEL
 from metalk8s_expand.operations.preflight.checks.context import (
@@ -111,15 +112,14 @@ def check_leftovers(host: CheckContext) -> CheckFailure | None:
             Command(command),
         )
     minion_id = host.facts.get("minion_id") or ""
-    trusted_key = host.facts.get("master_key")
-    trusts_our_master = trusted_key and compute_fingerprint(trusted_key) == host.cluster.master_key
+    is_our_node = host.identify_as(minion_id) is Identity.THIS_NODE
     earlier = host.cluster.preparations.get(minion_id)
     if minion_id != host.name and earlier and earlier.address == host.node.address:
         hint = Hint(
             f"the host was prepared as {minion_id}; to use it under this name, first run: ",
             build_command("remove_node", minion_id),
         )
-    elif minion_id not in ("", host.name) and trusts_our_master and not host.node.arguments:
+    elif minion_id != host.name and is_our_node and not host.node.arguments:
         renaming = build_command("replace_node", minion_id, new=host.name)
         hint = Hint(hint, "; if it is a node of this cluster that you have renamed: ", renaming)
     return CheckFailure(", ".join(descriptions), "none", hint, code="leftovers-files")

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 
 from metalk8s_expand.cluster.etcd import quorum
 from metalk8s_expand.cluster.etcd.members import Member
+from metalk8s_expand.cluster.hosts.verdict import WIPEABLE, Identity, has_other_machine_id
 from metalk8s_expand.cluster.nodes import manifest, roles, ssh_annotations
 from metalk8s_expand.cluster.nodes.drain_rules import AllowedLosses, find_obstacles
-from metalk8s_expand.cluster.nodes.node_addresses import get_internal_ip
+from metalk8s_expand.operations.removal.planning import host_advice
 from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.enums import StrEnum
@@ -22,7 +22,7 @@ from metalk8s_expand.platform.errors import (
     SettingsError,
     UnreachableError,
 )
-from metalk8s_expand.platform.hints import Command, Hint, Text, build_command, join_hints
+from metalk8s_expand.platform.hints import Command, Hint, Text, join_hints
 from metalk8s_expand.platform.problems import Problem, to_problem
 
 
@@ -144,38 +144,33 @@ def _find_host_blockers(inventory: NodeInventory, force: bool) -> Iterator[Block
     """Yield a blocker unless the host can be reset or is known to be off.
 
     ``force`` is the operator's statement that the host is permanently off. It is rejected if there
-    is evidence to the contrary. The hint in the message depends on the state of the host, not on
-    ``force``, so it never sends the operator back and forth between running with and without it.
+    is evidence to the contrary. The hint in the message depends on the verdict, not on ``force``,
+    so it never sends the operator back and forth between running with and without it.
     """
-    host = inventory.host
+    verdict = inventory.verdict
     # Exit code 4 tells programs that the host was needed and could not be reached.
-    error_class = UnreachableError if host.report is None and not force else ConflictError
+    error_class = UnreachableError if inventory.host.report is None and not force else ConflictError
+    is_unidentified = verdict.identity is Identity.LOGIN_FAILED or verdict.unidentified_address
+    # With that taint, the operator states that any machine at the node's address is another one.
+    is_vouched_for = manifest.is_tainted_by_operator(inventory.node or {})
+
     if inventory.duplicates:
-        yield Blocker(BlockerCode.DUPLICATE_HOST, _describe_duplicates(inventory))
+        yield Blocker(BlockerCode.DUPLICATE_HOST, host_advice.explain_duplicates(inventory))
     elif obstacle := _find_wipe_obstacle(inventory):
         yield Blocker(BlockerCode.CANNOT_WIPE, obstacle)
-    elif inventory.signs_of_life:
-        yield Blocker(BlockerCode.NODE_IS_ALIVE, _describe_live_node(inventory), error_class)
-    elif _has_unidentified_machine(inventory):
-        yield Blocker(BlockerCode.LOGIN_FAILED, _describe_failed_login(inventory), error_class)
-    elif inventory.host_report:
+    elif verdict.signs and not inventory.presence.is_only_prepared:
+        message = host_advice.explain_live_node(inventory)
+        yield Blocker(BlockerCode.NODE_IS_ALIVE, message, error_class)
+    elif is_unidentified and inventory.exists and not is_vouched_for:
+        message = host_advice.explain_failed_login(inventory)
+        yield Blocker(BlockerCode.LOGIN_FAILED, message, error_class)
+    elif verdict.identity in WIPEABLE:
         if force and not inventory.is_blank:
-            message = "force is for a host that is off, but its host answers over SSH"
-            yield Blocker(BlockerCode.HOST_IS_ON, message, overridden_by={"force": False})
+            reason = "force is for a host that is off, but its host answers over SSH"
+            yield Blocker(BlockerCode.HOST_IS_ON, reason, overridden_by={"force": False})
     elif inventory.exists and not force:
-        hint = Hint(
-            f"the removal cannot reset its host: {_describe_host_problem(inventory)}. ",
-            _suggest_how_to_reach(inventory),
-            "; or use force=True if you know that the node's own host is permanently off",
-        )
-        yield Blocker(BlockerCode.HOST_IS_MISSING, hint, error_class, {"force": True})
-
-
-def _has_unidentified_machine(inventory: NodeInventory) -> bool:
-    if not inventory.exists or inventory.is_tainted_by_operator:
-        return False
-    rejects_login = inventory.host.responds and not inventory.host_mismatch
-    return rejects_login or inventory.unidentified_address is not None
+        message = host_advice.explain_missing_host(inventory)
+        yield Blocker(BlockerCode.HOST_IS_MISSING, message, error_class, {"force": True})
 
 
 def _find_wipe_obstacle(inventory: NodeInventory) -> Text | None:
@@ -184,7 +179,7 @@ def _find_wipe_obstacle(inventory: NodeInventory) -> Text | None:
     if report is None or contact is None:
         return None
     # An ordinary user may be unable to read the files that identify the host.
-    may_be_host = inventory.exists and not inventory.machine_id_conflict
+    may_be_host = inventory.exists and not has_other_machine_id(inventory.expected_host, report)
     is_clean = inventory.is_blank and not report.salt_ssh_paths
     if report.uid and not is_clean and (inventory.host_contents or may_be_host):
         fix: Text = "set ssh:sudo to true, or ssh:user to root, in the declaration"
@@ -201,114 +196,6 @@ def _find_wipe_obstacle(inventory: NodeInventory) -> Text | None:
             " node's host off, and then use force=True"
         )
     return None
-
-
-def _describe_duplicates(inventory: NodeInventory) -> Hint:
-    # The Node has the address of whichever kubelet has reported last.
-    location = f" at {inventory.contact.ssh.host}" if inventory.contact else ""
-    return Hint(
-        f"its host{location} is not the only machine with the name {inventory.name}: ",
-        join_hints(inventory.duplicates),
-    )
-
-
-def _describe_live_node(inventory: NodeInventory) -> Hint:
-    message = Hint(
-        f"the node is alive ({', '.join(inventory.signs_of_life)}), but the removal cannot reach"
-        f" its host: {_describe_host_problem(inventory)}. ",
-        _suggest_how_to_reach(inventory),
-        "; or switch the node's host off, and then use force=True",
-    )
-    # Unlike a Lease or a minion, an open port does not say whose it is.
-    is_ambiguous = inventory.signs_of_life == list(inventory.listeners)
-    return Hint(message, _suggest_how_to_ignore(inventory)) if is_ambiguous else message
-
-
-def _describe_failed_login(inventory: NodeInventory) -> Hint:
-    return Hint(
-        f"a machine answers at {inventory.unidentified_address or 'its address'}, and may be its"
-        f" host: {_describe_host_problem(inventory)}. ",
-        _suggest_how_to_reach(inventory),
-        "; or switch it off, and then use force=True",
-        _suggest_how_to_ignore(inventory),
-    )
-
-
-def _suggest_how_to_ignore(inventory: NodeInventory) -> Text:
-    """Return a sentence on how to get past an unrelated machine at the node's address."""
-    actions: list[Text] = []
-    if inventory.node:
-        taint = f"{manifest.OUT_OF_SERVICE_TAINT.key}=nodeshutdown:NoExecute"
-        command = Command(f"kubectl taint --overwrite node {inventory.name} {taint}")
-        actions.append(Hint("release the node's Pods on the bootstrap node: ", command))
-    else:
-        # The operator has to delete the address from every place where a removal looks it up.
-        if inventory.declared:
-            actions.append("delete the node from the declaration")
-        if inventory.contact_file:
-            command = Command(f"rm {shlex.quote(inventory.contact_file)}")
-            actions.append(Hint("on the Salt master, run: ", command))
-    if not actions:
-        return ""
-    condition = ". If it is an unrelated machine, and the node's own host is off, "
-    return Hint(condition, join_hints([*actions, "then use force=True"]))
-
-
-def _describe_host_problem(inventory: NodeInventory) -> str:
-    """Explain why the machine at the node's address cannot be reached or confirmed as this node."""
-    if inventory.host.report is None:
-        reasons = (inventory.host_mismatch, inventory.host.failure)
-        return "; ".join(reason for reason in reasons if reason)
-    mismatch = inventory.host_mismatch or inventory.machine_id_conflict
-    if not mismatch and not inventory.host.has_address(address := inventory.last_address or ""):
-        return f"the machine that SSH reaches does not have the address {address}"
-    return mismatch or "the machine at its address is not a node of this cluster"
-
-
-def suggest_proof(inventory: NodeInventory) -> str | None:
-    """Return how to vouch for a host that has the node's name but no master's key, if it is one."""
-    report = inventory.host.report
-    if report is None or report.names != (inventory.name,) or report.master_key:
-        return None
-    return (
-        "If you are sure that it is the node's host, copy the Salt master's master.pub to"
-        " /etc/salt/pki/minion/minion_master.pub on it, and run the same command again"
-    )
-
-
-def _suggest_how_to_reach(inventory: NodeInventory) -> Text:
-    """Return a hint on what to fix so that the removal can log in to the right host over SSH."""
-    report = inventory.host_report
-    if report is not None and report.names and inventory.machine_id_conflict:
-        return "If you have changed the machine ID, restart the kubelet"
-    if proof := suggest_proof(inventory):
-        return proof
-    if inventory.is_name_reused:
-        return _suggest_how_to_reach_replaced_host(inventory)
-
-    ssh_hint = inventory.host.hint
-    address = get_internal_ip(inventory.node or {})
-    if inventory.contact and address == inventory.contact.address:
-        if ssh_hint:
-            return Hint("If that is its host, make it reachable: ", ssh_hint)
-        return "If its host has moved, or ssh:host leads elsewhere, correct the declaration"
-
-    hint = "Declare the node with the address of its own host"
-    if address:
-        hint += f" (its kubelet last reported {address})"
-    return Hint(hint, ", or fix SSH: ", ssh_hint) if ssh_hint else hint
-
-
-def _suggest_how_to_reach_replaced_host(inventory: NodeInventory) -> Hint:
-    """Suggest a separate removal, because the declaration can only describe one of the hosts."""
-    hint = Hint(
-        "If the old host needs another address or other SSH settings, declare those, run ",
-        build_command("remove_node", inventory.name),
-        ", and then declare the new host again",
-    )
-    if inventory.host.hint:
-        return Hint(hint, "; otherwise make it reachable: ", inventory.host.hint)
-    return hint
 
 
 def _find_pod_blockers(

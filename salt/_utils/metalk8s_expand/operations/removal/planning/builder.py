@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 
 from metalk8s_expand.cluster.etcd import quorum
+from metalk8s_expand.cluster.hosts.verdict import Identity
 from metalk8s_expand.cluster.nodes import drain_rules
 from metalk8s_expand.deployments.interface.departure import Outcome
 from metalk8s_expand.operations.registration.evictions import EVICTION_CODE
@@ -13,8 +14,8 @@ from metalk8s_expand.operations.removal.drain.placement import CAUSES
 from metalk8s_expand.operations.removal.planning.blockers import (
     find_blockers,
     find_control_plane_blockers,
-    suggest_proof,
 )
+from metalk8s_expand.operations.removal.planning.host_advice import describe_mismatch, suggest_proof
 from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
 from metalk8s_expand.operations.removal.planning.node_plan import NodePlan
 from metalk8s_expand.operations.removal.planning.order import list_opening_steps, order_nodes
@@ -102,13 +103,12 @@ def _collect_warnings(inventory: NodeInventory, request: RemovalRequest) -> Iter
     yield from _warn_about_other_prepared_host(inventory)
     yield from _warn_about_undrained_pods(inventory)
     if not inventory.exists:
-        if inventory.host_mismatch:
+        if mismatch := describe_mismatch(inventory):
             hint = (
                 suggest_proof(inventory) or "To wipe a host, declare it under the name that it has"
             )
             yield Problem(
-                "host-not-wiped",
-                f"the host of {name} was not wiped, because {inventory.host_mismatch}. {hint}",
+                "host-not-wiped", f"the host of {name} was not wiped, because {mismatch}. {hint}"
             )
         elif inventory.contact and inventory.host.report is None:
             reason = join_hints([inventory.host.failure, inventory.host.hint])
@@ -153,7 +153,8 @@ def _warn_about_undrained_pods(inventory: NodeInventory) -> Iterator[Problem]:
 def _warn_about_other_prepared_host(inventory: NodeInventory) -> Iterator[Problem]:
     prepared_at = inventory.preparation.address if inventory.preparation else ""
     contact = inventory.contact
-    if contact and prepared_at not in ("", contact.address) and not inventory.is_host_confirmed:
+    is_confirmed = inventory.verdict.identity is Identity.THIS_NODE
+    if contact and prepared_at not in ("", contact.address) and not is_confirmed:
         yield Problem(
             "host-not-wiped",
             f"{inventory.name} was prepared at {prepared_at}, and that host is not wiped. To wipe"
@@ -165,7 +166,7 @@ def _warn_about_kept_data(inventory: NodeInventory) -> Iterator[Problem]:
     report = inventory.host.report
     if report is None:
         return
-    if not inventory.host_mismatch:
+    if inventory.host_report:
         for item in report.kept:
             yield Problem("host-data-kept", f"not wiped on the host of {inventory.name}: {item}")
     elif report.salt_ssh_paths:

@@ -16,6 +16,7 @@ from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd.client import Etcd
 from metalk8s_expand.cluster.etcd.snapshots.backup import predict_failure
 from metalk8s_expand.cluster.hosts import prepared_hosts, undeclared_nodes
+from metalk8s_expand.cluster.hosts.observation import HostObservation
 from metalk8s_expand.cluster.nodes import health, roles, termination
 from metalk8s_expand.cluster.nodes.drain_rules import format_pod_name
 from metalk8s_expand.cluster.nodes.node_addresses import (
@@ -41,7 +42,7 @@ from metalk8s_expand.platform.kubernetes.readiness import find_api_server_proble
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.salt import cache
-from metalk8s_expand.platform.salt.master import get_master_node, read_master_key
+from metalk8s_expand.platform.salt.master import get_master_node, read_master_fingerprint
 from metalk8s_expand.platform.salt.minions import list_grain_addresses
 from metalk8s_expand.platform.sanitize import sanitize
 from metalk8s_expand.runs.journal.reader import read_journal
@@ -75,7 +76,7 @@ def discover_nodes(
         add_ons = inspect_add_ons(cluster, departing, remaining_nodes, request.outcome)
         known = [replace(each, add_ons=add_ons[each.name]) for each in known]
         known = [_add_snapshot_problem(settings, inventory) for inventory in known]
-        known = liveness.add_evidence(cluster, settings, known, nodes, clock)
+        known = liveness.observe_hosts(cluster, settings, known, nodes, clock)
         found |= {each.name: each for each in known}
     return [found[name] for name in request.names]
 
@@ -112,7 +113,7 @@ def _inspect_nodes(
                 contacts[name] = redirect_contact(cluster, settings, name, contacts[name], address)
     hosts = host_reset.inspect_hosts(cluster, settings, contacts)
     addresses = collect_node_addresses(settings.nodes, nodes)
-    master_key = read_master_key(cluster.opts)
+    master_fingerprint = read_master_fingerprint(cluster.opts)
     master_addresses = _list_master_addresses(cluster, nodes)
     deleted = set(request.names).difference(nodes_by_name, preparations)
     minions = cluster.minions()
@@ -132,7 +133,7 @@ def _inspect_nodes(
             minion_addresses=list_grain_addresses(grains.get(name, {})),
             contact=contacts[name],
             contact_file=str(contact_file) if contact_file.exists() else None,
-            host=hosts[name],
+            observation=HostObservation(hosts[name]),
             host_files=HOST_FILES,
             has_ownership_record=has_record(cluster.kube, name),
             preparation=preparations.get(name),
@@ -140,7 +141,7 @@ def _inspect_nodes(
             is_queued=queue_store.has_request(cluster.kube, name),
             is_salt_master=get_master_node(cluster.opts) == name,
             is_ca=settings.ca_minion == name,
-            master_key=master_key,
+            master_fingerprint=master_fingerprint,
             master_addresses=master_addresses,
         )
 
