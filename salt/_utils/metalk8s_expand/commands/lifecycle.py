@@ -12,6 +12,7 @@ from functools import partial
 from typing import Any, Protocol
 
 from metalk8s_expand.cluster.config.settings import Settings
+from metalk8s_expand.cluster.hosts import prepared_hosts
 from metalk8s_expand.commands.boundary import convert_exception
 from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.commands.exclusive_run import RunScope, run_exclusively
@@ -27,7 +28,7 @@ from metalk8s_expand.platform.hints import Command, Text
 from metalk8s_expand.runs.context import RunContext, describe_failure
 from metalk8s_expand.runs.options import RunOptions
 from metalk8s_expand.runs.reports import current_notes
-from metalk8s_expand.runs.reports.attempts import Attempt
+from metalk8s_expand.runs.reports.attempts import Attempt, is_saved
 from metalk8s_expand.runs.reports.phases import PhaseLog, PhaseName
 from metalk8s_expand.runs.reports.render import render_report
 from metalk8s_expand.runs.reports.schema import ClusterChangeData
@@ -108,6 +109,7 @@ def run_and_report(ctx: CommandContext, action: Action) -> Result:
     def begin(run: RunContext) -> None:
         with run.keep_alive():
             attempt.begin(run.progress.run, read_versions(run.cluster))
+            prepared_hosts.forget_deployed(run.cluster)
 
     def work(run: RunContext) -> Result:
         data = _execute(ctx, action, settings, run)
@@ -129,7 +131,7 @@ def report_failure(
 ) -> None:
     """Save a report for a run that has failed before it could start, and for any internal error."""
     is_run = function in RUN_FUNCTIONS and not (arguments.get("dry_run") or arguments.get("test"))
-    if (is_run or tracebacks.has_any()) and not error.is_reported:
+    if (is_run or tracebacks.has_any()) and not is_saved(error):
         _save_failure(ctx, Attempt(ctx.opts, function, ctx.clock.now()), error)
 
 

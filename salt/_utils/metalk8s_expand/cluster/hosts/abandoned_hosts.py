@@ -1,18 +1,15 @@
 """Remember the hosts that were removed with ``force=True``, to recognize them if they return.
 
-Such a host was not wiped. The master's cache has one file for each node name.
+Such a host was not wiped.
 """
 
 from __future__ import annotations
 
-import json
 from collections.abc import Sequence
-from pathlib import Path
 from typing import NamedTuple
 
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.platform.files import replace_file
-from metalk8s_expand.platform.salt import cache
+from metalk8s_expand.cluster.hosts import store
 from metalk8s_expand.platform.salt.fingerprint import compute_fingerprint
 from metalk8s_expand.platform.sanitize import sanitize
 
@@ -24,12 +21,12 @@ class AbandonedHost(NamedTuple):
 
 
 def list_names(cluster: ClusterContext) -> set[str]:
-    return {path.stem for path in _locate_directory(cluster).glob("*.json")}
+    return store.list_names(cluster.opts, store.ABANDONED)
 
 
 def read(cluster: ClusterContext, name: str) -> list[AbandonedHost]:
     """Return the abandoned hosts of a node. A damaged record has none."""
-    record = cache.load_report(_locate_directory(cluster) / f"{name}.json") or {}
+    record = store.read(cluster.opts, store.ABANDONED, name) or {}
     try:
         return [
             AbandonedHost(sanitize(host["address"]), str(host["key"])) for host in record["hosts"]
@@ -59,12 +56,4 @@ def _read_fingerprint(cluster: ClusterContext, name: str) -> str:
 
 
 def _write(cluster: ClusterContext, name: str, hosts: Sequence[AbandonedHost]) -> None:
-    cache.ensure_directory(cluster.opts)
-    directory = _locate_directory(cluster)
-    directory.mkdir(mode=0o700, exist_ok=True)
-    record = {"hosts": [host._asdict() for host in hosts]}
-    replace_file(directory / f"{name}.json", json.dumps(record))
-
-
-def _locate_directory(cluster: ClusterContext) -> Path:
-    return cache.locate_directory(cluster.opts) / "abandoned-hosts"
+    store.write(cluster.opts, store.ABANDONED, name, {"hosts": [host._asdict() for host in hosts]})

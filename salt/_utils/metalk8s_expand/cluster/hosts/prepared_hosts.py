@@ -7,31 +7,28 @@ starts. A host whose record is lost is deployed like one whose first deployment 
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from pathlib import Path
 from typing import Any
 
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.cluster.hosts import undeclared_nodes
+from metalk8s_expand.cluster.hosts import store, undeclared_nodes
 from metalk8s_expand.cluster.nodes.health import is_deployed
 from metalk8s_expand.cluster.nodes.preparation import Preparation
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.platform.errors import DeployError
-from metalk8s_expand.platform.files import replace_file
+from metalk8s_expand.platform.kubernetes.metadata import get_name
 from metalk8s_expand.platform.kubernetes.types import NodeObject
-from metalk8s_expand.platform.salt import cache
 from metalk8s_expand.platform.salt.fingerprint import compute_fingerprint
 
 
 def list_names(cluster: ClusterContext) -> set[str]:
     """Return the names of the hosts that have a record, whether it is complete or not."""
-    return {path.stem for path in _locate_directory(cluster).glob("*.json")}
+    return store.list_names(cluster.opts, store.PREPARED)
 
 
 def has_record(cluster: ClusterContext, name: str) -> bool:
-    return _locate_record(cluster, name).exists()
+    return store.locate(cluster.opts, store.PREPARED, name).exists()
 
 
 def read(
@@ -47,17 +44,12 @@ def read(
     recorded = list_names(cluster)
     if names is not None:
         recorded.intersection_update(names)
-    deployed = {name for name in recorded if is_deployed(node_objects.get(name) or {})}
-    for name in deployed:
-        # It was deployed by other means, and must not count as prepared if its Node is deleted.
-        with suppress(DeployError):
-            forget(cluster, name)
-    waiting = sorted(recorded - deployed)
+    waiting = sorted(name for name in recorded if not is_deployed(node_objects.get(name) or {}))
     if not waiting:
         return {}
     keys = _read_fingerprints(cluster, set(waiting) - {removed})
     return {
-        name: _parse(cache.load_report(_locate_record(cluster, name)) or {}, keys.get(name))
+        name: _parse(store.read(cluster.opts, store.PREPARED, name) or {}, keys.get(name))
         for name in waiting
     }
 
@@ -76,9 +68,21 @@ def mark_finished(cluster: ClusterContext, node: NodeSpec) -> None:
 def forget(cluster: ClusterContext, name: str, keeps_contact: bool = False) -> None:
     """Delete the record of a host, if it has one, and the SSH settings that were saved with it."""
     with _explain_failure(cluster, name), suppress(FileNotFoundError):
-        _locate_record(cluster, name).unlink()
+        store.locate(cluster.opts, store.PREPARED, name).unlink()
         if not keeps_contact:
             undeclared_nodes.delete_manifest(cluster.opts, name)
+
+
+def forget_deployed(cluster: ClusterContext) -> None:
+    """Delete the records of the hosts that were deployed by other means.
+
+    Such a host must not count as prepared once its Node is deleted.
+    """
+    recorded = list_names(cluster)
+    for node_obj in cluster.kube.nodes() if recorded else ():
+        if get_name(node_obj) in recorded and is_deployed(node_obj):
+            with suppress(DeployError):
+                forget(cluster, get_name(node_obj))
 
 
 def _read_fingerprints(cluster: ClusterContext, names: Iterable[str]) -> dict[str, str]:
@@ -101,9 +105,7 @@ def _parse(record: Mapping[str, Any], accepted_key: str | None) -> Preparation:
 def _write(cluster: ClusterContext, node: NodeSpec, key: str | None) -> None:
     record = {"version": node.version, "roles": node.roles, "address": node.address, "key": key}
     with _explain_failure(cluster, node.name):
-        cache.ensure_directory(cluster.opts)
-        _locate_directory(cluster).mkdir(mode=0o700, exist_ok=True)
-        replace_file(_locate_record(cluster, node.name), json.dumps(record))
+        store.write(cluster.opts, store.PREPARED, node.name, record)
 
 
 @contextmanager
@@ -111,20 +113,13 @@ def _explain_failure(cluster: ClusterContext, name: str) -> Iterator[None]:
     try:
         yield
     except OSError as error:
+        directory = store.locate(cluster.opts, store.PREPARED, name).parent
         raise DeployError(
             f"cannot update the record of its preparation: {error.strerror}",
             code="preparation-not-recorded",
             node=name,
             hint=(
-                f"make sure that {_locate_directory(cluster)} on the Salt master is writable and"
+                f"make sure that {directory} on the Salt master is writable and"
                 " has free space, then run the same command again"
             ),
         ) from error
-
-
-def _locate_directory(cluster: ClusterContext) -> Path:
-    return cache.locate_directory(cluster.opts) / "prepared-hosts"
-
-
-def _locate_record(cluster: ClusterContext, name: str) -> Path:
-    return _locate_directory(cluster) / f"{name}.json"

@@ -7,7 +7,6 @@ resetting the host, so its manifest is saved in the master's cache for a later `
 from __future__ import annotations
 
 import copy
-import json
 import logging
 from collections.abc import Collection, Mapping
 from contextlib import suppress
@@ -17,13 +16,13 @@ from typing import Any, cast
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.cluster.hosts import store
 from metalk8s_expand.cluster.nodes import manifest, roles, ssh_annotations
 from metalk8s_expand.cluster.nodes.manifest import infer_spec
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.platform.kubernetes.metadata import get_annotations, get_labels, get_name
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.parsing import scalars
-from metalk8s_expand.platform.salt import cache
 
 log = logging.getLogger(__name__)
 
@@ -59,17 +58,16 @@ def save_manifest(opts: Mapping[str, Any], node: NodeSpec) -> None:
     This allows the host to be reached and reset after its Node has been deleted. A failure is only
     logged: the operator can still supply the address by adding the node to the pillar.
     """
-    path = locate_manifest(opts, node.name)
-    content = json.dumps(manifest.build_manifest(node))
     try:
-        cache.store_file(str(path.parent), path.name, content)
+        store.write(opts, store.FORMER, node.name, manifest.build_manifest(node))
     except OSError as error:
+        path = locate_manifest(opts, node.name)
         log.warning("the address of %s was not saved in %s: %s", node.name, path, error.strerror)
 
 
 def load_manifest(opts: Mapping[str, Any], name: str) -> NodeObject | None:
     """Return the manifest that was saved when this node's Node was deleted, or None."""
-    return cast("NodeObject | None", cache.load_report(locate_manifest(opts, name)))
+    return cast("NodeObject | None", store.read(opts, store.FORMER, name))
 
 
 def delete_manifest(opts: Mapping[str, Any], name: str) -> None:
@@ -80,7 +78,7 @@ def delete_manifest(opts: Mapping[str, Any], name: str) -> None:
 
 def locate_manifest(opts: Mapping[str, Any], name: str) -> Path:
     """Return the path in the master's cache for a deleted Node's manifest. It may not exist."""
-    return cache.locate_directory(opts) / "former-hosts" / f"{name}.json"
+    return store.locate(opts, store.FORMER, name)
 
 
 def describe_node(node_obj: NodeObject, declared: Settings) -> NodeSpec:

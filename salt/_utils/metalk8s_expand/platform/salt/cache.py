@@ -98,7 +98,7 @@ def save_html_report(opts: Mapping[str, Any], run: str, page: str) -> Path:
 
 def list_reports(opts: Mapping[str, Any]) -> list[Path]:
     """Return the paths of the stored JSON reports, oldest first."""
-    return sorted(ensure_directory(opts).glob("report-*.json*"))
+    return sorted(locate_directory(opts).glob("report-*.json*"))
 
 
 def index_reports(opts: Mapping[str, Any]) -> dict[str, Path]:
@@ -148,7 +148,7 @@ def load_plan(opts: Mapping[str, Any], digest: str, kind: str = "plan") -> dict[
     """
     if not digest.isalnum():
         return None
-    matches = list(ensure_directory(opts).glob(f"{kind}-{digest}*.json"))
+    matches = list(locate_directory(opts).glob(f"{kind}-{digest}*.json"))
     # An unreadable plan counts as missing. The caller can still compare the digest alone.
     return load_report(matches[0]) if len(matches) == 1 else None
 

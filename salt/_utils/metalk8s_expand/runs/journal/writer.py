@@ -15,10 +15,10 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Collection, Container, Iterator
+from collections.abc import Callable, Collection, Container, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import ConflictError, ExpandError, UnreachableError
@@ -117,7 +117,8 @@ class JournalWriter:
 
         The steps of the ``busy`` nodes, where a Salt job may still be running, are kept.
         """
-        self._update(nodes={name: step for name, step in self.record.nodes.items() if name in busy})
+        nodes = {name: step for name, step in self.record.nodes.items() if name in busy}
+        self.record = replace(self.record, nodes=nodes)
         self.save()
 
     def step_started(self, node: str, step: str, disables_node: bool = False) -> None:
@@ -127,9 +128,9 @@ class JournalWriter:
         UnreachableError if the journal cannot be written; the step must then not start.
         """
         was_marked = self.record.unfinished.get(node) == record.REMOVAL_STARTED
-        self._put("nodes", node, record.StepInProgress(step, self._clock.now()))
+        self._set_step(node, record.StepInProgress(step, self._clock.now()))
         if disables_node:
-            self._put("unfinished", node, record.REMOVAL_STARTED)
+            self._set_unfinished(node, record.REMOVAL_STARTED)
             self.forget_role_addition(node)
         undoes_removal = step in ADDING_STEPS and node in self.record.removals
         if undoes_removal:
@@ -142,46 +143,51 @@ class JournalWriter:
     def job_started(self, node: str, job: str) -> None:
         """Record the Salt job of a node's current step before starting the job."""
         step = self.record.nodes[node]
-        self._put("nodes", node, replace(step, job=job))
+        self._set_step(node, replace(step, job=job))
         if step.step == StepName.DEPLOY:
-            self._put("unfinished", node, job)
+            self._set_unfinished(node, job)
         self.save()
 
     def node_created(self, node: str) -> None:
         """Record that a Node object is about to be created, so that it can be cleaned up later."""
-        self._update(created=tuple(sorted({*self.record.created, node})))
+        self.record = replace(self.record, created=tuple(sorted({*self.record.created, node})))
         self.save()
 
     def record_learner(self, node: str, peer_url: str) -> None:
         """Record in the journal that a node is about to be added to etcd as a learner."""
-        self._put("learners", node, peer_url)
+        self.record = replace(self.record, learners=_put(self.record.learners, node, peer_url))
         self.save()
 
     def record_host_learner(self, node: str, peer_url: str) -> None:
         """Record that the deployment that is about to start may add a learner."""
-        self._put("host_learners", node, peer_url)
+        host_learners = _put(self.record.host_learners, node, peer_url)
+        self.record = replace(self.record, host_learners=host_learners)
 
     def forget_learner(self, node: str) -> None:
         """Drop a node's etcd learner from the journal, because it was promoted or removed."""
-        self._put("learners", node, None)
-        self._put("host_learners", node, None)
+        self.record = replace(self.record, learners=_put(self.record.learners, node, None))
+        host_learners = _put(self.record.host_learners, node, None)
+        self.record = replace(self.record, host_learners=host_learners)
 
     def record_role_addition(self, node: str, addition: RoleAddition) -> None:
         """Record the roles that a deployed node is about to get, or how far it has got."""
-        self._put("role_additions", node, addition)
+        role_additions = _put(self.record.role_additions, node, addition)
+        self.record = replace(self.record, role_additions=role_additions)
         self.save()
 
     def forget_role_addition(self, node: str) -> None:
         """Record that a node's new roles need no further work."""
-        self._put("role_additions", node, None)
+        role_additions = _put(self.record.role_additions, node, None)
+        self.record = replace(self.record, role_additions=role_additions)
 
     def record_joining(self, node: str) -> None:
         """Record that the deployment that is about to start adds the node to the cluster."""
-        self._update(joining=tuple(sorted({*self.record.joining, node})))
+        self.record = replace(self.record, joining=tuple(sorted({*self.record.joining, node})))
 
     def forget_joining(self, nodes: Container[str]) -> None:
         """Record that later runs need not count these nodes as new."""
-        self._update(joining=tuple(name for name in self.record.joining if name not in nodes))
+        joining = tuple(name for name in self.record.joining if name not in nodes)
+        self.record = replace(self.record, joining=joining)
 
     def work_deferred(self, node: str, kinds: Collection[str]) -> None:
         """Record the follow-up tasks, such as restarting CoreDNS, due after a node's deployment.
@@ -189,7 +195,8 @@ class JournalWriter:
         They replace disruptive Salt states that the deployment skips. The change stays in memory
         until the journal is next written, which ``job_started`` does before the deployment starts.
         """
-        self._put("deferred", node, tuple(kinds) or None)
+        deferred = _put(self.record.deferred, node, tuple(kinds) or None)
+        self.record = replace(self.record, deferred=deferred)
 
     def clear_deferred_work(self, kind: str, nodes: Collection[str]) -> None:
         """Record that a follow-up task, such as restarting CoreDNS, is done for these nodes."""
@@ -198,42 +205,44 @@ class JournalWriter:
             deferred[node] = tuple(other for other in deferred.get(node, ()) if other != kind)
             if not deferred[node]:
                 del deferred[node]
-        self._update(deferred=deferred)
+        self.record = replace(self.record, deferred=deferred)
         self._write_or_batch(self.try_save)
 
     def update_checks(self, due: Collection[str] = (), passed: Collection[str] = ()) -> None:
         """Record which final checks later runs have to repeat, and which have passed."""
         pending = set(self.record.pending_checks).difference(passed).union(due)
-        self._update(pending_checks=tuple(sorted(pending)))
+        self.record = replace(self.record, pending_checks=tuple(sorted(pending)))
 
     def forget_created_node(self, node: str) -> None:
         """Record that a new Node needs no cleanup, because a kubelet uses it or it was deleted."""
-        self._update(created=tuple(name for name in self.record.created if name != node))
+        created = tuple(name for name in self.record.created if name != node)
+        self.record = replace(self.record, created=created)
 
     def clear_unfinished(self, node: str) -> None:
         """Stop listing a node as partly deployed or partly removed, because that work completed."""
-        self._put("unfinished", node, None)
+        self._set_unfinished(node, None)
 
     def record_removal(self, node: str, intent: record.RemovalIntent | None) -> None:
         """Record that a node is to be removed, or None once that is done or no longer wanted."""
-        self._put("removals", node, intent)
+        self.record = replace(self.record, removals=_put(self.record.removals, node, intent))
 
     def record_unwiped_host(self, node: str, address: str | None) -> None:
         """Record the host that a removal is going to wipe, or None once that is no longer due."""
-        self._put("unwiped", node, address)
+        self.record = replace(self.record, unwiped=_put(self.record.unwiped, node, address))
 
     def node_finished(self, node: str, failure: str = "") -> None:
         """Record that a node has succeeded or, if ``failure`` gives a reason, failed."""
-        self._put("nodes", node, None)
+        self._set_step(node, None)
         if failure:
-            self._put("failed", node, sanitize(failure, record.MAX_FAILURE_LENGTH))
+            failed = _put(self.record.failed, node, sanitize(failure, record.MAX_FAILURE_LENGTH))
+            self.record = replace(self.record, failed=failed)
         else:
-            self._update(finished=self.record.finished + 1)
+            self.record = replace(self.record, finished=self.record.finished + 1)
         self._write_or_batch(self.try_save)
 
     def node_stopped(self, node: str) -> None:
         """Record that the run stopped between two steps of a node. This is not a failure."""
-        self._put("nodes", node, None)
+        self._set_step(node, None)
         self._write_or_batch(self.try_save)
 
     def log_line(self, line: LogLine) -> None:
@@ -242,12 +251,14 @@ class JournalWriter:
         if update is not None:
             update = NodeUpdate(update.node, sanitize(update.detail, record.MAX_LINE_LENGTH))
         lines = (*self.record.lines, LogLine(sanitize(line.text, record.MAX_LINE_LENGTH), update))
-        self._update(lines=lines[-record.MAX_LINES :], line_count=self.record.line_count + 1)
+        self.record = replace(
+            self.record, lines=lines[-record.MAX_LINES :], line_count=self.record.line_count + 1
+        )
         self._has_pending_changes = True
 
     def close(self, outcome: str) -> None:
         """Record that the run has ended, and how."""
-        self._update(ended=self._clock.now(), outcome=outcome)
+        self.record = replace(self.record, ended=self._clock.now(), outcome=outcome)
         self.try_save()
 
     def try_save(self) -> None:
@@ -264,15 +275,11 @@ class JournalWriter:
         """
         self._retry(self._write)
 
-    def _update(self, **fields: Any) -> None:
-        self.record = replace(self.record, **fields)
+    def _set_step(self, node: str, step: record.StepInProgress | None) -> None:
+        self.record = replace(self.record, nodes=_put(self.record.nodes, node, step))
 
-    def _put(self, table: str, node: str, value: object) -> None:
-        """Set a node's entry in one of the record's mappings. None deletes it."""
-        entries = {**getattr(self.record, table), node: value}
-        if value is None:
-            del entries[node]
-        self._update(**{table: entries})
+    def _set_unfinished(self, node: str, job: str | None) -> None:
+        self.record = replace(self.record, unfinished=_put(self.record.unfinished, node, job))
 
     def _write_or_batch(self, write: Callable[[], None]) -> None:
         """Call ``write`` to store the journal now, unless writes are being rate-limited.
@@ -311,3 +318,10 @@ class JournalWriter:
 
     def _retry(self, request: Callable[[], T]) -> T:
         return retry_on_conflict(request, TimeLimit(RETRY_TIMEOUT_S, self._clock, RETRY_INTERVAL_S))
+
+
+def _put(entries: Mapping[str, T], node: str, value: T | None) -> dict[str, T]:
+    """Return a copy in which a node's entry is set. None deletes it."""
+    if value is None:
+        return {name: entry for name, entry in entries.items() if name != node}
+    return {**entries, node: value}

@@ -63,6 +63,9 @@ def test_damaged_record_is_an_unfinished_preparation(runner, content):
 def test_host_that_was_deployed_by_hand_is_never_prepared_again(runner):
     runner.cluster.kube.nodes_by_name["w-1"] = node("w-1")
     assert list_prepared(runner) == []
+    record = cache.locate_directory(runner.opts) / "prepared-hosts" / "w-1.json"
+    assert record.exists(), "only a run deletes it"
+    runner.prepare("w-1")
     del runner.cluster.kube.nodes_by_name["w-1"]
     assert list_prepared(runner) == []
 
