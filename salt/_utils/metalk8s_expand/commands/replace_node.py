@@ -107,14 +107,12 @@ class ReplaceNode:
 
     def read_settings(self, ctx: CommandContext) -> Settings:
         settings = ctx.settings()
-        try:
-            settings.node(self.request.new)
-        except SettingsError as error:
-            error.hint = Hint(
-                f"declare the new host as {self.request.new} in the pillar, or name another"
-                " declared node with new=NAME"
-            )
-            raise
+        new = self.request.new
+        settings.select_nodes(
+            [new],
+            f"declare the new host as {new} in the pillar, or name another declared node"
+            " with new=NAME",
+        )
         return settings
 
     def preview(self, ctx: CommandContext, settings: Settings) -> Preview:

@@ -65,8 +65,10 @@ def build_rejection(
     )
 
 
-def build_rejection_hint(plan_command: Text) -> Hint:
-    return Hint("fix these problems and run the same command again; see the plan: ", plan_command)
+def build_rejection_hint(plan_command: Text | None) -> Hint:
+    """Pass None if the operator is looking at the plan."""
+    hint = "fix these problems and run the same command again"
+    return Hint(hint, "; see the plan: ", plan_command) if plan_command else Hint(hint)
 
 
 def find_plan_change(

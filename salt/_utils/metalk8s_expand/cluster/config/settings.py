@@ -103,10 +103,10 @@ class Settings:
         """Return the node of this name. Raises SettingsError if the pillar does not list it."""
         return self.select_nodes([name])[0]
 
-    def select_nodes(self, names: Iterable[str] | None) -> list[NodeSpec]:
+    def select_nodes(self, names: Iterable[str] | None, hint: str | None = None) -> list[NodeSpec]:
         """Return the named nodes in declaration order, or all nodes if ``names`` is None.
 
-        Raises SettingsError that lists the names that are not declared.
+        Raises SettingsError that lists the names that are not declared, with this ``hint``.
         """
         if names is None:
             return list(self.nodes.values())
@@ -122,6 +122,7 @@ class Settings:
                 f"the pillar does not declare {subject}",
                 code="node-not-declared",
                 node=", ".join(unknown),
+                hint=hint,
                 problems=problems,
             )
         return [node for name, node in self.nodes.items() if name in requested]

@@ -201,11 +201,8 @@ class ReplacementPlan:
         }
 
     def as_dict(self) -> ReplacementPlanData:
-        next_command = self.removal.next_command
-        # An error that no argument overrides has another hint.
-        hint = self.rejection.hint if self.rejection else None
-        if hint is None or next_command not in hint.commands:
-            next_command = None
+        # Only the blockers of the removal have arguments that override them.
+        next_command = None if self.addition.error else self.removal.next_command
         return {
             **self.summarize(),
             "removal": self.removal.as_dict(),

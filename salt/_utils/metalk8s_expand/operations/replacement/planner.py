@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any
@@ -10,14 +9,12 @@ from typing import Any
 from metalk8s_expand.cluster.config.check_names import CheckName
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.cluster.hosts import duplicates, prepared_hosts
+from metalk8s_expand.cluster.hosts import prepared_hosts
 from metalk8s_expand.cluster.hosts.observation import HostInventory
-from metalk8s_expand.cluster.hosts.verdict import Sign
 from metalk8s_expand.cluster.nodes.manifest import NOTHING_OWNED
 from metalk8s_expand.cluster.nodes.node_addresses import collect_node_addresses, list_internal_ips
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.cluster.snapshot import read_snapshot
-from metalk8s_expand.operations.expansion.operation import RETRY_HINT
 from metalk8s_expand.operations.expansion.options import ExpandOptions
 from metalk8s_expand.operations.expansion.planning.plan import ExpansionPreview
 from metalk8s_expand.operations.expansion.planning.preview import preview_expansion
@@ -26,41 +23,25 @@ from metalk8s_expand.operations.preflight.findings import PreflightResult
 from metalk8s_expand.operations.registration import node_registration
 from metalk8s_expand.operations.removal import host_reset
 from metalk8s_expand.operations.removal.planning import discovery
-from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
 from metalk8s_expand.operations.removal.request import RemovalRequest, Replacement
 from metalk8s_expand.operations.removal.workflow import preview_removal
 from metalk8s_expand.operations.replacement import old_host
 from metalk8s_expand.operations.replacement.losses import Losses, find_losses
 from metalk8s_expand.operations.replacement.plan import ReplacementPlan
+from metalk8s_expand.operations.replacement.rejection import choose_rejection, reject_addition
 from metalk8s_expand.operations.replacement.request import ReplacementRequest
 from metalk8s_expand.operations.replacement.rules import Observation, Order, choose_order
 from metalk8s_expand.platform.clock import Clock
-from metalk8s_expand.platform.errors import (
-    ConflictError,
-    ExpandError,
-    PreflightError,
-    QuorumError,
-    SettingsError,
-    UnreachableError,
-)
-from metalk8s_expand.platform.hints import Hint, build_command, chain_commands, join_hints
+from metalk8s_expand.platform.errors import SettingsError, UnreachableError
+from metalk8s_expand.platform.hints import Hint, build_command, join_hints
 from metalk8s_expand.platform.kubernetes.metadata import get_name
 from metalk8s_expand.platform.kubernetes.types import NodeObject
-from metalk8s_expand.platform.problems import (
-    Problem,
-    serialize_details,
-    serialize_texts,
-    to_problem,
-)
+from metalk8s_expand.platform.problems import Problem, serialize_details, serialize_texts
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.journal.reader import read_journal
 from metalk8s_expand.runs.journal.record import REMOVAL_STARTED
 from metalk8s_expand.runs.output.progress import Progress
-from metalk8s_expand.runs.plans import build_rejection_hint
 from metalk8s_expand.runs.reports.current_notes import EVEN_MEMBERS_CODE
-
-# The errors of an expansion whose hints only apply to ``expand``.
-CODES_WITH_EXPAND_HINTS = ("plan-rejected", "hosts-unreachable", PreflightError.code)
 
 
 @dataclass(frozen=True)
@@ -104,25 +85,9 @@ class Planner:
         )
         removal_request = RemovalRequest((observed.name,), self.request.options, replacement)
         removal = preview_removal(self.cluster, self.settings, removal_request, self.clock)
-        removal_error = self._check_old_minion(removal.nodes[0].inventory) or removal.rejection
-        rejection = _merge_errors(expansion.error, removal_error)
-        if replacement.joins_first and observed.member and not observed.member.healthy:
-            rejection = removal_error or self._explain_broken_member(expansion)
-        if (
-            rejection
-            and self.request.options.dry_run
-            and rejection.hint == build_rejection_hint(self.request.preview_command)
-        ):
-            rejection.hint = Hint(RETRY_HINT)
+        error = choose_rejection(self.request, observed, order, expansion, removal)
         return ReplacementPlan(
-            self.request,
-            observed,
-            order,
-            reason,
-            removal,
-            expansion,
-            losses,
-            rejection,
+            self.request, observed, order, reason, removal, expansion, losses, error
         )
 
     def _observe(self) -> Observation:
@@ -182,45 +147,6 @@ class Planner:
             ),
         )
 
-    def _check_old_minion(self, old: NodeInventory) -> ConflictError | None:
-        """Return an error if the old node is unreachable, and only its minion shows it alive."""
-        if Sign.MINION not in old.verdict.signs or old.presence.is_deployed:
-            return None
-        return ConflictError(
-            "the old node is alive, but its host cannot be reached, so nothing was changed",
-            code="node-is-alive",
-            node=old.name,
-            problems=[to_problem("its minion responds, and no Node has its address")],
-            hint=(
-                "declare the old host under this name, and wipe it with remove_node first; or"
-                " switch the node's host off, and then use force=True"
-            ),
-        )
-
-    def _explain_broken_member(self, expansion: ExpansionPreview) -> ExpandError | None:
-        """Suggest a separate removal, but only if nothing else keeps the new node from joining."""
-        findings = [each for each in expansion.hosts.findings if each.check != CheckName.ETCD_PEERS]
-        other_error = (
-            expansion.plan.rejection or replace(expansion.hosts, findings=tuple(findings)).error()
-        )
-        if other_error:
-            other_error.hint = build_rejection_hint(self.request.preview_command)
-            return other_error
-        cause = expansion.error
-        if not isinstance(cause, (QuorumError, PreflightError)):
-            return cause
-        removal = build_command("remove_node", self.request.old)
-        return QuorumError(
-            "its etcd member is down, so the new node cannot join first, and nothing was changed",
-            code="cluster-unhealthy",
-            node=self.request.old,
-            problems=cause.problems,
-            hint=Hint(
-                "repair the member, or remove the old node first: ",
-                chain_commands(removal, self.request.build_command()),
-            ),
-        )
-
     def _find_losses(self, observed: Observation) -> Losses:
         kube = self.cluster.kube
         if observed.node is None:
@@ -249,8 +175,11 @@ class Planner:
             save=False,
             snapshot=snapshot,
         )
+        hosts, kept_data = preview.hosts, []
         if is_second and observed.keeps_host:
-            preview = self._assume_removal(preview, observed)
+            # The old node's removal will have wiped the host.
+            hosts = replace(hosts, former_nodes=frozenset())
+            kept_data = self._find_kept_data(observed, hosts)
         data = preview.data.copy()
         # If a member leaves too, the stages show their number, and the report has the final one.
         warnings = [
@@ -260,69 +189,29 @@ class Planner:
         ]
         data["warnings"] = serialize_texts(warnings)
         data["warning_details"] = serialize_details(warnings)
-        if preview.error:
-            is_rejected = any(
-                each.blocker and each.blocker.code != duplicates.RETURNED_CODE
-                for each in preview.plan.rejected
-            )
-            if observed.has_moved and order is Order.ADD_ONLY and is_rejected:
-                # The expansion's own message would suggest this very replacement.
-                preview.error.problems = (_describe_moved_node(observed),)
-            if preview.error.code in CODES_WITH_EXPAND_HINTS:
-                preview.error.hint = build_rejection_hint(self.request.preview_command)
-            data["refusal"] = preview.error.as_dict()
-        return replace(preview, data=data, warnings=warnings)
+        error = reject_addition(self.request, observed, order, preview, kept_data)
+        data["refusal"] = error.as_dict() if error else None
+        return replace(preview, data=data, warnings=warnings, hosts=hosts, error=error)
 
-    def _assume_removal(self, preview: ExpansionPreview, observed: Observation) -> ExpansionPreview:
-        """Return the preview, adjusted to a kept host that the old node's removal has wiped."""
-        hosts = replace(preview.hosts, former_nodes=frozenset())
-        error = _merge_errors(preview.error, self._check_kept_data(observed, hosts))
-        return replace(preview, hosts=hosts, error=error)
-
-    def _check_kept_data(
-        self, observed: Observation, hosts: PreflightResult
-    ) -> PreflightError | None:
-        """Return an error if the new node would find files of the old one after the reset."""
+    def _find_kept_data(self, observed: Observation, hosts: PreflightResult) -> list[Problem]:
+        """Return a problem if the new node would find files of the old one after the reset."""
         name, report = observed.new.name, observed.new_host.report
         if (
             not report
             or name not in hosts.facts
             or CheckName.LEFTOVERS in self.settings.get_skipped_checks(name)
         ):
-            return None
+            return []
         links = tuple(f"{link}/" for link in report.kept_links)
         paths = [path for path in hosts.facts[name]["leftovers"] or () if path.startswith(links)]
         if not paths:
-            return None
+            return []
         message = Hint(
             f"a reset does not follow links, and would keep {', '.join(paths)}; remove the node: ",
             build_command("remove_node", observed.name),
             f"; then empty the targets of {', '.join(report.kept_links)} on its host",
         )
-        return PreflightError(
-            "the host would not be blank after its reset, so nothing was changed",
-            node=name,
-            problems=[Problem("leftovers-files", message, name)],
-        )
-
-
-def _merge_errors(first: ExpandError | None, second: ExpandError | None) -> ExpandError | None:
-    """Return one error with the problems of both. The first sets the exit code."""
-    if first is None or second is None:
-        return first or second
-    merged = copy.copy(first)
-    merged.problems = (*first.problems, *second.problems)
-    return merged
-
-
-def _describe_moved_node(observed: Observation) -> Problem:
-    message = Hint(
-        f"the host at {observed.new.address} already is {observed.name}, so it is no replacement,"
-        f" but the cluster has that node at {', '.join(observed.old_addresses)}. Reinstall the host"
-        " if it is a copy; if the node has moved there, see what it needs: ",
-        build_command("plan", observed.name),
-    )
-    return to_problem(message)
+        return [Problem("leftovers-files", message, name)]
 
 
 def _build_unreachable_error(observed: Observation) -> UnreachableError:

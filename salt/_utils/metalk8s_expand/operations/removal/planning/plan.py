@@ -21,7 +21,12 @@ from metalk8s_expand.platform.console.names import format_names
 from metalk8s_expand.platform.errors import ExpandError
 from metalk8s_expand.platform.hints import Command, Hint, chain_commands, join_hints
 from metalk8s_expand.platform.problems import Problem, to_problem
-from metalk8s_expand.runs.plans import RESTART_PROXIES, build_rejection, compute_digest
+from metalk8s_expand.runs.plans import (
+    RESTART_PROXIES,
+    build_rejection,
+    build_rejection_hint,
+    compute_digest,
+)
 
 
 @dataclass(frozen=True)
@@ -105,16 +110,21 @@ class RemovalPlan:
         names = format_names(
             [node.name for node in self.nodes if node.blockers] or self.request.names
         )
-        error = build_rejection(self.preview_command, most_serious.error_class, names, problems)
+        hint = self._advise(most_serious)
+        return build_rejection(
+            self.preview_command, most_serious.error_class, names, problems, hint
+        )
+
+    def _advise(self, most_serious: Blocker) -> Hint:
         if command := self.next_command:
-            if any(blocker.code != BlockerCode.HOST_IS_ON for blocker in blockers):
-                error.hint = Hint("fix these problems, or accept the consequences: ", command)
-            else:
-                nodes = "the node" if self.request.single else "the reachable nodes"
-                error.hint = Hint(f"remove {nodes} without force: ", command)
-        elif most_serious.code == BlockerCode.QUORUM and (repair := self._format_repair_hint()):
-            error.hint = join_hints([repair, error.hint])
-        return error
+            if any(blocker.code != BlockerCode.HOST_IS_ON for blocker in self.blockers):
+                return Hint("fix these problems, or accept the consequences: ", command)
+            nodes = "the node" if self.request.single else "the reachable nodes"
+            return Hint(f"remove {nodes} without force: ", command)
+        hint = build_rejection_hint(None if self.request.options.dry_run else self.preview_command)
+        if most_serious.code == BlockerCode.QUORUM:
+            return join_hints([self._format_repair_hint(), hint])
+        return hint
 
     def _format_repair_hint(self) -> Hint | None:
         """Return what to do about the unhealthy etcd voters of other removable nodes."""
