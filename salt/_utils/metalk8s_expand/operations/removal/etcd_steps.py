@@ -81,29 +81,19 @@ def _request_transfer(
 
 def has_member(removal: Removal) -> Task[bool]:
     """Return whether etcd currently has a member on the node."""
-    if roles.ETCD not in removal.plan.roles:
-        return False
-    member = yield from read_member(removal)
-    return member is not None
+    return roles.ETCD in removal.plan.roles and (yield from read_member(removal)) is not None
 
 
 def remove_member(removal: Removal) -> Task[str]:
     """Save an etcd snapshot, remove the node's etcd member, and return a summary for the report.
 
-    Raises QuorumError if the remaining members would have no quorum.
+    This waits until the removal is safe, and then until etcd no longer lists the member. Raises
+    QuorumError if the remaining members would have no quorum.
     """
-    member = yield from read_member(removal)
-    if member is None:
+    if (yield from read_member(removal)) is None:
         return NOTHING_TO_DO
     save_snapshot(removal)
     etcd = removal.connect_to_etcd()
-    yield from _request_removal(removal, etcd)
-
-    return "removed"
-
-
-def _request_removal(removal: Removal, etcd: Etcd) -> Task[None]:
-    """Remove the member as soon as that is safe, and wait until etcd no longer lists it."""
 
     def attempt() -> bool | Pending:
         members = etcd.members()
@@ -138,6 +128,7 @@ def _request_removal(removal: Removal, etcd: Etcd) -> Task[None]:
         # The next attempt may remove the member.
         ensure_safe_to_continue(removal)
     yield from retry(wait, confirm, removal.run.clock)
+    return "removed"
 
 
 def read_member(removal: Removal) -> Task[Member | None]:

@@ -88,6 +88,8 @@ class Removal:
     plan: NodePlan
     # The Pods that made the drain fail.
     blocked_pods: list[BlockedPod] = field(default_factory=list)
+    # The UIDs of the Pods that the last drain has left to the reset, or None before a drain.
+    undrained_pods: set[str] | None = None
 
     @property
     def name(self) -> str:

@@ -6,7 +6,6 @@ did for the report. ``step_table.py`` lists these steps along with those from ot
 
 from __future__ import annotations
 
-import logging
 from functools import partial
 
 from metalk8s_expand.cluster.hosts import abandoned_hosts, undeclared_nodes
@@ -23,6 +22,7 @@ from metalk8s_expand.operations.removal.drain.steps import (
     cordon_node,
     drain_node,
     evict_daemon_set_pods,
+    has_new_pods,
 )
 from metalk8s_expand.operations.removal.operation import Removal
 from metalk8s_expand.operations.removal.safety_checks import (
@@ -37,8 +37,6 @@ from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.runs.output.step_messages import NOTHING_TO_DO
 from metalk8s_expand.runs.plans import UPDATE_PROXIES
 from metalk8s_expand.runs.steps import StepName
-
-log = logging.getLogger(__name__)
 
 NODE_DELETION_TIMEOUT_S = 20.0
 
@@ -91,7 +89,7 @@ def stop_api_server(removal: Removal) -> Task[str]:
 def reset_host(removal: Removal) -> Task[str]:
     """Stop the cluster's services on the host, wipe their files, and return a summary.
 
-    The Node is drained again if it was uncordoned. The minion key is deleted from the Salt master
+    The Node is drained again if Pods have returned. The minion key is deleted from the Salt master
     before it is wiped from the host. Otherwise an interruption could leave the key only on the
     master, and a later ``expand`` would conclude that it belongs to a different host.
     """
@@ -107,9 +105,9 @@ def reset_host(removal: Removal) -> Task[str]:
 
 def _vacate_host(removal: Removal) -> Task[None]:
     """Make sure that neither workloads nor an etcd member have returned to the host."""
-    # If the Node was uncordoned after the drain, it may have received Pods again.
-    if cordon_node(removal) != NOTHING_TO_DO:
-        log.debug("the Node was not cordoned: draining it before the reset")
+    # The Node may have been uncordoned since the drain, even if it is cordoned again by now.
+    if is_schedulable(removal) or has_new_pods(removal):
+        cordon_node(removal)
         yield from drain_node(removal)
     if roles.ETCD in removal.plan.roles:
         yield from etcd_steps.ensure_no_member(removal)

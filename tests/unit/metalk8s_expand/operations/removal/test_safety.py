@@ -333,9 +333,10 @@ class TestChangeDuringTheRun:
         assert cluster.remove("w-1")["retcode"] == 5
         assert not cluster.machine("w-1").is_wiped
 
-    def test_node_is_uncordoned_after_the_drain(self, cluster, before_step):
+    @pytest.mark.parametrize("is_cordoned_again", [False, True])
+    def test_node_is_uncordoned_after_the_drain(self, cluster, before_step, is_cordoned_again):
         def uncordon():
-            cluster.node("w-1")["spec"] = {}
+            cluster.node("w-1")["spec"] = {"unschedulable": is_cordoned_again}
             cluster.kube.put_pod(pod("late"), "w-1")
 
         before_step("retire", uncordon)

@@ -104,11 +104,20 @@ def drain_node(removal: Removal) -> Task[str]:
     finally:
         drain.stop_evicting()
     removal.batch.notes += drain.describe_remaining_pods()
+    removal.undrained_pods = set(map(get_pod_identity, drain.pods))
     # If the kubelet could not stop some Pods, their volumes stay mounted until the host is reset.
     if not drain.abandoned:
         yield from wait_for_volumes(removal, StepName.DRAIN)
     evicted_count = len(drain.selected) - len(drain.abandoned)
     return f"{format_count(evicted_count, 'Pod')} evicted"
+
+
+def has_new_pods(removal: Removal) -> bool:
+    """Return whether Pods have arrived on the node since its last drain."""
+    if removal.undrained_pods is None:
+        return False
+    pods = select_pods_to_evict(list_pods(removal.run.cluster.kube, removal.name))
+    return not removal.undrained_pods.issuperset(map(get_pod_identity, pods))
 
 
 def evict_daemon_set_pods(removal: Removal) -> Task[None]:
@@ -229,7 +238,7 @@ class _Drain:
         # Why the last eviction of a Pod was rejected, by UID.
         self._rejections: dict[str, BlockedPod] = {}
         # The evictable Pods on the node at the last poll.
-        self._pods: list[PodObject] = []
+        self.pods: list[PodObject] = []
         # The Pods to evict, by UID.
         self.selected: dict[str, PodObject] = {}
         # The UIDs of terminating Pods that the kubelet cannot stop. The drain does not wait for
@@ -248,7 +257,7 @@ class _Drain:
         is complete, which it is only after the second selection.
         """
         self._removal.run.ensure_not_stopped()
-        self._refresh_pods()
+        self.pods = select_pods_to_evict(list_pods(self._kube, self._removal.name))
         self._abandon_unstoppable_pods()
         if self._selections_left and not self._get_pending_pods():
             self._select_new_pods()
@@ -293,7 +302,7 @@ class _Drain:
                 f"the kubelet of {name} could not stop these Pods, so they were left to the reset"
                 f" of the host: {format_first_names(pod_names)}"
             )
-        replacements = [pod for pod in self._pods if get_pod_identity(pod) not in self.selected]
+        replacements = [pod for pod in self.pods if get_pod_identity(pod) not in self.selected]
         if replacements:
             owners = sorted({describe_owner(pod) for pod in replacements})
             notes.append(
@@ -302,13 +311,10 @@ class _Drain:
             )
         return [to_problem(note) for note in notes]
 
-    def _refresh_pods(self) -> None:
-        self._pods = select_pods_to_evict(list_pods(self._kube, self._removal.name))
-
     def _get_pending_pods(self) -> list[PodObject]:
         """Return the Pods selected for eviction that the drain is still waiting for."""
         awaited = self.selected.keys() - self.abandoned
-        return [pod for pod in self._pods if get_pod_identity(pod) in awaited]
+        return [pod for pod in self.pods if get_pod_identity(pod) in awaited]
 
     def _select_new_pods(self) -> None:
         """Add new Pods to those to evict, except replacements that tolerate the cordon.
@@ -323,7 +329,7 @@ class _Drain:
 
         new_pods = [
             pod
-            for pod in self._pods
+            for pod in self.pods
             if get_pod_identity(pod) not in self.selected and not is_persistent_replacement(pod)
         ]
         _ensure_evictable(self._removal, new_pods)
