@@ -27,8 +27,11 @@ log = logging.getLogger(__name__)
 # Salt's network.routes omits the gateways unless the host has netstat.
 READ_FUNCTION = "cmd.run_stdout"
 READ_TIMEOUT_S = 10.0
-# A minion may miss a job while it restarts.
+# For a minion that has missed a read. The job blocks, so it must end before the Lease does.
+SLOW_READ_TIMEOUT_S = 30.0
+# A minion may miss a job while it restarts. That of a joining node gets longer, or the node fails.
 MAX_MISSED_READS = 2
+MAX_MISSED_READS_IF_JOINING = 4
 POLL_INTERVAL_S = 3.0
 # How long routes may take to appear once the network Pod is Ready.
 ROUTE_TIMEOUT_S = 60.0
@@ -74,8 +77,9 @@ class RouteCheck:
         deadline = self._clock.monotonic() + ROUTE_TIMEOUT_S
         status = RouteStatus(has_responded=False)
         missed_reads = 0
-        while missed_reads < MAX_MISSED_READS:
-            latest = self.read_status(name)
+        limit = MAX_MISSED_READS_IF_JOINING if name in self._joining else MAX_MISSED_READS
+        while missed_reads < limit:
+            latest = self.read_status(name, is_slow=missed_reads > 0)
             if latest.has_responded:
                 status = latest
                 if not status.missing or self._clock.monotonic() >= deadline:
@@ -88,13 +92,13 @@ class RouteCheck:
             self._reread_peer(name)
         return status
 
-    def read_status(self, name: str) -> RouteStatus:
+    def read_status(self, name: str, is_slow: bool = False) -> RouteStatus:
         self._reread_unready_peers()
         peers = self._list_ready_peers(name)
         if not any(peer.gateway for peer in peers):
             reason = "no other Ready node uses Calico with BGP, or flannel with host-gw"
             return RouteStatus(unchecked_reason=reason)
-        tables = self._read_tables([name])
+        tables = self._read_tables([name], is_slow)
         if name not in tables:
             return RouteStatus(has_responded=False)
         table = tables[name]
@@ -175,14 +179,17 @@ class RouteCheck:
             self._controls_read_at = self._clock.monotonic()
         return self._control_tables
 
-    def _read_tables(self, names: Sequence[str]) -> dict[str, RoutingTable | None]:
+    def _read_tables(
+        self, names: Sequence[str], is_slow: bool = False
+    ) -> dict[str, RoutingTable | None]:
         """Return the table of each minion that responds, or None if it cannot read it."""
         command = f"ip -json {self._select_family()} route"
+        timeout_s = SLOW_READ_TIMEOUT_S if is_slow else READ_TIMEOUT_S
         # The job blocks, so renew the lock first.
         self._clock.tick()
         try:
             return self._cluster.minions().run_job(
-                names, READ_FUNCTION, [command], READ_TIMEOUT_S, parse=pod_routes.parse_table
+                names, READ_FUNCTION, [command], timeout_s, is_slow, pod_routes.parse_table
             )
         except UnreachableError as error:
             log.warning("cannot read the routing tables: %s", error.summary)

@@ -70,6 +70,8 @@ SYMPTOMS = {
     Stage.TRAFFIC: "Pods on {nodes} do not reliably reach each other through Services",
     Stage.DNS: "a Pod on {node} does not reliably resolve the name of a Service",
 }
+UNKNOWN_ROUTES = "its routes are unknown, because its minion does not respond"
+MINION_HINT = "start its minion or reduce the load on its host, then run the same command again"
 START_HINT = "repair the node's container runtime or network Pod, then run the same command again"
 NETWORK_HINT = (
     "check that the host forwards IP packets, that no other host has its address, that no firewall"
@@ -104,6 +106,7 @@ class PodTest:
     ) -> None:
         self._kube = cluster.kube
         self.routes = RouteCheck(cluster, clock, joining)
+        self._joining = joining
         self._select_image = select_image
         self._clock = clock
         self._deletes_leftovers = deletes_leftovers
@@ -140,6 +143,9 @@ class PodTest:
             if status.missing:
                 problem = describe_missing(name, status.missing)
                 return _build_failure(name, [problem], self.routes.build_hint(name))
+            if not status.has_responded and name in self._joining:
+                # An inconclusive result would put it in service with routes that nobody has seen.
+                return _build_failure(name, [UNKNOWN_ROUTES], Hint(MINION_HINT))
             self._record_route_gaps(name, status)
             result = yield from self._test_with_pods(name, is_optional)
         except (StoppedError, LockedError):
@@ -153,8 +159,7 @@ class PodTest:
         if result is None and name not in self._peers:
             self._peers.append(name)
         if result is None and not status.has_responded:
-            reason = "its routes are unknown, because its minion does not respond"
-            return _build_inconclusive(name, [reason], retry=True)
+            return _build_inconclusive(name, [UNKNOWN_ROUTES], retry=True)
         return result
 
     def describe_pass(self, name: str) -> str:

@@ -1,0 +1,55 @@
+"""Suggested commands work if they are followed literally, and change no other node."""
+
+import mock
+import pytest
+
+from metalk8s_expand.cluster.nodes.cordon import is_cordoned
+from tests.results import read_deployment
+from tests.simulation import situations
+from tests.simulation.cluster import METALK8S
+from tests.simulation.outcomes import select_ours
+
+pytestmark = pytest.mark.heavy
+
+
+@pytest.fixture
+def operator(tmp_path):
+    return situations.create_operator(tmp_path, METALK8S)
+
+
+def list_advice(error):
+    """Return the commands of an error's hint."""
+    return select_ours(each for each in error["commands"] if each in error["hint"])
+
+
+def find_problem(error, code):
+    [problem] = [each for each in error["problem_details"] if each["code"] == code]
+    return problem
+
+
+def list_deployed(cluster):
+    return [job.node for job in cluster.deployments]
+
+
+@pytest.mark.parametrize("is_reachable", [True, False])
+def test_node_with_a_slow_minion_is_not_released_without_its_routes(cluster, is_reachable):
+    cluster.power_off("w-1")
+    cluster.declare("w-2")
+    cluster.routing.blocked.append({"w-2", "cp-1"})
+    run_job = cluster.minions.run_job
+
+    def respond(minions, function, arguments, *others, **keywords):
+        is_lost = (minions, arguments) == (["w-2"], ["ip -json -4 route"]) and not is_reachable
+        return {} if is_lost else run_job(minions, function, arguments, *others, **keywords)
+
+    cluster.minions.delays["w-2"] = 12
+    with mock.patch.object(cluster.minions, "run_job", respond):
+        error = read_deployment(cluster.expand("w-2"), "w-2")["error"]
+
+    assert is_cordoned(cluster.node("w-2"))
+    assert error["code"] == "probe-failed"
+    assert ("pod-route-missing" in str(error["problem_details"])) == is_reachable
+    cluster.repair()
+    report = cluster.expand("w-2")
+    assert (report["retcode"], report["untested"]) == (0, [])
+    assert not is_cordoned(cluster.node("w-2"))
