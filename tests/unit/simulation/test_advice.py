@@ -6,7 +6,7 @@ import pytest
 from metalk8s_expand.cluster.nodes.cordon import is_cordoned
 from tests.results import read_deployment
 from tests.simulation import situations
-from tests.simulation.cluster import METALK8S
+from tests.simulation.cluster import METALK8S, SPARE_ADDRESS
 from tests.simulation.outcomes import select_ours
 
 pytestmark = pytest.mark.heavy
@@ -53,3 +53,24 @@ def test_node_with_a_slow_minion_is_not_released_without_its_routes(cluster, is_
     report = cluster.expand("w-2")
     assert (report["retcode"], report["untested"]) == (0, [])
     assert not is_cordoned(cluster.node("w-2"))
+
+
+def test_logs_reaches_an_undeclared_node_that_was_rolled_back(cluster):
+    cluster.behaviors["w-7"].fails_in_preparation = "no space left"
+    cluster.behaviors["w-7"].fails_early = "no space left"
+    report = cluster.run(f"add_node w-7 profile=worker address={SPARE_ADDRESS}")
+    assert "w-7" not in cluster.kube.nodes_by_name
+    error = read_deployment(report, "w-7")["error"]
+    [logs] = select_ours(each for each in error["commands"] if each in error["log"])
+
+    result = mock.Mock(response={"parts": []})
+    with mock.patch.object(cluster.ssh, "run_script", return_value=result) as run_script:
+        assert cluster.run(logs)["over"] == "ssh"
+
+    assert run_script.call_args.args[0].host == SPARE_ADDRESS
+
+
+def test_logs_lists_each_known_name_once(cluster):
+    [problem] = cluster.call("logs", "nowhere")["error"]["problems"]
+
+    assert problem["remedy"].count("cp-1") == 1

@@ -11,6 +11,7 @@ from metalk8s_expand.cluster.config import arguments
 from metalk8s_expand.cluster.config.selection import parse_node_name
 from metalk8s_expand.cluster.config.settings import INVALID_ARGUMENTS_MESSAGE, Settings
 from metalk8s_expand.cluster.hosts import roster
+from metalk8s_expand.cluster.hosts.undeclared_nodes import load_manifest
 from metalk8s_expand.cluster.nodes.manifest import infer_spec
 from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.operations.status.node_logs import LogPart, LogsData, Transport, sanitize_logs
@@ -66,10 +67,11 @@ def logs(ctx: CommandContext, node: object, lines: object) -> Result:
 
 def _ensure_node_exists(ctx: CommandContext, settings: Settings, name: str) -> None:
     minions = ctx.cluster.minions()
+    is_known = name in settings.nodes or minions.accepted([name]) or load_manifest(ctx.opts, name)
     # The Kubernetes API is queried last, because it may be down.
-    if name in settings.nodes or minions.accepted([name]) or ctx.cluster.kube.node(name):
+    if is_known or ctx.cluster.kube.node(name):
         return
-    hint = suggest(name, [*settings.nodes, *sorted(minions.accepted())])
+    hint = suggest(name, sorted({*settings.nodes, *minions.accepted()}))
     problem = InvalidField("node", name, "is not a declared node, a Node or a minion", hint)
     raise SettingsError(INVALID_ARGUMENTS_MESSAGE, problems=[problem])
 
@@ -78,7 +80,8 @@ def _build_ssh_target(ctx: CommandContext, settings: Settings, name: str) -> Tar
     """Return a node's SSH connection settings, from the pillar or else from its Node object."""
     node = settings.nodes.get(name)
     if node is None:
-        node_obj = ctx.cluster.kube.node(name)
+        # A rollback deletes the Node, and saves its manifest.
+        node_obj = ctx.cluster.kube.node(name) or load_manifest(ctx.opts, name)
         if node_obj is None:
             raise ExpandError(
                 "neither the pillar nor a Node has its address",
