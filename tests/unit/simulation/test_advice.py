@@ -55,6 +55,20 @@ def test_node_with_a_slow_minion_is_not_released_without_its_routes(cluster, is_
     assert not is_cordoned(cluster.node("w-2"))
 
 
+@pytest.mark.parametrize(
+    ("name", "declared", "deployed"),
+    [("cp-1", "worker", "control-plane"), ("w-1", "control-plane", "worker")],
+)
+def test_declaration_that_keeps_a_node_running_is_accepted(cluster, name, declared, deployed):
+    cluster.pillar["nodes"][name]["profile"] = declared
+
+    problem = find_problem(cluster.call("health", name)["error"], "roles-need-replacement")
+
+    assert f"declare the profile {deployed};" in problem["message"]
+    cluster.pillar["nodes"][name]["profile"] = deployed
+    assert cluster.expand(name)["unchanged"]
+
+
 def test_logs_reaches_an_undeclared_node_that_was_rolled_back(cluster):
     cluster.behaviors["w-7"].fails_in_preparation = "no space left"
     cluster.behaviors["w-7"].fails_early = "no space left"
@@ -74,3 +88,21 @@ def test_logs_lists_each_known_name_once(cluster):
     [problem] = cluster.call("logs", "nowhere")["error"]["problems"]
 
     assert problem["remedy"].count("cp-1") == 1
+
+
+def test_declaration_that_keeps_an_unlabeled_member_is_accepted(cluster):
+    cluster.install("w-5", "node", "etcd")
+    cluster.declare("w-5")
+    del cluster.node("w-5")["metadata"]["labels"]["node-role.kubernetes.io/etcd"]
+    problem = find_problem(cluster.expand("w-5")["error"], "roles-need-replacement")
+    assert "roles: [etcd, node]" in problem["message"]
+    cluster.pillar["nodes"]["w-5"] = {
+        "roles": ["etcd", "node"],
+        "address": cluster.addresses["w-5"],
+    }
+    label, _, value = problem["commands"][0].removeprefix("kubectl label node w-5 ").partition("=")
+    cluster.node("w-5")["metadata"]["labels"][label] = value
+
+    assert cluster.expand("w-5")["retcode"] == 0
+
+    assert list_deployed(cluster) == []

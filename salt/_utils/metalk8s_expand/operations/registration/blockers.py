@@ -11,7 +11,7 @@ from metalk8s_expand.cluster.nodes.node_addresses import list_internal_ips
 from metalk8s_expand.cluster.nodes.presence import Presence
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.health import versions
-from metalk8s_expand.platform.hints import Command, Hint, build_command
+from metalk8s_expand.platform.hints import Command, Hint, Text, build_command
 from metalk8s_expand.platform.kubernetes.metadata import get_labels
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.parsing.addresses import canonicalize
@@ -92,7 +92,9 @@ def _explain_role_change(
         f" but declared with {', '.join(node.roles)}"
     )
     if removed:
-        return _describe_removed_roles(node, difference, removed)
+        # With the added roles, the declaration would be rejected for lack of ``redeploy``.
+        keep = _format_declaration({*node.roles, *removed}.difference(added))
+        return _describe_removed_roles(node, difference, removed, keep)
     if added:
         message = Hint(
             f"{difference}. To add {', '.join(added)} without draining it: ",
@@ -110,14 +112,22 @@ def find_unlabeled_member(
     if not presence.member or node.is_etcd or roles.ETCD in Presence(node_obj).roles:
         return None
     difference = f"{node.name} has an etcd member, but is declared with {', '.join(node.roles)}"
-    return _describe_removed_roles(node, difference, presence.list_undeclared_roles(node))
+    removed = presence.list_undeclared_roles(node)
+    keep = Hint(_format_declaration({*node.roles, *removed}))
+    if presence.has_role_labels:
+        # Otherwise the role would count as a new one, for which the host must have no etcd.
+        label = Command(f"kubectl label node {node.name} {roles.format_label_key(roles.ETCD)}=")
+        keep = Hint(keep, ", and restore its label, on the bootstrap node: ", label)
+    return _describe_removed_roles(node, difference, removed, keep)
 
 
-def _describe_removed_roles(node: NodeSpec, difference: str, removed: Collection[str]) -> Problem:
-    declaration = _format_declaration({*node.roles, *removed})
+def _describe_removed_roles(
+    node: NodeSpec, difference: str, removed: Collection[str], keep: Text
+) -> Problem:
     message = Hint(
-        f"{difference}. To keep it running, declare {declaration}. To take away"
-        f" {', '.join(removed)}, which drains and wipes it: ",
+        f"{difference}. To keep it running, declare ",
+        keep,
+        f"; to take away {', '.join(removed)}, which drains and wipes it: ",
         format_replacement(node),
     )
     return Problem("roles-need-replacement", message, node.name)
