@@ -69,6 +69,29 @@ def test_declaration_that_keeps_a_node_running_is_accepted(cluster, name, declar
     assert cluster.expand(name)["unchanged"]
 
 
+def test_dead_voter_is_replaced_if_its_removal_would_not_allow_a_redeployment(cluster):
+    cluster.power_off("cp-2")
+    [preview] = list_advice(cluster.expand("cp-1", redeploy=True)["error"])
+    cluster.pillar["nodes"]["cp-2"]["address"] = SPARE_ADDRESS
+
+    refusal = cluster.run(preview)["refusal"]
+    [forced] = [each for each in select_ours(refusal["commands"]) if "force=True" in each]
+
+    assert cluster.run(forced)["retcode"] == 0
+    assert cluster.expand("cp-1", redeploy=True)["retcode"] == 0
+    assert list_deployed(cluster) == ["cp-2", "cp-1"]
+
+
+def test_dead_voter_is_removed_if_enough_others_remain(cluster):
+    cluster.add("cp-3")
+    cluster.power_off("cp-2")
+
+    assert list_advice(cluster.expand("cp-1", redeploy=True)["error"]) == ["remove_node cp-2"]
+
+    assert cluster.remove("cp-2", force=True)["retcode"] == 0
+    assert cluster.expand("cp-1", redeploy=True)["retcode"] == 0
+
+
 def test_logs_reaches_an_undeclared_node_that_was_rolled_back(cluster):
     cluster.behaviors["w-7"].fails_in_preparation = "no space left"
     cluster.behaviors["w-7"].fails_early = "no space left"

@@ -65,14 +65,19 @@ def format_replace_commands(name: str, add_command: Command | None = None) -> Co
     return chain_commands(build_command("remove_node", name), add_command)
 
 
-def format_repair_hint(members: Sequence[Member], unhealthy: Sequence[Member]) -> Hint:
+def format_repair_hint(
+    members: Sequence[Member], unhealthy: Sequence[Member], needs_successor: bool = False
+) -> Hint:
     """Return what to do about the unhealthy voters that stand in the way of a change."""
     names = ", ".join(voter.display_name for voter in unhealthy)
     hint = Hint(f"first repair the unhealthy etcd members: {names}")
     first = unhealthy[0]
-    if first.name and can_remove_node(members, first):
-        return Hint(hint, "; if that is impossible: ", build_command("remove_node", first.name))
-    return hint
+    if not first.name or not can_remove_node(members, first):
+        return hint
+    if needs_successor:
+        preview = build_command("replace_node", first.name, dry_run=True)
+        return Hint(hint, f"; if that is impossible, declare a new host as {first.name}: ", preview)
+    return Hint(hint, "; if that is impossible: ", build_command("remove_node", first.name))
 
 
 def format_member_removal(members: Sequence[Member], member: Member) -> Command | None:

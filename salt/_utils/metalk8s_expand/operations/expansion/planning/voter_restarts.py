@@ -13,6 +13,7 @@ from metalk8s_expand.cluster.etcd import members as etcd_members
 from metalk8s_expand.cluster.etcd import quorum
 from metalk8s_expand.cluster.etcd.members import Member, find_by_peer_url
 from metalk8s_expand.cluster.nodes.roles import ETCD
+from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.operations.expansion.planning.plan import NodePlan
 from metalk8s_expand.platform.errors import QuorumError
@@ -26,31 +27,34 @@ MIN_VOTERS_FOR_RESTART = 3
 
 
 def find_error(
-    cluster: ClusterContext, members: Sequence[Member], node_plans: Iterable[NodePlan]
+    cluster: ClusterContext, members: Sequence[Member], node_plans: Sequence[NodePlan]
 ) -> QuorumError | None:
     """Return an error if deploying any of these nodes could make etcd lose its quorum."""
     problems = find_problems(cluster, members, node_plans)
     if not problems:
         return None
+    first = next(each.node for each in node_plans if each.name == problems[0].node)
     return QuorumError(
         "a deployment may restart an etcd voter that the quorum needs, so nothing was started",
         code="voter-restart-unsafe",
         problems=problems,
-        hint=_choose_hint(members, str(problems[0].node)),
+        hint=_choose_hint(members, first),
         log=verification.LOG_LOCATION,
     )
 
 
-def _choose_hint(members: Sequence[Member], name: str) -> Text | None:
+def _choose_hint(members: Sequence[Member], node: NodeSpec) -> Text | None:
     """Return how to give etcd a voter to spare."""
     voters = quorum.list_voters(members)
     if unhealthy := [voter for voter in voters if not voter.healthy]:
-        return quorum.format_repair_hint(members, unhealthy)
+        # Removing a voter does not help unless enough healthy ones remain.
+        needs_successor = len(voters) - len(unhealthy) < MIN_VOTERS_FOR_RESTART
+        return quorum.format_repair_hint(members, unhealthy, needs_successor)
     if 0 < len(voters) < MIN_VOTERS_FOR_RESTART:
         return Hint(
             f"etcd needs {MIN_VOTERS_FOR_RESTART} voters to restart one: first add a node with the"
             " etcd role, or remove this node and add it again: ",
-            quorum.format_replace_commands(name),
+            node.replace_commands(),
         )
     return None
 
