@@ -56,6 +56,53 @@ def test_node_with_a_slow_minion_is_not_released_without_its_routes(cluster, is_
 
 
 @pytest.mark.parametrize(
+    ("command", "name", "removed"),
+    [
+        ("expand w-8", "w-8", []),
+        (f"add_node w-7 profile=worker address={SPARE_ADDRESS}", "w-7", []),
+        ("replace_node w-1 new=w-8", "w-8", ["w-1"]),
+        ("replace_node cp-1 new=cp-8", "cp-8", ["cp-1"]),
+    ],
+)
+def test_release_without_the_pod_test_finishes_only_the_request(cluster, command, name, removed):
+    cluster.declare("cp-8", "w-8", "w-9")
+    for old in removed:
+        del cluster.pillar["nodes"][old]
+    cluster.routing.blocked.append({name, "cp-2"})
+    [release] = list_advice(read_deployment(cluster.run(command), name)["error"])
+
+    assert cluster.run(release)["retcode"] == 0
+
+    assert list_deployed(cluster) == [name]
+    assert not is_cordoned(cluster.node(name))
+    assert all(map(cluster.is_removed, removed))
+
+
+@pytest.mark.parametrize(
+    "arguments", ["w-1 redeploy=True", "w-1 redeploy=True probe=False", "w-9", "cp-9 probe=False"]
+)
+def test_wrong_kubelet_is_not_taken_for_an_upgrade(cluster, arguments):
+    def install(version):
+        cluster.machine(name).kubelet_version = version
+        cluster.node(name)["status"]["nodeInfo"]["kubeletVersion"] = version
+
+    name = arguments.split()[0]
+    cluster.declare("w-9", "cp-9")
+    cluster.when(
+        lambda: cluster.deployments and "status" in cluster.node(name), lambda: install("v0")
+    )
+    [advice] = list_advice(read_deployment(cluster.run(f"expand {arguments}"), name)["error"])
+    assert cluster.expand("cp-1", redeploy=True, dry_run=True)["retcode"] == 0
+    cluster.when(lambda: len(cluster.deployments) == 2, lambda: install("v1"))
+
+    assert cluster.run(advice)["retcode"] == 0
+
+    assert ("probe=False" in advice) == ("probe=False" in arguments)
+    assert list_deployed(cluster) == [name, name]
+    assert not is_cordoned(cluster.node(name))
+
+
+@pytest.mark.parametrize(
     ("name", "declared", "deployed"),
     [("cp-1", "worker", "control-plane"), ("w-1", "control-plane", "worker")],
 )
@@ -90,6 +137,24 @@ def test_dead_voter_is_removed_if_enough_others_remain(cluster):
 
     assert cluster.remove("cp-2", force=True)["retcode"] == 0
     assert cluster.expand("cp-1", redeploy=True)["retcode"] == 0
+
+
+@pytest.mark.parametrize("is_declared", [True, False])
+def test_health_leads_to_the_removal_of_a_dead_voter_without_a_node(cluster, is_declared):
+    cluster.power_off("cp-1")
+    cluster.delete_node("cp-1")
+    if not is_declared:
+        del cluster.pillar["nodes"]["cp-1"]
+
+    problem = find_problem(cluster.call("health")["error"], "member-without-node")
+    [removal] = select_ours(problem["commands"])
+    result = cluster.run(removal)
+    if result["retcode"]:
+        result = cluster.run(list_advice(result["error"])[-1])
+
+    assert result["retcode"] == 0
+    assert cluster.is_removed("cp-1")
+    assert set(cluster.kube.nodes_by_name) == {"boot", "cp-2", "w-1"}
 
 
 def test_logs_reaches_an_undeclared_node_that_was_rolled_back(cluster):
@@ -129,3 +194,31 @@ def test_declaration_that_keeps_an_unlabeled_member_is_accepted(cluster):
     assert cluster.expand("w-5")["retcode"] == 0
 
     assert list_deployed(cluster) == []
+
+
+def test_outdated_proxy_is_updated_without_adding_a_node(cluster):
+    cluster.declare("w-9")
+    cluster.machine("boot").proxy = {cluster.addresses["boot"]}
+    problem = find_problem(cluster.call("health")["error"], "api-proxy-not-redundant")
+
+    plan = cluster.run(*select_ours(problem["commands"]))
+
+    assert cluster.run(f"expand plan={plan['digest']}")["retcode"] == 0
+    assert len(cluster.machine("boot").proxy) == 3
+    assert list_deployed(cluster) == []
+
+
+def test_skipped_pod_test_is_suggested_for_the_new_node_only(cluster):
+    cluster.declare("w-8", "w-9")
+    [untested] = cluster.expand("w-8", probe=False)["untested_details"]
+
+    assert select_ours(untested["commands"]) == ["health w-8 probe=True"]
+    assert cluster.run(*untested["commands"])["healthy"]
+
+
+def test_health_suggests_a_valid_command_for_a_running_voter_without_a_node(operator, cluster):
+    cluster.stop_kubelet("cp-1")
+    cluster.delete_node("cp-1")
+    del cluster.pillar["nodes"]["cp-1"]
+
+    assert "remove_node cp-1" not in operator.run("health").advice

@@ -13,10 +13,10 @@ from metalk8s_expand.cluster.certificates.expiry import CertificatesByNode
 from metalk8s_expand.cluster.config.arguments import Names, parse_all, validate_flags
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.cluster.etcd.members import Member, find_unclaimed
+from metalk8s_expand.cluster.etcd.members import Member
 from metalk8s_expand.cluster.hosts import duplicates, prepared_hosts
 from metalk8s_expand.cluster.nodes import health as nodes_health
-from metalk8s_expand.cluster.nodes import roles, termination
+from metalk8s_expand.cluster.nodes import termination
 from metalk8s_expand.cluster.nodes.health import (
     find_cordon_problems,
     find_ready_problems,
@@ -24,7 +24,7 @@ from metalk8s_expand.cluster.nodes.health import (
     list_added_roles,
 )
 from metalk8s_expand.cluster.nodes.heartbeats import watch_heartbeats
-from metalk8s_expand.cluster.nodes.node_addresses import collect_node_addresses, get_internal_ip
+from metalk8s_expand.cluster.nodes.node_addresses import get_internal_ip
 from metalk8s_expand.cluster.nodes.presence import Presence
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.cluster.snapshot import ClusterSnapshot
@@ -61,7 +61,7 @@ from metalk8s_expand.platform.console.names import MAX_FIRST_NAMES, format_first
 from metalk8s_expand.platform.documentation import locate_document
 from metalk8s_expand.platform.errors import DeployError, UnreachableError
 from metalk8s_expand.platform.hints import Hint, Text, build_command, join_hints
-from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_name
+from metalk8s_expand.platform.kubernetes.metadata import get_name
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import (
     Problem,
@@ -124,7 +124,7 @@ def health(
     problems = network_pods.add_problems(problems, cluster.kube, deployed, ctx.clock.now())
     problems += _check_other_api_servers(overview, selected_names)
     proxies, proxy_problems = read_proxies(ctx.cluster)
-    problems += proxy_problems + proxies.find_redundancy_problems(deployed_names)
+    problems += proxy_problems + proxies.find_redundancy_problems(deployed_names, settings.nodes)
 
     saltenvs = get_saltenvs(observed)
     certificates = read_certificates(
@@ -138,7 +138,9 @@ def health(
     # node. This comes last because most kubelets will have renewed their Leases by now.
     problems += heartbeats.wait(ready_names, ctx.clock).values()
     failures, untested = (
-        _run_pod_test(ctx, settings, ready_names) if probe else ([], [nodes_health.UNTESTED_NOTE])
+        _run_pod_test(ctx, settings, ready_names)
+        if probe
+        else ([], [nodes_health.describe_untested(names or ())])
     )
     # A kubelet that is down explains the problems of its Pods.
     problems = causes + sorted(problems, key=_is_about_kubelet, reverse=True) + failures
@@ -190,7 +192,7 @@ def _check_cluster(
     return [
         *verification.find_cluster_problems(cluster, overview.members),
         *(each for each in missing if names is None or each.node in names),
-        *_find_members_without_role(members, observed),
+        *verification.find_members_without_role(members, observed, settings.nodes),
         *_find_terminating_nodes(settings, observed, names),
     ]
 
@@ -277,27 +279,6 @@ def _find_duplicates(
     except UnreachableError as error:
         failure = error.as_problem.prepend("cannot look for copies of the hosts: ")
         return duplicates.find_duplicates(cluster, node_objects=observed), [failure]
-
-
-def _find_members_without_role(
-    members: Sequence[Member], observed: Mapping[str, NodeObject]
-) -> list[Problem]:
-    """Report each started etcd member that has no Node with the etcd role."""
-    label = roles.format_label_key(roles.ETCD)
-    etcd_nodes = [node_obj for node_obj in observed.values() if label in get_labels(node_obj)]
-    if not etcd_nodes:
-        return []
-    addresses = collect_node_addresses({}, etcd_nodes)
-    problems = []
-    for member in find_unclaimed(members, addresses):
-        if member.name and member.name not in addresses:
-            message = Hint(
-                f"the etcd member {member.display_name} has no Node with the etcd role; declare"
-                " the node at that address, and see what it needs: ",
-                build_command("plan"),
-            )
-            problems.append(Problem("member-without-node", message, member.name))
-    return problems
 
 
 def _correct_api_servers(summary: ApiServersSummary, problems: Sequence[Problem]) -> None:

@@ -45,10 +45,19 @@ NETWORK_DAEMONS = ("calico-node", "flannel")
 NODE_DAEMON_SELECTOR = f"{NODE_DAEMON_LABEL} in ({','.join(NODE_DAEMONS)})"
 # A Node with one of these conditions stays Ready, but no new Pods are scheduled on it.
 BLOCKING_CONDITIONS = ("DiskPressure", "PIDPressure", "NetworkUnavailable")
-# Tells the operator what these checks leave untested, because it would take starting a Pod.
-UNTESTED_NOTE = to_problem(
-    Hint("whether the nodes start new Pods; test it with ", build_command("health", probe=True))
-)
+MAX_TESTED_NAMES = 20
+
+
+def build_test_command(names: Sequence[str]) -> Command:
+    """Return the command that runs the Pod test on these nodes, or on all if there are many."""
+    selection = [",".join(names)] if 0 < len(names) <= MAX_TESTED_NAMES else []
+    return build_command("health", *selection, probe=True)
+
+
+def describe_untested(names: Sequence[str]) -> Problem:
+    """Say what these checks leave untested, because it would take starting a Pod."""
+    command = build_test_command(names)
+    return to_problem(Hint("whether the nodes start new Pods; test it with ", command))
 
 
 def is_deployed(node_obj: NodeObject) -> bool:

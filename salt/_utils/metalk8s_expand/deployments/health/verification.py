@@ -288,6 +288,29 @@ def find_undeclared_without_member(
     return [problem for problem in problems if problem.node not in leaving]
 
 
+def find_members_without_role(
+    members: Sequence[Member], observed: Mapping[str, NodeObject], declared: Collection[str]
+) -> list[Problem]:
+    """Report each started etcd member that has no Node with the etcd role."""
+    label = roles.format_label_key(roles.ETCD)
+    etcd_nodes = [node_obj for node_obj in observed.values() if label in get_labels(node_obj)]
+    addresses = collect_node_addresses({}, etcd_nodes)
+    problems = []
+    for member in etcd_members.find_unclaimed(members, addresses) if etcd_nodes else ():
+        name = member.name
+        if not name or name in addresses:
+            continue
+        advice = Hint("declare the node at that address, and run the same command again")
+        if not member.healthy and name not in observed:
+            command = build_command("remove_node", name)
+            advice = Hint("start its host; if that is gone for good, remove the member: ", command)
+        elif name in declared:
+            advice = Hint("to see what it needs: ", build_command("plan", name))
+        message = f"the etcd member {member.display_name} has no Node with the etcd role; "
+        problems.append(Problem("member-without-node", Hint(message, advice), name))
+    return problems
+
+
 def find_broken_members(
     cluster: ClusterContext,
     snapshot: ClusterSnapshot,

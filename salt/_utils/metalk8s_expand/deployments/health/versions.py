@@ -14,16 +14,15 @@ from collections.abc import Iterable, Sequence
 from metalk8s_expand.cluster.nodes import cordon, health, manifest
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.deployments.metalk8s import releases
-from metalk8s_expand.platform.hints import Command, Hint, build_command
+from metalk8s_expand.platform.hints import Command, Hint
 from metalk8s_expand.platform.kubernetes.metadata import get_annotations, get_labels
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.sanitize import sanitize
 
-UNPIN_HINT = Hint(
+UNPIN_HINT = (
     "delete the key version from the node's entry and from defaults, so that it follows the"
-    " cluster, and run: ",
-    build_command("plan"),
+    " cluster, and run the same command again"
 )
 
 
@@ -63,7 +62,7 @@ def explain_relabeling(node: NodeSpec, node_obj: NodeObject) -> Problem | None:
     if node.is_version_pinned:
         # An older pin is what an upgrade leaves behind, and no reason for a downgrade.
         is_outdated = rank(node.version) < rank(label)
-        advice = UNPIN_HINT if is_outdated else Hint(advice, "; otherwise ", UNPIN_HINT)
+        advice = Hint(UNPIN_HINT) if is_outdated else Hint(advice, "; otherwise ", UNPIN_HINT)
     message = Hint(
         f"{node.name} is deployed with version {sanitize(label)}, but is expected to have"
         f" {node.version}, and only MetalK8s changes the version of a node; ",
@@ -87,20 +86,25 @@ def explain_interrupted_upgrade(
     applied = annotations.get(releases.APPLIED_VERSION_ANNOTATION)
     if applied:
         is_upgrade = applied != target
-    elif cordon.is_cordoned_by_us(node_obj) and not cordon.has_claimed_cordon(node_obj):
-        # It has never been in service, so its first deployment installed that kubelet.
-        is_upgrade = False
     else:
-        control_plane_versions = {
-            _get_kubelet_version(other) for other in control_plane if health.is_deployed(other)
-        }
-        node_version = _get_kubelet_version(node_obj)
-        is_upgrade = any(version != node_version for version in control_plane_versions)
+        verified = filter(_has_verified_kubelet, control_plane)
+        is_upgrade = _has_verified_kubelet(node_obj) and any(
+            _get_kubelet_version(other) != _get_kubelet_version(node_obj) for other in verified
+        )
     if not is_upgrade:
         return None
     labels = [get_labels(other).get(manifest.VERSION_LABEL) for other in control_plane]
     hint = build_resume_hint(target, filter(None, [applied, *labels]))
     return to_problem(Hint(f"MetalK8s's change of version stopped at {node.name}; ", hint))
+
+
+def _has_verified_kubelet(node_obj: NodeObject) -> bool:
+    """Return whether the Node has a kubelet, other than from a deployment that we hold back."""
+    # A claim alone may be left from a killed run, and the cordon that of a later upgrade.
+    is_unverified = cordon.awaits_pod_test(node_obj) or not cordon.has_claimed_cordon(node_obj)
+    return health.is_deployed(node_obj) and not (
+        cordon.is_cordoned_by_us(node_obj) and is_unverified
+    )
 
 
 def _get_kubelet_version(node_obj: NodeObject) -> str:

@@ -124,17 +124,20 @@ class Proxies:
         marked = self.marked if self.is_salt_down else self.marked & self.states.keys()
         return sorted({*self.outdated, *marked, *self.broken}, key=self._rank)
 
-    def find_redundancy_problems(self, names: Collection[str]) -> list[Problem]:
+    def find_redundancy_problems(
+        self, names: Collection[str], declared: Container[str]
+    ) -> list[Problem]:
         """Report each of these nodes that depends on one API server although more are ready."""
         problems = []
         for name in sorted(self.states.keys() & set(names)):
             usable = self.states[name].servers & self.ready_servers
             if len(usable) < min(2, len(self.ready_servers)):
-                # ``expand`` would also add a removed master that is still declared.
+                # Any selection updates all proxies. Without one, expand would also add nodes.
+                selection = [each for each in (name, *self.nodes) if each in declared][:1]
                 message = Hint(
                     f"its API proxy lists {len(usable)} of {len(self.ready_servers)} API servers,"
                     f" which is a single point of failure; expand updates it, so review its plan: ",
-                    build_command("plan"),
+                    build_command("plan", *selection),
                 )
                 problems.append(label_with_node("api-proxy-not-redundant", name, message))
         return problems

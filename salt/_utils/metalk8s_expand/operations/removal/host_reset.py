@@ -26,7 +26,7 @@ from metalk8s_expand.platform.errors import (
     SettingsError,
     UnreachableError,
 )
-from metalk8s_expand.platform.hints import Hint, build_command, join_hints, load_hint
+from metalk8s_expand.platform.hints import Hint, join_hints, load_hint
 from metalk8s_expand.platform.parsing.schema import derive_schema
 from metalk8s_expand.platform.problems import to_problem
 from metalk8s_expand.platform.remote import reset_host
@@ -279,10 +279,7 @@ def run_action(
         ssh_result = check_ssh(ssh, [target], settings.ssh_timeout)[target.name]
         if isinstance(ssh_result, ExpandError):
             raise ssh_result
-        hint = Hint(
-            "find out why with: ", build_command("check_ssh"), "; then run the same command again"
-        )
-        raise result.build_error(hint)
+        raise result.build_error()
 
     response = result.require(_INSPECTION_SCHEMA if mode == INSPECT else _CHANGE_SCHEMA)
     # The master's key has several lines and is only compared. The other fields are displayed.

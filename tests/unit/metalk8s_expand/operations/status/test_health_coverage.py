@@ -36,7 +36,8 @@ def test_selection_counts_only_the_checked_nodes(make_runner: MakeRunner) -> Non
 
     assert (everything["nodes"], everything["checked"]) == (3, 3)
     assert (one["healthy"], one["nodes"], one["checked"]) == (True, 3, 1)
-    [skipped] = set(one["untested"]) - set(everything["untested"])
+    pod_test, skipped = one["untested"]
+    assert pod_test.endswith("health w-1 probe=True")
     assert "i-1, w-2" in skipped
     assert "1 of 3" in make_runner(*declared_nodes(), __cli="salt-run").health("w-1")["text"][-40:]
 

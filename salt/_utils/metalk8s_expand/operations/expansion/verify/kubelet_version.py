@@ -9,6 +9,8 @@ import re
 
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.operations.expansion.installers import get_installer
+from metalk8s_expand.operations.expansion.operation import Expansion
+from metalk8s_expand.operations.expansion.verify import pod_verification
 from metalk8s_expand.platform.clock import Task, Wait, poll_problems
 from metalk8s_expand.platform.errors import DeployError
 from metalk8s_expand.platform.hints import Command, Hint
@@ -16,14 +18,14 @@ from metalk8s_expand.platform.parsing.schema import get_nested_string
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.salt.saltenv import format_saltenv
 from metalk8s_expand.platform.sanitize import sanitize
-from metalk8s_expand.runs.context import RunContext
 
 # A restarted kubelet updates its Node within ten seconds.
 REPORT_TIMEOUT_S = 20.0
 
 
-def verify(run: RunContext, node: NodeSpec) -> Task[None]:
+def verify(expansion: Expansion, node: NodeSpec) -> Task[None]:
     """Raise DeployError if the Node keeps reporting another version."""
+    run = expansion.run
     expected = get_installer(run.cluster, node).read_kubelet_version(run.cluster, node.version)
     if not expected:
         return
@@ -36,6 +38,7 @@ def verify(run: RunContext, node: NodeSpec) -> Task[None]:
         message = f"its kubelet is {actual}, but {format_saltenv(node.version)} has {expected}"
         return [to_problem(sanitize(message))]
 
+    replacement = pod_verification.build_replacement_command(expansion)
     wait = Wait(
         "the node to run the kubelet of its saltenv",
         REPORT_TIMEOUT_S,
@@ -46,10 +49,16 @@ def verify(run: RunContext, node: NodeSpec) -> Task[None]:
             " host: ",
             Command("type -a kubelet; dnf versionlock list; cat /etc/salt/grains"),
             "; then deploy the node again: ",
-            node.command(redeploy=True),
+            node.command(redeploy=True, probe=expansion.options.probe),
+            Hint("; then finish the replacement: ", replacement) if replacement else "",
         ),
     )
-    yield from poll_problems(wait, find_problems, run.clock)
+    try:
+        yield from poll_problems(wait, find_problems, run.clock)
+    except DeployError:
+        # Without this mark, which probe=False omits, the kubelet suggests an interrupted upgrade.
+        yield from pod_verification.mark_pending(expansion, node.name)
+        raise
 
 
 def _parse_release(version: str) -> list[str]:

@@ -93,7 +93,7 @@ def _wait_until_healthy(expansion: Expansion, node: NodeSpec, test: EarlyTest) -
     )
     yield from poll_problems(wait, notice.watch(find_problems), run.clock)
     if node_plan.enters_service:
-        yield from kubelet_version.verify(run, node)
+        yield from kubelet_version.verify(expansion, node)
         yield from _wait_for_bgp(expansion, node, notice, bgp)
     if node_plan.role_change.added:
         mark_verified(run, node.name)

@@ -19,7 +19,7 @@ from metalk8s_expand.cluster.nodes.cordon import (
     POD_TEST_FAILED,
     has_failed_pod_test,
 )
-from metalk8s_expand.cluster.nodes.health import UNTESTED_NOTE
+from metalk8s_expand.cluster.nodes.health import build_test_command, describe_untested
 from metalk8s_expand.deployments.health import pod_subnets
 from metalk8s_expand.operations.expansion import cordons
 from metalk8s_expand.operations.expansion.operation import RETRY_HINT, Expansion
@@ -31,7 +31,7 @@ from metalk8s_expand.operations.pod_test.runner import NodeTest, is_node_at_faul
 from metalk8s_expand.platform.clock import Task, Wait, poll_problems, run_task
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.errors import DeployError
-from metalk8s_expand.platform.hints import Hint, build_command, join_hints
+from metalk8s_expand.platform.hints import Command, Hint, join_hints
 from metalk8s_expand.platform.kubernetes.metadata import get_name
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.runs.output.wait_notice import WaitNotice
@@ -39,10 +39,6 @@ from metalk8s_expand.runs.steps import StepName
 
 # The controller manager assigns a subnet within a second, unless it is restarting.
 SUBNET_TIMEOUT_S = 60.0
-
-RELEASE_HINT = (
-    "the node stays cordoned until it passes the test, or you run expand with probe=False"
-)
 
 
 def wait_for_subnet(expansion: Expansion, name: str) -> Task[None]:
@@ -119,16 +115,28 @@ def _build_failure(
     message = error.message
     if is_held and not is_node_at_fault(error):
         message = f"the node failed an earlier test, and {message}"
+    hint = Hint(error.hint or RETRY_HINT)
+    if is_held:
+        # The whole request would also deploy its other nodes untested.
+        command = build_replacement_command(expansion, probe=False)
+        command = command or expansion.settings.node(name).command(probe=False)
+        hint = Hint(hint, "; it stays cordoned until it passes; to release it untested: ", command)
     problems = [each for each in error.problems if isinstance(each, Problem)]
     return DeployError(
         message,
         code="probe-failed",
         node=name,
         problems=network_pods.explain(expansion.run, name, problems),
-        hint=join_hints([RELEASE_HINT if is_held else "", error.hint or RETRY_HINT]),
+        hint=hint,
         log=error.log,
         retry=error.retry,
     )
+
+
+def build_replacement_command(expansion: Expansion, **overrides: object) -> Command | None:
+    """Return the command of the replacement that this expansion is part of, if any."""
+    command = expansion.run.build_command(**overrides)
+    return command if command.function == "replace_node" else None
 
 
 def _needs_second_test(expansion: Expansion, name: str) -> bool:
@@ -193,17 +201,21 @@ def _select_other_nodes(expansion: Expansion, plan: Plan, names: Sequence[str] |
 def list_untested(expansion: Expansion, plan: Plan) -> list[Problem]:
     """Return the report's entries for the tests that did not run or were inconclusive."""
     if not expansion.pod_test_results:
-        return [] if expansion.options.probe or plan.is_empty else [UNTESTED_NOTE]
+        # A failed node may have no Node.
+        nodes = plan.without({*expansion.errors, *expansion.skipped}).nodes
+        note = describe_untested([each.name for each in nodes])
+        return [] if expansion.options.probe or plan.is_empty else [note]
     names_by_reason: dict[Hint, list[str]] = {}
     for name, error in expansion.pod_test_results.items():
         if error and not is_node_at_fault(error):
             names_by_reason.setdefault(join_hints([error.summary, error.hint]), []).append(name)
-    # A repeated run does not test a node that is in service.
-    advice = Hint("; to test again: ", build_command("health", probe=True))
-    return expansion.pod_test.list_gaps() + [
-        to_problem(Hint(f"whether Pods work on {format_first_names(names)}: ", reason, advice))
-        for reason, names in names_by_reason.items()
-    ]
+    untested = expansion.pod_test.list_gaps()
+    for reason, names in names_by_reason.items():
+        # A repeated run does not test a node that is in service.
+        command = build_test_command(names)
+        subject = f"whether Pods work on {format_first_names(names)}: "
+        untested.append(to_problem(Hint(subject, reason, "; to test again: ", command)))
+    return untested
 
 
 def mark_pending(expansion: Expansion, name: str) -> Task[None]:
