@@ -145,7 +145,7 @@ def _serialize_problem_details(problem: InvalidField | Problem) -> ProblemData:
         details = Problem("invalid-field", problem.message).as_dict()
         details["commands"] = serialize_commands(problem)
         return details
-    return to_problem(problem).as_dict()
+    return problem.as_dict()
 
 
 def _format_prefix(node: str | None) -> str:
@@ -167,8 +167,6 @@ class ExpandError(Exception):
     code: str = "internal-error"
     # Whether the same call may succeed later, without any action by the operator.
     retry: bool = False
-    # Whether a stored report has this error.
-    is_reported = False
 
     def __init__(
         self,

@@ -222,9 +222,7 @@ def find_cluster_problems(members: Sequence[Member]) -> list[Problem]:
 def find_alarm_problems(members: Sequence[Member]) -> list[Problem]:
     """Return one message per etcd alarm, with its fix. Alarms affect the whole cluster."""
     names = {member.id: member.name for member in members}
-    alarms: list[Alarm] = []
-    for member in members:
-        alarms.extend(member.alarms)
+    alarms = [alarm for member in members for alarm in member.alarms]
     problems = []
     for alarm in dict.fromkeys(alarms):
         name = names.get(alarm.member_id) or "unnamed"
@@ -400,27 +398,21 @@ def _find_duplicates(members: Sequence[Member], name: str, peer_url: str) -> lis
                 f" address of {name}; if it is to take over that host: ",
                 build_command("replace_node", member.name, new=name),
             )
-            problems.append(to_problem(message))
         elif has_same_url and not member.learner:
-            problems.append(
-                to_problem(
-                    Hint(
-                        f"etcd member {member.display_name} is already a voter at {peer_url}: if"
-                        " its data is lost, replace it: ",
-                        format_replace_commands(name),
-                    )
-                )
+            message = Hint(
+                f"etcd member {member.display_name} is already a voter at {peer_url}: if its data"
+                " is lost, replace it: ",
+                format_replace_commands(name),
             )
         elif member.name == name and not has_same_url:
-            problems.append(
-                to_problem(
-                    Hint(
-                        f"etcd member {member.display_name} has the name {name} at another peer"
-                        " URL: replace it: ",
-                        format_replace_commands(name),
-                    )
-                )
+            message = Hint(
+                f"etcd member {member.display_name} has the name {name} at another peer URL:"
+                " replace it: ",
+                format_replace_commands(name),
             )
+        else:
+            continue
+        problems.append(to_problem(message))
     return problems
 
 

@@ -154,10 +154,7 @@ def find_cordon_problems(node_obj: NodeObject, declared: bool = True) -> list[Pr
 
 def list_static_pod_components(node: NodeSpec) -> tuple[str, ...]:
     """Return the components that the node's roles run as static Pods, such as "etcd"."""
-    components: list[str] = []
-    for role in node.roles:
-        components.extend(STATIC_PODS.get(role, ()))
-    return tuple(components)
+    return tuple(component for role in node.roles for component in STATIC_PODS.get(role, ()))
 
 
 def list_static_pod_manifests(node_roles: Iterable[str]) -> list[str]:
@@ -206,21 +203,6 @@ def find_node_daemon_problems(pods: Iterable[PodObject]) -> list[Problem]:
     return problems
 
 
-def find_deployment_problems(deployment: JsonMapping | None, minimum: int = 1) -> list[Problem]:
-    """Check that all of a Deployment's replicas, and at least ``minimum``, are available."""
-    if deployment is None:
-        return [to_problem("the Deployment does not exist")]
-    desired, available = count_replicas(deployment)
-    desired = max(minimum, desired)
-    if available >= desired:
-        return []
-    return [
-        to_problem(
-            f"Deployment {get_name(deployment)}: {available} of {desired} replicas available"
-        )
-    ]
-
-
 def count_replicas(deployment: JsonMapping) -> tuple[int, int]:
     """Return a Deployment's numbers of desired and available replicas."""
     spec = deployment.get("spec") or {}
@@ -228,34 +210,23 @@ def count_replicas(deployment: JsonMapping) -> tuple[int, int]:
     return int(spec.get("replicas", 1)), status.get("availableReplicas") or 0
 
 
-def find_endpoint_problems(
-    addresses: Sequence[str], endpoints: JsonMapping | None
-) -> list[Problem]:
-    """Check that each address is a ready endpoint of a Service.
-
-    ``endpoints`` is an Endpoints object, an EndpointSlice or an EndpointSliceList.
-    """
-    endpoints = endpoints or {}
-    ready_addresses = set(list_ready_addresses(endpoints))
-    name = get_name(endpoints) or "of the Service"
-    ready_list = ", ".join(sorted(ready_addresses)) or "none"
-    return [
-        to_problem(f"endpoints {name} lack {address}: the ready addresses are {ready_list}")
-        for address in map(canonicalize, addresses)
-        if address not in ready_addresses
-    ]
+def find_endpoint_problems(address: str, slices: Sequence[JsonMapping]) -> list[Problem]:
+    """Check that an address is a ready endpoint in the EndpointSlices of a Service."""
+    address = canonicalize(address)
+    ready = sorted(set(list_ready_addresses({"items": slices})))
+    if address in ready:
+        return []
+    message = f"endpoints of the Service lack {address}: the ready addresses are "
+    return [to_problem(message + (", ".join(ready) or "none"))]
 
 
 def list_ready_addresses(endpoints: JsonMapping) -> Iterator[str]:
-    """Yield the ready addresses of an Endpoints object, an EndpointSlice or a list of slices.
+    """Yield the ready addresses of an EndpointSlice or a list of slices.
 
     As the EndpointSlice API specifies, an endpoint without a ready condition counts as ready.
     """
     for endpoint_slice in endpoints.get("items") or ():
         yield from list_ready_addresses(endpoint_slice)
-    for subset in endpoints.get("subsets") or ():
-        for address in subset.get("addresses") or ():
-            yield canonicalize(address["ip"])
     for endpoint in endpoints.get("endpoints") or ():
         conditions = endpoint.get("conditions") or {}
         if conditions.get("ready") is not False:

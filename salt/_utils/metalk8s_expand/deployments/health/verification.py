@@ -137,12 +137,8 @@ def list_node_daemon_pods(kube: Kube, names: Sequence[str]) -> list[PodObject]:
     if len(names) == 1:
         query["fieldSelector"] = f"spec.nodeName={names[0]}"
     selected_names = set(names)
-    selected_pods = []
-    for pod in kube.pods(SYSTEM_NAMESPACE, query):
-        spec = pod.get("spec") or {}
-        if spec.get("nodeName") in selected_names:
-            selected_pods.append(pod)
-    return selected_pods
+    pods = kube.pods(SYSTEM_NAMESPACE, query)
+    return [pod for pod in pods if (pod.get("spec") or {}).get("nodeName") in selected_names]
 
 
 def find_running_problems(cluster: ClusterContext, name: str) -> list[Problem]:
@@ -220,7 +216,7 @@ def find_addon_problems(
     )
     deployment = cluster.kube.deployment(SYSTEM_NAMESPACE, COREDNS)
     if deployment is None:
-        return health.find_deployment_problems(None)
+        return [to_problem("the Deployment does not exist")]
     desired, available = health.count_replicas(deployment)
     required = max(1, min(len(schedulable), desired) - down) if infra_nodes else 0
     if available >= required:
@@ -442,8 +438,7 @@ def _find_component_problems(
     if node.is_master:
         for problem in find_api_server_problems(node.address, cluster.ca_path):
             problems.append(Problem(API_SERVER_CODE, problem.message, node.name))
-        endpoint_slices = cluster.kube.kubernetes_endpoints()
-        problems += health.find_endpoint_problems([node.address], {"items": endpoint_slices})
+        problems += health.find_endpoint_problems(node.address, cluster.kube.kubernetes_endpoints())
     return problems
 
 

@@ -22,6 +22,7 @@ from metalk8s_expand.deployments.interface.host_profile import (
     Planes,
     RequiredPort,
 )
+from metalk8s_expand.platform.parsing.schema import as_mapping
 
 # Relative to the root of the saltenv.
 DEFAULTS_FILE = "metalk8s/defaults.yaml"
@@ -94,11 +95,11 @@ def parse_host_requirements(document: Any, pillar: Mapping[str, Any] = {}) -> Ho
     ``document`` is the parsed ``metalk8s/defaults.yaml`` of a saltenv. The same keys in ``pillar``
     override it, as in MetalK8s's ``map.jinja``. Malformed values are ignored.
     """
-    values = _merge(_as_mapping(document), pillar)
-    mandatory = _as_mapping(_as_mapping(values.get("kubeadm_preflight")).get("mandatory"))
-    repository = _as_mapping(values.get("repo"))
-    networks = _as_mapping(values.get("networks"))
-    listening = _as_mapping(networks.get("listening_process_per_role"))
+    values = _merge(as_mapping(document), pillar)
+    mandatory = as_mapping(as_mapping(values.get("kubeadm_preflight")).get("mandatory"))
+    repository = as_mapping(values.get("repo"))
+    networks = as_mapping(values.get("networks"))
+    listening = as_mapping(networks.get("listening_process_per_role"))
     ports = {str(role): tuple(_parse_ports(value)) for role, value in listening.items()}
     port = repository.get("port")
     return HostRequirements(
@@ -148,9 +149,9 @@ def _parse_names(value: Any) -> tuple[str, ...] | None:
 
 
 def _parse_ports(value: Any) -> Iterator[RequiredPort]:
-    for endpoint, process in _as_mapping(value).items():
+    for endpoint, process in as_mapping(value).items():
         address, _, port = str(endpoint).rpartition(":")
-        expected = _parse_names(_as_mapping(process).get("expected")) or ()
+        expected = _parse_names(as_mapping(process).get("expected")) or ()
         if port.isdigit():
             yield RequiredPort(address, int(port), tuple(map(_to_valid_pattern, expected)))
 
@@ -161,7 +162,3 @@ def _to_valid_pattern(text: str) -> str:
     except re.error:
         return re.escape(text)
     return text
-
-
-def _as_mapping(value: Any) -> Mapping[Any, Any]:
-    return value if isinstance(value, Mapping) else {}

@@ -86,8 +86,8 @@ def _find_problems(
 def _describe(name: str, problems: Sequence[Problem | InvalidField]) -> Problem:
     message = Hint(
         "its recovery from the restart of its API proxy was not confirmed in time: ",
-        join_hints([each if isinstance(each, Problem) else str(each) for each in problems]),
+        join_hints(problems),
         "; check it again: ",
-        build_command("health"),
+        build_command("health", name),
     )
     return label_with_node("proxy-restart-unrecovered", name, message)

@@ -125,12 +125,10 @@ def parse(name: str, line: str, shared: bool = False) -> OwnedFields:
             f" labels and taints that were set, cannot be read: {sanitize(line)!r}",
             code="ownership-record-corrupt",
             node=name,
-            hint=(
-                Hint(
-                    "delete the entry, on the bootstrap node: ",
-                    Command(f"kubectl -n {namespace} {verb} configmap {config_map}"),
-                    "; the Node keeps its labels and taints",
-                )
+            hint=Hint(
+                "delete the entry, on the bootstrap node: ",
+                Command(f"kubectl -n {namespace} {verb} configmap {config_map}"),
+                "; the Node keeps its labels and taints",
             ),
         ) from error
 

@@ -104,13 +104,9 @@ def _build_contention_error(name: str) -> ConflictError:
     return ConflictError(
         f"ConfigMap {NAMESPACE}/{name} could not be changed in {MAX_WRITE_ATTEMPTS} attempts",
         code="too-many-conflicts",
-        hint=(
-            Hint(
-                "find out which client writes it, on the bootstrap node: ",
-                Command(
-                    f"kubectl -n {NAMESPACE} get configmap {name} --show-managed-fields -o yaml"
-                ),
-            )
+        hint=Hint(
+            "find out which client writes it, on the bootstrap node: ",
+            Command(f"kubectl -n {NAMESPACE} get configmap {name} --show-managed-fields -o yaml"),
         ),
     )
 

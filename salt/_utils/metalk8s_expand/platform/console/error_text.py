@@ -72,13 +72,10 @@ def format_problems(problems: Sequence[InvalidFieldData | str]) -> list[str]:
 
     A string is kept as it is. An invalid field becomes ``PATH: MESSAGE (found VALUE); HINT``.
     """
-    lines = []
-    for problem in problems:
-        if isinstance(problem, Mapping):
-            lines.append(_format_invalid_field(problem))
-        else:
-            lines.append(str(problem))
-    return lines
+    return [
+        _format_invalid_field(problem) if isinstance(problem, Mapping) else str(problem)
+        for problem in problems
+    ]
 
 
 def _format_invalid_field(field: InvalidFieldData) -> str:

@@ -154,10 +154,8 @@ def render_warnings(
     Warnings that differ only in node names and numbers are merged into one. Those of the form
     ``NAME: text`` are merged across nodes only if NAME is among the node names in ``known``.
     """
-    blocks = []
-    for index, warning in enumerate(group_messages(warnings, known)):
-        blocks.append(build_text_block(title, warning, joined=index > 0))
-    return blocks
+    grouped = group_messages(warnings, known)
+    return [build_text_block(title, each, joined=index > 0) for index, each in enumerate(grouped)]
 
 
 def _get_node_and_cause(problem: Problem, known: Collection[str]) -> tuple[str, str]:

@@ -57,7 +57,6 @@ class TaintData(TypedDict, total=False):
     key: str
     value: str
     effect: str
-    timeAdded: str
 
 
 class NodeAddress(TypedDict, total=False):
@@ -74,7 +73,6 @@ class NodeSystemInfo(TypedDict, total=False):
 
 class NodeObjectSpec(TypedDict, total=False):
     podCIDR: str
-    podCIDRs: list[str]
     taints: list[TaintData]
     unschedulable: bool
 
@@ -190,7 +188,6 @@ class ContainerStateDetails(TypedDict, total=False):
     exitCode: int
     message: str
     reason: str
-    startedAt: str
 
 
 class ContainerState(TypedDict, total=False):
@@ -214,7 +211,6 @@ class PodStatus(TypedDict, total=False):
     initContainerStatuses: list[ContainerStatus]
     message: str
     phase: str
-    podIP: str
     reason: str
 
 

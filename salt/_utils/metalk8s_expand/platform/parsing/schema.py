@@ -123,6 +123,11 @@ def _abbreviate(value: object) -> str:
     return type(value).__name__
 
 
+def as_mapping(value: object) -> Mapping[Any, Any]:
+    """Return the value if it is a mapping, or else an empty one."""
+    return value if isinstance(value, Mapping) else {}
+
+
 def get_nested_string(value: object, *keys: str) -> str | None:
     """Return the string at this path of keys, or None if there is none."""
     for key in keys:

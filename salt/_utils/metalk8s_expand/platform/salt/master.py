@@ -62,12 +62,10 @@ def read_extension_options(opts: Mapping[str, Any]) -> Mapping[str, Any]:
             f"metalk8s_expand in the master's configuration is {sanitize(repr(options))}, not a"
             " mapping, so nothing was changed",
             code="invalid-master-config",
-            hint=(
-                Hint(
-                    "write each option below it as KEY: VALUE, with a space after the colon"
-                    " and without a dash; find the file: ",
-                    Command("grep -r ^metalk8s_expand /etc/salt/master*"),
-                )
+            hint=Hint(
+                "write each option below it as KEY: VALUE, with a space after the colon"
+                " and without a dash; find the file: ",
+                Command("grep -r ^metalk8s_expand /etc/salt/master*"),
             ),
         )
     return options

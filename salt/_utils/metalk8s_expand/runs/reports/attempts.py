@@ -70,7 +70,6 @@ class Attempt:
                 _delete(path)
         self._write({**self._describe(error, now), "tracebacks": tracebacks.take()})
         _saved_errors.add(error)
-        error.is_reported = True
 
     def discard(self) -> None:
         for path in _list_files(self.opts, run_id=self.run_id):

@@ -7,7 +7,7 @@ from typing import Any, cast
 
 from metalk8s_expand.cluster.etcd.members import Member
 from metalk8s_expand.cluster.nodes import health, roles, termination
-from metalk8s_expand.cluster.nodes.cordon import CORDON_TAINT
+from metalk8s_expand.cluster.nodes.cordon import CORDON_TAINT, is_cordoned
 from metalk8s_expand.platform.console.formatting import format_count
 from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_name
 from metalk8s_expand.platform.kubernetes.types import NodeObject
@@ -69,7 +69,7 @@ def _describe_node(node: NodeObject) -> NodeStateData:
         "roles": list(roles.parse_roles(get_labels(node))),
         "taints": taints,
         "state": _classify_node(node),
-        "cordoned": spec.get("unschedulable") is True,
+        "cordoned": is_cordoned(node),
     }
 
 

@@ -121,10 +121,7 @@ def _find_last_before(step: Span, candidates: Sequence[Span]) -> Span | None:
 
 
 def _find_first_step_start(nodes: Iterable[NodeData]) -> float:
-    start_times = []
-    for node in nodes:
-        start_times += [step["started"] for step in node["steps"]]
-    return min(start_times, default=0.0)
+    return min((step["started"] for node in nodes for step in node["steps"]), default=0.0)
 
 
 def _build_node_spans(node: NodeData, run_start: float) -> list[Span]:

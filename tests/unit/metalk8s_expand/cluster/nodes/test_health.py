@@ -108,61 +108,18 @@ def test_missing_or_unready_static_pods_are_problems(
     assert len(health.find_unready_static_pods(node(profile), pods)) == count
 
 
-@pytest.mark.parametrize(
-    ("deployment", "count"),
-    [
-        (None, 1),
-        (
-            {
-                "metadata": {"name": "coredns"},
-                "spec": {"replicas": 2},
-                "status": {"availableReplicas": 2},
-            },
-            0,
-        ),
-        (
-            {
-                "metadata": {"name": "coredns"},
-                "spec": {"replicas": 2},
-                "status": {"availableReplicas": 1},
-            },
-            1,
-        ),
-        ({"metadata": {"name": "coredns"}, "spec": {"replicas": 0}, "status": {}}, 1),
-        ({}, 1),
-    ],
-)
-def test_deployment_with_unavailable_replicas_is_a_problem(deployment: Any, count: int) -> None:
-    assert len(health.find_deployment_problems(deployment)) == count
-
-
 SLICE = {"metadata": {"name": "kubernetes"}, "endpoints": [
     {"addresses": ["192.0.2.1"]}, {"addresses": ["192.0.2.2"], "conditions": {"ready": None}}, {"addresses": ["192.0.2.3"], "conditions": {"ready": False}},
 ]}  # fmt: skip
 
 
 @pytest.mark.parametrize(
-    ("endpoints", "missing"),
-    [
-        (SLICE, 1),
-        ({"items": [SLICE, {"endpoints": [{"addresses": ["192.0.2.3"]}]}]}, 0),
-        (
-            {
-                "subsets": [
-                    {"addresses": [{"ip": "192.0.2.1"}], "notReadyAddresses": [{"ip": "192.0.2.2"}]}
-                ]
-            },
-            2,
-        ),
-        ({"subsets": None}, 3),
-        (None, 3),
-    ],
+    ("slices", "missing"),
+    [([SLICE], 1), ([SLICE, {"endpoints": [{"addresses": ["192.0.2.3"]}]}], 0), ([], 3)],
 )
-def test_addresses_missing_in_endpoints_are_problems(endpoints: Any, missing: int) -> None:
-    assert (
-        len(health.find_endpoint_problems(["192.0.2.1", "192.0.2.2", "192.0.2.3"], endpoints))
-        == missing
-    )
+def test_addresses_missing_in_endpoints_are_problems(slices: Any, missing: int) -> None:
+    addresses = ["192.0.2.1", "192.0.2.2", "192.0.2.3"]
+    assert sum(len(health.find_endpoint_problems(each, slices)) for each in addresses) == missing
 
 
 @pytest.mark.parametrize(

@@ -151,11 +151,9 @@ class SnapshotDirectory:
         return PreflightError(
             f"the directory of etcd's snapshots, {self.directory}, {problem}",
             code=code,
-            hint=(
-                Hint(
-                    fix,
-                    f", or set metalk8s_expand:etcd_snapshot:{self.setting} to another directory",
-                )
+            hint=Hint(
+                fix,
+                f", or set metalk8s_expand:etcd_snapshot:{self.setting} to another directory",
             ),
         )
 

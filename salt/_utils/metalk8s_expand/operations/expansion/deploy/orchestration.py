@@ -257,15 +257,13 @@ def _ensure_job_is_running(
             f"{sls} has not returned after {expansion.settings.deploy_timeout:.0f} s",
             code="orchestration-timeout",
             node=node.name,
-            hint=(
-                Hint(
-                    "check whether it is still running: ",
-                    Command("salt-run jobs.active"),
-                    "; if not, read its result: ",
-                    Command(f"salt-run jobs.lookup_jid {job}"),
-                    "; if the host or its network is just slow, raise"
-                    " metalk8s_expand:deploy_timeout in the pillar",
-                )
+            hint=Hint(
+                "check whether it is still running: ",
+                Command("salt-run jobs.active"),
+                "; if not, read its result: ",
+                Command(f"salt-run jobs.lookup_jid {job}"),
+                "; if the host or its network is just slow, raise"
+                " metalk8s_expand:deploy_timeout in the pillar",
             ),
             job=job,
         )
@@ -365,12 +363,10 @@ def _wait_for_conflicting_job(
                 code="minion-busy",
                 node=node.name,
                 problems=[to_problem(description)],
-                hint=(
-                    Hint(
-                        "wait for the job to finish, or kill it: ",
-                        Command(f"salt {minion} saltutil.kill_job {job}"),
-                        "; then run the same command again",
-                    )
+                hint=Hint(
+                    "wait for the job to finish, or kill it: ",
+                    Command(f"salt {minion} saltutil.kill_job {job}"),
+                    "; then run the same command again",
                 ),
                 log=MINION_LOG,
             )

@@ -12,6 +12,7 @@ its second test has none. The annotation also records a failure, which only a pa
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.cluster.nodes.cordon import (
@@ -28,7 +29,7 @@ from metalk8s_expand.operations.expansion.rollback import describe_final_state
 from metalk8s_expand.operations.expansion.verify import network_pods
 from metalk8s_expand.operations.expansion.verify.early_test import EarlyTest
 from metalk8s_expand.operations.pod_test.runner import NodeTest, is_node_at_fault
-from metalk8s_expand.platform.clock import Task, Wait, poll_problems, run_task
+from metalk8s_expand.platform.clock import Task, Wait, poll_problems, retry, run_task
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.errors import DeployError
 from metalk8s_expand.platform.hints import Command, Hint, join_hints
@@ -226,14 +227,13 @@ def mark_pending(expansion: Expansion, name: str) -> Task[None]:
 
 
 def _read_earlier_failure(expansion: Expansion, name: str) -> Task[None]:
-    def read() -> list[Problem]:
+    def read() -> None:
         if has_failed_pod_test(expansion.run.cluster.kube.node(name) or {}):
             expansion.earlier_pod_test_failures.add(name)
-        return []
 
     if expansion.plans[name].is_deployed:
         wait = Wait("the API to return the Node", cordons.WRITE_TIMEOUT_S, hint=RETRY_HINT)
-        yield from poll_problems(wait, read, expansion.run.clock)
+        yield from retry(wait, read, expansion.run.clock)
 
 
 def _hold(expansion: Expansion, name: str) -> Task[None]:
@@ -244,11 +244,7 @@ def _hold(expansion: Expansion, name: str) -> Task[None]:
 
 def _annotate(expansion: Expansion, name: str, value: str | None) -> Task[None]:
     patch = {"metadata": {"annotations": {POD_TEST_ANNOTATION: value}}}
-
-    def attempt() -> list[Problem]:
-        expansion.run.cluster.kube.merge_patch_node(name, patch)
-        return []
-
+    update = partial(expansion.run.cluster.kube.merge_patch_node, name, patch)
     expansion.run.lock.check()
     wait = Wait("the API to update the Node", cordons.WRITE_TIMEOUT_S, hint=RETRY_HINT)
-    yield from poll_problems(wait, attempt, expansion.run.clock)
+    yield from retry(wait, update, expansion.run.clock)

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from metalk8s_expand.platform.errors import InvalidField
+from metalk8s_expand.platform.parsing.schema import as_mapping
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.salt.pillar.syntax import UNICODE_SPACE, find_file_problems
 
@@ -39,7 +40,7 @@ class PillarFile:
         to be under ``metalk8s_expand`` may have ended up at the top level through wrong
         indentation.
         """
-        content = _as_mapping(self.content)
+        content = as_mapping(self.content)
         if PILLAR_KEY not in content:
             return None
         return content[PILLAR_KEY] or list(content)
@@ -71,7 +72,7 @@ def _find_conflicting_nodes(files: Mapping[Path, PillarFile]) -> Iterator[Invali
     """
     entries_by_name: dict[str, list[tuple[Path, Any]]] = {}
     for path, file in files.items():
-        nodes = _as_mapping(_lookup(file.declaration, ("nodes",)))
+        nodes = as_mapping(_lookup(file.declaration, ("nodes",)))
         for name, entry in nodes.items():
             address = _lookup(entry, ("address",))
             if address is None:
@@ -101,7 +102,7 @@ def _find_misplaced_nodes(
     """
     declared_nodes = _lookup(pillar, (PILLAR_KEY, "nodes"))
     for path, content in contents.items():
-        entries = _as_mapping(content.get("nodes"))
+        entries = as_mapping(content.get("nodes"))
         hosts = {name: entry for name, entry in entries.items() if _lookup(entry, ("address",))}
         # If nodes are also declared correctly, the top-level key may belong to another formula.
         # We then report it only if an entry has a profile, like ours do.
@@ -169,14 +170,14 @@ def _iterate_strings(value: object) -> Iterator[str]:
 def _walk(value: object, keys: KeyPath) -> Iterator[tuple[KeyPath, object]]:
     """Yield every value in nested mappings, with its key path."""
     yield keys, value
-    for key, child in _as_mapping(value).items():
+    for key, child in as_mapping(value).items():
         yield from _walk(child, (*keys, key))
 
 
 def _lookup(value: object, keys: KeyPath) -> object:
     """Return the value at a key path, or None."""
     for key in keys:
-        value = _as_mapping(value).get(key)
+        value = as_mapping(value).get(key)
     return value
 
 
@@ -189,7 +190,3 @@ def _is_lost(declared: object, merged: object) -> bool:
     if isinstance(declared, Mapping):
         return any(_is_lost(child, _lookup(merged, (key,))) for key, child in declared.items())
     return declared is not None and merged is None
-
-
-def _as_mapping(value: object) -> Mapping[Any, Any]:
-    return value if isinstance(value, Mapping) else {}

@@ -15,6 +15,7 @@ from typing import Any, TypedDict, cast
 
 from metalk8s_expand.platform.console.names import MAX_FIRST_NAMES
 from metalk8s_expand.platform.hints import Hint, Text, join_hints, load_hint
+from metalk8s_expand.platform.parsing.schema import as_mapping
 from metalk8s_expand.platform.problems import Problem, label_with_node, to_problem
 from metalk8s_expand.platform.salt.states.no_op_states import UNCHANGED_STATE
 from metalk8s_expand.platform.sanitize import sanitize
@@ -134,7 +135,7 @@ def restore_ssh_output(job_return: object, read_job: Callable[[str], object]) ->
     that is down: https://github.com/saltstack/salt/issues/68326. Its own job has the output.
     """
     for _, raw_state in _iterate_states(_unwrap(job_return)):
-        returns = _as_mapping(raw_state.get("changes")).get("ret")
+        returns = as_mapping(raw_state.get("changes")).get("ret")
         job = raw_state.get("__jid__")
         if job and isinstance(returns, dict) and list(returns.values()) == [False]:
             output = read_job(str(job))
@@ -158,7 +159,7 @@ def find_problems(job_return: object) -> list[Problem]:
             reason = join_hints(truncate_failures(state.failures)) or state.reason
             job = f" (job {state.job})" if state.job else ""
             problems.append(to_problem(Hint(f"state {state.name!r}: ", reason, f"{job}")))
-    retcode = _as_mapping(job_return).get("retcode")
+    retcode = as_mapping(job_return).get("retcode")
     if not problems and retcode:
         return [to_problem(f"the orchestration ended with the return code {retcode}")]
     return problems
@@ -170,7 +171,7 @@ def find_first_failure(job_return: object) -> Failure | None:
         state = _parse_state(key, raw_state)
         if state.ok or not state.ran:
             continue
-        changes = _as_mapping(raw_state.get("changes"))
+        changes = as_mapping(raw_state.get("changes"))
         if nested := find_first_failure(changes.get("return")):
             return nested
         returns = _get_minion_returns(changes, state.comment)
@@ -199,10 +200,10 @@ def find_replaced_members(job_return: object) -> list[Problem]:
     """
     notes: list[Problem] = []
     for _, raw_state in _iterate_states(_unwrap(job_return)):
-        changes = _as_mapping(raw_state.get("changes"))
-        for minion, minion_return in _as_mapping(changes.get("ret")).items():
+        changes = as_mapping(raw_state.get("changes"))
+        for minion, minion_return in as_mapping(changes.get("ret")).items():
             for key, minion_state in _iterate_states(minion_return):
-                removed = _as_mapping(minion_state.get("changes")).get("removed")
+                removed = as_mapping(minion_state.get("changes")).get("removed")
                 if key.startswith(ETCD_STATE_PREFIX) and removed:
                     message = (
                         f"the deployment removed the etcd {summarize_return(removed)}, and added"
@@ -280,7 +281,7 @@ def _unwrap(job_return: object) -> object:
 
 
 def _iterate_states(state_return: object) -> Iterator[tuple[str, _RawState]]:
-    for key, value in _as_mapping(state_return).items():
+    for key, value in as_mapping(state_return).items():
         if isinstance(value, Mapping) and "result" in value:
             yield str(key), cast(_RawState, value)
 
@@ -293,7 +294,7 @@ def _sort_states(state_return: object) -> list[tuple[str, _RawState]]:
 
 def _summarize_comment(raw_state: _RawState) -> Text:
     """Return why a state failed, as one line that is safe to print."""
-    error = _as_mapping(raw_state.get("error"))
+    error = as_mapping(raw_state.get("error"))
     if not error:
         comment = summarize_return(raw_state.get("comment", ""))
         output = _summarize_failed_command(raw_state.get("changes"))
@@ -311,7 +312,7 @@ def _summarize_comment(raw_state: _RawState) -> Text:
 
 def _summarize_failed_command(result: object) -> str:
     """Return the output in a result of salt-ssh or of a ``cmd`` state, or "" unless it failed."""
-    fields = _as_mapping(result)
+    fields = as_mapping(result)
     if not fields.get("retcode") or fields.keys().isdisjoint(("stderr", "stdout")):
         return ""
     streams = [summarize_return(fields.get(key) or "") for key in ("stderr", "stdout")]
@@ -329,7 +330,7 @@ def _list_commands(error: Mapping[str, object]) -> list[str]:
 def _build_failure(key: str, raw_state: _RawState, text: str, minion: str | None) -> Failure:
     # The key has the form MODULE_|-ID_|-NAME_|-FUNCTION.
     key_parts = key.split("_|-")
-    error = _as_mapping(raw_state.get("error"))
+    error = as_mapping(raw_state.get("error"))
     return Failure(
         module=sanitize(key_parts[0]),
         subject=sanitize(key_parts[2]) if len(key_parts) > 2 else "",
@@ -351,7 +352,7 @@ def _parse_state(
     # The key has the form MODULE_|-ID_|-NAME_|-FUNCTION.
     key_parts = key.split("_|-")
     default_name = key_parts[1] if len(key_parts) > 1 else key
-    changes = _as_mapping(raw_state.get("changes"))
+    changes = as_mapping(raw_state.get("changes"))
     comment = str(raw_state.get("comment", ""))
     runner_return = changes.get("return")
     runner_failures = _find_runner_failures(runner_return)
@@ -395,7 +396,7 @@ def _get_minion_returns(changes: Mapping[str, object], comment: str) -> Mapping[
     failed are returned.
     """
     if "ret" in changes:
-        return _as_mapping(changes["ret"])
+        return as_mapping(changes["ret"])
     failed_minions = re.split(r"[,\s]+", comment.partition(FAILED_MINIONS_MARKER)[2])
     return {minion: changes[minion] for minion in failed_minions if minion in changes}
 
@@ -438,7 +439,3 @@ def _join_if_list(value: object) -> object:
     if value and isinstance(value, (list, tuple)):
         return "; ".join(summarize_return(element) for element in value)
     return value
-
-
-def _as_mapping(value: object) -> Mapping[str, object]:
-    return value if isinstance(value, Mapping) else {}
