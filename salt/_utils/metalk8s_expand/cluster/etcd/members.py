@@ -65,6 +65,11 @@ class Member:
     responder_id: int | None = None
 
     @property
+    def responds(self) -> bool:
+        """Whether the member itself has responded, if only to report an error."""
+        return bool(self.healthy) or self.responder_id == self.id
+
+    @property
     def addresses(self) -> list[str]:
         """The IP addresses in its peer URLs."""
         hosts = [url.partition("//")[2].rpartition(":")[0].strip("[]") for url in self.peer_urls]
@@ -105,8 +110,8 @@ def find_by_node(members: Sequence[Member], name: str, addresses: NodeAddresses)
     2. The member at the node's declared address.
     3. The member that has the node's name and one of its reported addresses.
     4. The member at one of the node's reported addresses, if no other node has that address.
-    5. The member with the node's name, if no other node has that member's address. This finds the
-       member that a node left behind when its address changed.
+    5. The member with the node's name, unless it responds at another node's address. This finds the
+       member that a node left behind when it moved, or when it died and its address was reused.
     """
     # Rule 1.
     candidates = [
@@ -130,7 +135,6 @@ def find_by_node(members: Sequence[Member], name: str, addresses: NodeAddresses)
         # Most nodes have no member. In a large cluster, comparing each of them with the addresses
         # of all other nodes would take minutes.
         return None
-    # Rules 4 and 5 consider only the members whose address no other node has.
     unclaimed = find_unclaimed(candidates, {**addresses, name: ()})
     # Rule 4.
     for url in reported_urls:
@@ -138,7 +142,8 @@ def find_by_node(members: Sequence[Member], name: str, addresses: NodeAddresses)
         if member:
             return member
     # Rule 5.
-    return next((member for member in unclaimed if member.name == name), None)
+    named = (member for member in candidates if member.name == name)
+    return next((member for member in named if member in unclaimed or not member.responds), None)
 
 
 def add_deleted_nodes(
@@ -146,7 +151,7 @@ def add_deleted_nodes(
 ) -> dict[str, Sequence[str]]:
     """Return ``addresses`` with the nodes that have a member and a minion key, but no Node.
 
-    Such a node keeps its member, even if another name is declared at that address.
+    Such a node keeps its member, unless that responds at the address of another Node.
     """
     completed = dict(addresses)
     for member in members:
@@ -154,7 +159,8 @@ def add_deleted_nodes(
         if member.name not in minions or reported:
             continue
         member_addresses = set(member.addresses)
-        if all(member_addresses.isdisjoint(each[1:]) for each in addresses.values()):
+        is_free = all(member_addresses.isdisjoint(each[1:]) for each in addresses.values())
+        if is_free or not member.responds:
             completed[member.name] = [declared, *member.addresses]
     return completed
 
