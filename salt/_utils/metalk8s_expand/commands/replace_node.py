@@ -12,23 +12,26 @@ from metalk8s_expand.cluster.config.arguments import parse_all
 from metalk8s_expand.cluster.config.selection import parse_node_name
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.cluster.nodes.presence import Presence
 from metalk8s_expand.commands.call_arguments import PositionalName
 from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.commands.exclusive_run import RunScope
 from metalk8s_expand.commands.lifecycle import Preview, perform
 from metalk8s_expand.operations.learners import InheritedLearners
+from metalk8s_expand.operations.removal.planning.builder import build_removal_plan
+from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
+from metalk8s_expand.operations.removal.request import RemovalRequest
 from metalk8s_expand.operations.replacement import workflow
 from metalk8s_expand.operations.replacement.planner import Planner
 from metalk8s_expand.operations.replacement.render import render_replacement_plan
 from metalk8s_expand.operations.replacement.request import ReplacementOptions, ReplacementRequest
-from metalk8s_expand.platform.errors import SettingsError
-from metalk8s_expand.platform.hints import Command, Hint, build_command
+from metalk8s_expand.platform.errors import SettingsError, raise_if_error
+from metalk8s_expand.platform.hints import Command, Hint
 from metalk8s_expand.platform.salt import cache
+from metalk8s_expand.platform.salt.master import get_master_node
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.journal.reader import read_removals
-from metalk8s_expand.runs.options import collect_arguments, parse_options
+from metalk8s_expand.runs.options import parse_options
 from metalk8s_expand.runs.plans import find_plan_change
 from metalk8s_expand.runs.result import OperationResult
 
@@ -50,32 +53,44 @@ def replace_node(ctx: CommandContext, arguments: Mapping[str, Any]) -> Result:
 
 
 def _ensure_unambiguous(cluster: ClusterContext, request: ReplacementRequest) -> None:
-    """Raise SettingsError if an existing worker would replace a control-plane node."""
-    control_plane = {roles.MASTER, roles.ETCD}
-    new = Presence(cluster.kube.node(request.new))
-    if request.keeps_name or not new.is_deployed or control_plane.intersection(new.roles):
+    """Raise SettingsError if both names are nodes, and may be meant as two nodes to replace."""
+    if request.keeps_name or not Presence(cluster.kube.node(request.new)).is_deployed:
         return
-    old = Presence.in_cluster(
-        request.old, cluster.kube.node(request.old), cluster.list_members() or ()
-    )
-    if control_plane.isdisjoint(old.roles):
+    old_node = cluster.kube.node(request.old)
+    if (
+        not old_node
+        and not Presence.in_cluster(request.old, None, cluster.list_members() or ()).exists
+    ):
         return
     begun = read_removals(cluster.kube, [request.new]).get(request.old)
     if begun and begun.new == request.new:
         return
-    arguments = collect_arguments(request.options, dry_run=request.options.dry_run, probe=None)
+    dry_run = request.options.dry_run
     raise SettingsError(
-        f"replace_node takes one node and its replacement, but {request.new} already is a worker,"
-        " so this would remove a control-plane node and add none; nothing was changed",
+        f"replace_node takes one node and its replacement, but {request.new} already is a node, so"
+        " this would remove one and add none; nothing was changed",
         code="invalid-argument",
         node=request.old,
         hint=Hint(
             f"replace each node with its own command; if {request.new} is the replacement: ",
-            request.build_command(dry_run=request.options.dry_run),
+            request.build_command(dry_run=dry_run),
             f"; to only remove {request.old}: ",
-            build_command("remove_node", request.old, **arguments),
+            request.options.build_command(request.old, dry_run=dry_run),
         ),
     )
+
+
+def _ensure_dispensable(cluster: ClusterContext, settings: Settings, name: str) -> None:
+    """Refuse a node that can never leave, before the operator is asked to declare its successor."""
+    inventory = NodeInventory(
+        name,
+        node=cluster.kube.node(name),
+        is_salt_master=get_master_node(cluster.opts) == name,
+        is_ca=settings.ca_minion == name,
+    )
+    plan = build_removal_plan([inventory], RemovalRequest((name,)))
+    if any(blocker.is_final for blocker in plan.blockers):
+        raise_if_error(plan.rejection)
 
 
 @dataclass(frozen=True)
@@ -108,6 +123,8 @@ class ReplaceNode:
     def read_settings(self, ctx: CommandContext) -> Settings:
         settings = ctx.settings()
         new = self.request.new
+        if new not in settings.nodes:
+            _ensure_dispensable(ctx.cluster, settings, self.request.old)
         settings.select_nodes(
             [new],
             f"declare the new host as {new} in the pillar, or name another declared node"

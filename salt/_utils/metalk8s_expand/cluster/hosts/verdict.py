@@ -56,6 +56,8 @@ class Sign(Enum):
     MEMBER = auto()
     MINION = auto()
     SSH = auto()
+    # SSH finds containers on a machine that it cannot prove to be the node.
+    CONTAINERS = auto()
     # An open port.
     KUBELET = auto()
     KUBE_PROXY = auto()
@@ -106,6 +108,11 @@ class Verdict:
     addresses: Sequence[str]
     # An address at which a machine responds that may be the node's host.
     unidentified_address: str | None
+
+    @property
+    def may_be_unrelated(self) -> bool:
+        """Unlike a Lease or a minion, containers and open ports do not say whose they are."""
+        return self.signs.keys() <= {Sign.CONTAINERS, *NODE_PORTS}
 
 
 def identify(expected: ExpectedHost, host: HostInventory) -> Identity:
@@ -172,7 +179,10 @@ def is_on_host(expected: ExpectedHost, host: HostInventory, address: str) -> boo
 
 
 def judge_host(expected: ExpectedHost, seen: HostObservation) -> Verdict:
-    """Return what the node's machine is, and what shows that the node runs out of our reach."""
+    """Return what the node's machine is, and what shows that the node runs out of our reach.
+
+    A doubt about a machine's identity never cancels a sign of life.
+    """
     identity = identify(expected, seen.host)
     signs = dict.fromkeys(_list_responders(expected, seen, identity), "")
     machines = [seen.host, *seen.logins.values()]
@@ -188,8 +198,8 @@ def judge_host(expected: ExpectedHost, seen: HostObservation) -> Verdict:
         addresses.append(address)
         if is_on_host(expected, seen.host, address):
             continue
-        if machine and identify(expected, machine) in INSTALLED:
-            signs.setdefault(Sign.SSH, address)
+        if machine and (found := _find_sign_on(expected, machine)):
+            signs.setdefault(found, address)
         for sign, port in NODE_PORTS.items():
             if seen.ports.get((address, port)) == 0:
                 signs.setdefault(sign, address)
@@ -204,11 +214,9 @@ def _list_responders(
     expected: ExpectedHost, seen: HostObservation, identity: Identity
 ) -> Iterable[Sign]:
     """Yield the programs of the node that respond, unless they run on the machine to wipe."""
-    member = seen.member
     if seen.renews_lease:
         yield Sign.LEASE
-    is_member_up = member and (member.healthy or member.responder_id == member.id)
-    if is_member_up and identity is not Identity.THIS_NODE:
+    if seen.member and seen.member.responds and identity is not Identity.THIS_NODE:
         yield Sign.MEMBER
     known = {address for each in seen.minions for address in each if address in expected.addresses}
     if seen.minions and not (identity in INSTALLED and all(map(seen.host.has_address, known))):
@@ -216,6 +224,13 @@ def _list_responders(
 
 
 def _is_another_node(expected: ExpectedHost, host: HostInventory) -> bool:
-    names = host.report.names if host.report else ()
-    is_foreign = identify(expected, host) is Identity.OTHER_CLUSTER
-    return bool(names) and (expected.name not in names or is_foreign)
+    """Only another name proves this. A restore of the Salt master also changes the master's key."""
+    return bool(host.report and host.report.names and expected.name not in host.report.names)
+
+
+def _find_sign_on(expected: ExpectedHost, host: HostInventory) -> Sign | None:
+    identity = identify(expected, host)
+    if identity in INSTALLED:
+        return Sign.SSH
+    has_containers = host.report and host.report.container_count
+    return Sign.CONTAINERS if has_containers and identity is not Identity.OTHER_MACHINE_ID else None

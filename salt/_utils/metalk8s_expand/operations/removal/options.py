@@ -47,4 +47,6 @@ class RemovalOptions(RunOptions):
         ``overrides`` add or replace arguments.
         """
         arguments = collect_arguments(self, **{"wait_s": 0, **overrides})
+        # Only a replacement has this option.
+        arguments.pop("probe", None)
         return build_command("remove_node", node, **arguments)

@@ -7,13 +7,13 @@ from dataclasses import replace
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.hosts import roster, undeclared_nodes
+from metalk8s_expand.cluster.hosts.verdict import NAMED
 from metalk8s_expand.cluster.nodes import health
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.operations.removal import host_reset
 from metalk8s_expand.operations.removal.planning import contacts
 from metalk8s_expand.operations.replacement.rules import Observation
 from metalk8s_expand.platform.errors import SettingsError
-from metalk8s_expand.platform.kubernetes.types import NodeObject
 
 
 def find_contact(
@@ -39,13 +39,13 @@ def find_contact(
     if observed.keeps_address or (has_same_endpoint and not observed.old_addresses):
         is_taken_over = not observed.keeps_name and observed.is_installed(new.name)
         return None if is_taken_over else replace(old, ssh=new.ssh)
-    return _choose_endpoint(cluster, settings, observed.node, old, has_same_endpoint)
+    return _choose_endpoint(cluster, settings, observed, old, has_same_endpoint)
 
 
 def _choose_endpoint(
     cluster: ClusterContext,
     settings: Settings,
-    node: NodeObject | None,
+    observed: Observation,
     old: NodeSpec,
     has_same_endpoint: bool,
 ) -> NodeSpec:
@@ -55,13 +55,11 @@ def _choose_endpoint(
     if has_same_endpoint:
         return _add_host_key(cluster, settings, reported)
     # Each attempt to reach a dead host would take a timeout.
-    if old != reported and node and not health.find_ready_problems(node):
+    if old != reported and observed.node and not health.find_ready_problems(observed.node):
         for candidate in (old, reported):
             contact = _add_host_key(cluster, settings, candidate)
-            report = host_reset.inspect_hosts(cluster, settings, {old.name: contact})[
-                old.name
-            ].report
-            if report and old.name in report.names:
+            host = host_reset.inspect_hosts(cluster, settings, {old.name: contact})[old.name]
+            if observed.identify(host, old.name) in NAMED:
                 return contact
     return _add_host_key(cluster, settings, old)
 

@@ -11,6 +11,7 @@ from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.hosts import prepared_hosts
 from metalk8s_expand.cluster.hosts.observation import HostInventory
+from metalk8s_expand.cluster.hosts.verdict import NAMED
 from metalk8s_expand.cluster.nodes.manifest import NOTHING_OWNED
 from metalk8s_expand.cluster.nodes.node_addresses import collect_node_addresses, list_internal_ips
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
@@ -37,6 +38,7 @@ from metalk8s_expand.platform.hints import Hint, build_command, join_hints
 from metalk8s_expand.platform.kubernetes.metadata import get_name
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import Problem, serialize_details, serialize_texts
+from metalk8s_expand.platform.salt.master import read_master_fingerprint
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.journal.reader import read_journal
 from metalk8s_expand.runs.journal.record import REMOVAL_STARTED
@@ -101,6 +103,7 @@ class Planner:
         return Observation(
             name,
             new,
+            master_fingerprint=read_master_fingerprint(cluster.opts),
             node=nodes.get(name),
             members=tuple(etcd.members()) if etcd else (),
             addresses=collect_node_addresses(self.settings.nodes, nodes.values()),
@@ -125,8 +128,8 @@ class Planner:
         if observed.keeps_name or observed.presence.exists or self.request.options.force:
             return observed
         contact = old_host.find_contact(self.cluster, self.settings, observed)
-        report = host_reset.inspect_host(self.cluster, self.settings, contact).report
-        if contact and report and observed.name in report.names:
+        host = host_reset.inspect_host(self.cluster, self.settings, contact)
+        if contact and observed.identify(host, observed.name) in NAMED:
             return replace(observed, unwiped_address=contact.address)
         return observed
 
@@ -208,7 +211,7 @@ class Planner:
             return []
         message = Hint(
             f"a reset does not follow links, and would keep {', '.join(paths)}; remove the node: ",
-            build_command("remove_node", observed.name),
+            self.request.options.build_command(observed.name),
             f"; then empty the targets of {', '.join(report.kept_links)} on its host",
         )
         return [Problem("leftovers-files", message, name)]

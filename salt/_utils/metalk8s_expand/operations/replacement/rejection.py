@@ -7,8 +7,9 @@ from dataclasses import replace
 
 from metalk8s_expand.cluster.config.check_names import CheckName
 from metalk8s_expand.cluster.hosts import duplicates
-from metalk8s_expand.cluster.hosts.verdict import Sign
+from metalk8s_expand.cluster.hosts.verdict import Identity, Sign
 from metalk8s_expand.operations.expansion.planning.plan import ExpansionPreview
+from metalk8s_expand.operations.removal.planning.host_advice import describe_other_master
 from metalk8s_expand.operations.removal.planning.plan import RemovalPlan
 from metalk8s_expand.operations.replacement.request import ReplacementRequest
 from metalk8s_expand.operations.replacement.rules import Observation, Order
@@ -35,6 +36,8 @@ def choose_rejection(
     removal: RemovalPlan,
 ) -> ExpandError | None:
     """Return the error with the problems of both halves. The addition's sets the exit code."""
+    if any(blocker.is_final for blocker in removal.blockers):
+        return removal.rejection
     removal_error = _check_old_minion(removal) or removal.rejection
     if order is Order.ADD_FIRST and observed.member and not observed.member.healthy:
         return removal_error or _explain_broken_member(request, addition)
@@ -52,9 +55,10 @@ def reject_addition(
 ) -> ExpandError | None:
     """Return why the new node cannot be added. ``kept_data`` is what a reset leaves in its way."""
     cause = addition.error
-    if cause is None and kept_data:
-        message = "the host would not be blank after its reset, so nothing was changed"
-        cause, kept_data = PreflightError(message, node=request.new, problems=kept_data), ()
+    leftovers = [*kept_data, *_find_other_master(observed)]
+    if cause is None and leftovers:
+        message = "the new node's host would not be blank, so nothing was changed"
+        cause = PreflightError(message, node=request.new)
     if cause is None:
         return None
     is_rejected = any(
@@ -64,7 +68,7 @@ def reject_addition(
     if observed.has_moved and order is Order.ADD_ONLY and is_rejected:
         # The expansion's own message would suggest this very replacement.
         return reject(request, cause, [_describe_moved_node(observed)])
-    return reject(request, cause, [*cause.problems, *kept_data])
+    return reject(request, cause, [*cause.problems, *leftovers])
 
 
 def reject(
@@ -84,6 +88,17 @@ def reject(
     )
 
 
+def _find_other_master(observed: Observation) -> list[Problem]:
+    new, report = observed.new, observed.new_host.report
+    if not report or observed.identify(observed.new_host, new.name) is not Identity.OTHER_CLUSTER:
+        return []
+    message = (
+        f"the host at {new.address} {describe_other_master(report)}; correct the address, or"
+        " reinstall the host if nobody uses it"
+    )
+    return [Problem("leftovers-files", message, new.name)]
+
+
 def _check_old_minion(removal: RemovalPlan) -> ConflictError | None:
     """Return an error if the old node is unreachable, and only its minion shows it alive."""
     old = removal.nodes[0].inventory
@@ -93,7 +108,7 @@ def _check_old_minion(removal: RemovalPlan) -> ConflictError | None:
         "the old node is alive, but its host cannot be reached, so nothing was changed",
         code="node-is-alive",
         node=old.name,
-        problems=[to_problem("its minion responds, and no Node has its address")],
+        problems=[Problem("node-is-alive", "its minion responds, and no Node has its address")],
         hint=(
             "declare the old host under this name, and wipe it with remove_node first; or"
             " switch the node's host off, and then use force=True"
@@ -121,7 +136,7 @@ def _explain_broken_member(
         problems=cause.problems,
         hint=Hint(
             "repair the member, or remove the old node first: ",
-            chain_commands(build_command("remove_node", request.old), request.build_command()),
+            chain_commands(request.options.build_command(request.old), request.build_command()),
         ),
     )
 

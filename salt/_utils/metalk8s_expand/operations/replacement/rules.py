@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 
 from metalk8s_expand.cluster.etcd.members import Member, find_by_node
 from metalk8s_expand.cluster.hosts.observation import HostInventory
+from metalk8s_expand.cluster.hosts.verdict import NAMED, ExpectedHost, Identity, identify
 from metalk8s_expand.cluster.nodes import health, termination
 from metalk8s_expand.cluster.nodes.node_addresses import list_internal_ips
 from metalk8s_expand.cluster.nodes.presence import Presence
@@ -38,6 +39,7 @@ class Observation:
     name: str
     new: NodeSpec
     new_host: HostInventory
+    master_fingerprint: str
     # The Node of that name. If the name is kept, it may already be the replacement.
     node: NodeObject | None = None
     # All members of etcd.
@@ -118,9 +120,11 @@ class Observation:
         return self.presence.list_undeclared_roles(self.new)
 
     def is_installed(self, name: str) -> bool:
-        """Return whether the new node's host has a minion or a kubelet of this name."""
-        report = self.new_host.report
-        return report is not None and name in report.names
+        """Return whether the new node's host has this name, and trusts no other Salt master."""
+        return self.identify(self.new_host, name) in NAMED
+
+    def identify(self, host: HostInventory, name: str) -> Identity:
+        return identify(ExpectedHost(name, self.master_fingerprint), host)
 
 
 def has_old_node(observed: Observation) -> bool:

@@ -134,7 +134,7 @@ class TestPlan:
         cluster.machine("w-1").facts["names"] = []
         cluster.stop_node("w-1")
 
-        assert_refused(cluster, "w-1", 5, "host-is-missing")
+        assert_refused(cluster, "w-1", 5, "node-is-alive")
 
     def test_kubelet_cannot_claim_the_unstarted_member_of_another_node(self, cluster):
         cluster.node("w-1")["status"]["addresses"][0]["address"] = ADDRESSES["cp-1"]
@@ -158,7 +158,7 @@ class TestPlan:
         cluster.machine("w-1").facts["master_key"] = "another key"
         cluster.stop_node("w-1")
 
-        assert_refused(cluster, "w-1", 5, "host-is-missing")
+        assert_refused(cluster, "w-1", 5, "node-is-alive")
 
 
 class TestLiveNodeElsewhere:

@@ -28,6 +28,13 @@ def test_existing_worker_only_replaces_a_master_by_name(cluster, options, has_no
     assert cluster.run(named)["retcode"] == 0
 
 
+@pytest.mark.parametrize("names", ["cp-1 cp-2", "w-1 cp-1", "w-1 w-2"])
+def test_two_working_nodes_are_refused_whatever_their_roles(cluster, names):
+    cluster.add("w-2")
+    error = cluster.run(f"replace_node {names}")["error"]
+    assert (error["code"], cluster.events) == ("invalid-argument", [])
+
+
 @pytest.mark.parametrize("new", ["cp-9", "w-9"])
 def test_new_node_may_be_positional_even_to_resume(cluster, new):
     cluster.declare(new)

@@ -58,10 +58,13 @@ class Blocker:
     error_class: type[ExpandError] = ConflictError
     # The remove_node arguments that override this blocker; empty if the operator must fix it.
     overridden_by: Mapping[str, bool] = field(default_factory=dict)
+    # Whether nothing that the operator does can lift it.
+    is_final: bool = False
 
     @property
     def problem(self) -> Problem:
-        return to_problem(self.message)
+        message = self.message
+        return message if isinstance(message, Problem) else Problem(self.code.value, message)
 
 
 def find_blockers(
@@ -77,7 +80,10 @@ def find_blockers(
             SettingsError,
         )
         return
-    yield from _find_indispensable_blockers(inventory)
+    if reason := _explain_indispensable(inventory):
+        # Advice about anything else would suggest that there is a way.
+        yield Blocker(BlockerCode.INDISPENSABLE, reason, is_final=True)
+        return
     yield from find_control_plane_blockers(inventory)
     yield from _find_host_blockers(inventory, force)
     yield from _find_pod_blockers(inventory, force, allowed)
@@ -87,17 +93,15 @@ def find_blockers(
         yield Blocker(BlockerCode.SNAPSHOT, inventory.snapshot_problem, PreflightError)
 
 
-def _find_indispensable_blockers(inventory: NodeInventory) -> Iterator[Blocker]:
-    """Yield a blocker if the node runs the Salt master or holds the CA."""
+def _explain_indispensable(inventory: NodeInventory) -> str | None:
     name = inventory.name
     report = inventory.host_report
     has_ca_key = report is not None and report.has_ca_key
     if roles.BOOTSTRAP in inventory.roles or inventory.is_salt_master or has_ca_key:
-        message = f"{name} is the bootstrap node: it runs the Salt master and holds the CA"
-        yield Blocker(BlockerCode.INDISPENSABLE, message)
-    elif inventory.is_ca:
-        message = f"{name} holds the CA: its minion signs the cluster's certificates"
-        yield Blocker(BlockerCode.INDISPENSABLE, message)
+        return f"{name} is the bootstrap node: it runs the Salt master and holds the CA"
+    if inventory.is_ca:
+        return f"{name} holds the CA: its minion signs the cluster's certificates"
+    return None
 
 
 def find_control_plane_blockers(inventory: NodeInventory) -> Iterator[Blocker]:

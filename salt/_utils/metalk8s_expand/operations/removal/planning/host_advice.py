@@ -21,6 +21,7 @@ SIGN_PHRASES = {
     Sign.MEMBER: "its etcd member responds",
     Sign.MINION: "its minion responds",
     Sign.SSH: "SSH finds it at {}",
+    Sign.CONTAINERS: "SSH finds containers at {}",
     Sign.KUBELET: "a kubelet listens on {}",
     Sign.KUBE_PROXY: "kube-proxy listens on {}",
     Sign.API_SERVER: "an API server listens on {}",
@@ -35,6 +36,11 @@ def describe_signs(signs: Mapping[Sign, str]) -> str:
         )
         for sign, address in signs.items()
     )
+
+
+def describe_other_master(report: HostReport) -> str:
+    master = f" at {format_first_names(report.servers)}" if report.servers else ""
+    return f"has another Salt master{master}, or an earlier key of this one"
 
 
 def describe_mismatch(inventory: NodeInventory) -> str | None:
@@ -53,7 +59,7 @@ def describe_mismatch(inventory: NodeInventory) -> str | None:
             " Salt master's public key"
         ),
         Identity.OTHER_NODE: f"the host at its address is {other_names or inventory.address_owner}",
-        Identity.OTHER_CLUSTER: "the minion of the host at its address has another Salt master",
+        Identity.OTHER_CLUSTER: f"the host at its address {describe_other_master(report)}",
         Identity.OTHER_HOST_KEY: "the machine at its address has another SSH host key",
         Identity.OTHER_MACHINE_ID: machine_ids,
         Identity.OTHER_ADDRESS: (
@@ -76,13 +82,12 @@ def explain_duplicates(inventory: NodeInventory) -> Hint:
 
 
 def explain_live_node(inventory: NodeInventory) -> Hint:
-    signs = inventory.verdict.signs
+    signs = describe_signs(inventory.verdict.signs)
     return Hint(
-        f"the node is alive ({describe_signs(signs)}), but the removal cannot reach its host: ",
+        f"the node is alive ({signs}), but the removal cannot reach its host: ",
         _explain_unreached_host(inventory),
         "; or switch the node's host off, and then use force=True",
-        # Unlike a Lease or a minion, an open port does not say whose it is.
-        _suggest_how_to_ignore(inventory) if signs.keys() <= NODE_PORTS.keys() else "",
+        _suggest_how_to_ignore(inventory) if inventory.verdict.may_be_unrelated else "",
     )
 
 
@@ -135,8 +140,10 @@ def _suggest_how_to_ignore(inventory: NodeInventory) -> Text:
 
 
 def suggest_proof(inventory: NodeInventory) -> str | None:
-    """Return how to vouch for a host that has the node's name but no master's key, if it is one."""
-    if inventory.verdict.identity is not Identity.NAMESAKE:
+    """Return how to vouch for a host that has the node's name but not our key, if it is one."""
+    report = inventory.host.report
+    is_unproven = inventory.verdict.identity in (Identity.NAMESAKE, Identity.OTHER_CLUSTER)
+    if not (is_unproven and report and report.names):
         return None
     return (
         "If you are sure that it is the node's host, copy the Salt master's master.pub to"

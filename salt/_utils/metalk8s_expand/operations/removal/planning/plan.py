@@ -60,7 +60,8 @@ class RemovalPlan:
             for node in self.nodes
             for blocker in node.blockers
         ]
-        return (*self.cluster_blockers, *node_blockers)
+        blockers = (*self.cluster_blockers, *node_blockers)
+        return tuple(each for each in blockers if each.is_final) or blockers
 
     @property
     def warnings(self) -> list[Problem]:
@@ -116,6 +117,8 @@ class RemovalPlan:
         )
 
     def _advise(self, most_serious: Blocker) -> Hint:
+        if most_serious.is_final:
+            return Hint("keep this node: it can be neither removed nor replaced")
         if command := self.next_command:
             if any(blocker.code != BlockerCode.HOST_IS_ON for blocker in self.blockers):
                 return Hint("fix these problems, or accept the consequences: ", command)
