@@ -373,15 +373,15 @@ def find_etcd_problems(etcd: Etcd, members: Sequence[Member] | None = None) -> l
 
 def choose_hint(name: str, problems: Iterable[Problem]) -> Hint | None:
     """Return a hint for the first of a node's health problems that has any, or None."""
-    for code in (problem.code for problem in problems):
-        if code in KUBELET_CODES:
+    for problem in problems:
+        if problem.code in KUBELET_CODES:
             return Hint(
                 f"to see why, run as root on {name}: ",
                 Command("journalctl --unit kubelet --lines 30"),
             )
-        if code == "kubelet-unreachable":
+        if problem.code == "kubelet-unreachable":
             return Hint(f"allow TCP 10250 from the control-plane nodes to {name}")
-        if code == "node-rejects-pods":
+        if problem.code == "node-rejects-pods":
             return Hint(
                 f"relieve the pressure or fix the network on {name}; for details, run on the"
                 " bootstrap node: ",
