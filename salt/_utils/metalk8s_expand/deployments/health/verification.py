@@ -221,7 +221,7 @@ def find_addon_problems(
     required = max(1, min(len(schedulable), desired) - down) if infra_nodes else 0
     if available >= required:
         return []
-    message = f"CoreDNS: {available} of {required} replicas are available"
+    message = f"CoreDNS: {available} of {desired} replicas are available; {required} must be"
     return [Problem("coredns-unavailable", message)]
 
 
