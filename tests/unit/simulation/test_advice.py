@@ -78,6 +78,30 @@ def test_release_without_the_pod_test_finishes_only_the_request(cluster, command
     assert all(map(cluster.is_removed, removed))
 
 
+def test_release_of_a_replacement_with_the_same_name_does_not_wipe_it(cluster):
+    cluster.pillar["nodes"]["w-1"]["address"] = SPARE_ADDRESS
+    cluster.routing.blocked.append({"w-1", "cp-2"})
+    [release] = list_advice(cluster.replace("w-1")["nodes"][-1]["error"])
+
+    assert cluster.run(release)["retcode"] == 0
+
+    assert cluster.machines[SPARE_ADDRESS].history == ["installed"]
+    assert not is_cordoned(cluster.node("w-1"))
+
+
+def test_advice_on_a_wrong_kubelet_finishes_the_replacement(cluster):
+    cluster.declare_like("cp-1", "cp-8", address=SPARE_ADDRESS)
+    cluster.machines[SPARE_ADDRESS].kubelet_version = "v0"
+    error = read_deployment(cluster.replace("cp-1", new="cp-8"), "cp-8")["error"]
+    cluster.machines[SPARE_ADDRESS].kubelet_version = "v1"
+    cluster.node("cp-8")["status"]["nodeInfo"]["kubeletVersion"] = "v1"
+
+    assert [cluster.run(command)["retcode"] for command in list_advice(error)] == [0, 0]
+
+    assert cluster.is_removed("cp-1")
+    assert list_deployed(cluster) == ["cp-8", "cp-8"]
+
+
 @pytest.mark.parametrize(
     "arguments", ["w-1 redeploy=True", "w-1 redeploy=True probe=False", "w-9", "cp-9 probe=False"]
 )
