@@ -374,7 +374,7 @@ def prepare(
     confirm
         Show the plan on standard error and ask for confirmation first, as ``expand`` does.
     plan
-        Run only if the plan still has this digest, which a dry run returns.
+        Run only the plan with this digest from a dry run, or what a failed run has left of it.
     wait_s
         Seconds to wait if another run holds the lock. With 0, the command exits with 9 at once.
 
@@ -508,7 +508,7 @@ def remove_node(
     max_parallel
         How many workers are drained and wiped at once. Defaults to the pillar's ``max_parallel``.
     plan
-        Run only if the plan still has this digest, which a dry run returns.
+        Run only the plan with this digest from a dry run, or what a failed run has left of it.
 
     CLI Example:
 
@@ -562,7 +562,7 @@ def replace_node(
     confirm
         Show the plan on standard error and ask for confirmation first. Only the plan shown is run.
     plan
-        Run only if the plan still has this digest, which a dry run returns.
+        Run only the plan with this digest from a dry run, or what a failed run has left of it.
     delete_emptydir_data
         Also evict Pods that have emptyDir volumes. Their data is lost.
     delete_bare_pods

@@ -16,10 +16,7 @@ from metalk8s_expand.commands.lifecycle import Preview, perform
 from metalk8s_expand.operations.expansion import workflow
 from metalk8s_expand.operations.expansion.options import ExpandOptions, build_expand_command
 from metalk8s_expand.operations.expansion.planning.plan import Plan, SelectPlan
-from metalk8s_expand.operations.expansion.planning.preview import (
-    apply_saved_plan,
-    preview_expansion,
-)
+from metalk8s_expand.operations.expansion.planning.preview import preview_expansion
 from metalk8s_expand.operations.expansion.planning.render import render_confirmation, render_plan
 from metalk8s_expand.operations.expansion.request import (
     ExpandRequest,
@@ -27,9 +24,12 @@ from metalk8s_expand.operations.expansion.request import (
     build_single_node_request,
 )
 from metalk8s_expand.operations.learners import InheritedLearners
-from metalk8s_expand.platform.hints import Command, Hint, build_command
+from metalk8s_expand.platform.console.text import Block
+from metalk8s_expand.platform.hints import Command
+from metalk8s_expand.runs import approvals
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.options import parse_options
+from metalk8s_expand.runs.plans import SHORT_DIGEST_LENGTH
 from metalk8s_expand.runs.reports.report import Report
 from metalk8s_expand.runs.result import OperationResult
 from metalk8s_expand.runs.steps import StepName
@@ -46,7 +46,8 @@ def plan(ctx: CommandContext, arguments: Mapping[str, Any]) -> Result:
     preview = preview_expansion(
         ctx.cluster, settings, request, options, ctx.clock, ctx.progress, preflight
     )
-    return ctx.render(partial(render_plan, options=options), preview.data)
+    command = build_expand_command(request, options, plan=preview.plan.digest[:SHORT_DIGEST_LENGTH])
+    return ctx.render(partial(render_plan, command=command, verbose=options.verbose), preview.data)
 
 
 def expand(ctx: CommandContext, arguments: Mapping[str, Any]) -> Result:
@@ -54,7 +55,8 @@ def expand(ctx: CommandContext, arguments: Mapping[str, Any]) -> Result:
     request, options = parse_all(
         lambda: _parse_request(arguments), lambda: parse_options(ExpandOptions, arguments)
     )
-    return perform(ctx, Expand(apply_saved_plan(ctx.opts, request, options.plan), options))
+    saved_plan = approvals.load(ctx.opts, Plan.kind, options.plan)
+    return perform(ctx, Expand(request.with_saved_plan(saved_plan), options))
 
 
 def _parse_request(arguments: Mapping[str, Any]) -> ExpandRequest:
@@ -81,12 +83,8 @@ class Expand:
     def build_command(self, **overrides: object) -> Command:
         return build_expand_command(self.request, self.options, **overrides)
 
-    @property
-    def no_terminal_hint(self) -> Hint:
-        return Hint(
-            "replace confirm=True with plan=DIGEST, after reviewing the plan: ",
-            build_command("plan"),
-        )
+    def approve(self, digest: str) -> Expand:
+        return replace(self, options=replace(self.options, plan=digest))
 
     def read_settings(self, ctx: CommandContext) -> Settings:
         settings, _ = ctx.resolve(self.request)
@@ -103,19 +101,13 @@ class Expand:
             ctx.progress,
             preflight=options.dry_run,
         )
-        if options.dry_run:
-            render = partial(render_plan, {**preview.data, "dry_run": True}, options)
-        else:
-            render = partial(render_confirmation, preview.data, options.verbose)
 
-        def approve() -> Expand:
-            digest = preview.plan.digest
-            request = apply_saved_plan(ctx.opts, self.request, digest)
-            return replace(self, request=request, options=replace(options, plan=digest))
+        def render(command: Command | None) -> list[Block]:
+            if command is None:
+                return render_confirmation(preview.data, options.verbose)
+            return render_plan({**preview.data, "dry_run": True}, command, options.verbose)
 
-        return Preview(
-            preview.data, render, preview.error, has_work=not preview.plan.is_empty, approve=approve
-        )
+        return Preview(preview.data, render, preview.error, has_work=not preview.plan.is_empty)
 
     def build_scope(self, ctx: CommandContext, settings: Settings) -> RunScope:
         selected = settings.select_nodes(self.request.selection.resolve(settings))
@@ -133,7 +125,9 @@ class Expand:
         result = workflow.execute_expansion(planned)
         if self.request.options.redeploy and not result.report.ok:
             remaining = _omit_finished_deployments(self.request, planned.plan, result.report)
-            command = build_expand_command(remaining, self.options, confirm=False)
+            command = build_expand_command(
+                remaining, self.options, confirm=False, plan=self.options.plan
+            )
             result = result.with_details({"command": command.text})
         yield result
 

@@ -24,9 +24,11 @@ from metalk8s_expand.platform.errors import (
     SettingsError,
     raise_if_error,
 )
-from metalk8s_expand.platform.hints import Command, Text
+from metalk8s_expand.platform.hints import Command, Hint
+from metalk8s_expand.runs import approvals
 from metalk8s_expand.runs.context import RunContext, describe_failure
 from metalk8s_expand.runs.options import RunOptions
+from metalk8s_expand.runs.plans import SHORT_DIGEST_LENGTH
 from metalk8s_expand.runs.reports import current_notes
 from metalk8s_expand.runs.reports.attempts import Attempt, is_saved
 from metalk8s_expand.runs.reports.phases import PhaseLog, PhaseName
@@ -45,12 +47,15 @@ class Preview:
 
     # The plan in its JSON form.
     data: Mapping[str, Any]
-    render: Callable[[], Sequence[Block]]
+    # Receives the command that applies the plan, or None for the prompt.
+    render: Callable[[Command | None], Sequence[Block]]
     # The first error that would stop the run from starting.
     error: ExpandError | None
     has_work: bool
-    # Returns the same action, restricted to this plan.
-    approve: Callable[[], Action]
+
+    @property
+    def digest(self) -> str:
+        return str(self.data["digest"])[:SHORT_DIGEST_LENGTH]
 
 
 class Action(Protocol):
@@ -66,9 +71,8 @@ class Action(Protocol):
     def build_command(self, **overrides: object) -> Command:
         """Return the command that repeats this call. ``overrides`` add or replace options."""
 
-    @property
-    def no_terminal_hint(self) -> Text:
-        """How to review the plan if the operator cannot be prompted."""
+    def approve(self, digest: str) -> Action:
+        """Return the same call with ``plan=DIGEST``."""
 
     def read_settings(self, ctx: CommandContext) -> Settings:
         """Read the declaration, and apply the arguments that override it."""
@@ -89,7 +93,7 @@ def perform(ctx: CommandContext, action: Action) -> Result:
         preview = action.preview(ctx, action.read_settings(ctx))
         retcode = preview.error.retcode if preview.error else 0
         data = {**preview.data, "dry_run": True, "retcode": retcode}
-        return ctx.render(lambda _: preview.render(), data)
+        return ctx.render(lambda _: preview.render(action.build_command(plan=preview.digest)), data)
     if options.confirm:
         action = _confirm(ctx, action)
     return ctx.render(partial(render_report, confirm=options.confirm), run_and_report(ctx, action))
@@ -103,7 +107,7 @@ def run_and_report(ctx: CommandContext, action: Action) -> Result:
     settings = action.read_settings(ctx)
     scope = action.build_scope(ctx, settings)
     # ``confirm`` is up to whoever resumes the run.
-    resume = partial(action.build_command, confirm=False)
+    resume = partial(action.build_command, confirm=False, plan=action.options.plan)
     attempt = Attempt(ctx.opts, action.title, ctx.progress.started, resume().text)
 
     def begin(run: RunContext) -> None:
@@ -119,10 +123,16 @@ def run_and_report(ctx: CommandContext, action: Action) -> Result:
         return report
 
     try:
-        return run_exclusively(ctx, action.title, resume, action.options.wait_s, scope, begin, work)
+        report = run_exclusively(
+            ctx, action.title, resume, action.options.wait_s, scope, begin, work
+        )
     except Exception as exception:
         error = convert_exception(ctx.opts, exception, action.title)
         _save_failure(ctx, attempt, error)
+    else:
+        if not report["retcode"]:
+            approvals.finish(ctx.opts, action.options.plan)
+        return report
     raise error
 
 
@@ -148,12 +158,15 @@ def _confirm(ctx: CommandContext, action: Action) -> Action:
     Raises SettingsError if there is no terminal, StoppedError if the operator declines, and any
     error that would stop the plan from running.
     """
-    ctx.ensure_can_prompt(action.no_terminal_hint)
+    review = action.build_command(dry_run=True, confirm=False)
+    ctx.ensure_can_prompt(
+        Hint("replace confirm=True with plan=DIGEST, after reviewing the plan: ", review)
+    )
     preview = action.preview(ctx, action.read_settings(ctx))
     raise_if_error(preview.error)
     if preview.has_work:
-        ctx.confirm_plan(action.title, preview.render())
-    return preview.approve()
+        ctx.confirm_plan(action.title, preview.render(None))
+    return action.approve(preview.digest)
 
 
 def _execute(ctx: CommandContext, action: Action, settings: Settings, run: RunContext) -> Result:
@@ -182,7 +195,8 @@ def _execute(ctx: CommandContext, action: Action, settings: Settings, run: RunCo
     data = {
         **report.as_dict(),
         "unchanged": result.is_unchanged,
-        "command": run.build_command().text,
+        # An approval ends with the success of its plan.
+        "command": (run.build_command(plan=None) if report.ok else run.build_command()).text,
         "cluster": cluster,
         "phases": [*phases.as_list(), *result.phases],
         **result.details,

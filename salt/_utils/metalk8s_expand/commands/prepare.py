@@ -19,18 +19,14 @@ from metalk8s_expand.operations.preflight import hosts as preflight_hosts
 from metalk8s_expand.operations.preflight.cluster_checks import check_cluster
 from metalk8s_expand.operations.preparation import planner, workflow
 from metalk8s_expand.operations.preparation.options import PrepareOptions
-from metalk8s_expand.operations.preparation.render import render_dry_run, render_plan
-from metalk8s_expand.platform.errors import ExpandError
-from metalk8s_expand.platform.hints import Command, Hint, build_command
+from metalk8s_expand.operations.preparation.render import render_plan
+from metalk8s_expand.platform.hints import Command, build_command
 from metalk8s_expand.platform.kubernetes.metadata import get_name
 from metalk8s_expand.platform.problems import serialize_details, serialize_texts
-from metalk8s_expand.platform.salt import cache
+from metalk8s_expand.runs import approvals
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.options import collect_arguments, parse_options
-from metalk8s_expand.runs.plans import SHORT_DIGEST_LENGTH, find_plan_change
 from metalk8s_expand.runs.result import OperationResult
-
-PLAN_KIND = "preparation"
 
 
 def prepare(ctx: CommandContext, arguments: Mapping[str, Any]) -> Result:
@@ -39,9 +35,8 @@ def prepare(ctx: CommandContext, arguments: Mapping[str, Any]) -> Result:
         lambda: ExpandRequest.parse(arguments["nodes"], arguments["profiles"], None, arguments),
         lambda: parse_options(PrepareOptions, arguments),
     )
-    if options.plan:
-        request = request.with_saved_plan(cache.load_plan(ctx.opts, options.plan, PLAN_KIND))
-    return perform(ctx, Prepare(request, options))
+    saved_plan = approvals.load(ctx.opts, planner.PreparationPlan.kind, options.plan)
+    return perform(ctx, Prepare(request.with_saved_plan(saved_plan), options))
 
 
 @dataclass(frozen=True)
@@ -59,26 +54,12 @@ class Prepare:
         arguments = collect_arguments(self.request.options, self.options, **overrides)
         return build_command("prepare", **self.request.selection.arguments(), **arguments)
 
-    @property
-    def no_terminal_hint(self) -> Hint:
-        return Hint(
-            "replace confirm=True with plan=DIGEST, after reviewing the plan: ",
-            build_command("prepare", **self.request.selection.arguments(), dry_run=True),
-        )
+    def approve(self, digest: str) -> Prepare:
+        return replace(self, options=replace(self.options, plan=digest))
 
     def read_settings(self, ctx: CommandContext) -> Settings:
         settings, _ = ctx.resolve(self.request)
         return settings
-
-    def preview(self, ctx: CommandContext, settings: Settings) -> Preview:
-        data, error = self._plan(ctx, settings)
-        digest = data["digest"]
-        render = partial(render_plan, data)
-        if self.options.dry_run:
-            arguments = collect_arguments(self.options, plan=digest[:SHORT_DIGEST_LENGTH])
-            render = partial(render_dry_run, data, build_command("prepare", **arguments))
-        approved = Prepare(replace(self.request, saved=data), replace(self.options, plan=digest))
-        return Preview(data, render, error, has_work=bool(data["waves"]), approve=lambda: approved)
 
     def build_scope(self, ctx: CommandContext, settings: Settings) -> RunScope:
         selected = settings.select_nodes(self.request.selection.resolve(settings))
@@ -89,21 +70,18 @@ class Prepare:
     def execute(self, run: RunContext, settings: Settings) -> Iterator[OperationResult]:
         yield workflow.prepare_hosts(run, settings, self.request, self.options)
 
-    def _plan(
-        self, ctx: CommandContext, settings: Settings
-    ) -> tuple[PreviewData, ExpandError | None]:
-        """Compute and save the plan. Also return the first error that would stop the run."""
+    def preview(self, ctx: CommandContext, settings: Settings) -> Preview:
         cluster, request, options = ctx.cluster, self.request, self.options
         with cluster.cache_reads():
             snapshot = read_snapshot(cluster)
             errors = [check_cluster(cluster, snapshot, settings, [])]
             plan = planner.compute_plan(cluster, snapshot, settings, request, ctx.clock)
-            errors += [find_plan_change(plan, options.plan, request.saved), plan.rejection]
+            errors += [approvals.find_change(ctx.opts, plan, options.plan), plan.rejection]
             saved_request = request.to_saved(request.selection.resolve(settings))
             data = cast(PreviewData, {**plan.as_dict(), **saved_request})
             data["warnings"] = serialize_texts(plan.warnings)
             data["warning_details"] = serialize_details(plan.warnings)
-            cache.save_plan(ctx.opts, data, PLAN_KIND)
+            approvals.save(ctx.opts, plan.kind, data)
             if options.dry_run:
                 hosts = preflight_hosts.run_host_preflight(
                     cluster, plan.hosts_to_check, settings, ctx.clock, ctx.progress, snapshot
@@ -116,4 +94,4 @@ class Prepare:
                 data = cast(PreviewData, {**data, **checked.as_dict(), "digest": plan.digest})
         error = next(filter(None, errors), None)
         data["refusal"] = error.as_dict() if error else None
-        return data, error
+        return Preview(data, partial(render_plan, data), error, has_work=bool(data["waves"]))

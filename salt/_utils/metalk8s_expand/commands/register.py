@@ -33,7 +33,7 @@ from metalk8s_expand.platform.problems import label_with_node, serialize_details
 from metalk8s_expand.platform.salt.master import get_pillar_id
 from metalk8s_expand.platform.salt.pillar.compilation import PILLAR_KEY, read_declared_pillar
 from metalk8s_expand.runs.journal.reader import read_journal
-from metalk8s_expand.runs.plans import EXPANSION_PLAN_COMMAND, build_rejection
+from metalk8s_expand.runs.plans import build_rejection
 
 
 def build_node_manifest(ctx: CommandContext, name: str, overrides: Mapping[str, Any]) -> Result:
@@ -76,7 +76,7 @@ def register(
     if not blocker and not node.is_etcd:
         blocker = find_unlabeled_member(node, node_obj, ctx.cluster.list_members() or ())
     if blocker:
-        raise build_rejection(EXPANSION_PLAN_COMMAND, ConflictError, name, [blocker])
+        raise build_rejection(build_command("plan", name), ConflictError, name, [blocker])
     node_registration.ensure_only_host(ctx.cluster, node, node_obj)
     is_proxy_stale = node_registration.may_have_stale_proxy(ctx.cluster, name, node_obj)
     warnings = []

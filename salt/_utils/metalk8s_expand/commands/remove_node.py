@@ -16,14 +16,14 @@ from metalk8s_expand.commands.exclusive_run import RunScope
 from metalk8s_expand.commands.lifecycle import Preview, perform
 from metalk8s_expand.operations.removal import workflow
 from metalk8s_expand.operations.removal.options import RemovalOptions
-from metalk8s_expand.operations.removal.planning.plan import RemovalPlan
 from metalk8s_expand.operations.removal.planning.render import render_removal_plan
 from metalk8s_expand.operations.removal.request import MAX_NODES, RemovalRequest
-from metalk8s_expand.platform.hints import Command, Hint
+from metalk8s_expand.platform.errors import raise_if_error
+from metalk8s_expand.platform.hints import Command
 from metalk8s_expand.platform.kubernetes.metadata import get_labels
+from metalk8s_expand.runs import approvals
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.options import parse_options
-from metalk8s_expand.runs.plans import SHORT_DIGEST_LENGTH
 from metalk8s_expand.runs.result import OperationResult
 
 # How long to wait for earlier runs' jobs on the node before killing them. A hung job must not
@@ -44,8 +44,6 @@ class RemoveNode:
     """The ``Action`` that removes nodes from the cluster."""
 
     request: RemovalRequest
-    # The plan that the operator approved at the prompt.
-    confirmed_plan: RemovalPlan | None = None
 
     @property
     def options(self) -> RemovalOptions:
@@ -58,10 +56,9 @@ class RemoveNode:
     def build_command(self, **overrides: object) -> Command:
         return self.request.build_command(**{"wait_s": self.options.wait_s, **overrides})
 
-    @property
-    def no_terminal_hint(self) -> Hint:
-        command = self.request.build_command(dry_run=True, confirm=False)
-        return Hint("review the plan: ", command, "; then run the command without confirm=True")
+    def approve(self, digest: str) -> RemoveNode:
+        options = replace(self.options, plan=digest)
+        return RemoveNode(replace(self.request, options=options))
 
     def read_settings(self, ctx: CommandContext) -> Settings:
         return ctx.settings()
@@ -69,18 +66,11 @@ class RemoveNode:
     def preview(self, ctx: CommandContext, settings: Settings) -> Preview:
         plan = workflow.preview_removal(ctx.cluster, settings, self.request, ctx.clock)
         if not plan.blockers:
-            workflow.ensure_approved(ctx.opts, plan)
+            change = approvals.find_change(ctx.opts, plan, self.options.plan, self.request.single)
+            raise_if_error(change)
         data = plan.as_dict()
-        workflow.save_plan(ctx.opts, plan)
-        digest = None if self.request.single else plan.digest[:SHORT_DIGEST_LENGTH]
-        next_command = self.request.build_command(plan=digest) if self.options.dry_run else None
-        return Preview(
-            data,
-            partial(render_removal_plan, data, next_command),
-            plan.rejection,
-            has_work=plan.has_work,
-            approve=lambda: replace(self, confirmed_plan=plan),
-        )
+        approvals.save(ctx.opts, plan.kind, data)
+        return Preview(data, partial(render_removal_plan, data), plan.rejection, plan.has_work)
 
     def build_scope(self, ctx: CommandContext, settings: Settings) -> RunScope:
         names = self.request.names
@@ -92,7 +82,7 @@ class RemoveNode:
         )
 
     def execute(self, run: RunContext, settings: Settings) -> Iterator[OperationResult]:
-        planned = workflow.plan_removal(run, settings, self.request, self.confirmed_plan)
+        planned = workflow.plan_removal(run, settings, self.request)
         yield workflow.execute_removal(planned)
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
@@ -27,15 +26,12 @@ from metalk8s_expand.operations.replacement.render import render_replacement_pla
 from metalk8s_expand.operations.replacement.request import ReplacementOptions, ReplacementRequest
 from metalk8s_expand.platform.errors import SettingsError, raise_if_error
 from metalk8s_expand.platform.hints import Command, Hint
-from metalk8s_expand.platform.salt import cache
 from metalk8s_expand.platform.salt.master import get_master_node
+from metalk8s_expand.runs import approvals
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.journal.reader import read_removals
 from metalk8s_expand.runs.options import parse_options
-from metalk8s_expand.runs.plans import find_plan_change
 from metalk8s_expand.runs.result import OperationResult
-
-PLAN_KIND = "replacement"
 
 
 def replace_node(ctx: CommandContext, arguments: Mapping[str, Any]) -> Result:
@@ -44,12 +40,11 @@ def replace_node(ctx: CommandContext, arguments: Mapping[str, Any]) -> Result:
         lambda: None if arguments["new"] is None else parse_node_name(arguments["new"], "new"),
         lambda: parse_options(ReplacementOptions, arguments),
     )
-    saved_plan = cache.load_plan(ctx.opts, options.plan, PLAN_KIND) if options.plan else None
     request = ReplacementRequest(old, str(new or old), options)
     # A digest shows that the operator has read the plan.
     if isinstance(arguments["new"], PositionalName) and not options.plan:
         _ensure_unambiguous(ctx.cluster, request)
-    return perform(ctx, ReplaceNode(request, saved_plan))
+    return perform(ctx, ReplaceNode(request))
 
 
 def _ensure_unambiguous(cluster: ClusterContext, request: ReplacementRequest) -> None:
@@ -98,8 +93,6 @@ class ReplaceNode:
     """The ``Action`` that replaces one node with a declared one."""
 
     request: ReplacementRequest
-    # The plan whose digest is in the options, if it is known.
-    approved_plan: Mapping[str, Any] | None = None
 
     @property
     def options(self) -> ReplacementOptions:
@@ -113,12 +106,9 @@ class ReplaceNode:
     def build_command(self, **overrides: object) -> Command:
         return self.request.build_command(**overrides)
 
-    @property
-    def no_terminal_hint(self) -> Hint:
-        return Hint(
-            "replace confirm=True with plan=DIGEST, after reviewing the plan: ",
-            self.request.preview_command,
-        )
+    def approve(self, digest: str) -> ReplaceNode:
+        options = replace(self.options, plan=digest)
+        return ReplaceNode(replace(self.request, options=options))
 
     def read_settings(self, ctx: CommandContext) -> Settings:
         settings = ctx.settings()
@@ -133,23 +123,12 @@ class ReplaceNode:
         return settings
 
     def preview(self, ctx: CommandContext, settings: Settings) -> Preview:
-        plan = Planner(ctx.cluster, settings, self.request, ctx.clock, ctx.progress).compute_plan(
-            self.approved_plan
-        )
-        change = find_plan_change(plan, self.options.plan, self.approved_plan, self.request.old)
+        plan = Planner(ctx.cluster, settings, self.request, ctx.clock, ctx.progress).compute_plan()
+        change = approvals.find_change(ctx.opts, plan, self.options.plan, self.request.old)
         plan = replace(plan, rejection=plan.rejection or change)
         data = plan.as_dict()
-        # The digest alone is enough to detect a change, so a full disk must not fail the preview.
-        with suppress(OSError):
-            cache.save_plan(ctx.opts, data, PLAN_KIND)
-        approved = replace(self.request, options=replace(self.options, plan=plan.digest))
-        return Preview(
-            data,
-            partial(render_replacement_plan, plan),
-            plan.rejection,
-            has_work=plan.has_work,
-            approve=lambda: ReplaceNode(approved, data),
-        )
+        approvals.save(ctx.opts, plan.kind, data)
+        return Preview(data, partial(render_replacement_plan, plan), plan.rejection, plan.has_work)
 
     def build_scope(self, ctx: CommandContext, settings: Settings) -> RunScope:
         return RunScope(
@@ -162,5 +141,5 @@ class ReplaceNode:
 
     def execute(self, run: RunContext, settings: Settings) -> Iterator[OperationResult]:
         started = run.clock.now()
-        plan = workflow.plan_replacement(run, settings, self.request, self.approved_plan)
+        plan = workflow.plan_replacement(run, settings, self.request)
         yield from workflow.execute_replacement(run, settings, plan, started)

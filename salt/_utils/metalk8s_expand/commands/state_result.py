@@ -9,6 +9,8 @@ from metalk8s_expand.operations.expansion.planning.render import render_plan
 from metalk8s_expand.operations.expansion.planning.schema import PreviewData
 from metalk8s_expand.operations.expansion.step_table import EXPANSION_STEPS
 from metalk8s_expand.platform.console.text import render_text
+from metalk8s_expand.platform.hints import build_command
+from metalk8s_expand.runs.plans import SHORT_DIGEST_LENGTH
 from metalk8s_expand.runs.reports.render import render_report
 from metalk8s_expand.runs.reports.schema import ReportData
 
@@ -54,7 +56,9 @@ def _format_error(error: object) -> str:
 
 
 def _convert_preview(name: str, plan: PreviewData) -> StateResult:
-    comment = render_text(render_plan(plan))
+    nodes = ",".join(plan.get("asked") or ()) or None
+    command = build_command("expand", plan=plan["digest"][:SHORT_DIGEST_LENGTH], nodes=nodes)
+    comment = render_text(render_plan(plan, command))
     if plan["refusal"]:
         return _build_failure(name, comment)
     changes: dict[str, list[str]] = {}

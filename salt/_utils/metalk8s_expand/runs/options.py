@@ -71,6 +71,8 @@ class RunOptions:
     # Show the plan and prompt the operator before starting. An operator who asked for a prompt
     # expects one from a suggested command, too.
     confirm: bool = False
+    # Run only the plan whose digest starts with this. It does not approve any other command.
+    plan: str | None = option(None, parse_digest, is_suggested=False)
 
 
 def parse_options(declaration: Callable[..., T], arguments: Mapping[str, object]) -> T:

@@ -2,7 +2,7 @@
 
 A plan lists the steps that a command would perform on each node. Its digest is a hash of its
 content. An operator who has reviewed a plan can pass the digest to the command, which then refuses
-to execute any other plan.
+to execute any other plan: see ``approvals``.
 """
 
 from __future__ import annotations
@@ -10,13 +10,12 @@ from __future__ import annotations
 import hashlib
 import json
 from collections.abc import Mapping, Sequence
-from typing import Any, Protocol
+from typing import Any, ClassVar, Protocol
 
-from metalk8s_expand.platform.errors import ConflictError, ExpandError
-from metalk8s_expand.platform.hints import Hint, Text, build_command
-from metalk8s_expand.platform.problems import Problem, to_problem
+from metalk8s_expand.platform.errors import ExpandError
+from metalk8s_expand.platform.hints import Hint, Text
+from metalk8s_expand.platform.problems import Problem
 
-EXPANSION_PLAN_COMMAND = Hint(build_command("plan"), ", with the same nodes")
 # How many characters of a digest the terminal shows.
 SHORT_DIGEST_LENGTH = 12
 # Kinds of work in the ``pending_work`` of both plans.
@@ -27,6 +26,9 @@ RESTART_PROXIES = "restart-api-proxy"
 class AnyPlan(Protocol):
     """What the plans of an expansion and of a removal have in common."""
 
+    # Names the stored plans, so that a command never loads another command's.
+    kind: ClassVar[str]
+
     @property
     def digest(self) -> str:
         """A hash of the plan's content, with which an operator can approve exactly this plan."""
@@ -35,8 +37,13 @@ class AnyPlan(Protocol):
     def preview_command(self) -> Text:
         """The command that prints the plan."""
 
-    def differences(self, before: Mapping[str, Any], /) -> list[Problem]:
-        """Describe how this plan differs from an earlier one, given in its JSON form."""
+    def differences(self, before: Mapping[str, Any], /, has_begun: bool) -> list[Problem]:
+        """Describe how this plan differs from an earlier one, given in its JSON form.
+
+        If the earlier one ``has_begun``, only what it did not have counts.
+        """
+
+    def as_dict(self) -> Mapping[str, Any]: ...
 
 
 def compute_digest(content: Mapping[str, Any]) -> str:
@@ -69,34 +76,3 @@ def build_rejection_hint(plan_command: Text | None) -> Hint:
     """Pass None if the operator is looking at the plan."""
     hint = "fix these problems and run the same command again"
     return Hint(hint, "; see the plan: ", plan_command) if plan_command else Hint(hint)
-
-
-def find_plan_change(
-    plan: AnyPlan,
-    digest: str | None,
-    approved_plan: Mapping[str, Any] | None,
-    node: str | None = None,
-) -> ConflictError | None:
-    """Return an error if the plan differs from the one that the operator approved, or else None.
-
-    ``digest`` is the hash of the approved plan, or a prefix of it. If it is None, any plan is
-    accepted. ``approved_plan`` is the stored plan with that hash, if there is one, and is used to
-    list the differences. ``node`` is the plan's node, if it has only one.
-    """
-    if digest is None or plan.digest.startswith(digest):
-        return None
-    if approved_plan is None:
-        changes = [to_problem("no plan with that digest is stored, so the differences are unknown")]
-    else:
-        changes = plan.differences(approved_plan)
-    if not changes:
-        # Another release may compute a different digest for the same plan.
-        return None
-    return ConflictError(
-        f"the plan has changed since the digest {digest} was created, so nothing was started; the"
-        f" current digest is {plan.digest}",
-        code="plan-changed",
-        node=node,
-        problems=changes,
-        hint=Hint("read the new plan: ", plan.preview_command),
-    )

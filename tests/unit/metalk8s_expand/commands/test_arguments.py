@@ -9,11 +9,7 @@ from typing import Any
 import pytest
 
 from metalk8s_expand.cluster.config import arguments, settings
-from metalk8s_expand.operations.expansion.options import (
-    ExpandOptions,
-    build_apply_command,
-    build_expand_command,
-)
+from metalk8s_expand.operations.expansion.options import ExpandOptions, build_expand_command
 from metalk8s_expand.operations.expansion.request import (
     ExpandRequest,
     PlanOptions,
@@ -248,7 +244,6 @@ def test_new_option_is_validated_and_suggested():
 
     options = parse_options(Extended, {"extra": True})
     assert build_expand_command(ExpandRequest(), options).text.endswith(" extra=True")
-    assert build_apply_command("a" * 64, options).text.endswith(" extra=True")
     with pytest.raises(SettingsError):
         parse_options(Extended, {"extra": "no"})
 

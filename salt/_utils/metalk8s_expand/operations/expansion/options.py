@@ -6,8 +6,7 @@ from dataclasses import dataclass
 
 from metalk8s_expand.operations.expansion.request import ExpandRequest
 from metalk8s_expand.platform.hints import Command, build_command
-from metalk8s_expand.runs.options import RunOptions, collect_arguments, option, parse_digest
-from metalk8s_expand.runs.plans import SHORT_DIGEST_LENGTH
+from metalk8s_expand.runs.options import RunOptions, collect_arguments, option
 
 
 @dataclass(frozen=True)
@@ -19,20 +18,12 @@ class ExpandOptions(RunOptions):
     # None runs the Pod test on the nodes that the run deploys. True runs it on all selected
     # nodes, and also fails them if it is inconclusive. False turns it off.
     probe: bool | None = None
-    # Run only if the plan's digest starts with this. A run changes what is left to do, so the
-    # digest would not match again.
-    plan: str | None = option(None, parse_digest, is_suggested=False)
     # Show every detail of the plan, in a preview or at the prompt.
     verbose: bool = option(False, is_suggested=False)
 
 
 # The arguments that ``expand`` accepts, but ``add_node`` does not.
 _BATCH_ARGUMENTS = ("max_parallel", "skip_failed")
-
-
-def build_apply_command(digest: str, options: ExpandOptions) -> Command:
-    """Return the command that runs a previewed plan, which has the selection of nodes."""
-    return build_command("expand", plan=digest[:SHORT_DIGEST_LENGTH], **collect_arguments(options))
 
 
 def build_expand_command(

@@ -15,6 +15,7 @@ from metalk8s_expand.cluster.config.node_entry import NODE_KEYS
 from metalk8s_expand.cluster.config.selection import Selection
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.platform.errors import SettingsError
+from metalk8s_expand.platform.hints import Command, build_command
 from metalk8s_expand.runs.options import collect_arguments, option, parse_options
 
 
@@ -42,8 +43,6 @@ class ExpandRequest:
     # command's arguments instead of the pillar.
     overrides: Mapping[str, Any] = field(default_factory=dict)
     options: PlanOptions = field(default_factory=PlanOptions)
-    # The previously saved plan whose digest the caller has passed, if any.
-    saved: Mapping[str, Any] | None = field(default=None, compare=False)
     # Whether the command takes exactly one node, as ``add_node`` does.
     takes_one_node: bool = False
 
@@ -85,7 +84,7 @@ class ExpandRequest:
         request = self
         if self.selection == Selection():
             request = ExpandRequest.parse(saved["asked"], overrides=saved.get("declaration"))
-        return replace(request, options=options, saved=saved)
+        return replace(request, options=options)
 
     def resolve(self, declared: Settings) -> tuple[Settings, tuple[str, ...] | None]:
         """Apply a command's arguments to ``declared``, the settings from the pillar.
@@ -95,6 +94,13 @@ class ExpandRequest:
         resolved = add_undeclared_node(declared, self.selection.single, self.overrides)
         resolved = settings.with_max_parallel(resolved, self.options.max_parallel)
         return resolved, self.selection.resolve(resolved)
+
+    def build_preview_command(self, function: str, **arguments: object) -> Command:
+        """Return the command with which a function shows the plan of this request."""
+        options = collect_arguments(self.options)
+        return build_command(
+            function, **self.selection.arguments(), **self.overrides, **options, **arguments
+        )
 
     def to_saved(self, names: tuple[str, ...] | None) -> dict[str, Any]:
         """Return the command's arguments in the form in which they are stored with a saved plan.

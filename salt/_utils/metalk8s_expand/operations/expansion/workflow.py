@@ -51,11 +51,10 @@ from metalk8s_expand.platform.problems import (
     to_problem,
 )
 from metalk8s_expand.platform.salt import job_cache
-from metalk8s_expand.runs import orphaned_jobs
+from metalk8s_expand.runs import approvals, orphaned_jobs
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.operation import build_node_error
 from metalk8s_expand.runs.output.events import StepState
-from metalk8s_expand.runs.plans import find_plan_change
 from metalk8s_expand.runs.reports.phases import PhaseName
 from metalk8s_expand.runs.reports.schema import UNCHANGED_CODE, ClusterStateData, FollowUpData
 from metalk8s_expand.runs.reports.storage import read_cluster_state
@@ -90,6 +89,7 @@ def plan_expansion(
     ``select_plan``, if given, reduces the computed plan to the part that is to be run.
     """
     started = run.clock.now()
+    names = request.selection.resolve(settings)
     with run.keep_alive(interruptible=True), run.cluster.cache_reads():
         run.progress("", "plan", "checking the cluster")
         snapshot = read_snapshot(run.cluster)
@@ -100,7 +100,7 @@ def plan_expansion(
         # Otherwise a cordon by this run would revive a removal that the operator has withdrawn.
         for name in run.journal.record.removals.keys() - plan.removals.keys():
             run.journal.record_removal(name, None)
-        raise_if_error(find_plan_change(plan, options.plan, request.saved))
+        approvals.begin(run.cluster.opts, plan, options.plan, arguments=request.to_saved(names))
         if select_plan:
             plan = select_plan(plan)
         raise_if_error(preview.check_plan(run.cluster, snapshot, settings, plan.without(run.busy)))
@@ -111,7 +111,8 @@ def plan_expansion(
         record_plan_notes(expansion, plan, warnings)
         usable = select_usable_nodes(expansion, plan, options.skip_failed, started)
         ensure_job_cache_has_space(run, usable)
-    names = request.selection.resolve(settings)
+    if request.options.redeploy and run.journal.record.redeploying.keys() != set(names or ()):
+        run.journal.record_redeploying(dict.fromkeys(names or (), False))
     return PlannedExpansion(expansion, plan, usable, names, cluster_before)
 
 
@@ -170,7 +171,16 @@ def execute_expansion(planned: PlannedExpansion) -> OperationResult:
     result = _build_result(planned)
     if result.report.ok:
         forget_verified(run, plan)
+        _close_redeployment(run, plan)
     return result
+
+
+def _close_redeployment(run: RunContext, plan: Plan) -> None:
+    """Forget the open request with ``redeploy=True`` if this successful run has completed it."""
+    requested = run.journal.record.redeploying
+    is_related = plan.only(requested).nodes or not requested.keys().isdisjoint(plan.unchanged)
+    if is_related and all(requested.values()):
+        run.journal.record_redeploying({})
 
 
 def _build_result(planned: PlannedExpansion) -> OperationResult:

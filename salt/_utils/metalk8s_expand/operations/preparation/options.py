@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from metalk8s_expand.runs.options import RunOptions, option, parse_digest
+from metalk8s_expand.runs.options import RunOptions
 
 
 @dataclass(frozen=True)
@@ -12,4 +12,3 @@ class PrepareOptions(RunOptions):
     """The options of ``prepare``, apart from ``PlanOptions``. See ``ExpandOptions``."""
 
     skip_failed: bool = False
-    plan: str | None = option(None, parse_digest, is_suggested=False)

@@ -31,7 +31,7 @@ class PreparationPlan(Plan):
 
     # The unchanged hosts that are prepared already. The others are deployed.
     prepared: tuple[str, ...] = ()
-    preview_command = Hint(build_command("prepare", dry_run=True), ", with the same nodes")
+    kind = "preparation"
 
     def build_preview_command(self, name: str) -> Command:
         return build_command("prepare", name, dry_run=True)
@@ -78,6 +78,7 @@ def compute_plan(
         unchanged=tuple(name for name in selected if name in unchanged),
         max_parallel=settings.max_parallel,
         prepared=prepared,
+        preview_command=request.build_preview_command("prepare", dry_run=True),
     )
     limited = planner.limit_to_master_capacity(cluster, plan, plan.preparing)
     warnings = predict_early_joins(cluster.opts, cluster.kube, [*plan.preparing, *prepared])

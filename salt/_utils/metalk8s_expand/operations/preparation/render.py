@@ -16,9 +16,12 @@ from metalk8s_expand.platform.problems import load_problems, to_problem
 TABLE_HEADER = ("host", "roles", "version", "reason")
 
 
-def render_dry_run(plan: PreviewData, apply_command: Command) -> list[Block]:
+def render_plan(plan: PreviewData, apply_command: Command | None) -> list[Block]:
+    """Render a dry run, or, without a command that applies it, the plan for the prompt."""
+    if apply_command is None:
+        return _render_hosts(plan)
     error = plan.get("refusal")
-    blocks = render_refusal(plan, "prepare") + render_plan(plan)
+    blocks = render_refusal(plan, "prepare") + _render_hosts(plan)
     blocks.append(build_text_block("Dry run: nothing was changed.", joined=True))
     if plan["waves"] and not error:
         blocks.append(
@@ -27,7 +30,7 @@ def render_dry_run(plan: PreviewData, apply_command: Command) -> list[Block]:
     return blocks
 
 
-def render_plan(plan: PreviewData) -> list[Block]:
+def _render_hosts(plan: PreviewData) -> list[Block]:
     nodes = [*plan["control_plane"], *plan["workers"]]
     if not nodes:
         return [build_text_block("Nothing to do: every selected host is prepared or deployed.")]

@@ -19,8 +19,8 @@ from metalk8s_expand.operations.preparation.options import PrepareOptions
 from metalk8s_expand.platform.clock import Task
 from metalk8s_expand.platform.errors import raise_if_error
 from metalk8s_expand.platform.salt import job_cache
+from metalk8s_expand.runs import approvals
 from metalk8s_expand.runs.context import RunContext
-from metalk8s_expand.runs.plans import find_plan_change
 from metalk8s_expand.runs.reports.phases import PhaseName
 from metalk8s_expand.runs.reports.storage import read_cluster_state
 from metalk8s_expand.runs.result import OperationResult, ReportDetails
@@ -40,7 +40,9 @@ def prepare_hosts(
         # No node joins, so etcd need not be able to take another member.
         raise_if_error(check_cluster(cluster, snapshot, settings, [], run.earlier_jobs))
         plan = planner.compute_plan(cluster, snapshot, settings, request, run.base_clock)
-        raise_if_error(find_plan_change(plan, options.plan, request.saved) or plan.rejection)
+        arguments = request.to_saved(request.selection.resolve(settings))
+        approvals.begin(cluster.opts, plan, options.plan, arguments=arguments)
+        raise_if_error(plan.rejection)
         cluster_before = read_cluster_state(cluster)
         expansion = Expansion.create(run, settings, ExpandOptions())
         workflow.record_plan_notes(expansion, plan, plan.warnings)

@@ -39,9 +39,6 @@ def build_notes(batch: Batch, results: Mapping[str, NodeReport]) -> list[Problem
     removed = [node for node in plan.leaving if results[node.name].ok]
     if still_declared := [node.name for node in removed if node.name in declared]:
         notes.append(_describe_declared(still_declared))
-    if batch.errors and plan.request.options.plan and not plan.request.replacement:
-        message = "the digest no longer matches once a node has changed, so continue without it: "
-        notes.append(to_problem(Hint(message, plan.request.build_command())))
     if not plan.pending_work and not plan.request.replacement:
         gone = [node.name for node in plan.nodes if not node.steps]
         notes += [to_problem(f"{name} does not exist: nothing to do") for name in gone]

@@ -14,7 +14,7 @@ from metalk8s_expand.cluster.nodes.drain_rules import AllowedLosses
 from metalk8s_expand.platform.errors import SettingsError
 from metalk8s_expand.platform.hints import Command, build_command
 from metalk8s_expand.platform.problems import to_problem
-from metalk8s_expand.runs.options import RunOptions, collect_arguments, option, parse_digest
+from metalk8s_expand.runs.options import RunOptions, collect_arguments, option
 
 
 def _parse_timeout(name: str, value: object) -> float:
@@ -38,8 +38,6 @@ class RemovalOptions(RunOptions):
     drain_timeout_s: float = option(600.0, _parse_timeout)
     # Overrides the pillar's ``max_parallel`` for this call.
     max_parallel: int | None = option(None, _parse_max_parallel)
-    # Run only if the plan's digest starts with this.
-    plan: str | None = option(None, parse_digest, is_suggested=False)
 
     def build_command(self, node: str, **overrides: object) -> Command:
         """Return the command that removes ``node`` with these options, apart from ``wait_s``.

@@ -6,10 +6,8 @@ saved list: after an interruption, the next run detects them from the state of t
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import Any
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
@@ -29,21 +27,17 @@ from metalk8s_expand.operations.removal.scheduler import schedule
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import raise_if_error
 from metalk8s_expand.platform.kubernetes.metadata import get_uid
-from metalk8s_expand.platform.salt import cache
-from metalk8s_expand.runs import orphaned_jobs, unfinished_removals
+from metalk8s_expand.runs import approvals, orphaned_jobs, unfinished_removals
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.journal.record import REMOVAL_STARTED, RemovalIntent
 from metalk8s_expand.runs.journal.writer import JournalWriter
 from metalk8s_expand.runs.options import collect_arguments
-from metalk8s_expand.runs.plans import find_plan_change
 from metalk8s_expand.runs.reports.phases import PhaseName
 from metalk8s_expand.runs.reports.report import NodeReport
 from metalk8s_expand.runs.reports.schema import ClusterStateData, build_follow_up
 from metalk8s_expand.runs.reports.storage import read_cluster_state
 from metalk8s_expand.runs.result import OperationResult, ReportDetails
 from metalk8s_expand.runs.steps import StepName
-
-PLAN_KIND = "removal"
 
 
 @dataclass(frozen=True)
@@ -66,46 +60,20 @@ def preview_removal(
     return cleanup.add_pending_work(cluster, settings, plan)
 
 
-def save_plan(opts: Mapping[str, Any], plan: RemovalPlan) -> None:
-    """Store a previewed plan, so that a run with its digest can list what has changed since."""
-    # The digest alone is enough to detect a change, so a full disk must not fail the preview.
-    with suppress(OSError):
-        cache.save_plan(opts, plan.as_dict(), PLAN_KIND)
-
-
-def ensure_approved(
-    opts: Mapping[str, Any], plan: RemovalPlan, confirmed_plan: RemovalPlan | None = None
-) -> None:
-    """Raise ConflictError if the operator has approved another plan, at the prompt or by digest."""
-    request = plan.request
-    digest = request.options.plan
-    approved: Mapping[str, Any] | None = None
-    if confirmed_plan:
-        digest, approved = confirmed_plan.digest, confirmed_plan.as_dict()
-    elif digest:
-        approved = cache.load_plan(opts, digest, PLAN_KIND)
-    raise_if_error(find_plan_change(plan, digest, approved, request.single))
-
-
-def plan_removal(
-    run: RunContext,
-    settings: Settings,
-    request: RemovalRequest,
-    confirmed_plan: RemovalPlan | None = None,
-) -> PlannedRemoval:
-    """Plan the removal. Raise if it must not start, or if it differs from ``confirmed_plan``.
+def plan_removal(run: RunContext, settings: Settings, request: RemovalRequest) -> PlannedRemoval:
+    """Plan the removal. Raise if it must not start, or if it differs from the approved plan.
 
     Nothing is changed, except that the jobs of earlier runs on the nodes are killed.
     """
     started = run.clock.now()
     with run.keep_alive(interruptible=True):
         cluster_before = read_cluster_state(run.cluster)
-    plan = _plan_and_check(run, settings, request, confirmed_plan)
+    plan = _plan_and_check(run, settings, request)
     busy = [name for name in request.names if name in run.busy]
     notes = [orphaned_jobs.kill_jobs(run, name) for name in busy]
     if busy:
         # The jobs kept changing the nodes, and perhaps etcd, until they were killed.
-        plan = _plan_and_check(run, settings, request, confirmed_plan)
+        plan = _plan_and_check(run, settings, request)
     batch = Batch(run, settings, notes=notes, plan=plan)
     batch.phases.record(PhaseName.PLANNING, started)
     return PlannedRemoval(batch, cluster_before)
@@ -165,12 +133,7 @@ def execute_removal(planned: PlannedRemoval) -> OperationResult:
     )
 
 
-def _plan_and_check(
-    run: RunContext,
-    settings: Settings,
-    request: RemovalRequest,
-    confirmed_plan: RemovalPlan | None = None,
-) -> RemovalPlan:
+def _plan_and_check(run: RunContext, settings: Settings, request: RemovalRequest) -> RemovalPlan:
     """Plan the removal without changing anything. Raise an error if it must not go ahead."""
     with run.keep_alive(interruptible=True):
         running_operations.ensure_none_running(run.cluster, run.earlier_jobs)
@@ -180,7 +143,7 @@ def _plan_and_check(
         plan = cleanup.add_pending_work(run.cluster, settings, plan)
         _ensure_no_membership_conflict(run, plan)
     raise_if_error(plan.rejection)
-    ensure_approved(run.cluster.opts, plan, confirmed_plan)
+    approvals.begin(run.cluster.opts, plan, request.options.plan, request.single)
     return plan
 
 

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, Literal, TypedDict
+from typing import Any, ClassVar, Literal, TypedDict
 
 from metalk8s_expand.cluster.etcd import quorum
 from metalk8s_expand.cluster.etcd.members import Member, format_peer_url
 from metalk8s_expand.cluster.etcd.quorum import FaultTolerance
 from metalk8s_expand.cluster.nodes.node_addresses import get_internal_ip
-from metalk8s_expand.operations.expansion.planning import identity
 from metalk8s_expand.operations.expansion.planning.plan import ExpansionPreview
 from metalk8s_expand.operations.expansion.planning.schema import PreviewData
 from metalk8s_expand.operations.removal.planning.plan import RemovalPlan
@@ -105,6 +104,7 @@ class ReplacementPlan:
     rejection: ExpandError | None
     # Notes for the report about the jobs that were killed before planning.
     notes: tuple[Problem, ...] = ()
+    kind: ClassVar[str] = "replacement"
 
     @property
     def expansion(self) -> PreviewData:
@@ -163,17 +163,28 @@ class ReplacementPlan:
         halves = {"removal": self.removal.digest, "expansion": self.expansion["digest"]}
         return compute_digest({**self._list_decisions(), **halves})
 
-    def differences(self, before: Mapping[str, Any]) -> list[Problem]:
+    def differences(self, before: Mapping[str, Any], has_begun: bool = False) -> list[Problem]:
         """Describe how this plan differs from an earlier one, given in its JSON form."""
         changes = [
             to_problem(f"{key}: {before.get(key)}, and now {value}")
             for key, value in self._list_decisions().items()
             if before.get(key) != value
+            and not (has_begun and self._follows_from(key, before[key], value))
         ]
         return changes or [
-            *self.removal.differences(before["removal"]),
-            *identity.describe_differences(before["expansion"], self.expansion),
+            *self.removal.differences(before["removal"], has_begun),
+            *self.addition.plan.differences(before["expansion"], has_begun),
         ]
+
+    def _follows_from(self, key: str, begun: Any, value: Any) -> bool:
+        """Return whether the progress of a begun plan explains that a decision has changed."""
+        if key == "order":
+            return self.order is Order.ADD_ONLY or not self.addition.plan.deploying
+        if isinstance(value, dict):
+            return all(
+                each is None or each == (begun or {}).get(name) for name, each in value.items()
+            )
+        return value is None or (isinstance(value, list) and set(value) <= set(begun))
 
     def _list_decisions(self) -> dict[str, object]:
         """Return what the operator approves besides the two halves, by its JSON key."""

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from typing import Any
 
 from metalk8s_expand.cluster.config.check_names import CheckName
 from metalk8s_expand.cluster.config.settings import Settings
@@ -39,6 +37,7 @@ from metalk8s_expand.platform.kubernetes.metadata import get_name
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import Problem, serialize_details, serialize_texts
 from metalk8s_expand.platform.salt.master import read_master_fingerprint
+from metalk8s_expand.runs import approvals
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.journal.reader import read_journal
 from metalk8s_expand.runs.journal.record import REMOVAL_STARTED
@@ -58,10 +57,13 @@ class Planner:
     # The open run, unless this is a preview.
     run: RunContext | None = None
 
-    def compute_plan(self, approved_plan: Mapping[str, Any] | None) -> ReplacementPlan:
+    def compute_plan(self) -> ReplacementPlan:
         """Return the plan. Raises an error for an unknown name or an unreachable new host."""
         observed = self._add_forgotten_host(self._observe())
         order, reason = choose_order(observed, self.request.options.force)
+        approved_plan = approvals.load(
+            self.cluster.opts, ReplacementPlan.kind, self.request.options.plan
+        )
         # Release 0.3.0 also chose that order for an unhealthy node, and its plans stay valid.
         if order is Order.ADD_FIRST and (approved_plan or {}).get("order") == Order.REMOVE_FIRST:
             order, reason = Order.REMOVE_FIRST, "the approved plan has this order"

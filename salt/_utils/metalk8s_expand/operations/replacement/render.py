@@ -9,7 +9,7 @@ from metalk8s_expand.operations.replacement.rules import Order
 from metalk8s_expand.platform.console.error_text import render_error
 from metalk8s_expand.platform.console.grouping import render_warnings
 from metalk8s_expand.platform.console.text import Block, Row, Segment, build_text_block
-from metalk8s_expand.runs.plans import SHORT_DIGEST_LENGTH
+from metalk8s_expand.platform.hints import Command
 
 ORDER_LABELS = {
     Order.ADD_FIRST: "add first, then remove",
@@ -20,7 +20,7 @@ STAGE_HEADER = ("stage", "etcd voters", "healthy", "tolerated failures")
 STAGE_LABELS = {"start": "now", "add": "with the new {}", "remove": "without the old {}"}
 
 
-def render_replacement_plan(plan: ReplacementPlan) -> list[Block]:
+def render_replacement_plan(plan: ReplacementPlan, command: Command | None) -> list[Block]:
     """Render the order with its stages, and then either the two halves or what blocks them."""
     blocks = [_render_title(plan)]
     expansion = plan.expansion
@@ -43,8 +43,7 @@ def render_replacement_plan(plan: ReplacementPlan) -> list[Block]:
         blocks += half
     summary = "finish the replacement" if plan.order is Order.ADD_ONLY else "1 node to replace"
     blocks.append(build_text_block(Segment("Plan: ", "title"), summary))
-    if plan.request.options.dry_run:
-        command = plan.request.build_command(plan=plan.digest[:SHORT_DIGEST_LENGTH])
+    if command:
         blocks.append(build_text_block(Segment("To apply it: ", "title"), command, joined=True))
     return blocks
 

@@ -43,9 +43,8 @@ from metalk8s_expand.platform.kubernetes.metadata import get_uid
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.salt import job_cache
-from metalk8s_expand.runs import orphaned_jobs
+from metalk8s_expand.runs import approvals, orphaned_jobs
 from metalk8s_expand.runs.context import RunContext
-from metalk8s_expand.runs.plans import find_plan_change
 from metalk8s_expand.runs.reports.phases import PhaseLog, PhaseName
 from metalk8s_expand.runs.reports.storage import read_cluster_state
 from metalk8s_expand.runs.result import OperationResult
@@ -55,10 +54,7 @@ HANDOVER_TIMEOUT_S = 30.0
 
 
 def plan_replacement(
-    run: RunContext,
-    settings: Settings,
-    request: ReplacementRequest,
-    approved_plan: Mapping[str, Any] | None,
+    run: RunContext, settings: Settings, request: ReplacementRequest
 ) -> ReplacementPlan:
     """Plan the replacement, and raise if either half must not start."""
     _ensure_not_busy(run, request.new)
@@ -70,9 +66,9 @@ def plan_replacement(
         run.progress(request.old, "plan", "checking the old node and the new host")
         plan = planner.Planner(
             run.cluster, settings, request, run.clock, run.progress, run
-        ).compute_plan(approved_plan)
+        ).compute_plan()
     raise_if_error(plan.rejection)
-    raise_if_error(find_plan_change(plan, request.options.plan, approved_plan, request.old))
+    approvals.begin(run.cluster.opts, plan, request.options.plan, request.old)
     if plan.addition.plan.deploying:
         job_cache.ensure_space(run.cluster.opts)
     if (plan.addition.plan.deploying and plan.observed.new.is_etcd) or plan.observed.member:
@@ -80,7 +76,7 @@ def plan_replacement(
     if request.old in run.busy and plan.order is not Order.ADD_ONLY:
         # The jobs keep changing the old node until they are killed.
         note = orphaned_jobs.kill_jobs(run, request.old)
-        plan = plan_replacement(run, settings, request, approved_plan)
+        plan = plan_replacement(run, settings, request)
         return replace(plan, notes=(note,))
     _ensure_new_host_passes(run, settings, plan)
     return plan

@@ -11,6 +11,7 @@ import json
 import logging
 import zlib
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -22,9 +23,10 @@ log = logging.getLogger(__name__)
 
 
 DIRECTORY_NAME = "metalk8s_expand"
-# Plans are stored so that a later run can show how its own plan differs from the one that the
-# operator reviewed. With thousands of nodes, each takes several megabytes.
-MAX_STORED_PLANS = 10
+# Plans are stored for the commands that pass their digest. An approval may take days, in which any
+# number of previews can be made. With thousands of nodes, each plan takes several megabytes.
+MAX_STORED_PLANS = 1000
+MAX_STORED_PLAN_BYTES = 256 * 2**20
 # Reports accumulate because Salt's reactor can also run commands, without an operator. In a large
 # cluster, each report takes megabytes.
 DEFAULT_MAX_STORED_REPORTS = 200
@@ -124,20 +126,26 @@ def save_plan(opts: Mapping[str, Any], plan: Mapping[str, Any], kind: str = "pla
     """Store a plan as JSON, and return the file's path.
 
     The file is named after ``plan["digest"]`` and ``kind``, so that a command never loads another
-    command's plan. Only the newest ``MAX_STORED_PLANS`` plans of each kind are kept.
+    command's plan. The oldest plans of that kind are deleted if they exceed the limits.
     """
     path = _write(
         ensure_directory(opts) / f"{kind}-{plan['digest']}.json",
         json.dumps(plan, sort_keys=True, default=str),
     )
-    newest = sorted(
-        ensure_directory(opts).glob(f"{kind}-*.json"),
-        key=lambda file: file.stat().st_mtime,
-        reverse=True,
-    )
-    for old in newest[MAX_STORED_PLANS:]:
-        old.unlink(missing_ok=True)
+    stats = {file: file.stat() for file in path.parent.glob(f"{kind}-*.json")}
+    total_size = 0
+    for count, file in enumerate(sorted(stats, key=lambda each: -stats[each].st_mtime), start=1):
+        total_size += stats[file].st_size
+        if file != path and (count > MAX_STORED_PLANS or total_size > MAX_STORED_PLAN_BYTES):
+            file.unlink(missing_ok=True)
     return path
+
+
+def delete_plans(opts: Mapping[str, Any], digest: str, kinds: str) -> None:
+    """Delete the plans with this digest whose kind matches the glob ``kinds``, if possible."""
+    for path in locate_directory(opts).glob(f"{kinds}-{digest}*.json"):
+        with suppress(OSError):
+            path.unlink()
 
 
 def load_plan(opts: Mapping[str, Any], digest: str, kind: str = "plan") -> dict[str, Any] | None:

@@ -142,6 +142,9 @@ class JournalRecord:
     # The removals that no run has finished or undone. The cluster does not show these, because a
     # half-removed node looks like a half-added one.
     removals: Mapping[str, RemovalIntent] = field(default_factory=dict)
+    # The nodes of a request with ``redeploy=True`` that has not succeeded yet, and whether their
+    # deployment has started. A redeployed node looks as it did before.
+    redeploying: Mapping[str, bool] = field(default_factory=dict)
 
     @property
     def jobs(self) -> set[str]:
@@ -200,6 +203,7 @@ def build_next_record(previous: JournalRecord | None, new: JournalRecord) -> Jou
         pending_checks=previous.pending_checks,
         role_additions=previous.role_additions,
         joining=previous.joining,
+        redeploying=previous.redeploying,
         removals=previous.removals,
         unwiped={
             name: address
@@ -249,6 +253,7 @@ def _dump_json(record: JournalRecord) -> str:
         "pending_checks": record.pending_checks,
         "role_additions": {name: asdict(entry) for name, entry in record.role_additions.items()},
         "joining": record.joining,
+        "redeploying": dict(record.redeploying),
         "removals": {name: asdict(entry) for name, entry in record.removals.items()},
     }
     return json.dumps(fields, separators=(",", ":"), sort_keys=True)
@@ -321,6 +326,9 @@ def _parse_fields(fields: Mapping[str, Any]) -> JournalRecord:
             for name, entry in fields.get("role_additions", {}).items()
         },
         joining=tuple(map(str, fields.get("joining", ()))),
+        redeploying={
+            str(name): started is True for name, started in fields.get("redeploying", {}).items()
+        },
         removals={
             str(name): RemovalIntent(
                 str(entry["new"]), {**entry["arguments"]}, str(entry["outage"]), str(entry["uid"])

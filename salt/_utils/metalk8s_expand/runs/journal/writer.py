@@ -146,6 +146,8 @@ class JournalWriter:
         self._set_step(node, replace(step, job=job))
         if step.step == StepName.DEPLOY:
             self._set_unfinished(node, job)
+            if node in self.record.redeploying:
+                self.record_redeploying({**self.record.redeploying, node: True})
         self.save()
 
     def node_created(self, node: str) -> None:
@@ -179,6 +181,10 @@ class JournalWriter:
         """Record that a node's new roles need no further work."""
         role_additions = _put(self.record.role_additions, node, None)
         self.record = replace(self.record, role_additions=role_additions)
+
+    def record_redeploying(self, has_started: Mapping[str, bool]) -> None:
+        """Record the nodes of the open request with ``redeploy=True``, or none once it is done."""
+        self.record = replace(self.record, redeploying=has_started)
 
     def record_joining(self, node: str) -> None:
         """Record that the deployment that is about to start adds the node to the cluster."""

@@ -264,8 +264,9 @@ def test_resuming_does_not_drain_the_nodes_that_have_their_roles(cluster):
     assert add_roles(cluster, "w-1,w-2")["retcode"] == 8
     declare(cluster, *CONTROL_PLANE, name="w-2")
 
-    assert add_roles(cluster, "w-1,w-2")["retcode"] == 0
-    assert [job.drains for job in cluster.deployments_of("w-1")] == [False, False]
+    report = add_roles(cluster, "w-1,w-2")
+    assert report["retcode"] == 0, report.get("error") or report["nodes"]
+    assert [job.drains for job in cluster.deployments_of("w-1")] == [False]
 
 
 @pytest.mark.parametrize("with_jobs", [False, True])

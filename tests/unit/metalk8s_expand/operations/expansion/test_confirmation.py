@@ -70,7 +70,7 @@ class TestConfirmation:
         runner = make_runner(drifted("w-1"), *everyone()[1:], __cli="salt-run")
         last_line = runner.expand(dry_run=True, skip_failed=True)["text"].splitlines()[-1]
         assert "salt-run metalk8s_expand.expand " in last_line
-        assert last_line.endswith(" skip_failed=True")
+        assert last_line.count(".expand skip_failed=True plan=") == 1
 
     def test_time_of_the_question_is_not_part_of_the_run(
         self, make_runner: MakeRunner, clock: FakeClock

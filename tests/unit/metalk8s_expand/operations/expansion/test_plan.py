@@ -28,6 +28,7 @@ from metalk8s_expand.operations.expansion.planning.render import render_plan
 from metalk8s_expand.operations.expansion.step_reasons import NodeDiagnosis
 from metalk8s_expand.platform.console.text import render_text
 from metalk8s_expand.platform.errors import SettingsError
+from metalk8s_expand.platform.hints import build_command
 from metalk8s_expand.platform.problems import serialize_texts, to_problem
 
 ALL = ["check_ssh", "preflight", "register", "deploy", "verify", "uncordon"]
@@ -200,7 +201,8 @@ def test_plan_of_deployed_nodes_is_empty() -> None:
 
 def shown(data: Mapping[str, Any]) -> str:
     """Return the text of a plan in a wide terminal, where no line wraps."""
-    return render_text(render_plan({**data, "refusal": None}), 200)
+    command = build_command("expand", plan=data["digest"])
+    return render_text(render_plan({**data, "refusal": None}, command), 200)
 
 
 def test_problems_of_a_node_are_shown_and_do_not_change_the_digest() -> None:

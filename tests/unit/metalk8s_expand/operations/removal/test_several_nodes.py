@@ -298,12 +298,13 @@ class TestFailure:
         assert (cluster.etcd.changed, cluster.machine("cp-2").modes) == ([], [])
         assert ["kubectl uncordon cp-2"] in [note["commands"] for note in report["note_details"]]
 
-    def test_approved_run_is_continued_without_its_digest(self, cluster):
+    def test_approved_run_is_continued_with_its_digest(self, cluster):
         digest = cluster.remove("w-2,w-3", dry_run=True)["digest"]
         with fail_step("drain", "w-3"):
-            notes = cluster.remove("w-2,w-3", plan=digest)["note_details"]
+            command = cluster.remove("w-2,w-3", plan=digest)["command"]
 
-        assert cluster.run(*notes[-1]["commands"])["removed_nodes"] == ["w-2", "w-3"]
+        assert command.endswith(f" plan={digest}")
+        assert cluster.run(command)["removed_nodes"] == ["w-2", "w-3"]
 
     def test_failed_guard_changes_nothing(self, cluster):
         with fail_step("guard", "cp-1"):

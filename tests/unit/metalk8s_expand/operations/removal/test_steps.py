@@ -332,7 +332,7 @@ class TestConfirmation:
             report = confirm(cluster, "w-1", FakeOperator("yes"))
 
         assert error_of(report)["hint"].endswith("w-1 confirm=True delete_bare_pods=True")
-        assert report["command"] == "salt-run metalk8s_expand.remove_node w-1"
+        assert report["command"].startswith("salt-run metalk8s_expand.remove_node w-1 plan=")
 
     def test_confirmed_plan_is_executed(self, cluster):
         operator = FakeOperator("yes")

@@ -27,10 +27,14 @@ from metalk8s_expand.operations.expansion.planning.schema import (
 )
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.problems import Problem, to_problem
+from metalk8s_expand.runs.plans import RESTART_PROXIES, UPDATE_PROXIES
 from metalk8s_expand.runs.steps import StepName
 
 # The keys of ``NodePlanData`` that hold messages.
 MESSAGE_KEYS = ("problems", "remedy", "refused", "commands")
+# The keys that come from the declaration.
+DECLARED_KEYS = ("address", "profile", "roles", "version", "ssh", "skip")
+NEW_NODE_MESSAGE = "was not in the plan, and now needs steps"
 SSH_ANNOTATION_PATH_PREFIX = "metadata.annotations[metalk8s.scality.com/ssh-"
 
 # A ``NodePlanData`` without messages. Its keys depend on the release that saved the plan.
@@ -88,13 +92,67 @@ def describe_differences(old_plan: PlanContent, new_plan: PlanContent) -> list[P
         return [to_problem("other nodes are selected or declared")]
     if old["waves"] != new["waves"]:
         return [to_problem("the waves changed")]
+    return _describe_new_work(old.get("pending_work", {}), new.get("pending_work", {}))
+
+
+def describe_additions(begun: PlanContent, current: PlanContent) -> list[Problem]:
+    """Return one message for each thing that a plan does, and that a begun one did not have."""
+    approved = _index_changed_nodes(begun)
+    problems = []
+    for name, node in _index_changed_nodes(current).items():
+        if name not in approved:
+            problems.append(_describe_node(name, NEW_NODE_MESSAGE))
+        elif keys := _list_added_keys(approved[name], node):
+            problems.append(_describe_node(name, f"{', '.join(keys)} changed"))
+    # The approved steps leave work behind, and make proxies outdated. Only a restart is disruptive.
+    work = {
+        kind: names if kind == RESTART_PROXIES else sorted(set(names) - approved.keys())
+        for kind, names in current["pending_work"].items()
+        if kind != UPDATE_PROXIES
+    }
+    return problems + _describe_new_work(begun.get("pending_work", {}), work)
+
+
+def _index_changed_nodes(plan: PlanContent) -> dict[str, NodePlanData]:
+    nodes = filter(_is_changed_or_rejected, [*plan["control_plane"], *plan["workers"]])
+    return {node["node"]: node for node in nodes if not node["refused"]}
+
+
+def _list_added_keys(old: NodePlanData, new: NodePlanData) -> list[str]:
+    """Return the keys in which a node's plan is more than a remainder of its begun one."""
+    old_steps, new_steps = ({step["name"] for step in each["steps"]} for each in (old, new))
+    is_deployment = StepName.DEPLOY in old_steps
+    wanted = [(change["path"], change["wanted"]) for change in old["changes"]]
+    is_added = {
+        # The other steps only finish what an interrupted one has left.
+        "steps": bool((new_steps - old_steps) & {StepName.DEPLOY, StepName.REVERT_ROLES}),
+        "changes": any(
+            (change["path"], change["wanted"]) not in wanted
+            for change in new["changes"]
+            # A deployment may leave fields on the Node that have to go.
+            if change["wanted"] is not None or not is_deployment
+            if not change["path"].startswith(SSH_ANNOTATION_PATH_PREFIX)
+        ),
+        "adjustments": new["adjustments"]["etcd_join"]
+        not in (None, old["adjustments"]["etcd_join"]),
+    }
+    changed = [key for key in DECLARED_KEYS if not _is_equal_where_both_present(old, new, key)]
+    return changed + [key for key in is_added if is_added[key]]
+
+
+def _describe_new_work(
+    approved: Mapping[str, list[str]], work: Mapping[str, list[str]]
+) -> list[Problem]:
     # Work that is no longer needed does not invalidate the operator's approval.
-    approved = old.get("pending_work", {})
     return [
         to_problem(f"{kind} is now needed for {format_first_names(added)}")
-        for kind, names in new.get("pending_work", {}).items()
+        for kind, names in work.items()
         if (added := sorted(set(names).difference(approved.get(kind, ()))))
     ]
+
+
+def _describe_node(name: str, message: str) -> Problem:
+    return Problem("node-plan-changed", message, name, f"node {name}: ")
 
 
 def _normalize_wave(wave: WaveData) -> WaveData:
@@ -145,11 +203,8 @@ def _describe_node_differences(old: PlanIdentity, new: PlanIdentity) -> list[Pro
     old_nodes = {str(node["node"]): node for node in old["changed"]}
     new_nodes = {str(node["node"]): node for node in new["changed"]}
 
-    def describe(name: str, message: str) -> Problem:
-        return Problem("node-plan-changed", message, name, f"node {name}: ")
-
     removed = [
-        describe(name, "no step is needed any longer")
+        _describe_node(name, "no step is needed any longer")
         for name in old_nodes
         if name not in new_nodes
     ]
@@ -157,13 +212,13 @@ def _describe_node_differences(old: PlanIdentity, new: PlanIdentity) -> list[Pro
     modified = []
     for name, node in new_nodes.items():
         if name not in old_nodes:
-            added.append(describe(name, "was not in the plan, and now needs steps"))
+            added.append(_describe_node(name, NEW_NODE_MESSAGE))
             continue
         changed_keys = [
             key for key in node if not _is_equal_where_both_present(old_nodes[name], node, key)
         ]
         if changed_keys:
-            modified.append(describe(name, f"{', '.join(changed_keys)} changed"))
+            modified.append(_describe_node(name, f"{', '.join(changed_keys)} changed"))
     return removed + added + modified
 
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
-from typing import cast
+from typing import ClassVar, cast
 
 from metalk8s_expand.cluster.nodes.manifest import Change
 from metalk8s_expand.cluster.nodes.roles import MASTER, format_label_key
@@ -22,6 +22,7 @@ from metalk8s_expand.deployments.health.pod_network import PodNetworkStatus
 from metalk8s_expand.deployments.interface.traits import Adjustments, EtcdJoin, Traits
 from metalk8s_expand.operations.expansion.planning.identity import (
     compute_identity,
+    describe_additions,
     describe_differences,
 )
 from metalk8s_expand.operations.expansion.planning.schema import (
@@ -43,7 +44,7 @@ from metalk8s_expand.operations.registration.blockers import REDEPLOY_REQUIRED_C
 from metalk8s_expand.platform.errors import ConflictError, ExpandError, SettingsError
 from metalk8s_expand.platform.hints import Command, Hint, Text, build_command, serialize_commands
 from metalk8s_expand.platform.problems import Problem, serialize_texts, to_problem
-from metalk8s_expand.runs.plans import EXPANSION_PLAN_COMMAND, build_rejection, compute_digest
+from metalk8s_expand.runs.plans import build_rejection, compute_digest
 from metalk8s_expand.runs.steps import PlannedStep, Step, StepName
 from metalk8s_expand.runs.unfinished_removals import Removals
 
@@ -235,7 +236,8 @@ class Plan:
     # Risks that the run cannot avoid. They are also printed when it starts.
     warnings: tuple[Problem, ...] = ()
     # The command that prints this plan.
-    preview_command = EXPANSION_PLAN_COMMAND
+    preview_command: Command = field(default=build_command("plan"), compare=False)
+    kind: ClassVar[str] = "plan"
 
     @property
     def control_plane(self) -> tuple[NodePlan, ...]:
@@ -398,9 +400,16 @@ class Plan:
     def build_preview_command(self, name: str) -> Command:
         return build_command("plan", name)
 
-    def differences(self, before: Mapping[str, object]) -> list[Problem]:
+    def differences(self, before: Mapping[str, object], has_begun: bool = False) -> list[Problem]:
         """Describe how this plan differs from a saved one, which ``as_dict`` returned earlier."""
-        return describe_differences(cast(PlanContent, before), self._serialize_content())
+        if (
+            has_begun
+            and not before.get("redeploy")
+            and any(each.is_requested_redeploy for each in self.nodes)
+        ):
+            return [to_problem("redeploy=True was not part of it")]
+        describe = describe_additions if has_begun else describe_differences
+        return describe(cast(PlanContent, before), self._serialize_content())
 
     def as_dict(self) -> PlanData:
         return {**self._serialize_content(), "digest": self.digest}

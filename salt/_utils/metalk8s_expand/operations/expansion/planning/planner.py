@@ -31,7 +31,11 @@ from metalk8s_expand.operations.expansion.planning.node_diagnosis import (
 from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan
 from metalk8s_expand.operations.expansion.planning.repair_rules import LastDeployment
 from metalk8s_expand.operations.expansion.roles.planning import RolePlanner
-from metalk8s_expand.operations.expansion.step_reasons import NodeDiagnosis
+from metalk8s_expand.operations.expansion.step_reasons import (
+    DeclaredNode,
+    NodeDiagnosis,
+    reason_to_uncordon,
+)
 from metalk8s_expand.operations.preflight import cluster_checks
 from metalk8s_expand.operations.registration import node_registration
 from metalk8s_expand.operations.registration.blockers import find_unlabeled_member
@@ -46,6 +50,7 @@ from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.salt import capacity
 from metalk8s_expand.runs.journal.reader import read_journal
+from metalk8s_expand.runs.journal.record import JournalRecord
 from metalk8s_expand.runs.steps import StepName
 
 log = logging.getLogger(__name__)
@@ -80,12 +85,11 @@ def compute_plan(
         node for node in selected if not termination.is_terminating(snapshot.nodes.get(node.name))
     ]
     deployed = [node for node in active if node.name in deployed_names]
-    new = [node for node in active if node.name not in deployed_names]
     log.debug(
         "planning %d nodes: %d deployed, %d new, %d terminating",
         len(selected),
         len(deployed),
-        len(new),
+        len(active) - len(deployed),
         len(selected) - len(active),
     )
 
@@ -95,31 +99,20 @@ def compute_plan(
     )
     if any(node.is_etcd for node in deployed):
         raise_if_error(snapshot.etcd_error)
-    # Any node may have a member, whatever its entry and its Node say.
-    members = snapshot.members
     role_planner = RolePlanner(cluster, journal, snapshot.nodes)
     as_deployed = [role_planner.omit_added_roles(node) for node in deployed]
     conditions = diagnose_nodes(
-        cluster, settings, as_deployed, snapshot.nodes, members, last_deployments, clock
+        cluster, settings, as_deployed, snapshot.nodes, snapshot.members, last_deployments, clock
     )
     for node in deployed:
-        condition = replace(conditions[node.name], redeploy=redeploy)
-        conditions[node.name] = role_planner.add_role_change(node, condition)
+        conditions[node.name] = role_planner.add_role_change(node, conditions[node.name])
+    redeployed = []
+    if redeploy:
+        redeployed = _list_redeployed(snapshot, journal, selected, conditions, last_deployments)
+        for name in conditions.keys() - redeployed:
+            conditions[name] = replace(conditions[name], redeploy=True)
 
-    blockers = verification.find_broken_members(cluster, snapshot, active, settings.nodes)
-    blockers |= find_interrupted_upgrades(cluster, snapshot, deployed, conditions)
-    blockers |= {
-        node.name: problem
-        for node in active
-        if (problem := find_unlabeled_member(node, snapshot.nodes.get(node.name), members or ()))
-    }
-    blockers |= host_conflicts.find_unwiped_hosts(
-        journal, [node for node in active if node.name != snapshot.removed]
-    )
-    blockers |= host_conflicts.find_voter_conflicts(new, members or ())
-    blockers |= host_conflicts.find_address_conflicts(
-        cluster, settings, new, snapshot.nodes.values()
-    )
+    blockers = _find_blockers(cluster, snapshot, settings, journal, active, conditions)
     blockers |= {name: observed.describe_record_error(name) for name in observed.record_errors}
     # The preflight looks for copies, together with the other faults of a host.
     joining = {node.name for node in active}
@@ -138,6 +131,7 @@ def compute_plan(
     draft = build_plan(settings, snapshot.nodes, names, conditions, observed.owned, get_traits)
     nodes, warnings = _plan_deployments(cluster, snapshot, settings, draft.nodes, undeclared)
     warnings += [each for each in survey.problems if each != blockers.get(each.node or "")]
+    warnings += _describe_redeployed(redeployed)
     warnings += survey.warnings + _describe_undeclared_logins(deployed, draft, snapshot.nodes)
     is_monitored = any(
         get_traits(each.node).network_monitor for each in nodes if each.enters_service
@@ -170,6 +164,63 @@ def compute_plan(
     plan = limit_to_master_capacity(cluster, plan, plan.deploying)
     _log_plan(plan)
     return replace(plan, warnings=tuple(warnings))
+
+
+def _find_blockers(
+    cluster: ClusterContext,
+    snapshot: ClusterSnapshot,
+    settings: Settings,
+    journal: JournalRecord | None,
+    active: Sequence[NodeSpec],
+    conditions: Mapping[str, NodeDiagnosis],
+) -> dict[str, Problem]:
+    """Return why nodes must be rejected. ``conditions`` has the deployed ones."""
+    deployed = [node for node in active if node.name in conditions]
+    new = [node for node in active if node.name not in conditions]
+    # Any node may have a member, whatever its entry and its Node say.
+    members = snapshot.members or ()
+    blockers = verification.find_broken_members(cluster, snapshot, active, settings.nodes)
+    blockers |= find_interrupted_upgrades(cluster, snapshot, deployed, conditions)
+    blockers |= {
+        node.name: problem
+        for node in active
+        if (problem := find_unlabeled_member(node, snapshot.nodes.get(node.name), members))
+    }
+    blockers |= host_conflicts.find_unwiped_hosts(
+        journal, [node for node in active if node.name != snapshot.removed]
+    )
+    blockers |= host_conflicts.find_voter_conflicts(new, members)
+    blockers |= host_conflicts.find_address_conflicts(
+        cluster, settings, new, snapshot.nodes.values()
+    )
+    return blockers
+
+
+def _list_redeployed(
+    snapshot: ClusterSnapshot,
+    journal: JournalRecord | None,
+    selected: Iterable[NodeSpec],
+    conditions: Mapping[str, NodeDiagnosis],
+    last_deployments: Mapping[str, LastDeployment],
+) -> list[str]:
+    """Return the nodes that an unfinished run of the same request has put back in service."""
+    if journal is None or journal.redeploying.keys() != {node.name for node in selected}:
+        return []
+    return [
+        name
+        for name, condition in conditions.items()
+        if journal.redeploying[name] and not condition.problems and not condition.role_change.added
+        if name not in last_deployments or last_deployments[name].succeeded
+        if not reason_to_uncordon(DeclaredNode(snapshot.nodes[name], 0, None))
+    ]
+
+
+def _describe_redeployed(names: Sequence[str]) -> list[Problem]:
+    message = (
+        f"an unfinished run of this request has already deployed {format_first_names(names)}"
+        " again, so that is not repeated"
+    )
+    return [to_problem(message)] if names else []
 
 
 def _describe_undeclared_logins(

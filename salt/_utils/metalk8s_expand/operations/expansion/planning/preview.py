@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Collection, Mapping
+from collections.abc import Collection
 from contextlib import suppress
-from typing import Any, cast
+from dataclasses import replace
+from typing import cast
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
@@ -33,14 +33,10 @@ from metalk8s_expand.operations.preflight.findings import PreflightResult
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import ExpandError, UnreachableError
 from metalk8s_expand.platform.problems import Problem, serialize_details, serialize_texts
-from metalk8s_expand.platform.salt import cache
-from metalk8s_expand.runs import unfinished_removals
+from metalk8s_expand.runs import approvals, unfinished_removals
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.journal.reader import read_removals
 from metalk8s_expand.runs.output.progress import Progress
-from metalk8s_expand.runs.plans import find_plan_change
-
-log = logging.getLogger(__name__)
 
 
 def preview_expansion(
@@ -68,7 +64,7 @@ def preview_expansion(
         snapshot = snapshot or read_snapshot(cluster)
         errors = [check_cluster(cluster, snapshot, settings, request, earlier_jobs)]
         plan = plan_request(cluster, snapshot, settings, request, clock)
-        errors.append(find_plan_change(plan, options.plan, request.saved))
+        errors.append(approvals.find_change(cluster.opts, plan, options.plan))
         errors.append(check_plan(cluster, snapshot, settings, plan))
         warnings = list_warnings(cluster, snapshot, settings, plan)
         if save:
@@ -82,7 +78,7 @@ def preview_expansion(
         data["warnings"] = serialize_texts(warnings)
         data["warning_details"] = serialize_details(warnings)
         if save:
-            cache.save_plan(cluster.opts, data)
+            approvals.save(cluster.opts, plan.kind, data)
         if adds_etcd_member(plan):
             errors.append(predict_failure(settings.etcd_snapshot, snapshot.members or ()))
         hosts = PreflightResult()
@@ -134,6 +130,7 @@ def plan_request(
     plan = planner.compute_plan(
         cluster, snapshot, settings, names, clock, request.options.redeploy, undeclared
     )
+    plan = replace(plan, preview_command=request.build_preview_command("plan"))
     return add_pending_work(cluster, snapshot, settings, plan)
 
 
@@ -154,17 +151,3 @@ def list_warnings(
     warnings = find_warnings(cluster, snapshot, settings, plan)
     warnings += describe_unresponsive_minions(cluster, snapshot, settings, plan)
     return unfinished_removals.correct_problems(plan.removals, warnings)
-
-
-def apply_saved_plan(
-    opts: Mapping[str, Any], request: ExpandRequest, digest: str | None
-) -> ExpandRequest:
-    """Return the request, with omitted arguments taken from the plan that the operator reviewed.
-
-    This lets ``expand plan=DIGEST`` select the same nodes without repeating the arguments.
-    """
-    if digest is None:
-        return request
-    saved_plan = cache.load_plan(opts, digest)
-    log.debug("plan %s is %s", digest, "not in the cache" if saved_plan is None else "cached")
-    return request.with_saved_plan(saved_plan)

@@ -12,7 +12,6 @@ from functools import partial
 from typing import NamedTuple
 
 from metalk8s_expand.cluster.nodes.spec import SshSpec
-from metalk8s_expand.operations.expansion.options import ExpandOptions, build_apply_command
 from metalk8s_expand.operations.expansion.planning.render_adjustments import (
     render_adjustments,
     render_proxy_reloads,
@@ -57,7 +56,7 @@ from metalk8s_expand.platform.console.text import (
     strip_styles,
 )
 from metalk8s_expand.platform.errors import PreflightError
-from metalk8s_expand.platform.hints import load_hint
+from metalk8s_expand.platform.hints import Command, load_hint
 from metalk8s_expand.platform.problems import load_problems
 from metalk8s_expand.runs.steps import StepName
 
@@ -100,28 +99,28 @@ class _NodeDetails(NamedTuple):
     lines: list[Paragraph]
 
 
-def render_plan(plan: PreviewData, options: ExpandOptions | None = None) -> list[Block]:
-    """Render the result of ``plan``, or of a dry run of ``expand`` with these ``options``.
+def render_plan(
+    plan: PreviewData, command: Command | None = None, verbose: bool = False
+) -> list[Block]:
+    """Render the result of ``plan``, or of a dry run of ``expand``.
 
     An error that would stop the run comes first, because it may explain the nodes' problems. The
-    command that applies the plan comes last.
+    ``command`` that applies the plan comes last.
     """
-    options = options or ExpandOptions()
     error = plan.get("refusal")
     blocks = render_refusal(plan, "expand")
-    blocks += render_confirmation(plan, options.verbose)
+    blocks += render_confirmation(plan, verbose)
 
     notes = []
     if plan.get("dry_run"):
         notes.append("Dry run: nothing was changed.")
-    if plan["waves"] and not options.verbose:
+    if plan["waves"] and not verbose:
         notes.append(VERBOSE_NOTE)
     if notes:
         blocks.append(build_text_block(" ".join(notes), joined=True))
-    if (plan["waves"] or plan.get("pending_work")) and not error:
-        command = build_apply_command(plan["digest"], options)
+    if (plan["waves"] or plan.get("pending_work")) and command and not error:
         blocks.append(build_text_block(Segment("To apply it: ", "title"), command, joined=True))
-    return _keep_all_entries(blocks) if options.verbose else blocks
+    return _keep_all_entries(blocks) if verbose else blocks
 
 
 def render_refusal(plan: PreviewData, function: str) -> list[Block]:

@@ -95,6 +95,23 @@ class NodePlan:
                 messages.append(f"step {name}: {old_reason}, and now {new_reason}")
         return [to_problem(message) for message in messages]
 
+    def describe_additions(self, begun: Mapping[str, Any]) -> list[Problem]:
+        """Return the ``differences`` from a begun plan, unless this is only a remainder of it."""
+        approved = _select_decisions({step["name"]: step["reason"] for step in begun["steps"]})
+        steps = _select_decisions({step.name: str(step.reason) for step in self.steps})
+        if approved:
+            # Requests and Pods come and go, and these steps would be added as they are needed.
+            approved |= dict.fromkeys((StepName.DEQUEUE, StepName.CORDON, StepName.DRAIN), "")
+        is_remainder = (
+            steps.items() <= approved.items()
+            and (begun["given_up"] or not self.host_abandoned)
+            and (
+                not self.inventory.presence.has_role_labels
+                or {*self.shown_roles} <= {*begun["roles"]}
+            )
+        )
+        return [] if is_remainder else self.differences(begun)
+
     def as_dict(self) -> NodePlanData:
         return {
             "node": self.name,

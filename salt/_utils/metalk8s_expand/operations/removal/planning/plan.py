@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import Any, ClassVar
 
 from metalk8s_expand.cluster.etcd import quorum
 from metalk8s_expand.deployments.interface.traits import CLEAN_UP_LEARNER
@@ -43,6 +43,7 @@ class RemovalPlan:
     pending_work: Mapping[str, list[str]] = field(default_factory=dict)
     # The peer URLs of the learners to clean up before the steps, by node name.
     learners: Mapping[str, str] = field(default_factory=dict)
+    kind: ClassVar[str] = "removal"
 
     @property
     def leaving(self) -> list[NodePlan]:
@@ -142,22 +143,33 @@ class RemovalPlan:
         ]
         return quorum.format_repair_hint(inventory.members, unhealthy) if unhealthy else None
 
-    def differences(self, before: Mapping[str, Any]) -> list[Problem]:
+    def differences(self, before: Mapping[str, Any], has_begun: bool = False) -> list[Problem]:
         """Describe how this plan differs from the result of an earlier plan's ``as_dict``."""
         old_nodes = {entry["node"]: entry for entry in before.get("nodes", [before])}
         messages = [
             f"{name} is no longer in the plan"
             for name in old_nodes
-            if name not in self.request.names
+            if name not in self.request.names and not has_begun
         ]
         changes: list[Problem] = []
         for node in self.nodes:
             if old_node := old_nodes.get(node.name):
-                changes += [self._name_node(node, each) for each in node.differences(old_node)]
+                describe = node.describe_additions if has_begun else node.differences
+                changes += [self._name_node(node, each) for each in describe(old_node)]
             else:
                 messages.append(f"{node.name} was not in the plan")
         approved = before.get("pending_work", self.pending_work)
-        messages += [f"{kind} is now needed" for kind in self.pending_work if kind not in approved]
+        kinds = [kind for kind in self.pending_work if kind not in approved]
+        if has_begun:
+            # The begun steps leave the other work behind, and the learner of a replacement.
+            new = self.request.replacement.new.name if self.request.replacement else None
+            disruptive = (
+                {RESTART_PROXIES, CLEAN_UP_LEARNER}
+                if self.learners.keys() - {new}
+                else {RESTART_PROXIES}
+            )
+            kinds = [kind for kind in kinds if kind in disruptive]
+        messages += [f"{kind} is now needed" for kind in kinds]
         restarts = self.pending_work.get(RESTART_PROXIES, [])
         if added := sorted(set(restarts).difference(approved.get(RESTART_PROXIES, restarts))):
             messages.append(f"{RESTART_PROXIES} is now also needed for {format_names(added)}")
