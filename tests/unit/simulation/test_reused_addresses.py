@@ -30,7 +30,8 @@ def test_dead_voter_leaves_although_a_worker_has_its_address(operator, cluster, 
     reuse_address_of_dead_master(cluster)
     if not has_key:
         del cluster.keys.known["cp-1"]
-    operator.reach("remove_node cp-1")
+    [advice] = [line for line in operator.execute("health").advice if operator.may_follow(line)]
+    assert len(operator.reach(advice)) <= 3
     assert (cluster.is_removed("cp-1"), cluster.machine("w-2").requests) == (True, [])
     assert operator.execute("health").exit_code == 0
 

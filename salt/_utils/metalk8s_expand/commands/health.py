@@ -17,6 +17,7 @@ from metalk8s_expand.cluster.etcd.members import Member
 from metalk8s_expand.cluster.hosts import duplicates, prepared_hosts
 from metalk8s_expand.cluster.nodes import health as nodes_health
 from metalk8s_expand.cluster.nodes import termination
+from metalk8s_expand.cluster.nodes.cordon import awaits_pod_test, is_cordoned_by_us
 from metalk8s_expand.cluster.nodes.health import (
     find_cordon_problems,
     find_ready_problems,
@@ -60,7 +61,7 @@ from metalk8s_expand.operations.status.schema import ApiServersSummary, HealthDa
 from metalk8s_expand.platform.console.names import MAX_FIRST_NAMES, format_first_names
 from metalk8s_expand.platform.documentation import locate_document
 from metalk8s_expand.platform.errors import DeployError, UnreachableError
-from metalk8s_expand.platform.hints import Hint, Text, build_command, join_hints
+from metalk8s_expand.platform.hints import Command, Hint, Text, build_command, join_hints
 from metalk8s_expand.platform.kubernetes.metadata import get_name
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import (
@@ -74,7 +75,7 @@ from metalk8s_expand.platform.salt import minions
 from metalk8s_expand.platform.salt.master import get_master_node
 from metalk8s_expand.platform.salt_calls.terminal_logs import hide_logs_from_terminal
 from metalk8s_expand.runs import unfinished_removals
-from metalk8s_expand.runs.journal.reader import read_journal, read_removals
+from metalk8s_expand.runs.journal.reader import describe_removals, read_journal, read_removals
 
 log = logging.getLogger(__name__)
 
@@ -93,8 +94,7 @@ def health(
     request, _ = parse_all(
         lambda: ExpandRequest.parse(nodes, profiles), lambda: validate_flags(probe=probe)
     )
-    settings = ctx.settings()
-    cluster = ctx.cluster
+    settings, cluster = ctx.settings(), ctx.cluster
     heartbeats = watch_heartbeats(cluster.kube)
     observed = read_nodes(ctx.cluster)
     overview = read_overview(cluster, list(observed.values()), ctx.clock.now())
@@ -112,12 +112,14 @@ def health(
     returned = {each.node for each in causes if each.code == duplicates.RETURNED_CODE}
     selected = [node for node in selected if node.name not in returned]
     deployed_names = [name for name in deployed_names if name not in returned]
-    causes += _check_cluster(cluster, settings, observed, overview, names)
+    removals = read_removals(cluster.kube, settings.nodes)
+    advice = unfinished_removals.index_advice(removals)
+    causes += _check_cluster(cluster, settings, advice, observed, overview, names)
     problems = _check_shared_pods(cluster, observed, selected_names)
     unfinished = _read_unfinished_deployments(ctx, selected, deployed_names, observed)
-    removals = read_removals(cluster.kube, settings.nodes)
+    staying = [node for node in selected if node.name not in removals or node.name not in observed]
     problems += _check_declared_nodes(
-        cluster, selected, observed, overview.members, unfinished, removals
+        cluster, staying, observed, overview.members, unfinished, advice
     )
     problems += _check_deployed_nodes(cluster, settings, deployed_names, observed)
     deployed = [observed[name] for name in deployed_names]
@@ -149,9 +151,12 @@ def health(
         *cluster_checks.find_version_problems(cluster, ClusterSnapshot(observed, None), selected),
         *survey.warnings,
         *expiry.find_warnings(certificates, settings.certificates, renewal),
+        *_find_forgotten_cordons(deployed, {*settings.nodes, *removals}),
     ]
-    problems = _add_removals(problems, removals, selected_names)
-    warnings = _add_removals(warnings, removals, removals.keys() - selected_names)
+    # Unfinished removals come first, because they explain other problems.
+    for message in reversed(describe_removals(cluster, removals, ctx.clock.now())):
+        is_selected = selected_names & {message.node, removals[str(message.node)].intent.new}
+        (problems if is_selected else warnings).insert(0, message)
     untested += _describe_unchecked_nodes(settings, observed, names)
     data: HealthData = {
         "healthy": not problems,
@@ -168,10 +173,11 @@ def health(
     }
     _correct_api_servers(data["overview"]["api_servers"], problems)
     if problems:
-        known = {*observed, *removals}
-        unregistered = [node.name for node in selected if node.name not in known]
-        hint = _build_hint(settings, certificates, unregistered, len(problems))
-        _add_error(ctx, data, problems, unfinished_removals.correct_hint(removals, hint))
+        # An unhealthy etcd member is reported for etcd and for its node.
+        problems = list(dict.fromkeys(problems))
+        missing = [each.name for each in selected if each.name not in observed]
+        hint = _build_hint(settings, advice, certificates, missing, len(problems))
+        _add_error(ctx, data, problems, hint)
     return ctx.render(render_health, data)
 
 
@@ -182,18 +188,20 @@ def _is_about_kubelet(problem: Problem) -> bool:
 def _check_cluster(
     cluster: ClusterContext,
     settings: Settings,
+    leaving: Collection[str],
     observed: Mapping[str, NodeObject],
     overview: Overview,
     names: Sequence[str] | None,
 ) -> list[Problem]:
     members = [each for each in overview.members or () if names is None or each.name in names]
     snapshot = ClusterSnapshot(observed, overview.members)
+    addable = {name: node for name, node in settings.nodes.items() if name not in leaving}
     missing = verification.find_undeclared_without_member(cluster, snapshot, settings.nodes)
     return [
         *verification.find_cluster_problems(cluster, overview.members),
         *(each for each in missing if names is None or each.node in names),
         *verification.find_members_without_role(members, observed, settings.nodes),
-        *_find_terminating_nodes(settings, observed, names),
+        *_find_terminating_nodes(addable, observed, names),
     ]
 
 
@@ -204,15 +212,6 @@ def _check_shared_pods(
     problems = verification.find_addon_problems(cluster, observed.values())
     restarting_pods = verification.find_unready_control_plane_pods(cluster.kube, selected_names)
     return [*problems, *chain.from_iterable(restarting_pods.values())]
-
-
-def _add_removals(
-    problems: Sequence[Problem], removals: unfinished_removals.Removals, names: Collection[str]
-) -> list[Problem]:
-    """Put the named nodes' unfinished removals first, because they explain other problems."""
-    listed = [removal.problem for name, removal in removals.items() if name in names]
-    # Remove duplicates: an unhealthy etcd member is reported for etcd and for its node.
-    return listed + unfinished_removals.correct_problems(removals, dict.fromkeys(problems))
 
 
 def _add_error(
@@ -308,12 +307,12 @@ def _run_pod_test(
 
 
 def _find_terminating_nodes(
-    settings: Settings, observed: Mapping[str, NodeObject], names: Sequence[str] | None
+    addable: Mapping[str, NodeSpec], observed: Mapping[str, NodeObject], names: Sequence[str] | None
 ) -> list[Problem]:
     """Return a problem for each terminating Node among ``names``, or among all Nodes if None."""
     candidates = list(observed) if names is None else names
     return [
-        termination.explain(observed[name], settings.nodes.get(name))
+        termination.explain(observed[name], addable.get(name))
         for name in candidates
         if termination.is_terminating(observed.get(name))
     ]
@@ -344,7 +343,7 @@ def _check_declared_nodes(
     observed: Mapping[str, NodeObject],
     members: Sequence[Member] | None,
     unfinished: Mapping[str, Text],
-    leaving: Collection[str],
+    advice: Mapping[str, Text],
 ) -> list[Problem]:
     """Check that each node exists, is healthy and matches the pillar, and return the problems.
 
@@ -357,7 +356,7 @@ def _check_declared_nodes(
             predicate = "is declared and not registered"
             problems.append(describe_node("node-not-registered", node.name, predicate))
             continue
-        if termination.is_terminating(node_obj) or node.name in leaving:
+        if termination.is_terminating(node_obj):
             # It is reported elsewhere, and no other hint applies to it.
             continue
         # This comes first, because it explains the missing labels and Pods.
@@ -368,11 +367,13 @@ def _check_declared_nodes(
             # A cordon is not worth reporting here: finishing the deployment removes it.
             lacks_roles = bool(list_added_roles(node, node_obj))
             command = node.command(redeploy=True) if lacks_roles else node.command()
-            message = Hint(unfinished[node.name], "; finish it: ", command)
+            message = join_hints(
+                [unfinished[node.name], advice.get(node.name) or Hint("finish it: ", command)]
+            )
             prefix = f"Node {node.name}: "
             problems.append(Problem("deployment-unfinished", message, node.name, prefix))
         else:
-            problems += find_cordon_problems(node_obj)
+            problems += find_cordon_problems(node_obj, advice=advice.get(node.name))
     return problems
 
 
@@ -391,6 +392,18 @@ def _check_deployed_nodes(
     for name in names:
         if name not in settings.nodes:
             problems += find_ready_problems(observed[name])
+        problems += nodes_health.find_out_of_service_problems(observed[name])
+    return problems
+
+
+def _find_forgotten_cordons(nodes: Sequence[NodeObject], known: Collection[str]) -> list[Problem]:
+    """Report the undeclared nodes that an abandoned replacement has left cordoned."""
+    problems = []
+    for node_obj in nodes:
+        name = get_name(node_obj)
+        if name not in known and is_cordoned_by_us(node_obj) and not awaits_pod_test(node_obj):
+            keep = Hint("to keep the node: ", Command(f"kubectl uncordon {name}"))
+            problems += find_cordon_problems(node_obj, advice=keep)
     return problems
 
 
@@ -453,6 +466,7 @@ def _read_renewal_method(ctx: CommandContext) -> expiry.Renewal:
 
 def _build_hint(
     settings: Settings,
+    excluded: Collection[str],
     certificates: CertificatesByNode,
     unregistered: Sequence[str],
     problem_count: int,
@@ -460,20 +474,24 @@ def _build_hint(
     """Return the hint that ``health`` prints below its list of problems.
 
     It includes commands for the ``unregistered`` nodes, which have no Node object, and for minions
-    that did not respond when ``certificates`` were read.
+    that did not respond when ``certificates`` were read. No command adds an ``excluded`` node.
     """
     hints: list[Text] = []
+    unregistered = [name for name in unregistered if name not in excluded]
     # An unregistered node causes no other problem.
     if problem_count - len(unregistered) > 1:
         hints.append("start with the first problem, which often causes the others")
     if unregistered:
         hints.append("if you have removed a node, delete it from the declaration too")
-    if len(unregistered) > MAX_FIRST_NAMES:
+    if len(unregistered) > MAX_FIRST_NAMES and excluded:
+        hints.append("end the unfinished removals before you add the unregistered nodes")
+    elif len(unregistered) > MAX_FIRST_NAMES:
         hints.append(Hint("then add all unregistered nodes: ", build_command("expand")))
     elif unregistered:
         subject = "node" if len(unregistered) == 1 else "nodes"
         command = build_command("expand", ",".join(unregistered))
         hints.append(Hint(f"otherwise add the unregistered {subject}: ", command))
     unreachable = [name for name, each in certificates.items() if isinstance(each, minions.Silence)]
+    unreachable = [name for name in unreachable if name not in excluded]
     hints += cluster_checks.format_minion_hints(settings.nodes, unreachable)
     return join_hints(hints) or "fix these problems, then run the same command again"

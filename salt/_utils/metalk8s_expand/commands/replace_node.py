@@ -58,7 +58,7 @@ def _ensure_unambiguous(cluster: ClusterContext, request: ReplacementRequest) ->
     ):
         return
     begun = read_removals(cluster.kube, [request.new]).get(request.old)
-    if begun and begun.new == request.new:
+    if begun and begun.intent.new == request.new:
         return
     dry_run = request.options.dry_run
     raise SettingsError(

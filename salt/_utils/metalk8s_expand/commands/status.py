@@ -44,7 +44,6 @@ from metalk8s_expand.operations.status.render import render_status
 from metalk8s_expand.operations.status.schema import (
     ConfigurationData,
     DeclaredNodeStatusData,
-    EtcdSummary,
     NodeState,
     NodeStatusData,
     PreparedHostData,
@@ -52,13 +51,12 @@ from metalk8s_expand.operations.status.schema import (
 )
 from metalk8s_expand.platform.console.launcher_form import adapt_text
 from metalk8s_expand.platform.errors import SettingsError
-from metalk8s_expand.platform.hints import Hint
+from metalk8s_expand.platform.hints import Hint, Text
 from metalk8s_expand.platform.kubernetes.kubeconfig import find_kubeconfig
 from metalk8s_expand.platform.kubernetes.metadata import get_labels
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import (
     Problem,
-    load_problems,
     serialize_details,
     serialize_texts,
     to_problem,
@@ -69,6 +67,7 @@ from metalk8s_expand.runs import unfinished_removals
 from metalk8s_expand.runs.journal.reader import (
     CurrentRunData,
     describe_current_run,
+    describe_removals,
     follow_run,
     read_removals,
     render_current_run,
@@ -134,12 +133,16 @@ def status(
         name: _describe_preparation(preparation, settings.nodes.get(name))
         for name, preparation in prepared_hosts.read(ctx.cluster, observed).items()
     }
+    removals = read_removals(kube, settings.nodes)
+    advice = unfinished_removals.index_advice(removals)
     data: StatusResult = {
         "overview": overview.as_dict(outdated_proxies),
-        "nodes": _describe_declared_nodes(settings, observed, current_run, certificates, prepared),
+        "nodes": _describe_declared_nodes(
+            settings, observed, current_run, certificates, prepared, advice
+        ),
         "certificates": certificates,
         "undeclared": {
-            name: _describe_undeclared_node(node_obj)
+            name: _describe_undeclared_node(node_obj, advice.get(name))
             for name, node_obj in observed.items()
             if name not in settings.nodes
         },
@@ -152,8 +155,11 @@ def status(
         "configuration": configuration,
         "saltenvs": inspected_saltenvs,
     }
-    if removals := read_removals(kube, settings.nodes):
-        _add_removals(data, removals)
+    nodes: dict[str, NodeStatusData] = {**data["nodes"], **data["undeclared"]}
+    in_progress = _find_nodes_in_progress(current_run)
+    for message in describe_removals(ctx.cluster, removals, ctx.clock.now()):
+        if message.node not in in_progress:
+            _add_problems(nodes.get(str(message.node)) or configuration, [message])
     if declaration_error:
         data["retcode"] = declaration_error.retcode
         data["error"] = declaration_error.as_dict()
@@ -198,36 +204,20 @@ def _add_problems(section: ConfigurationData | NodeStatusData, problems: Sequenc
     section["problem_details"] += serialize_details(problems)
 
 
-def _add_removals(data: StatusResult, removals: unfinished_removals.Removals) -> None:
-    """List the unfinished removals, and correct all advice that would undo them."""
-    nodes: dict[str, NodeStatusData] = {**data["nodes"], **data["undeclared"]}
-    sections: list[NodeStatusData | ConfigurationData | EtcdSummary] = [
-        *nodes.values(),
-        data["configuration"],
-        data["overview"]["etcd"],
-    ]
-    for section in sections:
-        problems = load_problems(section["problems"], section["problem_details"])
-        problems = unfinished_removals.correct_problems(removals, problems)
-        section["problems"] = serialize_texts(problems)
-        section["problem_details"] = serialize_details(problems)
-    in_progress = _find_nodes_in_progress(data["now"])
-    for name, removal in removals.items():
-        if name not in in_progress:
-            _add_problems(nodes.get(name) or data["configuration"], [removal.problem])
-
-
 def _describe_declared_nodes(
     settings: Settings,
     observed: Mapping[str, NodeObject],
     current_run: CurrentRunData | None,
     certificates: Mapping[str, ExpirySummary],
     prepared: Mapping[str, PreparedHostData],
+    advice: Mapping[str, Text],
 ) -> dict[str, DeclaredNodeStatusData]:
     in_progress = _find_nodes_in_progress(current_run)
     nodes: dict[str, DeclaredNodeStatusData] = {}
     for name, node in settings.nodes.items():
-        node_status = _describe_declared_node(node, observed.get(name), name in in_progress)
+        node_status = _describe_declared_node(
+            node, observed.get(name), name in in_progress, advice.get(name)
+        )
         nodes[name] = {
             **node_status,
             "certificates": certificates.get(name),
@@ -258,10 +248,10 @@ def _find_nodes_in_progress(current_run: CurrentRunData | None) -> set[str]:
 
 
 def _describe_declared_node(
-    node: NodeSpec, node_obj: NodeObject | None, in_progress: bool
+    node: NodeSpec, node_obj: NodeObject | None, in_progress: bool, advice: Text | None
 ) -> NodeStatusData:
     if node_obj is not None and termination.is_terminating(node_obj):
-        problem = termination.explain(node_obj, node)
+        problem = termination.explain(node_obj, None if advice else node)
         return _build_node_status(NodeState.TERMINATING, node.roles, [problem])
     if in_progress:
         # It is too early to report problems of a node that is still being deployed.
@@ -269,27 +259,31 @@ def _describe_declared_node(
     if node_obj is None:
         return _build_node_status(NodeState.NOT_REGISTERED, node.roles)
     problems = health.find_node_problems(node, node_obj)
-    return _describe_registered_node(node_obj, node.roles, problems, is_declared=True)
+    return _describe_registered_node(node_obj, node.roles, problems, advice, is_declared=True)
 
 
-def _describe_undeclared_node(node_obj: NodeObject) -> NodeStatusData:
+def _describe_undeclared_node(node_obj: NodeObject, advice: Text | None) -> NodeStatusData:
     node_roles = roles.parse_roles(get_labels(node_obj))
     if termination.is_terminating(node_obj):
         problem = termination.explain(node_obj)
         return _build_node_status(NodeState.TERMINATING, node_roles, [problem])
     problems = health.find_ready_problems(node_obj)
-    return _describe_registered_node(node_obj, node_roles, problems, is_declared=False)
+    return _describe_registered_node(node_obj, node_roles, problems, advice, is_declared=False)
 
 
 def _describe_registered_node(
-    node_obj: NodeObject, node_roles: Sequence[str], problems: list[Problem], is_declared: bool
+    node_obj: NodeObject,
+    node_roles: Sequence[str],
+    problems: list[Problem],
+    advice: Text | None,
+    is_declared: bool,
 ) -> NodeStatusData:
     """Return the status of an existing Node: its state (such as "ready"), roles and problems.
 
     The state is derived from ``problems``. If the Node is cordoned, that is listed as a further
     problem.
     """
-    cordon_problems = health.find_cordon_problems(node_obj, is_declared)
+    cordon_problems = health.find_cordon_problems(node_obj, is_declared, advice)
     if not health.is_deployed(node_obj):
         state = NodeState.NOT_DEPLOYED
     elif problems:

@@ -368,14 +368,16 @@ MEANINGS = {
     "node-not-ready": "The Node is not Ready, or did not become Ready in time.",
     "node-not-registered": "The node has no Node object.",
     "node-partly-removed": (
-        "A failed removal has left the node cordoned or partly removed. The same command finishes"
-        " it."
+        "A failed removal has left the node cordoned or partly removed, or its Node, etcd member or"
+        " minion key was back at the end. The same command finishes it."
     ),
     "node-plan-changed": "This node's part of the plan has changed since the digest was created.",
     "node-rejected": (
         "The plan rejects the node, so it was left unchanged. The message has the reason."
     ),
-    "node-rejects-pods": "A condition such as `DiskPressure` keeps new Pods off the Node.",
+    "node-rejects-pods": (
+        "A condition such as `DiskPressure`, or the out-of-service taint, keeps Pods off the Node."
+    ),
     "node-roles-unknown": (
         "A minion's pillar cannot be compiled because the API is unavailable and the declaration"
         " has errors."
@@ -541,7 +543,7 @@ MEANINGS = {
         "A host that was removed with `force=True` has contacted the Salt master since."
     ),
     "renderer-unavailable": "Salt's state renderer could not be started on the master.",
-    "replacement-not-ready": "The new node is not in service, so the old one was not removed.",
+    "replacement-not-ready": "The new node is not in service, so the replacement has stopped.",
     "report-not-found": "The master has no report of this run, or none at all.",
     "report-not-written": (
         "The report could not be saved, so the command's output is its only copy."

@@ -1,121 +1,148 @@
-"""Find the removals that have begun and not ended, so that nothing undoes them by accident.
+"""Judge the operator's recorded intents, so that nothing undoes or extends a removal by accident.
 
-A removal ends when it succeeds, when the operator adds the node again, or when the operator
-uncordons a node that is still intact.
+A request writes its intents before its first change, and replaces all earlier ones that mention
+its nodes: see ``JournalWriter.record_request``. The command deletes an intent once it has observed
+its goal. Nothing else changes one.
 """
 
 from __future__ import annotations
 
-import re
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
+from enum import Enum, auto
 
-from metalk8s_expand.cluster.nodes import cordon, health, manifest
-from metalk8s_expand.platform.hints import RUNNER_PREFIX, Command, Hint, Text, build_command
+from metalk8s_expand.cluster.nodes import cordon, health, manifest, termination
+from metalk8s_expand.platform.hints import Command, Hint, Text, build_command
 from metalk8s_expand.platform.kubernetes.metadata import get_uid
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import Problem, label_with_node
 from metalk8s_expand.platform.sanitize import sanitize
-from metalk8s_expand.runs.journal.record import REMOVAL_STARTED, JournalRecord, RemovalIntent
-
-# A command that puts nodes in service. The group has their names, and is empty for all nodes.
-_ADDING_COMMAND = re.compile(
-    rf"(?:{re.escape(RUNNER_PREFIX)}(?:expand|add_node)|kubectl uncordon)(?: (\S+)|$)"
+from metalk8s_expand.runs.journal.record import (
+    CORDON_SET,
+    REMOVAL_STARTED,
+    JournalRecord,
+    RemovalIntent,
 )
+
+
+class IntentState(Enum):
+    OPEN = auto()
+    DONE = auto()
+    ABANDONED = auto()
 
 
 @dataclass(frozen=True)
 class UnfinishedRemoval:
-    """A node that the operator wants removed or replaced."""
+    """A node that the operator wants removed or replaced, as its open intent says."""
 
     name: str
-    # The name of its replacement, if it has one.
-    new: str
-    arguments: Mapping[str, object]
+    intent: RemovalIntent
+    node_obj: NodeObject | None
     is_declared: bool
+    # Whether a destructive step has started, after which only a deployment restores the node.
+    is_dismantled: bool
 
     @property
     def noun(self) -> str:
-        return "replacement" if self.new else "removal"
+        return "replacement" if self.intent.new else "removal"
 
     @property
     def command(self) -> Command:
         """The command that finishes it."""
-        if self.new:
-            new = None if self.new == self.name else self.new
-            return build_command("replace_node", self.name, **{"new": new, **self.arguments})
-        # This may have begun as a replacement, and only that takes ``probe``.
-        return build_command("remove_node", self.name, **{**self.arguments, "probe": None})
+        arguments = dict(self.intent.arguments)
+        if self.node_obj and not health.find_ready_problems(self.node_obj):
+            # A host that has come back can no longer be removed by force.
+            arguments.pop("force", None)
+        if new := self.intent.new:
+            arguments = {"new": None if new == self.name else new, **arguments}
+            return build_command("replace_node", self.name, **arguments)
+        # Release 0.5.0 could turn a replacement into a removal, which does not take ``probe``.
+        return build_command("remove_node", self.name, **{**arguments, "probe": None})
 
     @property
-    def problem(self) -> Problem:
-        message = Hint(f"its {self.noun} is unfinished; finish it: ", self.command)
+    def advice(self) -> Hint:
+        """The ways to continue, starting with the harmless one."""
+        finish = Hint("to finish it: ", self.command)
+        if self.node_obj is None or termination.is_terminating(self.node_obj):
+            return finish
+        keep: Text = "restore its entry in the declaration, and expand it"
+        if self.is_declared and self.intent.new != self.name:
+            keep = build_command("expand", self.name)
+        elif cordon.is_cordoned_by_us(self.node_obj) and not self.is_dismantled:
+            keep = Command(f"kubectl uncordon {self.name}")
+        return Hint("to keep the node after all: ", keep, "; ", finish)
+
+    def describe(self, active_run: str | None) -> Problem:
+        if self.intent.run == active_run:
+            follow = build_command("status", follow=True)
+            message = Hint(f"its {self.noun} is in progress; follow it: ", follow)
+            return label_with_node("node-in-progress", self.name, message)
+        message = Hint(f"its {self.noun} is unfinished; ", self.advice)
         return label_with_node("removal-unfinished", self.name, message)
 
 
 Removals = Mapping[str, UnfinishedRemoval]
 
 
-def describe_outage(node_obj: NodeObject) -> str:
-    """Identify what else than our cordon keeps a Node out of service. A later outage differs."""
-    if cordoned_by := cordon.describe_external_cordon(node_obj):
-        return cordoned_by
-    for condition in (node_obj.get("status") or {}).get("conditions") or ():
-        if condition.get("type") == "Ready" and condition.get("status") != "True":
-            return sanitize(f"not Ready since {condition.get('lastTransitionTime')}")
-    return ""
+def build_intent(
+    run: str, node_obj: NodeObject | None, arguments: Mapping[str, object], new: str = ""
+) -> RemovalIntent:
+    """Describe a request, and the state of its Node with which ``judge_intent`` compares."""
+    uid = get_uid(node_obj) if node_obj else ""
+    outage, cordon_state = _describe_outage(node_obj or {}), _describe_cordon(node_obj or {})
+    return RemovalIntent(new, arguments, outage, uid, cordon_state, run)
 
 
-def correct_hint(removals: Removals, hint: Text) -> Hint:
-    """Replace each command that would undo a removal with the one that finishes it."""
-    parts: list[Text] = []
-    for part in Hint(hint).split_at_commands():
-        if isinstance(part, Command) and (undone := _find_undone(removals, part)):
-            parts += [f"first finish the {undone.noun} of {undone.name} with ", undone.command]
-        else:
-            parts.append(part)
-    return Hint(*parts)
+def observe_removal(
+    record: JournalRecord, name: str, node_obj: NodeObject | None, declared: Collection[str]
+) -> UnfinishedRemoval:
+    is_dismantled = record.unfinished.get(name) == REMOVAL_STARTED
+    return UnfinishedRemoval(name, record.removals[name], node_obj, name in declared, is_dismantled)
 
 
-def correct_problems(removals: Removals, problems: Iterable[Problem]) -> list[Problem]:
-    """Apply ``correct_hint`` to messages from checks, which know nothing about removals."""
-    if not removals:
-        return list(problems)
-    return [
-        Problem(each.code, correct_hint(removals, each.message), each.node, each.prefix)
-        for each in problems
-    ]
-
-
-def _find_undone(removals: Removals, command: Command) -> UnfinishedRemoval | None:
-    for selection in _ADDING_COMMAND.findall(command.text):
-        if not selection:
-            return next((each for each in removals.values() if each.is_declared), None)
-        for name in selection.strip("\"'").split(","):
-            if name in removals:
-                return removals[name]
-    return None
-
-
-def select_wanted(
+def select_open(
     read_node: Callable[[str], NodeObject | None], record: JournalRecord, declared: Collection[str]
 ) -> Removals:
-    """Return the journal's removals, without those of nodes that are back in service."""
-    removals = {}
-    for name, intent in record.removals.items():
-        node_obj = read_node(name)
-        if node_obj and _was_added_again(node_obj, intent):
-            continue
-        is_out_of_service = _is_out_of_service(node_obj, intent) if node_obj else name in declared
-        if not is_out_of_service and record.unfinished.get(name) != REMOVAL_STARTED:
-            continue
-        arguments = dict(intent.arguments)
-        if node_obj and not health.find_ready_problems(node_obj):
-            # A host that has come back can no longer be removed by force.
-            arguments.pop("force", None)
-        new = intent.new if intent.new in declared else ""
-        removals[name] = UnfinishedRemoval(name, new, arguments, name in declared)
-    return removals
+    removals = (
+        observe_removal(record, name, read_node(name), declared) for name in record.removals
+    )
+    return {
+        each.name: each for each in removals if judge_intent(each, declared) is IntentState.OPEN
+    }
+
+
+def index_advice(removals: Removals) -> dict[str, Text]:
+    """Return what a check advises instead of ``expand``, for each node that takes part in one."""
+    return {
+        node: f"see the {removal.noun} of {name}"
+        for name, removal in removals.items()
+        for node in filter(None, (name, removal.intent.new))
+    }
+
+
+def judge_intent(removal: UnfinishedRemoval, declared: Collection[str]) -> IntentState:
+    """Return what has become of an intent, by the Node and the declaration as they are now."""
+    intent, node_obj = removal.intent, removal.node_obj
+    if intent.new and intent.new not in declared:
+        return IntentState.ABANDONED
+    if node_obj is None:
+        # Its key, its host or the cleanup may be left.
+        is_left = removal.is_dismantled or removal.is_declared
+        return IntentState.OPEN if is_left else IntentState.DONE
+    if _was_added_again(node_obj, intent):
+        return IntentState.DONE
+    if (
+        removal.is_dismantled
+        or cordon.is_cordoned_by_us(node_obj)
+        or not health.is_deployed(node_obj)
+    ):
+        return IntentState.OPEN
+    if intent.new:
+        # The old node stays in service while the new one joins, so only an uncordon counts.
+        is_kept = _describe_cordon(node_obj) not in (CORDON_SET, intent.cordon)
+    else:
+        is_kept = not intent.outage or intent.outage != _describe_outage(node_obj)
+    return IntentState.ABANDONED if is_kept else IntentState.OPEN
 
 
 def _was_added_again(node_obj: NodeObject, intent: RemovalIntent) -> bool:
@@ -125,7 +152,18 @@ def _was_added_again(node_obj: NodeObject, intent: RemovalIntent) -> bool:
     return get_uid(node_obj) != intent.uid if intent.uid else not cordon.is_cordoned(node_obj)
 
 
-def _is_out_of_service(node_obj: NodeObject, intent: RemovalIntent) -> bool:
-    if cordon.is_cordoned_by_us(node_obj) or not health.is_deployed(node_obj):
-        return True
-    return bool(intent.outage) and intent.outage == describe_outage(node_obj)
+def _describe_outage(node_obj: NodeObject) -> str:
+    """Identify what else than our cordon keeps a Node out of service. A later outage differs."""
+    if cordoned_by := cordon.describe_external_cordon(node_obj):
+        return cordoned_by
+    for condition in (node_obj.get("status") or {}).get("conditions") or ():
+        if condition.get("type") == "Ready" and condition.get("status") != "True":
+            return sanitize(f"not Ready since {condition.get('lastTransitionTime')}")
+    return ""
+
+
+def _describe_cordon(node_obj: NodeObject) -> str:
+    if cordon.is_cordoned(node_obj):
+        return CORDON_SET
+    # ``kubectl uncordon`` leaves our mark behind.
+    return "lifted" if cordon.has_our_cordon_mark(node_obj) else ""

@@ -2,11 +2,14 @@
 
 import json
 
+import mock
 import pytest
 
 from metalk8s_expand.operations.queue.store import read_requests, store_request
 from metalk8s_expand.runs.journal import record
+from metalk8s_expand.runs.locking import holder
 from tests.simulation.cluster import LONG_PAUSE_S, PREFIX, SPARE_ADDRESS
+from tests.simulation.storage import OUT_OF_SERVICE
 
 pytestmark = pytest.mark.heavy
 
@@ -45,7 +48,9 @@ def test_advice_finishes_the_removal_even_after_another_run(cluster, command, ev
     for function in ("health", "status", "plan w-1"):
         commands = list_commands(cluster.run(function))
         assert command in commands
-        assert [each for each in commands if each == "expand" or "expand cp-1" in each] == []
+        # Only a Node that still exists can be kept.
+        allowed = set() if event == "node deleted" else {"expand cp-1"}
+        assert {each for each in commands if each == "expand" or "expand cp-" in each} == allowed
 
     assert cluster.run(command)["retcode"] == 0
     assert command not in list_commands(cluster.run("status"))
@@ -170,11 +175,83 @@ def test_prepare_does_not_call_off_a_removal(cluster):
     assert cluster.deployments == []
 
 
-def test_advice_does_not_add_a_removed_replacement(cluster):
+@pytest.mark.parametrize("is_declared", [True, False])
+@pytest.mark.parametrize("change", ["removed", "undeclared"])
+def test_replacement_without_its_new_node_does_not_become_a_removal(cluster, change, is_declared):
     interrupt(cluster, REPLACE, "cordon changed")
-    assert cluster.remove("cp-9")["ok"]
+    if not is_declared:
+        del cluster.pillar["nodes"]["cp-1"]
+    if change == "removed":
+        cluster.power_off("cp-9")
+        assert cluster.remove("cp-9", force=True)["ok"]
+    else:
+        del cluster.pillar["nodes"]["cp-9"]
+    commands = list_commands(cluster.run("health"))
+    assert commands.isdisjoint({REMOVE, REPLACE})
+    assert ("expand cp-1" if is_declared else "kubectl uncordon cp-1") in commands
+    assert "removal-unfinished" not in json.dumps(cluster.run("status"))
 
-    assert list_commands(cluster.run("health")) & {REMOVE, REPLACE} == {REMOVE}
+
+@pytest.mark.parametrize("is_declared", [True, False])
+@pytest.mark.parametrize("event", ["preparation started", "node created", "learner promoted"])
+def test_replacement_is_remembered_while_it_adds_the_new_node(cluster, event, is_declared):
+    if not is_declared:
+        del cluster.pillar["nodes"]["cp-1"]
+    interrupt(cluster, REPLACE, event, "cp-9")
+    for function in ("health", "status"):
+        commands = list_commands(cluster.run(function))
+        assert (REPLACE in commands, "expand cp-9" in commands) == (True, False)
+    assert cluster.expand("cp-9")["ok"]
+    assert not cluster.run("health")["healthy"]
+    cluster.pillar["nodes"].pop("cp-1", None)
+    assert cluster.run(f"{REPLACE} && health")["healthy"]
+
+
+@pytest.mark.parametrize("command", ["remove_node w-1", "replace_node w-1 new=w-9"])
+@pytest.mark.parametrize("is_cordoned", [True, False])
+def test_first_advice_keeps_the_node_and_the_cordon_of_the_operator(cluster, command, is_cordoned):
+    if "w-9" in command:
+        cluster.declare("w-9")
+    cluster.workloads.start()
+    cluster.workloads.protect("w-1")
+    if is_cordoned:
+        cluster.cordon("w-1")
+    command += " drain_timeout_s=20"
+    notes = cluster.run(command)["note_details"]
+    problems = cluster.run("health")["error"]["problem_details"]
+    for messages, code in ((notes, "node-partly-removed"), (problems, "removal-unfinished")):
+        [commands] = [each["commands"] for each in messages if each["code"] == code]
+        assert commands == [f"{PREFIX}expand w-1", PREFIX + command]
+
+    report = cluster.expand("w-1")
+    assert "removal-undone" in [each["code"] for each in report["note_details"]]
+    assert command not in list_commands([report, cluster.run("health"), cluster.plan()])
+    assert bool(cluster.node("w-1")["spec"].get("unschedulable")) == is_cordoned
+
+
+def test_uncordon_ends_a_replacement(cluster):
+    interrupt(cluster, REPLACE, "cordon changed")
+    cluster.uncordon("cp-1")
+    assert cluster.run("health")["healthy"]
+
+
+def test_active_removal_is_not_called_unfinished(cluster):
+    cluster.run_until_killed("remove_node w-1,cp-1", lambda: cluster.nodes_with("wiped"))
+    with mock.patch.object(holder, "has_ended", return_value=False):
+        results = [cluster.run(function) for function in ("health", "status", "plan cp-2")]
+    for result in results:
+        assert "removal-unfinished" not in json.dumps(result)
+        assert "status follow=True" in list_commands(result)
+
+
+@pytest.mark.parametrize("is_declared", [True, False])
+def test_health_fails_while_a_running_node_is_out_of_service(cluster, is_declared):
+    taint = {"key": OUT_OF_SERVICE, "value": "nodeshutdown", "effect": "NoExecute"}
+    cluster.node("w-1")["spec"]["taints"] = [taint]
+    if not is_declared:
+        del cluster.pillar["nodes"]["w-1"]
+    [problem] = cluster.run("health")["error"]["problem_details"]
+    assert problem["commands"] == [f"kubectl taint node w-1 {OUT_OF_SERVICE}-"]
 
 
 def test_advice_does_not_uncordon_an_unverified_node(cluster):

@@ -118,27 +118,31 @@ def find_blocking_conditions(node_obj: NodeObject) -> list[Problem]:
     return problems
 
 
-def find_cordon_problems(node_obj: NodeObject, declared: bool = True) -> list[Problem]:
+def find_cordon_problems(
+    node_obj: NodeObject, declared: bool = True, advice: Text | None = None
+) -> list[Problem]:
     """Return a message if the Node is cordoned, saying who cordoned it and what to run next.
 
-    ``declared`` says whether the node is in the pillar. If it is not, a cordon set by this project
-    comes from an unfinished ``remove_node``, or from an ``add_node`` that was given arguments.
+    ``declared`` says whether the node is in the pillar. ``advice`` is that of an unfinished removal
+    or replacement in which the node takes part.
     """
     if not is_cordoned(node_obj):
         return []
     name = get_name(node_obj)
     cordoned_by = describe_external_cordon(node_obj)
     hint: Text
-    if cordoned_by is None and not declared and awaits_pod_test(node_obj):
+    if advice:
+        cordoned_by, hint = cordoned_by or "this project", advice
+    elif cordoned_by is None and not declared and awaits_pod_test(node_obj):
         cordoned_by = "this project until it is verified"
         hint = Hint("repeat its add_node, or give it up: ", build_command("remove_node", name))
     elif cordoned_by is None and not declared:
-        cordoned_by = "this project until its addition or removal has ended"
+        cordoned_by = "this project, for a run that has not finished"
         hint = Hint(
-            "repeat its add_node, or ",
-            build_command("remove_node", name),
-            ", or to keep the node: ",
+            "to keep the node: ",
             Command(f"kubectl uncordon {name}"),
+            "; if that run was its add_node, repeat it instead; if it was its removal: ",
+            build_command("remove_node", name),
         )
     elif cordoned_by is None:
         cordoned_by = "this project until its deployment or removal has ended"
@@ -150,6 +154,17 @@ def find_cordon_problems(node_obj: NodeObject, declared: bool = True) -> list[Pr
     else:
         hint = Command(f"kubectl uncordon {name}")
     return [describe_node("node-cordoned", name, Hint(f"is cordoned by {cordoned_by}: ", hint))]
+
+
+def find_out_of_service_problems(node_obj: NodeObject) -> list[Problem]:
+    """Check for the out-of-service taint on a Ready Node, from which it evicts all Pods."""
+    key, name = manifest.OUT_OF_SERVICE_TAINT.key, get_name(node_obj)
+    taints = (node_obj.get("spec") or {}).get("taints") or ()
+    if find_ready_problems(node_obj) or all(taint["key"] != key for taint in taints):
+        return []
+    command = Command(f"kubectl taint node {name} {key}-")
+    message = Hint(f"is running, but has the taint {key}; to keep the node: ", command)
+    return [describe_node("node-rejects-pods", name, message)]
 
 
 def list_static_pod_components(node: NodeSpec) -> tuple[str, ...]:

@@ -97,9 +97,6 @@ def plan_expansion(
             preview.check_cluster(run.cluster, snapshot, settings, request, run.earlier_jobs)
         )
         plan = preview.plan_request(run.cluster, snapshot, settings, request, run.base_clock)
-        # Otherwise a cordon by this run would revive a removal that the operator has withdrawn.
-        for name in run.journal.record.removals.keys() - plan.removals.keys():
-            run.journal.record_removal(name, None)
         approvals.begin(run.cluster.opts, plan, options.plan, arguments=request.to_saved(names))
         if select_plan:
             plan = select_plan(plan)
@@ -111,6 +108,8 @@ def plan_expansion(
         record_plan_notes(expansion, plan, warnings)
         usable = select_usable_nodes(expansion, plan, options.skip_failed, started)
         ensure_job_cache_has_space(run, usable)
+    # Any minion can send a request to the queue, so one never overrules an operator.
+    run.journal.record_request(plan.removals, staying=() if select_plan else usable.kept)
     if request.options.redeploy and run.journal.record.redeploying.keys() != set(names or ()):
         run.journal.record_redeploying(dict.fromkeys(names or (), False))
     return PlannedExpansion(expansion, plan, usable, names, cluster_before)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Collection, Sequence
+from contextlib import suppress
 
 from metalk8s_expand.cluster.config.check_names import CheckName
 from metalk8s_expand.cluster.config.settings import Settings
@@ -25,7 +26,12 @@ from metalk8s_expand.deployments.cluster_wide import running_operations
 from metalk8s_expand.deployments.health import verification, versions
 from metalk8s_expand.operations.learners import find_leftovers
 from metalk8s_expand.platform.console.names import format_first_names
-from metalk8s_expand.platform.errors import ConflictError, ExpandError, QuorumError
+from metalk8s_expand.platform.errors import (
+    ConflictError,
+    ExpandError,
+    QuorumError,
+    UnreachableError,
+)
 from metalk8s_expand.platform.hints import Hint, Text, build_command, join_hints
 from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE, get_labels, get_name
 from metalk8s_expand.platform.kubernetes.readiness import find_api_problems
@@ -33,7 +39,8 @@ from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.salt.file_server import FileServer
 from metalk8s_expand.platform.salt.master import get_master_node
 from metalk8s_expand.platform.salt.saltenv import ORCHESTRATION, format_saltenv
-from metalk8s_expand.runs.journal.reader import read_journal
+from metalk8s_expand.runs.journal.reader import read_journal, read_removals
+from metalk8s_expand.runs.unfinished_removals import Removals
 
 log = logging.getLogger(__name__)
 
@@ -202,6 +209,10 @@ def _build_health_hint(cluster: ClusterContext, settings: Settings) -> Hint:
     addresses = collect_node_addresses(settings.nodes, etcd_nodes)
     member_names = [member.name for member in members if member.name]
     owners = add_deleted_nodes(addresses, members, cluster.keys().public_keys(member_names))
+    leaving: Removals = {}
+    # The problem with etcd may be the very reason why the journal cannot be read.
+    with suppress(UnreachableError):
+        leaving = read_removals(cluster.kube, settings.nodes)
     hints: list[Text] = ["solve these problems first"]
     for name in dict.fromkeys([*owners, *member_names]):
         member = find_by_node(members, name, owners)
@@ -209,7 +220,9 @@ def _build_health_hint(cluster: ClusterContext, settings: Settings) -> Hint:
             continue
         hint = Hint(f"check that etcd runs on {name} and that the master can reach its port 2379")
         can_leave = quorum.can_remove_node(members, member)
-        if can_leave and name in settings.nodes:
+        if name in leaving:
+            hint = Hint(hint, f"; its {leaving[name].noun} is unfinished; ", leaving[name].advice)
+        elif can_leave and name in settings.nodes:
             hint = Hint(hint, ", or replace its member: ", settings.nodes[name].replace_commands())
         elif can_leave and name != get_master_node(cluster.opts):
             hint = Hint(

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from metalk8s_expand.cluster.nodes import cordon, termination
+from metalk8s_expand.cluster.nodes import cordon
 from metalk8s_expand.cluster.nodes.manifest import OUT_OF_SERVICE_TAINT
 from metalk8s_expand.deployments.cluster_wide.removal import HOST_FILES
 from metalk8s_expand.operations.removal.operation import Batch
 from metalk8s_expand.operations.removal.planning.credentials import build_credential_notes
-from metalk8s_expand.operations.removal.planning.node_plan import NodePlan
 from metalk8s_expand.platform.console.names import format_names
 from metalk8s_expand.platform.errors import UnreachableError
-from metalk8s_expand.platform.hints import Command, Hint, build_command
+from metalk8s_expand.platform.hints import Hint, build_command
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.runs.reports.report import NodeReport
 from metalk8s_expand.runs.steps import StepName
+from metalk8s_expand.runs.unfinished_removals import observe_removal
 
 
 def build_notes(batch: Batch, results: Mapping[str, NodeReport]) -> list[Problem]:
@@ -27,9 +27,7 @@ def build_notes(batch: Batch, results: Mapping[str, NodeReport]) -> list[Problem
     declared = set() if plan.request.replacement else set(batch.settings.nodes)
     for node in plan.leaving:
         if not results[node.name].ok:
-            notes.append(
-                _describe_failed_removal(batch, node, results[node.name], node.name in declared)
-            )
+            notes.append(_describe_failed_removal(batch, node.name, results[node.name]))
         elif node.host_abandoned and node.inventory.presence.is_only_prepared:
             notes.append(_describe_abandoned_preparation(node.name, plan.request.reuses_name))
         elif node.host_abandoned:
@@ -71,43 +69,26 @@ def _describe_declared(names: Sequence[str]) -> Problem:
     return to_problem(hint)
 
 
-def _describe_failed_removal(
-    batch: Batch, node: NodePlan, result: NodeReport, is_declared: bool
-) -> Problem:
+def _describe_failed_removal(batch: Batch, name: str, result: NodeReport) -> Problem:
     """Describe the state in which a failed removal left the node, and how to continue."""
-    name = node.name
+    run = batch.run
     started_steps = {step.name for step in result.steps}
+    unchanged = to_problem(f"this run has not changed {name}")
     if started_steps <= {StepName.GUARD}:
-        return to_problem(f"this run has not changed {name}")
+        return unchanged
     # A request that has failed may still have taken effect, so only the Node can tell.
-    is_cordoned = _read_cordon(batch, name)
-    if started_steps == {StepName.GUARD, StepName.CORDON}:
-        if is_cordoned is False:
-            return to_problem(f"this run has not changed {name}")
-        state = "was only" if is_cordoned else "may have been"
-        hint = Hint(
-            f"{state} cordoned; run the same command again to remove it, or keep it by running on"
-            " the bootstrap node: ",
-            Command(f"kubectl uncordon {name}"),
-        )
-        return Problem("node-partly-removed", hint, name, prefix=f"{name} ")
-
+    try:
+        node_obj = run.cluster.kube.node(name)
+    except UnreachableError:
+        message = Hint("may be partly removed; see what is left to do: ", build_command("health"))
+        return Problem("node-partly-removed", message, name, prefix=f"{name} ")
+    is_cordoned = cordon.is_cordoned(node_obj or {})
     state = "is partly removed and stays cordoned" if is_cordoned else "is partly removed"
+    if started_steps == {StepName.GUARD, StepName.CORDON}:
+        if not is_cordoned:
+            return unchanged
+        state = "was only cordoned"
     if StepName.OUT_OF_SERVICE in started_steps:
         state += f", and may have the taint {OUT_OF_SERVICE_TAINT.key}"
-    note = f"{state}; run the same command again to finish"
-    problem = Problem("node-partly-removed", note, name, prefix=f"{name} ")
-    # The deletion of a Node cannot be undone once it has started.
-    was_terminating = termination.is_terminating(node.inventory.node)
-    may_be_deleted = was_terminating or StepName.NODE in started_steps
-    if is_declared and not may_be_deleted:
-        return problem.extend("; to keep the node after all: ", build_command("expand", name))
-    return problem
-
-
-def _read_cordon(batch: Batch, name: str) -> bool | None:
-    """Return whether the Node is cordoned now, or None if the API does not respond."""
-    try:
-        return cordon.is_cordoned(batch.run.cluster.kube.node(name) or {})
-    except UnreachableError:
-        return None
+    removal = observe_removal(run.journal.record, name, node_obj, batch.settings.nodes)
+    return Problem("node-partly-removed", Hint(f"{state}; ", removal.advice), name, f"{name} ")

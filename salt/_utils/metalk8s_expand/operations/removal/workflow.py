@@ -6,7 +6,7 @@ saved list: after an interruption, the next run detects them from the state of t
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 
 from metalk8s_expand.cluster.config.settings import Settings
@@ -18,6 +18,7 @@ from metalk8s_expand.operations import learners
 from metalk8s_expand.operations.queue.store import delete_requests
 from metalk8s_expand.operations.removal import cleanup
 from metalk8s_expand.operations.removal.final_notes import build_notes
+from metalk8s_expand.operations.removal.goal import find_remains
 from metalk8s_expand.operations.removal.operation import Batch, Removal
 from metalk8s_expand.operations.removal.planning import planner
 from metalk8s_expand.operations.removal.planning.node_plan import NodePlan
@@ -26,10 +27,9 @@ from metalk8s_expand.operations.removal.request import RemovalRequest
 from metalk8s_expand.operations.removal.scheduler import schedule
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.errors import raise_if_error
-from metalk8s_expand.platform.kubernetes.metadata import get_uid
-from metalk8s_expand.runs import approvals, orphaned_jobs, unfinished_removals
+from metalk8s_expand.runs import approvals, orphaned_jobs
 from metalk8s_expand.runs.context import RunContext
-from metalk8s_expand.runs.journal.record import REMOVAL_STARTED, RemovalIntent
+from metalk8s_expand.runs.journal.record import REMOVAL_STARTED
 from metalk8s_expand.runs.journal.writer import JournalWriter
 from metalk8s_expand.runs.options import collect_arguments
 from metalk8s_expand.runs.reports.phases import PhaseName
@@ -38,6 +38,7 @@ from metalk8s_expand.runs.reports.schema import ClusterStateData, build_follow_u
 from metalk8s_expand.runs.reports.storage import read_cluster_state
 from metalk8s_expand.runs.result import OperationResult, ReportDetails
 from metalk8s_expand.runs.steps import StepName
+from metalk8s_expand.runs.unfinished_removals import build_intent, select_open
 
 
 @dataclass(frozen=True)
@@ -63,7 +64,7 @@ def preview_removal(
 def plan_removal(run: RunContext, settings: Settings, request: RemovalRequest) -> PlannedRemoval:
     """Plan the removal. Raise if it must not start, or if it differs from the approved plan.
 
-    Nothing is changed, except that the jobs of earlier runs on the nodes are killed.
+    This records the request, and kills the jobs of earlier runs on the nodes.
     """
     started = run.clock.now()
     with run.keep_alive(interruptible=True):
@@ -74,6 +75,7 @@ def plan_removal(run: RunContext, settings: Settings, request: RemovalRequest) -
     if busy:
         # The jobs kept changing the nodes, and perhaps etcd, until they were killed.
         plan = _plan_and_check(run, settings, request)
+    record_intents(run, settings, plan)
     batch = Batch(run, settings, notes=notes, plan=plan)
     batch.phases.record(PhaseName.PLANNING, started)
     return PlannedRemoval(batch, cluster_before)
@@ -98,15 +100,20 @@ def execute_removal(planned: PlannedRemoval) -> OperationResult:
         batch.run.progress.set_node_count(len(plan.leaving))
 
     learners.clean_up(batch, plan.learners)
-    _record_nodes(batch.run.journal, plan)
+    _record_unwiped_hosts(batch.run.journal, plan)
     removals = [Removal(batch, node) for node in plan.leaving]
     schedule(batch, removals)
 
-    results = {node.name: _build_node_report(batch, node) for node in plan.leaving}
-    batch.notes += build_notes(batch, results)
-    removed = [node for node in plan.nodes if not node.steps or results[node.name].ok]
+    removed = [node for node in plan.nodes if node.name not in {*batch.errors, *batch.skipped}]
     if removed or batch.has_withdrawn_master:
         cleanup.clean_up(batch, removed)
+    removed = _confirm_removal(batch, removed)
+    results = {
+        node.name: _build_node_report(batch, node)
+        for node in plan.nodes
+        if node.steps or node.name in batch.errors
+    }
+    batch.notes += build_notes(batch, results)
     for node in removed:
         if node.inventory.preparation:
             with batch.require(f"the removal of the record of {node.name}"):
@@ -157,29 +164,46 @@ def _ensure_no_membership_conflict(run: RunContext, plan: RemovalPlan) -> None:
             )
 
 
+def _confirm_removal(batch: Batch, nodes: Sequence[NodePlan]) -> list[NodePlan]:
+    """Return those of the nodes of which nothing is left, and record errors for the others."""
+    request = batch.plan.request
+    # After the old node of a replacement has gone, its name may stand for the new one.
+    if not nodes or (request.is_cleanup_only and request.reuses_name):
+        return list(nodes)
+    with batch.require("the check that nothing is left of the nodes"):
+        batch.errors.update(find_remains(batch.run, request, [node.inventory for node in nodes]))
+        return [node for node in nodes if node.name not in batch.errors]
+    return []
+
+
 def _build_node_report(batch: Batch, node: NodePlan) -> NodeReport:
     planned_steps = tuple(step.name for step in node.steps)
     return replace(batch.build_node_report(node.name), planned_steps=planned_steps)
 
 
-def _record_nodes(journal: JournalWriter, plan: RemovalPlan) -> None:
-    """Record what later commands need to know if this run does not finish."""
+def record_intents(
+    run: RunContext, settings: Settings, plan: RemovalPlan, staying: Collection[str] = ()
+) -> None:
+    """Record the request before its first change, for whoever finds it unfinished."""
+    request = plan.request
+    new = request.replacement.new.name if request.replacement else ""
+    arguments = collect_arguments(request.options, wait_s=0, max_parallel=None, confirm=False)
+    leaving = {
+        node.name: build_intent(run.progress.run, node.inventory.node, arguments, new)
+        for node in plan.nodes
+        if not request.is_cleanup_only
+    }
+    still_open = select_open(run.cluster.kube.node, run.journal.record, settings.nodes)
+    run.journal.record_request(still_open, staying, leaving)
+
+
+def _record_unwiped_hosts(journal: JournalWriter, plan: RemovalPlan) -> None:
     for node in plan.leaving:
-        journal.record_removal(node.name, _describe_intent(plan.request, node))
         if node.has_step(StepName.RESET) and node.inventory.contact:
             journal.record_unwiped_host(node.name, node.inventory.contact.address)
     if not plan.request.single:
         # The steps of several nodes do not each wait for a write.
         journal.save()
-
-
-def _describe_intent(request: RemovalRequest, node: NodePlan) -> RemovalIntent:
-    return RemovalIntent(
-        new=request.replacement.new.name if request.replacement else "",
-        arguments=collect_arguments(request.options, wait_s=0, max_parallel=None, confirm=False),
-        outage=unfinished_removals.describe_outage(node.inventory.node or {}),
-        uid=get_uid(node.inventory.node) if node.inventory.node else "",
-    )
 
 
 def _forget_nodes(run: RunContext, request: RemovalRequest, nodes: Sequence[NodePlan]) -> None:
@@ -201,11 +225,7 @@ def _forget_node(run: RunContext, request: RemovalRequest, node: NodePlan) -> No
     if request.replacement and not request.reuses_name:
         # The replacement is not complete, so a later run may still need to recognize the old name.
         return
-    run.journal.record_removal(node.name, None)
-    # Finishing a replacement would add this node again.
-    for old, intent in list(run.journal.record.removals.items()):
-        if intent.new == node.name and not request.reuses_name:
-            run.journal.record_removal(old, replace(intent, new=""))
+    run.journal.close_intent(node.name)
     # After the old node has gone, any other entry is about the deployment of its replacement.
     if (
         not request.is_cleanup_only

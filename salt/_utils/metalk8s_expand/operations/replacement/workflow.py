@@ -21,6 +21,7 @@ from metalk8s_expand.operations.expansion.options import ExpandOptions
 from metalk8s_expand.operations.expansion.planning.plan import NodePlan
 from metalk8s_expand.operations.queue.store import delete_requests
 from metalk8s_expand.operations.removal import workflow as removal_workflow
+from metalk8s_expand.operations.removal.goal import find_remains
 from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
 from metalk8s_expand.operations.removal.planning.plan import RemovalPlan
 from metalk8s_expand.operations.removal.planning.planner import discover_and_plan
@@ -28,7 +29,7 @@ from metalk8s_expand.operations.replacement import planner
 from metalk8s_expand.operations.replacement.plan import ReplacementPlan
 from metalk8s_expand.operations.replacement.request import ReplacementRequest
 from metalk8s_expand.operations.replacement.rules import Observation, Order
-from metalk8s_expand.platform.clock import Wait, retry_until, run_task
+from metalk8s_expand.platform.clock import Wait, retry_until, run_task, wait_until
 from metalk8s_expand.platform.errors import (
     ConflictError,
     DeployError,
@@ -129,6 +130,7 @@ def execute_replacement(
     with run.keep_alive(interruptible=True):
         cluster_before = read_cluster_state(run.cluster)
 
+    removal_workflow.record_intents(run, settings, plan.removal, staying=[plan.request.new])
     removes_first = plan.order is Order.REMOVE_FIRST
     first = _remove(run, settings, plan) if removes_first else _add(run, settings, plan)
     first = replace(first, cluster_before=cluster_before, phases=[*phases.as_list(), *first.phases])
@@ -260,14 +262,36 @@ def _ensure_in_service(observed: Observation, node_obj: NodeObject | None) -> No
         )
 
 
+def _ensure_new_node_works(run: RunContext, plan: ReplacementPlan) -> None:
+    new = plan.observed.new
+    wait = Wait(
+        "the new node to work",
+        HANDOVER_TIMEOUT_S,
+        node=new.name,
+        hint=Hint("repair it: ", plan.request.build_command()),
+        error=DeployError,
+        code="replacement-not-ready",
+    )
+    wait_until(
+        wait, lambda: health.find_node_problems(new, run.cluster.kube.node(new.name)), run.clock
+    )
+
+
 def _finish(
     run: RunContext, settings: Settings, plan: ReplacementPlan, result: OperationResult
 ) -> OperationResult:
-    """Record that the replacement is complete, and return the last result with closing notes."""
+    """Check that the replacement is complete, and return the last result with closing notes."""
     old = plan.request.old
+    # The second half has checked its own goal, but that of the first may no longer hold.
+    if plan.order is Order.ADD_FIRST:
+        _ensure_new_node_works(run, plan)
+    elif plan.order is Order.REMOVE_FIRST and not plan.request.keeps_name:
+        raise_if_error(
+            find_remains(run, plan.removal.request, [plan.removal.nodes[0].inventory]).get(old)
+        )
     if not plan.request.keeps_name:
         delete_requests(run.cluster.kube, [old], run.clock)
-        run.journal.record_removal(old, None)
+        run.journal.close_intent(old)
         # Until now, a killed run needed this record to tell the old name from a typo.
         run.journal.clear_unfinished(old)
         if old in settings.nodes:

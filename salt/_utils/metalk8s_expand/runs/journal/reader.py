@@ -9,12 +9,13 @@ import math
 from collections.abc import Callable, Collection, Mapping
 from typing import Any, TypedDict, cast
 
+from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.platform.clock import Clock, Pending, Wait, poll_until
 from metalk8s_expand.platform.console.formatting import format_count
 from metalk8s_expand.platform.errors import DeadlineError, UnreachableError
 from metalk8s_expand.platform.hints import build_command
 from metalk8s_expand.platform.kubernetes.client import Kube, LeaseClient
-from metalk8s_expand.platform.problems import MessageList, label_with_node
+from metalk8s_expand.platform.problems import MessageList, Problem, label_with_node
 from metalk8s_expand.runs.journal import record as journal_record
 from metalk8s_expand.runs.journal.record import NAME, NAMESPACE, JournalRecord
 from metalk8s_expand.runs.journal.writer import UPDATE_INTERVAL_S
@@ -22,7 +23,7 @@ from metalk8s_expand.runs.locking import rules
 from metalk8s_expand.runs.locking.holder import HolderWatch, is_alive
 from metalk8s_expand.runs.locking.rules import Lease
 from metalk8s_expand.runs.output.log_lines import LogLine
-from metalk8s_expand.runs.unfinished_removals import Removals, select_wanted
+from metalk8s_expand.runs.unfinished_removals import Removals, select_open
 
 # How long to wait for the API server while following a run. It may restart as nodes are added.
 API_SERVER_TIMEOUT_S = 120.0
@@ -71,7 +72,14 @@ def read_journal(kube: Kube) -> JournalRecord | None:
 def read_removals(kube: Kube, declared: Collection[str]) -> Removals:
     """Return the unfinished removals by node name, including those of an active run."""
     record = read_journal(kube)
-    return select_wanted(kube.node, record, declared) if record else {}
+    return select_open(kube.node, record, declared) if record else {}
+
+
+def describe_removals(cluster: ClusterContext, removals: Removals, now: float) -> list[Problem]:
+    """Return a message about each removal, which says whether a run is still working on it."""
+    run = describe_current_run(cluster.kube, cluster.leases(), now) if removals else None
+    active_run = run["run"] if run and run["alive"] else None
+    return [removal.describe(active_run) for removal in removals.values()]
 
 
 def describe_current_run(kube: Kube, leases: LeaseClient, now: float) -> CurrentRunData | None:

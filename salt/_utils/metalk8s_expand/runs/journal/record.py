@@ -38,6 +38,8 @@ MAX_BYTES = 900_000
 MAX_TIMESTAMP = 1e12
 # Replaces the job ID in ``JournalRecord.unfinished`` once a removal starts to dismantle the node.
 REMOVAL_STARTED = "removal"
+# A value of ``RemovalIntent.cordon``.
+CORDON_SET = "set"
 # The steps that dismantled a node in the older releases whose journals have no ``unfinished``
 # field. This set describes those releases, so it must not be updated.
 LEGACY_DESTRUCTIVE_STEPS = frozenset(
@@ -84,6 +86,10 @@ class RemovalIntent:
     outage: str = ""
     # The UID of its Node, if that is known.
     uid: str = ""
+    # The state of its cordon. Older releases only recorded an intent as they set the cordon.
+    cordon: str = CORDON_SET
+    # The ID of the run that has recorded it.
+    run: str = ""
 
 
 @dataclass(frozen=True)
@@ -330,11 +336,19 @@ def _parse_fields(fields: Mapping[str, Any]) -> JournalRecord:
             str(name): started is True for name, started in fields.get("redeploying", {}).items()
         },
         removals={
-            str(name): RemovalIntent(
-                str(entry["new"]), {**entry["arguments"]}, str(entry["outage"]), str(entry["uid"])
-            )
-            for name, entry in fields.get("removals", {}).items()
+            str(name): _parse_intent(entry) for name, entry in fields.get("removals", {}).items()
         },
+    )
+
+
+def _parse_intent(fields: Mapping[str, Any]) -> RemovalIntent:
+    return RemovalIntent(
+        new=str(fields["new"]),
+        arguments={**fields["arguments"]},
+        outage=str(fields["outage"]),
+        uid=str(fields["uid"]),
+        cordon=str(fields.get("cordon", CORDON_SET)),
+        run=str(fields.get("run", "")),
     )
 
 

@@ -32,6 +32,7 @@ from metalk8s_expand.runs.journal.record import (
     NAME,
     NAMESPACE,
     JournalRecord,
+    RemovalIntent,
     RoleAddition,
 )
 from metalk8s_expand.runs.locking.lock import FOLLOW_HINT
@@ -52,8 +53,6 @@ UPDATE_INTERVAL_S = 1.0
 # A write to an unresponsive API server blocks until it times out. Pausing after a failure leaves
 # the run time to poll its jobs and to notice a stop request.
 FAILURE_PAUSE_S = 5.0
-# An operator who runs one of these steps on a node no longer wants it removed.
-ADDING_STEPS = (StepName.REGISTER, StepName.DEPLOY, StepName.UNCORDON)
 
 
 class JournalWriter:
@@ -132,10 +131,7 @@ class JournalWriter:
         if disables_node:
             self._set_unfinished(node, record.REMOVAL_STARTED)
             self.forget_role_addition(node)
-        undoes_removal = step in ADDING_STEPS and node in self.record.removals
-        if undoes_removal:
-            self.record_removal(node, None)
-        if undoes_removal or (disables_node and not was_marked):
+        if disables_node and not was_marked:
             self.save()
         else:
             self._write_or_batch(self.save)
@@ -228,9 +224,32 @@ class JournalWriter:
         """Stop listing a node as partly deployed or partly removed, because that work completed."""
         self._set_unfinished(node, None)
 
-    def record_removal(self, node: str, intent: record.RemovalIntent | None) -> None:
-        """Record that a node is to be removed, or None once that is done or no longer wanted."""
-        self.record = replace(self.record, removals=_put(self.record.removals, node, intent))
+    def record_request(
+        self,
+        still_open: Container[str],
+        staying: Container[str] = (),
+        leaving: Mapping[str, RemovalIntent] = {},
+    ) -> None:
+        """Record which nodes a request keeps, and which it removes. It overrules earlier ones.
+
+        Of the other intents, only those ``still_open`` are kept. Otherwise a cordon by this run
+        could revive a removal that the operator has withdrawn.
+        """
+        # Finishing a replacement would bring back a new node that is now being removed.
+        unwanted = {name for name, intent in leaving.items() if intent.new != name}
+        removals = {
+            name: intent
+            for name, intent in self.record.removals.items()
+            if name in still_open and name not in staying and intent.new not in unwanted
+        }
+        removals.update(leaving)
+        if removals != self.record.removals:
+            self.record = replace(self.record, removals=removals)
+            self.save()
+
+    def close_intent(self, node: str) -> None:
+        """Record that the goal of a node's removal or replacement has been observed."""
+        self.record = replace(self.record, removals=_put(self.record.removals, node, None))
 
     def record_unwiped_host(self, node: str, address: str | None) -> None:
         """Record the host that a removal is going to wipe, or None once that is no longer due."""

@@ -467,7 +467,7 @@ class TestChangeDuringTheRun:
 
         cluster.kube.after = register_again
 
-        assert cluster.remove("w-1")["retcode"] == 0
+        assert error_of(cluster.remove("w-1"))["code"] == "node-partly-removed"
         assert cluster.kube.writes.count("delete w-1") == 1
 
     def test_disk_fills_up_before_the_snapshot(self, cluster):

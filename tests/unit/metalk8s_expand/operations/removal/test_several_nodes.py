@@ -296,7 +296,9 @@ class TestFailure:
 
         assert (report["retcode"], report["removed_nodes"]) == (6, WORKERS)
         assert (cluster.etcd.changed, cluster.machine("cp-2").modes) == ([], [])
-        assert ["kubectl uncordon cp-2"] in [note["commands"] for note in report["note_details"]]
+        assert ["kubectl uncordon cp-2"] in [
+            note["commands"][:1] for note in report["note_details"]
+        ]
 
     def test_approved_run_is_continued_with_its_digest(self, cluster):
         digest = cluster.remove("w-2,w-3", dry_run=True)["digest"]

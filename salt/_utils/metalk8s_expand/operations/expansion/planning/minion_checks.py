@@ -67,8 +67,8 @@ def describe_unresponsive_minions(
         delay_s = sum(int(cluster.opts.get(key) or 0) for key in ("timeout", "gather_job_timeout"))
         impact += f", but the deployment of each node waits {delay_s} s or more for them"
     prepared = prepared_hosts.read(cluster, snapshot.nodes, unresponsive)
-    # The usual advice, to run expand, would add a prepared host to the cluster.
-    others = [name for name in unresponsive if name not in prepared]
+    # The usual advice, to run expand, would add a prepared host, or cancel a removal.
+    others = [name for name in unresponsive if name not in {*prepared, *plan.removals}]
     advice = _list_hints(settings, others, snapshot.nodes.values()) if others else []
     if prepared:
         advice.append(_advise_on_prepared_hosts(list(prepared)[:MAX_MINIONS_PER_HINT]))

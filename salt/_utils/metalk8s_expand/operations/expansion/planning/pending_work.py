@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from metalk8s_expand.cluster.config.settings import Settings
@@ -22,7 +22,6 @@ from metalk8s_expand.platform.problems import Problem, label_with_node
 from metalk8s_expand.runs import unfinished_removals
 from metalk8s_expand.runs.journal.reader import read_journal
 from metalk8s_expand.runs.journal.record import JournalRecord
-from metalk8s_expand.runs.journal.writer import ADDING_STEPS
 from metalk8s_expand.runs.plans import RESTART_PROXIES, UPDATE_PROXIES
 from metalk8s_expand.runs.reports.current_notes import PROXY_RESTART_CODE
 from metalk8s_expand.runs.steps import StepName
@@ -38,10 +37,10 @@ def add_pending_work(
     warnings = list(plan.warnings)
     removals: unfinished_removals.Removals = {}
     if record:
-        removals = unfinished_removals.select_wanted(snapshot.nodes.get, record, settings.nodes)
-        warnings += _describe_undone_removals(plan.without([snapshot.removed]), removals)
+        removals = unfinished_removals.select_open(snapshot.nodes.get, record, settings.nodes)
+        warnings += _describe_undone_removals(plan.kept - {snapshot.removed}, removals)
         warnings += _describe_abandoned_learners(settings, {**record.learners, **blocking})
-        warnings += _describe_unfinished_roles(snapshot, record, plan)
+        warnings += _describe_unfinished_roles(snapshot, record, plan, removals)
 
     try:
         if outdated := set(proxy_update.find_pending(cluster)) - {snapshot.removed}:
@@ -62,7 +61,7 @@ def add_pending_work(
         api_proxies=tuple(proxies),
         pending_checks=record.pending_checks if record else (),
         removals=removals,
-        warnings=tuple(unfinished_removals.correct_problems(removals, warnings)),
+        warnings=tuple(warnings),
     )
 
 
@@ -82,14 +81,13 @@ def _find_recorded_work(
 
 
 def _describe_undone_removals(
-    plan: Plan, removals: unfinished_removals.Removals
+    kept: Collection[str], removals: unfinished_removals.Removals
 ) -> Iterator[Problem]:
-    for node_plan in plan.only(removals).nodes:
-        removal = removals[node_plan.name]
-        is_replacement = removal.new == node_plan.name and not node_plan.is_deployed
-        if any(map(node_plan.has_step, ADDING_STEPS)) and not is_replacement:
+    for name, removal in removals.items():
+        is_replacement = removal.intent.new == name and removal.node_obj is None
+        if name in kept and not is_replacement:
             message = f"this run cancels its unfinished {removal.noun}, and keeps it in the cluster"
-            yield label_with_node("removal-undone", node_plan.name, message)
+            yield label_with_node("removal-undone", name, message)
 
 
 def _describe_abandoned_learners(settings: Settings, peer_urls: Mapping[str, str]) -> list[Problem]:
@@ -119,12 +117,12 @@ def _find_blocking_learners(
 
 
 def _describe_unfinished_roles(
-    snapshot: ClusterSnapshot, record: JournalRecord, plan: Plan
+    snapshot: ClusterSnapshot, record: JournalRecord, plan: Plan, leaving: Collection[str]
 ) -> list[Problem]:
     """Warn about half-added roles outside the plan, because deployments trust their labels."""
     warnings = []
     for name in sorted(record.role_additions.keys() - {node.name for node in plan.nodes}):
-        if record.role_additions[name].is_verified:
+        if record.role_additions[name].is_verified or name in leaving:
             continue
         if addition := record.get_role_addition(snapshot.nodes.get(name) or {}):
             message = Hint(

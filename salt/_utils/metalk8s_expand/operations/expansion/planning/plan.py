@@ -448,6 +448,11 @@ class Plan:
                 return candidate
         return slowest
 
+    @property
+    def kept(self) -> set[str]:
+        """The selected nodes that the run keeps in the cluster, whether or not it changes them."""
+        return {plan.name for plan in self.nodes if not plan.blocker}.union(self.unchanged)
+
     def without(self, names: Collection[str]) -> Plan:
         """Return a copy without the plans of these nodes."""
         remaining = tuple(plan for plan in self.nodes if plan.name not in names)

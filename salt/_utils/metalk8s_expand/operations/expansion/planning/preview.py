@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Collection
-from contextlib import suppress
 from dataclasses import replace
 from typing import cast
 
@@ -31,11 +30,11 @@ from metalk8s_expand.operations.preflight import cluster_checks
 from metalk8s_expand.operations.preflight import hosts as preflight_hosts
 from metalk8s_expand.operations.preflight.findings import PreflightResult
 from metalk8s_expand.platform.clock import Clock
-from metalk8s_expand.platform.errors import ExpandError, UnreachableError
+from metalk8s_expand.platform.errors import ExpandError
 from metalk8s_expand.platform.problems import Problem, serialize_details, serialize_texts
-from metalk8s_expand.runs import approvals, unfinished_removals
+from metalk8s_expand.runs import approvals
 from metalk8s_expand.runs.context import RunContext
-from metalk8s_expand.runs.journal.reader import read_removals
+from metalk8s_expand.runs.journal.reader import describe_removals
 from metalk8s_expand.runs.output.progress import Progress
 
 
@@ -69,7 +68,7 @@ def preview_expansion(
         warnings = list_warnings(cluster, snapshot, settings, plan)
         if save:
             # A report must not have this advice, because its run may have undone the removal.
-            warnings += [removal.problem for removal in plan.removals.values()]
+            warnings += describe_removals(cluster, plan.removals, clock.now())
         if not preflight:
             warnings += unverified_hosts.predict_rejections(
                 cluster.opts, settings, plan.hosts_to_check, is_declared=not request.overrides
@@ -105,16 +104,7 @@ def check_cluster(
 ) -> ExpandError | None:
     """Return why the cluster cannot take the requested nodes now, or None."""
     nodes = settings.select_nodes(request.selection.resolve(settings))
-    error = cluster_checks.check_cluster(cluster, snapshot, settings, nodes, earlier_jobs)
-    if error:
-        # The error may be the very reason why the journal cannot be read.
-        with suppress(UnreachableError):
-            removals = read_removals(cluster.kube, settings.nodes)
-            problems = [each for each in error.problems if isinstance(each, Problem)]
-            fields = [each for each in error.problems if not isinstance(each, Problem)]
-            error.problems = (*fields, *unfinished_removals.correct_problems(removals, problems))
-            error.hint = error.hint and unfinished_removals.correct_hint(removals, error.hint)
-    return error
+    return cluster_checks.check_cluster(cluster, snapshot, settings, nodes, earlier_jobs)
 
 
 def plan_request(
@@ -149,5 +139,4 @@ def list_warnings(
     cluster: ClusterContext, snapshot: ClusterSnapshot, settings: Settings, plan: Plan
 ) -> list[Problem]:
     warnings = find_warnings(cluster, snapshot, settings, plan)
-    warnings += describe_unresponsive_minions(cluster, snapshot, settings, plan)
-    return unfinished_removals.correct_problems(plan.removals, warnings)
+    return warnings + describe_unresponsive_minions(cluster, snapshot, settings, plan)
