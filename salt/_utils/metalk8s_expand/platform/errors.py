@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, ClassVar, TypedDict
+from typing import Any, ClassVar, Final, TypedDict
 
 from metalk8s_expand.platform.hints import (
     RUNNER_PREFIX,
@@ -164,9 +164,9 @@ class ExpandError(Exception):
     retcode: ClassVar[int] = 1
     # Identifies the error for programs, so that they need not match the message. Codes are part of
     # the public interface. Each class has a general one; pass a specific one where it is raised.
-    code: str = "internal-error"
+    code: ClassVar[str] = "internal-error"
     # Whether the same call may succeed later, without any action by the operator.
-    retry: bool = False
+    retry: ClassVar[bool] = False
 
     def __init__(
         self,
@@ -182,20 +182,23 @@ class ExpandError(Exception):
         cause: str | None = None,
     ) -> None:
         # The message together with the commands in it.
-        self.headline = Hint(message).transform(lambda text: sanitize(text, MAX_MESSAGE_LENGTH))
-        self.message = self.headline.text
+        self.headline: Final = Hint(message).transform(
+            lambda text: sanitize(text, MAX_MESSAGE_LENGTH)
+        )
+        self.message: Final = self.headline.text
         super().__init__(self.message)
-        self.node = None if node is None else escape_control_chars(node)
-        self.hint = None if hint is None else Hint(hint).transform(escape_control_chars)
-        self.log = None if log is None else Hint(log)
-        self.problems = tuple(_sanitize_problem(problem) for problem in problems)
-        self.job = job
+        self.node: Final = None if node is None else escape_control_chars(node)
+        self.hint: Final = None if hint is None else Hint(hint).transform(escape_control_chars)
+        self.log: Final = None if log is None else Hint(log)
+        self.problems: Final = tuple(_sanitize_problem(problem) for problem in problems)
+        self.job: Final = job
         # The reason in machine-readable form, such as why a connection failed.
-        self.cause = cause
+        self.cause: Final = cause
+        # Subclasses override these, which Final forbids. ClassVar also rejects later assignments.
         if code is not None:
-            self.code = code
+            self.code = code  # type: ignore[misc]
         if retry is not None:
-            self.retry = retry
+            self.retry = retry  # type: ignore[misc]
 
     def __str__(self) -> str:
         return self._format(self.node, self.job, self.log)
