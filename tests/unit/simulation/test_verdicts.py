@@ -63,6 +63,17 @@ def test_host_of_another_master_is_no_replacement(cluster, options, has_kubelet)
     assert cluster.events == []
 
 
+def test_returned_host_is_alive_without_its_kubelet(cluster):
+    machine = cluster.machine("w-1")
+    cluster.power_off("w-1")
+    assert cluster.remove("w-1", force=True)["ok"]
+    machine.boot()
+    machine.stopped.add(KUBELET)
+    cluster.keys.receive(machine)
+    problems = cluster.run("health")["error"]["problem_details"]
+    assert "removed-host-returned" in [each["code"] for each in problems]
+
+
 @pytest.mark.parametrize(
     "command",
     [

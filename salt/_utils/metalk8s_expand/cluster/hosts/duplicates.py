@@ -13,14 +13,15 @@ from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.cluster.hosts import abandoned_hosts
+from metalk8s_expand.cluster.hosts import abandoned_hosts, node_ports
+from metalk8s_expand.cluster.hosts.observation import HostObservation
+from metalk8s_expand.cluster.hosts.verdict import ExpectedHost, judge_host
 from metalk8s_expand.cluster.nodes import manifest
 from metalk8s_expand.cluster.nodes.node_addresses import get_internal_ip, list_internal_ips
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.errors import ConflictError
 from metalk8s_expand.platform.hints import Command, Hint, Text, build_command, join_hints
-from metalk8s_expand.platform.kubernetes import readiness
 from metalk8s_expand.platform.kubernetes.metadata import get_name
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.parsing import addresses as ip
@@ -244,22 +245,25 @@ def _list_suspects(
 def _find_running(
     cluster: ClusterContext, suspects: Mapping[str, Iterable[str]]
 ) -> set[tuple[str, str]]:
-    """Return the name and address of each suspect that runs a kubelet.
+    """Return the name and address of each suspect that shows a sign of life.
 
     A denied key alone proves nothing: it stays on the master after its host is shut down.
     """
-    probed = {address: address for addresses in suspects.values() for address in addresses}
-    if not probed:
+    if not any(suspects.values()):
         return set()
-    unreachable = readiness.find_unreachable_kubelets(probed)
-    reachable = probed.keys() - unreachable.keys()
-    nodes = cluster.kube.nodes() if reachable else []
+    ports = node_ports.probe({address for addresses in suspects.values() for address in addresses})
+    alive = [
+        (name, address)
+        for name, addresses in suspects.items()
+        for address in addresses
+        if judge_host(ExpectedHost(name), HostObservation(addresses=[address], ports=ports)).signs
+    ]
+    nodes = cluster.kube.nodes() if alive else []
     # The address may have gone to the replacement, or to another node.
     owners = {get_internal_ip(node_obj): get_name(node_obj) for node_obj in nodes}
     return {
         (name, address)
-        for name, addresses in suspects.items()
-        for address in reachable.intersection(addresses)
+        for name, address in alive
         if owners.get(address, name) == name and address not in _list_own_addresses(cluster, name)
     }
 

@@ -12,11 +12,10 @@ from dataclasses import replace
 
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
-from metalk8s_expand.cluster.hosts import abandoned_hosts, duplicates
+from metalk8s_expand.cluster.hosts import abandoned_hosts, duplicates, node_ports
 from metalk8s_expand.cluster.hosts.observation import HostInventory, HostObservation
 from metalk8s_expand.cluster.hosts.verdict import (
     INSTALLED,
-    NODE_PORTS,
     Identity,
     Verdict,
     identify,
@@ -29,16 +28,12 @@ from metalk8s_expand.operations.removal import host_reset
 from metalk8s_expand.operations.removal.kubelet_monitor import KubeletMonitor
 from metalk8s_expand.operations.removal.planning.contacts import build_contact_at
 from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
-from metalk8s_expand.platform import tcp
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.kubernetes.metadata import get_name
 from metalk8s_expand.platform.kubernetes.types import NodeObject
-from metalk8s_expand.platform.parsing.addresses import parse_address
 from metalk8s_expand.platform.salt.minions import PING
 from metalk8s_expand.runs.scheduler import run_tasks
 
-# Linux repeats a lost SYN after one second.
-CONNECT_TIMEOUT_S = 1.2
 # For a node whose Lease is being watched anyway, or that only its minion can show to be running.
 MINION_TIMEOUT_S = 15.0
 # Any other wait delays the removal.
@@ -85,9 +80,7 @@ def recheck(cluster: ClusterContext, inventories: Sequence[NodeInventory]) -> di
     """Judge nodes that count as down again, by their minions and ports. This takes up to 3 s."""
     accepted = [each.name for each in inventories if cluster.keys().is_accepted(each.name)]
     returns = cluster.minions().collect_all_returns(accepted, PING, SHORT_MINION_TIMEOUT_S)
-    addresses = [address for each in inventories for address in each.verdict.addresses]
-    endpoints = [(address, port) for address in addresses for port in NODE_PORTS.values()]
-    ports = tcp.try_connections(endpoints, CONNECT_TIMEOUT_S)
+    ports = node_ports.probe(address for each in inventories for address in each.verdict.addresses)
 
     def judge(inventory: NodeInventory) -> Verdict:
         # A ping does not say where it was answered.
@@ -115,16 +108,9 @@ def _select_addresses(
     # Kubernetes releases the Pods of such a node whatever the removal does.
     if inventory.node is None or manifest.is_tainted_by_operator(inventory.node):
         return []
-    free = [address for address in addresses if owners.get(address, set()) <= {inventory.name}]
-    return list(filter(_is_remote_address, dict.fromkeys(free)))
-
-
-def _is_remote_address(text: str) -> bool:
-    """A Node can report any string, including an address that leads to the master itself."""
-    address = parse_address(text)
-    if address is None or "%" in text:
-        return False
-    return not (address.is_loopback or address.is_link_local or address.is_unspecified)
+    return [
+        each for each in dict.fromkeys(addresses) if owners.get(each, set()) <= {inventory.name}
+    ]
 
 
 def _query_minions(
@@ -168,22 +154,23 @@ def _search_addresses(
     """Try all addresses at once, and only log in where sshd listens, to avoid its timeout."""
     owners = _index_working_nodes(nodes)
     current, former = {}, {}
-    endpoints = []
+    unexplored: list[str] = []
+    ssh_endpoints = []
     for each in inventories:
         own = each.recorded_addresses
         current[each.name] = _select_addresses(each, own, owners)
         abandoned = [host.address for host in abandoned_hosts.read(cluster, each.name)]
         abandoned = [address for address in abandoned if address not in own]
         former[each.name] = _list_unexplored(each, _select_addresses(each, abandoned, owners))
+        addresses = _list_unexplored(each, current[each.name])
+        unexplored += addresses
         ssh_port = _get_ssh_port(settings, each)
-        endpoints += [(address, ssh_port) for address in former[each.name]]
-        for address in _list_unexplored(each, current[each.name]):
-            endpoints += [(address, port) for port in (ssh_port, *NODE_PORTS.values())]
-    ports = tcp.try_connections(endpoints, CONNECT_TIMEOUT_S)
+        ssh_endpoints += [(address, ssh_port) for address in (*former[each.name], *addresses)]
+    ports = node_ports.probe(unexplored, ssh_endpoints)
 
     def log_in(inventory: NodeInventory, addresses: Sequence[str]) -> dict[str, HostInventory]:
         port = _get_ssh_port(settings, inventory)
-        listening = [address for address in addresses if ports[address, port] == 0]
+        listening = [address for address in addresses if ports.get((address, port)) == 0]
         return {each: _inspect_at(cluster, settings, inventory, each) for each in listening}
 
     def search(inventory: NodeInventory) -> NodeInventory:
