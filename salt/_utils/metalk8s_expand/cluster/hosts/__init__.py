@@ -5,6 +5,8 @@ own SSH calls. Trust goes both ways: ``minion_key`` verifies a minion's key over
 ``vouched_keys`` verifies an SSH host key through the minion.
 
 A host may have no Node. ``prepared_hosts``, ``undeclared_nodes`` and ``abandoned_hosts`` therefore
-keep records about such hosts in ``store``. ``duplicates`` uses the last of these
-to recognize a host that has come back.
+keep records about such hosts in ``store``. ``duplicates`` uses the last of these to recognize a
+host that has come back.
+
+``verdict`` decides from an ``observation`` which node a machine is, and whether a node is alive.
 """

@@ -72,9 +72,8 @@ def describe_unresponsive_minions(
     advice = _list_hints(settings, others, snapshot.nodes.values()) if others else []
     if prepared:
         advice.append(_advise_on_prepared_hosts(list(prepared)[:MAX_MINIONS_PER_HINT]))
-    hints = join_hints(advice)
     names = format_first_names(unresponsive)
-    return [to_problem(Hint(f"these minions do not respond, {impact}: {names}; ", hints))]
+    return [to_problem(join_hints([f"these minions do not respond, {impact}: {names}", *advice]))]
 
 
 def _advise_on_prepared_hosts(names: Sequence[str]) -> Hint:

@@ -3,5 +3,5 @@
 Start at ``planner``. First ``discovery`` collects an ``inventory`` of each node, with the help of
 ``contacts``, ``liveness`` and ``storage``. From the inventories, ``builder`` derives the ``order``
 of the nodes, their ``blockers``, and a ``node_plan`` for each. Together these make up the ``plan``.
-``schema`` is its JSON form, which ``render`` prints.
+``schema`` is its JSON form, which ``render`` prints. ``host_advice`` words the verdict on a host.
 """
