@@ -248,8 +248,12 @@ class Learner:
         return Hint(f"its etcd learner {member.display_name} was removed: ", cause)
 
     def _try_to_add(self) -> bool | Pending:
+        def ensure_can_add() -> None:
+            self._run.ensure_alone()
+            self._run.lock.check()
+
         try:
-            return try_add(self._etcd, self._name, self._peer_url, self._run.lock.check)
+            return try_add(self._etcd, self._name, self._peer_url, ensure_can_add)
         except UnreachableError as error:
             return Pending((to_problem(error.summary),))
 

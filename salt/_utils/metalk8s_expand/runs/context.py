@@ -22,6 +22,7 @@ from metalk8s_expand.platform.signals import SignalFlag
 from metalk8s_expand.runs.journal.writer import JournalWriter
 from metalk8s_expand.runs.locking.lock import Lock
 from metalk8s_expand.runs.output.progress import Progress
+from metalk8s_expand.runs.steps import StepName
 
 log = logging.getLogger(__name__)
 # How long a blocking call keeps the lock alive.
@@ -54,18 +55,22 @@ class RunContext:
     # Whether the run had to wait before it started, such as for the lock. If so, anything that was
     # read before the wait may be stale.
     waited: bool = False
+    # Raises LockedError if an operation that does not take our lock, such as an upgrade, has begun.
+    ensure_alone: Callable[[], None] = lambda: None
 
     def ensure_step_can_start(self, step: str) -> None:
-        """Raise LockLostError if the lock is lost, or StoppedError if a stop was requested."""
-        self.ensure_can_continue(f"the step {step}")
+        """Like ``ensure_can_continue``, but a verification need not be alone."""
+        self.ensure_can_continue(f"the step {step}", is_change=step != StepName.VERIFY)
 
-    def ensure_can_continue(self, next_action: str) -> None:
-        """Raise LockLostError if the lock is lost, or StoppedError if a stop was requested.
+    def ensure_can_continue(self, next_action: str, is_change: bool = True) -> None:
+        """Raise an error if the lock is lost, a stop was requested, or the run is not alone.
 
         ``next_action`` names what the run was about to do, for the message of the StoppedError.
         """
         self.lock.check()
         self.ensure_not_stopped(f"before {next_action}")
+        if is_change:
+            self.ensure_alone()
 
     def ensure_not_stopped(self, when: str = "between two steps") -> None:
         """Renew the lock if that is due, and raise StoppedError if a stop was requested."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 
 from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.deployments.metalk8s import releases
@@ -15,6 +15,7 @@ from metalk8s_expand.platform.kubernetes.metadata import get_annotations, get_na
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.salt import running_jobs
 from metalk8s_expand.platform.salt.running_jobs import RunnerProcess
+from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.locking import holder, rules
 
 log = logging.getLogger(__name__)
@@ -31,6 +32,9 @@ ACTIVE_RUN_CODE = "run-active"
 UNKNOWN_SLS_DESCRIPTION = (
     "an orchestration, started through Salt's API, as by MetalK8s's user interface,"
 )
+
+# Without job titles, the process of one of our jobs is not recognized while it exits.
+EXIT_GRACE_S = 1.0
 
 DEFAULT_CONSEQUENCE = "nothing was started"
 # Before Salt 3008, no runner lists orchestrations. jobs.active shows their jobs on the minions.
@@ -51,7 +55,11 @@ def list_operations(cluster: ClusterContext, ignored_jobs: Collection[str] = ())
     active_run = None
     for runner in running_jobs.list_runners(cluster.opts):
         operation = _identify_operation(runner)
-        if operation is None or any(runner.runs_job(job) for job in ignored_jobs):
+        if (
+            operation is None
+            or runner.job in ignored_jobs
+            or any(map(runner.runs_job, ignored_jobs))
+        ):
             continue
         if runner.is_ours and (active_run := active_run or _describe_active_run(cluster)):
             continue
@@ -79,6 +87,22 @@ def ensure_none_running(
     "another operation runs on this cluster, so ...".
     """
     raise_if_error(build_error(list_operations(cluster, ignored_jobs), consequence))
+
+
+def watch(run: RunContext) -> Callable[[], None]:
+    """Return ``ensure_none_running`` for a run that has orchestrations of its own.
+
+    Once it has raised, it always does, because an upgrade pauses between its orchestrations.
+    """
+    found: list[Problem] = []
+
+    def ensure_alone() -> None:
+        if not found and list_operations(run.cluster, run.journal.known_jobs):
+            run.clock.sleep(EXIT_GRACE_S)
+            found.extend(list_operations(run.cluster, run.journal.known_jobs))
+        raise_if_error(build_error(found, "the run has stopped"))
+
+    return ensure_alone
 
 
 def build_error(

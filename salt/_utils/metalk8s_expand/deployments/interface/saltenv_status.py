@@ -16,6 +16,8 @@ class Adjustment(StrEnum):
     COREDNS = "coredns"
     # A new etcd member joins as a learner.
     ETCD_LEARNER = "etcd_learner"
+    # A node is uncordoned only once it is verified.
+    UNCORDON = "uncordon"
 
 
 class AdjustmentState(StrEnum):

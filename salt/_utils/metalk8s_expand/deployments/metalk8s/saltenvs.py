@@ -55,6 +55,9 @@ def _classify_adjustments(inspection: Inspection) -> dict[Adjustment, Adjustment
         Adjustment.ETCD_LEARNER: _classify(
             is_adjusted=inspection.accepts_learner, disrupts=not inspection.accepts_learner
         ),
+        Adjustment.UNCORDON: _classify(
+            is_adjusted=bool(inspection.skipped_uncordon), disrupts=inspection.uncordons
+        ),
     }
 
 

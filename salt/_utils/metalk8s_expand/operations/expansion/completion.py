@@ -22,11 +22,11 @@ from metalk8s_expand.operations.expansion.installers import group_by_installer
 from metalk8s_expand.operations.expansion.operation import Expansion
 from metalk8s_expand.operations.expansion.planning.plan import Plan
 from metalk8s_expand.operations.expansion.scheduling.scheduler import skip_if_stopped
+from metalk8s_expand.operations.expansion.verify.final_checks import fail_lost_nodes
 from metalk8s_expand.operations.expansion.verify.recovery import wait_for_recovery
 from metalk8s_expand.platform.clock import run_task
 from metalk8s_expand.platform.errors import DeployError
 from metalk8s_expand.platform.problems import Problem, label_with_node
-from metalk8s_expand.runs.operation import build_node_error
 from metalk8s_expand.runs.plans import RESTART_PROXIES, UPDATE_PROXIES
 from metalk8s_expand.runs.reports.phases import PhaseName
 from metalk8s_expand.runs.reports.schema import FollowUpData
@@ -73,8 +73,10 @@ def finish_run(
                 raise
         with expansion.require("the final check of the cluster", is_check=True):
             expansion.problems += check_cluster()
-        with expansion.require("the check for deleted Nodes", is_check=True):
-            expansion.fail_deleted_nodes(plan)
+        with expansion.require("the final check of the nodes", is_check=True):
+            fail_lost_nodes(expansion, plan)
+        with expansion.require("the check for other operations"):
+            expansion.run.ensure_alone()
 
 
 def _build_proxy_scope(expansion: Expansion, plan: Plan) -> ProxyScope:
@@ -105,7 +107,7 @@ def _fail_unverified_nodes(expansion: Expansion, plan: Plan) -> None:
             hint=node_plan.hint,
             log=verification.LOG_LOCATION,
         )
-        expansion.errors[name] = build_node_error(name, error)
+        expansion.errors[name] = error
 
 
 def clean_up_learners(expansion: Expansion) -> None:

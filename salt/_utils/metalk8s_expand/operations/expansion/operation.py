@@ -9,6 +9,7 @@ from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.nodes import termination
 from metalk8s_expand.cluster.nodes.heartbeats import HeartbeatWatch, watch_heartbeats
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.deployments.cluster_wide import running_operations
 from metalk8s_expand.deployments.health import pod_subnets
 from metalk8s_expand.operations.expansion.deferred.work import DeferredWorkRunner
 from metalk8s_expand.operations.expansion.host_watch import HostWatch
@@ -19,12 +20,10 @@ from metalk8s_expand.operations.pod_test.image import PodTestImages
 from metalk8s_expand.operations.pod_test.runner import PodTest
 from metalk8s_expand.operations.preflight.checks.facts import HostFacts
 from metalk8s_expand.operations.preflight.findings import PreflightResult
-from metalk8s_expand.platform.errors import ConflictError, DeployError, ExpandError, PreflightError
-from metalk8s_expand.platform.hints import Hint
-from metalk8s_expand.platform.kubernetes.metadata import get_name
+from metalk8s_expand.platform.errors import DeployError, ExpandError, PreflightError
 from metalk8s_expand.platform.salt.states.orchestrations import Orchestrations
 from metalk8s_expand.runs.context import RunContext
-from metalk8s_expand.runs.operation import Operation, build_node_error
+from metalk8s_expand.runs.operation import Operation
 from metalk8s_expand.runs.output.events import StepState
 from metalk8s_expand.runs.reports.phases import PhaseLog
 from metalk8s_expand.runs.reports.report import NodeReport, StepResult
@@ -61,6 +60,8 @@ class Expansion(Operation):
     salt_leftovers: set[str] = field(default_factory=set)
     # Nodes that have to be left cordoned if they fail, because their verification has not ended.
     unverified: set[str] = field(default_factory=set)
+    # Nodes that keep an operator's cordon.
+    cordoned: set[str | None] = field(default_factory=set)
     # Nodes whose last step has succeeded.
     finished: set[str] = field(default_factory=set)
     # The plans that have been passed to the scheduler so far.
@@ -84,7 +85,7 @@ class Expansion(Operation):
         They count as created by this run, so that it can delete them if their deployment fails.
         """
         return cls(
-            run,
+            replace(run, ensure_alone=running_operations.watch(run)),
             settings,
             orchestrations=run.cluster.orchestrations(declared=len(settings.nodes)),
             heartbeats=watch_heartbeats(run.cluster.kube),
@@ -135,28 +136,6 @@ class Expansion(Operation):
             replace(self.build_node_report(name), planned_steps=planned_steps.get(name, ()))
             for name in dict.fromkeys([*planned_steps, *self.errors])
         ]
-
-    def fail_deleted_nodes(self, plan: Plan) -> None:
-        """Record an error for each successful node whose Node was deleted after its last step."""
-        unsuccessful = self.errors.keys() | self.skipped.keys()
-        nodes = [node_plan.node for node_plan in plan.without(unsuccessful).nodes]
-        if not nodes:
-            return
-        node_objects = {get_name(node_obj): node_obj for node_obj in self.run.cluster.kube.nodes()}
-        for node in nodes:
-            node_obj = node_objects.get(node.name)
-            if node_obj is None:
-                error = ConflictError(
-                    "cannot add the node: its Node was deleted during the run",
-                    code="node-deleted",
-                    hint=Hint("to add it again: ", node.command()),
-                )
-            elif termination.is_terminating(node_obj):
-                error = termination.build_error(node_obj, "add", node)
-            else:
-                continue
-            self.errors[node.name] = build_node_error(node.name, error)
-            self.run.journal.node_finished(node.name, error.message)
 
     def record_host_checks(self, plan: Plan, hosts: PreflightResult) -> None:
         """Add each host's SSH and preflight results to the report, and send them as Salt events.

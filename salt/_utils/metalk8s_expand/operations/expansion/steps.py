@@ -176,6 +176,7 @@ def deploy_node(expansion: Expansion, node: NodeSpec) -> Task[None]:
         expansion.run, node, StepName.DEPLOY, node_plan.traits
     )
     yield from expansion.hosts.ensure_only_host(node, StepName.DEPLOY, is_prepared)
+    expansion.run.ensure_alone()
     _set_up_salt_ssh(expansion, node)
     if overrides := adjustments.build_overrides(is_prepared):
         options[OVERRIDES_KEY] = overrides
@@ -257,6 +258,7 @@ def _set_up_etcd_member(expansion: Expansion, node: NodeSpec, etcd_join: EtcdJoi
     if learner.find_member() is not None:
         return
     yield from learner.wait_until_safe_to_add()
+    run.ensure_alone()
     installer.clear_stale_etcd(run, expansion.settings, node, facts.get("leftovers"))
     if etcd_join == EtcdJoin.LEARNER:
         yield from learner.add()

@@ -13,7 +13,6 @@ from functools import partial
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.cluster.snapshot import read_snapshot
-from metalk8s_expand.deployments.cluster_wide import running_operations
 from metalk8s_expand.deployments.health.verification import COREDNS
 from metalk8s_expand.operations.expansion.completion import (
     clean_up_learners,
@@ -53,7 +52,6 @@ from metalk8s_expand.platform.problems import (
 from metalk8s_expand.platform.salt import job_cache
 from metalk8s_expand.runs import approvals, orphaned_jobs
 from metalk8s_expand.runs.context import RunContext
-from metalk8s_expand.runs.operation import build_node_error
 from metalk8s_expand.runs.output.events import StepState
 from metalk8s_expand.runs.reports.phases import PhaseName
 from metalk8s_expand.runs.reports.schema import UNCHANGED_CODE, ClusterStateData, FollowUpData
@@ -143,7 +141,8 @@ def execute_expansion(planned: PlannedExpansion) -> OperationResult:
         # now, because the master's job cache expires after a day.
         run.journal.clear_unfinished(name)
     changing = select_nodes_to_change(expansion, planned.usable)
-    ensure_no_other_operation(run, changing)
+    # MetalK8s's UI does not take our lock, and checking many hosts takes minutes.
+    run.ensure_alone()
     expansion.leftover_learners = {
         name: url for name, url in plan.learners.items() if name not in run.busy
     }
@@ -217,6 +216,7 @@ def record_plan_notes(expansion: Expansion, plan: Plan, warnings: Sequence[Probl
         label_with_node(UNCHANGED_CODE, name, "nothing to change") for name in plan.unchanged
     ]
     expansion.notes += warnings
+    expansion.cordoned = {each.node for each in warnings if each.code == "node-cordoned"}
     for warning in plan.warnings:
         expansion.run.progress("", "warning", warning)
 
@@ -332,20 +332,8 @@ def select_nodes_to_change(expansion: Expansion, plan: Plan) -> Plan:
                 "fix this, then check the plan: ", plan.build_preview_command(node_plan.name)
             ),
         )
-        expansion.errors[node_plan.name] = build_node_error(node_plan.name, error)
+        expansion.errors[node_plan.name] = error
     return plan.only([node_plan.name for node_plan in plan.nodes if node_plan.changes_node])
-
-
-def ensure_no_other_operation(run: RunContext, plan: Plan) -> None:
-    """Raise LockedError if the plan deploys nodes while another cluster operation is running.
-
-    The cluster was checked for that when planning began, but an operation may have started since:
-    MetalK8s's UI does not take this tool's lock, and checking many hosts takes minutes.
-    """
-    if plan.deploying:
-        running_operations.ensure_none_running(
-            run.cluster, run.earlier_jobs, "no node was deployed"
-        )
 
 
 def take_snapshot_if_needed(expansion: Expansion, plan: Plan) -> None:

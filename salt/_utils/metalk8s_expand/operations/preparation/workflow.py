@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.cluster.snapshot import read_snapshot
-from metalk8s_expand.deployments.cluster_wide import running_operations
 from metalk8s_expand.operations.expansion import workflow
 from metalk8s_expand.operations.expansion.operation import Expansion
 from metalk8s_expand.operations.expansion.options import ExpandOptions
@@ -17,8 +18,11 @@ from metalk8s_expand.operations.preflight.cluster_checks import check_cluster
 from metalk8s_expand.operations.preparation import planner
 from metalk8s_expand.operations.preparation.options import PrepareOptions
 from metalk8s_expand.platform.clock import Task
-from metalk8s_expand.platform.errors import raise_if_error
+from metalk8s_expand.platform.errors import DeployError, raise_if_error
+from metalk8s_expand.platform.hints import Hint
+from metalk8s_expand.platform.problems import to_problem
 from metalk8s_expand.platform.salt import job_cache
+from metalk8s_expand.platform.salt.minions import find_unreachable_minions
 from metalk8s_expand.runs import approvals
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.reports.phases import PhaseName
@@ -52,22 +56,38 @@ def prepare_hosts(
     changing = workflow.select_nodes_to_change(expansion, usable)
     if changing.nodes:
         _prepare_all(expansion, changing)
+        with expansion.require("the final check of the hosts", is_check=True):
+            _fail_lost_hosts(expansion, sorted(expansion.prepared.union(plan.prepared)))
 
     report = expansion.build_report(expansion.build_node_reports(plan), bool(run.stop_requested()))
     details: ReportDetails = {
         "unchanged_nodes": list(plan.unchanged),
-        "prepared": sorted(expansion.prepared.union(plan.prepared)),
+        "prepared": sorted(expansion.prepared.union(plan.prepared) - expansion.errors.keys()),
     }
     return OperationResult(
         report, plan.is_empty, expansion.phases.as_list(), details, cluster_before
     )
 
 
+def _fail_lost_hosts(expansion: Expansion, names: Sequence[str]) -> None:
+    """Record an error for each prepared host whose minion was lost while others were prepared."""
+    run = expansion.run
+    with run.keep_alive():
+        reasons = find_unreachable_minions(run.cluster.minions(), names)
+    for name, reason in reasons.items():
+        expansion.errors[name] = DeployError(
+            "the host was prepared, but its minion is unreachable now",
+            code="node-unhealthy",
+            problems=[to_problem(reason)],
+            hint=Hint("start the host and its minion, and then run: ", run.build_command()),
+        )
+
+
 def _prepare_all(expansion: Expansion, plan: Plan) -> None:
     run = expansion.run
     job_cache.ensure_space(run.cluster.opts)
     # An upgrade may have started while the hosts were checked.
-    running_operations.ensure_none_running(run.cluster, run.earlier_jobs)
+    run.ensure_alone()
     with expansion.phases.measure(PhaseName.SALT_SSH):
         workflow.create_salt_ssh_files(run, plan)
     run.progress.set_node_count(len(plan.nodes))

@@ -61,6 +61,7 @@ ADJUSTMENT_LABELS = {
     Adjustment.CONTROLLER_MANAGER: "skip the controller manager kill",
     Adjustment.COREDNS: "restart CoreDNS only once",
     Adjustment.ETCD_LEARNER: "add etcd members as learners",
+    Adjustment.UNCORDON: "uncordon only after the verification",
 }
 # UNAVAILABLE comes last, because its reason follows.
 ADJUSTMENT_VERBS = {

@@ -13,7 +13,7 @@ from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.platform.clock import Clock, Pending, Wait, poll_until
 from metalk8s_expand.platform.console.formatting import format_count
 from metalk8s_expand.platform.errors import DeadlineError, UnreachableError
-from metalk8s_expand.platform.hints import build_command
+from metalk8s_expand.platform.hints import RUNNER_PREFIX
 from metalk8s_expand.platform.kubernetes.client import Kube, LeaseClient
 from metalk8s_expand.platform.problems import MessageList, Problem, label_with_node
 from metalk8s_expand.runs.journal import record as journal_record
@@ -177,7 +177,7 @@ def follow_run(
         printed_count = latest.line_count
         if latest.ended is None:
             return Pending(())
-        report_command = f"{build_command('report').text} {first.run}"
+        report_command = f"{RUNNER_PREFIX}report {first.run}"
         return f"{first.description} has {latest.outcome}. Its report: {report_command}"
 
     # There is no timeout, because a run may take hours. A dead run is detected through its Lease.

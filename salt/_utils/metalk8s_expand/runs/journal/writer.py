@@ -79,6 +79,8 @@ class JournalWriter:
                 len(previous.nodes),
                 len(previous.unfinished),
             )
+        # The Salt jobs of this run, and those that earlier runs may have left running.
+        self.known_jobs = set(previous.jobs if previous else ())
         # The current record, including changes that have not been written yet.
         self.record = record.build_next_record(previous, new)
 
@@ -138,12 +140,12 @@ class JournalWriter:
 
     def job_started(self, node: str, job: str) -> None:
         """Record the Salt job of a node's current step before starting the job."""
+        self.known_jobs.add(job)
         step = self.record.nodes[node]
         self._set_step(node, replace(step, job=job))
         if step.step == StepName.DEPLOY:
             self._set_unfinished(node, job)
-            if node in self.record.redeploying:
-                self.record_redeploying({**self.record.redeploying, node: True})
+            self.mark_redeployed(node, True)
         self.save()
 
     def node_created(self, node: str) -> None:
@@ -181,6 +183,11 @@ class JournalWriter:
     def record_redeploying(self, has_started: Mapping[str, bool]) -> None:
         """Record the nodes of the open request with ``redeploy=True``, or none once it is done."""
         self.record = replace(self.record, redeploying=has_started)
+
+    def mark_redeployed(self, node: str, is_redeployed: bool) -> None:
+        """Record whether that request may skip a node once the node's deployment has succeeded."""
+        if node in self.record.redeploying:
+            self.record_redeploying({**self.record.redeploying, node: is_redeployed})
 
     def record_joining(self, node: str) -> None:
         """Record that the deployment that is about to start adds the node to the cluster."""

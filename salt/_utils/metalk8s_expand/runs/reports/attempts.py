@@ -103,7 +103,7 @@ class Attempt:
             _delete(old)
         try:
             last_run = next(reversed(cache.index_reports(self.opts)), "")
-            path = cache.locate_directory(self.opts) / f"attempt-{self.run_id}-{last_run}.json"
+            path = cache.ensure_directory(self.opts) / f"attempt-{self.run_id}-{last_run}.json"
             # Even on a full disk, an empty file shows that the last run is not the latest.
             path.touch(mode=0o600)
             replace_file(

@@ -22,11 +22,13 @@ from tests.simulation.cluster import VERSION, Cluster
 from tests.timing import GENEROUS_S
 
 SALTENV = f"metalk8s-{VERSION}"
-ADJUSTED = Inspection(skipped=("kill",), deferred=("restart",), accepts_learner=True)
+ADJUSTED = Inspection(
+    skipped=("kill",), deferred=("restart",), skipped_uncordon=("uncordon",), accepts_learner=True
+)
 
 
 def all_are(state):
-    return dict.fromkeys(("controller_manager", "coredns", "etcd_learner"), state)
+    return dict.fromkeys(("controller_manager", "coredns", "etcd_learner", "uncordon"), state)
 
 
 @pytest.fixture

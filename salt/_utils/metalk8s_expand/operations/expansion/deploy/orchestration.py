@@ -102,6 +102,7 @@ def _run_on_same_boot(
     while True:
         ensure_not_terminating(expansion, node, step)
         options = build_options()
+        run.ensure_alone()
         started_at = run.clock.now()
         job = _start_job(expansion, node, step, sls, options, no_ops)
         result = yield from _wait_for_result(expansion, node, step, sls, deadline)

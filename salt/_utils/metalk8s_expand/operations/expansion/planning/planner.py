@@ -31,11 +31,7 @@ from metalk8s_expand.operations.expansion.planning.node_diagnosis import (
 from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan
 from metalk8s_expand.operations.expansion.planning.repair_rules import LastDeployment
 from metalk8s_expand.operations.expansion.roles.planning import RolePlanner
-from metalk8s_expand.operations.expansion.step_reasons import (
-    DeclaredNode,
-    NodeDiagnosis,
-    reason_to_uncordon,
-)
+from metalk8s_expand.operations.expansion.step_reasons import NodeDiagnosis
 from metalk8s_expand.operations.preflight import cluster_checks
 from metalk8s_expand.operations.registration import node_registration
 from metalk8s_expand.operations.registration.blockers import find_unlabeled_member
@@ -108,7 +104,7 @@ def compute_plan(
         conditions[node.name] = role_planner.add_role_change(node, conditions[node.name])
     redeployed = []
     if redeploy:
-        redeployed = _list_redeployed(snapshot, journal, selected, conditions, last_deployments)
+        redeployed = _list_redeployed(journal, selected, conditions, last_deployments)
         for name in conditions.keys() - redeployed:
             conditions[name] = replace(conditions[name], redeploy=True)
 
@@ -197,13 +193,12 @@ def _find_blockers(
 
 
 def _list_redeployed(
-    snapshot: ClusterSnapshot,
     journal: JournalRecord | None,
     selected: Iterable[NodeSpec],
     conditions: Mapping[str, NodeDiagnosis],
     last_deployments: Mapping[str, LastDeployment],
 ) -> list[str]:
-    """Return the nodes that an unfinished run of the same request has put back in service."""
+    """Return the nodes that an unfinished run of the same request has deployed successfully."""
     if journal is None or journal.redeploying.keys() != {node.name for node in selected}:
         return []
     return [
@@ -211,7 +206,6 @@ def _list_redeployed(
         for name, condition in conditions.items()
         if journal.redeploying[name] and not condition.problems and not condition.role_change.added
         if name not in last_deployments or last_deployments[name].succeeded
-        if not reason_to_uncordon(DeclaredNode(snapshot.nodes[name], 0, None))
     ]
 
 

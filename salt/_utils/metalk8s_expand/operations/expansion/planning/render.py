@@ -150,7 +150,10 @@ def render_confirmation(plan: PreviewData, verbose: bool = False) -> list[Block]
         blocks += _render_order(plan)
         blocks += _render_step_names(nodes)
     blocks += render_proxy_reloads(plan)
-    blocks += render_adjustments(nodes, plan.get("pending_work") or {}, verbose)
+    cordoned = {
+        each["node"] for each in plan.get("warning_details", ()) if each["code"] == "node-cordoned"
+    }
+    blocks += render_adjustments(nodes, plan.get("pending_work") or {}, cordoned, verbose)
     if checks := plan.get("pending_checks"):
         title = Segment("To check again: ", "title")
         blocks.append(build_text_block(title, format_names(checks), joined=True))

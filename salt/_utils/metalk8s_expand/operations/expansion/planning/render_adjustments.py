@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from dataclasses import replace
 
 from metalk8s_expand.deployments.interface.traits import (
@@ -31,18 +31,24 @@ DEFERRED_WORK_DESCRIPTIONS = {
 
 
 def render_adjustments(
-    nodes: Sequence[NodePlanData], deferred_work: Mapping[str, Sequence[str]], verbose: bool
+    nodes: Sequence[NodePlanData],
+    deferred_work: Mapping[str, Sequence[str]],
+    cordoned: Container[object],
+    verbose: bool,
 ) -> list[Block]:
     """Render two plan sections: changes to MetalK8s's deployment, and work left by earlier runs.
 
     Each line names the nodes that it affects. ``deferred_work`` has node names by kind of work,
-    such as a restart of CoreDNS. An empty section is omitted.
+    such as a restart of CoreDNS. The ``cordoned`` nodes keep an operator's cordon. An empty
+    section is omitted.
     """
     nodes_by_adjustment: dict[str, list[str]] = {}
     for node in nodes:
         # Plans from release 0.1.0 do not have this key.
         if adjustments := node.get("adjustments"):
-            for description in _describe_adjustments(adjustments, verbose):
+            for description in _describe_adjustments(
+                adjustments, node["node"] in cordoned, verbose
+            ):
                 nodes_by_adjustment.setdefault(description, []).append(node["node"])
     nodes_by_work = {
         DEFERRED_WORK_DESCRIPTIONS.get(kind, kind): list(names)
@@ -78,20 +84,25 @@ def _render_section(title: str, nodes_by_description: Mapping[str, list[str]]) -
     return Block(build_paragraph(Segment(title, "title")), entries=entries, noun="changes")
 
 
-def _describe_adjustments(adjustments: AdjustmentsData, verbose: bool) -> list[str]:
+def _describe_adjustments(
+    adjustments: AdjustmentsData, stays_cordoned: bool, verbose: bool
+) -> list[str]:
     lines = []
+    when = "in a run after the uncordon" if stays_cordoned else "at the end"
     # Plans from release 0.4.0 and earlier do not have this key.
     uncordons = adjustments.get("skipped_uncordon", [])
     if verbose:
         lines += [f'skip the state "{state}"' for state in adjustments["skipped"] + uncordons]
-        lines += [f'run the state "{state}" once, at the end' for state in adjustments["deferred"]]
+        lines += [f'run the state "{state}" once, {when}' for state in adjustments["deferred"]]
     else:
         if adjustments["skipped"]:
             lines.append("do not kill the controller managers")
         if adjustments["deferred"]:
-            lines.append("restart CoreDNS only once, at the end")
+            lines.append(f"restart CoreDNS only once, {when}")
         if uncordons:
-            lines.append("uncordon only after the verification")
+            lines.append(
+                "keep the cordon" if stays_cordoned else "uncordon only after the verification"
+            )
     if adjustments["etcd_join"] == EtcdJoin.LEARNER:
         lines.append("join etcd as a learner, which votes once it has caught up")
     return lines

@@ -8,20 +8,16 @@ from metalk8s_expand.cluster.context import ClusterContext
 from metalk8s_expand.cluster.etcd.members import find_by_peer_url, format_peer_url
 from metalk8s_expand.cluster.hosts import unverified_hosts
 from metalk8s_expand.cluster.nodes import health, termination
-from metalk8s_expand.cluster.nodes.cordon import (
-    describe_external_cordon,
-    is_cordoned,
-    is_cordoned_by_deployment,
-)
+from metalk8s_expand.cluster.nodes.cordon import describe_external_cordon, is_cordoned_by_deployment
 from metalk8s_expand.cluster.snapshot import ClusterSnapshot
 from metalk8s_expand.deployments.health.verification import find_undeclared_without_member
-from metalk8s_expand.operations.expansion.planning.plan import Plan, adds_etcd_member
+from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan, adds_etcd_member
 from metalk8s_expand.platform.console.names import format_names
 from metalk8s_expand.platform.hints import Command, Hint
-from metalk8s_expand.platform.kubernetes.metadata import get_name
 from metalk8s_expand.platform.problems import Problem, label_with_node
 from metalk8s_expand.platform.salt import capacity
 from metalk8s_expand.runs.reports import current_notes
+from metalk8s_expand.runs.steps import StepName
 
 
 def find_warnings(
@@ -79,23 +75,24 @@ def _describe_external_cordons(
     Either an operator cordoned them on purpose, or a deployment that was started by other means
     failed halfway.
     """
-    rejected_names = {node_plan.name for node_plan in plan.rejected}
-    candidates = settings.nodes.keys() - plan.deploying - rejected_names
-    released = {
-        node_plan.name
-        for node_plan in plan.nodes
-        if node_plan.traits.drains_node and not node_plan.adjustments.skipped_uncordon
-    }
+    node_plans = {node_plan.name: node_plan for node_plan in plan.nodes}
     warnings: list[Problem] = []
-    for node_obj in filter(is_cordoned, snapshot.nodes.values()):
-        if termination.is_terminating(node_obj):
+    for name, node_obj in snapshot.nodes.items():
+        cordoned_by = describe_external_cordon(node_obj)
+        if name not in settings.nodes or not cordoned_by or termination.is_terminating(node_obj):
             continue
-        if get_name(node_obj) in candidates and describe_external_cordon(node_obj):
-            for problem in health.find_cordon_problems(node_obj):
-                warnings.append(problem.extend("; expand leaves it cordoned"))
-        if get_name(node_obj) in released and not is_cordoned_by_deployment(node_obj):
-            message = f"its deployment removes the cordon by {describe_external_cordon(node_obj)}"
-            warnings.append(label_with_node("cordon-removed", get_name(node_obj), message))
+        node_plan = node_plans.get(name) or NodePlan(settings.nodes[name])
+        is_taken_over = node_plan.has_step(StepName.DEPLOY) and is_cordoned_by_deployment(node_obj)
+        if node_plan.blocker or is_taken_over:
+            continue
+        if node_plan.traits.drains_node and not node_plan.adjustments.skipped_uncordon:
+            message = f"its deployment removes the cordon by {cordoned_by}"
+            warnings.append(label_with_node("cordon-removed", name, message))
+            continue
+        outcome = "; expand leaves it cordoned"
+        if node_plan.adjustments.deferred:
+            outcome += ", and restarts CoreDNS in the first run after it is uncordoned"
+        warnings += [problem.extend(outcome) for problem in health.find_cordon_problems(node_obj)]
     return warnings
 
 

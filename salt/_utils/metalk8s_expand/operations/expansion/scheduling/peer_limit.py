@@ -14,7 +14,6 @@ from metalk8s_expand.operations.expansion.planning.plan import Plan
 from metalk8s_expand.platform.clock import NEXT_TURN, Task
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.errors import DeployError, ExpandError
-from metalk8s_expand.runs.operation import build_node_error
 
 log = logging.getLogger(__name__)
 
@@ -55,7 +54,7 @@ class PeerLimit:
             yield NEXT_TURN
         is_outnumbered = len(self._broken) > len(self._working)
         if is_outnumbered and self._may_reject and name not in self._broken:
-            self._expansion.errors[name] = build_node_error(name, self._build_error())
+            self._expansion.errors[name] = self._build_error()
             return
         self._running.add(name)
         try:

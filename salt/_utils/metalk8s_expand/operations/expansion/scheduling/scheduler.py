@@ -17,10 +17,9 @@ from metalk8s_expand.operations.expansion.scheduling.peer_limit import PeerLimit
 from metalk8s_expand.operations.expansion.step_table import HEALTH_STEP, PREPARE_STEP
 from metalk8s_expand.platform import tracebacks
 from metalk8s_expand.platform.clock import NEXT_TURN, Task
-from metalk8s_expand.platform.errors import INTERNAL_HINT, ExpandError, StoppedError
+from metalk8s_expand.platform.errors import INTERNAL_HINT, DeployError, ExpandError, StoppedError
 from metalk8s_expand.platform.hints import Hint
 from metalk8s_expand.runs.context import describe_failure
-from metalk8s_expand.runs.operation import build_node_error
 from metalk8s_expand.runs.scheduler import Scheduler
 from metalk8s_expand.runs.steps import Step, StepName
 
@@ -182,7 +181,7 @@ def _fail_nodes_without_result(expansion: Expansion, plan: Plan) -> None:
     with_result = expansion.finished | expansion.errors.keys() | expansion.skipped.keys()
     for node_plan in plan.without(with_result).nodes:
         error = ExpandError("its steps ended without a result", hint=INTERNAL_HINT)
-        expansion.errors[node_plan.name] = build_node_error(node_plan.name, error)
+        expansion.errors[node_plan.name] = error
 
 
 def _contain_errors(task: Task[None]) -> Task[None]:
@@ -242,7 +241,8 @@ def _finish_node(expansion: Expansion, node: NodeSpec, steps: Iterable[Step]) ->
     yield from _run_node(expansion, node, steps)
     if not expansion.is_unsuccessful(node.name):
         expansion.finished.add(node.name)
-        expansion.announce_success(node.name, "ready")
+        cordon = ", but still cordoned" if node.name in expansion.cordoned else ""
+        expansion.announce_success(node.name, f"ready{cordon}")
         # Keeping workers until the report would make each write of the journal grow with the batch.
         if not node.is_control_plane:
             expansion.run.journal.forget_joining([node.name])
@@ -257,6 +257,9 @@ def _run_node(expansion: Expansion, node: NodeSpec, steps: Iterable[Step]) -> Ta
     yield from expansion.run_steps(name, steps, expansion, node)
     if name not in expansion.errors:
         return
+    if isinstance(expansion.errors[name], DeployError):
+        # Its hint may be to deploy the node again.
+        expansion.run.journal.mark_redeployed(name, False)
     try:
         yield from clean_up_failed(expansion, node)
     except Exception as error:

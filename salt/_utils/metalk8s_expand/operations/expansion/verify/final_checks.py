@@ -6,13 +6,20 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 from metalk8s_expand.cluster import coredns
+from metalk8s_expand.cluster.nodes import health, termination
+from metalk8s_expand.cluster.nodes.heartbeats import RENEWAL_TIMEOUT_S, find_unresponsive_kubelets
+from metalk8s_expand.cluster.nodes.member_health import find_member_problems
+from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.cluster.snapshot import ClusterSnapshot, read_snapshot
 from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.operations.expansion.operation import Expansion
 from metalk8s_expand.operations.expansion.planning.plan import Plan
 from metalk8s_expand.operations.expansion.verify import pod_verification
 from metalk8s_expand.operations.expansion.verify.node_verification import VERIFY_TIMEOUT_S
+from metalk8s_expand.operations.expansion.verify.recovery import POLL_INTERVAL_S
 from metalk8s_expand.platform.clock import Wait, wait_until
-from metalk8s_expand.platform.errors import DeadlineError
+from metalk8s_expand.platform.errors import ConflictError, DeadlineError, DeployError, ExpandError
+from metalk8s_expand.platform.hints import Hint
 from metalk8s_expand.platform.problems import Problem
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.output.wait_notice import WaitNotice
@@ -41,6 +48,71 @@ def run_final_checks(
         pod_verification.verify_remaining_nodes(expansion, plan, names)
         expansion.pod_test.clean_up(run.stoppable_clock)
     return problems
+
+
+def fail_lost_nodes(expansion: Expansion, plan: Plan) -> None:
+    """Record an error for each selected node that has died or was deleted since it was verified."""
+    run = expansion.run
+    names = [*(node_plan.name for node_plan in plan.nodes), *plan.unchanged]
+    nodes = [
+        expansion.settings.nodes[name] for name in names if not expansion.is_unsuccessful(name)
+    ]
+    if not plan.nodes or not nodes:
+        return
+    errors: dict[str, ExpandError] = {}
+
+    def find_problems() -> list[Problem]:
+        snapshot = read_snapshot(run.cluster, None if any(node.is_etcd for node in nodes) else ())
+        errors.clear()
+        for node in nodes:
+            if error := _explain_loss(snapshot, node, silent.get(node.name)):
+                errors[node.name] = error
+        # A restarted API server or an election can make a node look unhealthy for a moment.
+        return [
+            error.as_problem
+            for name, error in errors.items()
+            if isinstance(error, DeployError) and name not in silent
+        ]
+
+    with run.keep_alive():
+        # The API reports a dead host as Ready for a while.
+        silent = find_unresponsive_kubelets(
+            run.cluster.kube, [node.name for node in nodes], run.clock
+        )
+        wait = Wait("the nodes to be healthy", RENEWAL_TIMEOUT_S, POLL_INTERVAL_S)
+        try:
+            wait_until(wait, find_problems, run.clock)
+        except DeadlineError:
+            if not errors:
+                raise
+    for name, error in errors.items():
+        expansion.errors[name] = error
+        run.journal.node_finished(name, error.message)
+
+
+def _explain_loss(
+    snapshot: ClusterSnapshot, node: NodeSpec, silence: Problem | None
+) -> ExpandError | None:
+    node_obj = snapshot.nodes.get(node.name)
+    if node_obj is None:
+        return ConflictError(
+            "cannot add the node: its Node was deleted during the run",
+            code="node-deleted",
+            hint=Hint("to add it again: ", node.command()),
+        )
+    if termination.is_terminating(node_obj):
+        return termination.build_error(node_obj, "add", node)
+    problems = [silence] if silence else health.find_ready_problems(node_obj)
+    problems += find_member_problems(node, snapshot.members or ())
+    if not problems:
+        return None
+    return DeployError(
+        "the node was healthy, but no longer is at the end of the run",
+        code="node-unhealthy",
+        problems=problems,
+        hint=Hint("check that its host is running, and then: ", node.command()),
+        log=verification.LOG_LOCATION,
+    )
 
 
 def _wait_for_dns_rollout(run: RunContext) -> None:
