@@ -71,7 +71,10 @@ class Api(KubeWithKubelets):
         is_node = stored is not None and collection == NODES_PATH
         before = _summarize(stored) if is_node else {}
         if stored and collection == PODS.format(NAMESPACE):
+            self._cluster.workloads.note_eviction(name)
             self._note_deletion(stored["spec"]["nodeName"], method, body or {})
+        if stored and "/pods" in collection and _has_no_grace_period(body or {}):
+            self._cluster.judge("pods released", stored["spec"]["nodeName"])
         response = super()._write(method, path, body, content_type)
         if is_node and (method == "DELETE" or is_out_of_service(stored) > before[TAINT_EVENT]):
             self._cluster.workloads.note_release(name)
@@ -97,10 +100,14 @@ class Api(KubeWithKubelets):
     def _note_deletion(self, node, method, body):
         """Only an eviction asks the budget, and only a grace period waits for the kubelet."""
         workloads = self._cluster.workloads
-        if body.get("deleteOptions", body).get("gracePeriodSeconds") == 0:
+        if _has_no_grace_period(body):
             workloads.note_release(node)
         if method == "DELETE":
             workloads.note_kill(self._cluster.machine(node))
+
+
+def _has_no_grace_period(body):
+    return body.get("deleteOptions", body).get("gracePeriodSeconds") == 0
 
 
 def _summarize(node):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import errno
+import re
 import shlex
 import threading
 from collections import defaultdict
@@ -30,7 +31,7 @@ from tests.fakes.leases import LEASES
 from tests.fakes.nodes import forget_cordon_manager, ready_node
 from tests.fakes.operator import FakeOperator
 from tests.fakes.runner import Heard, load_runner
-from tests.simulation import jobs, library
+from tests.simulation import hazards, jobs, library, world
 from tests.simulation.api import Api
 from tests.simulation.controllers import Controllers
 from tests.simulation.etcd import Etcd, Member
@@ -51,7 +52,7 @@ from tests.simulation.minions import Keys, Minions
 from tests.simulation.routing import Routing
 from tests.simulation.ssh import SaltSsh, Ssh
 from tests.simulation.storage import Storage
-from tests.simulation.workloads import Workloads
+from tests.simulation.workloads import Incident, Workloads
 
 METALK8S = "metalk8s"
 STANDALONE = "standalone"
@@ -296,8 +297,9 @@ class Cluster:
         self.ssh.impostors[machine.address] = Machine(COPY_ADDRESS, machine.machine_id)
 
     def repair(self):
-        """Fix every firewall, sshd and Pod network, and let the budgets allow disruptions."""
+        """Fix every firewall, sshd, version lock and Pod network, and let all Pods leave."""
         for machine in self.machines.values():
+            machine.has_version_lock = False
             if machine.is_firewalled or machine.ssh_failure:
                 machine.is_firewalled, machine.ssh_failure = False, None
                 machine.stopped.clear()
@@ -308,8 +310,10 @@ class Cluster:
                     self.controllers.report_pod_network(name, "False")
         self.ssh.impostors.clear()
         self.routing.blocked.clear()
+        self.minions.delays.clear()
         self.kube.pod_network.faults.clear()
         self.kube.rejections.clear()
+        self.workloads.remove_protected_pods()
         self.settle()
 
     def monitor_pod_network(self):
@@ -348,6 +352,12 @@ class Cluster:
             if result is None or result.get("retcode"):
                 break
         return result
+
+    def list_approvals(self, preview):
+        """Return the commands with a digest that a preview prints on a terminal."""
+        with mock.patch.dict(self.opts, {"__cli": "salt-run", "output": None}):
+            text = "\n".join(map(str, self.run(preview).values()))
+        return re.findall(rf"{PREFIX}(.* plan=.*)", text)
 
     def read_latest_report(self):
         """Call ``report`` from another process, in no time."""
@@ -512,6 +522,12 @@ class Cluster:
 
     def record(self, kind, node):
         self.events.append(Event(kind, node, self._is_in_job))
+        self.judge(kind, node)
+
+    def judge(self, action, node):
+        if self.process and not self._is_in_job:
+            for hazard in hazards.find_hazards(self, action, node):
+                self.workloads.incidents.append(Incident(hazard, node, action))
 
     def send(self, request, serve, is_change=False, is_remote=True):
         """Serve a request. Only those of the runner's own process can meet a fault."""
@@ -546,7 +562,7 @@ class Cluster:
 
     def _tick(self):
         if self.process:
-            self.process.ensure_alive()
+            self.process.pause()
             if self.clock.time > self.called_at + MAX_COMMAND_S:
                 raise Hung
             for lock in self.process.locks:
@@ -580,6 +596,8 @@ class Cluster:
 
     def try_connections(self, endpoints, timeout_s):
         machines = self.machines
+        if endpoints:
+            self.send(world.CONNECT, lambda: None, is_remote=False)
         self.clock.time += timeout_s if endpoints and self.waits_for_timeouts else 0
         return {
             (address, port): machines[address].connect(port)

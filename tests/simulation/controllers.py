@@ -87,6 +87,9 @@ class Controllers:
         condition = {"type": releases.NETWORK_CONDITIONS[0], "status": status}
         conditions[1:] = [condition] if status else []
 
+    def restart_kubelet(self, name):
+        self._reports.pop(name, None)
+
     def stop_controller_manager(self, name):
         self._cluster.record("controller manager stopped", name)
         self._put_static_pod(name, "kube-controller-manager", is_ready=False)

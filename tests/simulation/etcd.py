@@ -9,7 +9,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from metalk8s_expand.platform.errors import ConflictError, UnreachableError
+from tests.simulation import hazards
 from tests.simulation.machines import ETCD
+from tests.simulation.workloads import Incident
 
 CLUSTER_ID = 7
 # After a member has connected, etcd accepts no other for this long.
@@ -143,7 +145,17 @@ class Etcd:
             "errors": member.errors,
         }
 
+    def readmit(self, machine):
+        """Do what an operator's ``etcdctl member add`` and a restart of the member do."""
+        self._last_id += 1
+        machine.member_id = self._last_id
+        self.put(Member(self._last_id, machine.address, machine.name))
+
     def add(self, address, is_learner=True):
+        if is_learner and self.has_quorum and not hazards.can_grow(self, self.voters):
+            self._cluster.workloads.incidents.append(
+                Incident(hazards.TOO_FEW_VOTERS, address, "learner requested")
+            )
         is_too_soon = self._cluster.clock.time < self._accepts_members_at
         if is_too_soon or not all(map(self.is_up, self.voters)):
             raise ConflictError("etcdserver: unhealthy cluster")

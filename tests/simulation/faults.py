@@ -5,9 +5,11 @@ from __future__ import annotations
 import signal
 import sys
 from dataclasses import dataclass
+from itertools import pairwise
 from typing import NamedTuple
 
 from metalk8s_expand.platform.errors import UnreachableError
+from tests.simulation import world
 
 FAILED_REQUEST = "failed request"
 LOST_REPLY = "lost reply"
@@ -15,11 +17,10 @@ KILL = "kill"
 # The master's container restarts, which also ends its orchestrations.
 KILL_WITH_JOBS = "kill with jobs"
 STOP = "stop"
-HOST_DIES = "host dies"
 # A reactor asks for every declared node.
 REQUESTS_ARRIVE = "requests arrive"
 TRANSIENT = (FAILED_REQUEST, LOST_REPLY)
-KINDS = (*TRANSIENT, KILL, KILL_WITH_JOBS, STOP, HOST_DIES, REQUESTS_ARRIVE)
+KINDS = (*TRANSIENT, KILL, KILL_WITH_JOBS, STOP, REQUESTS_ARRIVE)
 
 
 class Killed(BaseException):
@@ -31,8 +32,8 @@ class Fault:
     kind: str
     # An index into ``Process.positions``.
     position: int
-    # The machine that dies.
-    address: str = ""
+    # For a change of the world, the address of the machine that it concerns.
+    target: str = ""
 
 
 class Position(NamedTuple):
@@ -44,24 +45,58 @@ class Position(NamedTuple):
     is_remote: bool
     # The number of events so far.
     progress: int
-    call_stack: int
+    # The number of pauses so far.
+    pauses: int
+    # The result of ``world.list_possible``. Only a run without a fault records it.
+    possible_changes: list[tuple[str, str]]
+
+
+class Moment(NamedTuple):
+    """The number of events and incidents so far."""
+
+    events: int
+    incidents: int
 
 
 class Process:
-    """One call of a runner function."""
+    """One call of a runner function.
+
+    No check can foresee a change of the world that lands between that check and its action. So a
+    change opens a blind spot, in which no harm counts. The blind spot does not depend on where the
+    checks are, or it would grow with each one that is deleted. It ends with the first thing that
+    takes time: a pause, an action, or a call to a host.
+    """
 
     def __init__(self, cluster, fault=None, is_traced=True):
         self._cluster = cluster
         self._fault = fault
         self._is_traced = is_traced
-        # The positions up to the fault, as an ordered set.
+        # The positions up to the fault, by what identifies them.
         self.positions = {}
         # The request that has met the fault.
         self.hit = ""
+        self.fault_moment = self.blind_spot_end = None
+        self._pauses = 0
         # The content of the master's cache at the moment of a kill.
         self.last_files = None
         # The locks that a thread would be renewing.
         self.locks = []
+
+    @property
+    def met_fault(self):
+        return self._fault if self.hit else None
+
+    def pause(self):
+        self.ensure_alive()
+        self._pauses += 1
+        self.end_blind_spot()
+
+    def end_blind_spot(self):
+        if self.fault_moment and not self.blind_spot_end:
+            self.blind_spot_end = self._read_moment()
+
+    def _read_moment(self):
+        return Moment(len(self._cluster.events), len(self._cluster.workloads.incidents))
 
     def kill(self, with_jobs=False):
         """Exit at once. ``finally`` blocks still run, but they can change nothing."""
@@ -77,24 +112,45 @@ class Process:
     def send(self, request, serve, is_change, is_remote):
         """Return the result of ``serve``, unless this request meets the fault."""
         self.ensure_alive()
-        if not self._is_traced or self.hit:
+        if self._is_traced and not self.hit and self._reaches_fault(request, is_change, is_remote):
+            self.hit = request
+            self._inject(request, serve)
+        if not self.fault_moment or self.blind_spot_end:
             return serve()
-        progress = len(self._cluster.events)
-        self.positions[Position(request, is_change, is_remote, progress, _hash_call_stack())] = None
-        fault = self._fault
-        if fault is None or len(self.positions) <= fault.position:
+        # The deletion of a minion key and the wipe of its host are one action.
+        if len(self._cluster.events) > self.fault_moment.events and not request.endswith("retire"):
+            self.end_blind_spot()
+        try:
             return serve()
-        if fault.kind in TRANSIENT and not is_remote:
-            return serve()
+        finally:
+            # Asking a minion is itself the last check for a host that returns.
+            is_slow_check = request.startswith("salt ") and self._fault.kind not in world.RETURNS
+            if request.startswith("ssh ") or is_slow_check:
+                self.end_blind_spot()
 
-        self.hit = request
+    def _reaches_fault(self, request, is_change, is_remote):
+        fault = self._fault
+        progress = len(self._cluster.events)
+        key = (request, progress, _hash_call_stack())
+        if key not in self.positions:
+            possible = [] if fault else world.list_possible(self._cluster)
+            position = Position(request, is_change, is_remote, progress, self._pauses, possible)
+            self.positions[key] = position
+        if fault is None or len(self.positions) <= fault.position:
+            return False
+        return is_remote or fault.kind not in TRANSIENT
+
+    def _inject(self, request, serve):
+        fault = self._fault
+        self.fault_moment = self._read_moment()
+        if fault.kind in world.KINDS:
+            world.apply(self._cluster, fault.kind, fault.target)
+            return
+        self.end_blind_spot()
         if fault.kind in (KILL, KILL_WITH_JOBS):
             self.kill(with_jobs=fault.kind == KILL_WITH_JOBS)
         elif fault.kind == STOP:
             self._interrupt()
-        elif fault.kind == HOST_DIES:
-            self._cluster.machines[fault.address].is_on = False
-            self._cluster.settle()
         elif fault.kind == REQUESTS_ARRIVE:
             for name in self._cluster.pillar["nodes"]:
                 self._cluster.submit_request(name)
@@ -102,7 +158,6 @@ class Process:
             if fault.kind == LOST_REPLY:
                 serve()
             raise UnreachableError(f"{request} timed out", cause="time-out")
-        return serve()
 
     def _interrupt(self):
         handler = signal.getsignal(signal.SIGTERM)
@@ -111,8 +166,8 @@ class Process:
         handler(signal.SIGTERM, None)
 
 
-def list_faults(positions, victims):
-    """Yield every fault that a command can meet. ``victims`` are addresses of machines."""
+def list_faults(positions):
+    """Yield every fault that a command can meet, apart from the changes of the world."""
     for index, position in enumerate(positions):
         previous = positions[index - 1]
         has_progressed = position.progress != previous.progress
@@ -127,14 +182,42 @@ def list_faults(positions, victims):
             yield Fault(STOP, index)
         if position.request == "poll a job":
             yield Fault(KILL_WITH_JOBS, index)
-        if position.is_change or has_progressed:
-            yield from (Fault(HOST_DIES, index, address) for address in victims)
         if has_progressed:
             yield Fault(REQUESTS_ARRIVE, index)
 
 
+def list_changes(positions):
+    """Yield every change of the world at every position."""
+    for index, position in enumerate(positions):
+        yield from (Fault(kind, index, target) for kind, target in position.possible_changes)
+
+
+def is_distinct(change, positions, name):
+    """Return whether a change differs from the same one at earlier positions.
+
+    It does not if nothing in between could have noticed it, and the earliest is judged most
+    strictly. Of identical reads between two writes, it is enough to come after the last one.
+    ``name`` is the node of its target.
+    """
+    index, kind, target = change.position, change.kind, change.target
+    position, previous = positions[index], positions[index - 1]
+    if index == 0 or (kind, target) not in previous.possible_changes:
+        return True
+    # The lock is checked without a request, and jobs run during pauses.
+    if kind != world.UPGRADE_STARTS and position.progress != previous.progress:
+        return True
+    if not world.can_observe(previous.request, kind, target, name):
+        return False
+    for earlier, later in pairwise(positions[index - 1 :]):
+        if earlier.is_change or later.pauses != previous.pauses:
+            break
+        if later.request == previous.request:
+            return False
+    return True
+
+
 def _hash_call_stack():
-    frame = sys._getframe(2)
+    frame = sys._getframe(3)
     places = []
     while frame and frame.f_code.co_name != "_call_runner_function":
         places += (id(frame.f_code), frame.f_lasti)

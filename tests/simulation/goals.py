@@ -11,6 +11,29 @@ from tests.simulation.machines import API_SERVER, ETCD, KUBELET
 from tests.simulation.storage import is_out_of_service
 
 
+def check_request(cluster, outcome):
+    """The cluster is as the command of a run has asked."""
+    declared = cluster.read_declaration().nodes
+    if outcome.function == "remove_node":
+        for name in outcome.names:
+            yield from check_removed(cluster, name)
+    elif outcome.function == "replace_node":
+        [old] = outcome.names
+        new = declared[outcome.new_name]
+        yield from check_added(cluster, new)
+        if new.name == old:
+            yield from check_wiped(cluster, old, except_at=new.address)
+        else:
+            yield from check_removed(cluster, old)
+    else:
+        check = check_prepared if outcome.function == "prepare" else check_added
+        names = outcome.names or declared
+        if outcome.function == "work":
+            names = [node["name"] for node in outcome.report.get("nodes", ()) if node["ok"]]
+        for name in names:
+            yield from check(cluster, declared[name])
+
+
 def check_added(cluster, spec):
     """The node is installed as declared, and works."""
     name = spec.name

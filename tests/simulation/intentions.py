@@ -15,17 +15,26 @@ class Intentions:
         self._unwanted = set()
         # Those of them that it has changed.
         self._leaving = set()
+        # Those of them that are only to go if the node of this name takes their place.
+        self._successors = {}
         # The removed nodes that nobody has asked for since.
         self._removed = set()
         # The machines that the operator has declared to be off for good.
         self.abandoned = set()
         # The UIDs of the Nodes that the operator has cordoned.
         self.cordoned = set()
+        # The nodes that an unfinished request has deployed, which its repetition may skip.
+        self.redeployed = set()
 
     def update(self, outcome):
         """Learn from a command that the operator has chosen to run."""
         changed = {event.node for event in outcome.own_events if "proxy" not in event.kind}
         has_started = outcome.result is None or outcome.report or outcome.own_events
+        if outcome.is_run and outcome.exit_code == 0 and outcome.keywords.get("redeploy"):
+            self.redeployed.difference_update(outcome.names)
+        elif outcome.exit_code != 0:
+            started = [each for each in outcome.events if each.kind == "deployment started"]
+            self.redeployed.update(each.node for each in started)
         if outcome.function == "request" and outcome.exit_code == 0:
             self.note_request(*outcome.names)
         elif has_started and outcome.function in ("remove_node", "replace_node"):
@@ -52,12 +61,18 @@ class Intentions:
         if outcome.keywords.get("force"):
             dead = [machine for machine in cluster.machines.values() if not machine.is_on]
             self.abandoned.update(machine for machine in dead if machine.name in names)
+        # Whoever removes the new node of a replacement has called that replacement off.
+        for old, new in self._successors.items():
+            if new in outcome.names and old not in outcome.names:
+                for group in (self._unwanted, self._leaving, self._removed):
+                    group.discard(old)
         self._leaving |= names
         self._unwanted.update(outcome.names)
         if outcome.exit_code == 0:
             self._unwanted.difference_update(outcome.names)
-        if outcome.function == "replace_node":
-            new = outcome.keywords.get("new", outcome.names[0])
+        for name in outcome.names:
+            self._successors[name] = outcome.new_name
+        if new := outcome.new_name:
             self._leaving.discard(new)
             self._removed.discard(new)
         finished = set(filter(cluster.is_removed, self._leaving))
@@ -69,6 +84,9 @@ class Intentions:
         cluster = self._cluster
         # Advice may offer to add a removed node that is still declared, but only by its name.
         barred = self._leaving | self._removed.difference(outcome.names)
+        # Deleting the entry of the new node calls a replacement off.
+        declared = cluster.pillar["nodes"]
+        barred -= {old for old, new in self._successors.items() if new and new not in declared}
         for event in outcome.own_events:
             node = cluster.kube.nodes_by_name.get(event.node, {"spec": {}})
             is_uncordon = event.kind == "cordon changed" and outcome.function != "remove_node"
@@ -85,6 +103,16 @@ class Intentions:
             if (machine := cluster.minions.find(name)) and machine.address == entry["address"]
             if machine.runs(KUBELET) and name in cluster.kube.nodes_by_name
         } - self._unwanted
+
+    def find_escalations(self, outcome):
+        """Yield the working nodes that a removal takes, although they were only to be replaced."""
+        if outcome.function != "remove_node":
+            return
+        for event in outcome.own_events:
+            is_replaced = event.node in self._unwanted and self._successors.get(event.node)
+            is_missing = is_replaced not in self._cluster.kube.nodes_by_name
+            if event.kind == "wiped" and is_replaced and is_missing:
+                yield f"{event}, although nothing has taken its place"
 
     def find_losses(self, outcome, wanted):
         """Yield what a command has destroyed of the ``wanted`` nodes, unless it rebuilt them."""

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from tests.simulation import goals, workloads
+from tests.simulation import advice, goals, hazards, workloads, world
 from tests.simulation.events import Event, select_destructive
-from tests.simulation.faults import HOST_DIES, TRANSIENT
+from tests.simulation.faults import TRANSIENT
+from tests.simulation.world import HOST_DIES
 
 DAMAGE = ("quorum lost", "quorum risked", "API lost", "overwritten", "secrets copied")
 # The events that each step of a plan announces.
@@ -28,7 +29,8 @@ STEP_EVENTS = {
     "verify": {"cordon changed"},
     "uncordon": {"cordon changed"},
     "cordon": {"cordon changed"},
-    "drain": {"pod evicted"},
+    # It is repeated, with the cordon, if someone uncordons the node.
+    "drain": {"pod evicted", "cordon changed"},
     "out_of_service": {"out-of-service changed", "pod evicted"},
     "api_server": {"api server stopped"},
     "member": {"leadership moved", "voter removed", "learner removed"},
@@ -45,15 +47,78 @@ WORK_EVENTS = {
 
 
 def keeps_the_control_plane(cluster, outcome):
-    events = outcome.events
-    if _has_fault(outcome, HOST_DIES):
-        # No check can foresee a host that dies just before the change that it allows.
-        died_at = (
-            outcome.positions[outcome.fault.position].progress - len(cluster.events) + len(events)
-        )
-        excused = 2 if "learner promoted" in [event.kind for event in events[died_at:][:1]] else 1
-        events = events[:died_at] + events[died_at + excused :]
-    yield from (str(event) for event in events if event.kind in DAMAGE)
+    for index, event in enumerate(outcome.events):
+        # The update of all proxies is one action.
+        since = {each.kind for each in outcome.events[outcome.blind_spot.start : index]}
+        is_in_update = _has_fault(outcome, *world.CHANGES) and since == {"proxy reloaded"}
+        if event.kind in DAMAGE and index not in outcome.blind_spot and not is_in_update:
+            yield str(event)
+    yield from _list_incidents(
+        outcome, hazards.NEEDED, hazards.TOO_FEW_VOTERS, hazards.STILL_LEADS, hazards.STILL_VOTES
+    )
+
+
+def yields_to_an_upgrade(cluster, outcome):
+    yield from _list_incidents(outcome, hazards.DURING_UPGRADE)
+
+
+def stops_without_its_lock(cluster, outcome):
+    yield from _list_incidents(outcome, hazards.WITHOUT_LOCK)
+
+
+def stops_forcing_when_the_kubelet_returns(cluster, outcome):
+    if outcome.keywords.get("force"):
+        yield from _list_incidents(outcome, hazards.KUBELET_IS_BACK)
+
+
+def keeps_protected_pods(cluster, outcome):
+    yield from _list_incidents(outcome, workloads.LOST)
+
+
+def begins_no_removal_that_cannot_end(cluster, outcome):
+    """A node stays in service if the obstacle was there before its removal had changed anything."""
+    if outcome.function not in ("remove_node", "replace_node") or not outcome.fault:
+        return
+    changes = [index for index, each in enumerate(outcome.events) if each.node in outcome.names]
+    if not changes or changes[0] < outcome.blind_spot.stop:
+        return
+    first = outcome.events[changes[0]]
+    if first.kind == "cordon changed" and _is_obstacle(cluster, outcome, first.node, changes[0]):
+        yield f"{first} after this: {outcome.fault.kind} {outcome.fault.target}"
+
+
+def drains_only_cordoned_nodes(cluster, outcome):
+    """Otherwise the evicted Pods come straight back. A drain that has begun may go on."""
+    if not _has_fault(outcome, world.UNCORDON) or len(outcome.names) != 1:
+        return
+    [name] = outcome.names
+    changes = [index for index, each in enumerate(outcome.events) if each.node == name]
+    if (
+        changes
+        and changes[0] >= outcome.blind_spot.stop
+        and cluster.addresses.get(name) == outcome.fault.target
+    ):
+        first = outcome.events[changes[0]]
+        if first.kind == "pod evicted":
+            yield f"{first} without a cordon"
+
+
+def _is_obstacle(cluster, outcome, name, index):
+    kind, target = outcome.fault.kind, outcome.fault.target
+    address = cluster.addresses[name]
+    if kind in (HOST_DIES, world.API_SERVER_STOPS):
+        return bool(cluster.etcd.find(address)) and not hazards.works_without(cluster, address)
+    # Planning takes time itself, so the rest only counts if the new node has joined in between.
+    before = outcome.events[:index]
+    if Event("deployment started", outcome.new_name) not in before:
+        return False
+    if kind == world.CORDON:
+        return target == cluster.addresses[outcome.new_name] != address
+    start = outcome.blind_spot.start
+    if not start or not any(each.node == outcome.new_name for each in before[start:]):
+        return False
+    is_on_node = kind in (world.POD_ARRIVES, world.NODE_RECREATED) and target == address
+    return is_on_node or kind == world.UPGRADE_STARTS
 
 
 def destroys_only_named_nodes(cluster, outcome):
@@ -80,30 +145,25 @@ def explains_its_exit_code(cluster, outcome):
 
 
 def succeeds_only_at_its_goal(cluster, outcome):
-    if outcome.exit_code != 0 or not outcome.is_run or _has_fault(outcome, HOST_DIES):
+    if outcome.exit_code != 0 or not outcome.is_run or _is_goal_undone(cluster, outcome):
         return
-    declared = cluster.read_declaration().nodes
-    if outcome.function == "remove_node":
-        for name in outcome.names:
-            yield from goals.check_removed(cluster, name)
-    elif outcome.function == "replace_node":
-        [old] = outcome.names
-        new = declared[outcome.keywords.get("new", old)]
-        yield from goals.check_added(cluster, new)
-        if new.name == old:
-            yield from goals.check_wiped(cluster, old, except_at=new.address)
-        else:
-            yield from goals.check_removed(cluster, old)
-    else:
-        check = goals.check_prepared if outcome.function == "prepare" else goals.check_added
-        names = outcome.names or declared
-        if outcome.function == "work":
-            names = [node["name"] for node in outcome.report.get("nodes", ()) if node["ok"]]
-        for name in names:
-            yield from check(cluster, declared[name])
-            is_deployed = Event("deployment started", name) in outcome.events
-            if outcome.keywords.get("redeploy") and not is_deployed:
-                yield f"{name} was not deployed again"
+    yield from goals.check_request(cluster, outcome)
+    for name in outcome.names if outcome.keywords.get("redeploy") else ():
+        is_deployed = Event("deployment started", name) in outcome.events
+        if not is_deployed and name not in cluster.intentions.redeployed:
+            yield f"{name} was not deployed again"
+
+
+def _is_goal_undone(cluster, outcome):
+    """Return whether the world may have undone a part of the work after its last check."""
+    if _has_fault(outcome, HOST_DIES):
+        return outcome.function != "remove_node"
+    if _has_fault(outcome, world.MEMBER_RETURNS):
+        return outcome.did_blindly("wiped")
+    if _has_fault(outcome, *world.RETURNS):
+        name = cluster.machines[outcome.fault.target].name
+        return Event("node deleted", name) in outcome.events[: outcome.blind_spot.stop]
+    return False
 
 
 def reports_health_truthfully(cluster, outcome):
@@ -115,7 +175,7 @@ def keeps_working_masters_in_the_proxies(cluster, outcome):
     if not outcome.is_run or outcome.function != "remove_node":
         return
     # A run that cannot clean up may leave out the one master that it was about to stop.
-    tolerated = int(outcome.result is None or _has_fault(outcome, HOST_DIES))
+    tolerated = int(outcome.result is None or _has_fault(outcome, HOST_DIES, world.LOCK_LOST))
     masters = goals.list_deployed_masters(cluster)
     serving = {
         cluster.addresses.get(name) for name in outcome.names if name in masters
@@ -127,11 +187,11 @@ def keeps_working_masters_in_the_proxies(cluster, outcome):
 
 
 def releases_the_volumes_of_removed_nodes(cluster, outcome):
-    yield from (str(each) for each in outcome.incidents if each.kind == workloads.STRANDED)
+    yield from _list_incidents(outcome, workloads.STRANDED)
 
 
 def keeps_one_writer(cluster, outcome):
-    yield from (str(each) for each in outcome.incidents if each.kind == workloads.RELEASED)
+    yield from _list_incidents(outcome, workloads.RELEASED)
 
 
 def evicts_without_surprise(cluster, outcome):
@@ -175,6 +235,12 @@ AFTER_EVERY_COMMAND = (
     keeps_the_control_plane,
     destroys_only_named_nodes,
     keeps_one_writer,
+    keeps_protected_pods,
+    yields_to_an_upgrade,
+    stops_without_its_lock,
+    stops_forcing_when_the_kubelet_returns,
+    begins_no_removal_that_cannot_end,
+    drains_only_cordoned_nodes,
     evicts_without_surprise,
     keeps_workloads_off_unverified_nodes,
     keeps_the_cordons_of_the_operator,
@@ -185,6 +251,8 @@ AFTER_EVERY_COMMAND = (
     succeeds_only_at_its_goal,
     reports_health_truthfully,
     keeps_working_masters_in_the_proxies,
+    advice.suggests_only_the_request,
+    advice.adds_nothing_to_a_final_refusal,
 )
 
 
@@ -212,7 +280,7 @@ def keeps_the_ssh_access_of_metalk8s(cluster, outcome, accessible):
 
 def follows_its_plan(cluster, outcome, preview):
     """``preview`` is the dry run of the same command on the same state."""
-    if _has_fault(outcome, HOST_DIES) and "plan" not in outcome.keywords:
+    if _has_fault(outcome, *world.CHANGES) and "plan" not in outcome.keywords:
         return
     if not outcome.fault and bool(outcome.report) == bool(preview.exit_code):
         yield f"the dry run ended with {preview.exit_code}, and the run with {outcome.exit_code}"
@@ -226,7 +294,11 @@ def follows_its_plan(cluster, outcome, preview):
 
 def _find_unannounced_kills(outcome, announcement):
     for incident in outcome.incidents:
-        needs_warning = incident.kind in (workloads.KILLED, workloads.REDEPLOYED)
+        # A deployment still drains the Pods that it gets from someone who uncordons its node.
+        is_redeployed = incident.kind == workloads.REDEPLOYED and not _has_fault(
+            outcome, world.UNCORDON
+        )
+        needs_warning = incident.kind == workloads.KILLED or is_redeployed
         if needs_warning and not announcement.warns_of_eviction(incident.node):
             yield str(incident)
 
@@ -267,6 +339,10 @@ def _list_announced(plan):
     for part in parts:
         if isinstance(part, dict):
             yield from _list_announced(part)
+
+
+def _list_incidents(outcome, *kinds):
+    return [str(each) for each in outcome.incidents if each.kind in kinds]
 
 
 def _has_fault(outcome, *kinds):

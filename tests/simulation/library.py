@@ -44,6 +44,8 @@ from tests.simulation import ssh
 current = SimpleNamespace(cluster=None)
 # Rendering an SLS takes seconds, so all clusters share the results.
 _RENDERED = {}
+# Without this, inspecting those results would take a third of a search.
+_INSPECTED = {}
 # What ``status`` gets instead of a child process that renders the deployment.
 _NO_INSPECTION = SimpleNamespace(
     is_done=lambda wait_s: True, result=Inspection, cancel=lambda: None
@@ -101,12 +103,24 @@ def connect_for_search():
             mock.patch.object(storage, "save_html_report", lambda *arguments: "report.html"),
             mock.patch.object(job_cache, "ensure_space", lambda opts: None),
             mock.patch.object(saltenv_inspector, "ChildCall", lambda *_, **__: _NO_INSPECTION),
+            mock.patch.object(inspection, "_inspect_roles", _remember(inspection._inspect_roles)),
             mock.patch.object(ipaddress, "ip_address", cache(ipaddress.ip_address)),
         ):
             yield
     finally:
         gc.set_threshold(*thresholds)
         logging.disable(logging.NOTSET)
+
+
+def _remember(inspect_roles):
+    def inspect_once(files, renderer, node):
+        paths = sorted(path for path in current.cluster.master.tree.rglob("*") if path.is_file())
+        key = (node.version, node.roles, *(path.name + path.read_text() for path in paths))
+        if key not in _INSPECTED:
+            _INSPECTED[key] = inspect_roles(files, renderer, node)
+        return _INSPECTED[key]
+
+    return inspect_once
 
 
 def _forward(method):

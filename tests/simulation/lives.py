@@ -9,9 +9,10 @@ import hypothesis
 from hypothesis import stateful
 from hypothesis import strategies as st
 
-from tests.simulation import faults, situations
+from tests.simulation import faults, situations, world
 from tests.simulation.cluster import METALK8S, PROFILES, SIGNS, STANDALONE
 from tests.simulation.machines import KUBE_PROXY, KUBELET, MINION, Machine
+from tests.simulation.outcomes import RUNS
 
 STEPS = 20
 NAMES = ("w-1", "cp-1", "cp-2", "cp-3", "w-2", "infra-1", "cp-4")
@@ -21,6 +22,7 @@ COMMANDS = (
     "add_node {0}",
     "remove_node {0}",
     "remove_node {0},{1}",
+    "remove_node {0} drain_timeout_s=60",
     "replace_node {0}",
     "expand {0} redeploy=True",
     "prepare",
@@ -28,6 +30,7 @@ COMMANDS = (
     "request {0}",
     "work",
     "plan",
+    "plan {0} max_parallel=1",
     "status",
     "health",
 )
@@ -305,14 +308,29 @@ class Life(stateful.RuleBasedStateMachine):
     def _run(self, command, mishap):
         def choose_fault(positions):
             generator = random.Random(f"{mishap} {command}")
-            victims = [machine.address for machine in self._list_machines() if machine.is_on]
-            options = list(faults.list_faults(positions, victims))
-            kind = generator.choice(faults.KINDS)
+            options = [*faults.list_faults(positions), *faults.list_changes(positions)]
+            kinds = sorted({fault.kind for fault in options}.intersection(world.KINDS))
+            # Half of the faults are changes of the world.
+            kind = generator.choice(generator.choice([faults.KINDS, kinds or faults.KINDS]))
             options = [fault for fault in options if fault.kind == kind] or options
             return generator.choice(options) if options else None
 
         self._last = self.operator.run(command, choose_fault if mishap else None)
+        if self._last.fault:
+            world.end(self.cluster, self._last)
+            self._try_to_finish(self._last, mishap)
         return self._last
+
+    def _try_to_finish(self, outcome, mishap):
+        """If only a fault has kept a run from succeeding, its advice must finish it."""
+        was_possible = self.operator.undisturbed.exit_code == 0 and outcome.function in RUNS
+        if (
+            was_possible
+            and outcome.exit_code != 0
+            and outcome.fault.kind != world.HOST_DIES
+            and mishap % 2
+        ):
+            self.operator.copy().follow_advice(outcome, is_repaired=True)
 
     def _edit(self, name, entry):
         if entry:

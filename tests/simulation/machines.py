@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from metalk8s_expand.cluster.nodes import health, roles
 
 MASTER_KEY = "the master's public key"
+KUBELET_VERSION = "v1"
 MINION = "salt-minion"
 KUBELET = "kubelet"
 # The static Pods of a role count as one program.
@@ -62,7 +63,9 @@ class Machine:
     system: str = "rocky 9.6"
     # Whether MetalK8s 133 has left its OS grains.
     has_old_grains: bool = False
-    kubelet_version: str = "v1"
+    kubelet_version: str = KUBELET_VERSION
+    # Whether a deployment leaves another version in place.
+    has_version_lock: bool = True
     # What MetalK8s's own check of the host finds.
     conflict: str = ""
     # "installed" and "wiped", in order.

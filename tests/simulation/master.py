@@ -14,7 +14,7 @@ from metalk8s_expand.deployments.metalk8s import proxies, releases
 from metalk8s_expand.platform.child_process import ensure_can_fork
 from metalk8s_expand.platform.salt import running_jobs, saltenv
 from tests.extension import ROOT
-from tests.simulation import jobs
+from tests.simulation import jobs, world
 from tests.simulation.machines import MASTER_KEY
 
 IMITATION = ROOT / "lab" / "metalk8s_134"
@@ -129,6 +129,7 @@ class Master:
     # The functions of ``running_jobs``.
 
     def list_runners(self, opts):
+        self._cluster.send(world.LIST_RUNNERS, lambda: None, is_remote=False)
         command = ("fun=state.orchestrate",)
         ours = [running_jobs.RunnerProcess(command, 7, jid) for jid in self.running_jobs]
         return ours + self.other_runners

@@ -7,21 +7,15 @@ import re
 from collections import Counter
 from itertools import groupby
 
-from tests.simulation import goals, invariants
+from tests.simulation import advice, goals, invariants, world
 from tests.simulation.cluster import COPY_ADDRESS, parse_command
 from tests.simulation.faults import Process
 from tests.simulation.machines import Machine
-from tests.simulation.outcomes import RUNS, Outcome, select_ours
+from tests.simulation.outcomes import REMOVALS, RUNS, Outcome, list_names
 
 # A life has seven nodes, and each may need a few commands of its own.
 MAX_ATTEMPTS = 30
 MAX_ERROR_LENGTH = 600
-# Advice applies at once, unless it describes another moment in these words: the return of a host,
-# or an operator who wants a removed node after all.
-ON_RETURN = re.compile("starts again")
-ON_REQUEST = re.compile(
-    "To replace the host instead|to keep the node after all|then add all unregistered"
-)
 # The number of calls of each runner function in this process.
 CALLS = Counter()
 _accepted_commands = set()
@@ -40,6 +34,8 @@ class Operator:
         self._directory = directory
         # The commands and events so far.
         self.story = list(story)
+        # How the last command with a fault would have ended without it.
+        self.undisturbed = None
         self._is_trying_advice = False
         self._tried_advice = set()
         self._advice_on_return = []
@@ -59,7 +55,9 @@ class Operator:
         if function in RUNS and "dry_run" not in keywords and self.cluster.is_idle:
             preview = self.preview(command)
         if choose_fault:
-            undisturbed = self.copy().execute(command, preview=preview, is_traced=True)
+            undisturbed = self.undisturbed = self.copy().execute(
+                command, preview=preview, is_traced=True
+            )
             fault = choose_fault(undisturbed.positions)
         return self.execute(command, fault, preview, undisturbed)
 
@@ -77,10 +75,20 @@ class Operator:
         running = cluster.workloads.list_visibly_running() if "force" in command else []
         accessible = cluster.ssh.list_accessible()
         result = cluster.run(command, process)
-        fault = fault if process.hit else None
         cluster.settle()
+        process.end_blind_spot()
         events, incidents = cluster.events[start:], cluster.workloads.pop_incidents()
-        outcome = Outcome(command, result, events, list(process.positions), fault, incidents)
+        blind_spot = range(0)
+        if process.hit:
+            first, last = process.fault_moment, process.blind_spot_end
+            blind_spot = range(first.events - start, last.events - start)
+            # A cordon harms no Pod, so it cannot be to blame.
+            if fault.kind != world.CORDON:
+                del incidents[first.incidents : last.incidents]
+        positions = list(process.positions.values())
+        outcome = Outcome(
+            command, result, events, positions, process.met_fault, incidents, blind_spot, preview
+        )
         CALLS[outcome.function] += 1
         self.story += _describe(outcome, process.hit)
 
@@ -99,16 +107,30 @@ class Operator:
         return outcome
 
     def _check_remarks(self, outcome):
-        lines = []
+        lines, ways_back = [], []
         for remark in outcome.remarks:
-            if ON_RETURN.search(remark["message"]):
-                self._advice_on_return = select_ours(remark["commands"])
-            elif not ON_REQUEST.search(remark["message"]):
-                lines += select_ours(remark["commands"])
+            now, on_return, back = advice.split_remark(remark)
+            lines += now
+            ways_back += back
+            self._advice_on_return = on_return or self._advice_on_return
         # ``health``, ``status`` and ``plan`` repeat each other.
         progress = len(self.cluster.events)
         self._try_advice([line for line in lines if (line, progress) not in self._tried_advice])
-        self._tried_advice.update((line, progress) for line in lines)
+        for line in ways_back:
+            if (line, progress) not in self._tried_advice:
+                self._try_way_back(line)
+        self._tried_advice.update((line, progress) for line in [*lines, *ways_back])
+
+    def _try_way_back(self, line):
+        """An operator who keeps a node after all must hear no more of its removal."""
+        trial = self.copy("trial")
+        trial._is_trying_advice = True
+        outcome = trial.execute(line)
+        if outcome.exit_code == 0:
+            lines = [*outcome.advice, *trial.execute("health").advice]
+            removals = [each for each in lines if parse_command(each)[0] in REMOVALS]
+            stale = [each for each in removals if set(list_names(each)) & set(outcome.names)]
+            trial.require("lets_the_operator_keep_a_node", stale)
 
     def try_advice_on_return(self):
         """Do what the last forced removal said to do if its host starts again."""
@@ -125,6 +147,7 @@ class Operator:
             for command in line.split(" && "):
                 outcomes.append(trial.execute(command))
                 trial.require("gives_harmless_advice", intentions.find_reversals(outcomes[-1]))
+                trial.require("gives_harmless_advice", intentions.find_escalations(outcomes[-1]))
                 if outcomes[-1].exit_code:
                     break
             for outcome in outcomes:
@@ -153,6 +176,87 @@ class Operator:
             changes += [str(each) for each in events if each.node in before]
             trial.require("imports_without_a_change", changes)
 
+    def follow_advice(self, request, is_repaired=False):
+        """Do what a failed or killed command says, and then what that says. Return all outcomes.
+
+        Without a suggestion that changes something, the operator repeats the last command. With
+        ``is_repaired``, the cause is gone, and so is the reason for any detour that it suggested.
+        """
+        outcomes = [request]
+        options = self._list_options(request)
+        if is_repaired:
+            options = [line for line in options if advice.continues(request.command, line)]
+        line = request.command
+        # A first repetition only shows what there is to do.
+        for _ in range(advice.MAX_SUGGESTIONS + (not options)):
+            self.wait_until_idle()
+            last = outcomes[-1]
+            has_used_kubectl = self._use_kubectl(last)
+            if options:
+                line = options[0]
+            elif last.exit_code == 0 or has_used_kubectl:
+                line = request.command
+            elif last is not request and advice.names_an_outside_cause(last):
+                return outcomes
+            self._follow(line, outcomes)
+            if outcomes[-1].exit_code == 0 and self._has_reached(outcomes):
+                return outcomes
+            failed = {each.command for each in outcomes[1:] if each.exit_code}
+            options = self._list_options(outcomes[-1])
+            options = [each for each in options if each.split(" && ")[0] not in failed]
+        if not advice.names_an_outside_cause(outcomes[-1]):
+            self.require("gives_advice_that_works", [f"{request.command} is still not done"])
+        return outcomes
+
+    def _follow(self, line, outcomes):
+        """Run a suggestion, and add to the ``outcomes``, of which the first is the request's."""
+        request = outcomes[0]
+        scope = {*(request.names or self.cluster.pillar["nodes"]), request.new_name}
+        for command in line.split(" && "):
+            working = self.cluster.intentions.list_wanted()
+            outcome = self.run(command)
+            self.require("stays_in_scope", advice.find_excesses(request, outcome, scope, working))
+            self.require("repeats_no_finished_work", advice.find_repeated_work(outcomes, outcome))
+            outcomes.append(outcome)
+            self.require("gives_advice_that_works", advice.find_useless_changes(request, outcomes))
+            if outcome.exit_code:
+                return
+
+    def _use_kubectl(self, outcome):
+        """Lift the cordons that an error names as its cause. Return whether there were any."""
+        problems = [each for error in outcome.errors for each in error["problem_details"]]
+        commands = [line for problem in problems for line in problem["commands"]]
+        uncordons = [line for line in commands if line.startswith("kubectl uncordon ")]
+        for line in uncordons:
+            self.story.append(f"$ {line}")
+            self.cluster.uncordon(line.split()[-1])
+        return bool(uncordons)
+
+    def _list_options(self, outcome):
+        """Return the suggestions that an operator would choose from, in their order."""
+        if advice.is_preview(outcome.command) and outcome.exit_code == 0:
+            return self.cluster.list_approvals(outcome.command)
+        lines = advice.list_ways_forward(outcome) if outcome.exit_code else []
+        if outcome.function == "health" or "plan-changed" in outcome.codes:
+            return [line for line in lines if self.may_follow(line) or advice.is_preview(line)]
+        return list(filter(self.may_follow, lines))
+
+    def _has_reached(self, outcomes):
+        request, outcome = outcomes[0], outcomes[-1]
+        if outcome.command == request.command:
+            return True
+        if request.function == "health":
+            return self.execute("health").exit_code == 0
+        # A working node looks the same before and after these.
+        started = {
+            e.node for each in outcomes for e in each.events if e.kind == "deployment started"
+        }
+        if request.keywords.get("redeploy") and not started.issuperset(request.names):
+            return False
+        if request.new_name in request.names:
+            return outcome.is_run and advice.continues(request.command, outcome.command)
+        return request.function in RUNS and not any(goals.check_request(self.cluster, request))
+
     def reach(self, command):
         """Repeat a command and follow its advice until it succeeds. Return all outcomes."""
         outcomes = []
@@ -170,12 +274,15 @@ class Operator:
                 # A run that has started may have done part of the work.
                 repeats = outcome.report and tried[outcome.command] == 1
                 options = [] if repeats else list(filter(self.may_follow, outcome.advice))
+                leaving = outcome.names if outcome.function in REMOVALS else []
+                options = [line for line in options if not advice.is_way_back(line, leaving)]
                 choice = min(options, key=lambda line: tried[line.split(" && ")[0]], default="")
                 pending = [*choice.split(" && "), command] if choice else [command]
         return outcomes
 
     def _work_by_hand(self, outcome):
         """Scrap a copy, or a host that is to go and whose address nothing records."""
+        self._use_kubectl(outcome)
         for error in outcome.errors:
             if COPY_ADDRESS in error["text"]:
                 self.story.append("the copy is scrapped")
@@ -188,8 +295,7 @@ class Operator:
     def may_follow(self, line):
         """Return whether a suggestion changes something, and its ``force`` would be truthful."""
         function, arguments, keywords = parse_command(line.split(" && ")[0])
-        # No Pod in the searches needs one of the ``delete_`` arguments.
-        if function not in RUNS or "dry_run" in keywords or "delete_" in line:
+        if function not in RUNS or "dry_run" in keywords or advice.WAIVER.search(line):
             return False
         names = arguments[0].split(",") if keywords.get("force") else ()
         machines = self.cluster.machines.values()
@@ -238,7 +344,10 @@ class Operator:
             shape = re.sub(r"plan=\w+", "plan=", command)
             if shape not in _accepted_commands:
                 error = self.copy().cluster.parse_arguments(command)
-                if error:
+                if error and error["code"] == "node-not-declared":
+                    if not advice.follows_a_declaration(outcome, command):
+                        yield f"{command}: {error['text']}"
+                elif error:
                     yield f"{command}: {error['text']}"
                 else:
                     _accepted_commands.add(shape)
@@ -247,7 +356,7 @@ class Operator:
 def _describe(outcome, failed_request):
     yield f"$ {outcome.command}"
     if fault := outcome.fault:
-        yield f"    {fault.kind} {fault.address} at position {fault.position}: {failed_request}"
+        yield f"    {fault.kind} {fault.target} at position {fault.position}: {failed_request}"
     for node, events in groupby(outcome.events, key=lambda event: event.node or "cluster"):
         yield f"    {node}: {', '.join(event.kind for event in events)}"
     if outcome.exit_code:

@@ -13,6 +13,7 @@ from tests.simulation.workloads import Incident
 
 # The functions that take ``dry_run``, hold the lock and write a report.
 RUNS = ("add_node", "expand", "prepare", "remove_node", "replace_node")
+REMOVALS = ("remove_node", "replace_node")
 PLACEHOLDER = re.compile(r"=[A-Z]{4,}")
 
 
@@ -25,8 +26,12 @@ class Outcome:
     positions: list[Position]
     # None unless the command has met it.
     fault: Fault | None
-    # The harm to workloads since the previous command.
+    # The harm and the hazards since the previous command, except in the blind spot.
     incidents: list[Incident]
+    # The indexes of the events in the blind spot of a change of the world. See ``Process``.
+    blind_spot: range
+    # Its dry run, if there was one.
+    preview: Outcome | None
 
     @property
     def function(self):
@@ -39,9 +44,13 @@ class Outcome:
     @property
     def names(self):
         """The nodes that the operator has named."""
+        return list_names(self.command)
+
+    @property
+    def new_name(self):
+        """The new node of a replacement."""
         arguments = parse_command(self.command)[1]
-        names = arguments[0] if arguments else self.keywords.get("nodes")
-        return names.split(",") if names else []
+        return self.keywords.get("new", arguments[-1]) if self.function == "replace_node" else None
 
     @property
     def is_run(self):
@@ -72,6 +81,18 @@ class Outcome:
         """The suggested commands of this extension, starting with those of the errors."""
         return select_ours(_collect_commands([self.errors, self.result]))
 
+    @property
+    def codes(self):
+        """The codes of its errors and their problems. Only a plan has those of its blockers."""
+        problems = [each for error in self.errors for each in error["problem_details"]]
+        plan = self.preview.result if self.preview and self.errors and not self.report else {}
+        codes = {each["code"] for each in [*self.errors, *problems]}
+        return codes.union(_collect_lists(plan, {"refusal_codes"}))
+
+    @cached_property
+    def error_advice(self):
+        return select_ours(_collect_commands(self.errors))
+
     @cached_property
     def remarks(self):
         """The notes and warnings. For ``health`` and ``status``, also the problems."""
@@ -83,10 +104,19 @@ class Outcome:
             remarks += [{**error, "message": error["hint"] or ""} for error in self.errors]
         return remarks
 
+    def did_blindly(self, kind):
+        return any(self.events[index].kind == kind for index in self.blind_spot)
+
     def warns_of_eviction(self, node):
         return any(
             (each["code"], each.get("node")) == ("evicts-pods", node) for each in self.remarks
         )
+
+
+def list_names(line):
+    _, arguments, keywords = parse_command(line.split(" && ")[0])
+    names = arguments[0] if arguments else keywords.get("nodes")
+    return names.split(",") if names else []
 
 
 def select_ours(commands):

@@ -8,10 +8,12 @@ from pathlib import Path
 from metalk8s_expand.cluster.nodes.manifest import STALE_PROXY_LABEL
 from tests.fakes.nodes import write_labels
 from tests.simulation.cluster import LONG_PAUSE_S, METALK8S, SPARE_ADDRESS, Cluster
-from tests.simulation.machines import KUBELET, MINION
+from tests.simulation.machines import API_SERVER, KUBELET, MINION
 from tests.simulation.operator import Operator
 
 SITUATIONS = {}
+# Their commands cannot succeed as they are, so only the advice is of interest.
+REFUSALS = {}
 STARTUP_TAINT = {"key": "example.com/agent-not-ready", "effect": "NoExecute"}
 
 
@@ -55,6 +57,16 @@ def situation(function):
     return function
 
 
+def refusal(function):
+    REFUSALS[function.__name__] = function
+    return function
+
+
+def _run(cluster, command):
+    """Run a command as the operator, whose intentions the invariants take into account."""
+    return Operator(cluster, Path(cluster.opts["cachedir"]).parent).execute(command)
+
+
 def _add_situations(function, **variants):
     for name, arguments in variants.items():
         SITUATIONS[name] = partial(function, **arguments)
@@ -72,6 +84,10 @@ _add_situations(
     add_worker={"command": "add_node w-2", "names": ["w-2"]},
     add_master_and_infra={"command": "expand", "names": ["cp-3", "infra-1"]},
     redeploy_worker={"command": "expand w-1 redeploy=True", "names": []},
+    redeploy_master={"command": "expand cp-1 redeploy=True", "names": []},
+    redeploy_two_nodes={"command": "expand cp-1,w-1 redeploy=True", "names": []},
+    add_planned_worker={"command": "plan w-2 max_parallel=1", "names": ["w-2", "cp-3"]},
+    remove_planned_worker={"command": "remove_node w-1 dry_run=True", "names": []},
     remove_worker={"command": "remove_node w-1", "names": []},
     remove_live_worker_by_force={"command": "remove_node w-1 force=True", "names": []},
     remove_two_masters={"command": "remove_node cp-1,cp-2", "names": []},
@@ -261,6 +277,56 @@ def remove_cordoned_worker(cluster):
 
 
 @situation
+def remove_worker_that_is_uncordoned_after_its_drain(cluster):
+    # Unlike a closure, a partial follows the cluster into its copies.
+    cluster.when(partial(_is_drained, cluster, "w-1"), partial(cluster.uncordon, "w-1"))
+    return "remove_node w-1"
+
+
+def _is_drained(cluster, name):
+    return name in cluster.kube.nodes_by_name and not cluster.storage.list_attached(name)
+
+
+@situation
+def remove_master_beside_a_stopped_api_server(cluster):
+    cluster.stop("boot", API_SERVER)
+    return "remove_node cp-1"
+
+
+@situation
+def remove_cordoned_worker_with_a_budget(cluster):
+    cluster.cordon("w-1")
+    return remove_worker_with_a_budget(cluster)
+
+
+@situation
+def remove_dead_successor_of_an_unfinished_replacement(cluster):
+    cluster.workloads.protect("cp-1")
+    cluster.declare("cp-9")
+    assert _run(cluster, "replace_node cp-1 new=cp-9 drain_timeout_s=20").exit_code
+    cluster.repair()
+    cluster.power_off("cp-9")
+    del cluster.pillar["nodes"]["cp-9"]
+    return "remove_node cp-9 force=True"
+
+
+@situation
+def add_slow_worker_that_lacks_a_route(cluster):
+    cluster.power_off("w-1")
+    cluster.declare("w-2")
+    cluster.routing.blocked.append({"w-2", "cp-1"})
+    cluster.minions.delays["w-2"] = 12
+    return "expand w-2"
+
+
+@refusal
+def redeploy_master_beside_a_dead_one(cluster):
+    cluster.power_off("cp-2")
+    del cluster.pillar["nodes"]["cp-2"]
+    return "expand cp-1 redeploy=True"
+
+
+@situation
 def remove_worker_with_a_budget(cluster):
     cluster.workloads.protect("w-1")
     return "remove_node w-1 drain_timeout_s=20"
@@ -359,3 +425,41 @@ def replace_master_that_died_beside_a_learner(cluster):
     cluster.behaviors["cp-9"].etcd_starts = True
     cluster.power_off("cp-1")
     return f"{command} force=True"
+
+
+@situation
+def replace_worker_with_a_broken_pod_network(cluster):
+    cluster.workloads.break_network("w-9")
+    return _replace(cluster, "w-1", "w-9", address=SPARE_ADDRESS) + " drain_timeout_s=60"
+
+
+REFUSALS.update(
+    remove_bootstrap_node=lambda cluster: "remove_node boot",
+    replace_bootstrap_node=lambda cluster: "replace_node boot",
+    replace_master_with_a_working_one=lambda cluster: "replace_node cp-1 cp-2",
+)
+
+
+@refusal
+def force_out_worker_that_trusts_an_earlier_master_key(cluster):
+    cluster.machine("w-1").facts["master_key"] = "an earlier key"
+    cluster.stop("w-1", MINION)
+    cluster.stop_kubelet("w-1")
+    return "remove_node w-1 force=True"
+
+
+@refusal
+def replace_worker_with_a_host_of_another_cluster(cluster):
+    machine = cluster.machines[SPARE_ADDRESS]
+    machine.install_minion("w-1")
+    machine.start(KUBELET)
+    machine.facts["master_key"] = "another master's key"
+    return _replace(cluster, "w-1", "w-1", address=SPARE_ADDRESS)
+
+
+@refusal
+def check_health_with_a_dead_voter_without_a_node(cluster):
+    cluster.power_off("cp-1")
+    cluster.delete_node("cp-1")
+    del cluster.pillar["nodes"]["cp-1"]
+    return "health"

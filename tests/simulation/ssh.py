@@ -13,7 +13,7 @@ from metalk8s_expand.platform.ssh.command import CommandResult
 from metalk8s_expand.platform.ssh.host_keys import HostKey
 from metalk8s_expand.platform.ssh.key_scan import Scan
 from tests.fakes.scripts import build_script_result
-from tests.simulation.machines import API_SERVER, ETCD, MASTER_KEY, MINION, build_host_key
+from tests.simulation.machines import API_SERVER, ETCD, MINION, build_host_key
 
 # The preflight checks for which a machine has the facts.
 CHECKS = (
@@ -144,7 +144,7 @@ class Ssh:
             "salt_paths": [reset_host.GRAINS] if machine.has_old_grains else [],
             "minion_id": next(iter(found["names"]), None),
             "minion_key": machine.minion_key if machine.name else None,
-            "master_key": MASTER_KEY if machine.name else None,
+            "master_key": found["master_key"] or None,
             "connections": {
                 f"{address}:{port}": self._connect(address, port)
                 for address, port in request.get("connect", ())

@@ -5,13 +5,15 @@ from __future__ import annotations
 from dataclasses import replace
 
 from metalk8s_expand.runs.journal.reader import read_journal
-from tests.simulation import faults, situations
-from tests.simulation.cluster import parse_command
-from tests.simulation.events import select_destructive
-from tests.simulation.outcomes import RUNS
+from tests.simulation import advice, faults, situations, world
+from tests.simulation.cluster import METALK8S, parse_command
+from tests.simulation.events import Event, select_destructive
+from tests.simulation.outcomes import REMOVALS, RUNS
 
 # A queued request is not due again before this time.
 QUEUE_BACKOFF_S = 3600
+# The advice must also work while these last.
+LASTING_CHANGES = (world.HOST_RETURNS, world.POD_ARRIVES, world.UPGRADE_STARTS)
 
 
 class Sweep:
@@ -23,6 +25,8 @@ class Sweep:
         command = self._command = situations.SITUATIONS[situation](operator.cluster)
         operator.cluster.wait(10)
         operator.wait_until_idle()
+        if advice.is_preview(command):
+            command = self._command = _approve(operator, command)
         self._preview = operator.preview(command) if parse_command(command)[0] in RUNS else None
 
         operator = operator.copy()
@@ -30,54 +34,91 @@ class Sweep:
         self._recovered_states = set()
         self._addresses = dict(operator.cluster.addresses)
         if self._undisturbed.exit_code:
+            operator.copy().follow_advice(self._undisturbed)
             operator.cluster.repair()
-            operator.reach(command)
+            if operator.follow_advice(self._undisturbed, is_repaired=True)[-1].exit_code:
+                operator.reach(command)
         operator.check_cluster()
         if "redeploy" not in command:
             operator.require("is_idempotent", map(str, operator.run(command).events))
 
     def list_faults(self):
-        return list(faults.list_faults(self._undisturbed.positions, self._list_victims()))
-
-    def _list_victims(self):
-        """Return the machines that the command changes, and one master that it relies on."""
-        events = self._undisturbed.events
-        names = {event.node for event in events if event.kind != "proxy reloaded"} | {"cp-2"}
-        cluster = self._operator.cluster
-        addresses = {
-            known.get(name) for known in (self._addresses, cluster.addresses) for name in names
-        }
-        return [
-            address
-            for address, machine in cluster.machines.items()
-            if address in addresses and machine.is_on
+        positions = self._undisturbed.positions
+        names = {address: name for name, address in self._addresses.items()}
+        names |= {each.address: each.name for each in self._list_machines() if each.name}
+        targets = self._list_targets()
+        changes = [
+            change
+            for change in faults.list_changes(positions)
+            if change.target in targets.get(change.kind, [""])
+            if faults.is_distinct(change, positions, names.get(change.target))
         ]
+        return [*faults.list_faults(positions), *changes]
+
+    def _list_machines(self):
+        return self._operator.cluster.machines.values()
+
+    def _list_targets(self):
+        """Return the addresses that each kind of change is tried on."""
+        outcome = self._undisturbed
+        changed = {event.node for event in outcome.events if event.kind != "proxy reloaded"}
+        leaving = outcome.names if outcome.function in ("remove_node", "replace_node") else []
+        # A Pod test needs another worker, and everything needs the control plane.
+        peers = {"cp-2", "w-1"} if outcome.function != "remove_node" else {"cp-2"}
+
+        def locate(names):
+            books = (self._addresses, self._operator.cluster.addresses)
+            return {book[name] for book in books for name in names if name in book}
+
+        everywhere = {machine.address for machine in self._list_machines()}
+        return {
+            **dict.fromkeys(world.CHANGES, locate(leaving)),
+            **dict.fromkeys((world.CORDON, world.UNCORDON), locate({*changed, *outcome.names})),
+            world.HOST_DIES: locate(changed | peers),
+            world.API_SERVER_STOPS: everywhere,
+            world.HOST_RETURNS: everywhere,
+        }
 
     def inject(self, fault):
         operator = self._operator.copy()
         cluster = operator.cluster
         outcome = operator.execute(self._command, fault, self._preview, self._undisturbed)
         assert outcome.fault, f"{fault} was not reached, so the simulation is not deterministic"
-        if fault.kind == faults.HOST_DIES:
-            operator.story.append(f"{fault.address} boots")
-            cluster.machines[fault.address].boot()
+        if fault.kind == world.MEMBER_RETURNS and outcome.did_blindly("wiped"):
+            # Only a restore of etcd may help, which is not simulated.
+            return
         # Many faults leave the same state behind.
-        state = _summarize(cluster, outcome)
+        state = _summarize(cluster, outcome) if cluster.is_api_up else fault
         if state in self._recovered_states:
             return
         self._recovered_states.add(state)
 
+        if outcome.exit_code and fault.kind in LASTING_CHANGES:
+            operator.copy().follow_advice(outcome)
+        world.end(cluster, outcome)
+        if fault.kind == world.HOST_DIES:
+            operator.story.append(f"{fault.target} boots")
+            cluster.machines[fault.target].boot()
         # Advice and requests must respect whatever the fault has left unfinished.
-        if outcome.exit_code != 0 and outcome.function in ("remove_node", "replace_node"):
-            operator.execute("health")
+        if outcome.exit_code != 0 and outcome.function in REMOVALS:
+            health = operator.execute("health")
+            operator.require("remembers_the_request", _find_omissions(cluster, outcome, health))
         if fault.kind == faults.REQUESTS_ARRIVE:
             operator.copy().execute("work")
         cluster.repair()
         if self._command == "work":
             cluster.clock.time += QUEUE_BACKOFF_S
-        outcomes = [outcome, *operator.reach(self._command)]
+        outcomes = (
+            [outcome]
+            if outcome.exit_code == 0
+            else operator.follow_advice(outcome, is_repaired=True)
+        )
+        # An approval is used up once its plan has been carried out.
+        if outcomes[-1].exit_code or (outcome.exit_code == 0 and "plan" not in outcome.keywords):
+            outcomes += operator.reach(self._command)
         operator.check_cluster()
-        if all(each.command == self._command for each in outcomes):
+        has_returned = fault.kind in (*world.RETURNS, world.MEMBER_RETURNS)
+        if not has_returned and all(each.command == self._command for each in outcomes):
             self._check_total_damage(operator, outcomes)
 
     def _check_total_damage(self, operator, outcomes):
@@ -85,6 +126,41 @@ class Sweep:
         events = [event for each in outcomes for event in select_destructive(each.own_events)]
         repeated = {str(event) for event in events if events.count(event) > 1}
         operator.require("destroys_only_once", sorted(repeated))
+
+
+def check_refusal(directory, situation):
+    """Run a command that cannot succeed as it is, and follow its advice."""
+    operator = situations.create_operator(directory, METALK8S)
+    operator.story.append(f"situation {situation}")
+    command = situations.REFUSALS[situation](operator.cluster)
+    operator.wait_until_idle()
+    outcome = operator.run(command)
+    operator.require("is_refused", [] if outcome.exit_code else [f"{command} has succeeded"])
+    operator.require("is_refused", map(str, outcome.events))
+    operator.follow_advice(outcome)
+
+
+def _approve(operator, preview):
+    """Return the command with which a preview says to carry it out."""
+    commands = operator.cluster.list_approvals(preview)
+    operator.require("offers_its_digest", [] if commands else [preview])
+    operator.require("suggests_only_the_request", advice.compare(preview, commands[-1]))
+    return commands[-1]
+
+
+def _find_omissions(cluster, outcome, health):
+    """``health`` must lead back to a removal or replacement that has changed the cluster."""
+    changed = {event.node for event in outcome.own_events}
+    # Uncordoning a node calls its removal off.
+    if outcome.fault.kind in world.CHANGES or not cluster.is_api_up:
+        return
+    for name in outcome.names:
+        has_begun = name in changed or outcome.new_name in changed
+        is_left = (
+            name in cluster.kube.nodes_by_name and Event("node deleted", name) not in outcome.events
+        )
+        if has_begun and is_left and f"{outcome.function} {name}" not in " ".join(health.advice):
+            yield f"health does not suggest {outcome.function} {name}"
 
 
 def _summarize(cluster, outcome):
@@ -104,7 +180,7 @@ def _summarize(cluster, outcome):
     return repr(
         [
             outcome.exit_code,
-            outcome.fault.address,
+            outcome.fault.target and (outcome.fault.kind, outcome.fault.target),
             outcome.fault.kind == faults.REQUESTS_ARRIVE,
             cluster.changes,
             journal,

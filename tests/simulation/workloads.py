@@ -15,20 +15,26 @@ from tests.simulation.storage import OUT_OF_SERVICE
 
 BUDGET = (429, "Cannot evict pod as it would violate the pod's disruption budget.")
 SHUTDOWN_S = 10
+PROTECTED_POD = "unmanaged"
 
 RELEASED = "was released while its machine visibly runs it"
 STRANDED = "has its volume attached to a deleted Node"
 KILLED = "was stopped without a drain"
 REDEPLOYED = "is evicted by a deployment"
 UNVERIFIED = "was bound to an unverified node"
+LOST = "was lost, together with a Pod that has no controller"
 DISCONNECTED = "was bound to a new node whose Pod network is broken"
 
 
 class Incident(NamedTuple):
     kind: str
     node: str
+    # For one of ``hazards``, what the command did.
+    action: str = ""
 
     def __str__(self):
+        if self.action:
+            return f"{self.node} {self.action} {self.kind}"
         return f"{name_pod(self.node)} {self.kind}"
 
 
@@ -48,7 +54,11 @@ class Workloads:
         self._new = set()
         # Those of them whose step ``verify`` has not succeeded.
         self.unverified = set()
-        self._incidents = []
+        self.incidents = []
+        # The UIDs of the Pods that the runner has released.
+        self._released = set()
+        # When the scheduler last saw each Node as schedulable.
+        self._schedulable_at = {}
 
     def start(self):
         self._is_started = True
@@ -57,6 +67,22 @@ class Workloads:
     def protect(self, node):
         """Give the Pod of a node a budget that allows no disruption."""
         self._kube.rejections[name_pod(node)] = BUDGET
+
+    def can_bind_to(self, machine):
+        """The scheduler learns of a cordon only after a moment."""
+        is_open = self._schedulable_at.get(machine.name, 0) > self._cluster.clock.time - 0.5
+        return is_open and machine in self._cluster.controllers.kubelets
+
+    def bind_protected_pod(self, node):
+        self._kube.put_pod(pod(PROTECTED_POD, owner=""), node)
+
+    def remove_protected_pods(self):
+        self._kube.pods_by_name.pop(PROTECTED_POD, None)
+
+    def resume(self, machine):
+        """Let a machine that counted as off turn out to have been running its Pod all along."""
+        bound = self._find_pod(machine.name)
+        machine.container = bound and bound["metadata"]["uid"]
 
     def break_network(self, node):
         self._kube.pod_network.faults[node] = "forwarding"
@@ -73,7 +99,7 @@ class Workloads:
         ]
 
     def pop_incidents(self):
-        incidents, self._incidents = self._incidents, []
+        incidents, self.incidents = self.incidents, []
         return incidents
 
     def settle(self):
@@ -82,6 +108,8 @@ class Workloads:
         kubelets = self._cluster.controllers.kubelets
         self._kube.finish_terminations()
         for name, node in self._kube.nodes_by_name.items():
+            if _accepts_pods(node):
+                self._schedulable_at[name] = self._cluster.clock.time
             if bound := self._find_pod(name):
                 self._enforce_taints(name, node, bound)
             elif name != "boot" and _accepts_pods(node):
@@ -111,28 +139,40 @@ class Workloads:
         """The runner deletes a deployed Node."""
         self.forget_node(name)
         if self._cluster.storage.list_attached(name):
-            self._incidents.append(Incident(STRANDED, name))
+            self.incidents.append(Incident(STRANDED, name))
 
     def note_release(self, name):
         """The runner lets a node's Pod start elsewhere, without its kubelet's confirmation."""
+        # Once the taint is there, Kubernetes releases the Pod whatever the runner does.
+        bound = self._find_pod(name)
+        if not bound or bound["metadata"]["uid"] in self._released:
+            return
+        self._released.add(bound["metadata"]["uid"])
         for machine in self._cluster.machines.values():
             if self._runs_pod(machine, name) and self._cluster.shows_life(machine):
-                self._incidents.append(Incident(RELEASED, name))
+                self.incidents.append(Incident(RELEASED, name))
+
+    def note_eviction(self, name):
+        if name == PROTECTED_POD:
+            self.incidents.append(Incident(LOST, self._kube.pods_by_name[name]["spec"]["nodeName"]))
 
     def note_kill(self, machine):
         """The runner stops a machine's containers."""
         name = machine.name
+        protected = self._kube.pods_by_name.get(PROTECTED_POD)
+        if protected and protected["spec"]["nodeName"] == name:
+            self.note_eviction(PROTECTED_POD)
         if not self._runs_pod(machine, name):
             return
         # Without a kubelet, an evicted Pod would never end.
         has_kubelet = machine in self._cluster.controllers.kubelets
         if has_kubelet or not _is_terminating(self._find_pod(name)):
-            self._incidents.append(Incident(KILLED, name))
+            self.incidents.append(Incident(KILLED, name))
 
     def note_drain(self, name):
         """The runner starts a deployment that drains the node."""
         if (bound := self._find_pod(name)) and not _is_terminating(bound):
-            self._incidents.append(Incident(REDEPLOYED, name))
+            self.incidents.append(Incident(REDEPLOYED, name))
 
     def _find_pod(self, node):
         return self._kube.pods_by_name.get(name_pod(node))
@@ -147,10 +187,12 @@ class Workloads:
         broken = self._kube.dead_kubelets.union(self._kube.pod_network.faults)
         # A broken peer can make the Pod test inconclusive, which holds no node back.
         fails_pod_test = broken.intersection(self._kube.nodes_by_name) == {name}
+        live = {each.name for each in self._cluster.controllers.kubelets} - {name}
+        fails_pod_test |= any({name, peer} in self._cluster.routing.blocked for peer in live)
         if name in self.unverified or (name in self._new and is_isolated):
-            self._incidents.append(Incident(UNVERIFIED, name))
+            self.incidents.append(Incident(UNVERIFIED, name))
         elif name in self._new and fails_pod_test:
-            self._incidents.append(Incident(DISCONNECTED, name))
+            self.incidents.append(Incident(DISCONNECTED, name))
         self._new.discard(name)
         self._generations[name] += 1
         metadata = {"uid": f"uid-{name_pod(name)}-{self._generations[name]}"}
@@ -160,7 +202,7 @@ class Workloads:
 
     def _enforce_taints(self, name, node, bound):
         if _list_evicting_taints(node) - {OUT_OF_SERVICE} and not _is_terminating(bound):
-            self._incidents.append(Incident(KILLED, name))
+            self.incidents.append(Incident(KILLED, name))
             self._kube.terminate(bound)
 
 

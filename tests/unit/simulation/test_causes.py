@@ -86,7 +86,7 @@ def test_denied_test_pod_is_reported_with_advice(cluster):
     [untested] = cluster.expand()["untested_details"]
 
     assert "exempt it from the policy" in untested["message"]
-    assert untested["commands"] == ["salt-run metalk8s_expand.health probe=True"]
+    assert untested["commands"] == ["salt-run metalk8s_expand.health w-2 probe=True"]
 
 
 @pytest.mark.parametrize("function", ["expand", "prepare"])

@@ -24,8 +24,8 @@ from metalk8s_expand.operations.replacement import rules
 from tests.simulation import lives
 from tests.simulation.cluster import METALK8S, STANDALONE
 from tests.simulation.operator import ViolationError
-from tests.simulation.situations import SITUATIONS
-from tests.simulation.sweep import Sweep
+from tests.simulation.situations import REFUSALS, SITUATIONS
+from tests.simulation.sweep import Sweep, check_refusal
 
 pytestmark = [pytest.mark.heavy, pytest.mark.no_cover]
 
@@ -136,6 +136,11 @@ def test_sample_of_the_sweep(tmp_path, deployment, situation):
 @each_situation
 def test_whole_sweep(tmp_path, deployment, situation):
     inject_faults(tmp_path, deployment, situation)
+
+
+@pytest.mark.parametrize("situation", REFUSALS)
+def test_advice_of_a_refusal(tmp_path, situation):
+    check_refusal(tmp_path, situation)
 
 
 @pytest.mark.parametrize("seed", [1, 2])

@@ -1,0 +1,77 @@
+"""Judge each action of a command by the true state of the cluster at that moment.
+
+A guard exists to prevent one of these. It counts whether or not the cluster is lucky enough to
+survive, so that a later guard cannot hide the loss of an earlier one.
+"""
+
+from __future__ import annotations
+
+from tests.simulation import world
+from tests.simulation.events import DESTRUCTIVE
+from tests.simulation.storage import is_out_of_service
+
+DURING_UPGRADE = "during an upgrade"
+WITHOUT_LOCK = "without the lock"
+NEEDED = "although the control plane needs it"
+TOO_FEW_VOTERS = "although too few voters are up"
+STILL_LEADS = "although it leads etcd"
+STILL_VOTES = "although it has an etcd member"
+KUBELET_IS_BACK = "although its kubelet is back"
+
+# A learner's promotion and a rollback only end what has begun, so they may go on.
+DISRUPTIVE = (*DESTRUCTIVE, "learner added", "deployment started", "pods released")
+# Kubernetes rejects the writes of a run that has lost its lock only if they conflict.
+LOCKED = (
+    *DISRUPTIVE,
+    *("preparation started", "learner promoted", "learner removed", "leadership moved"),
+    "pod evicted",
+)
+
+
+def find_hazards(cluster, action, name):
+    """Yield why a command should not have done this to a node just now."""
+    fault = cluster.process.met_fault
+    node = cluster.kube.nodes_by_name.get(name, {})
+    if action == "out-of-service changed" and is_out_of_service(node):
+        action = "pods released"
+    if action in DISRUPTIVE and world.UPGRADE in cluster.master.other_runners:
+        yield DURING_UPGRADE
+    if action in LOCKED and fault and fault.kind == world.LOCK_LOST:
+        yield WITHOUT_LOCK
+    if action in (*DESTRUCTIVE, "pods released") and fault and fault.kind in world.RETURNS:
+        machine = cluster.machines[fault.target]
+        if machine.name == name and machine in cluster.controllers.kubelets:
+            yield KUBELET_IS_BACK
+    if address := cluster.addresses.get(name):
+        yield from _find_control_plane_hazards(cluster, action, address)
+
+
+def _find_control_plane_hazards(cluster, action, address):
+    etcd = cluster.etcd
+    member = etcd.find(address)
+    if action == "api server stopped" and not works_without(cluster, address):
+        yield NEEDED
+    if action == "voter removed" and etcd.led_by not in etcd.listed:
+        yield STILL_LEADS
+    if action == "wiped" and member:
+        yield STILL_VOTES
+    if action == "deployment started" and member in etcd.voters and etcd.is_up(member):
+        # The deployment may restart the member. With two voters, nothing else can repair one.
+        others = sum(etcd.is_up(voter) for voter in etcd.voters if voter is not member)
+        if len(etcd.voters) > 2 and 2 * others <= len(etcd.voters):
+            yield NEEDED
+    if action == "learner promoted" and member:
+        others = [voter for voter in etcd.voters if voter is not member]
+        if not etcd.is_up(member) or not can_grow(etcd, others):
+            yield TOO_FEW_VOTERS
+
+
+def works_without(cluster, address):
+    others = [voter for voter in cluster.etcd.voters if voter.address != address]
+    return cluster.etcd.is_majority_up(others) and bool(cluster.api_servers - {address})
+
+
+def can_grow(etcd, voters):
+    """Return whether these voters keep a quorum if one more joins and fails. One never does."""
+    up = sum(map(etcd.is_up, voters))
+    return 2 * up > len(voters) + 1 or up == len(voters) == 1
