@@ -117,6 +117,13 @@ def test_approval_outlasts_other_previews(cluster):
     assert cluster.is_removed("w-3")
 
 
+def test_redeployment_that_was_stopped_before_its_verification_is_not_repeated(cluster):
+    command = interrupt(cluster, "expand w-1 redeploy=True", "job ended", "w-1", "stop")
+    assert cluster.run(command)["retcode"] == 0
+    assert len(cluster.deployments_of("w-1")) == 1
+    assert not cluster.node("w-1")["spec"].get("unschedulable")
+
+
 @pytest.mark.parametrize("how", ["kill", "stop"])
 @pytest.mark.parametrize("is_approved", [False, True])
 def test_repeated_redeployment_skips_the_finished_node(cluster, how, is_approved):

@@ -119,7 +119,10 @@ def run_exclusively(
             log.debug("Run %s has %s", lock.run, outcome)
             progress.close()
             journal.close(outcome)
-            _send_end_event(progress, command, outcome, retcode, sys.exc_info()[1])
+            elapsed, cause = progress.elapsed(), sys.exc_info()[1]
+            progress.event(
+                events.build_end_event(lock.run, command, outcome, elapsed, retcode, cause)
+            )
     return report
 
 
@@ -194,13 +197,6 @@ def _wait_for_earlier_jobs(run: RunContext, scope: RunScope) -> dict[str, str]:
     unselected_nodes = unfinished_steps.keys() - set(nodes)
     run.journal.reset({*busy, *unselected_nodes})
     return busy
-
-
-def _send_end_event(
-    progress: Progress, command: str, outcome: str, retcode: int, error: BaseException | None
-) -> None:
-    elapsed = progress.elapsed()
-    progress.event(events.build_end_event(progress.run, command, outcome, elapsed, retcode, error))
 
 
 def _acquire_lock(ctx: CommandContext, command: str, wait_s: float, signal: SignalFlag) -> Lock:

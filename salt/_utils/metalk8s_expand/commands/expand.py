@@ -8,7 +8,6 @@ from functools import partial
 from typing import Any
 
 from metalk8s_expand.cluster.config.arguments import parse_all, validate_flags
-from metalk8s_expand.cluster.config.selection import Selection
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.commands.exclusive_run import RunScope
@@ -30,9 +29,7 @@ from metalk8s_expand.runs import approvals
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.options import parse_options
 from metalk8s_expand.runs.plans import SHORT_DIGEST_LENGTH
-from metalk8s_expand.runs.reports.report import Report
 from metalk8s_expand.runs.result import OperationResult
-from metalk8s_expand.runs.steps import StepName
 
 
 def plan(ctx: CommandContext, arguments: Mapping[str, Any]) -> Result:
@@ -122,30 +119,4 @@ class Expand:
         planned = workflow.plan_expansion(
             run, settings, self.request, self.options, self.select_plan
         )
-        result = workflow.execute_expansion(planned)
-        if self.request.options.redeploy and not result.report.ok:
-            remaining = _omit_finished_deployments(self.request, planned.plan, result.report)
-            command = build_expand_command(
-                remaining, self.options, confirm=False, plan=self.options.plan
-            )
-            result = result.with_details({"command": command.text})
-        yield result
-
-
-def _omit_finished_deployments(request: ExpandRequest, plan: Plan, report: Report) -> ExpandRequest:
-    """Return what is left of a request with ``redeploy``, which would drain each node again."""
-    unfinished = tuple(node.name for node in report.nodes if not node.ok)
-    deployed = {
-        node.name
-        for node in report.nodes
-        if any(step.name == StepName.DEPLOY and step.ok for step in node.steps)
-    }
-    needs_redeploy = any(
-        each.blocker or each.role_change.added or (each.is_deployed and each.name not in deployed)
-        for each in plan.only(unfinished).nodes
-    )
-    if not needs_redeploy:
-        return replace(request, options=replace(request.options, redeploy=False))
-    if len(unfinished) < len(report.nodes):
-        return replace(request, selection=Selection(unfinished))
-    return request
+        yield workflow.execute_expansion(planned)

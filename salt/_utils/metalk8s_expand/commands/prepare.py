@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, cast
 
@@ -12,17 +11,18 @@ from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.snapshot import read_snapshot
 from metalk8s_expand.commands.context import CommandContext, Result
 from metalk8s_expand.commands.exclusive_run import RunScope
+from metalk8s_expand.commands.expand import Expand
 from metalk8s_expand.commands.lifecycle import Preview, perform
+from metalk8s_expand.operations.expansion.options import ExpandOptions
+from metalk8s_expand.operations.expansion.planning.preview import serialize_preview
 from metalk8s_expand.operations.expansion.planning.schema import PreviewData
 from metalk8s_expand.operations.expansion.request import ExpandRequest
 from metalk8s_expand.operations.preflight import hosts as preflight_hosts
 from metalk8s_expand.operations.preflight.cluster_checks import check_cluster
 from metalk8s_expand.operations.preparation import planner, workflow
-from metalk8s_expand.operations.preparation.options import PrepareOptions
 from metalk8s_expand.operations.preparation.render import render_plan
 from metalk8s_expand.platform.hints import Command, build_command
 from metalk8s_expand.platform.kubernetes.metadata import get_name
-from metalk8s_expand.platform.problems import serialize_details, serialize_texts
 from metalk8s_expand.runs import approvals
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.options import collect_arguments, parse_options
@@ -33,18 +33,14 @@ def prepare(ctx: CommandContext, arguments: Mapping[str, Any]) -> Result:
     """Install the software on the selected hosts, without changing the cluster."""
     request, options = parse_all(
         lambda: ExpandRequest.parse(arguments["nodes"], arguments["profiles"], None, arguments),
-        lambda: parse_options(PrepareOptions, arguments),
+        lambda: parse_options(ExpandOptions, arguments),
     )
     saved_plan = approvals.load(ctx.opts, planner.PreparationPlan.kind, options.plan)
     return perform(ctx, Prepare(request.with_saved_plan(saved_plan), options))
 
 
-@dataclass(frozen=True)
-class Prepare:
-    """The ``Action`` that prepares the requested hosts."""
-
-    request: ExpandRequest
-    options: PrepareOptions
+class Prepare(Expand):
+    """The ``Action`` that prepares the requested hosts: the first part of an expansion."""
 
     @property
     def title(self) -> str:
@@ -53,13 +49,6 @@ class Prepare:
     def build_command(self, **overrides: object) -> Command:
         arguments = collect_arguments(self.request.options, self.options, **overrides)
         return build_command("prepare", **self.request.selection.arguments(), **arguments)
-
-    def approve(self, digest: str) -> Prepare:
-        return replace(self, options=replace(self.options, plan=digest))
-
-    def read_settings(self, ctx: CommandContext) -> Settings:
-        settings, _ = ctx.resolve(self.request)
-        return settings
 
     def build_scope(self, ctx: CommandContext, settings: Settings) -> RunScope:
         selected = settings.select_nodes(self.request.selection.resolve(settings))
@@ -77,10 +66,7 @@ class Prepare:
             errors = [check_cluster(cluster, snapshot, settings, [])]
             plan = planner.compute_plan(cluster, snapshot, settings, request, ctx.clock)
             errors += [approvals.find_change(ctx.opts, plan, options.plan), plan.rejection]
-            saved_request = request.to_saved(request.selection.resolve(settings))
-            data = cast(PreviewData, {**plan.as_dict(), **saved_request})
-            data["warnings"] = serialize_texts(plan.warnings)
-            data["warning_details"] = serialize_details(plan.warnings)
+            data = serialize_preview(plan, settings, request, plan.warnings)
             approvals.save(ctx.opts, plan.kind, data)
             if options.dry_run:
                 hosts = preflight_hosts.run_host_preflight(

@@ -16,8 +16,6 @@ class ReportDetails(TypedDict, total=False):
     """The keys of a report that not every kind of operation has. See ``LoadedReport``."""
 
     follow_up: list[FollowUpData]
-    # Replaces the command that resumes the run.
-    command: str
     # Those of an expansion.
     untested: list[str]
     untested_details: list[ProblemData]

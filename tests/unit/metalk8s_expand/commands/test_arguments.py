@@ -172,7 +172,7 @@ class TestSavedPlan:
         assert ExpandRequest.parse("w-1").with_saved_plan(None) == ExpandRequest.parse("w-1")
 
     def test_saved_data_holds_names_and_max_parallel(self) -> None:
-        kept = ExpandRequest.parse("w-*", arguments={"max_parallel": 3}).to_saved(("w-1", "w-2"))
+        kept = ExpandRequest.parse("w-*", arguments={"max_parallel": 3}).to_saved(DECLARED)
         assert kept == {
             "asked": ("w-1", "w-2"),
             "max_parallel": 3,

@@ -100,14 +100,13 @@ def _fail_unverified_nodes(expansion: Expansion, plan: Plan) -> None:
         name = node_plan.name
         if name in expansion.errors or skip_if_stopped(expansion, name):
             continue
-        error = DeployError(
+        expansion.errors[name] = DeployError(
             "the node was not healthy, and its recovery could not be verified; see the notes",
             code="recovery-unverified",
             problems=node_plan.problems,
             hint=node_plan.hint,
             log=verification.LOG_LOCATION,
         )
-        expansion.errors[name] = error
 
 
 def clean_up_learners(expansion: Expansion) -> None:

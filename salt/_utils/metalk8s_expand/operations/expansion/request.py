@@ -102,12 +102,12 @@ class ExpandRequest:
             function, **self.selection.arguments(), **self.overrides, **options, **arguments
         )
 
-    def to_saved(self, names: tuple[str, ...] | None) -> dict[str, Any]:
+    def to_saved(self, declared: Settings) -> dict[str, Any]:
         """Return the command's arguments in the form in which they are stored with a saved plan.
 
-        ``names`` are the nodes that the arguments selected, or None for all. ``with_saved_plan``
-        restores the arguments from the result.
+        ``with_saved_plan`` restores the arguments from the result.
         """
+        names = self.selection.resolve(declared)
         return {"asked": names, "declaration": dict(self.overrides), **asdict(self.options)}
 
 

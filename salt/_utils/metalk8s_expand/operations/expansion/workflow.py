@@ -95,7 +95,7 @@ def plan_expansion(
             preview.check_cluster(run.cluster, snapshot, settings, request, run.earlier_jobs)
         )
         plan = preview.plan_request(run.cluster, snapshot, settings, request, run.base_clock)
-        approvals.begin(run.cluster.opts, plan, options.plan, arguments=request.to_saved(names))
+        approvals.begin(run.cluster.opts, plan, options.plan, arguments=request.to_saved(settings))
         if select_plan:
             plan = select_plan(plan)
         raise_if_error(preview.check_plan(run.cluster, snapshot, settings, plan.without(run.busy)))
@@ -104,8 +104,9 @@ def plan_expansion(
         cluster_before = read_cluster_state(run.cluster)
         expansion = Expansion.create(run, settings, options)
         record_plan_notes(expansion, plan, warnings)
-        usable = select_usable_nodes(expansion, plan, options.skip_failed, started)
-        ensure_job_cache_has_space(run, usable)
+        usable = select_usable_nodes(expansion, plan, started)
+        if usable.deploying:
+            job_cache.ensure_space(run.cluster.opts)
     # Any minion can send a request to the queue, so one never overrules an operator.
     run.journal.record_request(plan.removals, staying=() if select_plan else usable.kept)
     if request.options.redeploy and run.journal.record.redeploying.keys() != set(names or ()):
@@ -190,14 +191,13 @@ def _build_result(planned: PlannedExpansion) -> OperationResult:
         follow_up = collect_follow_up(expansion, plan)
     report = expansion.build_report(expansion.build_node_reports(plan), is_stopped)
     untested = [*expansion.untested, *list_untested(expansion, plan)]
-    summary = plan.summarize()
     details: ReportDetails = {
         "follow_up": follow_up,
         "untested": serialize_texts(untested),
         "untested_details": serialize_details(untested),
-        "unchanged_nodes": summary["unchanged_nodes"],
-        "planned_work": summary["planned_work"],
-        "changes": summary["changes"],
+        "unchanged_nodes": list(plan.unchanged),
+        "planned_work": {kind: list(names) for kind, names in plan.deferred_work.items()},
+        "changes": plan.summarize_changes(),
     }
     return OperationResult(
         report, plan.is_empty, expansion.phases.as_list(), details, planned.cluster_before
@@ -221,16 +221,15 @@ def record_plan_notes(expansion: Expansion, plan: Plan, warnings: Sequence[Probl
         expansion.run.progress("", "warning", warning)
 
 
-def select_usable_nodes(
-    expansion: Expansion, plan: Plan, skip_failed: bool, planning_started: float
-) -> Plan:
+def select_usable_nodes(expansion: Expansion, plan: Plan, planning_started: float) -> Plan:
     """Check the hosts, and return the plan without the busy nodes and the hosts that failed."""
     available = exclude_busy_nodes(expansion, plan)
     expansion.phases.record(PhaseName.PLANNING, planning_started)
     hosts = check_hosts(expansion, available)
-    usable = exclude_or_reject_failed_hosts(available, hosts, skip_failed)
+    if not expansion.options.skip_failed:
+        raise_if_error(hosts.error())
     expansion.notes += list_host_warnings(hosts)
-    return usable
+    return available.without(hosts.failed)
 
 
 def exclude_busy_nodes(expansion: Expansion, plan: Plan) -> Plan:
@@ -294,17 +293,6 @@ def check_hosts(expansion: Expansion, plan: Plan) -> PreflightResult:
     return hosts
 
 
-def exclude_or_reject_failed_hosts(plan: Plan, hosts: PreflightResult, skip_failed: bool) -> Plan:
-    """Return the plan without the hosts that failed their checks.
-
-    Unless ``skip_failed`` is set, a failed host raises UnreachableError or PreflightError instead.
-    """
-    error = hosts.error()
-    if error and not skip_failed:
-        raise error
-    return plan.without(hosts.failed)
-
-
 def list_host_warnings(hosts: PreflightResult) -> list[Problem]:
     """Return the preflight warnings, followed by one line for each inconclusive check."""
     warnings: list[Problem] = [
@@ -313,26 +301,19 @@ def list_host_warnings(hosts: PreflightResult) -> list[Problem]:
     return warnings + format_unknown_checks([finding.as_dict() for finding in hosts.findings])
 
 
-def ensure_job_cache_has_space(run: RunContext, plan: Plan) -> None:
-    """Raise SettingsError if the master lacks the disk space to store the deployments' results."""
-    if plan.deploying:
-        job_cache.ensure_space(run.cluster.opts)
-
-
 def select_nodes_to_change(expansion: Expansion, plan: Plan) -> Plan:
     """Return the plan with only the nodes to change, and record an error for each rejected node.
 
     A node is rejected if planning found a reason why the run cannot add or repair it.
     """
     for node_plan in plan.rejected:
-        error = ConflictError(
+        expansion.errors[node_plan.name] = ConflictError(
             Hint(node_plan.blocker or ""),
             code="node-rejected",
             hint=Hint(
                 "fix this, then check the plan: ", plan.build_preview_command(node_plan.name)
             ),
         )
-        expansion.errors[node_plan.name] = error
     return plan.only([node_plan.name for node_plan in plan.nodes if node_plan.changes_node])
 
 

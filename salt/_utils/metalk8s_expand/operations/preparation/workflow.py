@@ -16,7 +16,6 @@ from metalk8s_expand.operations.expansion.scheduling.failure_streak import Failu
 from metalk8s_expand.operations.expansion.scheduling.scheduler import prepare_node
 from metalk8s_expand.operations.preflight.cluster_checks import check_cluster
 from metalk8s_expand.operations.preparation import planner
-from metalk8s_expand.operations.preparation.options import PrepareOptions
 from metalk8s_expand.platform.clock import Task
 from metalk8s_expand.platform.errors import DeployError, raise_if_error
 from metalk8s_expand.platform.hints import Hint
@@ -33,7 +32,7 @@ from metalk8s_expand.runs.steps import StepName
 
 
 def prepare_hosts(
-    run: RunContext, settings: Settings, request: ExpandRequest, options: PrepareOptions
+    run: RunContext, settings: Settings, request: ExpandRequest, options: ExpandOptions
 ) -> OperationResult:
     """Plan, check the hosts and prepare them. Only an error before the first change is raised."""
     cluster = run.cluster
@@ -44,13 +43,12 @@ def prepare_hosts(
         # No node joins, so etcd need not be able to take another member.
         raise_if_error(check_cluster(cluster, snapshot, settings, [], run.earlier_jobs))
         plan = planner.compute_plan(cluster, snapshot, settings, request, run.base_clock)
-        arguments = request.to_saved(request.selection.resolve(settings))
-        approvals.begin(cluster.opts, plan, options.plan, arguments=arguments)
+        approvals.begin(cluster.opts, plan, options.plan, arguments=request.to_saved(settings))
         raise_if_error(plan.rejection)
         cluster_before = read_cluster_state(cluster)
-        expansion = Expansion.create(run, settings, ExpandOptions())
+        expansion = Expansion.create(run, settings, options)
         workflow.record_plan_notes(expansion, plan, plan.warnings)
-        usable = workflow.select_usable_nodes(expansion, plan, options.skip_failed, started)
+        usable = workflow.select_usable_nodes(expansion, plan, started)
 
     usable = planner.reject_former_nodes(usable, expansion.former_nodes)
     changing = workflow.select_nodes_to_change(expansion, usable)

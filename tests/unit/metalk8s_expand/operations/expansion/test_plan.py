@@ -370,10 +370,9 @@ def test_text_of_plan_shows_old_and_new_values() -> None:
 
 
 def test_plan_gives_a_report_each_difference_once_with_its_nodes() -> None:
-    plan = build_plan(declared(), {}, ["cp-1", "cp-2"]).summarize()
-    assert plan["unchanged_nodes"] == []
+    changes = build_plan(declared(), {}, ["cp-1", "cp-2"]).summarize_changes()
     label = "metadata.labels[node-role.kubernetes.io/master]"
-    [entry] = [item for item in plan["changes"] if item["path"] == label]
+    [entry] = [item for item in changes if item["path"] == label]
     assert entry == {"path": label, "found": None, "wanted": "", "nodes": ["cp-2", "cp-1"]}
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
@@ -180,14 +180,6 @@ def _add_host_diagnosis(
     if host.connection_error:
         problems += (to_problem(f"its host is unreachable over SSH: {host.connection_error}"),)
     return replace(condition, problems=problems, hint=format_repair_hint(node, host, members))
-
-
-def list_etcd_members(cluster: ClusterContext, nodes: Iterable[NodeSpec]) -> list[Member] | None:
-    """Return all etcd members. Return None, without querying, if none of these nodes runs etcd."""
-    if not any(node.is_etcd for node in nodes):
-        return None
-    etcd = cluster.connect_etcd()
-    return etcd.members() if etcd else None
 
 
 def find_component_problems(

@@ -33,8 +33,8 @@ from metalk8s_expand.operations.expansion.planning.schema import (
     NodePlanData,
     PlanContent,
     PlanData,
-    PlanSummaryData,
     PreviewData,
+    SharedChangeData,
     SshData,
     WaveData,
 )
@@ -414,23 +414,16 @@ class Plan:
     def as_dict(self) -> PlanData:
         return {**self._serialize_content(), "digest": self.digest}
 
-    def summarize(self) -> PlanSummaryData:
-        """Return the part of the plan that goes into the report.
-
-        Each change is listed once with all its nodes, because large fleets share most changes.
-        """
+    def summarize_changes(self) -> list[SharedChangeData]:
+        """Return each change once with all its nodes, because large fleets share most changes."""
         nodes_by_change: dict[Change, list[str]] = {}
         for plan in self.nodes:
             for change in plan.changes:
                 nodes_by_change.setdefault(change, []).append(plan.name)
-        return {
-            "unchanged_nodes": list(self.unchanged),
-            "planned_work": {kind: list(names) for kind, names in self.deferred_work.items()},
-            "changes": [
-                {**_serialize_change(change), "nodes": names}
-                for change, names in nodes_by_change.items()
-            ],
-        }
+        return [
+            {**_serialize_change(change), "nodes": names}
+            for change, names in nodes_by_change.items()
+        ]
 
     def limit_concurrency(self, limit: int) -> Plan:
         """Return the plan with ``max_parallel`` lowered until at most ``limit`` nodes run at once.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from dataclasses import replace
 from typing import cast
 
@@ -57,7 +57,6 @@ def preview_expansion(
     changed. A caller that already holds the lock passes its ``run``. Without a ``snapshot``, the
     cluster is planned as it is now.
     """
-    names = request.selection.resolve(settings)
     earlier_jobs = run.earlier_jobs if run else ()
     with cluster.cache_reads():
         snapshot = snapshot or read_snapshot(cluster)
@@ -73,9 +72,7 @@ def preview_expansion(
             warnings += unverified_hosts.predict_rejections(
                 cluster.opts, settings, plan.hosts_to_check, is_declared=not request.overrides
             )
-        data = cast(PreviewData, {**plan.as_dict(), **request.to_saved(names)})
-        data["warnings"] = serialize_texts(warnings)
-        data["warning_details"] = serialize_details(warnings)
+        data = serialize_preview(plan, settings, request, warnings)
         if save:
             approvals.save(cluster.opts, plan.kind, data)
         if adds_etcd_member(plan):
@@ -93,6 +90,15 @@ def preview_expansion(
     data["refusal"] = first_error.as_dict() if first_error else None
     data["retcode"] = first_error.retcode if first_error else 0
     return ExpansionPreview(plan, data, first_error, warnings, hosts)
+
+
+def serialize_preview(
+    plan: Plan, settings: Settings, request: ExpandRequest, warnings: Sequence[Problem]
+) -> PreviewData:
+    data = cast(PreviewData, {**plan.as_dict(), **request.to_saved(settings)})
+    data["warnings"] = serialize_texts(warnings)
+    data["warning_details"] = serialize_details(warnings)
+    return data
 
 
 def check_cluster(

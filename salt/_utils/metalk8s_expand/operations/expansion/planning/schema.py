@@ -135,12 +135,3 @@ class SharedChangeData(ChangeData):
     """A change to one field of a Node object, with the names of all nodes that get this change."""
 
     nodes: list[str]
-
-
-class PlanSummaryData(TypedDict):
-    """The part of a plan that is copied into the report of its run."""
-
-    unchanged_nodes: list[str]
-    # The plan's ``pending_work``.
-    planned_work: dict[str, list[str]]
-    changes: list[SharedChangeData]

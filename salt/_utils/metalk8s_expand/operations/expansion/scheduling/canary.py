@@ -24,7 +24,6 @@ from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.errors import DeadlineError, DeployError, ExpandError, StoppedError
 from metalk8s_expand.platform.problems import to_problem
 from metalk8s_expand.platform.salt.states.orchestration_result import truncate_failures
-from metalk8s_expand.runs.operation import build_node_error
 from metalk8s_expand.runs.reports.phases import PhaseName
 
 log = logging.getLogger(__name__)
@@ -139,6 +138,6 @@ def _fail_first_and_skip_rest(expansion: Expansion, names: list[str], error: Exp
     first, *others = names
     message = f"the Pod network is not confirmed; not adding {format_first_names(names)}"
     expansion.run.progress("", PROGRESS_LABEL, message)
-    expansion.errors[first] = build_node_error(first, error)
+    expansion.errors[first] = error
     for name in others:
         expansion.skipped[name] = f"the Pod network is not confirmed; see the error of {first}"

@@ -17,7 +17,7 @@ from metalk8s_expand.operations.expansion.scheduling.peer_limit import PeerLimit
 from metalk8s_expand.operations.expansion.step_table import HEALTH_STEP, PREPARE_STEP
 from metalk8s_expand.platform import tracebacks
 from metalk8s_expand.platform.clock import NEXT_TURN, Task
-from metalk8s_expand.platform.errors import INTERNAL_HINT, DeployError, ExpandError, StoppedError
+from metalk8s_expand.platform.errors import INTERNAL_HINT, ExpandError, StoppedError
 from metalk8s_expand.platform.hints import Hint
 from metalk8s_expand.runs.context import describe_failure
 from metalk8s_expand.runs.scheduler import Scheduler
@@ -257,9 +257,6 @@ def _run_node(expansion: Expansion, node: NodeSpec, steps: Iterable[Step]) -> Ta
     yield from expansion.run_steps(name, steps, expansion, node)
     if name not in expansion.errors:
         return
-    if isinstance(expansion.errors[name], DeployError):
-        # Its hint may be to deploy the node again.
-        expansion.run.journal.mark_redeployed(name, False)
     try:
         yield from clean_up_failed(expansion, node)
     except Exception as error:

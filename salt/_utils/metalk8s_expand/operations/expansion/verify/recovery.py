@@ -8,21 +8,17 @@ from contextlib import suppress
 from metalk8s_expand.cluster.nodes import termination
 from metalk8s_expand.cluster.nodes.heartbeat_rules import find_stale
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
-from metalk8s_expand.cluster.snapshot import ClusterSnapshot
+from metalk8s_expand.cluster.snapshot import read_snapshot
 from metalk8s_expand.deployments.health import verification
 from metalk8s_expand.operations.expansion.operation import Expansion
-from metalk8s_expand.operations.expansion.planning.node_diagnosis import (
-    find_component_problems,
-    list_etcd_members,
-)
+from metalk8s_expand.operations.expansion.planning.node_diagnosis import find_component_problems
 from metalk8s_expand.operations.expansion.planning.plan import NodePlan, Plan
 from metalk8s_expand.operations.expansion.scheduling.scheduler import skip_if_stopped
 from metalk8s_expand.operations.expansion.verify import network_pods
 from metalk8s_expand.operations.expansion.verify.node_verification import VERIFY_TIMEOUT_S
 from metalk8s_expand.platform.clock import Wait, wait_until
-from metalk8s_expand.platform.errors import DeadlineError, DeployError
+from metalk8s_expand.platform.errors import DeadlineError, DeployError, raise_if_error
 from metalk8s_expand.platform.hints import Hint, join_hints
-from metalk8s_expand.platform.kubernetes.metadata import get_name
 from metalk8s_expand.platform.problems import Problem, describe_node, to_problem
 from metalk8s_expand.runs.context import RunContext
 from metalk8s_expand.runs.output.wait_notice import WaitNotice
@@ -162,9 +158,10 @@ class _RecoveryMonitor:
     def _check_nodes(self) -> None:
         expansion = self._expansion
         cluster = expansion.run.cluster
-        node_objects = {get_name(node_obj): node_obj for node_obj in cluster.kube.nodes()}
+        snapshot = read_snapshot(cluster, None if any(node.is_etcd for node in self._nodes) else ())
+        raise_if_error(snapshot.etcd_error)
+        node_objects, members = snapshot.nodes, snapshot.members
         registered = [node for node in self._nodes if node.name in node_objects]
-        members = list_etcd_members(cluster, registered)
         problems: dict[str, list[Problem]] = {
             node.name: [describe_node("node-not-registered", node.name, "is not registered")]
             for node in self._nodes
@@ -177,7 +174,6 @@ class _RecoveryMonitor:
             problems[name].append(problem)
 
         unhealthy = [node for node in self._nodes if problems[node.name]]
-        snapshot = ClusterSnapshot(node_objects, members)
         self._unrecoverable.update(
             verification.find_broken_members(cluster, snapshot, unhealthy, expansion.settings.nodes)
         )
