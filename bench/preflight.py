@@ -16,7 +16,7 @@ from metalk8s_expand.cluster.nodes.roles import PROFILES
 from metalk8s_expand.cluster.nodes.spec import NodeSpec, SshSpec
 from metalk8s_expand.operations.preflight.checks.context import ClusterFacts, Endpoint
 from metalk8s_expand.operations.preflight.hosts import gather_facts_and_check_hosts
-from metalk8s_expand.operations.preflight.ssh import ReachableHost, check_ssh
+from metalk8s_expand.operations.preflight.ssh import check_ssh
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.ssh.client import SshClient
 from metalk8s_expand.platform.ssh.target import Target
@@ -76,6 +76,6 @@ def _run_preflight(hosts: SimulatedHosts, targets: Sequence[Target]) -> None:
 
 def _check_ssh(targets: Sequence[Target]) -> None:
     results = check_ssh(SshClient(), targets, DEADLINE_S, PARALLELISM)
-    failures = [result for result in results.values() if not isinstance(result, ReachableHost)]
+    failures = [result for result in results.values() if not isinstance(result, dict)]
     if failures:
         raise RuntimeError(f"{len(failures)} hosts failed the check: {failures[0]}")

@@ -18,7 +18,7 @@ import yaml
 from bench import ansible
 from bench.rows import ComparisonRow, time_alternately, time_call
 from bench.sshd import SimulatedHosts, simulate_hosts
-from metalk8s_expand.operations.preflight.ssh import ReachableHost, build_script, check_ssh
+from metalk8s_expand.operations.preflight.ssh import build_script, check_ssh
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.ssh.client import SshClient
 from metalk8s_expand.platform.ssh.target import Target
@@ -90,7 +90,7 @@ def run_benchmarks() -> Iterator[ComparisonRow]:
 
 def _check_reachable_hosts(targets: Sequence[Target]) -> None:
     results = check_ssh(SshClient(), targets, DEADLINE_S, PARALLELISM)
-    failures = [result for result in results.values() if not isinstance(result, ReachableHost)]
+    failures = [result for result in results.values() if not isinstance(result, dict)]
     if failures:
         raise RuntimeError(f"{len(failures)} hosts failed the check: {failures[0]}")
 
@@ -103,7 +103,7 @@ def _check_with_unresponsive_hosts(targets: Sequence[Target]) -> None:
         for result in results
         if isinstance(result, UnreachableError) and result.cause == "banner-time-out"
     ]
-    reachable = [result for result in results if isinstance(result, ReachableHost)]
+    reachable = [result for result in results if isinstance(result, dict)]
     if (len(reachable), len(timed_out)) != (
         HOST_COUNT - UNRESPONSIVE_HOST_COUNT,
         UNRESPONSIVE_HOST_COUNT,

@@ -3,9 +3,9 @@
 import json
 from types import ModuleType
 
-from metalk8s_expand.platform.ssh.command import CommandResult
+from metalk8s_expand.platform.ssh.process import ProcessResult
 from metalk8s_expand.platform.ssh.scripts import ScriptResult
 
 
 def build_script_result(node: str, script: ModuleType, response: object) -> ScriptResult:
-    return ScriptResult(node, script, CommandResult(0, script.MARK + json.dumps(response), "", 0.1))
+    return ScriptResult(node, script, ProcessResult(0, script.MARK + json.dumps(response), "", 0.1))

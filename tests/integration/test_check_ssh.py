@@ -14,7 +14,7 @@ from typing import Any
 import mock
 import pytest
 
-from metalk8s_expand.operations.preflight.ssh import ReachableHost, check_ssh
+from metalk8s_expand.operations.preflight.ssh import check_ssh
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.ssh import command, process
 from metalk8s_expand.platform.ssh.client import SshClient
@@ -50,20 +50,20 @@ def refused(target: Target, timeout: float = TIMEOUT) -> UnreachableError:
 
 def test_healthy_host_passes(server: Server) -> None:
     host = check_ssh(SshClient(), [server.target()], TIMEOUT)["w-1"]
-    assert isinstance(host, ReachableHost), host
-    assert 0 < host.elapsed < TIMEOUT
-    assert host.python >= (3, 10)
-    assert host.interpreter == f"{server.base}/bin/python3"
+    assert isinstance(host, dict), host
+    assert 0 < host["seconds"] < TIMEOUT
+    assert tuple(map(int, host["python"].split("."))) >= (3, 10)
+    assert host["interpreter"] == f"{server.base}/bin/python3"
 
 
 @pytest.mark.parametrize("user", ["mk-bash", "mk-good"])
 def test_shell_output_on_stderr_is_ignored(server: Server, user: str) -> None:
-    assert isinstance(check_ssh(SshClient(), [server.target(user)], TIMEOUT)["w-1"], ReachableHost)
+    assert isinstance(check_ssh(SshClient(), [server.target(user)], TIMEOUT)["w-1"], dict)
 
 
 def test_host_with_sudo_passes(server: Server) -> None:
     assert isinstance(
-        check_ssh(SshClient(), [server.target("mk-sudo", sudo=True)], TIMEOUT)["w-1"], ReachableHost
+        check_ssh(SshClient(), [server.target("mk-sudo", sudo=True)], TIMEOUT)["w-1"], dict
     )
 
 
@@ -71,7 +71,7 @@ def test_host_with_sudo_passes(server: Server) -> None:
 def test_host_with_ipv6_address_passes(server: Server, host: str) -> None:
     entry = {"host": host, "port": server.port, "user": "mk-good", "priv": str(server.key)}
     target = Target.from_roster("w-1", {**entry, "ssh_options": trusting(server.known_hosts)})
-    assert isinstance(check_ssh(SshClient(), [target], TIMEOUT)["w-1"], ReachableHost)
+    assert isinstance(check_ssh(SshClient(), [target], TIMEOUT)["w-1"], dict)
 
 
 @pytest.mark.parametrize(
@@ -226,7 +226,7 @@ def test_hashed_names_and_aliases_of_known_hosts_match(server: Server, tmp_path:
         check=True,
         timeout=GENEROUS_S,
     )
-    assert isinstance(check_ssh(SshClient(), [hashed], TIMEOUT)["w-1"], ReachableHost)
+    assert isinstance(check_ssh(SshClient(), [hashed], TIMEOUT)["w-1"], dict)
     alias, declared = "metalk8s-expand.w-1", tmp_path / "declared"
     options = (
         "StrictHostKeyChecking=yes",
@@ -236,7 +236,7 @@ def test_hashed_names_and_aliases_of_known_hosts_match(server: Server, tmp_path:
     )
     declared.write_text(server.known(server.host_key, alias))
     assert isinstance(
-        check_ssh(SshClient(), [server.target(options=options)], TIMEOUT)["w-1"], ReachableHost
+        check_ssh(SshClient(), [server.target(options=options)], TIMEOUT)["w-1"], dict
     )
     declared.write_text(server.known(keygen(tmp_path / "other"), alias))
     error = refused(server.target(options=options))
@@ -252,7 +252,7 @@ def test_accept_new_stores_host_key_on_first_contact(server: Server, tmp_path: P
         "GlobalKnownHostsFile=/dev/null",
     )
     assert isinstance(
-        check_ssh(SshClient(), [server.target(options=options)], TIMEOUT)["w-1"], ReachableHost
+        check_ssh(SshClient(), [server.target(options=options)], TIMEOUT)["w-1"], dict
     )
     lookup = subprocess.run(
         ["ssh-keygen", "-F", f"[127.0.0.1]:{server.port}", "-f", known],
@@ -275,7 +275,7 @@ def test_host_behind_jump_host_passes(server: Server) -> None:
     proxy_options = (*trusting(server.known_hosts), f"ProxyCommand={' '.join(jump)}")
     assert isinstance(
         check_ssh(SshClient(), [server.target(options=proxy_options)], TIMEOUT)["w-1"],
-        ReachableHost,
+        dict,
     )
     broken_options = (*trusting(server.known_hosts), "ProxyCommand=/bin/false")
     error = refused(server.target(options=broken_options))
@@ -437,7 +437,7 @@ def test_host_with_late_banner_passes(server: Server, listener: Callable[[Serve]
     with mock.patch.object(command, "RETRY_WINDOW_S", 1.0):
         options = (*trusting(server.known_hosts), f"HostKeyAlias=[127.0.0.1]:{server.port}")
         target = server.target(port=listener(relayed(server.port, 1.5)), options=options)
-        assert isinstance(check_ssh(SshClient(), [target], TIMEOUT)["w-1"], ReachableHost)
+        assert isinstance(check_ssh(SshClient(), [target], TIMEOUT)["w-1"], dict)
 
 
 @pytest.mark.full
@@ -464,7 +464,7 @@ def test_unresponsive_hosts_do_not_delay_other_hosts(
         assert list(results) == [target.name for target in (*unresponsive, *stuck, *good)]
         assert {results[target.name].cause for target in unresponsive} == {"banner-time-out"}
         assert {results[target.name].cause for target in stuck} == {"login-time-out"}
-        assert all(isinstance(results[target.name], ReachableHost) for target in good)
+        assert all(isinstance(results[target.name], dict) for target in good)
         # Each ssh timed out on its own. One that held its slot until the deadline would have None.
         assert unresponsive_exit_codes == [255] * len(unresponsive)
 

@@ -19,7 +19,7 @@ from typing import Any
 import mock
 import pytest
 
-from metalk8s_expand.operations.preflight.ssh import ReachableHost, check_ssh
+from metalk8s_expand.operations.preflight.ssh import check_ssh
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.ssh import command
 from metalk8s_expand.platform.ssh.client import SshClient
@@ -140,7 +140,7 @@ class TestSshdNotReached:
 @pytest.mark.full
 class TestSshdReached:
     def test_healthy_host_passes(self, jump: JumpHost) -> None:
-        assert isinstance(check_ssh(SshClient(), [jump.target()], GENEROUS_S)["w-1"], ReachableHost)
+        assert isinstance(check_ssh(SshClient(), [jump.target()], GENEROUS_S)["w-1"], dict)
 
     @pytest.mark.parametrize(
         ("known_type", "marker", "cause"),
@@ -203,7 +203,7 @@ class TestSshdReached:
 class TestUnreliableProxy:
     def test_slow_proxy_does_not_hide_sshd(self, jump: JumpHost) -> None:
         jump.option = "ProxyCommand=sh -c 'sleep 3; exec ssh -W %h:%p jump'"
-        assert isinstance(check_ssh(SshClient(), [jump.target()], GENEROUS_S)["w-1"], ReachableHost)
+        assert isinstance(check_ssh(SshClient(), [jump.target()], GENEROUS_S)["w-1"], dict)
         assert fail_login(jump.target(user="mk-denied")).cause == "key-refused-or-user-unknown"
         assert fail_login(jump.target(user="mk-stuck"), 10.0).cause == "login-time-out"
 

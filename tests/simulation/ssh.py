@@ -9,9 +9,9 @@ from metalk8s_expand.cluster.hosts.minion_key import PENDING, PUBLIC_KEY_PATH, R
 from metalk8s_expand.operations.preflight.checks.facts import FACTS_SCHEMA
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.remote import clear_etcd, host_facts, reset_host
-from metalk8s_expand.platform.ssh.command import CommandResult
 from metalk8s_expand.platform.ssh.host_keys import HostKey
 from metalk8s_expand.platform.ssh.key_scan import Scan
+from metalk8s_expand.platform.ssh.process import ProcessResult
 from tests.fakes.scripts import build_script_result
 from tests.simulation.machines import API_SERVER, ETCD, MINION, build_host_key
 
@@ -69,7 +69,7 @@ class Ssh:
             ("cat", PUBLIC_KEY_PATH): ("cat", lambda machine: machine.minion_key),
             RESTART_COMMAND: ("restart", self._restart_minion),
         }[tuple(arguments)]
-        return CommandResult(0, self._run(target, name, function) or "", "", 0.0)
+        return ProcessResult(0, self._run(target, name, function) or "", "", 0.0)
 
     def scan_keys(self, target, timeout):
         def scan():

@@ -29,7 +29,12 @@ from metalk8s_expand.operations.preflight.render import (
     render_preflight,
     render_ssh,
 )
-from metalk8s_expand.operations.preflight.results import CheckSshData, HostKeysData, ScannedHostData
+from metalk8s_expand.operations.preflight.results import (
+    CheckSshData,
+    HostKeysData,
+    ReachableHostData,
+    ScannedHostData,
+)
 from metalk8s_expand.platform.console.launcher_form import adapt_text
 from metalk8s_expand.platform.errors import ExpandError, UnreachableError
 from metalk8s_expand.platform.hints import Hint, build_command
@@ -51,7 +56,7 @@ def check_ssh(ctx: CommandContext, nodes: Names = None, profiles: Names = None) 
     settings, names = _select_hosts(ctx, ExpandRequest.parse(nodes, profiles), ctx.declaration())
     shared = roster.build_settings(ctx.opts, settings)
 
-    def log_in(hosts: Sequence[NodeSpec]) -> Mapping[str, ssh.ReachableHost | ExpandError]:
+    def log_in(hosts: Sequence[NodeSpec]) -> Mapping[str, ReachableHostData | ExpandError]:
         targets = roster.build_ssh_targets(hosts, shared)
         return ssh.check_ssh(
             ctx.cluster.ssh(), targets, settings.ssh_timeout, settings.ssh_parallel
@@ -75,7 +80,7 @@ def check_ssh(ctx: CommandContext, nodes: Names = None, profiles: Names = None) 
         if isinstance(result, ExpandError):
             unreachable[name] = result.as_dict()
         else:
-            reached[name] = result.as_dict()
+            reached[name] = result
     data: CheckSshData = {
         "reached": reached,
         "unreachable": unreachable,

@@ -20,6 +20,7 @@ class _RequiredHostData(TypedDict):
 class ReachableHostData(_RequiredHostData, total=False):
     """A host on which salt-ssh will work."""
 
+    # Set if that Python is too old, but the master's pre-flight script will install a newer one.
     note: str
 
 

@@ -12,9 +12,9 @@ from metalk8s_expand.operations.preflight.results import ReachableHostData
 from metalk8s_expand.platform.errors import ExpandError
 from metalk8s_expand.platform.hints import Command, Hint
 from metalk8s_expand.platform.ssh import known_messages, process, thin
-from metalk8s_expand.platform.ssh.command import CommandResult
 from metalk8s_expand.platform.ssh.diagnosis import build_error
 from metalk8s_expand.platform.ssh.failures import SSHFailure
+from metalk8s_expand.platform.ssh.process import ProcessResult
 from metalk8s_expand.platform.ssh.target import Target
 
 if TYPE_CHECKING:
@@ -61,30 +61,6 @@ REQUIRES_PASSWORD = re.compile(r"password|interactive authentication", re.IGNORE
 
 
 @dataclass(frozen=True)
-class ReachableHost:
-    """A host on which salt-ssh will work."""
-
-    # The duration of the SSH call in seconds.
-    elapsed: float
-    # The version of the host's Python.
-    python: tuple[int, ...]
-    # The path of that Python.
-    interpreter: str
-    # Set if that Python is too old, but the master's pre-flight script will install a newer one.
-    note: str = ""
-
-    def as_dict(self) -> ReachableHostData:
-        data: ReachableHostData = {
-            "seconds": round(self.elapsed, 3),
-            "python": ".".join(map(str, self.python)),
-            "interpreter": self.interpreter,
-        }
-        if self.note:
-            data["note"] = self.note
-        return data
-
-
-@dataclass(frozen=True)
 class _ScriptOutput:
     """The parsed output of the shell script that tests Python and sudo on a host."""
 
@@ -105,14 +81,14 @@ class _ScriptOutput:
 
 def check_ssh(
     client: SshClient, hosts: Sequence[Target], timeout: float, max_parallel: int = 32
-) -> dict[str, ReachableHost | ExpandError]:
+) -> dict[str, ReachableHostData | ExpandError]:
     """Test in parallel whether salt-ssh will work on each host: SSH login, Python and sudo.
 
     Returns each host's details or its error, by node name. ``timeout`` applies to each host
     separately.
     """
 
-    def check_host(target: Target) -> ReachableHost:
+    def check_host(target: Target) -> ReachableHostData:
         marker = secrets.token_hex(8)
         # The script looks for Python as the login user and runs sudo itself.
         result = client.run(
@@ -149,7 +125,7 @@ def build_noise_failure(target: Target, noise: str) -> SSHFailure:
     )
 
 
-def _evaluate_result(target: Target, result: CommandResult, marker: str) -> ReachableHost:
+def _evaluate_result(target: Target, result: ProcessResult, marker: str) -> ReachableHostData:
     """Return the host's details, or raise an error with every reason why salt-ssh would fail."""
     output = _parse_output(result, marker)
     if output is None:
@@ -170,13 +146,18 @@ def _evaluate_result(target: Target, result: CommandResult, marker: str) -> Reac
         failures.append(build_noise_failure(target, output.noise))
     if failures:
         raise build_error(target, *failures)
-    note = ""
+    host: ReachableHostData = {
+        "seconds": round(result.elapsed, 3),
+        "python": ".".join(map(str, output.python_version)),
+        "interpreter": output.interpreter,
+    }
     if target.pre_flight and (problem := _describe_outdated_python(output)):
-        note = f"{problem}; {target.pre_flight} of the master installs one when salt-ssh connects"
-    return ReachableHost(result.elapsed, output.python_version, output.interpreter, note)
+        remedy = f"{target.pre_flight} of the master installs one when salt-ssh connects"
+        host["note"] = f"{problem}; {remedy}"
+    return host
 
 
-def _parse_output(result: CommandResult, marker: str) -> _ScriptOutput | None:
+def _parse_output(result: ProcessResult, marker: str) -> _ScriptOutput | None:
     """Parse the output of the shell script from ``build_script``. Return None if it did not run."""
     variables = " ".join(rf"\[(?P<{name}>.*?)\]" for name in ("p", "s", "u", "l", "c", "v"))
     pattern = (

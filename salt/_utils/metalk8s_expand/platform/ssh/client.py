@@ -6,8 +6,8 @@ from collections.abc import Mapping, Sequence
 from types import ModuleType
 
 from metalk8s_expand.platform.ssh import command, key_scan, scripts
-from metalk8s_expand.platform.ssh.command import CommandResult
 from metalk8s_expand.platform.ssh.key_scan import Scan
+from metalk8s_expand.platform.ssh.process import ProcessResult
 from metalk8s_expand.platform.ssh.scripts import ScriptResult
 from metalk8s_expand.platform.ssh.target import Target
 
@@ -15,7 +15,7 @@ from metalk8s_expand.platform.ssh.target import Target
 class SshClient:
     """Runs commands and scripts on hosts. It keeps no connections, so threads can share it."""
 
-    def run(self, target: Target, arguments: Sequence[str], timeout: float = 10.0) -> CommandResult:
+    def run(self, target: Target, arguments: Sequence[str], timeout: float = 10.0) -> ProcessResult:
         """Run an idempotent command. See ``command.run`` for the timeout and the errors."""
         return command.run(target, arguments, timeout=timeout)
 

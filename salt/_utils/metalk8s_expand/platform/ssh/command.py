@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 import shlex
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 from metalk8s_expand.platform.sanitize import sanitize
 from metalk8s_expand.platform.ssh import known_messages, process, proxy
@@ -42,19 +42,9 @@ PYTHON_OPTIONS = ("-BIS", "-")
 SUDO_PREFIX = "sudo -n -- "
 
 
-@dataclass(frozen=True)
-class CommandResult:
-    """The exit code and output of a remote command."""
-
-    returncode: int
-    stdout: str
-    stderr: str
-    elapsed: float
-
-
 def run(
     target: Target, command: Sequence[str], stdin: str = "", timeout: float = 10.0
-) -> CommandResult:
+) -> ProcessResult:
     """Run a command on a host over SSH, and return its exit code and output.
 
     The command must be idempotent, because it is retried if sshd is slow to send its banner. The
@@ -71,13 +61,13 @@ def run(
         ) from exc
 
 
-def _run(target: Target, command: str, stdin: str, timeout: float) -> CommandResult:
+def _run(target: Target, command: str, stdin: str, timeout: float) -> ProcessResult:
     """Run a shell command over SSH, retry once if sshd is slow, and diagnose any failure."""
     budget = TimeBudget(timeout)
     connect_timeout = min(RETRY_WINDOW_S, timeout)
     result = _attempt(target, command, stdin, budget, connect_timeout)
     if _has_completed(result):
-        return _to_command_result(result)
+        return result
 
     budget.at_least(DIAGNOSIS_TIMEOUT_S)
     diagnosis = LoginDiagnoser(target, budget)
@@ -99,7 +89,7 @@ def _run(target: Target, command: str, stdin: str, timeout: float) -> CommandRes
         log.debug("SSH to %s: the banner arrived late, retrying", sanitize(target.name))
         result = _attempt(target, command, stdin, budget, budget.left)
         if _has_completed(result):
-            return _to_command_result(result)
+            return result
         budget.at_least(DIAGNOSIS_TIMEOUT_S)
 
     failure = failure or _diagnose_killed_process(result, timeout)
@@ -118,7 +108,7 @@ def _retry_through_proxy(
     stdin: str,
     timeout: float,
     banner_is_late: bool,
-) -> CommandResult:
+) -> ProcessResult:
     """Handle a failed SSH attempt on a host that is behind ProxyJump or ProxyCommand.
 
     ``first`` is the result of that attempt. If it timed out waiting for sshd's banner, the proxy
@@ -131,7 +121,7 @@ def _retry_through_proxy(
     login = proxy.trace_login(diagnosis, command, stdin) if banner_is_late else None
     last = login.result if login else first
     if _has_completed(last):
-        return _to_command_result(last)
+        return last
     failure = _diagnose_killed_process(last, timeout)
     if failure is not None and failure.cause != LOGIN_TIME_OUT:
         raise build_error(target, failure, output=last.stderr)
@@ -175,10 +165,6 @@ def _has_completed(result: ProcessResult) -> bool:
     return result.returncode not in (SSH_ERROR_EXIT_CODE, None)
 
 
-def _to_command_result(result: ProcessResult) -> CommandResult:
-    return CommandResult(int(result.returncode or 0), result.stdout, result.stderr, result.elapsed)
-
-
 def _diagnose_killed_process(result: ProcessResult, timeout: float) -> SSHFailure | None:
     """Return why we had to kill ssh, or None if it exited by itself."""
     if result.flooded:
@@ -199,7 +185,7 @@ def _diagnose_killed_process(result: ProcessResult, timeout: float) -> SSHFailur
     )
 
 
-def run_python(target: Target, source: str, argument: str, timeout: float) -> CommandResult:
+def run_python(target: Target, source: str, argument: str, timeout: float) -> ProcessResult:
     """Run Python source code on a host over SSH, with ``argument`` as its only argument.
 
     The source is passed on standard input, so no file is copied to the host. Timeouts and errors

@@ -14,7 +14,7 @@ from metalk8s_expand.platform.ssh import host_keys, known_messages
 from metalk8s_expand.platform.ssh.failures import CAUSES_IN_SSHD_LOG, SSHD_LOG, SSHFailure
 from metalk8s_expand.platform.ssh.port_probe import probe_port
 from metalk8s_expand.platform.ssh.private_key import find_private_key_problem, read_key_fingerprint
-from metalk8s_expand.platform.ssh.process import TimeBudget, run
+from metalk8s_expand.platform.ssh.process import ProcessResult, TimeBudget, run
 from metalk8s_expand.platform.ssh.target import Target
 
 log = logging.getLogger(__name__)
@@ -44,6 +44,14 @@ def describe_proxy(config: Mapping[str, str]) -> str:
         if value != "none":
             return f"{label} {value}"
     return ""
+
+
+def find_hanging_key_exchange(result: ProcessResult, debug_log: str) -> SSHFailure | None:
+    """Return a failure if ssh was killed during the key exchange, according to its debug log."""
+    is_unfinished = KEY_EXCHANGE_STARTED in debug_log and KEY_EXCHANGE_FINISHED not in debug_log
+    if result.returncode is not None or not is_unfinished:
+        return None
+    return SSHFailure("key-exchange-time-out", "sshd sends its banner, but the key exchange hangs")
 
 
 def build_error(
@@ -130,15 +138,7 @@ class LoginDiagnoser:
         """
         openssh = self.target.build_ssh_command("LogLevel=DEBUG")
         result = run([*openssh, "--", self.target.host, "true"], self.budget)
-        if (
-            result.returncode is None
-            and KEY_EXCHANGE_STARTED in result.stderr
-            and KEY_EXCHANGE_FINISHED not in result.stderr
-        ):
-            return SSHFailure(
-                "key-exchange-time-out", "sshd sends its banner, but the key exchange hangs"
-            )
-        return None
+        return find_hanging_key_exchange(result, result.stderr)
 
     @property
     def proxy(self) -> str:

@@ -31,6 +31,9 @@ KEY_TYPE_PATTERN = re.compile(r"[a-z0-9@.-]{1,64}")
 KEY_PATTERN = re.compile(r"[A-Za-z0-9+/]{16,4096}={0,2}")
 CERT_AUTHORITY_MARKER = "@cert-authority"
 REVOKED_MARKER = "@revoked"
+SERVER_HOST_KEY = re.compile(r"^debug1: Server host key: (\S+) (\S+)", re.MULTILINE)
+HOST_KEY_CHANGED = "REMOTE HOST IDENTIFICATION HAS CHANGED"
+HOST_KEY_REVOKED = "REVOKED HOST KEY"
 
 
 @dataclass(frozen=True)
@@ -112,34 +115,24 @@ def find_host_key_problem(config: Mapping[str, str], budget: TimeBudget) -> SSHF
     return None if is_known else _describe_unknown_key(config, known, _format_keys(offered))
 
 
-@dataclass(frozen=True)
-class Rejection:
-    """What OpenSSH logged about a host key that it rejected."""
-
-    # The type and fingerprint of the host's key; empty without a debug log.
-    kind: str
-    fingerprint: str
-    changed: bool
-    revoked: bool
-
-
-def describe_rejection(
-    config: Mapping[str, str], rejection: Rejection, budget: TimeBudget
-) -> SSHFailure:
+def describe_rejection(config: Mapping[str, str], log: str, budget: TimeBudget) -> SSHFailure:
     """Explain why OpenSSH rejected a host key: it is revoked, has changed, or is unknown.
 
-    This relies on ``rejection``, which comes from OpenSSH's log, because ``ssh-keyscan`` cannot
-    reach a host behind a proxy. ``config`` is the output of ``ssh -G`` for the host.
+    This relies on OpenSSH's ``log``, because ``ssh-keyscan`` cannot reach a host behind a proxy.
+    ``config`` is the output of ``ssh -G`` for the host.
     """
-    offered = f"{rejection.fingerprint} ({rejection.kind})" if rejection.kind else "another key"
-    if rejection.revoked:
+    # Only a debug log has the type and fingerprint of the host's key.
+    match = SERVER_HOST_KEY.search(log)
+    kind, fingerprint = match.groups() if match else ("", "")
+    offered = f"{fingerprint} ({kind})" if kind else "another key"
+    if HOST_KEY_REVOKED in log:
         return SSHFailure("host-key-revoked", f"the host offers a revoked key: {offered}")
     known, _, _ = _read_known_keys(config, budget)
     # As for a direct login, a known key of another type does not show that this key has changed.
-    only_other_types = bool(known and rejection.kind) and rejection.kind not in known
-    if rejection.changed and not only_other_types:
+    only_other_types = bool(known and kind) and kind not in known
+    if HOST_KEY_CHANGED in log and not only_other_types:
         return _describe_changed_key(config, known, offered)
-    return _describe_unknown_key(config, known, offered if rejection.kind else "")
+    return _describe_unknown_key(config, known, offered if kind else "")
 
 
 def _describe_unknown_key(config: Mapping[str, str], known: KeysByType, offered: str) -> SSHFailure:

@@ -18,18 +18,15 @@ from tempfile import NamedTemporaryFile
 from metalk8s_expand.platform.ssh import host_keys, known_messages, process
 from metalk8s_expand.platform.ssh.diagnosis import (
     KEY_EXCHANGE_FINISHED,
-    KEY_EXCHANGE_STARTED,
     LoginDiagnoser,
+    find_hanging_key_exchange,
 )
 from metalk8s_expand.platform.ssh.failures import SSHFailure
 from metalk8s_expand.platform.ssh.process import ProcessResult
 
 BANNER_RECEIVED = re.compile(r"^debug1: Remote protocol version ", re.MULTILINE)
 AUTHENTICATED = re.compile(r"^(Authenticated to |debug1: Authentication succeeded)", re.MULTILINE)
-SERVER_HOST_KEY = re.compile(r"^debug1: Server host key: (\S+) (\S+)", re.MULTILINE)
 HOST_KEY_REJECTED = "Host key verification failed"
-HOST_KEY_CHANGED = "REMOTE HOST IDENTIFICATION HAS CHANGED"
-HOST_KEY_REVOKED = "REVOKED HOST KEY"
 PERMISSION_DENIED = "Permission denied ("
 
 
@@ -99,15 +96,9 @@ def _diagnose_response(
     The possible causes are the same as for a login without a proxy.
     """
     if HOST_KEY_REJECTED in login.log:
-        return _describe_host_key(diagnosis, login.log)
-    if (
-        login.result.returncode is None
-        and KEY_EXCHANGE_STARTED in login.log
-        and KEY_EXCHANGE_FINISHED not in login.log
-    ):
-        return SSHFailure(
-            "key-exchange-time-out", "sshd sends its banner, but the key exchange hangs"
-        )
+        return host_keys.describe_rejection(diagnosis.config, login.log, diagnosis.budget)
+    if failure := find_hanging_key_exchange(login.result, login.log):
+        return failure
     if login.result.returncode is None or first.returncode is None:
         return SSHFailure("login-time-out", "sshd responds, but the login does not finish in time")
     if login.authenticated:
@@ -132,7 +123,7 @@ def _diagnose_first_attempt(diagnosis: LoginDiagnoser, first: ProcessResult) -> 
     # If a jump host rejects the login, OpenSSH's error about the lost proxy follows that message.
     last_line = first.stderr.strip().rpartition("\n")[2]
     if HOST_KEY_REJECTED in last_line:
-        return _describe_host_key(diagnosis, first.stderr)
+        return host_keys.describe_rejection(diagnosis.config, first.stderr, diagnosis.budget)
     if PERMISSION_DENIED in last_line:
         return diagnosis.diagnose_key_file() or diagnosis.describe_rejected_login(last_line)
     return None
@@ -145,12 +136,3 @@ def _describe_proxy_failure(diagnosis: LoginDiagnoser, login: TracedLogin) -> SS
         f"the connection through {diagnosis.proxy} {outcome} before the host's sshd responded",
     )
     return known_messages.add_jump_host_hint(failure, login.result.stderr)
-
-
-def _describe_host_key(diagnosis: LoginDiagnoser, log: str) -> SSHFailure:
-    offered = SERVER_HOST_KEY.search(log)
-    kind, fingerprint = offered.groups() if offered else ("", "")
-    rejection = host_keys.Rejection(
-        kind, fingerprint, changed=HOST_KEY_CHANGED in log, revoked=HOST_KEY_REVOKED in log
-    )
-    return host_keys.describe_rejection(diagnosis.config, rejection, diagnosis.budget)

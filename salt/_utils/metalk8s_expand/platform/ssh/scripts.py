@@ -17,8 +17,8 @@ from typing import Any, cast
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.hints import Hint, Text, build_command
 from metalk8s_expand.platform.parsing.schema import Schema, find_schema_error
-from metalk8s_expand.platform.ssh.command import CommandResult
 from metalk8s_expand.platform.ssh.failures import SSHD_LOG
+from metalk8s_expand.platform.ssh.process import ProcessResult
 
 
 @dataclass(frozen=True)
@@ -27,7 +27,7 @@ class ScriptResult:
 
     node: str
     script: ModuleType
-    process: CommandResult
+    process: ProcessResult
 
     @cached_property
     def response(self) -> dict[str, Any] | None:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from metalk8s_expand.operations.preflight.ssh import ReachableHost, build_script, check_ssh
+from metalk8s_expand.operations.preflight.ssh import build_script, check_ssh
 from metalk8s_expand.platform.errors import UnreachableError
 from metalk8s_expand.platform.ssh.client import SshClient
 from metalk8s_expand.platform.ssh.target import Target
@@ -24,8 +24,8 @@ def test_good_and_bad_hosts_at_once(sshd: Sshd) -> None:
         [sshd.target("good"), Target("gone", "127.0.0.1", free_port())],
         timeout=GENEROUS_S,
     )
-    assert isinstance(result["good"], ReachableHost)
-    assert result["good"].python >= (3, 6)
+    assert isinstance(result["good"], dict)
+    assert tuple(map(int, result["good"]["python"].split("."))) >= (3, 6)
     assert isinstance(result["gone"], UnreachableError)
     assert result["gone"].cause == "connection-refused"
 
@@ -77,17 +77,17 @@ def test_old_python_is_a_note_where_the_master_has_a_pre_flight_script(
     refused, noted = result["refused"], result["noted"]
     assert isinstance(refused, UnreachableError)
     assert refused.cause == "python-too-old"
-    assert isinstance(noted, ReachableHost)
-    assert noted.python[:2] == (3, 6)
-    assert f"{script} of the master installs one" in noted.as_dict()["note"]
+    assert isinstance(noted, dict)
+    assert noted["python"].startswith("3.6.")
+    assert f"{script} of the master installs one" in noted["note"]
 
 
 def test_new_python_needs_no_note(sshd: Sshd) -> None:
     result = check_ssh(SshClient(), [replace(sshd.target(), pre_flight="/x")], timeout=GENEROUS_S)[
         "w-1"
     ]
-    assert isinstance(result, ReachableHost)
-    assert "note" not in result.as_dict()
+    assert isinstance(result, dict)
+    assert "note" not in result
 
 
 def test_interrupted_command_is_an_error(sshd: Sshd) -> None:

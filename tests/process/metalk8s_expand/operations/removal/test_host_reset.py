@@ -19,7 +19,7 @@ from metalk8s_expand.platform.errors import (
     UnreachableError,
 )
 from metalk8s_expand.platform.ssh import command
-from metalk8s_expand.platform.ssh.command import CommandResult
+from metalk8s_expand.platform.ssh.process import ProcessResult
 from tests.ports import free_port
 from tests.process.metalk8s_expand.conftest import Sshd
 
@@ -69,7 +69,7 @@ def test_script_without_output_reports_its_stderr(cluster: ClusterContext, sshd:
         mock.patch.object(
             command,
             "run_python",
-            lambda *_, **__: CommandResult(1, "", "sudo: a password is required", 0.1),
+            lambda *_, **__: ProcessResult(1, "", "sudo: a password is required", 0.1),
         ),
         pytest.raises(UnreachableError, match="a password is required"),
     ):
