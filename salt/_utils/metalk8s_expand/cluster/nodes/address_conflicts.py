@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from metalk8s_expand.cluster.nodes import health, roles, termination
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.platform.hints import Hint, Text, build_command, chain_commands
-from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_name
+from metalk8s_expand.platform.kubernetes.metadata import get_name
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import Problem
 
@@ -54,7 +54,7 @@ class ConflictingNode:
             name=get_name(node_obj),
             ready=not health.find_ready_problems(node_obj),
             declared=get_name(node_obj) in declared_names,
-            bootstrap=roles.format_label_key(roles.BOOTSTRAP) in get_labels(node_obj),
+            bootstrap=roles.has_role(node_obj, roles.BOOTSTRAP),
             termination=deletion,
         )
 

@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
-from metalk8s_expand.platform.kubernetes.metadata import FIELD_MANAGER, get_annotations
+from metalk8s_expand.platform.kubernetes.metadata import (
+    FIELD_MANAGER,
+    get_annotations,
+    get_metadata,
+    is_cordon_manager,
+)
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.sanitize import sanitize
 
@@ -103,12 +108,9 @@ def _find_other_managers(node_obj: NodeObject) -> dict[str, str]:
 
     One manager may have several entries in managedFields.
     """
-    metadata = node_obj.get("metadata") or {}
     managers = {}
-    for entry in metadata.get("managedFields") or ():
-        fields = entry.get("fieldsV1") or {}
-        spec_fields = fields.get("f:spec") or {}
+    for entry in get_metadata(node_obj).get("managedFields") or ():
         manager = sanitize(entry.get("manager") or "")
-        if "f:unschedulable" in spec_fields and manager != FIELD_MANAGER:
+        if is_cordon_manager(entry) and manager != FIELD_MANAGER:
             managers[manager] = sanitize(entry.get("time") or "")
     return managers

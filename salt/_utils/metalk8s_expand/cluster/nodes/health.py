@@ -18,10 +18,17 @@ from metalk8s_expand.cluster.nodes.cordon import (
 )
 from metalk8s_expand.cluster.nodes.roles import ETCD, MASTER
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
+from metalk8s_expand.cluster.nodes.termination import is_terminating
 from metalk8s_expand.platform.hints import Command, Hint, Text, build_command
-from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE, get_labels, get_name
+from metalk8s_expand.platform.kubernetes.metadata import (
+    SYSTEM_NAMESPACE,
+    get_labels,
+    get_metadata,
+    get_name,
+)
 from metalk8s_expand.platform.kubernetes.types import Condition, NodeObject, PodObject
 from metalk8s_expand.platform.parsing.addresses import canonicalize
+from metalk8s_expand.platform.parsing.schema import get_nested_string
 from metalk8s_expand.platform.problems import Problem, describe_node, to_problem
 from metalk8s_expand.platform.sanitize import sanitize
 
@@ -62,15 +69,16 @@ def describe_untested(names: Sequence[str]) -> Problem:
 
 def is_deployed(node_obj: NodeObject) -> bool:
     """Return whether a kubelet has ever reported the status of this Node."""
-    status = node_obj.get("status") or {}
-    node_info = status.get("nodeInfo") or {}
-    return bool(node_info.get("kubeletVersion"))
+    return bool(get_kubelet_version(node_obj))
+
+
+def get_kubelet_version(node_obj: NodeObject) -> str:
+    return get_nested_string(node_obj, "status", "nodeInfo", "kubeletVersion") or ""
 
 
 def get_machine_id(node_obj: NodeObject) -> str:
     """Return the machine ID that the Node's kubelet reports, or an empty string."""
-    status = node_obj.get("status") or {}
-    return (status.get("nodeInfo") or {}).get("machineID") or ""
+    return get_nested_string(node_obj, "status", "nodeInfo", "machineID") or ""
 
 
 def list_added_roles(node: NodeSpec, node_obj: NodeObject) -> tuple[str, ...]:
@@ -185,8 +193,7 @@ def find_unready_static_pods(node: NodeSpec, pods: Iterable[PodObject]) -> dict[
     """Return the problems of the node's static Pods that are missing or not Ready, by Pod name."""
     pods_by_name = {}
     for pod in pods:
-        metadata = pod.get("metadata") or {}
-        if metadata.get("namespace", SYSTEM_NAMESPACE) == SYSTEM_NAMESPACE:
+        if get_metadata(pod).get("namespace", SYSTEM_NAMESPACE) == SYSTEM_NAMESPACE:
             pods_by_name[get_name(pod)] = pod
     unready = {}
     for component in list_static_pod_components(node):
@@ -208,10 +215,7 @@ def find_node_daemon_problems(pods: Iterable[PodObject]) -> list[Problem]:
     """
     problems = []
     for pod in pods:
-        metadata = pod.get("metadata") or {}
-        if get_labels(pod).get(NODE_DAEMON_LABEL) in NODE_DAEMONS and not metadata.get(
-            "deletionTimestamp"
-        ):
+        if get_labels(pod).get(NODE_DAEMON_LABEL) in NODE_DAEMONS and not is_terminating(pod):
             spec = pod.get("spec") or {}
             subject = f"Pod {get_name(pod)} on {spec.get('nodeName')}"
             problems += _check_ready_condition(subject, pod)

@@ -24,7 +24,12 @@ from metalk8s_expand.cluster.nodes.cordon import CORDON_ANNOTATION, has_our_cord
 from metalk8s_expand.cluster.nodes.node_addresses import get_internal_ip, list_internal_ips
 from metalk8s_expand.cluster.nodes.roles import Taint
 from metalk8s_expand.cluster.nodes.spec import DEFAULT_KEY_DIRECTORY, NodeSpec
-from metalk8s_expand.platform.kubernetes.metadata import get_annotations, get_labels, get_uid
+from metalk8s_expand.platform.kubernetes.metadata import (
+    get_annotations,
+    get_labels,
+    get_taints,
+    get_uid,
+)
 from metalk8s_expand.platform.kubernetes.types import NodeObject, NodeObjectSpec, TaintData
 from metalk8s_expand.platform.sanitize import sanitize
 
@@ -233,7 +238,7 @@ def build_taints_patch(
     owned = owned.restrict_to(node_obj)
     if not _diff_taints(node, node_obj, owned):
         return None
-    current = _get_taints(node_obj)
+    current = (node_obj.get("spec") or {}).get("taints")
     declared = _index_declared_taints(node)
     desired = [taint for taint in current or () if not _is_owned_taint(taint, declared, owned)]
     desired += [taint.as_dict() for taint in node.taints]
@@ -245,7 +250,7 @@ def build_taints_patch(
 
 def list_tainted_roles(node_obj: NodeObject) -> tuple[str, ...]:
     """Return the core roles whose NoSchedule taint the Node has."""
-    present = {_identify_taint(taint) for taint in _get_taints(node_obj) or ()}
+    present = {_identify_taint(taint) for taint in get_taints(node_obj)}
     return tuple(
         role for role in roles.CORE if (roles.format_label_key(role), roles.NO_SCHEDULE) in present
     )
@@ -253,7 +258,7 @@ def list_tainted_roles(node_obj: NodeObject) -> tuple[str, ...]:
 
 def replace_role_taints(node_obj: NodeObject, tainted_roles: Collection[str]) -> list[TaintData]:
     """Return the Node's taints, with NoSchedule taints for exactly these of the core roles."""
-    current = {_identify_taint(taint): taint for taint in _get_taints(node_obj) or ()}
+    current = {_identify_taint(taint): taint for taint in get_taints(node_obj)}
     taints = [taint for identity, taint in current.items() if identity not in _ROLE_TAINTS]
     for taint in roles.build_taints(role for role in roles.CORE if role in tainted_roles):
         taints.append(current.get((taint.key, taint.effect), taint.as_dict()))
@@ -262,7 +267,7 @@ def replace_role_taints(node_obj: NodeObject, tainted_roles: Collection[str]) ->
 
 def build_out_of_service_patch(node_obj: NodeObject) -> dict[str, object] | None:
     """Return the merge patch that adds the taint, or None if the Node has it from anyone."""
-    taints = _get_taints(node_obj) or []
+    taints = get_taints(node_obj)
     if (OUT_OF_SERVICE_TAINT.key, OUT_OF_SERVICE_TAINT.effect) in map(_identify_taint, taints):
         return None
     return {
@@ -276,7 +281,7 @@ def is_tainted_by_operator(node_obj: NodeObject) -> bool:
     return any(
         _identify_taint(taint) == (OUT_OF_SERVICE_TAINT.key, OUT_OF_SERVICE_TAINT.effect)
         and taint.get("value") != OUT_OF_SERVICE_TAINT.value
-        for taint in _get_taints(node_obj) or ()
+        for taint in get_taints(node_obj)
     )
 
 
@@ -297,13 +302,12 @@ def infer_spec(node_obj: NodeObject, key_directory: str = DEFAULT_KEY_DIRECTORY)
     """Build a NodeSpec from a Node's role labels, role taints and SSH annotations."""
     metadata = node_obj["metadata"]
     labels = metadata.get("labels") or {}
-    spec = node_obj.get("spec") or {}
     ssh = ssh_annotations.parse_annotations(
         metadata["name"], metadata.get("annotations"), key_directory
     )
     taints = [
         Taint(taint["key"], taint.get("effect", ""), taint.get("value", ""))
-        for taint in spec.get("taints") or ()
+        for taint in get_taints(node_obj)
         if roles.is_core_role_key(taint.get("key"))
     ]
     return NodeSpec(
@@ -385,7 +389,7 @@ def _diff_taints(node: NodeSpec, node_obj: NodeObject, owned: OwnedFields) -> li
     """Return the taints to add, change or remove, among those that this project manages."""
     desired = _index_declared_taints(node)
     current = {}
-    for taint in _get_taints(node_obj) or ():
+    for taint in get_taints(node_obj):
         if _is_owned_taint(taint, desired, owned):
             current[_identify_taint(taint)] = taint.get("value") or ""
     changes = []
@@ -395,11 +399,6 @@ def _diff_taints(node: NodeSpec, node_obj: NodeObject, owned: OwnedFields) -> li
             path = f"spec.taints[{key}:{effect}]"
             changes.append(Change(path, current.get(identity), desired.get(identity)))
     return changes
-
-
-def _get_taints(node_obj: NodeObject) -> list[TaintData] | None:
-    spec = node_obj.get("spec") or {}
-    return spec.get("taints")
 
 
 def _index_declared_taints(node: NodeSpec) -> dict[TaintIdentity, str]:

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 
-from metalk8s_expand.platform.kubernetes.types import TaintData
+from metalk8s_expand.platform.kubernetes.metadata import get_labels
+from metalk8s_expand.platform.kubernetes.types import NodeObject, TaintData
 
 LABEL_PREFIX = "node-role.kubernetes.io/"
 BOOTSTRAP = "bootstrap"
@@ -66,6 +67,10 @@ def format_label_keys(roles: Iterable[str]) -> tuple[str, ...]:
 def build_taints(roles: Iterable[str]) -> tuple[Taint, ...]:
     """Return a NoSchedule taint for each role. Its key is the role's label key."""
     return tuple(Taint(format_label_key(role)) for role in roles)
+
+
+def has_role(node_obj: NodeObject, role: str) -> bool:
+    return format_label_key(role) in get_labels(node_obj)
 
 
 def parse_roles(labels: Mapping[str, object]) -> tuple[str, ...]:

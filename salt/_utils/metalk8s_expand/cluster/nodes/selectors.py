@@ -5,7 +5,7 @@ from __future__ import annotations
 import operator
 from collections.abc import Iterable, Mapping
 
-from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_name
+from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_name, get_taints
 from metalk8s_expand.platform.kubernetes.types import (
     LabelSelector,
     NodeObject,
@@ -42,8 +42,7 @@ def matches_labels(selector: LabelSelector, labels: Mapping[str, str]) -> bool:
 def list_blocking_taints(pod_spec: PodSpec, node: NodeObject) -> list[TaintData]:
     """Return the Node's taints that keep the scheduler from binding this Pod to it."""
     tolerations = pod_spec.get("tolerations") or ()
-    taints = (node.get("spec") or {}).get("taints") or ()
-    return [taint for taint in taints if not _is_tolerated(taint, tolerations)]
+    return [taint for taint in get_taints(node) if not _is_tolerated(taint, tolerations)]
 
 
 def tolerates_forever(pod_spec: PodSpec, taint: TaintData) -> bool:

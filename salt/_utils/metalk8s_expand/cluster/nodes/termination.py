@@ -13,7 +13,7 @@ from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.platform.console.names import format_first_names
 from metalk8s_expand.platform.errors import ConflictError, ExpandError
 from metalk8s_expand.platform.hints import Command, Hint, build_command
-from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_name
+from metalk8s_expand.platform.kubernetes.metadata import get_metadata, get_name
 from metalk8s_expand.platform.kubernetes.types import ApiObject, NodeObject
 from metalk8s_expand.platform.problems import Problem, describe_node
 from metalk8s_expand.platform.sanitize import sanitize
@@ -30,10 +30,7 @@ MAX_FINALIZER_LENGTH = 317
 
 def is_terminating(node_obj: ApiObject | None) -> bool:
     """Return whether the Node exists and has a deletion timestamp."""
-    if node_obj is None:
-        return False
-    metadata = node_obj.get("metadata") or {}
-    return bool(metadata.get("deletionTimestamp"))
+    return bool(get_metadata(node_obj or {}).get("deletionTimestamp"))
 
 
 def describe(node_obj: NodeObject) -> Problem:
@@ -51,7 +48,7 @@ def build_hint(node_obj: NodeObject, declared: NodeSpec | None = None) -> Hint:
     adds the node again. For the bootstrap node, the hint is to save and recreate the Node.
     """
     name = get_name(node_obj)
-    if roles.format_label_key(roles.BOOTSTRAP) in get_labels(node_obj):
+    if roles.has_role(node_obj, roles.BOOTSTRAP):
         # remove_node rejects this node, and the cluster needs its labels and annotations.
         return Hint(
             "it is the bootstrap node, so create it again once it is gone; save it now,"

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from metalk8s_expand.cluster.nodes import roles
-from metalk8s_expand.platform.kubernetes.metadata import get_labels
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 
 # Each minion of a batch sends a few requests to the Salt master at the same time.
@@ -16,8 +15,7 @@ MAX_FAILURES = 2
 
 def rank_node(node_obj: NodeObject) -> list[bool]:
     """Return a sort key that tries a new configuration where a failure matters least."""
-    labels = get_labels(node_obj)
-    return [roles.format_label_key(role) in labels for role in (roles.BOOTSTRAP, roles.MASTER)]
+    return [roles.has_role(node_obj, role) for role in (roles.BOOTSTRAP, roles.MASTER)]
 
 
 class Rollout:

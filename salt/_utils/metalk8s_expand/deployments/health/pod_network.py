@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from metalk8s_expand.cluster.nodes import health
 from metalk8s_expand.deployments.metalk8s import releases
 from metalk8s_expand.platform.hints import Hint
-from metalk8s_expand.platform.kubernetes.metadata import get_annotations, get_name
+from metalk8s_expand.platform.kubernetes.metadata import get_annotations, get_name, get_taints
 from metalk8s_expand.platform.kubernetes.types import Condition, NodeObject
 from metalk8s_expand.platform.problems import Problem, describe_node
 from metalk8s_expand.platform.sanitize import sanitize
@@ -125,9 +125,7 @@ def find_problems(node: NodeObject) -> list[Problem]:
             f" {sanitize(condition.get('message') or 'no reason given')}"
         )
         problems.append(describe_node("pod-network-unavailable", name, message))
-    spec = node.get("spec") or {}
-    taints = spec.get("taints") or ()
-    if any(taint.get("key") == releases.NETWORK_TAINT for taint in taints):
+    if any(taint.get("key") == releases.NETWORK_TAINT for taint in get_taints(node)):
         message = f"has the taint {releases.NETWORK_TAINT}, which evicts its Pods"
         problems.append(describe_node("pod-network-taint", name, message))
     return problems

@@ -288,8 +288,9 @@ def find_members_without_role(
     members: Sequence[Member], observed: Mapping[str, NodeObject], declared: Collection[str]
 ) -> list[Problem]:
     """Report each started etcd member that has no Node with the etcd role."""
-    label = roles.format_label_key(roles.ETCD)
-    etcd_nodes = [node_obj for node_obj in observed.values() if label in get_labels(node_obj)]
+    etcd_nodes = [
+        node_obj for node_obj in observed.values() if roles.has_role(node_obj, roles.ETCD)
+    ]
     addresses = collect_node_addresses({}, etcd_nodes)
     problems = []
     for member in etcd_members.find_unclaimed(members, addresses) if etcd_nodes else ():

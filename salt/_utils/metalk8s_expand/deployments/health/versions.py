@@ -89,7 +89,8 @@ def explain_interrupted_upgrade(
     else:
         verified = filter(_has_verified_kubelet, control_plane)
         is_upgrade = _has_verified_kubelet(node_obj) and any(
-            _get_kubelet_version(other) != _get_kubelet_version(node_obj) for other in verified
+            health.get_kubelet_version(other) != health.get_kubelet_version(node_obj)
+            for other in verified
         )
     if not is_upgrade:
         return None
@@ -105,7 +106,3 @@ def _has_verified_kubelet(node_obj: NodeObject) -> bool:
     return health.is_deployed(node_obj) and not (
         cordon.is_cordoned_by_us(node_obj) and is_unverified
     )
-
-
-def _get_kubelet_version(node_obj: NodeObject) -> str:
-    return str(node_obj["status"]["nodeInfo"]["kubeletVersion"])

@@ -23,11 +23,11 @@ from metalk8s_expand.deployments.metalk8s.host_profile import (
 )
 from metalk8s_expand.deployments.metalk8s.installer import INSTALLER
 from metalk8s_expand.platform.hints import Command
+from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE
 from metalk8s_expand.platform.parsing.schema import get_nested_string
 from metalk8s_expand.platform.salt.saltenv import format_saltenv
 from metalk8s_expand.runs.operation import Operation
 
-PROXY_POD_PATH = "/api/v1/namespaces/kube-system/pods/apiserver-proxy-{node}"
 # MetalK8s configures containerd to pull images with this prefix from the bootstrap node.
 REGISTRY = "metalk8s-registry-from-config.invalid"
 
@@ -75,7 +75,7 @@ class MetalK8s(Deployment):
 
 def _read_proxy_image(cluster: ClusterContext, node: str) -> str | None:
     """Return the Alpine build of nginx that is already on the node, whichever its registry."""
-    pod = cluster.kube.get(PROXY_POD_PATH.format(node=node)) or {}
+    pod = cluster.kube.pod(SYSTEM_NAMESPACE, f"apiserver-proxy-{node}") or {}
     for container in (pod.get("spec") or {}).get("containers") or ():
         if container.get("name") == "nginx":
             return get_nested_string(container, "image")

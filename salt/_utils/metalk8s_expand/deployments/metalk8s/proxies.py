@@ -187,7 +187,7 @@ def inspect(
         masters=[
             name
             for name, obj in all_nodes.items()
-            if _has_role(obj, roles.MASTER) and health.is_deployed(obj)
+            if roles.has_role(obj, roles.MASTER) and health.is_deployed(obj)
         ],
     )
 
@@ -259,7 +259,7 @@ def _list_api_servers(nodes: NodesByName) -> frozenset[str]:
     addresses = [
         get_internal_ip(obj) or get_annotations(obj).get(ssh_annotations.HOST)
         for obj in nodes.values()
-        if _has_role(obj, roles.MASTER)
+        if roles.has_role(obj, roles.MASTER)
     ]
     return frozenset(join_host_port(address, API_PORT) for address in addresses if address)
 
@@ -345,8 +345,8 @@ def _rank_by_role(node_obj: NodeObject) -> int:
     last: this process reaches the API through that node's proxy, so the restart is tried out on
     other nodes first.
     """
-    rank = 0 if _has_role(node_obj, roles.MASTER) else 2
-    if _has_role(node_obj, roles.BOOTSTRAP):
+    rank = 0 if roles.has_role(node_obj, roles.MASTER) else 2
+    if roles.has_role(node_obj, roles.BOOTSTRAP):
         rank += 1
     return rank
 
@@ -412,7 +412,7 @@ def is_restarting(node_obj: NodeObject) -> bool:
 
 
 def is_bootstrap(node_obj: NodeObject) -> bool:
-    return _has_role(node_obj, roles.BOOTSTRAP)
+    return roles.has_role(node_obj, roles.BOOTSTRAP)
 
 
 def get_unready_before_restart(node_obj: NodeObject) -> list[str]:
@@ -438,7 +438,3 @@ def _resolve_sls(cluster: ClusterContext, node_obj: NodeObject) -> str:
 
 def get_saltenv(node_obj: NodeObject) -> str:
     return saltenv.format_saltenv(get_labels(node_obj)[VERSION_LABEL])
-
-
-def _has_role(node_obj: NodeObject, role: str) -> bool:
-    return roles.format_label_key(role) in get_labels(node_obj)

@@ -22,7 +22,13 @@ from metalk8s_expand.deployments.standalone.cluster_description import (
     ClusterDescription,
     get_master_address,
 )
-from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_name, get_uid
+from metalk8s_expand.platform.kubernetes.metadata import (
+    get_annotations,
+    get_labels,
+    get_name,
+    get_taints,
+    get_uid,
+)
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.parsing import addresses, scalars
 from metalk8s_expand.platform.parsing.addresses import Address
@@ -209,7 +215,7 @@ def _collect_undeclared_hosts(
 
 
 def _is_deployed_master(node_obj: NodeObject) -> bool:
-    is_master = roles.format_label_key(roles.MASTER) in get_labels(node_obj)
+    is_master = roles.has_role(node_obj, roles.MASTER)
     return is_master and health.is_deployed(node_obj) and not termination.is_terminating(node_obj)
 
 
@@ -223,14 +229,12 @@ def _locate_api_server(node: NodeSpec, master: NodeObject | None) -> str:
 
 
 def _parse_node(node_obj: NodeObject) -> PillarHost:
-    metadata = node_obj.get("metadata") or {}
-    annotations = metadata.get("annotations") or {}
-    spec = node_obj.get("spec") or {}
-    taints = spec.get("taints") or ()
+    ssh_host = get_annotations(node_obj).get(ssh_annotations.HOST)
+    taints = get_taints(node_obj)
     return PillarHost(
         name=get_name(node_obj),
-        address=get_internal_ip(node_obj) or str(annotations.get(ssh_annotations.HOST) or ""),
-        roles=roles.parse_roles(metadata.get("labels") or {}),
+        address=get_internal_ip(node_obj) or str(ssh_host or ""),
+        roles=roles.parse_roles(get_labels(node_obj)),
         taints=tuple(taint for taint in taints if roles.is_core_role_key(taint.get("key"))),
     )
 

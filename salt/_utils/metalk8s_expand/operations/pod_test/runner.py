@@ -37,7 +37,7 @@ from metalk8s_expand.platform.errors import (
     UnreachableError,
 )
 from metalk8s_expand.platform.hints import Command, Hint, Text
-from metalk8s_expand.platform.kubernetes.metadata import get_name
+from metalk8s_expand.platform.kubernetes.metadata import get_name, get_taints
 from metalk8s_expand.platform.kubernetes.ports import KUBELET_PORT
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.parsing.addresses import join_host_port
@@ -368,13 +368,12 @@ class PodTest:
 
 
 def _can_be_peer(node_obj: NodeObject) -> bool:
-    spec = node_obj.get("spec") or {}
     return not (
         health.find_ready_problems(node_obj)
         or pod_network.find_scheduling_problems(node_obj)
         or is_cordoned(node_obj)
         or awaits_pod_test(node_obj)
-        or any(taint.get("effect") == "NoExecute" for taint in spec.get("taints") or ())
+        or any(taint.get("effect") == "NoExecute" for taint in get_taints(node_obj))
     )
 
 

@@ -18,7 +18,7 @@ from metalk8s_expand.deployments.cluster_wide.known_profiles import ALL_PROFILES
 from metalk8s_expand.deployments.interface.host_profile import HostProfile
 from metalk8s_expand.operations.preflight.checks.context import Endpoint
 from metalk8s_expand.platform.kubernetes.client import read_if_allowed
-from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE, get_labels, get_name
+from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE, get_name
 from metalk8s_expand.platform.kubernetes.ports import API_PORT
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.parsing.addresses import canonicalize
@@ -63,10 +63,9 @@ def list_endpoints(
 
 def collect_role_addresses(nodes: Iterable[NodeObject], role: str) -> dict[str, str]:
     """Return the internal IP addresses of the Nodes that have a role, by name."""
-    label = roles.format_label_key(role)
     addresses = {}
     for node in nodes:
-        if label in get_labels(node) and (address := get_internal_ip(node)):
+        if roles.has_role(node, role) and (address := get_internal_ip(node)):
             addresses[get_name(node)] = address
     return addresses
 

@@ -29,7 +29,7 @@ from metalk8s_expand.cluster.nodes.spec import DEFAULT_KEY_DIRECTORY, KEY_NAME, 
 from metalk8s_expand.operations.registration import field_managers
 from metalk8s_expand.platform.errors import InvalidField, SettingsError
 from metalk8s_expand.platform.hints import Command, Hint, Text, join_hints
-from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_name
+from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_name, get_taints
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.parsing import scalars
 from metalk8s_expand.platform.parsing.suggestions import join_names, suggest_names
@@ -261,7 +261,7 @@ def _split_taints(
     in_profiles = {taint for profile in profiles.values() for taint in profile.taints}
     declarable = []
     undeclarable = []
-    for raw in (node_obj.get("spec") or {}).get("taints") or ():
+    for raw in get_taints(node_obj):
         taint = Taint(str(raw.get("key")), str(raw.get("effect")), raw.get("value") or "")
         if (taint.key, taint.effect) in owned.taints or taint in in_profiles:
             declarable.append(taint)

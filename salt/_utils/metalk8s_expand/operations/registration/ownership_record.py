@@ -20,7 +20,7 @@ from metalk8s_expand.cluster.nodes.manifest import NOTHING_OWNED, OwnedFields, T
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.platform.errors import SettingsError
 from metalk8s_expand.platform.hints import Command, Hint
-from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_uid
+from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_taints, get_uid
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.sanitize import sanitize
 
@@ -44,7 +44,7 @@ def build_final_record(node: NodeSpec, observed: NodeObject, recorded: OwnedFiel
     current_labels = get_labels(observed)
     current_taints = {
         (taint.get("key"), taint.get("effect")): taint.get("value") or ""
-        for taint in (observed.get("spec") or {}).get("taints") or ()
+        for taint in get_taints(observed)
     }
     labels = [
         key

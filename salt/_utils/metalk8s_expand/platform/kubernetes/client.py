@@ -13,14 +13,10 @@ from metalk8s_expand.platform.kubernetes.metadata import (
     LEASE_NAMESPACE,
     SYSTEM_NAMESPACE,
     get_metadata,
+    is_cordon_manager,
 )
 from metalk8s_expand.platform.kubernetes.repairs import Repairs
-from metalk8s_expand.platform.kubernetes.types import (
-    DaemonSetObject,
-    ManagedFieldsEntry,
-    NodeObject,
-    PodObject,
-)
+from metalk8s_expand.platform.kubernetes.types import DaemonSetObject, NodeObject, PodObject
 
 Result = TypeVar("Result")
 
@@ -263,7 +259,7 @@ def _trim_node(node: JsonObject) -> None:
                 "fieldsV1": {"f:spec": {"f:unschedulable": {}}},
             }
             for entry in managed_fields
-            if _is_cordon_manager(entry)
+            if is_cordon_manager(entry)
         ]
 
 
@@ -272,11 +268,6 @@ def _trim_status(node: JsonObject) -> None:
     (node.get("status") or {}).pop("images", None)
     for entry in get_metadata(node).get("managedFields") or ():
         entry.get("fieldsV1", {}).pop("f:status", None)
-
-
-def _is_cordon_manager(entry: ManagedFieldsEntry) -> bool:
-    fields = entry.get("fieldsV1") or {}
-    return "f:unschedulable" in (fields.get("f:spec") or {})
 
 
 def read_if_allowed(request: Callable[[], Result]) -> Result | None:

@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from datetime import datetime, timezone
 from typing import Any
 
-from metalk8s_expand.platform.kubernetes.types import ApiObject, ObjectMeta
+from metalk8s_expand.platform.kubernetes.types import (
+    ApiObject,
+    ManagedFieldsEntry,
+    NodeObject,
+    ObjectMeta,
+    TaintData,
+)
 
 JsonMapping = Mapping[str, Any]
 
@@ -33,8 +39,17 @@ def get_annotations(obj: ApiObject | JsonMapping) -> Mapping[str, str]:
     return get_metadata(obj).get("annotations") or {}
 
 
+def get_taints(node_obj: NodeObject) -> Sequence[TaintData]:
+    return (node_obj.get("spec") or {}).get("taints") or ()
+
+
 def get_metadata(obj: ApiObject | JsonMapping) -> ObjectMeta:
     return obj.get("metadata") or {}
+
+
+def is_cordon_manager(entry: ManagedFieldsEntry) -> bool:
+    fields = entry.get("fieldsV1") or {}
+    return "f:unschedulable" in (fields.get("f:spec") or {})
 
 
 def format_micro_time(now: float) -> str:

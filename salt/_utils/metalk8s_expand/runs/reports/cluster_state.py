@@ -9,7 +9,7 @@ from metalk8s_expand.cluster.etcd.members import Member
 from metalk8s_expand.cluster.nodes import health, roles, termination
 from metalk8s_expand.cluster.nodes.cordon import CORDON_TAINT, is_cordoned
 from metalk8s_expand.platform.console.formatting import format_count
-from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_name
+from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_name, get_taints
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.sanitize import sanitize_json
 from metalk8s_expand.runs.reports.schema import ClusterStateData, MemberData, NodeStateData
@@ -58,9 +58,8 @@ def format_tolerance(etcd: Mapping[str, Any]) -> str:
 
 
 def _describe_node(node: NodeObject) -> NodeStateData:
-    spec = node.get("spec") or {}
     taints = []
-    for taint in spec.get("taints") or ():
+    for taint in get_taints(node):
         # The ``cordoned`` field already says the same.
         if taint.get("key") != CORDON_TAINT:
             taints.append(f"{taint.get('key')}:{taint.get('effect')}")

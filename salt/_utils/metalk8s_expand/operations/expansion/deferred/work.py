@@ -27,14 +27,9 @@ from metalk8s_expand.operations.expansion.deferred import (
 )
 from metalk8s_expand.platform.clock import NEXT_TURN, Task, Wait, poll_problems, retry
 from metalk8s_expand.platform.documentation import locate_document
-from metalk8s_expand.platform.errors import (
-    DeadlineError,
-    DeployError,
-    ExpandError,
-    UnreachableError,
-)
+from metalk8s_expand.platform.errors import DeadlineError, DeployError, ExpandError
 from metalk8s_expand.platform.hints import Command, Hint, Text
-from metalk8s_expand.platform.kubernetes.api import FORBIDDEN
+from metalk8s_expand.platform.kubernetes.client import read_if_allowed
 from metalk8s_expand.platform.kubernetes.conflicts import TimeLimit, retry_on_conflict
 from metalk8s_expand.platform.kubernetes.metadata import SYSTEM_NAMESPACE
 from metalk8s_expand.platform.kubernetes.types import NodeObject
@@ -213,11 +208,8 @@ class DeferredWorkRunner:
         If RBAC forbids listing DaemonSets, this adds a note to the report and returns no problems.
         """
         kube = self.run.cluster.kube
-        try:
-            all_daemon_sets = kube.daemon_sets(SYSTEM_NAMESPACE)
-        except UnreachableError as error:
-            if error.cause != FORBIDDEN:
-                raise
+        all_daemon_sets = read_if_allowed(lambda: kube.daemon_sets(SYSTEM_NAMESPACE))
+        if all_daemon_sets is None:
             self._note_once(
                 Hint(
                     "cannot verify that the new nodes have their DaemonSet Pods, because the master"
