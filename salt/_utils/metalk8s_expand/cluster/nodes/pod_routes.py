@@ -9,15 +9,13 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from functools import lru_cache
-from ipaddress import ip_address, ip_network
 
 from metalk8s_expand.cluster.nodes import health
 from metalk8s_expand.cluster.nodes.cordon import awaits_pod_test
 from metalk8s_expand.cluster.nodes.node_addresses import get_pod_cidr, list_calico_addresses
 from metalk8s_expand.platform.kubernetes.metadata import get_annotations, get_name
 from metalk8s_expand.platform.kubernetes.types import NodeObject
-from metalk8s_expand.platform.parsing.addresses import canonicalize
+from metalk8s_expand.platform.parsing.addresses import canonicalize, is_in_network
 from metalk8s_expand.platform.sanitize import sanitize
 
 # Calico starts its BGP daemon, BIRD, in graceful restart mode. It installs and announces no route
@@ -74,7 +72,7 @@ class Peer:
         networks = table.get(self.gateway, ())
         if not self.pod_address:
             return bool(networks)
-        return any(_contains(network, self.pod_address) for network in networks)
+        return any(is_in_network(self.pod_address, network) for network in networks)
 
 
 def list_dead_bgp_peers(peers: Iterable[Peer]) -> list[str]:
@@ -95,9 +93,3 @@ def parse_table(output: object) -> RoutingTable | None:
 
 
 # The tables of all nodes have the same routes.
-@lru_cache(maxsize=20_000)
-def _contains(network: str, address: str) -> bool:
-    try:
-        return ip_address(address) in ip_network(network)
-    except ValueError:
-        return False

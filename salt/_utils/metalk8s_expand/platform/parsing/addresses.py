@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import ipaddress
 import re
+from functools import lru_cache
 from typing import TypeAlias
 
 Address: TypeAlias = "ipaddress.IPv4Address | ipaddress.IPv6Address"
@@ -54,6 +55,15 @@ def get_family(host: str) -> str:
     if address is None:
         return ""
     return IPV6 if address.version == 6 else IPV4
+
+
+@lru_cache(maxsize=20_000)
+def is_in_network(address: str, network: str) -> bool:
+    """Return whether the network contains the address, or False if either is malformed."""
+    try:
+        return ipaddress.ip_address(address) in ipaddress.ip_network(network)
+    except ValueError:
+        return False
 
 
 def find_family_problem(address: str, network_label: str, network: str) -> str | None:

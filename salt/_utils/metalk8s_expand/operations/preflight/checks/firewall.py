@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from itertools import islice, product
 
 from metalk8s_expand.cluster.config.check_names import CheckName
@@ -48,15 +48,9 @@ POD_TRAFFIC = "the traffic of Pods"
 PARSE_ERRORS = (ValueError, LookupError, TypeError, AttributeError, RecursionError)
 
 
-@dataclass(frozen=True)
-class _Obstacle:
-    """A firewall chain that may drop traffic that the node needs, as reported to the operator.
-
-    It consists of a message and the shell command that prints the chain's rules.
-    """
-
-    description: str
-    list_command: str
+# The firewall chains that may drop traffic that the node needs. Each message for the operator maps
+# to the shell command that prints the chain's rules.
+_Obstacles = dict[str, str]
 
 
 @check(CheckName.FIREWALL)
@@ -72,9 +66,9 @@ def check_firewall(host: CheckContext) -> CheckFailure | None:
     explained_by = (CheckName.SERVICES,) if has_service else ()
     dropped, possibly_dropped = _trace_traffic(host, tables)
     if dropped:
-        command = dropped[0].list_command
+        command = next(iter(dropped.values()))
         return CheckFailure(
-            "; ".join(obstacle.description for obstacle in dropped),
+            "; ".join(dropped),
             "accepted",
             Hint(
                 "accept this traffic before any rule drops it, also in the rules that the host"
@@ -85,11 +79,11 @@ def check_firewall(host: CheckContext) -> CheckFailure | None:
         )
     if possibly_dropped:
         raise UnknownFactError(
-            "; ".join(obstacle.description for obstacle in possibly_dropped),
+            "; ".join(possibly_dropped),
             Hint(
                 "make sure that the rules accept this traffic; to list them, run as root on the"
                 " host: ",
-                Command(possibly_dropped[0].list_command),
+                Command(next(iter(possibly_dropped.values()))),
             ),
             explained_by,
         )
@@ -150,12 +144,10 @@ def _require_listing(listing: str | None) -> str:
     return listing
 
 
-def _trace_traffic(
-    host: CheckContext, tables: Sequence[Table]
-) -> tuple[list[_Obstacle], list[_Obstacle]]:
+def _trace_traffic(host: CheckContext, tables: Sequence[Table]) -> tuple[_Obstacles, _Obstacles]:
     """Return the firewall chains that certainly drop needed traffic, and those that might."""
-    dropped: list[_Obstacle] = []
-    possibly_dropped: list[_Obstacle] = []
+    dropped: _Obstacles = {}
+    possibly_dropped: _Obstacles = {}
     if not tables:
         return dropped, possibly_dropped
     traffic = [*_list_node_traffic(host), *_list_pod_traffic(host)]
@@ -170,11 +162,9 @@ def _trace_traffic(
                 chain_label += " of iptables-legacy"
             command = _format_list_command(table)
             if certain:
-                dropped.append(_Obstacle(f"{chain_label} drops {', '.join(certain)}", command))
+                dropped[f"{chain_label} drops {', '.join(certain)}"] = command
             elif possible:
-                possibly_dropped.append(
-                    _Obstacle(f"{chain_label} may drop {', '.join(possible)}", command)
-                )
+                possibly_dropped[f"{chain_label} may drop {', '.join(possible)}"] = command
     return dropped, possibly_dropped
 
 

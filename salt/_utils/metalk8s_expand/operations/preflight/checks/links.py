@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ipaddress
 import shlex
 from collections.abc import Iterable, Iterator
 from typing import Literal
@@ -20,6 +19,7 @@ from metalk8s_expand.operations.preflight.checks.context import (
 )
 from metalk8s_expand.operations.preflight.checks.registry import check
 from metalk8s_expand.platform.hints import Command, Hint
+from metalk8s_expand.platform.parsing.addresses import is_in_network
 
 # The IPv4 and ICMP headers, which ping's size argument excludes.
 PING_HEADER_BYTES = 28
@@ -102,11 +102,7 @@ def _has_separate_workload_plane(node: NodeSpec, cluster: ClusterFacts) -> bool:
 
 
 def _is_in_workload_plane(address: str, cluster: ClusterFacts) -> bool:
-    try:
-        ip = ipaddress.ip_address(address)
-    except ValueError:
-        return False
-    return any(ip in ipaddress.ip_network(cidr) for cidr in cluster.workload_plane)
+    return any(is_in_network(address, cidr) for cidr in cluster.workload_plane)
 
 
 def _find_interfaces(host: CheckContext, address: str) -> list[str]:

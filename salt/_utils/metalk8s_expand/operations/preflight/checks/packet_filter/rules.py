@@ -10,7 +10,6 @@ import enum
 import ipaddress
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Protocol
 
 # The lowest and the highest value of an address, a port or a protocol number.
 Range = tuple[int, int]
@@ -68,13 +67,6 @@ class Packet:
     tcp_flags: frozenset[str] = frozenset()
 
 
-class Condition(Protocol):
-    """A test that a firewall rule applies to a packet."""
-
-    def test(self, packet: Packet) -> bool | None:
-        """Return whether the packet matches, or None if that cannot be decided."""
-
-
 @dataclass(frozen=True)
 class Undecidable:
     """A condition that only the kernel can evaluate, such as a rate limit or a mark."""
@@ -116,6 +108,10 @@ class FlagsMatch:
 
     def test(self, packet: Packet) -> bool | None:
         return (packet.tcp_flags & self.mask == self.expected) != self.negated
+
+
+# Its ``test`` returns whether a packet matches, or None if that cannot be decided.
+Condition = Match | FlagsMatch | Undecidable
 
 
 @dataclass(frozen=True)
