@@ -26,6 +26,7 @@ from metalk8s_expand.platform.salt.pillar.compilation import (
     compile_pillar,
     read_master_pillar,
 )
+from metalk8s_expand.platform.salt.pillar.diagnosis import find_pillar_file
 from metalk8s_expand.platform.sanitize import sanitize
 
 log = logging.getLogger(__name__)
@@ -142,8 +143,9 @@ def build_missing_declaration_error(opts: Mapping[str, Any]) -> SettingsError:
 
 def describe_empty_declaration(opts: Mapping[str, Any]) -> Problem:
     roots = [root for root in opts.get("pillar_roots", {}).get("base", ()) if not is_guard(root)]
-    paths = (Path(root, f"{PILLAR_KEY}.sls") for root in roots)
-    location = next(filter(Path.is_file, paths), f"the pillar of {get_pillar_id(opts)}")
+    location = (
+        find_pillar_file(roots, f"{PILLAR_KEY}.sls") or f"the pillar of {get_pillar_id(opts)}"
+    )
     message = Hint(
         f"no node is declared: list the new nodes in {location}; to print entries for the"
         " existing ones, which is optional: ",

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -54,7 +54,7 @@ def explain_missing_key(files: Mapping[Path, PillarFile], opts: Mapping[str, Any
     configured_roots = list(opts["pillar_roots"].get("base", ()))
     roots = [root for root in configured_roots if not isolation.is_guard(root)]
     # The two lists differ only if that root is configured.
-    if roots and roots != configured_roots and _find_top_file(roots) is None:
+    if roots and roots != configured_roots and find_pillar_file(roots, "top.sls") is None:
         content = f"base: {{{get_pillar_id(opts)}: [{PILLAR_KEY}]}}"
         return [f"there is no {_format_paths(roots, 'top.sls')}: create it with the line {content}"]
     return []
@@ -68,20 +68,20 @@ def _explain_top_error(cause: str, opts: Mapping[str, Any]) -> list[str]:
     top_files = []
     problems = []
     for roots in opts["pillar_roots"].values():
-        if top_file := _find_top_file(roots):
+        if top_file := find_pillar_file(roots, "top.sls"):
             top_files.append(top_file)
             problems += find_file_problems(top_file)
     if problems:
         return problems
     # The top file of base is the one that operators edit.
-    base_top_file = _find_top_file(opts["pillar_roots"].get("base", ()))
+    base_top_file = find_pillar_file(opts["pillar_roots"].get("base", ()), "top.sls")
     suspects = [base_top_file] if base_top_file else top_files
     return [f"{' or '.join(map(str, suspects))}: {cause}"]
 
 
 def _explain_missing_sls(sls: str, saltenv: str, opts: Mapping[str, Any]) -> str:
     if sls == PILLAR_KEY and saltenv != "base":
-        top_file = _find_top_file(opts["pillar_roots"].get("base", ()))
+        top_file = find_pillar_file(opts["pillar_roots"].get("base", ()), "top.sls")
         if top_file:
             return f"{top_file}: list {PILLAR_KEY} under base, not under {saltenv}"
     file_name = sls.replace(".", "/") + ".sls"
@@ -99,10 +99,10 @@ def _explain_sls_error(error: str, files: Mapping[Path, PillarFile]) -> list[str
     return [_summarize(error)]
 
 
-def _find_top_file(roots: Sequence[str]) -> Path | None:
-    """Return the top file that Salt reads for a saltenv: the first one among its roots."""
+def find_pillar_file(roots: Iterable[str], name: str | Path) -> Path | None:
+    """Return the file that Salt reads for this relative path: the first one among the roots."""
     for root in roots:
-        path = Path(root) / "top.sls"
+        path = Path(root) / name
         if path.is_file():
             return path
     return None

@@ -16,6 +16,7 @@ from typing import Any
 from metalk8s_expand.pillar_guard.isolation import remove_guard
 from metalk8s_expand.platform.salt import cache
 from metalk8s_expand.platform.salt.pillar.compilation import PILLAR_KEY, compile_pillar
+from metalk8s_expand.platform.salt.pillar.diagnosis import find_pillar_file
 
 log = logging.getLogger(__name__)
 
@@ -124,7 +125,7 @@ def _create_overlay_roots(opts: Mapping[str, Any], files: Sequence[Path]) -> dic
             names = [file.relative_to(root) for root in roots if file.is_relative_to(root)]
             for relative_path in names:
                 # In this saltenv, an earlier root may shadow the file.
-                if _resolve_pillar_file(roots, relative_path) == file:
+                if find_pillar_file(roots, relative_path) == file:
                     stubs.append((saltenv, str(relative_path), number))
     digest = hashlib.sha256(json.dumps(stubs).encode()).hexdigest()[:12]
     overlay_root = cache.ensure_directory(opts) / f"pillar-{digest}"
@@ -138,15 +139,6 @@ def _create_overlay_roots(opts: Mapping[str, Any], files: Sequence[Path]) -> dic
     return {
         saltenv: [str(overlay_root / saltenv), *roots] for saltenv, roots in pillar_roots.items()
     }
-
-
-def _resolve_pillar_file(roots: Iterable[str], name: Path) -> Path | None:
-    """Return the file that Salt would read for this relative path."""
-    for root in roots:
-        path = Path(root) / name
-        if path.is_file():
-            return path
-    return None
 
 
 def _read_file_versions(files: Iterable[Path]) -> dict[Path, object]:
