@@ -256,11 +256,6 @@ def convert_exception(opts: Mapping[str, Any], error: Exception, operation: str)
     return ExpandError(f"{operation}: {description}", hint=INTERNAL_HINT)
 
 
-def build_failure_result(error: ExpandError) -> dict[str, int | ErrorData]:
-    """Return the result of a runner function that failed with this error."""
-    return {"retcode": error.retcode, "error": error.as_dict()}
-
-
 def _find_swallowed_arguments(
     opts: Mapping[str, Any], signature: inspect.Signature
 ) -> Iterator[InvalidField]:
@@ -336,7 +331,7 @@ def _call_runner_function(
         if error is exception:
             with hide_logs_from_terminal(opts):
                 log.error("%s: %s", name, error)
-        result = build_failure_result(error)
+        result = {"retcode": error.retcode, "error": error.as_dict()}
     try:
         if on_failure:
             on_failure(name, arguments, error)

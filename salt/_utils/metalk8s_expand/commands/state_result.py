@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TypedDict, cast
+from typing import cast
 
+from metalk8s_expand.commands.boundary import StateResult
 from metalk8s_expand.operations.expansion.planning.render import render_plan
 from metalk8s_expand.operations.expansion.planning.schema import PreviewData
 from metalk8s_expand.operations.expansion.step_table import EXPANSION_STEPS
@@ -17,17 +18,6 @@ from metalk8s_expand.runs.reports.schema import ReportData
 # The other steps only run checks, so Salt should not report them as changes.
 CHANGING_STEPS = {step.name for step in EXPANSION_STEPS if step.changes}
 MAX_QUOTED_RESULT_LENGTH = 2000
-
-
-class StateResult(TypedDict):
-    """The return value of a Salt state."""
-
-    name: str
-    # None means that a test run would make changes.
-    result: bool | None
-    # The names of the steps that change something, by node.
-    changes: dict[str, list[str]]
-    comment: str
 
 
 def build_state_result(name: str, runner_result: object) -> StateResult:

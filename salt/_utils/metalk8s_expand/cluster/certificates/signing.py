@@ -9,6 +9,7 @@ The CA minion is the minion that holds the CA keys.
 from __future__ import annotations
 
 import logging
+import ssl
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import TypedDict
@@ -201,7 +202,7 @@ def sign_all(
         if result["errors"] or not result["data"]:
             rejected[purpose] = "; ".join(result["errors"]) or "no certificate was issued"
         else:
-            signed[purpose] = x509.convert_der_to_pem(result["data"])
+            signed[purpose] = ssl.DER_cert_to_PEM_cert(result["data"])
     log.debug("Signed %d and rejected %d certificates of %r", len(signed), len(rejected), requester)
     return {"signed": signed, "refused": rejected}
 

@@ -6,7 +6,6 @@ It never returns the content of an existing private key.
 from __future__ import annotations
 
 import datetime
-import ssl
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -52,11 +51,6 @@ def parse_certificate(text: bytes) -> Certificate:
     from cryptography import x509
 
     return _convert_certificate(x509.load_pem_x509_certificate(text))
-
-
-def convert_der_to_pem(data: bytes) -> str:
-    """Convert a certificate from DER to PEM format."""
-    return ssl.DER_cert_to_PEM_cert(data)
 
 
 def generate_key() -> str:

@@ -7,8 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Collection, Hashable, Iterable
-from dataclasses import dataclass, field
-from typing import Generic, TypeVar
+from typing import TypeVar
 
 from metalk8s_expand.platform.console.names import format_names
 from metalk8s_expand.platform.console.text import (
@@ -33,18 +32,6 @@ MAX_LABEL_LENGTH = 200
 # Decimal and hexadecimal numbers. Addresses and IDs vary between nodes that share a cause.
 _NUMBER = re.compile(r"(?<![a-f])[a-f]*[0-9][0-9a-f]*")
 _NAME_PLACEHOLDER = "\0"
-
-
-@dataclass
-class _CauseGroup(Generic[T]):
-    """Items, such as failed nodes, whose messages differ only in node names and numbers.
-
-    It also holds the node name and the message of each item.
-    """
-
-    entries: list[T] = field(default_factory=list)
-    names: list[str] = field(default_factory=list)
-    messages: set[str] = field(default_factory=set)
 
 
 def format_group_label(names: Collection[str], longest: int, noun: str = " nodes") -> str:
@@ -89,21 +76,19 @@ def group_by_cause(
     first message of a group, so if the messages are not identical, the label ends with "such as
     w-1".
     """
-    groups: dict[str, _CauseGroup[T]] = {}
+    groups: dict[str, list[tuple[str, str, T]]] = {}
     for entry in entries:
         name, message = describe(entry)
-        group = groups.setdefault(_normalize_message(name, message), _CauseGroup())
-        group.entries.append(entry)
-        group.names.append(name)
-        group.messages.add(message)
+        groups.setdefault(_normalize_message(name, message), []).append((name, message, entry))
 
     labeled_groups = []
     for group in groups.values():
-        unique_names = list(dict.fromkeys(group.names))
+        names, messages, similar_entries = zip(*group, strict=True)
+        unique_names = list(dict.fromkeys(names))
         label = format_group_label(unique_names, longest)
-        if len(unique_names) > 1 and len(group.messages) > 1:
+        if len(unique_names) > 1 and len(set(messages)) > 1:
             label += f", such as {unique_names[0]}"
-        labeled_groups.append((label, group.entries))
+        labeled_groups.append((label, list(similar_entries)))
     return labeled_groups
 
 

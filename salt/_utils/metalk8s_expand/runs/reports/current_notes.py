@@ -9,13 +9,12 @@ from __future__ import annotations
 from metalk8s_expand.cluster.etcd import quorum
 from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.platform.console.formatting import format_count
-from metalk8s_expand.platform.problems import Problem, to_problem
+from metalk8s_expand.platform.problems import Problem, load_problems, to_problem
 from metalk8s_expand.runs.reports.report import Report
 from metalk8s_expand.runs.reports.schema import (
     ClusterChangeData,
     ClusterStateData,
     LoadedReport,
-    list_notes,
     list_removal_plans,
 )
 from metalk8s_expand.runs.steps import StepName
@@ -54,7 +53,8 @@ def _count_voters(state: ClusterStateData | None) -> int:
 
 def list_current_notes(report: LoadedReport) -> list[Problem]:
     """Return the notes of a report that apply now that the run has finished."""
-    updated = (_update_note(note, report) for note in list_notes(report))
+    notes = load_problems(report["notes"], report["note_details"])
+    updated = (_update_note(note, report) for note in notes)
     return [note for note in updated if note is not None]
 
 

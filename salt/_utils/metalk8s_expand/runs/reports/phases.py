@@ -49,12 +49,10 @@ class PhaseLog:
         self._now = now
         self._phases: list[PhaseData] = []
 
-    def record(self, name: PhaseName, started: float, finished: float | None = None) -> None:
-        """Record a phase that has finished, by default just now."""
-        if finished is None:
-            finished = self._now()
+    def record(self, name: PhaseName, started: float) -> None:
+        """Record a phase that has just finished."""
         # The system's time may have been set back in the meantime.
-        elapsed = max(0.0, finished - started)
+        elapsed = max(0.0, self._now() - started)
         if name in _OFTEN_IDLE and elapsed < MIN_NOTICEABLE_S:
             return
         self._phases.append({"name": name.value, "started": started, "elapsed": round(elapsed, 3)})

@@ -263,11 +263,6 @@ def format_versions(report: LoadedReport) -> str:
     return ", ".join(f"{name} {version or 'unknown'}" for name, version in versions)
 
 
-def list_notes(report: ReportData) -> list[Problem]:
-    """Return a report's notes as ``Problem`` objects, which carry each note's code and node."""
-    return load_problems(report["notes"], report["note_details"])
-
-
 def list_removal_plans(report: LoadedReport) -> list[Mapping[str, Any]]:
     """Return the plan of each node that the run was to remove."""
     plan = report["plan"]
