@@ -15,20 +15,6 @@ from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.platform.hints import Hint, Text, build_command, chain_commands
 from metalk8s_expand.platform.kubernetes.metadata import get_name
 from metalk8s_expand.platform.kubernetes.types import NodeObject
-from metalk8s_expand.platform.problems import Problem
-
-
-@dataclass(frozen=True)
-class Termination:
-    """The text that tells the operator that a Node is being deleted, and how to finish that."""
-
-    # Says that the Node is terminating, and names its finalizers.
-    problem: Problem
-    # How to finish the deletion.
-    hint: Hint
-
-    def explain(self) -> Problem:
-        return self.problem.extend(": ", self.hint)
 
 
 @dataclass(frozen=True)
@@ -41,21 +27,18 @@ class ConflictingNode:
     declared: bool = False
     # Whether it is the bootstrap node.
     bootstrap: bool = False
-    # Set if the Node is being deleted.
-    termination: Termination | None = None
+    # The Node object, if it is being deleted.
+    terminating: NodeObject | None = None
 
     @classmethod
     def from_node(cls, node_obj: NodeObject, declared_names: Collection[str]) -> ConflictingNode:
         """Describe a Node object. ``declared_names`` are the names of all nodes in the pillar."""
-        deletion = None
-        if termination.is_terminating(node_obj):
-            deletion = Termination(termination.describe(node_obj), termination.build_hint(node_obj))
         return cls(
             name=get_name(node_obj),
             ready=not health.find_ready_problems(node_obj),
             declared=get_name(node_obj) in declared_names,
             bootstrap=roles.has_role(node_obj, roles.BOOTSTRAP),
-            termination=deletion,
+            terminating=node_obj if termination.is_terminating(node_obj) else None,
         )
 
     @property
@@ -67,7 +50,7 @@ class ConflictingNode:
         """
         if self.bootstrap or self.declared:
             return False
-        return not self.ready or self.termination is not None
+        return not self.ready or self.terminating is not None
 
 
 def build_rename_hint(node: NodeSpec, existing: ConflictingNode, has_moved: bool = False) -> Text:
@@ -87,8 +70,8 @@ def build_rename_hint(node: NodeSpec, existing: ConflictingNode, has_moved: bool
             f"; then declare it as {node.name} and add it: ",
             node.command(),
         )
-    if existing.termination:
-        return Hint(existing.termination.explain(), "; then run: ", node.command())
+    if existing.terminating:
+        return Hint(termination.explain(existing.terminating), "; then run: ", node.command())
     return Hint(
         f"a node cannot be renamed in place, so remove {existing.name} first: ",
         chain_commands(build_command("remove_node", existing.name), node.command()),
@@ -98,8 +81,8 @@ def build_rename_hint(node: NodeSpec, existing: ConflictingNode, has_moved: bool
 
 def build_replacement_hint(node: NodeSpec, existing: ConflictingNode) -> Hint:
     """Tell the operator how to remove the dead Node ``existing``, whose address ``node`` reuses."""
-    if existing.termination:
-        return Hint(existing.termination.explain(), "; then run: ", node.command())
+    if existing.terminating:
+        return Hint(termination.explain(existing.terminating), "; then run: ", node.command())
     return Hint(
         f"if the host of {existing.name} was reinstalled or is gone for good, remove that"
         " node first: ",
@@ -114,7 +97,7 @@ def explain_conflict(node: NodeSpec, existing: ConflictingNode, is_blank: bool |
     False if it has some, and None if the host was not inspected.
     """
     conflict = f"the address {node.address} of {node.name} belongs to Node {existing.name}"
-    if existing.declared and not existing.termination:
+    if existing.declared and not existing.terminating:
         return Hint(
             f"{conflict}, which is declared at another address: correct the addresses; if"
             f" {existing.name} has moved, first run: ",
@@ -124,7 +107,7 @@ def explain_conflict(node: NodeSpec, existing: ConflictingNode, is_blank: bool |
         return Hint(
             f"{conflict}, so this host is node {existing.name}: ", build_rename_hint(node, existing)
         )
-    if is_blank or existing.termination:
+    if is_blank or existing.terminating:
         return Hint(f"{conflict}: ", build_replacement_hint(node, existing))
     return Hint(
         f"{conflict}, which is not Ready and has to be removed first: ",

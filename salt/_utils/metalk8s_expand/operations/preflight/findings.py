@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from typing import Literal, TypedDict
 
 from metalk8s_expand.cluster.config.check_names import CheckName
+from metalk8s_expand.cluster.nodes import termination
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.operations.preflight.checks import machines, registry
 from metalk8s_expand.operations.preflight.checks.context import (
@@ -206,13 +207,13 @@ def find_terminating(nodes: Iterable[NodeSpec], cluster: ClusterFacts) -> dict[s
     for node in nodes:
         existing = cluster.nodes.get(node.name)
         # ``termination`` is only set while the Node is being deleted.
-        if existing and existing.status.termination:
+        if existing and (node_obj := existing.status.terminating):
             findings[node.name] = Finding(
                 node.name,
                 CheckName.STALE_NODE.value,
-                found=existing.status.termination.problem.text,
+                found=termination.describe(node_obj).text,
                 wanted="a Node that is not being deleted",
-                hint=Hint(existing.status.termination.hint, "; then run ", node.command()),
+                hint=Hint(termination.build_hint(node_obj), "; then run ", node.command()),
                 code="stale-node-terminating",
             )
     return findings

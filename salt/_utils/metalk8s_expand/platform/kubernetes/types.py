@@ -198,7 +198,6 @@ class ContainerState(TypedDict, total=False):
 
 class ContainerStatus(TypedDict, total=False):
     name: str
-    containerID: str
     ready: bool
     restartCount: int
     state: ContainerState

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 
+from metalk8s_expand.cluster.nodes import health
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.operations.expansion.installers import get_installer
 from metalk8s_expand.operations.expansion.operation import Expansion
@@ -14,7 +15,6 @@ from metalk8s_expand.operations.expansion.verify import pod_verification
 from metalk8s_expand.platform.clock import Task, Wait, poll_problems
 from metalk8s_expand.platform.errors import DeployError
 from metalk8s_expand.platform.hints import Command, Hint
-from metalk8s_expand.platform.parsing.schema import get_nested_string
 from metalk8s_expand.platform.problems import Problem, to_problem
 from metalk8s_expand.platform.salt.saltenv import format_saltenv
 from metalk8s_expand.platform.sanitize import sanitize
@@ -32,7 +32,7 @@ def verify(expansion: Expansion, node: NodeSpec) -> Task[None]:
 
     def find_problems() -> list[Problem]:
         node_obj = run.cluster.kube.node(node.name)
-        actual = get_nested_string(node_obj, "status", "nodeInfo", "kubeletVersion") or "unknown"
+        actual = health.get_kubelet_version(node_obj or {}) or "unknown"
         if _parse_release(actual) == _parse_release(expected):
             return []
         message = f"its kubelet is {actual}, but {format_saltenv(node.version)} has {expected}"

@@ -169,7 +169,7 @@ def check_etcd_peers(host: CheckContext) -> CheckFailure | None:
     for (name, address), port in product(members.items(), ports):
         host_port = join_host_port(address, port)
         attempts.append(_Attempt(f"{name} {host_port}", connections.get(host_port)))
-    failures = _list_failed_attempts(attempts, "check that no firewall blocks these connections")
+    failures = _list_failed_attempts(attempts)
     if not failures:
         return None
     down = [
@@ -209,7 +209,7 @@ def check_etcd_inbound(host: CheckContext) -> CheckFailure | None:
         error = "" if was_received else host.inbound.get(name, {}).get(port)
         attempts.append(_Attempt(f"from {name} to {port}", error))
     attempts.extend(_list_attempts_from_new_nodes(host, open_ports))
-    failures = _list_failed_attempts(attempts, "check that no firewall blocks these connections")
+    failures = _list_failed_attempts(attempts)
     if failures:
         hint = "allow TCP 2379 and 2380 from the etcd members to this host"
         return CheckFailure("; ".join(failures), "connections", hint)
@@ -261,16 +261,16 @@ def _list_attempts_from_new_nodes(host: CheckContext, ports: Sequence[int]) -> I
             yield _Attempt(f"from {name} to {port}", error)
 
 
-def _list_failed_attempts(attempts: Sequence[_Attempt], manual_test: str) -> list[str]:
+def _list_failed_attempts(attempts: Sequence[_Attempt]) -> list[str]:
     """Return a message for each failed connection attempt.
 
-    If none failed but some have no known result, raise UnknownFactError with ``manual_test``, which
-    tells the operator how to test the connections manually.
+    If none failed but some have no known result, raise UnknownFactError.
     """
     failures = [f"{attempt.description}: {attempt.error}" for attempt in attempts if attempt.error]
     unknown = [attempt.description for attempt in attempts if attempt.error is None]
     if unknown and not failures:
         raise UnknownFactError(
-            f"it is unknown whether a connection works {', '.join(unknown)}", manual_test
+            f"it is unknown whether a connection works {', '.join(unknown)}",
+            "check that no firewall blocks these connections",
         )
     return failures
