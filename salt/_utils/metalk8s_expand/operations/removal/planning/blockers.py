@@ -64,7 +64,7 @@ class Blocker:
     @property
     def problem(self) -> Problem:
         message = self.message
-        return message if isinstance(message, Problem) else Problem(self.code.value, message)
+        return message if isinstance(message, Problem) else Problem(self.code, message)
 
 
 def find_blockers(
