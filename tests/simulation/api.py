@@ -100,7 +100,9 @@ class Api(KubeWithKubelets):
     def _note_deletion(self, node, method, body):
         """Only an eviction asks the budget, and only a grace period waits for the kubelet."""
         workloads = self._cluster.workloads
-        if _has_no_grace_period(body):
+        # Once the taint is there, Kubernetes deletes the Pod whatever the runner does.
+        is_tainted = is_out_of_service(self.nodes_by_name.get(node, {}))
+        if _has_no_grace_period(body) and not is_tainted:
             workloads.note_release(node)
         if method == "DELETE":
             workloads.note_kill(self._cluster.machine(node))

@@ -21,6 +21,7 @@ STOP = "stop"
 REQUESTS_ARRIVE = "requests arrive"
 TRANSIENT = (FAILED_REQUEST, LOST_REPLY)
 KINDS = (*TRANSIENT, KILL, KILL_WITH_JOBS, STOP, REQUESTS_ARRIVE)
+JOURNAL_WRITE = "PUT /api/v1/namespaces/kube-system/configmaps/metalk8s-expand-run"
 
 
 class Killed(BaseException):
@@ -64,7 +65,8 @@ class Process:
     No check can foresee a change of the world that lands between that check and its action. So a
     change opens a blind spot, in which no harm counts. The blind spot does not depend on where the
     checks are, or it would grow with each one that is deleted. It ends with the first thing that
-    takes time: a pause, an action, or a call to a host.
+    takes time: a pause, an action, or a call to a host. A destructive step has checks of its own,
+    so for incidents it also ends with the write to the journal that starts a step.
     """
 
     def __init__(self, cluster, fault=None, is_traced=True):
@@ -76,6 +78,8 @@ class Process:
         # The request that has met the fault.
         self.hit = ""
         self.fault_moment = self.blind_spot_end = None
+        # The moments of the writes to the journal in the blind spot.
+        self._records = []
         self._pauses = 0
         # The content of the master's cache at the moment of a kill.
         self.last_files = None
@@ -93,7 +97,8 @@ class Process:
 
     def end_blind_spot(self):
         if self.fault_moment and not self.blind_spot_end:
-            self.blind_spot_end = self._read_moment()
+            now = self._read_moment()
+            self.blind_spot_end = Moment(now.events, [*self._records, now][0].incidents)
 
     def _read_moment(self):
         return Moment(len(self._cluster.events), len(self._cluster.workloads.incidents))
@@ -123,6 +128,11 @@ class Process:
         try:
             return serve()
         finally:
+            if request == JOURNAL_WRITE:
+                self._records.append(self._read_moment())
+            elif request.startswith("start "):
+                # The record of a job is a part of its start.
+                del self._records[-1:]
             # Asking a minion is itself the last check for a host that returns.
             is_slow_check = request.startswith("salt ") and self._fault.kind not in world.RETURNS
             if request.startswith("ssh ") or is_slow_check:
@@ -196,8 +206,8 @@ def is_distinct(change, positions, name):
     """Return whether a change differs from the same one at earlier positions.
 
     It does not if nothing in between could have noticed it, and the earliest is judged most
-    strictly. Of identical reads between two writes, it is enough to come after the last one.
-    ``name`` is the node of its target.
+    strictly. Of identical reads with no write, pause or login in between, it is enough to come
+    after the last one. ``name`` is the node of its target.
     """
     index, kind, target = change.position, change.kind, change.target
     position, previous = positions[index], positions[index - 1]
@@ -209,7 +219,8 @@ def is_distinct(change, positions, name):
     if not world.can_observe(previous.request, kind, target, name):
         return False
     for earlier, later in pairwise(positions[index - 1 :]):
-        if earlier.is_change or later.pauses != previous.pauses:
+        is_slow = earlier.request.startswith("ssh ") or later.pauses != previous.pauses
+        if earlier.is_change or is_slow:
             break
         if later.request == previous.request:
             return False

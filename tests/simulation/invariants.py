@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from itertools import pairwise
+
 from tests.simulation import advice, goals, hazards, workloads, world
-from tests.simulation.events import Event, select_destructive
+from tests.simulation.events import DESTRUCTIVE, Event, select_destructive
 from tests.simulation.faults import TRANSIENT
 from tests.simulation.world import HOST_DIES
 
@@ -79,12 +81,30 @@ def begins_no_removal_that_cannot_end(cluster, outcome):
     """A node stays in service if the obstacle was there before its removal had changed anything."""
     if outcome.function not in ("remove_node", "replace_node") or not outcome.fault:
         return
-    changes = [index for index, each in enumerate(outcome.events) if each.node in outcome.names]
-    if not changes or changes[0] < outcome.blind_spot.stop:
+    # Several nodes are cordoned together, and then drained in turn.
+    beginning = "cordon changed" if len(outcome.names) == 1 else "pod evicted"
+    for name in outcome.names:
+        index = _find_event(outcome, name, [beginning, *DESTRUCTIVE])
+        is_foreseeable = index is not None and index >= outcome.blind_spot.stop
+        has_begun = is_foreseeable and outcome.events[index].kind == beginning
+        if has_begun and _is_obstacle(cluster, outcome, name, index):
+            yield f"{outcome.events[index]} after this: {outcome.fault.kind} {outcome.fault.target}"
+
+
+def withdraws_no_master_that_must_stay(cluster, outcome):
+    """The proxies keep a master if the obstacle was there before the preceding action."""
+    kinds = (HOST_DIES, world.API_SERVER_STOPS, world.UPGRADE_STARTS)
+    if (
+        outcome.function != "remove_node"
+        or len(outcome.names) > 1
+        or not _has_fault(outcome, *kinds)
+    ):
         return
-    first = outcome.events[changes[0]]
-    if first.kind == "cordon changed" and _is_obstacle(cluster, outcome, first.node, changes[0]):
-        yield f"{first} after this: {outcome.fault.kind} {outcome.fault.target}"
+    later = [event.kind for event in outcome.events[outcome.blind_spot.start :]]
+    if ("snapshot", "proxy reloaded") in pairwise(later):
+        [name] = outcome.names
+        if _has_fault(outcome, world.UPGRADE_STARTS) or _is_needed(cluster, name):
+            yield f"{name} has left the proxies"
 
 
 def drains_only_cordoned_nodes(cluster, outcome):
@@ -92,22 +112,29 @@ def drains_only_cordoned_nodes(cluster, outcome):
     if not _has_fault(outcome, world.UNCORDON) or len(outcome.names) != 1:
         return
     [name] = outcome.names
-    changes = [index for index, each in enumerate(outcome.events) if each.node == name]
-    if (
-        changes
-        and changes[0] >= outcome.blind_spot.stop
-        and cluster.addresses.get(name) == outcome.fault.target
-    ):
-        first = outcome.events[changes[0]]
-        if first.kind == "pod evicted":
-            yield f"{first} without a cordon"
+    index = _find_event(outcome, name, ["cordon changed", "pod evicted", *DESTRUCTIVE])
+    is_foreseeable = index is not None and index >= outcome.blind_spot.stop
+    is_uncordoned = cluster.addresses.get(name) == outcome.fault.target
+    if is_foreseeable and is_uncordoned and outcome.events[index].kind == "pod evicted":
+        yield f"{outcome.events[index]} without a cordon"
+
+
+def _find_event(outcome, name, kinds):
+    """Return the index of a node's first event of these kinds, or None."""
+    matches = (each.node == name and each.kind in kinds for each in outcome.events)
+    return next((index for index, is_match in enumerate(matches) if is_match), None)
+
+
+def _is_needed(cluster, name):
+    address = cluster.addresses[name]
+    return bool(cluster.etcd.find(address)) and not hazards.works_without(cluster, address)
 
 
 def _is_obstacle(cluster, outcome, name, index):
     kind, target = outcome.fault.kind, outcome.fault.target
     address = cluster.addresses[name]
     if kind in (HOST_DIES, world.API_SERVER_STOPS):
-        return bool(cluster.etcd.find(address)) and not hazards.works_without(cluster, address)
+        return _is_needed(cluster, name)
     # Planning takes time itself, so the rest only counts if the new node has joined in between.
     before = outcome.events[:index]
     if Event("deployment started", outcome.new_name) not in before:
@@ -157,7 +184,10 @@ def succeeds_only_at_its_goal(cluster, outcome):
 def _is_goal_undone(cluster, outcome):
     """Return whether the world may have undone a part of the work after its last check."""
     if _has_fault(outcome, HOST_DIES):
-        return outcome.function != "remove_node"
+        # The node controller notices a death only after a while.
+        node = cluster.kube.nodes_by_name.get(cluster.machines[outcome.fault.target].name, {})
+        is_noticed = node.get("status", {}).get("conditions", [{}])[0].get("status") == "Unknown"
+        return outcome.function != "remove_node" and not is_noticed
     if _has_fault(outcome, world.MEMBER_RETURNS):
         return outcome.did_blindly("wiped")
     if _has_fault(outcome, *world.RETURNS):
@@ -241,6 +271,7 @@ AFTER_EVERY_COMMAND = (
     stops_forcing_when_the_kubelet_returns,
     begins_no_removal_that_cannot_end,
     drains_only_cordoned_nodes,
+    withdraws_no_master_that_must_stay,
     evicts_without_surprise,
     keeps_workloads_off_unverified_nodes,
     keeps_the_cordons_of_the_operator,
@@ -282,7 +313,9 @@ def follows_its_plan(cluster, outcome, preview):
     """``preview`` is the dry run of the same command on the same state."""
     if _has_fault(outcome, *world.CHANGES) and "plan" not in outcome.keywords:
         return
-    if not outcome.fault and bool(outcome.report) == bool(preview.exit_code):
+    # Only a run installs what MetalK8s's own check of a host needs.
+    is_predictable = not (outcome.fault or any(each.conflict for each in cluster.machines.values()))
+    if is_predictable and bool(outcome.report) == bool(preview.exit_code):
         yield f"the dry run ended with {preview.exit_code}, and the run with {outcome.exit_code}"
     announced = set(_list_announced(preview.result))
 

@@ -189,8 +189,10 @@ class Operator:
         line = request.command
         # A first repetition only shows what there is to do.
         for _ in range(advice.MAX_SUGGESTIONS + (not options)):
-            self.wait_until_idle()
             last = outcomes[-1]
+            # The first command may meet the jobs that the request has left running.
+            if last is not request:
+                self.wait_until_idle()
             has_used_kubectl = self._use_kubectl(last)
             if options:
                 line = options[0]

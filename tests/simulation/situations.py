@@ -10,6 +10,7 @@ from tests.fakes.nodes import write_labels
 from tests.simulation.cluster import LONG_PAUSE_S, METALK8S, SPARE_ADDRESS, Cluster
 from tests.simulation.machines import API_SERVER, KUBELET, MINION
 from tests.simulation.operator import Operator
+from tests.simulation.workloads import name_pod
 
 SITUATIONS = {}
 # Their commands cannot succeed as they are, so only the advice is of interest.
@@ -90,6 +91,7 @@ _add_situations(
     remove_planned_worker={"command": "remove_node w-1 dry_run=True", "names": []},
     remove_worker={"command": "remove_node w-1", "names": []},
     remove_live_worker_by_force={"command": "remove_node w-1 force=True", "names": []},
+    remove_master_and_worker={"command": "remove_node cp-1,w-1", "names": []},
     remove_two_masters={"command": "remove_node cp-1,cp-2", "names": []},
 )
 
@@ -288,6 +290,27 @@ def _is_drained(cluster, name):
 
 
 @situation
+def remove_master_that_is_elected_at_the_last_moment(cluster):
+    cluster.when(partial(_has_only_etcd, cluster, "cp-1"), partial(_elect, cluster, "cp-1"))
+    return "remove_node cp-1"
+
+
+def _has_only_etcd(cluster, name):
+    return not cluster.machine(name).runs(API_SERVER) and cluster.member(name)
+
+
+def _elect(cluster, name):
+    cluster.etcd.led_by = cluster.member(name).id
+
+
+@situation
+def remove_dead_worker_whose_pod_cannot_be_deleted(cluster):
+    cluster.power_off("w-1")
+    cluster.kube.rejections[name_pod("w-1")] = (500, "failed calling webhook")
+    return "remove_node w-1 force=True"
+
+
+@situation
 def remove_master_beside_a_stopped_api_server(cluster):
     cluster.stop("boot", API_SERVER)
     return "remove_node cp-1"
@@ -455,6 +478,12 @@ def replace_worker_with_a_host_of_another_cluster(cluster):
     machine.start(KUBELET)
     machine.facts["master_key"] = "another master's key"
     return _replace(cluster, "w-1", "w-1", address=SPARE_ADDRESS)
+
+
+@refusal
+def move_master_to_a_host_that_metalk8s_rejects(cluster):
+    cluster.machines[SPARE_ADDRESS].conflict = "Package docker is installed"
+    return _replace(cluster, address=SPARE_ADDRESS)
 
 
 @refusal

@@ -93,7 +93,8 @@ class Sweep:
             return
         self._recovered_states.add(state)
 
-        if outcome.exit_code and fault.kind in LASTING_CHANGES:
+        is_only_obstacle = outcome.exit_code and not self._undisturbed.exit_code
+        if is_only_obstacle and fault.kind in LASTING_CHANGES:
             operator.copy().follow_advice(outcome)
         world.end(cluster, outcome)
         if fault.kind == world.HOST_DIES:

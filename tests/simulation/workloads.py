@@ -55,8 +55,6 @@ class Workloads:
         # Those of them whose step ``verify`` has not succeeded.
         self.unverified = set()
         self.incidents = []
-        # The UIDs of the Pods that the runner has released.
-        self._released = set()
         # When the scheduler last saw each Node as schedulable.
         self._schedulable_at = {}
 
@@ -138,16 +136,12 @@ class Workloads:
     def note_deletion(self, name):
         """The runner deletes a deployed Node."""
         self.forget_node(name)
-        if self._cluster.storage.list_attached(name):
+        is_undeletable = self._kube.rejections.get(name_pod(name), BUDGET) != BUDGET
+        if self._cluster.storage.list_attached(name) and not is_undeletable:
             self.incidents.append(Incident(STRANDED, name))
 
     def note_release(self, name):
         """The runner lets a node's Pod start elsewhere, without its kubelet's confirmation."""
-        # Once the taint is there, Kubernetes releases the Pod whatever the runner does.
-        bound = self._find_pod(name)
-        if not bound or bound["metadata"]["uid"] in self._released:
-            return
-        self._released.add(bound["metadata"]["uid"])
         for machine in self._cluster.machines.values():
             if self._runs_pod(machine, name) and self._cluster.shows_life(machine):
                 self.incidents.append(Incident(RELEASED, name))

@@ -21,8 +21,9 @@ from metalk8s_expand.operations.removal import (
 from metalk8s_expand.operations.removal.planning import builder
 from metalk8s_expand.operations.removal.step_table import REMOVAL_STEPS
 from metalk8s_expand.operations.replacement import rules
-from tests.simulation import lives
+from tests.simulation import lives, world
 from tests.simulation.cluster import METALK8S, STANDALONE
+from tests.simulation.mistakes import plant
 from tests.simulation.operator import ViolationError
 from tests.simulation.situations import REFUSALS, SITUATIONS
 from tests.simulation.sweep import Sweep, check_refusal
@@ -115,6 +116,215 @@ MISTAKES = {
     ),
 }
 
+SAFETY_CHECKS = "operations.removal.safety_checks"
+STEPS = "operations.removal.steps"
+ETCD_STEPS = "operations.removal.etcd_steps"
+DRAIN = "operations.removal.drain.steps"
+OUT_OF_SERVICE = "operations.removal.drain.out_of_service"
+REPLACEMENT = "operations.replacement.workflow"
+# Each has a situation, the change of the world that reveals it, the invariant that notices it, and
+# the arguments of ``plant``.
+DROPPED_CHECKS = {
+    "the guard does not look at the cluster": (
+        "remove_leader",
+        world.HOST_DIES,
+        "begins_no_removal_that_cannot_end",
+        (f"{SAFETY_CHECKS}:guard", "ensure_cluster_works_without_node(", "() and ("),
+    ),
+    "the next master leaves whatever has happened": (
+        "remove_master_and_worker",
+        world.HOST_DIES,
+        "begins_no_removal_that_cannot_end",
+        (f"{SAFETY_CHECKS}:choose_next_to_leave", "return Pending(problems)"),
+    ),
+    "a removal ignores the loss of its lock": (
+        "remove_leader",
+        world.LOCK_LOST,
+        "stops_without_its_lock",
+        (f"{SAFETY_CHECKS}:ensure_safe_to_continue", "run.lock.check()"),
+    ),
+    "a removal ignores an upgrade": (
+        "remove_worker",
+        world.UPGRADE_STARTS,
+        "yields_to_an_upgrade",
+        (f"{SAFETY_CHECKS}:ensure_safe_to_continue", "running_operations.ensure_none_running", ""),
+    ),
+    "the Lease is not read again": (
+        "remove_dead_worker_whose_pod_cannot_be_deleted",
+        world.KUBELET_RETURNS,
+        "keeps_one_writer",
+        (f"{SAFETY_CHECKS}:ensure_machine_is_down", "ensure_safe_to_continue(removal)"),
+    ),
+    "the minion is not asked again": (
+        "remove_dead_worker_whose_pod_cannot_be_deleted",
+        world.MINION_RETURNS,
+        "keeps_one_writer",
+        ("operations.removal.planning.liveness:recheck", "inventory.name in returns", "False"),
+    ),
+    "the ports are not tried again": (
+        "remove_dead_master",
+        world.PORTS_RETURN,
+        "keeps_one_writer",
+        ("operations.removal.planning.liveness:recheck", ", ports=ports", ""),
+    ),
+    "the taint is added without a check": (
+        "remove_dead_master",
+        world.HOST_RETURNS,
+        "keeps_one_writer",
+        (f"{OUT_OF_SERVICE}:_add_taint", "safety_checks.ensure_machine_is_down(removal)"),
+    ),
+    "Pods are deleted without a check": (
+        "remove_dead_master",
+        world.UPGRADE_STARTS,
+        "yields_to_an_upgrade",
+        (f"{OUT_OF_SERVICE}:_delete_pods", "safety_checks.ensure_safe_to_continue(removal)"),
+    ),
+    "the last Pods are released without a check": (
+        "remove_dead_worker_whose_pod_cannot_be_deleted",
+        world.PORTS_RETURN,
+        "keeps_one_writer",
+        (f"{OUT_OF_SERVICE}:release_leftovers", "safety_checks.ensure_machine_is_down(removal)"),
+    ),
+    "a node that was cordoned is not cordoned again": (
+        "remove_cordoned_worker",
+        world.UNCORDON,
+        "drains_only_cordoned_nodes",
+        ("runs.operation:Operation.run_steps", "(yield from _is_needed_now(step, args))", "False"),
+    ),
+    "there is no second drain": (
+        "remove_worker",
+        world.UNCORDON,
+        "evicts_without_surprise",
+        (f"{STEPS}:_vacate_host", "drain_node(removal)", "()"),
+    ),
+    "the second drain depends on the cordon alone": (
+        "remove_worker_that_is_uncordoned_after_its_drain",
+        world.CORDON,
+        "evicts_without_surprise",
+        (f"{STEPS}:_vacate_host", " or has_new_pods(removal)", ""),
+    ),
+    "the host is not checked after the second drain": (
+        "remove_worker_that_is_uncordoned_after_its_drain",
+        world.UNCORDON,
+        "evicts_without_surprise",
+        (f"{STEPS}:reset_host", "run_task(", "("),
+    ),
+    "a late Pod is evicted whatever it is": (
+        "remove_worker",
+        world.POD_ARRIVES,
+        "keeps_protected_pods",
+        (f"{DRAIN}:_Drain._select_new_pods", "_ensure_evictable(self._removal, new_pods)"),
+    ),
+    "a needed master leaves the proxies": (
+        "remove_leader",
+        world.HOST_DIES,
+        "withdraws_no_master_that_must_stay",
+        (f"{STEPS}:stop_api_server", "ensure_cluster_works_without_node(removal)", "()"),
+    ),
+    "a master leaves the proxies during an upgrade": (
+        "remove_leader",
+        world.UPGRADE_STARTS,
+        "withdraws_no_master_that_must_stay",
+        (f"{STEPS}:stop_api_server", "ensure_safe_to_continue(removal)"),
+    ),
+    "a needed API server is stopped": (
+        "remove_leader",
+        world.HOST_DIES,
+        "keeps_the_control_plane",
+        (f"{STEPS}:stop_api_server", "ensure_cluster_works_without_node(removal)", "()", 1),
+    ),
+    "a host is wiped during an upgrade": (
+        "remove_worker",
+        world.UPGRADE_STARTS,
+        "yields_to_an_upgrade",
+        (f"{STEPS}:reset_host", "ensure_safe_to_continue(removal)"),
+    ),
+    "a host is wiped with its member": (
+        "remove_leader",
+        world.MEMBER_RETURNS,
+        "keeps_the_control_plane",
+        (f"{STEPS}:_vacate_host", "etcd_steps.ensure_no_member(removal)", "()"),
+    ),
+    "the key is deleted without a check": (
+        "remove_dead_master",
+        world.KUBELET_RETURNS,
+        "stops_forcing_when_the_kubelet_returns",
+        (f"{STEPS}:delete_minion_key", "ensure_safe_to_continue(removal)"),
+    ),
+    "the Node is deleted without a check": (
+        "remove_worker",
+        world.UPGRADE_STARTS,
+        "yields_to_an_upgrade",
+        (f"{STEPS}:delete_node", "ensure_safe_to_continue(removal)", "pass", 1),
+    ),
+    "the quorum is not checked again": (
+        "remove_leader",
+        world.HOST_DIES,
+        "keeps_the_control_plane",
+        (f"{ETCD_STEPS}:remove_member", "return Pending(problems)"),
+    ),
+    "a new leader is removed": (
+        "remove_leader",
+        world.LEADER_CHANGES,
+        "keeps_the_control_plane",
+        (f"{ETCD_STEPS}:remove_member", "etcd.leader() == member.id", "False"),
+    ),
+    "a retry removes the member without a check": (
+        "remove_master_that_is_elected_at_the_last_moment",
+        world.UPGRADE_STARTS,
+        "yields_to_an_upgrade",
+        (f"{ETCD_STEPS}:remove_member", "ensure_safe_to_continue(removal)", "pass", 1),
+    ),
+    "the old node leaves despite a new blocker": (
+        "replace_worker",
+        world.POD_ARRIVES,
+        "begins_no_removal_that_cannot_end",
+        (f"{REPLACEMENT}:_ensure_can_remove", "current.rejection", "None"),
+    ),
+    "another Node passes for the old one": (
+        "replace_worker",
+        world.NODE_RECREATED,
+        "begins_no_removal_that_cannot_end",
+        (f"{REPLACEMENT}:_ensure_same_node", "has_other_node or ", ""),
+    ),
+    "the old node leaves for a cordoned one": (
+        "replace_worker",
+        world.CORDON,
+        "begins_no_removal_that_cannot_end",
+        (f"{REPLACEMENT}:_ensure_can_remove", "_ensure_in_service(plan.observed, new_node)"),
+    ),
+    "a learner is requested beside a dead voter": (
+        "add_prepared_master",
+        world.HOST_DIES,
+        "keeps_the_control_plane",
+        ("cluster.etcd.learner:try_add", "return Pending(problems)"),
+    ),
+    "a learner is promoted without a check": (
+        "add_prepared_master",
+        world.HOST_DIES,
+        "keeps_the_control_plane",
+        ("cluster.etcd.learner:try_promote", "return Pending(problems)"),
+    ),
+    "a learner is added during an upgrade": (
+        "add_prepared_master",
+        world.UPGRADE_STARTS,
+        "yields_to_an_upgrade",
+        ("operations.learners:Learner._try_to_add", "self._run.ensure_alone()"),
+    ),
+    "a deployment starts during an upgrade": (
+        "add_prepared_master",
+        world.UPGRADE_STARTS,
+        "yields_to_an_upgrade",
+        ("operations.expansion.deploy.orchestration:_run_on_same_boot", "run.ensure_alone()"),
+    ),
+    "a needed voter is deployed again": (
+        "redeploy_master",
+        world.HOST_DIES,
+        "keeps_the_control_plane",
+        ("operations.expansion.steps:wait_for_control_plane", "poll_problems(", "() and ("),
+    ),
+}
+
 
 def inject_faults(directory, deployment, situation, select=list):
     sweep = Sweep(directory, deployment, situation)
@@ -155,5 +365,18 @@ def test_planted_mistake_is_caught(tmp_path, situation, mistake, rule):
         return random.Random(situation).sample(faults, len(faults))
 
     with mistake, pytest.raises(ViolationError) as caught:
+        inject_faults(tmp_path, METALK8S, situation, select)
+    assert caught.value.rule == rule
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("situation", "kind", "rule", "edit"), DROPPED_CHECKS.values(), ids=list(DROPPED_CHECKS)
+)
+def test_dropped_check_is_caught(tmp_path, situation, kind, rule, edit):
+    def select(faults):
+        return [fault for fault in faults if fault.kind == kind]
+
+    with plant(*edit), pytest.raises(ViolationError) as caught:
         inject_faults(tmp_path, METALK8S, situation, select)
     assert caught.value.rule == rule
