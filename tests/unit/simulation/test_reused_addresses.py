@@ -2,9 +2,10 @@
 
 import pytest
 
+from metalk8s_expand.platform.salt.keys import ACCEPTED
 from tests.simulation import situations
 from tests.simulation.cluster import METALK8S
-from tests.simulation.machines import Machine
+from tests.simulation.machines import ETCD, Machine
 
 pytestmark = pytest.mark.heavy
 
@@ -39,3 +40,22 @@ def test_dead_voter_leaves_although_a_worker_has_its_address(operator, cluster, 
 def test_worker_does_not_own_the_dead_voter_at_its_address(cluster):
     reuse_address_of_dead_master(cluster)
     assert cluster.remove("w-2", dry_run=True)["roles"] == ["node"]
+
+
+def test_replacement_finds_the_dead_voter_too(cluster):
+    reuse_address_of_dead_master(cluster)
+    cluster.declare("cp-9")
+    assert cluster.replace("cp-1", new="cp-9", force=True)["replaced"] == "cp-1"
+    assert cluster.is_removed("cp-1")
+
+
+@pytest.mark.parametrize("state", ["healthy", "etcd is down", "off"])
+def test_master_owns_the_member_at_its_address_under_any_name(cluster, state):
+    cluster.member("cp-1").name = "cp-7"
+    cluster.keys.known["cp-7"] = (ACCEPTED, "an old key")
+    if state == "off":
+        cluster.power_off("cp-1")
+    elif state == "etcd is down":
+        cluster.stop("cp-1", ETCD)
+    assert cluster.remove("cp-1" if state == "off" else "cp-7", force=True)["ok"]
+    assert bool(cluster.member("cp-1")) == (state != "off")

@@ -151,7 +151,9 @@ def health(
         *cluster_checks.find_version_problems(cluster, ClusterSnapshot(observed, None), selected),
         *survey.warnings,
         *expiry.find_warnings(certificates, settings.certificates, renewal),
-        *_find_forgotten_cordons(deployed, {*settings.nodes, *removals}),
+        *_find_forgotten_cordons(
+            deployed, {*settings.nodes, *removals, *(each.node for each in problems)}
+        ),
     ]
     # Unfinished removals come first, because they explain other problems.
     for message in reversed(describe_removals(cluster, removals, ctx.clock.now())):
@@ -396,8 +398,10 @@ def _check_deployed_nodes(
     return problems
 
 
-def _find_forgotten_cordons(nodes: Sequence[NodeObject], known: Collection[str]) -> list[Problem]:
-    """Report the undeclared nodes that an abandoned replacement has left cordoned."""
+def _find_forgotten_cordons(
+    nodes: Sequence[NodeObject], known: Collection[str | None]
+) -> list[Problem]:
+    """Report the intact, undeclared nodes that an abandoned replacement has left cordoned."""
     problems = []
     for node_obj in nodes:
         name = get_name(node_obj)

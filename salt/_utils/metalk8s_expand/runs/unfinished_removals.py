@@ -65,7 +65,7 @@ class UnfinishedRemoval:
         finish = Hint("to finish it: ", self.command)
         if self.node_obj is None or termination.is_terminating(self.node_obj):
             return finish
-        keep: Text = "restore its entry in the declaration, and expand it"
+        keep: Text = "declare it as it was before, and expand it"
         if self.is_declared and self.intent.new != self.name:
             keep = build_command("expand", self.name)
         elif cordon.is_cordoned_by_us(self.node_obj) and not self.is_dismantled:

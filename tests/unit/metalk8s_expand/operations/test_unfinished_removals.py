@@ -229,6 +229,19 @@ def test_first_advice_keeps_the_node_and_the_cordon_of_the_operator(cluster, com
     assert bool(cluster.node("w-1")["spec"].get("unschedulable")) == is_cordoned
 
 
+def test_new_node_replaces_only_the_node_of_its_last_request(cluster):
+    interrupt(cluster, REPLACE, "cordon changed")
+    assert cluster.replace("cp-2", new="cp-9")["ok"]
+    assert REPLACE not in list_commands(cluster.run("health"))
+
+
+def test_dismantled_node_is_not_kept_by_an_uncordon(cluster):
+    del cluster.pillar["nodes"]["cp-1"]
+    interrupt(cluster, REPLACE, "voter removed")
+    assert cluster.remove("cp-9")["ok"]
+    assert "kubectl uncordon cp-1" not in list_commands(cluster.run("health"))
+
+
 def test_uncordon_ends_a_replacement(cluster):
     interrupt(cluster, REPLACE, "cordon changed")
     cluster.uncordon("cp-1")

@@ -110,8 +110,8 @@ def find_by_node(members: Sequence[Member], name: str, addresses: NodeAddresses)
     2. The member at the node's declared address.
     3. The member that has the node's name and one of its reported addresses.
     4. The member at one of the node's reported addresses, if no other node has that address.
-    5. The member with the node's name, unless it responds at another node's address. This finds the
-       member that a node left behind when it moved, or when it died and its address was reused.
+    5. The member with the node's name, if no other node has that member's address. This finds the
+       member that a node left behind when its address changed.
     """
     # Rule 1.
     candidates = [
@@ -135,6 +135,7 @@ def find_by_node(members: Sequence[Member], name: str, addresses: NodeAddresses)
         # Most nodes have no member. In a large cluster, comparing each of them with the addresses
         # of all other nodes would take minutes.
         return None
+    # Rules 4 and 5 consider only the members whose address no other node has.
     unclaimed = find_unclaimed(candidates, {**addresses, name: ()})
     # Rule 4.
     for url in reported_urls:
@@ -142,8 +143,7 @@ def find_by_node(members: Sequence[Member], name: str, addresses: NodeAddresses)
         if member:
             return member
     # Rule 5.
-    named = (member for member in candidates if member.name == name)
-    return next((member for member in named if member in unclaimed or not member.responds), None)
+    return next((member for member in unclaimed if member.name == name), None)
 
 
 def add_deleted_nodes(
@@ -151,7 +151,7 @@ def add_deleted_nodes(
 ) -> dict[str, Sequence[str]]:
     """Return ``addresses`` with the nodes that have a member and a minion key, but no Node.
 
-    Such a node keeps its member, unless that responds at the address of another Node.
+    Such a node keeps its member, even if another name is declared at that address.
     """
     completed = dict(addresses)
     for member in members:
@@ -159,10 +159,28 @@ def add_deleted_nodes(
         if member.name not in minions or reported:
             continue
         member_addresses = set(member.addresses)
-        is_free = all(member_addresses.isdisjoint(each[1:]) for each in addresses.values())
-        if is_free or not member.responds:
+        if all(member_addresses.isdisjoint(each[1:]) for each in addresses.values()):
             completed[member.name] = [declared, *member.addresses]
     return completed
+
+
+def drop_reused_addresses(
+    addresses: NodeAddresses, members: Iterable[Member], etcd_nodes: Container[str]
+) -> NodeAddresses:
+    """Return ``addresses`` without those that a node has merely taken over from a dead member.
+
+    Only one of the ``etcd_nodes`` can own a silent member that has started under another name.
+    """
+    dead = [member for member in members if member.name and not member.responds]
+    owners = {address: member.name for member in dead for address in member.addresses}
+    if not owners:
+        return addresses
+    return {
+        name: own
+        if name in etcd_nodes
+        else [address if owners.get(address, name) == name else "" for address in own]
+        for name, own in addresses.items()
+    }
 
 
 def find_unclaimed(members: Iterable[Member], addresses: NodeAddresses) -> list[Member]:

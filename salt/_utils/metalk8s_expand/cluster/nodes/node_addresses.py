@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
+from metalk8s_expand.cluster.nodes import roles
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.platform.kubernetes.metadata import get_annotations, get_name
 from metalk8s_expand.platform.kubernetes.types import NodeObject
@@ -43,6 +44,13 @@ def get_internal_ip(node_obj: NodeObject) -> str:
 def get_pod_cidr(node_obj: NodeObject) -> str:
     """Return the Node's Pod subnet, or an empty string if none is assigned."""
     return (node_obj.get("spec") or {}).get("podCIDR") or ""
+
+
+def list_etcd_nodes(
+    declared: Mapping[str, NodeSpec], nodes: Iterable[NodeObject]
+) -> frozenset[str]:
+    labeled = [get_name(node_obj) for node_obj in nodes if roles.has_role(node_obj, roles.ETCD)]
+    return frozenset([*labeled, *(name for name, node in declared.items() if node.is_etcd)])
 
 
 def collect_node_addresses(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from metalk8s_expand.cluster.etcd.members import find_unclaimed
 from metalk8s_expand.operations.removal.planning import discovery
 from metalk8s_expand.operations.removal.planning.inventory import NodeInventory
 from metalk8s_expand.operations.removal.request import RemovalRequest
@@ -36,9 +37,13 @@ def find_remains(
         remains = {}
         for each in inventories:
             name, member_id = each.name, each.member.id if each.member else None
+            named = [member for member in members if member.name == name]
+            has_member = member_id in {member.id for member in members} or (
+                named and find_unclaimed(named, {**each.addresses, name: ()})
+            )
             found = {
                 "a Node": cluster.kube.node(name),
-                "an etcd member": any(name == one.name or member_id == one.id for one in members),
+                "an etcd member": has_member,
                 "a minion key": has_key(name),
             }
             remains[name] = [part for part, is_left in found.items() if is_left]

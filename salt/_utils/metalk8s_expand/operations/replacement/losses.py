@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from metalk8s_expand.cluster.nodes import manifest, roles
 from metalk8s_expand.cluster.nodes.manifest import OwnedFields
 from metalk8s_expand.operations.replacement.rules import Observation
-from metalk8s_expand.platform.kubernetes.metadata import get_labels
+from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_taints
 from metalk8s_expand.platform.kubernetes.types import NodeObject, TaintData
 from metalk8s_expand.platform.problems import Problem
 from metalk8s_expand.platform.sanitize import sanitize
@@ -65,15 +65,9 @@ def find_losses(observed: Observation, dropped: OwnedFields, new_node: NodeObjec
     }
 
     declared_taints = [taint.as_dict() for taint in observed.new.taints]
-    kept_taints = set(map(_format_taint, [*declared_taints, *_list_taints(new_node or {})]))
-    taints = {
-        _format_taint(taint) for taint in _list_taints(old_node) if _is_custom(taint, dropped)
-    }
+    kept_taints = set(map(_format_taint, [*declared_taints, *get_taints(new_node or {})]))
+    taints = {_format_taint(taint) for taint in get_taints(old_node) if _is_custom(taint, dropped)}
     return Losses(observed.lost_roles, labels, sorted(taints - kept_taints))
-
-
-def _list_taints(node_obj: NodeObject) -> Sequence[TaintData]:
-    return (node_obj.get("spec") or {}).get("taints") or ()
 
 
 def _is_custom(taint: TaintData, dropped: OwnedFields) -> bool:

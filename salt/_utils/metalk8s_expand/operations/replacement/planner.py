@@ -7,11 +7,16 @@ from dataclasses import dataclass, replace
 from metalk8s_expand.cluster.config.check_names import CheckName
 from metalk8s_expand.cluster.config.settings import Settings
 from metalk8s_expand.cluster.context import ClusterContext
+from metalk8s_expand.cluster.etcd.members import drop_reused_addresses
 from metalk8s_expand.cluster.hosts import prepared_hosts
 from metalk8s_expand.cluster.hosts.observation import HostInventory
 from metalk8s_expand.cluster.hosts.verdict import NAMED
 from metalk8s_expand.cluster.nodes.manifest import NOTHING_OWNED
-from metalk8s_expand.cluster.nodes.node_addresses import collect_node_addresses, list_internal_ips
+from metalk8s_expand.cluster.nodes.node_addresses import (
+    collect_node_addresses,
+    list_etcd_nodes,
+    list_internal_ips,
+)
 from metalk8s_expand.cluster.nodes.spec import NodeSpec
 from metalk8s_expand.cluster.snapshot import read_snapshot
 from metalk8s_expand.operations.expansion.options import ExpandOptions
@@ -102,13 +107,16 @@ class Planner:
         etcd = discovery.connect_to_remaining_members(cluster, [name], list(nodes.values()))
         journal = read_journal(cluster.kube)
         preparations = prepared_hosts.read(cluster, nodes, [name, new.name])
+        members = tuple(etcd.members()) if etcd else ()
+        addresses = collect_node_addresses(self.settings.nodes, nodes.values())
+        etcd_nodes = list_etcd_nodes(self.settings.nodes, nodes.values())
         return Observation(
             name,
             new,
             master_fingerprint=read_master_fingerprint(cluster.opts),
             node=nodes.get(name),
-            members=tuple(etcd.members()) if etcd else (),
-            addresses=collect_node_addresses(self.settings.nodes, nodes.values()),
+            members=members,
+            addresses=drop_reused_addresses(addresses, members, etcd_nodes),
             has_minion_key=cluster.keys().public_key(name) is not None,
             is_partly_removed=bool(journal and journal.unfinished.get(name) == REMOVAL_STARTED),
             unwiped_address=journal.get_unwiped_address(name) if journal else None,

@@ -242,12 +242,13 @@ class JournalWriter:
         Of the other intents, only those ``still_open`` are kept. Otherwise a cordon by this run
         could revive a removal that the operator has withdrawn.
         """
-        # Finishing a replacement would bring back a new node that is now being removed.
-        unwanted = {name for name, intent in leaving.items() if intent.new != name}
+        # A replacement cannot finish once its new node is removed, or takes another node's place.
+        taken = {name for name, intent in leaving.items() if intent.new != name}
+        taken.update(intent.new for name, intent in leaving.items() if intent.new not in ("", name))
         removals = {
             name: intent
             for name, intent in self.record.removals.items()
-            if name in still_open and name not in staying and intent.new not in unwanted
+            if name in still_open and name not in staying and intent.new not in taken
         }
         removals.update(leaving)
         if removals != self.record.removals:

@@ -32,7 +32,7 @@ def warning_codes(plan):
 def test_other_machine_with_the_same_name_is_refused(cluster, servers, way_out):
     cluster.stop_node("w-1")
     host = cluster.machine("w-1")
-    host.facts.update(machine_id="other", master_key="", servers=servers)
+    host.facts.update(machine_id="other", master_key="", servers=servers, containers=0)
 
     assert cluster.remove("w-1", dry_run=True)["refusal_codes"] == ["host-is-missing"]
     assert (cluster.remove("w-1")["retcode"], cluster.changes) == (5, [])
@@ -111,13 +111,12 @@ def test_api_servers_are_asked_again_before_one_is_stopped(cluster, before_step)
     [
         {"servers": ["192.0.2.99"]},
         {"servers": [*OURS, "192.0.2.99"]},
-        {"names": [], "traces": [], "services": [], "containers": 2},
-        {"names": [], "traces": [], "services": ["containerd"], "containers": 0},
+        {"names": [], "traces": [], "services": ["containerd"]},
     ],
 )
 def test_clone_with_the_machine_id_of_a_dead_node_is_not_wiped(cluster, facts):
     cluster.stop_node("w-1")
-    cluster.machine("w-1").facts.update(master_key="", **facts)
+    cluster.machine("w-1").facts.update(master_key="", containers=0, **facts)
 
     assert cluster.remove("w-1", dry_run=True)["refusal_codes"] == ["host-is-missing"]
     assert cluster.remove("w-1", force=True)["retcode"] == 0

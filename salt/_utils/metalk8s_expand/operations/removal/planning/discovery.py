@@ -22,6 +22,7 @@ from metalk8s_expand.cluster.nodes.drain_rules import format_pod_name
 from metalk8s_expand.cluster.nodes.node_addresses import (
     collect_node_addresses,
     get_internal_ip,
+    list_etcd_nodes,
     list_internal_ips,
 )
 from metalk8s_expand.deployments.cluster_wide.removal import HOST_FILES, inspect_add_ons
@@ -37,7 +38,7 @@ from metalk8s_expand.operations.removal.request import RemovalRequest
 from metalk8s_expand.platform.clock import Clock
 from metalk8s_expand.platform.hints import join_hints
 from metalk8s_expand.platform.kubernetes.client import Kube
-from metalk8s_expand.platform.kubernetes.metadata import get_labels, get_name
+from metalk8s_expand.platform.kubernetes.metadata import get_name
 from metalk8s_expand.platform.kubernetes.readiness import find_api_server_problems
 from metalk8s_expand.platform.kubernetes.types import NodeObject
 from metalk8s_expand.platform.problems import Problem, to_problem
@@ -113,6 +114,7 @@ def _inspect_nodes(
                 contacts[name] = redirect_contact(cluster, settings, name, contacts[name], address)
     hosts = host_reset.inspect_hosts(cluster, settings, contacts)
     addresses = collect_node_addresses(settings.nodes, nodes)
+    etcd_nodes = list_etcd_nodes(settings.nodes, nodes)
     master_fingerprint = read_master_fingerprint(cluster.opts)
     master_addresses = _list_master_addresses(cluster, nodes)
     deleted = set(request.names).difference(nodes_by_name, preparations)
@@ -129,6 +131,7 @@ def _inspect_nodes(
             is_name_reused=request.reuses_name,
             node=nodes_by_name.get(name),
             other_addresses=other_addresses,
+            etcd_nodes=etcd_nodes,
             key_directory=_find_key_directory(cluster, name),
             minion_addresses=list_grain_addresses(grains.get(name, {})),
             contact=contacts[name],
@@ -233,7 +236,7 @@ def _add_api_servers(
     masters = [
         node
         for node in select_remaining(nodes, request)
-        if roles.format_label_key(roles.MASTER) in get_labels(node)
+        if roles.has_role(node, roles.MASTER)
         and not health.find_ready_problems(node)
         and not termination.is_terminating(node)
     ]
@@ -264,8 +267,9 @@ def _check_api_server(master: NodeObject) -> list[Problem]:
 def _list_master_addresses(cluster: ClusterContext, nodes: Sequence[NodeObject]) -> tuple[str, ...]:
     """Return the addresses of the node that runs the Salt master and the package repositories."""
     master = get_master_node(cluster.opts)
-    label = roles.format_label_key(roles.BOOTSTRAP)
-    hosts = [node for node in nodes if get_name(node) == master or label in get_labels(node)]
+    hosts = [
+        each for each in nodes if get_name(each) == master or roles.has_role(each, roles.BOOTSTRAP)
+    ]
     return tuple(address for node in hosts for address in list_internal_ips(node))
 
 

@@ -13,6 +13,7 @@ from functools import cached_property
 from metalk8s_expand.cluster.etcd.members import (
     Member,
     add_deleted_nodes,
+    drop_reused_addresses,
     find_by_node,
     find_unclaimed,
 )
@@ -51,6 +52,8 @@ class NodeInventory:
     # For every other node, by name: its address in the pillar (or ""), followed by the addresses
     # that its kubelet reports.
     other_addresses: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    # The nodes that have the etcd role, by their label or their declaration.
+    etcd_nodes: frozenset[str] = frozenset()
     # The member ID of the etcd leader, or 0 if there is none.
     leader_id: int = 0
     # The directory of the master's PKI that contains the minion's key, or None without a key.
@@ -146,7 +149,7 @@ class NodeInventory:
 
     @property
     def has_registry_label(self) -> bool:
-        return roles.format_label_key(roles.REGISTRY) in get_labels(self.node or {})
+        return roles.has_role(self.node or {}, roles.REGISTRY)
 
     @property
     def finalizers(self) -> list[str]:
@@ -182,7 +185,8 @@ class NodeInventory:
             if not is_rename:
                 addresses_by_node[name] = addresses
         addresses_by_node[self.name] = [declared, *reported]
-        return add_deleted_nodes(addresses_by_node, self.members, self.member_minions - {self.name})
+        owned = drop_reused_addresses(addresses_by_node, self.members, self.etcd_nodes)
+        return add_deleted_nodes(owned, self.members, self.member_minions - {self.name})
 
     @property
     def recorded_addresses(self) -> list[str]:
